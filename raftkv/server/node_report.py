@@ -135,7 +135,7 @@ class Reports:
             disk=health.disk_state,
             disk_free_bytes=health.free_bytes,
             is_refusing_writes=health.is_refusing_writes,
-            differing=sorted(server.replica_check.differing),
+            differing=sorted(server.corruption_check.differing),
             clock_errors_ms=server.engine.skew.errors_ms,
             time_lead_ms=server.engine.skew.lead_ms,
             keys_count=sum(count.keys for count in server.keyspace.counts_by_db().values()),

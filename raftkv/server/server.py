@@ -17,7 +17,7 @@ from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.engine import Engine, Resources
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.health.busy import StarvationDetector
-from raftkv.engine.health.corruption_check import ReplicaCheck
+from raftkv.engine.health.corruption_check import CorruptionCheck
 from raftkv.engine.health.quorum_loss import QuorumLossDetector
 from raftkv.engine.launcher import TICK_SECONDS
 from raftkv.engine.membership.upgrade import raise_cluster_version
@@ -103,7 +103,7 @@ class Server:
             )
             if port
         }
-        self.replica_check = ReplicaCheck(
+        self.corruption_check = CorruptionCheck(
             group=group,
             source=executor,
             address_book=engine.address_book,
@@ -147,7 +147,7 @@ class Server:
         self._was_current = self.has_caught_up
         self.engine.on_tick()
         self._starvation.on_tick()
-        self.replica_check.on_tick()
+        self.corruption_check.on_tick()
         self.backups.on_tick()
         self.pubsub.on_tick()
         for sentinel in self.sentinels.values():
@@ -217,7 +217,7 @@ class Server:
             status.ports = self.engine.links.client_ports.get(node_id, NO_PORTS)
             status.replaces = replaced.get(node_id, NOBODY)
             status.snapshot = transfers.get(node_id)
-            status.has_other_data = node_id in self.replica_check.differing
+            status.has_other_data = node_id in self.corruption_check.differing
             status.clock_error_ms = self.engine.skew.errors_ms.get(node_id)
             if node_id == config.node_id:
                 status.cluster_version = own_cluster_version(config.cluster_version_max)

@@ -54,7 +54,7 @@ class DigestSource(Protocol):
         """The digest of the rows after the newest EMPTY entry. None after a start or a snapshot."""
 
 
-class ReplicaCheck:
+class CorruptionCheck:
     """Computes this node's digests and, while it leads, compares them with those of the other nodes."""
 
     def __init__(

@@ -26,9 +26,11 @@ def compared(cluster: Cluster) -> set[int]:
     assert leader is not None
     leader = cluster.elect(leader.node_id % 2 + 1)
     cluster.run_until(
-        lambda: leader.server.replica_check._compared_index == leader.server.replica_check._newest.index > 0
+        lambda: (
+            leader.server.corruption_check._compared_index == leader.server.corruption_check._newest.index > 0
+        )
     )
-    return set(leader.server.replica_check.differing)
+    return set(leader.server.corruption_check.differing)
 
 
 def filled_cluster() -> Cluster:
@@ -78,9 +80,9 @@ def test_the_leader_compares_again_and_again(
     row_key = key_row(0, b"k")
     row = cluster[3].rows.rows[row_key]
     spoil(cluster, 3)
-    cluster.run_until(lambda: leader.server.replica_check.differing == {3}, 30_000)
+    cluster.run_until(lambda: leader.server.corruption_check.differing == {3}, 30_000)
     cluster[3].rows.rows[row_key] = row
-    cluster.run_until(lambda: not leader.server.replica_check.differing, 30_000)
+    cluster.run_until(lambda: not leader.server.corruption_check.differing, 30_000)
     entries = leader.disk.read(first, leader.core.last_index + 1, 1 << 20)
     assert {entry.kind for entry in entries} == {EMPTY}
     assert [record.message for record in caplog.records] == [
@@ -107,7 +109,7 @@ def test_a_digest_takes_a_hundredth_of_the_time(monkeypatch: pytest.MonkeyPatch)
     cluster[1].group.wake()
     index = cluster[1].core.last_index
     began_ns = node.clock.ns
-    cluster.run_until(lambda: node.server.replica_check._newest.index == index)
+    cluster.run_until(lambda: node.server.corruption_check._newest.index == index)
     assert 0.7 * 2000 * row_ns * 100 < node.clock.ns - began_ns < 1.5 * 2000 * row_ns * 100
 
 
@@ -115,15 +117,15 @@ def test_a_disk_with_little_room_ends_a_digest() -> None:
     """Its view keeps deleted files on the disk, which must not cause refused writes."""
     cluster = filled_cluster()
     node = cluster[2]
-    newest = node.server.replica_check._newest
+    newest = node.server.corruption_check._newest
     node.room = Room(free_bytes=300 << 20, disk_bytes=200 << 30)
     cluster.run(1000)
     assert not node.engine.health.status().is_refusing_writes
     cluster[1].core.propose(b"", EMPTY)
     cluster[1].group.wake()
     cluster.run(1000)
-    assert node.server.replica_check._newest == newest
-    assert node.server.replica_check._work is None
+    assert node.server.corruption_check._newest == newest
+    assert node.server.corruption_check._work is None
 
 
 def test_a_leader_without_answers_does_not_clear_its_own_mark() -> None:
@@ -131,7 +133,7 @@ def test_a_leader_without_answers_does_not_clear_its_own_mark() -> None:
     cluster = filled_cluster()
     spoil(cluster, 2)
     assert compared(cluster) == {2}
-    check = cluster[2].server.replica_check
+    check = cluster[2].server.corruption_check
     check._found = {2: check._newest.digest}
     check._compare()
     assert set(check.differing) == {2}
