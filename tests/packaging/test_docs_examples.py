@@ -204,7 +204,7 @@ def test_each_block_is_run_or_says_why_not(page: Path) -> None:
     blocks = blocks_of(text)
     assert 2 * len(blocks) == text.count("```")
     assert [block for block in blocks if not is_accounted_for(block)] == []
-    assert page in SERVER_PAGES or examples_of(page, "console", "sh") == []
+    assert page in SERVER_PAGES or examples_of(page, "console", "sh", "toml") == []
 
 
 @pytest.mark.needs_tool("redis-cli")

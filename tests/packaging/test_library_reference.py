@@ -228,6 +228,16 @@ def test_three_replicas_serve_a_blocking_client(
     asyncio.run(run())
 
 
+def test_example_of_a_settings_file_is_accepted(module: Any, tmp_path: Path) -> None:
+    page = (PAGES / "running.md").read_text(encoding="utf-8")
+    (example,) = re.findall(r"^```toml\n(.*?)^```", page, re.S | re.M)
+    (tmp_path / "secret").touch(0o600)
+    (tmp_path / "secret").write_text("0123456789abcdef" * 4)
+    (tmp_path / "node.toml").write_text(re.sub(r"/etc/bank|/var/lib", str(tmp_path), example))
+    execute(module, examples_of("tutorial.md")[0])
+    Replica.configured(module.Bank, tmp_path / "node.toml")
+
+
 def test_example_of_a_simulation_passes_only_with_once(module: Any) -> None:
     _, _, example, _ = examples_of("running.md")
     execute(module, example)
