@@ -1,6 +1,6 @@
 """The command table: one row per command, with its arity, routing, key positions and the data for COMMAND.
 
-Each family of commands is a module with handlers and their rows in `COMMANDS`. `raftkv.server.commands.build_table`
+Each family of commands is a module with handlers and their rows in `COMMANDS`. `commands.build_table`
 joins them. A family looks like this:
 
     def on_strlen(keyspace: Keyspace, args: list[bytes]) -> Reply:
@@ -27,7 +27,7 @@ from functools import partial
 from itertools import islice
 from operator import itemgetter
 from types import MappingProxyType
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from raftkv.server.keyspace.layout import Found
 from raftkv.server.resp.integers import INT64_MIN, parse_integer
@@ -217,15 +217,36 @@ Handler = Callable[[Any, list[bytes]], Reply | Sliced | Awaited | LateReply]
 #: Gets the Keyspace, then the first arguments of many requests, then their second ones, and so on.
 BulkHandler = Callable[..., list[Reply] | None]
 
-#: LOCAL commands whose handlers return an internal command for the leader.
-USER_CHANGES: Final = (b"acl|setuser", b"acl|deluser")
-#: LOCAL commands that block in Redis too, although they lack the flag.
-WAITS: Final = (b"wait", b"waitaof")
+#: What the request path has to know about a command, beyond Redis's flags. COMMAND does not show these.
+Trait = Literal[
+    "begins_multi",  # MULTI
+    "watches",  # WATCH
+    "runs_queued",  # EXEC
+    "not_queued",  # runs at once after MULTI
+    "selects_db",  # in a transaction, it changes the database of the later commands
+    "logs_in",  # can log a client in
+    "optional_auth",  # checks a password only if it has the option AUTH
+    "reads_users",  # its reply depends on the users, so a follower catches up first
+    "changes_users",  # its LOCAL handler returns an internal command for the leader
+    "changes_config",  # the replicated settings among its arguments go through the log first
+    "publishes",  # sends a message to a channel
+    "while_subscribed",  # subscribers may run it in RESP2
+    "sets_tracking",  # CLIENT TRACKING
+    "sets_caching",  # CLIENT CACHING
+    "waits",  # blocks in Redis too, although it lacks that flag
+    "health_check",  # must fail on the standalone port while the node can't serve
+    "lists_keys",  # shows keys although it is LOCAL, so a starting node guards it like "admin"
+    "needs_master",  # names the master on a Sentinel port, so it waits for the end of an election
+    "declares_writes",  # runs a script that may declare that it does not write
+]
+#: LOCAL commands with one of these are compound.
+_COMPOUND_TRAITS: Final[frozenset[Trait]] = frozenset(
+    {"begins_multi", "watches", "runs_queued", "changes_users", "changes_config"}
+)
 #: The group "cluster" of Redis's commands.
 _OF_CLUSTER: Final = frozenset({b"cluster", b"asking", b"readonly", b"readwrite"})
 #: These only read, though Redis does not flag them so.
 _READ_SCRIPTS: Final = frozenset({b"script|exists", b"function|list", b"function|stats", b"function|dump"})
-_LOCAL_COMPOUNDS: Final = (b"multi", b"exec", b"watch", b"config|set", *USER_CHANGES)
 _NO_SUBCOMMANDS: Final[Mapping[bytes, CommandSpec]] = MappingProxyType({})
 
 
@@ -239,6 +260,7 @@ class CommandSpec:
     arity: int
     #: Redis's flags (redis COMMAND). "write" and "readonly" determine the route.
     flags: frozenset[str] = frozenset()
+    traits: frozenset[Trait] = frozenset()
     #: True for the route SCRIPT.
     runs_scripts: bool = False
     #: True for the route LOCAL, whatever the flags say.
@@ -275,6 +297,8 @@ class CommandSpec:
     has_one_key: bool = field(init=False)
     #: True if `clients.compound` starts its requests.
     is_compound: bool = field(init=False)
+    #: True for a read or a write that is not compound.
+    is_simple: bool = field(init=False)
 
     def __post_init__(self) -> None:
         route = WRITE if "write" in self.flags else READ if "readonly" in self.flags else LOCAL
@@ -283,9 +307,10 @@ class CommandSpec:
         object.__setattr__(self, "route", SCRIPT if self.runs_scripts else route)
         is_blocking = route is not LOCAL and "blocking" in self.flags
         is_compound = (
-            self.runs_scripts or is_blocking or bool(self.read_form) or self.name in _LOCAL_COMPOUNDS
+            self.runs_scripts or is_blocking or bool(self.read_form or self.traits & _COMPOUND_TRAITS)
         )
         object.__setattr__(self, "is_compound", is_compound)
+        object.__setattr__(self, "is_simple", route is not LOCAL and not is_compound)
         object.__setattr__(self, "is_of_cluster", self.name.partition(b"|")[0] in _OF_CLUSTER)
         object.__setattr__(self, "args_min", abs(self.arity))
         object.__setattr__(self, "args_max", self.arity if self.arity > 0 else sys.maxsize)

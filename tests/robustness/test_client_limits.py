@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftkv.server.clients import client as client_module
-from raftkv.server.clients import connection, router
+from raftkv.server.clients import connection, request_queue, router
 from raftkv.server.clients.context import ServerContext
 from raftkv.server.executor import reads
 from tests.support.driven.cluster import Client, Cluster, single_node, three_nodes
@@ -518,7 +518,7 @@ def test_all_requests_are_answered_in_order_however_a_client_sends_and_takes(
         (client_module, "FEW_ARGS_MAX", (2, 256)),
         (reads, "_RUN_BYTES_MAX", (1, 256 << 10)),
         (router, "QUEUED_READS_MAX", (1, 64)),
-        (client_module, "_SHORT_CHUNK_BYTES", (10, 4 << 10)),
+        (client_module, "SHORT_CHUNK_BYTES", (10, 4 << 10)),
         (connection, "_REQUESTS_MAX", (4, 100)),
         (connection, "_UNPARSED_BYTES_MAX", (1000, 100_000)),
         (connection, "_SLOW_BYTES", (100, 60_000)),
@@ -526,6 +526,7 @@ def test_all_requests_are_answered_in_order_however_a_client_sends_and_takes(
         (connection, "_CHECK_BYTES", (1, 1000)),
     ):
         monkeypatch.setattr(module, name, choose(values))
+    monkeypatch.setattr(request_queue, "SHORT_CHUNK_BYTES", client_module.SHORT_CHUNK_BYTES)
     client = node.connect_standalone()
     socket = client.socket
     socket.is_stuck = socket.keeps_closing = True

@@ -334,6 +334,5 @@ def play(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
         node.flush()
         scenario.cluster.run(20)
         assert not any(
-            each.request_queue.blocked_reason in (NODE, BLOCKED)
-            for each in node.clients._connections.values()
+            each.client.blocked_reason in (NODE, BLOCKED) for each in node.clients._connections.values()
         )

@@ -15,12 +15,6 @@ from raftkv.server.resp.replies import CommandError, Error
 from raftkv.server.session.auth import find_user, hears_too_much, is_local, with_passwords
 from raftkv.server.session.session import Queued, Session
 
-#: Commands whose replies depend on the users. A follower catches up before it runs them.
-USER_READS: Final = frozenset(b"auth hello acl|getuser acl|list acl|users acl|dryrun".split())
-
-#: Commands that can log a client in.
-LOGINS: Final = frozenset({b"auth", b"hello", b"reset"})
-
 #: Time to check subscriptions and waiting reads after a change of rights. That can't pause, so the clients
 #: whose turn comes later are disconnected instead.
 _CHECKS_NS_MAX: Final = 200_000_000
@@ -84,11 +78,11 @@ def is_too_early(session: Session, spec: CommandSpec) -> bool:
     """
     if session.node.has_caught_up or session.sentinel is not None:
         return False
-    if spec.name == b"ping":  # a health check must not pass yet
+    if "health_check" in spec.traits:  # it must not pass yet
         return session.hides_outages
     if session.user is DEFAULT_USER and session.node.settings.config.reset_default_user:
         return False
-    if "admin" in spec.flags or spec.name == b"cluster|getkeysinslot":
+    if "admin" in spec.flags or "lists_keys" in spec.traits:
         return with_passwords(session.node, session.user).is_nopass and not is_local(session)
     return "pubsub" in spec.acl_categories
 

@@ -7,12 +7,13 @@ or a node that is gone, and waiting costs no log entries. If nodes compete for a
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final, Protocol
 
 from raftkv.engine.group.group import Group
+from raftkv.server.clients.waiting import FOR_UNBLOCK, Wait
 from raftkv.server.executor.executor import Executor
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.watch import KEY_BYTES
@@ -41,6 +42,8 @@ class _Queue:
 
 
 class BlockedClient:
+    """A client in the queues of its keys."""
+
     __slots__ = ("is_asleep", "names", "size_bytes", "turn", "wake")
 
     def __init__(
@@ -53,6 +56,12 @@ class BlockedClient:
         self.wake = wake
         self.is_asleep = False
         self.turn: _Queue | None = None
+
+    def sleep(self) -> Generator[Wait, object, None]:
+        """The step of a task in which the client waits for a turn, or for the end of its wait."""
+        self.is_asleep = True
+        yield FOR_UNBLOCK
+        self.is_asleep = False
 
 
 class BlockedKeys:

@@ -12,7 +12,7 @@ from raftkv.server.acl.users import RIGHTS_CHANGED
 from raftkv.server.clients import errors
 from raftkv.server.clients.blocked_keys import BlockedClient, Wanted
 from raftkv.server.clients.tasks import Task, Work
-from raftkv.server.clients.waiting import NODE
+from raftkv.server.clients.waiting import FOR_TASK
 from raftkv.server.command_table import (
     Awaited,
     CommandSpec,
@@ -37,9 +37,9 @@ _TEMPORARY: Final = (errors.NOT_TAKEN, errors.BEHIND, errors.NO_LEADER, RIGHTS_C
 
 
 def pop_or_wait(task: Task, args: list[bytes]) -> Work:
+    """Run BLPOP or a similar command: wait until a key has an element, then pop it."""
     pop = read_pop(args)
     task.redirect(pop.keys[0], is_write=True)
-    task.request_queue.is_popping = True
     # This raises WrongType. Once the client waits, it ignores keys of other types.
     yield from task.read(lambda keyspace: any(pop.kind(keyspace, key) for key in pop.keys))
     wanted: list[tuple[bytes, Wanted]] = [(key, pop.kind) for key in pop.keys]
@@ -51,7 +51,6 @@ def pop_or_wait(task: Task, args: list[bytes]) -> Work:
 def read_or_wait(task: Task, spec: CommandSpec, args: list[bytes], read: StreamRead) -> Work:
     """Run XREAD or XREADGROUP once, which also creates the consumer. Wait if there was no entry."""
     task.redirect(read.keys[0], is_write=spec.may_write)
-    task.request_queue.is_popping = True
     kinds: list[Wanted] = []
 
     def fix_ids(keyspace: Keyspace) -> None:
@@ -85,15 +84,14 @@ def _wait(
     *,
     is_write: bool = True,
 ) -> Work:
-    """Wait in the queues of the keys, and call `attempt` whenever `queues` gives the client a turn."""
+    """Wait in the queues of the keys, and call `attempt` whenever `BlockedKeys` gives the client a turn."""
     context = task.context
     session = task.session
     keys = [key for key, _ in wanted]
     if not context.executor.listeners.has_room(keys + rest):
         return NO_ROOM
     client = BlockedClient(session.db, wanted, rest, task.resume)
-    if not task.request_queue.backlog:  # earlier requests of the chunk are answered, so count only this one
-        task.request_queue.parsed_memory_bytes = memory_of(task.requests[0][1])
+    task.request_queue.recount(memory_of(task.requests[0][1]))  # the earlier requests are answered
     #: The reply of the timeout or of CLIENT UNBLOCK. A successful pop in flight takes precedence.
     ending: Reply = None
 
@@ -111,11 +109,7 @@ def _wait(
     try:
         while True:
             if ending is None and not session.has_ended:
-                task.request_queue.block()
-                client.is_asleep = True
-                yield
-                client.is_asleep = False
-                task.request_queue.blocked_reason = NODE
+                yield from client.sleep()
             task.redirect(keys[0], is_write=is_write)
             if type(ending) is Error:
                 return ending
@@ -175,13 +169,13 @@ def _try_read(
 ) -> Work:
     """Run `prepare` and a read on the same state. Return the read's reply."""
 
-    def look(keyspace: Keyspace) -> Reply:
+    def read(keyspace: Keyspace) -> Reply:
         prepare(keyspace)
         return [spec.handler(keyspace, args)]
 
-    (reply,) = yield from task.read(look)
+    (reply,) = yield from task.read(read)
     if isinstance(reply, Sliced):
         reply.held_bytes += memory_of(args)
         task.context.callbacks.run_sliced(reply, task, 0)
-        reply = yield
+        reply = yield FOR_TASK
     return reply

@@ -172,7 +172,7 @@ class Connection(asyncio.Protocol):
 
     def adopt_limits(self) -> None:
         """Apply changed limits."""
-        self.request_queue.parser.limits = self._context.parser_limits
+        self.request_queue.adopt_limits()
         self._next_check_bytes = 0
         self._update_flow()
 
@@ -418,10 +418,10 @@ class Connection(asyncio.Protocol):
         """Upper bound of the memory of waiting requests and unsent replies."""
         if self._transport is None or self.session.is_lost:
             return 0
-        input_bytes = self.request_queue.memory_bytes + self.session.transaction_bytes
+        input_bytes = self.client.request_bytes + self.session.transaction_bytes
         if self.session.queued:
             input_bytes += ARG_MEMORY_BYTES * self.session.queued.args_count
-        reply_bytes = self.replies.buffered_bytes + self.replies.unfinished_bytes + len(self._gathered)
+        reply_bytes = self.client.reply_bytes + len(self._gathered)
         return input_bytes + reply_bytes + self._transport.get_write_buffer_size()
 
     def updated_session(self) -> Session:
@@ -430,12 +430,17 @@ class Connection(asyncio.Protocol):
         clock = self._context.clock
         transport = self._transport
         session.active_ms = clock.wall_ms() - (clock.now_ns() - self.active_ns) // 1_000_000
-        session.is_blocked = self.request_queue.blocked_reason is BLOCKED
-        session.input_bytes = self.request_queue.memory_bytes
+        session.is_blocked = self.client.blocked_reason is BLOCKED
+        session.input_bytes = self.client.request_bytes
         session.output_bytes = self.replies.buffered_bytes + len(self._gathered)
         if transport is not None:
             session.output_bytes += transport.get_write_buffer_size()
         return session
+
+    def set_awaits_tick(self, awaits_tick: bool) -> None:
+        """Pause reading until the next tick, or end that pause."""
+        self.awaits_tick = awaits_tick
+        self.throttle()
 
     def throttle(self) -> None:
         """Stop reading while too many requests or replies are queued, and resume afterwards."""
@@ -444,9 +449,9 @@ class Connection(asyncio.Protocol):
             return
         queue = self.request_queue
         is_full = queue.unparsed_bytes > (_UNPARSED_BYTES_MAX if self.is_slow else _READ_AHEAD_BYTES)
-        if queue.is_popping and not self.is_slow:
+        if self.client.is_popping and not self.is_slow:
             is_full = False
-        elif not (is_full or self.is_slow or queue.blocked_reason is BLOCKED):
+        elif not (is_full or self.is_slow or self.client.blocked_reason is BLOCKED):
             requests_max = _REQUESTS_MAX // 2 if self.is_reading_paused else _REQUESTS_MAX
             waiting_count = len(queue.backlog) + self.replies.pending
             is_full = self._context.is_deferred(self.client_id) or waiting_count > requests_max

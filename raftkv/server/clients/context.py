@@ -1,4 +1,4 @@
-"""Holds what the conversations of a node share: settings, the group, counters, and whose turn it is."""
+"""Holds what the clients of a node share: settings, the group, counters, and whose turn it is."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from raftkv.server.clients.blocked_keys import BlockedKeys
 from raftkv.server.clients.pubsub import PubSub, PushBuffer
 from raftkv.server.clients.push import send_invalidation
 from raftkv.server.clients.waiting import AwaitedReplies, Pause
-from raftkv.server.command_table import USER_CHANGES, Awaited, CommandSpec, CommandTable, LateReply, Sliced
+from raftkv.server.command_table import Awaited, CommandSpec, CommandTable, LateReply, Sliced
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.executor.executor import Executor
 from raftkv.server.executor.reads import ServerCallbacks
@@ -41,12 +41,12 @@ _ERROR_KINDS_MAX: Final = 128
 
 #: Requests yield to the tick, which also sends heartbeats, when the last one was this long ago.
 _TURN_NS: Final = 20_000_000
-#: Clients in MONITOR. Each one costs a write for every run of requests.
+#: Clients in MONITOR. Each one costs a write for every batch of requests.
 _MONITORS_MAX: Final = 16
 
 
 class ServerContext:
-    """The node as its clients' conversations see it."""
+    """The node as its clients see it."""
 
     # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
     __slots__ = (
@@ -166,7 +166,7 @@ class ServerContext:
         """Call and count the handler of a LOCAL command."""
         if session.is_standalone and spec.is_of_cluster:
             return NO_CLUSTER
-        if spec.name not in USER_CHANGES and is_too_early(session, spec):
+        if "changes_users" not in spec.traits and is_too_early(session, spec):
             return errors.BEHIND
         outcome: Reply | Sliced | Awaited | LateReply
         try:

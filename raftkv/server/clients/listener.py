@@ -44,7 +44,7 @@ class Clients:
     def __init__(self, context: ServerContext) -> None:
         self.context = context
         self._next_check_ns = self._grown_bytes = 0
-        #: Sum of the service's byte counters at the last tick.
+        #: Sum of the context's byte counters at the last tick.
         self._last_total_bytes = 0
         self._ids = itertools.count(1)
         self._connections: dict[int, Connection] = {}
@@ -183,8 +183,7 @@ class Clients:
             self._reading_end_ns = _NEVER_NS
             self._paused = sorted(self._connections.values(), key=attrgetter("active_ns"))
             for connection in self._paused:
-                connection.awaits_tick = True
-                connection.throttle()
+                connection.set_awaits_tick(True)
 
     def _resume_reading(self) -> None:
         """End the pause of `_limit_reading`, first for the clients that have waited longest.
@@ -198,8 +197,7 @@ class Clients:
             if connection.active_ns == self.context.tick_ns:
                 self._paused.append(connection)
             else:
-                connection.awaits_tick = False
-                connection.throttle()
+                connection.set_awaits_tick(False)
 
     def find(self, client_id: int) -> Connection | None:
         """Return the connection with this id, or None."""
@@ -216,7 +214,7 @@ class Clients:
     @property
     def blocked_count(self) -> int:
         """Number of clients that wait in a blocking command, or for the end of CLIENT PAUSE."""
-        return sum(each.request_queue.blocked_reason is BLOCKED for each in self._connections.values())
+        return sum(each.client.blocked_reason is BLOCKED for each in self._connections.values())
 
     def on_tick(self) -> None:
         """Check timeouts, and continue with waiting requests."""

@@ -40,7 +40,7 @@ class Lookup:
         #: True if the client must authenticate first. Always True on the Sentinel port, so that its
         #: clients keep the limits for strangers.
         self.is_locked = not session.is_authenticated or session.sentinel is not None
-        #: True after `is_locked` has changed, until the conversation resets it.
+        #: True after `is_locked` has changed, until `take_lock_change`.
         self.has_lock_changed = False
         #: True once a request was answered with -LOADING.
         self.has_refused_data = False
@@ -87,8 +87,14 @@ class Lookup:
             self.resolve = resolve
             self.known = self._table.known
 
+    def take_lock_change(self) -> bool:
+        """Return True if `is_locked` has changed since the last call."""
+        has_changed = self.has_lock_changed
+        self.has_lock_changed = False
+        return has_changed
+
     def end(self) -> None:
-        """Break reference cycles: old ones are never collected, see `_GC_THRESHOLDS` in `node.run`."""
+        """Break reference cycles: old ones are never collected, see `_GC_THRESHOLDS` in `server.main`."""
         self.resolve = self._table.resolve
         self.known = self._table.known
 
@@ -120,7 +126,8 @@ class Lookup:
 
     def _unless_loading(self, spec: CommandSpec) -> CommandSpec:
         """Refuse PING and commands on data, as Redis does while it loads. Operators still need the others."""
-        if self._session.is_loading and (spec.route is not LOCAL or spec.name in (b"ping", b"watch")):
+        needs_data = spec.route is not LOCAL or "health_check" in spec.traits or "watches" in spec.traits
+        if self._session.is_loading and needs_data:
             self.has_refused_data = True
             raise CommandError(errors.LOADING)
         return spec
@@ -138,7 +145,7 @@ class Lookup:
 
 
 def _check_while_subscribed(spec: CommandSpec) -> None:
-    if not (spec.name.endswith(b"subscribe") or spec.name in (b"ping", b"quit", b"reset")):
+    if "while_subscribed" not in spec.traits:
         raise CommandError(errors.while_subscribed(spec.name))
 
 

@@ -40,7 +40,7 @@ from raftkv.server.session.subscriptions import (
 
 #: Time after which pub/sub yields to the rest of the node.
 _SLICE_NS: Final = 5_000_000
-#: Cost of the deliveries after which all mailboxes are flushed: 1 per subscriber and per 256 bytes.
+#: Cost of the deliveries after which all push buffers are flushed: 1 per subscriber and per 256 bytes.
 _ROUND_COST: Final = 20_000
 #: Size of the queued deliveries, and of the peers' queued requests. Further messages are dropped.
 _QUEUE_BYTES_MAX: Final = 64 << 20
@@ -120,7 +120,7 @@ class PushBuffer:
 
     session: Session
     replies: ReplyQueue
-    #: `Router.resolve` and `Connection.write`.
+    #: `Client.resolve` and `Connection.write`.
     resolve: Callable[[int, list[Reply]], None]
     write: Callable[[bytes | None], None]
     pushes: list[bytes] = field(default_factory=list)
@@ -190,12 +190,12 @@ class PubSub:
     def __init__(
         self, links: Transport, loop: Loop, clock: Clock, push_buffers: dict[int, PushBuffer]
     ) -> None:
-        """`push_buffers` is shared by the data ports and the Sentinel ports, which have their own channels."""
+        """`push_buffers` is shared with the Sentinel ports, which have their own channels."""
         self._links = links
         self._loop = loop
         self._clock = clock
         self.subscriptions = Subscriptions()
-        #: By client id. Each conversation adds its own.
+        #: By client id. See `add`.
         self.push_buffers = push_buffers
         #: Messages that were not sent to a peer, or not delivered here, as far as this node knows.
         self.dropped_count = 0
@@ -227,6 +227,10 @@ class PubSub:
         self._debts: defaultdict[int, _Debt] = defaultdict(_Debt)
 
     # -- clients ----------------------------------------------------------------------------
+
+    def add(self, push_buffer: PushBuffer) -> None:
+        """Register the buffer of a new client."""
+        self.push_buffers[push_buffer.session.client_id] = push_buffer
 
     def maybe_admit(self, push_buffer: PushBuffer) -> bool:
         """Return True if a client may publish one message now. Otherwise it must ask again later.
@@ -369,7 +373,7 @@ class PubSub:
         return Tally([count])
 
     def _deliver(self) -> None:
-        """Put queued messages into mailboxes, as far as this round has room."""
+        """Put queued messages into push buffers, as far as this round has room."""
         while self._deliveries and self._room > 0:
             delivery = self._deliveries[0]
             topic = delivery.topics.pop()

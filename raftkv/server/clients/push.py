@@ -17,7 +17,7 @@ Requests = list[tuple[CommandSpec, list[bytes]]]
 
 #: A client with more unread notices is disconnected, because none may be dropped silently.
 _UNREAD_BYTES_MAX: Final = 8 << 20
-#: Size of the arguments that MONITOR shows of one run or transaction. Each counts `_ARG_BYTES` more.
+#: Size of the arguments that MONITOR shows of one batch or transaction. Each counts `_ARG_BYTES` more.
 _SHOWN_BYTES_MAX: Final = 512 << 10
 _ARG_BYTES: Final = 8
 _NAMED_ESCAPES: Final = {byte: f"\\{name}" for byte, name in zip(b'\\"\n\r\t\a\b', '\\"nrtab', strict=True)}
@@ -62,7 +62,7 @@ def send_invalidation(push_buffers: dict[int, PushBuffer], tracker: Tracker, key
 def advance_caching(tracker: Tracker, spec: CommandSpec, slot: int, queued: Queued | None) -> None:
     """End the effect of CLIENT CACHING after one command or transaction, not counting CLIENT itself.
 
-    This is called before each run. `slot` is its place in the stream of replies.
+    This is called before each batch. `slot` is its place in the stream of replies.
     """
     if slot > tracker.caching_slot and queued is None:
         tracker.has_caching = False
@@ -70,14 +70,14 @@ def advance_caching(tracker: Tracker, spec: CommandSpec, slot: int, queued: Queu
 
 
 def cached_keys(tracker: Tracker, requests: Requests) -> list[bytes]:
-    """Return the keys that the client may cache once it has the replies to a run or transaction."""
+    """Return the keys that the client may cache once it has the replies to a batch or transaction."""
     options = tracker.options
     has_caching = tracker.has_caching
     keys = []
     # With BCAST and NOLOOP, clients also cache what they write.
     routes = (READ, SCRIPT, WRITE) if tracker.prefixes and b"noloop" in options else (READ, SCRIPT)
     for spec, args in requests:
-        if spec.name == b"client|caching":  # in a transaction, so it has not run yet
+        if "sets_caching" in spec.traits:  # in a transaction, so it has not run yet
             has_caching = has_caching or b"optin" in options or args[2].lower() == b"no"
         is_excluded = b"optout" in options if has_caching else b"optin" in options
         if spec.route in routes and not is_excluded:

@@ -30,7 +30,7 @@ _PLAIN_RIGHTS_CHANGED: Final = Error(RIGHTS_CHANGED.text.replace("TRYAGAIN", "ER
 
 
 class ReplyQueue:
-    """The replies of one connection. It makes no object per request: a run of 16 replies costs 1 us."""
+    """The replies of one connection. It makes no object per request: a batch of 16 replies costs 1 us."""
 
     def __init__(self, session: Session, count_error: Callable[[Error], None]) -> None:
         """`session` has the client's protocol version. `count_error` is called with every error reply."""
@@ -54,8 +54,6 @@ class ReplyQueue:
         self._waiting: dict[int, list[bytes]] = {}
         #: Total size of the replies in `_waiting`.
         self.waiting_bytes = 0
-        #: Size of the parts of a reply that EXEC is still collecting.
-        self.unfinished_bytes = 0
 
     @property
     def pending(self) -> int:
@@ -109,7 +107,7 @@ class ReplyQueue:
         if first_slot == self._open and self.silent is None and not self.ready and first_slot < self._end:
             self._open = self._reserved
             return data
-        self.fill_run(first_slot, [data, *[b""] * (count - 1)])
+        self.fill(first_slot, [data, *[b""] * (count - 1)])
         return self.take()
 
     def resolve(self, first_slot: int, replies: Sequence[Reply]) -> bytes | None:
@@ -131,7 +129,7 @@ class ReplyQueue:
         if is_alone and self._end == _NEVER:
             self._open = self._reserved
             return b"".join(datas)
-        self.fill_run(first_slot, datas)
+        self.fill(first_slot, datas)
         return self.take()
 
     def _on_error(self, error: Error) -> None:
@@ -148,7 +146,7 @@ class ReplyQueue:
             elif type(reply) is Error and reply.is_outage:
                 self.cut_at(first_slot + position)
 
-    def fill_run(self, first: int, datas: list[bytes]) -> None:
+    def fill(self, first: int, datas: list[bytes]) -> None:
         """Fill the slots from `first` on, each of them once. The stream keeps the list `datas`."""
         assert first + len(datas) <= self._reserved, "a reply for a slot that was not reserved"
         if (silent := self.silent) is not None:
@@ -161,18 +159,18 @@ class ReplyQueue:
                 self.waiting_bytes += sum(map(len, datas))
             return
         self._append(datas)
-        while self._waiting and (run := self._waiting.pop(self._open, None)) is not None:
-            self.waiting_bytes -= sum(map(len, run))
-            self._append(run)
+        while self._waiting and (following := self._waiting.pop(self._open, None)) is not None:
+            self.waiting_bytes -= sum(map(len, following))
+            self._append(following)
 
-    def _append(self, run: list[bytes]) -> None:
-        self._open += len(run)
+    def _append(self, datas: list[bytes]) -> None:
+        self._open += len(datas)
         if self._open > self._end:
-            del run[self._end - self._open :]
+            del datas[self._end - self._open :]
         if self.ready:
-            self.ready += run
+            self.ready += datas
         else:
-            self.ready = run
+            self.ready = datas
 
     def end(self) -> None:
         """Free the replies that wait behind an open slot, because the connection is closed."""
@@ -193,10 +191,10 @@ class ReplyQueue:
             datas = encode_many(answers, self._session.protocol, self._on_error)
             if self._must_hide:
                 self._hide_errors(self._reserved, answers, datas)
-            self.fill_run(self.reserve(len(datas)), datas)
+            self.fill(self.reserve(len(datas)), datas)
 
     def take(self) -> bytes | None:
-        """Return all replies that can be sent now as one piece, or None."""
+        """Return all replies that can be sent now joined, or None."""
         self.encode_answers()
         if not self.ready:
             return None

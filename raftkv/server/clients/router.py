@@ -1,14 +1,13 @@
-"""Submits one client's reads and writes to the group, and receives their replies.
+"""Submits one client's reads and writes to the group, or finds that this node can't serve them.
 
-Both travel in the same way: a run of requests reserves its reply slots, and the group fills them later.
-Requests that this node can't serve are redirected, or wait for a leader.
+Both travel in the same way: a batch of requests reserves its reply slots, and the group fills them later
+through the `Client`. Requests that this node can't serve are redirected, or wait for a leader.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from itertools import cycle, groupby, islice
-from typing import Final
+from itertools import groupby
+from typing import Final, Protocol
 
 from raftkv.engine.group.batch import memory_of
 from raftkv.engine.group.proposals import NoSpace
@@ -16,13 +15,10 @@ from raftkv.raft.types import ProposalDropped
 from raftkv.server.clients import errors
 from raftkv.server.clients.context import ServerContext
 from raftkv.server.clients.reply_queue import ReplyQueue
-from raftkv.server.clients.request_queue import RequestQueue
 from raftkv.server.clients.requests import first_slot_of, size_of
-from raftkv.server.clients.waiting import NODE, ORDER
-from raftkv.server.command_table import READ
-from raftkv.server.executor.waiting_read import Specs, WaitingRead
+from raftkv.server.clients.waiting import FOR_READ, FOR_REPLIES, NODE, Started, Wait
+from raftkv.server.executor.waiting_read import ReplySink, Specs, WaitingRead
 from raftkv.server.resp.replies import NO_SPACE, Error, Reply
-from raftkv.server.session.session import Session
 
 #: Reads of one client in the queue of writes. This bounds the replies in the log, and those that a slow
 #: client has not taken. Its next read waits for all replies, and then runs at its own node.
@@ -31,57 +27,93 @@ QUEUED_READS_MAX: Final = 64
 _FEW_READS: Final = 3
 
 
+class ClusterTimer:
+    """Measures for how long a client's requests have been waiting for the cluster."""
+
+    __slots__ = ("_context", "since_ns")
+
+    def __init__(self, context: ServerContext) -> None:
+        self._context = context
+        #: By `DeadlineClock`. None if the last request did not have to wait.
+        self.since_ns: int | None = None
+
+    def start(self) -> None:
+        """Begin to measure, unless an earlier request has."""
+        if self.since_ns is None:
+            self.since_ns = self._context.group.deadline_clock.now_ns
+
+    def reset(self) -> None:
+        self.since_ns = None
+
+    def expire(self) -> None:
+        """Have later requests refused without waiting again, because one has waited in vain."""
+        self.since_ns = -(1 << 62)
+
+    def has_waited(self, limit_ms: int) -> bool:
+        """True if the client has waited for longer than this. Requests that must wait are then refused."""
+        now_ns = self._context.group.deadline_clock.now_ns
+        return self.since_ns is not None and now_ns - self.since_ns > limit_ms * 1_000_000
+
+    def must_wait_for_queue(self) -> bool:
+        """True if the node's queue of writes is full, and the client has not waited for too long."""
+        is_full = not self._context.group.proposals.maybe_make_room()
+        return is_full and not self.has_waited(2 * self._context.config.busy_ms_max)
+
+
+class RoutedClient(ReplySink, Protocol):
+    """The `Client`, as its router sees it. The fields are described there."""
+
+    is_confirmed: bool
+    was_read_cut: bool
+
+
 class Router:
-    """The `ReplySink` of a client. `read` and `write` return how many requests they submitted or answered."""
+    """Routes the batches of one client. It never blocks the client, but returns what to wait for."""
 
     def __init__(
-        self,
-        context: ServerContext,
-        session: Session,
-        queue: RequestQueue,
-        replies: ReplyQueue,
-        send: Callable[[bytes | None], None],
+        self, context: ServerContext, client: RoutedClient, replies: ReplyQueue, timer: ClusterTimer
     ) -> None:
-        self.session = session
-        self.send = send
+        self._client = client
+        self._session = client.session
         self._context = context
         self._group = context.group
         self._calls = context.calls
-        self._queue = queue
+        self._timer = timer
         self._replies = replies
         self._proposals = context.group.proposals
         #: The slot of the newest request that went into the queue of writes.
-        self._queued_slot = -1
+        self.queued_slot = -1
         #: Reads that went there since the last one that ran at this node.
         self._queued_reads_count = 0
-        #: True if the last run of reads was cut short, mostly by long replies.
-        self._was_cut = False
+
+    def end(self) -> None:
+        """Break the reference cycle with the client, whose connection is closed."""
+        if hasattr(self, "_client"):
+            del self._client
 
     # -- reads ------------------------------------------------------------------------------
 
-    def read(self, specs: Specs, requests: list[list[bytes]], *, is_followed: bool = False) -> int:
-        """Submit a run of reads. `is_followed` is True if another kind of request waits behind them."""
-        queue = self._queue
+    def read(self, specs: Specs, requests: list[list[bytes]], is_followed: bool = False) -> Started:
+        """Submit a batch of reads. `is_followed` is True if another kind of request waits behind them."""
         replies = self._replies
-        if self._queued_slot >= 0:
-            if replies.is_pending(self._queued_slot):
+        if self.queued_slot >= 0:
+            if replies.is_pending(self.queued_slot):
                 return self._queue_reads(specs, requests, is_followed)
-            self._queued_slot = -1
+            self.queued_slot = -1
             self._queued_reads_count = 0
-        if queue.waiting_since_ns is not None and queue.has_waited(self._context.config.leader_wait_ms):
-            return self._refuse_reads(specs, requests, errors.NOT_CONFIRMED)
+        if self._timer.since_ns is not None and self._timer.has_waited(self._context.config.leader_wait_ms):
+            return self.refuse_reads(specs, requests, errors.NOT_CONFIRMED)
         if replies.silent is not None and replies.skips_next:
-            # Alone, because a run's replies may be one piece.
+            # Alone, because the replies of a batch may be encoded together.
             specs = specs[:1]
             requests = requests[:1]
         count = len(requests)
-        read = WaitingRead(self, replies.reserve(count), specs, requests, self._was_cut)
-        self._group.submit_read(read, queue.is_confirmed)
-        queue.blocked_reason = ORDER
-        queue.is_confirmed = True
-        return count
+        client = self._client
+        read = WaitingRead(client, replies.reserve(count), specs, requests, client.was_read_cut)
+        self._group.submit_read(read, client.is_confirmed)
+        return count, FOR_READ
 
-    def _queue_reads(self, specs: Specs, requests: list[list[bytes]], is_followed: bool) -> int:
+    def _queue_reads(self, specs: Specs, requests: list[list[bytes]], is_followed: bool) -> Started:
         """Have the leader run reads behind the client's own writes, or wait until these are answered.
 
         Queueing lets later writes start at once. This node can't run such reads itself, because an entry
@@ -89,7 +121,7 @@ class Router:
         Then they run only as fast as the client takes their replies, and these stay out of the log.
         """
         context = self._context
-        session = self.session
+        session = self._session
         is_worthwhile = is_followed or len(requests) <= _FEW_READS
         requests = requests[: QUEUED_READS_MAX - self._queued_reads_count]
         size_bytes = size_of(requests)
@@ -99,24 +131,23 @@ class Router:
         )
         may_queue = is_worthwhile and session.is_touching and not specs[0].keys.has_none
         if not (requests and may_queue and has_room and has_leader):
-            self._queue.blocked_reason = ORDER
-            return 0
+            return 0, FOR_REPLIES
         self._queued_reads_count += len(requests)
         return self._submit(specs[: len(requests)], requests, size_bytes)
 
-    def _refuse_reads(self, specs: Specs, requests: list[list[bytes]], reason: Error) -> int:
+    def refuse_reads(self, specs: Specs, requests: list[list[bytes]], reason: Error) -> Started:
         """Answer with `reason`, or redirect the client if only the leader may answer the reads."""
-        if not (self._group.is_leader or self.session.may_read_at_follower(specs[0])):
+        if not (self._group.is_leader or self._session.may_read_at_follower(specs[0])):
             return self._redirect(requests)
-        self._queue.stop_waiting()
+        self._timer.expire()
         return self._answer_all(requests, reason)
 
     # -- writes -----------------------------------------------------------------------------
 
-    def write(self, specs: Specs, requests: list[list[bytes]], size_bytes: int) -> int:
-        """Submit a run of writes. `size_bytes` is an upper bound of their size; see `size_of`."""
+    def write(self, specs: Specs, requests: list[list[bytes]], size_bytes: int) -> Started:
+        """Submit a batch of writes. `size_bytes` is an upper bound of their size; see `size_of`."""
         context = self._context
-        if not (self._group.core.is_serving or context.takes_writes(forwards=self.session.is_standalone)):
+        if not (self._group.core.is_serving or context.takes_writes(forwards=self._session.is_standalone)):
             return self._redirect(requests)
         if size_bytes > context.long_bytes:
             specs = specs[:1]
@@ -126,15 +157,15 @@ class Router:
             size_bytes = size_of(requests)
         return self._submit(specs, requests, size_bytes)
 
-    def _submit(self, specs: Specs, requests: list[list[bytes]], size_bytes: int) -> int:
+    def _submit(self, specs: Specs, requests: list[list[bytes]], size_bytes: int) -> Started:
         count = len(requests)
-        session = self.session
+        session = self._session
         slot = self._replies.reserve(count)
         try:
-            self._proposals.submit(self, slot, session.context, requests, size_bytes)
+            self._proposals.submit(self._client, slot, session.context, requests, size_bytes)
         except NoSpace:
             self._replies.release(count)
-            # A run may mix deletions with other writes. Handle only the leading requests
+            # A batch may mix deletions with other writes. Handle only the leading requests
             # that are all refused, or all accepted.
             is_refused, alike = next(groupby(requests, self._proposals.lacks_space_for))
             requests = list(alike)
@@ -143,110 +174,50 @@ class Router:
             return self._submit(specs[: len(requests)], requests, size_of(requests))
         except ProposalDropped:
             self._replies.release(count)
-            if not self._queue.must_wait_for_queue():
+            if not self._timer.must_wait_for_queue():
                 return self._refuse_all(requests)
-            self._queue.wait(NODE, lambda: not self._queue.must_wait_for_queue())
-            return 0
-        self._queued_slot = slot + count - 1
+            self._timer.start()
+            return 0, Wait(NODE, lambda: not self._timer.must_wait_for_queue())
+        self.queued_slot = slot + count - 1
         if len(specs) == 1:
             self._calls[specs[0].name] += count
         else:
             for spec in specs:
                 self._calls[spec.name] += 1
-        self._queue.waiting_since_ns = None
-        return count
+        if self._timer.since_ns is not None:
+            self._timer.reset()
+        return count, None
 
     # -- requests that this node can't serve ------------------------------------------------
 
-    def _redirect(self, requests: list[list[bytes]]) -> int:
-        """Redirect the client to the leader, or wait until there is one. Return how many were answered."""
+    def _redirect(self, requests: list[list[bytes]]) -> Started:
+        """Redirect the client to the leader, or wait until there is one."""
         if not self._must_refuse():
             takes_writes = self._context.takes_writes
-            forwards = self.session.is_standalone
-            self._queue.wait(NODE, lambda: self._must_refuse() or takes_writes(forwards=forwards))
-            return 0
+            forwards = self._session.is_standalone
+            self._timer.start()
+            return 0, Wait(NODE, lambda: self._must_refuse() or takes_writes(forwards=forwards))
         return self._refuse_all(requests)
 
-    def _refuse_all(self, requests: list[list[bytes]]) -> int:
+    def _refuse_all(self, requests: list[list[bytes]]) -> Started:
         for args in requests:
             self._context.count_rejected(args)
-            self._replies.answer(self._refusal_of(args))
-        return len(requests)
+            self._replies.answer(self.refusal_of(args))
+        return len(requests), None
 
     def _must_refuse(self) -> bool:
         """True if the client can be redirected, or has waited long enough for a leader."""
-        is_elsewhere = not self.session.is_standalone and self._context.other_leader() is not None
-        return is_elsewhere or self._queue.has_waited(self._context.config.leader_wait_ms)
+        is_elsewhere = not self._session.is_standalone and self._context.other_leader() is not None
+        return is_elsewhere or self._timer.has_waited(self._context.config.leader_wait_ms)
 
-    def _refusal_of(self, args: list[bytes]) -> Error:
+    def refusal_of(self, args: list[bytes]) -> Error:
         """Return the definite error that applies now: a redirect to the leader, or the reason."""
         context = self._context
         spec = context.executor.commands.find(args)  # it also knows the command that stands for EXEC
-        return context.redirect(self.session, first_slot_of(spec, args) if spec else 0) or context.refusal()
+        return context.redirect(self._session, first_slot_of(spec, args) if spec else 0) or context.refusal()
 
-    def _answer_all(self, requests: list[list[bytes]], reply: Reply) -> int:
+    def _answer_all(self, requests: list[list[bytes]], reply: Reply) -> Started:
         for args in requests:
             self._context.count_rejected(args)
             self._replies.answer(reply)
-        return len(requests)
-
-    # -- ReplySink --------------------------------------------------------------------------
-
-    def resolve(self, first_slot: int, replies: Sequence[Reply]) -> None:
-        if first_slot <= self._queued_slot:  # only replies from the queue of writes concern WAIT
-            self.session.last_write_index = self._group.core.last_applied
-        self._fill(first_slot, replies)
-
-    def reject(self, first_slot: int, commands: list[list[bytes]]) -> None:
-        self._fill(first_slot, [self._refusal_of(args) for args in commands])
-
-    def time_out(self, first_slot: int, commands: list[list[bytes]]) -> None:
-        def error_for(args: list[bytes]) -> Error:
-            spec = self._context.table.find(args)
-            return self._refusal_of(args) if spec is not None and spec.route is READ else errors.UNKNOWN
-
-        self._fill(first_slot, list(map(error_for, commands)))
-
-    def _fill(self, first_slot: int, replies: Sequence[Reply]) -> None:
-        if not self.session.is_lost:
-            self.send(self._replies.resolve(first_slot, replies))
-            if self._queue.blocked_reason is ORDER and not self._replies.pending:
-                self._queue.resume()
-
-    def resolve_encoded(self, read: WaitingRead, data: bytes) -> bool:
-        queue = self._queue
-        count = len(read.requests)
-        self._calls[read.specs[0].name] += count
-        queue.waiting_since_ns = None
-        queue.blocked_reason = ORDER if self.session.is_output_full else None
-        self.send(self._replies.resolve_encoded(read.first_slot, count, data))
-        if tracker := self.session.tracker:
-            tracker.on_read()
-            self._context.tracked.close(tracker)
-        if queue.backlog or queue.unparsed or queue.parser.error is not None:
-            queue.resume()
-            return True
-        return False
-
-    def end_read(self, read: WaitingRead, run_count: int) -> None:
-        if self.session.tracker:
-            self.session.tracker.on_read()
-        for spec in islice(cycle(read.specs), run_count):
-            self._calls[spec.name] += 1
-        self._queue.waiting_since_ns = None
-        if left := read.requests[run_count:]:
-            self._replies.release(len(left))
-            self._queue.put_back(left)
-        self._was_cut = bool(left)
-
-    def reject_read(self, read: WaitingRead) -> None:
-        if self.session.is_lost:
-            return
-        queue = self._queue
-        reason = errors.EXPIRY_UNSETTLED if read.due_ms else errors.NOT_CONFIRMED
-        self._replies.release(len(read.requests))
-        queue.is_confirmed = False
-        if self._refuse_reads(read.specs, read.requests, reason):
-            queue.resume()
-        else:
-            queue.put_back(read.requests)
+        return len(requests), None

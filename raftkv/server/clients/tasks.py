@@ -6,8 +6,8 @@ A task is a generator that returns the reply, or raises CommandError:
         if (yield from task.read(lambda keyspace: List.available(keyspace, b"jobs"))):
             return (yield from task.write([b"lpop", b"jobs"]))
 
-It starts when all earlier requests of its client are answered, and holds the later ones. If the connection is
-closed, so is the generator.
+It starts when all earlier requests of its client are answered, and the client is blocked until it ends. If
+the connection is closed, so is the generator.
 """
 
 from __future__ import annotations
@@ -24,19 +24,21 @@ from raftkv.server.clients.access import check_rights
 from raftkv.server.clients.context import ServerContext
 from raftkv.server.clients.request_queue import RequestQueue
 from raftkv.server.clients.requests import size_of
-from raftkv.server.clients.waiting import NODE
+from raftkv.server.clients.router import ClusterTimer
+from raftkv.server.clients.waiting import FOR_TASK, Wait
 from raftkv.server.command_table import CommandSpec
+from raftkv.server.commands.admin.config import replicated_change
 from raftkv.server.executor.waiting_read import WaitingRead
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.slots import slot_of
 from raftkv.server.resp.replies import NO_SPACE, CommandError, Encoded, Error, Reply
 from raftkv.server.session.session import Session
 
-#: Each `yield` waits for a call of `Task.resume`, and gets its argument.
-Work = Generator[None, Any, Any]
+#: Each `yield` gives the reason why the client is blocked, and gets the argument of the next `Task.resume`.
+Work = Generator[Wait, Any, Any]
 
-#: The command of a `look`. It has no keys, so every node confirms it.
-_LOOK: Final = (CommandSpec(name=b"look", arity=1, flags=frozenset({"readonly"}), handler=lambda *_: None),)
+#: The command of `Task.read`. It has no keys, so every node confirms it.
+_READ: Final = (CommandSpec(name=b"read", arity=1, flags=frozenset({"readonly"}), handler=lambda *_: None),)
 
 
 class Task:
@@ -47,12 +49,20 @@ class Task:
         context: ServerContext,
         session: Session,
         queue: RequestQueue,
+        timer: ClusterTimer,
+        *,
         answer: Callable[[Reply], None],
+        on_step: Callable[[Wait | None], None],
     ) -> None:
+        """`on_step` gets what a resumed task waits for next, or None after `answer` got its reply."""
         self.context = context
         self.session = session
         self.request_queue = queue
+        self._timer = timer
         self._answer = answer
+        self._on_step = on_step
+        #: True during a blocking pop. Reading goes on then, or we would pop for a client that has left.
+        self.is_popping = False
         #: True while the task waits for the reply to a write.
         self.is_writing = False
         self._work: Work | None = None
@@ -60,31 +70,36 @@ class Task:
         self.requests: Sequence[tuple[CommandSpec, list[bytes]]] = ()
         self._acl_version = 0
 
-    def start(self, work: Work, requests: Sequence[tuple[CommandSpec, list[bytes]]]) -> None:
+    def start(
+        self, work: Work, requests: Sequence[tuple[CommandSpec, list[bytes]]], *, is_popping: bool = False
+    ) -> Wait | None:
+        """Run a task up to its first wait, and return that. None if the task has ended already."""
         self.requests = requests
+        self.is_popping = is_popping
         self._acl_version = self.session.user.acl_version
         self._work = work
-        self.request_queue.is_confirmed = False
-        if not self._advance(work, None):
-            self.request_queue.blocked_reason = NODE
+        return self._advance(work, None)
 
     def resume(self, value: Reply = None) -> None:
-        if self._work is not None and not self.session.is_lost and self._advance(self._work, value):
-            self.request_queue.resume()
+        """Run the task up to its next wait, and tell the client."""
+        if self._work is not None and not self.session.is_lost:
+            self._on_step(self._advance(self._work, value))
 
-    def _advance(self, work: Work, value: Reply) -> bool:
-        """Run up to the next wait. Return True if the task has ended."""
+    def _advance(self, work: Work, value: Reply) -> Wait | None:
         try:
-            work.send(value)
-            return False
+            return work.send(value)
         except StopIteration as end:
             self._answer(end.value)
         except CommandError as refused:
             self._answer(refused.reply)
         self._work = None
         self.requests = ()
-        self.request_queue.is_popping = False
-        return True
+        self.is_popping = False
+        return None
+
+    def narrow_to(self, spec: CommandSpec, args: list[bytes]) -> None:
+        """Check only the rights for this request from now on, because the earlier ones are done."""
+        self.requests = [(spec, args)]
 
     def end(self) -> None:
         """Cancel the task, because the connection is closed."""
@@ -93,6 +108,7 @@ class Task:
         self._work = None
         self.requests = ()
         self._answer = lambda _reply: None
+        self._on_step = lambda _wait: None
 
     def _check_rights(self) -> None:
         """Raise CommandError if the user has lost a right that the task needs."""
@@ -118,10 +134,10 @@ class Task:
 
         Raises CommandError if the result is an error.
         """
-        if self.request_queue.has_waited(self.context.config.leader_wait_ms):
+        if self._timer.has_waited(self.context.config.leader_wait_ms):
             raise CommandError(errors.NOT_CONFIRMED)
-        self.context.group.submit_read(WaitingRead(self, 0, _LOOK, [[]], look=read), False)
-        if type(result := (yield)) is Error:
+        self.context.group.submit_read(WaitingRead(self, 0, _READ, [[]], look=read), False)
+        if type(result := (yield FOR_TASK)) is Error:
             raise CommandError(result)
         self._check_rights()
         return result
@@ -133,9 +149,10 @@ class Task:
 
     def wait_for_leader(self) -> Work:
         context = self.context
-        queue = self.request_queue
-        while not (context.takes_writes(forwards=True) or queue.has_waited(context.config.leader_wait_ms)):
-            queue.begin_wait(NODE)
+        while not (
+            context.takes_writes(forwards=True) or self._timer.has_waited(context.config.leader_wait_ms)
+        ):
+            self._timer.start()
             yield from self.wait_for_tick()
 
     def submit(self, command: list[bytes], *, wait_ms_min: int = 0) -> Work:
@@ -147,10 +164,10 @@ class Task:
         size_bytes = size_of([command])
         if memory_of(command) > context.config.command_bytes_max:
             return errors.TOO_LARGE
-        while self.request_queue.must_wait_for_queue():
-            self.request_queue.begin_wait(NODE)
+        while self._timer.must_wait_for_queue():
+            self._timer.start()
             yield from self.wait_for_tick()
-            if self.request_queue.is_popping and self.session.has_ended:  # the element would be lost
+            if self.is_popping and self.session.has_ended:  # the element would be lost
                 return errors.NOT_TAKEN
         self._check_rights()
         if not context.takes_writes(forwards=True):
@@ -162,22 +179,32 @@ class Task:
         except ProposalDropped:
             return context.refusal()
         batch.extend_deadline(context.group.deadline_clock.now_ns + wait_ms_min * 1_000_000)
-        self.request_queue.waiting_since_ns = None
+        self._timer.reset()
         self.is_writing = True
-        reply = yield
+        reply = yield FOR_TASK
         self.is_writing = False
         return reply
 
+    def run_local(self, spec: CommandSpec, args: list[bytes]) -> Work:
+        """Run a LOCAL command. CONFIG SET first sends its replicated part through the log."""
+        if "changes_config" in spec.traits and (change := replicated_change(self.session, args)):
+            reply = yield from self.write(change)
+            if isinstance(reply, Error):
+                return reply
+        if "logs_in" in spec.traits:
+            self.context.unconfirmed_logins.add(self.session)
+        return self.context.run_local(spec, self.session, args)
+
     def wait_for_tick(self) -> Work:
         self.context.watch(self.session.client_id, lambda: True, self.resume)
-        yield
+        yield FOR_TASK
 
     # -- ReplySink --------------------------------------------------------------------------
 
     def resolve(self, _first_slot: int, replies: Sequence[Reply]) -> None:
         if self.is_writing:
-            self.session.last_write_index = self.context.group.core.last_applied
-        if replies:  # a look that has to be repeated has none
+            self.session.note_write(self.context.group.core.last_applied)
+        if replies:  # a read that has to be repeated has none
             self.resume(replies[0])
 
     def reject(self, _first_slot: int, _commands: list[list[bytes]]) -> None:
@@ -193,8 +220,8 @@ class Task:
     def end_read(self, _read: WaitingRead, _run_count: int) -> None:
         if self.session.tracker:
             self.session.tracker.on_read()
-        self.request_queue.waiting_since_ns = None
+        self._timer.reset()
 
     def reject_read(self, read: WaitingRead) -> None:
-        self.request_queue.stop_waiting()
+        self._timer.expire()
         self.resume(errors.EXPIRY_UNSETTLED if read.due_ms else errors.NOT_CONFIRMED)

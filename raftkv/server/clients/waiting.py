@@ -1,4 +1,4 @@
-"""Defines what a client's next request can wait for, and keeps track of those waits."""
+"""The reasons for which a client is blocked, and the waits of WAIT and CLIENT PAUSE."""
 
 from __future__ import annotations
 
@@ -32,6 +32,29 @@ class BlockedReason(Enum):
 ORDER: Final = BlockedReason.ORDER
 NODE: Final = BlockedReason.NODE
 BLOCKED: Final = BlockedReason.BLOCKED
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Wait:
+    """Tells a `Client` to block."""
+
+    reason: BlockedReason
+    #: The client resumes at the first tick at which this returns True. None if an event resumes it.
+    until: Callable[[], bool] | None = None
+
+
+#: Until the earlier requests are answered.
+FOR_REPLIES: Final = Wait(ORDER)
+#: Until the read that was just submitted is answered.
+FOR_READ: Final = Wait(ORDER)
+#: Until the client's `Task` ends.
+FOR_TASK: Final = Wait(NODE)
+#: Until a blocking command is served, times out or is unblocked.
+FOR_UNBLOCK: Final = Wait(BLOCKED)
+
+#: The result of starting a batch: how many requests were submitted or answered, and what the next one has
+#: to wait for, if anything.
+Started = tuple[int, Wait | None]
 
 
 @dataclass(slots=True)
@@ -155,7 +178,7 @@ class Pause:
         if self.end_ns <= now_ns:
             self.end_ns = 0
 
-    def holds(self, requests: Iterable[tuple[CommandSpec, list[bytes]]], keyspace: Keyspace) -> bool:
+    def blocks(self, requests: Iterable[tuple[CommandSpec, list[bytes]]], keyspace: Keyspace) -> bool:
         """True if one of the requests has to wait (redis processCommand, getCommandFlags)."""
         if not self.end_ns or self._is_of_all:
             return self.end_ns > 0
@@ -163,6 +186,6 @@ class Pause:
 
 
 def _counts_as_write(spec: CommandSpec, args: list[bytes], keyspace: Keyspace) -> bool:
-    if spec.name in (b"eval", b"evalsha", b"fcall"):
+    if "declares_writes" in spec.traits:
         return not declares_no_writes(spec, args, keyspace)
     return "write" in spec.flags or "may_replicate" in spec.flags

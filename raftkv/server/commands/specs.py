@@ -6,7 +6,7 @@ client first asks for it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from raftkv.server.command_table import NO_KEYS, BulkHandler, CommandSpec, Handler, KeySpec
+from raftkv.server.command_table import NO_KEYS, BulkHandler, CommandSpec, Handler, KeySpec, Trait
 from raftkv.server.resp.replies import Error, Reply, Simple
 from raftkv.server.session.session import Session
 
@@ -109,6 +109,7 @@ def row(
     bulk_handler: BulkHandler | None = None,
     cluster_refusal: Callable[[list[bytes]], Error | None] | None = None,
     has_secrets: bool = False,
+    traits: Iterable[Trait] = (),
 ) -> CommandSpec:
     """Return the row of a command, or of a subcommand (`client|id`). Flags and categories are words.
 
@@ -127,6 +128,7 @@ def row(
         name=name.encode(),
         arity=arity,
         flags=words,
+        traits=frozenset(traits),
         keys=keys,
         handler=handler,
         bulk_handler=bulk_handler,

@@ -77,14 +77,14 @@ class Caller(asyncio.Transport):
     async def log_in(self, credentials: tuple[bytes, bytes] | None) -> None:
         """Log in with a name and a password, or without any. Raises HttpRefusal."""
         # Every user may run HELLO. It is answered once the node knows whether a password is needed.
-        self._connection.client.ignores_pause = True
+        self._connection.client.set_ignores_pause(True)
         try:
             await self.call(b"hello", b"2", *((b"auth", *credentials) if credentials else ()))
         except HttpRefusal as refusal:
             if str(refusal).startswith("NOAUTH"):
                 raise HttpRefusal("NOAUTH send a user and its password with Basic authentication") from None
             raise
-        self._connection.client.ignores_pause = False
+        self._connection.client.set_ignores_pause(False)
         self.hold(0)
 
     def check(self, *args: bytes) -> None:

@@ -23,7 +23,7 @@ from functools import partial
 from typing import Any, Final
 
 from raftkv.engine.group.clock import Clock
-from raftkv.server.command_table import WAITS, Awaited, CommandSpec, CommandTable, LateReply, Sliced
+from raftkv.server.command_table import Awaited, CommandSpec, CommandTable, LateReply, Sliced
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.resp.replies import NULL_ARRAY, CommandError, Error, Reply
 from raftkv.server.session.session import Session
@@ -149,7 +149,7 @@ class Stopwatch:
             return
         session = owner if isinstance(owner, Session) else None
         # If CONFIG SET is refused, the name of a secret setting may be mistyped.
-        sets_password = spec.name == b"config|set" and (
+        sets_password = "changes_config" in spec.traits and (
             is_refused or any(arg.lower().endswith(_SECRET_ENDINGS) for arg in args)
         )
         self._monitors.slowlog.note(
@@ -167,4 +167,4 @@ def _goes_on_waiting(spec: CommandSpec, args: list[bytes], reply: object) -> boo
         return reply is NULL_ARRAY and b"block" in map(bytes.lower, args)
     if "blocking" in spec.flags:
         return reply is NULL_ARRAY or reply is None
-    return spec.name in WAITS and type(reply) is Awaited
+    return "waits" in spec.traits and type(reply) is Awaited

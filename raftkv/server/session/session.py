@@ -11,6 +11,7 @@ from enum import Enum
 from typing import Final, Protocol
 
 from raftkv.engine.engine import Engine
+from raftkv.engine.group.batch import ARG_MEMORY_BYTES
 from raftkv.engine.status import NodeStatus
 from raftkv.server.acl.permissions import DEFAULT_USER, User
 from raftkv.server.acl.users import Users
@@ -198,6 +199,11 @@ class Queued:
         self.args_count += len(args)
         self.may_write = self.may_write or spec.may_write
 
+    @property
+    def memory_bytes(self) -> int:
+        """Memory of the requests, as `command_bytes_max` counts it."""
+        return self.size_bytes + ARG_MEMORY_BYTES * self.args_count
+
 
 @dataclass(slots=True, eq=False)
 class Session:
@@ -322,6 +328,10 @@ class Session:
         """Memory of the queued requests and the watched keys."""
         queued_bytes = self.queued.size_bytes + 200 * len(self.queued.requests) if self.queued else 0
         return queued_bytes + (self.watch.size_bytes if self.watch else 0)
+
+    def note_write(self, index: int) -> None:
+        """Remember the log index of a write that was answered, for WAIT."""
+        self.last_write_index = index
 
     def end_transaction(self) -> None:
         """Forget the queued requests and the watched keys."""

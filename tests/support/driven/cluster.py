@@ -94,7 +94,7 @@ class Client:
             or connection.replies.buffered_bytes
             or connection.request_queue.backlog
             or connection.replies.answers
-            or connection.request_queue.blocked_reason
+            or connection.client.blocked_reason
         )
 
 

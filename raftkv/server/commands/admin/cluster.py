@@ -311,7 +311,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         row("cluster|myshardid", 2, on_myshardid, "stale"),
         row("cluster|keyslot", 3, lambda _, args: slot_of(args[2]), "stale"),
         row("cluster|countkeysinslot", 3, on_countkeysinslot, "stale"),
-        row("cluster|getkeysinslot", 4, on_getkeysinslot, "stale"),
+        row("cluster|getkeysinslot", 4, on_getkeysinslot, "stale", traits=["lists_keys"]),
         row("cluster|replicas", 3, on_replicas, "admin stale"),
         row("cluster|slaves", 3, on_replicas, "admin stale"),
         row("cluster|links", 2, on_links, "stale"),

@@ -89,7 +89,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
     container(
         "config",
         row("config|get", -3, on_get, "admin noscript loading stale"),
-        row("config|set", -4, on_set, "admin noscript loading stale"),
+        row("config|set", -4, on_set, "admin noscript loading stale", traits=["changes_config"]),
         row("config|resetstat", 2, on_resetstat, "admin noscript loading stale"),
         row("config|rewrite", 2, on_rewrite, "admin noscript loading stale"),
     ),

@@ -25,12 +25,6 @@ from raftkv.server.session.session import SentinelView, Session
 from raftkv.server.session.subscriptions import CHANNEL, PATTERN, TopicKind
 from raftkv.server.status import master_of, member_name
 
-#: The commands that name the master. They wait for the end of an election.
-NEED_MASTER: Final = frozenset(
-    b"sentinel|" + word
-    for word in b"get-master-addr-by-name get-primary-addr-by-name master primary masters primaries".split()
-)
-
 #: The commands, and the subcommands of CLIENT, that are the same as on the data ports.
 _SHARED: Final = (b"ping", b"hello", b"auth", b"quit", b"unsubscribe", b"punsubscribe")
 _SHARED_OF_CLIENT: Final = (b"id", b"setname", b"getname", b"setinfo", b"info")
@@ -269,12 +263,12 @@ def build_sentinel_table() -> CommandTable:
     """Return the commands of the Sentinel port. All are LOCAL."""
     sentinel = container(
         "sentinel",
-        row("sentinel|get-master-addr-by-name", 3, on_get_master_addr),
-        row("sentinel|get-primary-addr-by-name", 3, on_get_master_addr),
-        row("sentinel|master", 3, on_master),
-        row("sentinel|primary", 3, on_master),
-        row("sentinel|masters", 2, on_masters),
-        row("sentinel|primaries", 2, on_masters),
+        row("sentinel|get-master-addr-by-name", 3, on_get_master_addr, traits=["needs_master"]),
+        row("sentinel|get-primary-addr-by-name", 3, on_get_master_addr, traits=["needs_master"]),
+        row("sentinel|master", 3, on_master, traits=["needs_master"]),
+        row("sentinel|primary", 3, on_master, traits=["needs_master"]),
+        row("sentinel|masters", 2, on_masters, traits=["needs_master"]),
+        row("sentinel|primaries", 2, on_masters, traits=["needs_master"]),
         row("sentinel|replicas", 3, on_replicas),
         row("sentinel|slaves", 3, on_replicas),
         row("sentinel|sentinels", 3, on_sentinels),
@@ -295,9 +289,9 @@ def build_sentinel_table() -> CommandTable:
     return CommandTable(
         (
             replace(sentinel, subcommands={**sentinel.subcommands, b"help": help_row}),
-            row("subscribe", -2, partial(on_subscribe, CHANNEL), "pubsub"),
-            row("psubscribe", -2, partial(on_subscribe, PATTERN), "pubsub"),
-            row("publish", 3, partial(_answer, _NO_PUBLISHING)),
+            row("subscribe", -2, partial(on_subscribe, CHANNEL), "pubsub", traits=["while_subscribed"]),
+            row("psubscribe", -2, partial(on_subscribe, PATTERN), "pubsub", traits=["while_subscribed"]),
+            row("publish", 3, partial(_answer, _NO_PUBLISHING), traits=["publishes"]),
             row("role", 1, on_role),
             row("info", -1, on_info),
             container("client", *[client_row.subcommands[word] for word in _SHARED_OF_CLIENT]),

@@ -118,8 +118,8 @@ def on_trackinginfo(session: Session, _args: list[bytes]) -> Reply:
 
 
 CACHING_ROWS: tuple[CommandSpec, ...] = (
-    row("client|tracking", -3, on_tracking, "noscript loading stale", "connection"),
-    row("client|caching", 3, on_caching, "noscript loading stale", "connection"),
+    row("client|tracking", -3, on_tracking, "noscript loading stale", "connection", traits=["sets_tracking"]),
+    row("client|caching", 3, on_caching, "noscript loading stale", "connection", traits=["sets_caching"]),
     row("client|trackinginfo", 2, on_trackinginfo, "noscript loading stale", "connection"),
     row("client|getredir", 2, on_getredir, "noscript loading stale", "connection"),
 )

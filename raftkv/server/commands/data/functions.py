@@ -223,7 +223,9 @@ def on_restore(host: FunctionHost, args: list[bytes]) -> Reply:
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    script_command("fcall", -3, partial(on_fcall, False), EVAL_FLAGS, WRITTEN_KEYS),
+    script_command(
+        "fcall", -3, partial(on_fcall, False), EVAL_FLAGS, WRITTEN_KEYS, traits=["declares_writes"]
+    ),
     script_command("fcall_ro", -3, partial(on_fcall, True), f"readonly {EVAL_FLAGS}", READ_KEYS),
     container(
         "function",

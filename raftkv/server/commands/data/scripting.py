@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
 from typing import Final, Protocol
 
-from raftkv.server.command_table import NO_KEYS, CommandSpec, Handler, KeySpec, integer_of
+from raftkv.server.command_table import NO_KEYS, CommandSpec, Handler, KeySpec, Trait, integer_of
 from raftkv.server.commands.specs import container, row
 from raftkv.server.resp.replies import OK, Error, Reply
 
@@ -58,13 +59,19 @@ def on_flush(host: ScriptHost, args: list[bytes]) -> Reply:
 
 
 def script_command(
-    name: str, arity: int, handler: Handler, flags: str, keys: KeySpec = NO_KEYS
+    name: str,
+    arity: int,
+    handler: Handler,
+    flags: str,
+    keys: KeySpec = NO_KEYS,
+    *,
+    traits: Iterable[Trait] = (),
 ) -> CommandSpec:
     """Return the row of a command with the route SCRIPT."""
     words = frozenset({"noscript", *flags.split()})
     categories = words & {"write"} | {"slow", "scripting"}
     spec = CommandSpec(name=name.encode(), arity=arity, handler=handler, flags=words, keys=keys)
-    return replace(spec, runs_scripts=True, acl_categories=categories)
+    return replace(spec, runs_scripts=True, acl_categories=categories, traits=frozenset(traits))
 
 
 EVAL_FLAGS: Final = "stale skip_monitor no_mandatory_keys movablekeys"
@@ -75,8 +82,12 @@ NOT_BUSY: Final = Error("NOTBUSY No scripts in execution right now.")
 _NO_DEBUGGER: Final = Error("ERR SCRIPT DEBUG is not supported: a paused script would block all writes")
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    script_command("eval", -3, partial(on_eval, True, False), EVAL_FLAGS, WRITTEN_KEYS),
-    script_command("evalsha", -3, partial(on_eval, False, False), EVAL_FLAGS, WRITTEN_KEYS),
+    script_command(
+        "eval", -3, partial(on_eval, True, False), EVAL_FLAGS, WRITTEN_KEYS, traits=["declares_writes"]
+    ),
+    script_command(
+        "evalsha", -3, partial(on_eval, False, False), EVAL_FLAGS, WRITTEN_KEYS, traits=["declares_writes"]
+    ),
     script_command("eval_ro", -3, partial(on_eval, True, True), f"readonly {EVAL_FLAGS}", READ_KEYS),
     script_command("evalsha_ro", -3, partial(on_eval, False, True), f"readonly {EVAL_FLAGS}", READ_KEYS),
     container(

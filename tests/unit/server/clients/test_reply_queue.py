@@ -17,11 +17,11 @@ def test_nothing_is_taken_before_the_first_reply_is_known() -> None:
     """A reply never overtakes an earlier one."""
     pipeline = ReplyQueue(Session(1, FakeNode()), lambda _: None)
     first, second = pipeline.reserve(), pipeline.reserve()
-    pipeline.fill_run(second, [b"b"])
+    pipeline.fill(second, [b"b"])
     assert pipeline.take() is None
     assert pipeline.pending == 2
     assert pipeline.buffered_bytes == 1
-    pipeline.fill_run(first, [b"a"])
+    pipeline.fill(first, [b"a"])
     assert pipeline.pending == 0
     assert pipeline.buffered_bytes == 2
     assert pipeline.take() == b"ab"
@@ -33,10 +33,10 @@ def test_a_run_is_filled_in_one_piece_or_in_several() -> None:
     """The replies of a batch arrive together, but one may be delayed."""
     pipeline = ReplyQueue(Session(1, FakeNode()), lambda _: None)
     first = pipeline.reserve(4)
-    pipeline.fill_run(first + 3, [b"d"])
-    pipeline.fill_run(first, [b"a", b"b"])
+    pipeline.fill(first + 3, [b"d"])
+    pipeline.fill(first, [b"a", b"b"])
     assert pipeline.take() == b"ab"
-    pipeline.fill_run(first + 2, [b"c"])
+    pipeline.fill(first + 2, [b"c"])
     assert pipeline.take() == b"cd"
 
 
@@ -44,10 +44,10 @@ def test_an_empty_run_changes_nothing() -> None:
     """It must not hide the run that really begins at this slot."""
     pipeline = ReplyQueue(Session(1, FakeNode()), lambda _: None)
     first = pipeline.reserve(2)
-    pipeline.fill_run(first + 1, [])
-    pipeline.fill_run(first + 1, [b"b"])
-    pipeline.fill_run(first, [])
-    pipeline.fill_run(first, [b"a"])
+    pipeline.fill(first + 1, [])
+    pipeline.fill(first + 1, [b"b"])
+    pipeline.fill(first, [])
+    pipeline.fill(first, [b"a"])
     assert pipeline.take() == b"ab"
 
 
@@ -55,14 +55,14 @@ def test_a_slot_gets_one_reply() -> None:
     """A second one would shift all later replies."""
     pipeline = ReplyQueue(Session(1, FakeNode()), lambda _: None)
     pipeline.reserve(3)
-    pipeline.fill_run(0, [b"a"])
+    pipeline.fill(0, [b"a"])
     with pytest.raises(AssertionError, match="already sent"):
-        pipeline.fill_run(0, [b"a"])
-    pipeline.fill_run(2, [b"c"])
+        pipeline.fill(0, [b"a"])
+    pipeline.fill(2, [b"c"])
     with pytest.raises(AssertionError, match="second"):
-        pipeline.fill_run(2, [b"c"])
+        pipeline.fill(2, [b"c"])
     with pytest.raises(AssertionError, match="not reserved"):
-        pipeline.fill_run(3, [b"d"])
+        pipeline.fill(3, [b"d"])
 
 
 @given(st.lists(st.integers(1, 4), min_size=1, max_size=30), st.randoms(use_true_random=False), st.data())
@@ -76,7 +76,7 @@ def test_whatever_order_replies_come_in_they_leave_in_order(
     taken = b""
     for first, size in runs:
         replies = [b"%d," % slot for slot in range(first, first + size)]
-        pipeline.fill_run(first, replies)
+        pipeline.fill(first, replies)
         if data.draw(st.booleans()):
             taken += pipeline.take() or b""
     taken += pipeline.take() or b""
