@@ -539,7 +539,7 @@ def test_all_requests_are_answered_in_order_however_a_client_sends_and_takes(
                 size = source.randint(1, sent_max)
                 client.send_bytes(bytes(unsent[:size]))
                 del unsent[:size]
-            elif socket.is_reading() and not client.connection.session.has_ended:
+            elif socket.is_reading() and not client.connection.state.has_ended:
                 client.end()
             if source.random() < 0.5:
                 cluster.turn()

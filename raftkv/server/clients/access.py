@@ -90,7 +90,7 @@ def is_too_early(session: Session, spec: CommandSpec) -> bool:
 class UnconfirmedLogins:
     """Tracks the logins that this node checked without catching up first. They may have used old passwords.
 
-    Such a login is in doubt until the node has applied every entry that was committed before the login. If
+    Such a login is unconfirmed until the node has applied every entry that was committed before the login. If
     the client's user changes in that time, `adopt_users` has the client disconnected.
 
     `Group.is_current` is not enough: it stays true when a follower that has caught up falls behind again.
@@ -98,32 +98,40 @@ class UnconfirmedLogins:
 
     def __init__(self, group: Group) -> None:
         self._group = group
-        #: Doubts are numbered from 1 to `_count`. Those up to `_cleared_count` are cleared. The pending call
-        #: of `_clear` will clear those up to `_asked_count`. If these two are equal, no call is pending.
-        self._count = self._asked_count = self._cleared_count = 0
+        #: True while a call of `_confirm` is pending.
+        self._is_catching_up = False
+        #: Ids of the clients whose logins that call will confirm, and of those that have logged in since.
+        self._asked: set[int] = set()
+        self._newer: set[int] = set()
 
     def __contains__(self, session: Session) -> bool:
-        return session.unconfirmed_login_number > self._cleared_count
+        return session.client_id in self._asked or session.client_id in self._newer
 
     def add(self, session: Session) -> None:
-        """Put a client's login in doubt, unless this node serves as the leader."""
+        """Count a client's login as unconfirmed, unless this node serves as the leader."""
         if not self._group.is_serving:
-            session.unconfirmed_login_number = self._count = self._count + 1
-            if self._asked_count == self._cleared_count:
-                self._clear()
+            self._newer.add(session.client_id)
+            if not self._is_catching_up:
+                self._confirm()
 
-    def _clear(self) -> None:
-        """Clear the doubts for which this node has caught up, and begin to catch up for newer ones."""
-        self._cleared_count = self._asked_count
-        self._asked_count = self._count
-        if self._asked_count > self._cleared_count:
-            self._group.reads.when_caught_up(self._clear)
+    def forget(self, client_id: int) -> None:
+        """Forget a client that has disconnected."""
+        self._asked.discard(client_id)
+        self._newer.discard(client_id)
+
+    def _confirm(self) -> None:
+        """Confirm the logins for which this node has caught up, and begin to catch up for newer ones."""
+        self._asked = self._newer
+        self._newer = set()
+        self._is_catching_up = bool(self._asked)
+        if self._is_catching_up:
+            self._group.reads.when_caught_up(self._confirm)
             self._group.wake()
 
 
 def adopt_users(sessions: list[Session], group: Group, unconfirmed_logins: UnconfirmedLogins) -> set[Session]:
     """Replace each session's user by its current version. Return the sessions that have to be closed."""
-    doomed = set()
+    to_close = set()
     changed = set()
     end_ns = group.clock.now_ns() + _CHECKS_NS_MAX
     for session in sessions:
@@ -138,16 +146,16 @@ def adopt_users(sessions: list[Session], group: Group, unconfirmed_logins: Uncon
             continue
         # A node that is catching up may have accepted a login that was revoked long ago.
         if user is None or not group.is_current or session in unconfirmed_logins:
-            doomed.add(session)
+            to_close.add(session)
         elif user.is_restricted and user.acl_version != old.acl_version:
             changed.add(session)
             if (session.is_subscribed and group.clock.now_ns() > end_ns) or hears_too_much(session):
-                doomed.add(session)
+                to_close.add(session)
     for read in group.reads.waiting():
         session = read.sink.session
         if session in changed and read.look is None:  # a `Task` checks its own rights
             for spec, args in zip(cycle(read.specs), read.requests):
                 if group.clock.now_ns() > end_ns or not session.user.allows(spec, args):
-                    doomed.add(session)
+                    to_close.add(session)
                     break
-    return doomed
+    return to_close

@@ -65,8 +65,10 @@ class Audit:
                 break
         user = _text(session.user.name)
         command = _text(shown)
-        text = f"user {user} at {session.address} {'queued' if session.queued else 'sent'} {command}"
-        fields = {"event": "admin", "client": session.address, "user": user, "command": command}
+        text = (
+            f"user {user} at {session.connection.address} {'queued' if session.queued else 'sent'} {command}"
+        )
+        fields = {"event": "admin", "client": session.connection.address, "user": user, "command": command}
         self._commands.warn(spec.name.decode(), text, logging.INFO, extra=fields)
 
 

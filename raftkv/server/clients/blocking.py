@@ -108,15 +108,15 @@ def _wait(
         context.blocked_keys.redirectable.add(session.client_id)
     try:
         while True:
-            if ending is None and not session.has_ended:
+            if ending is None and not session.connection.has_ended:
                 yield from client.sleep()
             task.redirect(keys[0], is_write=is_write)
             if type(ending) is Error:
                 return ending
-            is_last = ending is not None and not session.has_ended
+            is_last = ending is not None and not session.connection.has_ended
             if is_last and not (yield from task.read(partial(_may_succeed, wanted))):
                 return NULL_ARRAY  # confirmed: a node that is cut off must not report an empty queue
-            if session.has_ended:
+            if session.connection.has_ended:
                 return _GONE
             if is_last and is_write:
                 yield from task.wait_for_leader()
@@ -154,7 +154,7 @@ def _try_write(task: Task, args: list[bytes]) -> Work:
     context = task.context
     session = task.session
     patience_ms = context.config.request_timeout_ms // 2
-    while not session.has_ended:
+    while not session.connection.has_ended:
         deadline_ms = max(context.group.now_ms(), context.executor.log_time_ms) + patience_ms
         attempt = Transaction([Call(session.db, args)], deadline_ms=deadline_ms)
         reply = yield from task.submit(attempt.command(), wait_ms_min=patience_ms)

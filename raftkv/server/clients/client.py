@@ -86,6 +86,7 @@ class Client:
         """`write` gets encoded replies, or None if something else changed: see `Connection.write`."""
         self._context = context
         self.session = session
+        self._connection = session.connection
         self._write = write
         self._pause = context.pause
         self._calls = context.calls
@@ -129,7 +130,7 @@ class Client:
         may_be_revoked = self.session.is_authenticated and self._context.node.users.by_name
         if not self._can_catch_up():
             self._context.unconfirmed_logins.add(self.session)
-        elif may_be_revoked or self.session.certified_name:
+        elif may_be_revoked or self._connection.certified_name:
             wait = self._task.start(self._log_in_caught_up(), ())
             if wait is not None:
                 self._block(wait)
@@ -160,25 +161,19 @@ class Client:
             return False
         return was_quick
 
-    def set_output_full(self, is_full: bool) -> None:
+    def on_output_changed(self) -> None:
         """Start no more requests while the client does not take its replies, and resume when it does."""
-        self.session.is_output_full = is_full
         self.is_confirmed = False
-        if not is_full:
+        if not self._connection.is_output_full:
             if self.blocked_reason is ORDER and not self.replies.pending:
                 self.resume()
         elif self.blocked_reason is None:
             self.request_queue.recount(0)
             self._block(FOR_REPLIES)
 
-    def end_input(self) -> None:
-        """Note that the client sends nothing more, and unblock it if a command such as WAIT blocks."""
-        self.session.has_ended = True
-        self._context.awaited.unblock(self.session.client_id)
-
     def end(self) -> None:
         """Drop all pending requests, because the connection is closed."""
-        self.session.is_lost = self.session.is_closing = True
+        self.session.close()
         if (queued := self.session.queued) and queued.args_count > FEW_ARGS_MAX:
             # Freeing hundreds of long transactions at once would stall the node.
             # Use the negative id, because `ServerContext.forget` drops the client's own.
@@ -198,11 +193,6 @@ class Client:
         self._lookup.update()
         if self._lookup.take_lock_change():
             self.request_queue.change_parser(is_locked=self._lookup.is_locked)
-
-    def end_loading(self) -> None:
-        """Serve a client that has connected while the node was unavailable."""
-        self.session.is_loading = False
-        self._lookup.update()
 
     def set_ignores_pause(self, ignores_pause: bool) -> None:
         """Exempt the client from CLIENT PAUSE, or end that. HTTP must log in for metrics and status."""
@@ -264,7 +254,7 @@ class Client:
         """Unblock the client and run its backlog."""
         if self.session.tracker and not self.replies.pending:
             self._context.tracked.close(self.session.tracker)
-        self.blocked_reason = ORDER if self.session.is_output_full else None
+        self.blocked_reason = ORDER if self._connection.is_output_full else None
         self._run_backlog()
         self._send()
 
@@ -289,7 +279,7 @@ class Client:
                     self._timer.reset()
                 if queue.parser.error is not None:
                     self.replies.answers.append(Error(str(queue.parser.error)))  # redis setProtocolError
-                    self.session.is_closing = True
+                    self.session.close()
                     self._send()
                 break
             if self._context.is_overdue() and not is_exempt:
@@ -509,7 +499,7 @@ class Client:
         self._fill(first_slot, list(map(error_for, commands)))
 
     def _fill(self, first_slot: int, replies: Sequence[Reply]) -> None:
-        if not self.session.is_lost:
+        if not self._connection.is_lost:
             self._write(self.replies.resolve(first_slot, replies))
             if self.blocked_reason is ORDER and not self.replies.pending:
                 self.resume()
@@ -519,7 +509,7 @@ class Client:
         self._calls[read.specs[0].name] += count
         if self._timer.since_ns is not None:
             self._timer.reset()
-        self.blocked_reason = ORDER if self.session.is_output_full else None
+        self.blocked_reason = ORDER if self._connection.is_output_full else None
         self._write(self.replies.resolve_encoded(read.first_slot, count, data))
         if tracker := self.session.tracker:
             tracker.on_read()
@@ -543,7 +533,7 @@ class Client:
         self.was_read_cut = bool(left)
 
     def reject_read(self, read: WaitingRead) -> None:
-        if self.session.is_lost:
+        if self._connection.is_lost:
             return
         reason = errors.EXPIRY_UNSETTLED if read.due_ms else errors.NOT_CONFIRMED
         self.replies.release(len(read.requests))
@@ -583,10 +573,10 @@ class Client:
         if "logs_in" in spec.traits and not self._can_catch_up():
             self._context.unconfirmed_logins.add(session)
         outcome = self._context.run_local(spec, session, args)
-        self._adopt_session()
+        self.adopt_session()
         if isinstance(outcome, Awaited):
             reply = outcome.poll and outcome.poll()
-            if reply is None and session.has_ended:
+            if reply is None and session.connection.has_ended:
                 reply = outcome.at_last()
             if reply is None:
                 self._context.awaited.add(session.client_id, outcome, partial(self._unblock, spec, args))
@@ -645,21 +635,21 @@ class Client:
         self.adopt_user()
         return reply
 
-    def _adopt_session(self) -> None:
-        """Act on what LOCAL commands have changed in the session."""
+    def adopt_session(self) -> None:
+        """Act on changes of the session."""
         self._lookup.update()
         if self.session.reply_change is not None:
             self.replies.change_mode(self.session.reply_change)
             self.session.reply_change = None
 
     def _end_task(self, reply: Reply) -> None:
-        self._adopt_session()
+        self.adopt_session()
         self.replies.answer(reply)
 
     def _unblock(self, spec: CommandSpec, args: list[bytes], reply: Reply) -> None:
         """Answer the blocking command, and resume."""
         if "waits" in spec.traits:
             self._context.note_unblocked(self.session, args)
-        if not self.session.is_lost:
+        if not self._connection.is_lost:
             self.replies.answers.append(reply)
             self.resume()

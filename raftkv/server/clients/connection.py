@@ -24,7 +24,7 @@ from raftkv.server.clients.client import Client
 from raftkv.server.clients.context import ServerContext
 from raftkv.server.clients.waiting import BLOCKED
 from raftkv.server.session.auth import log_out
-from raftkv.server.session.session import SentinelView, Session
+from raftkv.server.session.session import ConnectionState, SentinelView, Session
 
 log = logging.getLogger(__name__)
 
@@ -48,7 +48,7 @@ _PIPELINE_SLOW_BYTES: Final = 128 << 20
 _DEADLOCK_S: Final = 60
 #: While the socket's buffer is full, short replies are joined into writes of up to this size. uvloop needs
 #: about 800 bytes for each queued write, twenty times the size of an invalidation, and no limit counts them.
-_GATHERED_BYTES_MAX: Final = 8 << 10
+_COALESCED_BYTES_MAX: Final = 8 << 10
 #: Minimum of every output limit. Redis does not count this much (PROTO_REPLY_CHUNK_BYTES).
 _OUTPUT_BYTES_MIN: Final = 16 << 10
 #: Output limits of subscribers, unless the settings are stricter: hard, soft, and the time for the soft one.
@@ -79,9 +79,11 @@ class Connection(asyncio.Protocol):
         `on_overdue` is called when input arrives while the tick is overdue; see `_CLOCK_CHECK_BYTES`.
         """
         self.client_id = client_id
+        self.state = ConnectionState()
         self.session = Session(
             client_id,
             context.node,
+            self.state,
             is_standalone=is_standalone,
             sentinel=sentinel,
             hides_outages=hides_outages,
@@ -96,19 +98,20 @@ class Connection(asyncio.Protocol):
         self._on_buffered = on_buffered
         self._on_overdue = on_overdue
         self._transport: asyncio.Transport | None = None
-        self.is_reading_paused = self.is_slow = False
+        self.is_reading_paused = False
+        self.is_slow = False
         #: True until the first reply after a login. It stays False after RESET, for the replies before.
         self._is_anonymous = True
         #: True if reading is paused until the next tick, whatever the buffers hold.
         self.awaits_tick = False
         #: True from the detection of a long pipeline until the client has read most of its replies.
         self._has_long_pipeline = False
-        #: True from `pause_writing` to `resume_writing`. Only then are short replies gathered.
+        #: True from `pause_writing` to `resume_writing`. Only then are short replies coalesced.
         self._is_backed_up = False
         #: True while `resume_writing` runs.
         self._is_resuming = False
         #: Replies that the transport has not been given yet. They follow all bytes in its buffer.
-        self._gathered = bytearray()
+        self._coalesced = bytearray()
         #: Value of `input_bytes` at which the input buffers are checked next.
         self._next_check_bytes = _CHECK_BYTES
         self.active_ns = context.tick_ns
@@ -120,27 +123,28 @@ class Connection(asyncio.Protocol):
         #: `ReplyQueue.waiting_bytes` at the last check.
         self._checked_bytes = 0
         #: Total number of bytes received and written.
-        self.input_bytes = self._output_bytes = 0
+        self.input_bytes = 0
+        self._output_bytes = 0
 
     # -- the socket -------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's don't inherit from asyncio's
         self._update_flow()
-        self.session.address = end_address(transport, "peername")
-        self.session.local_address = end_address(transport, "sockname")
+        self.state.address = end_address(transport, "peername")
+        self.state.local_address = end_address(transport, "sockname")
         if (socket := transport.get_extra_info("socket")) is not None:
-            self.session.file_descriptor = socket.fileno()
-        self.session.created_ms = self._context.clock.wall_ms()
+            self.state.file_descriptor = socket.fileno()
+        self.state.created_ms = self._context.clock.wall_ms()
         if self._context.config.tcp_keepalive_s:
             probe_when_silent(transport, after_s=self._context.config.tcp_keepalive_s)
         if (tls := transport.get_extra_info("ssl_object")) is not None:
             certificate = tls.getpeercert()
-            self.session.is_tls = True
-            self.session.has_certificate = bool(certificate)
+            self.state.is_tls = True
+            self.state.has_certificate = bool(certificate)
             if certificate and self._context.config.tls_auth_clients_user == "CN":
-                self.session.certified_name = common_name(certificate).encode() or None
-        self.session.is_loading = self.session.hides_outages and self._context.is_unavailable
+                self.state.certified_name = common_name(certificate).encode() or None
+        self.state.is_loading = self.session.hides_outages and self._context.is_unavailable
         log_out(self.session)  # again: the address matters, and the default user may have changed since
         self.client.adopt_user()
         if not self._on_made(self):
@@ -153,6 +157,7 @@ class Connection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         del exc
         self._transport = None
+        self.state.is_lost = True
         self.client.end()
         self._on_lost(self)
 
@@ -169,6 +174,11 @@ class Connection(asyncio.Protocol):
             return  # the total has not passed another multiple
         if context.is_overdue():
             self._on_overdue()
+
+    def end_loading(self) -> None:
+        """Serve a client that has connected while the node was unavailable."""
+        self.state.is_loading = False
+        self.client.adopt_session()
 
     def adopt_limits(self) -> None:
         """Apply changed limits."""
@@ -191,10 +201,14 @@ class Connection(asyncio.Protocol):
         high = self._slow_bytes()
         if not self.is_slow and transport.get_write_buffer_size() > high:
             self.is_slow = True
-            self.client.set_output_full(True)
+            self._set_output_full(True)
             self.throttle()
         high = high if self.is_slow else 0
         transport.set_write_buffer_limits(high=high, low=high // 4)
+
+    def _set_output_full(self, is_full: bool) -> None:
+        self.state.is_output_full = is_full
+        self.client.on_output_changed()
 
     def _slow_bytes(self) -> int:
         """Return the size of unsent replies above which the client is slow."""
@@ -211,9 +225,14 @@ class Connection(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         """Return True, which keeps the connection open, if the client is still to receive replies."""
-        self.client.end_input()
-        self._write_gathered()
+        self._end_input()
+        self._write_coalesced()
         return not self.client.is_idle
+
+    def _end_input(self) -> None:
+        """Note that the client sends nothing more, and unblock it if a command such as WAIT blocks."""
+        self.state.has_ended = True
+        self._context.awaited.unblock(self.client_id)
 
     def pause_writing(self) -> None:
         self._is_backed_up = True
@@ -222,7 +241,8 @@ class Connection(asyncio.Protocol):
             self._check_output(self._transport)
 
     def resume_writing(self) -> None:
-        self._is_backed_up = self._has_long_pipeline = False
+        self._is_backed_up = False
+        self._has_long_pipeline = False
         self._above_since_ns = None
         self._is_resuming = True
         try:
@@ -235,10 +255,10 @@ class Connection(asyncio.Protocol):
         was_slow = self.is_slow
         self.is_slow = False
         try:
-            self._write_gathered()
+            self._write_coalesced()
             self._update_flow()
             if was_slow and not self.is_slow:
-                self.client.set_output_full(False)
+                self._set_output_full(False)
         except Exception:
             self._is_resuming = False
             self.kill()  # the event loop only logs the error, so the client would wait forever
@@ -247,13 +267,13 @@ class Connection(asyncio.Protocol):
 
     def close(self) -> None:
         """Close the connection after sending what was written so far."""
-        self._write_gathered()
+        self._write_coalesced()
         self._close_transport()
 
     def hang_up(self) -> None:
         """Like `close`, and run and answer no more requests."""
         self.replies.cut_at(0)
-        self.client.end_input()  # closing can take time, in which no pop may take an element
+        self._end_input()  # closing can take time, in which no pop may take an element
         self.close()
 
     def _close_transport(self) -> None:
@@ -261,7 +281,7 @@ class Connection(asyncio.Protocol):
             return
         if self._is_resuming:  # asyncio would call `connection_lost` twice, and log an error
             self._context.defer(self.client_id, self._close_transport)
-        elif self.session.is_lost:
+        elif self.state.is_lost:
             self._transport.abort()
         else:
             self._transport.close()
@@ -293,12 +313,13 @@ class Connection(asyncio.Protocol):
         elif may_deadlock and silent_s > _DEADLOCK_S:
             self.cut_off("it reads no replies, and too many of its requests wait")
         elif 0 < timeout_s < silent_s and not waits_for_reply:  # redis clientsCronHandleTimeout
-            log.debug("closing client %s: idle for too long", self.session.address)
+            log.debug("closing client %s: idle for too long", self.state.address)
             self.kill()
 
     def kill(self) -> None:
         """Close the connection at once. Run no more of its requests, and drop unsent replies."""
-        self.session.is_closing = self.session.is_lost = True
+        self.state.is_lost = True
+        self.session.close()
         self._close_transport()
 
     # -- flow -------------------------------------------------------------------------------
@@ -317,9 +338,8 @@ class Connection(asyncio.Protocol):
             else:
                 transport.write(data)
                 self._output_bytes += size_bytes
-        if (self.session.is_closing or self.session.has_ended) and (
-            self.client.is_idle or (self.session.is_closing and not self.replies.pending)
-        ):
+        is_ending = self.session.is_closing or self.state.has_ended
+        if is_ending and (self.client.is_idle or (self.session.is_closing and not self.replies.pending)):
             self.close()
         elif data is None or self.is_reading_paused:
             if self.replies.waiting_bytes != self._checked_bytes:
@@ -331,20 +351,20 @@ class Connection(asyncio.Protocol):
         if self.session.is_authenticated:
             self._is_anonymous = False
             return False
-        if self.session.is_lost:
+        if self.state.is_lost:
             return True
         if unsent_bytes_of(transport) <= ANONYMOUS_UNREAD_BYTES_MAX:
             return False
-        self._context.audit.on_unread_replies(self.session.address)
+        self._context.audit.on_unread_replies(self.state.address)
         self.kill()
         return True
 
     def _write_checked(self, transport: asyncio.Transport, data: bytes) -> None:
-        """Gather short replies while the socket is backed up, and write all others. Enforce the limits."""
-        if len(self._gathered) + len(data) > _GATHERED_BYTES_MAX:
-            self._write_gathered()
-        if self._is_backed_up and len(data) <= _GATHERED_BYTES_MAX:
-            self._gathered += data
+        """Coalesce short replies while the socket is backed up, and write all others. Enforce the limits."""
+        if len(self._coalesced) + len(data) > _COALESCED_BYTES_MAX:
+            self._write_coalesced()
+        if self._is_backed_up and len(data) <= _COALESCED_BYTES_MAX:
+            self._coalesced += data
         else:
             transport.write(data)
             self._output_bytes += len(data)
@@ -359,10 +379,10 @@ class Connection(asyncio.Protocol):
         self._check_output(transport)
         self._on_buffered(max(0, self._checked_bytes - before))
 
-    def _write_gathered(self) -> None:
-        if self._gathered and self._transport is not None and not self.session.is_lost:
-            data = bytes(self._gathered)
-            self._gathered = bytearray()
+    def _write_coalesced(self) -> None:
+        if self._coalesced and self._transport is not None and not self.state.is_lost:
+            data = bytes(self._coalesced)
+            self._coalesced = bytearray()
             self._transport.write(data)
             self._output_bytes += len(data)
 
@@ -409,33 +429,33 @@ class Connection(asyncio.Protocol):
 
     def cut_off(self, reason: str) -> None:
         """Close the connection at once, and log the reason."""
-        if not self.session.is_lost:
-            log.warning("closing client %s: %s", self.session.address, reason)
+        if not self.state.is_lost:
+            log.warning("closing client %s: %s", self.state.address, reason)
             self.kill()
 
     @property
     def buffered_bytes(self) -> int:
         """Upper bound of the memory of waiting requests and unsent replies."""
-        if self._transport is None or self.session.is_lost:
+        if self._transport is None or self.state.is_lost:
             return 0
         input_bytes = self.client.request_bytes + self.session.transaction_bytes
         if self.session.queued:
             input_bytes += ARG_MEMORY_BYTES * self.session.queued.args_count
-        reply_bytes = self.client.reply_bytes + len(self._gathered)
+        reply_bytes = self.client.reply_bytes + len(self._coalesced)
         return input_bytes + reply_bytes + self._transport.get_write_buffer_size()
 
     def updated_session(self) -> Session:
-        """Return the session after updating its fields on activity and buffers."""
-        session = self.session
+        """Return the session after updating the activity and the buffers in its `connection`."""
+        state = self.state
         clock = self._context.clock
         transport = self._transport
-        session.active_ms = clock.wall_ms() - (clock.now_ns() - self.active_ns) // 1_000_000
-        session.is_blocked = self.client.blocked_reason is BLOCKED
-        session.input_bytes = self.client.request_bytes
-        session.output_bytes = self.replies.buffered_bytes + len(self._gathered)
+        state.active_ms = clock.wall_ms() - (clock.now_ns() - self.active_ns) // 1_000_000
+        state.is_blocked = self.client.blocked_reason is BLOCKED
+        state.input_bytes = self.client.request_bytes
+        state.output_bytes = self.replies.buffered_bytes + len(self._coalesced)
         if transport is not None:
-            session.output_bytes += transport.get_write_buffer_size()
-        return session
+            state.output_bytes += transport.get_write_buffer_size()
+        return self.session
 
     def set_awaits_tick(self, awaits_tick: bool) -> None:
         """Pause reading until the next tick, or end that pause."""
@@ -455,7 +475,7 @@ class Connection(asyncio.Protocol):
             requests_max = _REQUESTS_MAX // 2 if self.is_reading_paused else _REQUESTS_MAX
             waiting_count = len(queue.backlog) + self.replies.pending
             is_full = self._context.is_deferred(self.client_id) or waiting_count > requests_max
-        self.session.is_unread = is_full
+        self.state.is_unread = is_full
         is_full = is_full or self.awaits_tick
         if is_full is not self.is_reading_paused:
             self.is_reading_paused = is_full

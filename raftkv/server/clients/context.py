@@ -1,4 +1,4 @@
-"""Holds what the clients of a node share: settings, the group, counters, and whose turn it is."""
+"""What the clients of a node share: settings, the group, counters, and the clients that wait for a tick."""
 
 from __future__ import annotations
 
@@ -124,7 +124,8 @@ class ServerContext:
         executor.scripts.ask_node = self.run_for_script
         self.unconfirmed_logins = UnconfirmedLogins(group)
         #: Bytes received from all clients and sent to them.
-        self.input_bytes = self.output_bytes = 0
+        self.input_bytes = 0
+        self.output_bytes = 0
         #: Time of the last tick. Connections use it for idle times, which saves reading the clock per chunk.
         self.tick_ns = self.clock.now_ns()
         #: End of the last second or more in which this node read from no client. None was idle before that.
@@ -199,16 +200,20 @@ class ServerContext:
         if self.config.slowlog_slower_than_us == 0:
             time_s = self.clock.wall_ms() // 1000
             self.node.monitors.slowlog.note(
-                args, time_s=time_s, duration_us=0, address=session.address, client_name=session.name
+                args,
+                time_s=time_s,
+                duration_us=0,
+                address=session.connection.address,
+                client_name=session.name,
             )
 
     def set_monitor(self, session: Session, *, is_on: bool) -> None:
+        """Begin or end MONITOR for a client. Raises CommandError."""
         self.monitoring.pop(session.client_id, None)
         if is_on:
             if len(self.monitoring) >= _MONITORS_MAX:
                 raise CommandError(Error(f"ERR at most {_MONITORS_MAX} clients may monitor a node"))
             self.monitoring[session.client_id] = self.pubsub.push_buffers[session.client_id]
-        session.is_monitor = is_on
 
     # -- the leader -------------------------------------------------------------------------
 
@@ -224,7 +229,7 @@ class ServerContext:
         """
         if session.is_standalone or (leader := self.other_leader()) is None:
             return None
-        tls_port = self._client_ports.get(leader.node_id, NO_PORTS).tls if session.is_tls else 0
+        tls_port = self._client_ports.get(leader.node_id, NO_PORTS).tls if session.connection.is_tls else 0
         return moved(slot, leader.host, tls_port or leader.port)
 
     def with_standalone_hint(self, session: Session, refusal: Error) -> Error:
@@ -234,7 +239,7 @@ class ServerContext:
         because clients parse all of the first, and FreeRedis compares the whole text of the second.
         """
         ports = self.config.client_ports
-        port = ports.tls_standalone if session.is_tls else ports.standalone
+        port = ports.tls_standalone if session.connection.is_tls else ports.standalone
         return Error(f"{refusal.text}; the standalone port {port} has no such limit") if port else refusal
 
     def takes_writes(self, *, forwards: bool) -> bool:
@@ -260,7 +265,7 @@ class ServerContext:
             return errors.BEHIND
         return errors.NO_LEADER if leader is None and not group.is_leader else errors.NOT_TAKEN
 
-    # -- whose turn it is -------------------------------------------------------------------
+    # -- scheduling -------------------------------------------------------------------------
 
     def is_overdue(self) -> bool:
         """True if requests must yield because the tick is overdue."""
@@ -284,6 +289,7 @@ class ServerContext:
         self._watched.pop(client_id, None)
         self._deferred.pop(client_id, None)
         self.awaited.remove(client_id)
+        self.unconfirmed_logins.forget(client_id)
 
     def on_tick(self) -> None:
         """Check the waiting clients, then continue with the deferred ones. Each can disconnect others."""

@@ -43,7 +43,8 @@ class Clients:
 
     def __init__(self, context: ServerContext) -> None:
         self.context = context
-        self._next_check_ns = self._grown_bytes = 0
+        self._next_check_ns = 0
+        self._grown_bytes = 0
         #: Sum of the context's byte counters at the last tick.
         self._last_total_bytes = 0
         self._ids = itertools.count(1)
@@ -69,12 +70,12 @@ class Clients:
         """Apply changes of these users to their connections."""
         connections = [each for each in self._connections.values() if each.session.user.name in names]
         sessions = [each.session for each in connections]
-        doomed = adopt_users(sessions, self.context.group, self.context.unconfirmed_logins)
+        to_close = adopt_users(sessions, self.context.group, self.context.unconfirmed_logins)
         for connection in connections:
             connection.client.adopt_user()
-            if connection.session in doomed:
+            if connection.session in to_close:
                 if connection.client.is_changing_users:
-                    connection.session.is_closing = True  # it still gets the reply
+                    connection.session.close()  # it still gets the reply
                 else:
                     connection.kill()
 
@@ -162,7 +163,8 @@ class Clients:
         self._grown_bytes += grown_bytes
         if self._grown_bytes < _SUM_AFTER_BYTES or not self.context.config.clients_bytes_max:
             return
-        self._grown_bytes = total_bytes = 0
+        self._grown_bytes = 0
+        total_bytes = 0
         sizes = {connection: connection.buffered_bytes for connection in self._connections.values()}
         for connection in sorted(sizes, key=lambda each: (each.session.is_evictable, sizes[each])):
             if total_bytes + sizes[connection] <= self.context.config.clients_bytes_max:
@@ -248,8 +250,8 @@ class Clients:
             elif connection.client.got_loading:
                 # Some clients repeat a whole pipeline whose first reply is -LOADING. Its rest must never run.
                 connection.hang_up()
-            elif session.is_loading:
-                connection.client.end_loading()
+            elif connection.state.is_loading:
+                connection.end_loading()
 
 
 #: File descriptors for the databases (at most 128 and 512, and files being written), the other nodes, unknown

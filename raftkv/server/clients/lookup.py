@@ -55,7 +55,7 @@ class Lookup:
             session.is_authenticated,
             session.queued is not None,
             session.is_only_subscriber,
-            session.is_loading,
+            session.connection.is_loading,
             session.user,
         )
         if state == self._state:
@@ -77,7 +77,7 @@ class Lookup:
         elif session.is_only_subscriber:
             self.resolve = self._resolve_subscribed
             self.known = _knows_none
-        elif session.is_loading:
+        elif session.connection.is_loading:
             self.resolve = self._resolve_loading
             self.known = _knows_none
         elif session.queued is not None:
@@ -127,7 +127,7 @@ class Lookup:
     def _unless_loading(self, spec: CommandSpec) -> CommandSpec:
         """Refuse PING and commands on data, as Redis does while it loads. Operators still need the others."""
         needs_data = spec.route is not LOCAL or "health_check" in spec.traits or "watches" in spec.traits
-        if self._session.is_loading and needs_data:
+        if self._session.connection.is_loading and needs_data:
             self.has_refused_data = True
             raise CommandError(errors.LOADING)
         return spec

@@ -51,7 +51,7 @@ _BROADCAST_BYTES: Final = 128 << 10
 _REQUEST_BYTES: Final = 256
 #: Ticks without a receipt after which replies stop waiting for a peer. Unlike time, ticks do not pass while
 #: this node itself stalls.
-_PATIENCE_TICKS: Final = 25
+_RECEIPT_TIMEOUT_TICKS: Final = 25
 #: Ticks after which messages overtake a queued keyspace notification. Writes are not slowed down for their
 #: events, so with many subscribers or patterns the queue can take minutes.
 _OVERTAKE_TICKS: Final = 100
@@ -83,7 +83,7 @@ _DECODER: Final = msgspec.msgpack.Decoder(Broadcast | Receipt)
 
 
 @dataclass(slots=True)
-class _Survey:
+class _PendingBroadcast:
     """The replies that wait for the receipts of one broadcast."""
 
     #: By position of the request: the sum so far, the function that makes a reply of it, and its receiver.
@@ -93,10 +93,10 @@ class _Survey:
 
 
 @dataclass(slots=True)
-class _Debt:
-    """The receipts that one peer owes."""
+class _AwaitedReceipts:
+    """The receipts that are awaited from one peer."""
 
-    surveys: deque[_Survey] = field(default_factory=deque)
+    broadcasts: deque[_PendingBroadcast] = field(default_factory=deque)
     #: Ticks since its last receipt.
     ticks: int = 0
 
@@ -130,7 +130,7 @@ class PushBuffer:
     #: See `PubSub.holding`.
     is_held: bool = False
     held_bytes: int = 0
-    #: Size of the `notices` since the client stopped reading.
+    #: Size of the invalidations and lines of MONITOR since the client stopped reading.
     unread_bytes: int = 0
     #: While it waits to publish: the counts that `PubSub.maybe_admit` waits for, and the first tick.
     ticket: tuple[int, int, int] | None = None
@@ -140,6 +140,11 @@ class PushBuffer:
         """True if only late replies are pending. The next PUBLISH need not wait for them."""
         return len(self.slots) == self.replies.pending + len(self.replies.answers)
 
+    def count_unread(self, size_bytes: int) -> int:
+        """Count an invalidation or lines of MONITOR. Return `unread_bytes`."""
+        self.unread_bytes = self.unread_bytes + size_bytes if self.session.connection.is_output_full else 0
+        return self.unread_bytes
+
     def release_pushes(self) -> None:
         """Put the messages behind the replies that are ready. They take no slots, so they are never muted."""
         if self.pushes:
@@ -148,7 +153,9 @@ class PushBuffer:
             self.pushes = []
 
     def _write_pushes(self) -> None:
-        if not (self.session.is_closing or self.session.has_ended):  # else a write may close the socket
+        if not (
+            self.session.is_closing or self.session.connection.has_ended
+        ):  # else a write may close the socket
             self.release_pushes()
             self.write(self.replies.take())
 
@@ -172,7 +179,7 @@ class PushBuffer:
             self.slots = self.slots[len(results) :]
             self.results = []
             self.resolve(first, results)
-        elif not self.session.is_lost:
+        elif not self.session.connection.is_lost:
             self.write(self.replies.take())
 
 
@@ -181,10 +188,34 @@ class PubSub:
 
     # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
     __slots__ = (
-        "_clock", "_costs", "_debts", "_delivered_count", "_deliveries", "_deliveries_bytes", "_events",
-        "_events_bytes", "_incoming", "_incoming_bytes", "_is_scheduled", "_links", "_loop", "_outgoing",
-        "_outgoing_bytes", "_postponed", "_postponed_bytes", "_resumed_count", "_room", "_seq", "_survey",
-        "_surveys", "_ticks", "_unflushed", "_used_ns", "dropped_count", "push_buffers", "subscriptions",
+        "_awaited",
+        "_clock",
+        "_costs",
+        "_delivered_count",
+        "_deliveries",
+        "_deliveries_bytes",
+        "_events",
+        "_events_bytes",
+        "_incoming",
+        "_incoming_bytes",
+        "_is_scheduled",
+        "_links",
+        "_loop",
+        "_next_broadcast",
+        "_outgoing",
+        "_outgoing_bytes",
+        "_pending",
+        "_postponed",
+        "_postponed_bytes",
+        "_resumed_count",
+        "_room",
+        "_seq",
+        "_ticks",
+        "_unflushed",
+        "_used_ns",
+        "dropped_count",
+        "push_buffers",
+        "subscriptions",
     )  # fmt: skip
 
     def __init__(
@@ -206,11 +237,14 @@ class PubSub:
         #: `_ticks` when it was queued.
         self._postponed: deque[tuple[int, TopicKind, list[bytes]]] = deque()
         self._events: deque[tuple[int, list[bytes]]] = deque()
-        self._postponed_bytes = self._events_bytes = self._ticks = 0
+        self._postponed_bytes = 0
+        self._events_bytes = 0
+        self._ticks = 0
         #: The time used for both in this turn.
         self._used_ns = 0
         #: Number of messages that have left `_deliveries`, and `_postponed`.
-        self._delivered_count = self._resumed_count = 0
+        self._delivered_count = 0
+        self._resumed_count = 0
         #: Cost of the queued deliveries, by source. With one sum, one source could starve the others.
         self._costs = [0, 0, 0]
         #: Cost that is left in this round.
@@ -218,13 +252,15 @@ class PubSub:
         #: The peers' broadcasts: sender, requests, the receipt so far, size.
         self._incoming: deque[tuple[int, list[_Request], Receipt, int]] = deque()
         self._outgoing: list[_Request] = []
-        self._deliveries_bytes = self._incoming_bytes = self._outgoing_bytes = 0
-        #: The survey for `_outgoing`, and those of sent broadcasts.
-        self._survey = _Survey()
-        self._surveys: deque[_Survey] = deque()
+        self._deliveries_bytes = 0
+        self._incoming_bytes = 0
+        self._outgoing_bytes = 0
+        #: The replies that wait for `_outgoing`, and for the broadcasts that were sent.
+        self._next_broadcast = _PendingBroadcast()
+        self._pending: deque[_PendingBroadcast] = deque()
         #: Starts with the time, so that receipts from before a restart match no broadcast.
         self._seq = clock.wall_us()
-        self._debts: defaultdict[int, _Debt] = defaultdict(_Debt)
+        self._awaited: defaultdict[int, _AwaitedReceipts] = defaultdict(_AwaitedReceipts)
 
     # -- clients ----------------------------------------------------------------------------
 
@@ -312,7 +348,7 @@ class PubSub:
         later = None
         if of_all and self._links.peer_ids:
             later = LateReply()
-            self._survey.replies[len(self._outgoing)] = tally, shape, later
+            self._next_broadcast.replies[len(self._outgoing)] = tally, shape, later
         if later or verb is Verb.PUBLISH:
             self._add_request((verb, kind, args))
         return later or shape(tally)
@@ -416,8 +452,8 @@ class PubSub:
         while self._incoming and self._costs[_PEER] <= _ROUND_COST and now_ns() < end_ns:
             self._execute_incoming()
         end_ns = now_ns() + _SLICE_NS
-        while self._is_survey_complete() and now_ns() < end_ns:
-            for tally, shape, later in self._surveys.popleft().replies.values():
+        while self._is_oldest_complete() and now_ns() < end_ns:
+            for tally, shape, later in self._pending.popleft().replies.values():
                 later.on_reply(shape(tally))
         end_ns = now_ns() + _SLICE_NS
         while self._unflushed and now_ns() < end_ns:
@@ -425,7 +461,7 @@ class PubSub:
         if not self._unflushed:
             self._room = _ROUND_COST
             self._deliver()
-        if self._unflushed or self._deliveries or self._incoming or self._is_survey_complete():
+        if self._unflushed or self._deliveries or self._incoming or self._is_oldest_complete():
             self._schedule()
 
     # -- peers ------------------------------------------------------------------------------
@@ -440,24 +476,24 @@ class PubSub:
 
     def _broadcast(self) -> None:
         requests = self._outgoing
-        survey = self._survey
+        pending = self._next_broadcast
         self._outgoing = []
         self._outgoing_bytes = 0
-        self._survey = _Survey()
-        if survey.replies:
-            self._seq = survey.seq = self._seq + 1
-            self._surveys.append(survey)
-        body = msgspec.msgpack.encode(Broadcast(survey.seq, requests))
+        self._next_broadcast = _PendingBroadcast()
+        if pending.replies:
+            self._seq = pending.seq = self._seq + 1
+            self._pending.append(pending)
+        body = msgspec.msgpack.encode(Broadcast(pending.seq, requests))
         for peer in self._links.peer_ids:
             if not self._links.send_pubsub(peer, body):
                 self.dropped_count += sum(request[0] is Verb.PUBLISH for request in requests)
-            elif survey.replies and self._debts[peer].ticks < _PATIENCE_TICKS:
-                self._debts[peer].surveys.append(survey)
-                survey.missing_count += 1
+            elif pending.replies and self._awaited[peer].ticks < _RECEIPT_TIMEOUT_TICKS:
+                self._awaited[peer].broadcasts.append(pending)
+                pending.missing_count += 1
 
-    def _is_survey_complete(self) -> bool:
-        """True if the oldest survey waits for no peer. Surveys end in order."""
-        return bool(self._surveys) and not self._surveys[0].missing_count
+    def _is_oldest_complete(self) -> bool:
+        """True if the oldest pending broadcast waits for no peer. They end in order."""
+        return bool(self._pending) and not self._pending[0].missing_count
 
     def on_frame(self, sender: int, body: bytes) -> None:
         """Handle a peer's broadcast or receipt. Raises ProtocolError."""
@@ -491,33 +527,33 @@ class PubSub:
                 self._links.send_pubsub(sender, msgspec.msgpack.encode(receipt))
 
     def _on_receipt(self, sender: int, receipt: Receipt) -> None:
-        debt = self._debts[sender]
-        debt.ticks = 0
-        while debt.surveys and debt.surveys[0].seq <= receipt.seq <= self._seq:
-            survey = debt.surveys.popleft()
-            survey.missing_count -= 1
+        awaited = self._awaited[sender]
+        awaited.ticks = 0
+        while awaited.broadcasts and awaited.broadcasts[0].seq <= receipt.seq <= self._seq:
+            pending = awaited.broadcasts.popleft()
+            pending.missing_count -= 1
             self._schedule()
-            if survey.seq < receipt.seq:  # receipts come in order, so this one was lost
+            if pending.seq < receipt.seq:  # receipts come in order, so this one was lost
                 continue
             try:
-                for pos, (total, _, _) in survey.replies.items():
+                for pos, (total, _, _) in pending.replies.items():
                     tally = receipt.tallies[pos]
                     total.counts = [a + b for a, b in zip(total.counts, tally.counts, strict=True)]
                     total.names += tally.names
                     total.is_refused |= tally.is_refused
             except (IndexError, ValueError):
                 raise ProtocolError("a receipt does not match its broadcast") from None
-        if not debt.surveys:
-            del self._debts[sender]
+        if not awaited.broadcasts:
+            del self._awaited[sender]
 
     def on_tick(self) -> None:
         """Stop waiting for silent peers. Send them empty broadcasts to learn when they are back."""
         self._ticks += 1
-        for peer, debt in list(self._debts.items()):
-            debt.ticks += 1
-            if debt.ticks % _PATIENCE_TICKS == 0:
-                while debt.surveys:
-                    debt.surveys.popleft().missing_count -= 1
+        for peer, awaited in list(self._awaited.items()):
+            awaited.ticks += 1
+            if awaited.ticks % _RECEIPT_TIMEOUT_TICKS == 0:
+                while awaited.broadcasts:
+                    awaited.broadcasts.popleft().missing_count -= 1
                 self._schedule()
                 if not self._links.send_pubsub(peer, msgspec.msgpack.encode(Broadcast(self._seq, []))):
-                    del self._debts[peer]
+                    del self._awaited[peer]

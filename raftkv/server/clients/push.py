@@ -33,9 +33,10 @@ def _push(push_buffer: PushBuffer, data: bytes) -> None:
     replies = push_buffer.replies
     if session.is_closing:
         return
-    push_buffer.unread_bytes = push_buffer.unread_bytes + len(data) if session.is_output_full else 0
-    if push_buffer.unread_bytes > _UNREAD_BYTES_MAX:
-        log.warning("closing client %s: too many unread invalidations or lines of MONITOR", session.address)
+    if push_buffer.count_unread(len(data)) > _UNREAD_BYTES_MAX:
+        log.warning(
+            "closing client %s: too many unread invalidations or lines of MONITOR", session.connection.address
+        )
         session.node.kill_client(session.client_id)
     else:
         push_buffer.write((replies.take() or b"") + data)
@@ -46,7 +47,7 @@ def _push(push_buffer: PushBuffer, data: bytes) -> None:
 
 def send_invalidation(push_buffers: dict[int, PushBuffer], tracker: Tracker, keys: Encoded | None) -> None:
     """Tell a client to drop these keys from its cache, or all. In RESP2 only subscribers can be told."""
-    if (own := push_buffers[tracker.client_id]).session.is_lost:  # its login may be revoked
+    if (own := push_buffers[tracker.client_id]).session.connection.is_lost:  # its login may be revoked
         return
     target = push_buffers.get(tracker.redirect_id or tracker.client_id)
     if target is None or (tracker.redirect_id and target.session.is_closing):
@@ -93,7 +94,7 @@ def cached_keys(tracker: Tracker, requests: Requests) -> list[bytes]:
 def show_requests(monitors: dict[int, PushBuffer], session: Session, requests: Requests) -> None:
     """Send a line per request to all monitors. Administrative commands and secrets are left out."""
     seconds, us = divmod(session.node.now_us(), 1_000_000)
-    start = f"+{seconds}.{us:06} [{session.db} {session.address}]"
+    start = f"+{seconds}.{us:06} [{session.db} {session.connection.address}]"
     lines = []
     for spec, args in requests:
         if "admin" in spec.flags:

@@ -35,7 +35,7 @@ class ReplyQueue:
     def __init__(self, session: Session, count_error: Callable[[Error], None]) -> None:
         """`session` has the client's protocol version. `count_error` is called with every error reply."""
         self._session = session
-        self.count_error = count_error
+        self._count_error = count_error
         #: Replies of the newest requests, which are not encoded yet. Callers may append to it.
         self.answers: list[Reply] = []
         #: Slots whose replies are not sent (redis CLIENT REPLY), or None.
@@ -69,6 +69,18 @@ class ReplyQueue:
         """Bytes of all replies that were not taken yet."""
         return self.waiting_bytes + sum(map(len, self.ready))
 
+    def record_errors(self) -> list[Error]:
+        """Return a list to which all later error replies are appended."""
+        recorded: list[Error] = []
+        count_error = self._count_error
+
+        def record(error: Error) -> None:
+            recorded.append(error)
+            count_error(error)
+
+        self._count_error = record
+        return recorded
+
     def reserve(self, count: int = 1) -> int:
         """Reserve slots for the next `count` requests, whose replies come later. Return the first slot."""
         if self.answers:
@@ -100,7 +112,7 @@ class ReplyQueue:
     def cut_at(self, slot: int) -> None:
         """Start no more requests, and drop the replies from this slot on that are not sent yet."""
         self._end = min(self._end, slot)
-        self._session.is_closing = True
+        self._session.close()
 
     def resolve_encoded(self, first_slot: int, count: int, data: bytes) -> bytes | None:
         """Like `resolve`, for the bytes of the newest `count` replies."""
@@ -115,12 +127,8 @@ class ReplyQueue:
         count = len(replies)
         is_all = first_slot == self._open and first_slot + count == self._reserved
         is_alone = is_all and count and self.silent is None and not (self.answers or self.ready)
-        if (
-            is_alone
-            and replies[0] is OK
-            and (count == 1 or replies.count(OK) == count)
-            and self._end == _NEVER
-        ):
+        is_direct = is_alone and self._end == _NEVER
+        if is_direct and replies[0] is OK and (count == 1 or replies.count(OK) == count):
             self._open = self._reserved
             return b"+OK\r\n" * count
         datas = encode_many(replies, self._session.protocol, self._on_error)
@@ -133,7 +141,7 @@ class ReplyQueue:
         return self.take()
 
     def _on_error(self, error: Error) -> None:
-        self.count_error(error)
+        self._count_error(error)
         if self._session.hides_outages and (error.is_outage or error is RIGHTS_CHANGED):
             self._must_hide = True
 

@@ -82,7 +82,7 @@ class Task:
 
     def resume(self, value: Reply = None) -> None:
         """Run the task up to its next wait, and tell the client."""
-        if self._work is not None and not self.session.is_lost:
+        if self._work is not None and not self.session.connection.is_lost:
             self._on_step(self._advance(self._work, value))
 
     def _advance(self, work: Work, value: Reply) -> Wait | None:
@@ -167,7 +167,7 @@ class Task:
         while self._timer.must_wait_for_queue():
             self._timer.start()
             yield from self.wait_for_tick()
-            if self.is_popping and self.session.has_ended:  # the element would be lost
+            if self.is_popping and self.session.connection.has_ended:  # the element would be lost
                 return errors.NOT_TAKEN
         self._check_rights()
         if not context.takes_writes(forwards=True):

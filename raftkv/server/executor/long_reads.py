@@ -104,18 +104,22 @@ class LongReads:
 
         Reads of clients that may have left start last, and end early if other clients wait.
         """
-        reads = self._reads = deque(read for read in self._reads if not read.sink.session.is_lost)
-        waiting = self._waiting = deque(read for read in self._waiting if not read.sink.session.is_lost)
+        reads = self._reads = deque(read for read in self._reads if not read.sink.session.connection.is_lost)
+        waiting = self._waiting = deque(
+            read for read in self._waiting if not read.sink.session.connection.is_lost
+        )
         while waiting and self._stored_bytes() - waiting[0].stored_bytes > _WRITTEN_BYTES_MAX:
             waiting.popleft().done(_OUTDATED)
         if (
             len(reads) == _TURNS_MAX
-            and (reads[0].sink.session.has_ended or reads[0].unattended_ms > _CONTENDED_MS_MAX)
-            and not all(read.sink.session.may_have_left for read in waiting)
+            and (reads[0].sink.session.connection.has_ended or reads[0].unattended_ms > _CONTENDED_MS_MAX)
+            and not all(read.sink.session.connection.may_have_left for read in waiting)
         ):
             reads.popleft().done(_DISPLACED)
         while waiting and len(reads) < _TURNS_MAX:
-            first = next((read for read in waiting if not read.sink.session.may_have_left), waiting[0])
+            first = next(
+                (read for read in waiting if not read.sink.session.connection.may_have_left), waiting[0]
+            )
             waiting.remove(first)
             reads.append(first)
         return reads.popleft() if reads else None
@@ -129,7 +133,7 @@ class LongReads:
         read = self._choose()
         if read is None:
             return
-        if read.sink.session.may_have_left:
+        if read.sink.session.connection.may_have_left:
             read.unattended_ms += slice_ms
             if read.unattended_ms > _UNATTENDED_MS_MAX:
                 read.done(_UNATTENDED)

@@ -71,7 +71,7 @@ class ServerCallbacks(GroupCallbacks):
 
     def has_left(self, sink: ReplySink) -> bool:
         session = sink.session
-        return session.is_lost or session.has_ended
+        return session.connection.is_lost or session.connection.has_ended
 
     def adds_data(self, command: list[bytes]) -> bool:
         return any(spec is not None and spec.adds_data for spec in self._specs_in(command))
@@ -213,9 +213,9 @@ class ReadRunner:
         session = read.sink.session
         now_ns = self._clock.now_ns
         self._unanswered_count += len(read.requests)
-        if session.is_lost:
+        if session.connection.is_lost:
             return
-        if session.is_output_full and read.look is None:
+        if session.connection.is_output_full and read.look is None:
             sink.end_read(read, 0)
             return
         replies: list[Reply] = []

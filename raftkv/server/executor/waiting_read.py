@@ -55,7 +55,7 @@ class WaitingRead(Struct, eq=False):
     @property
     def is_abandoned(self) -> bool:
         """True if the connection is lost."""
-        return self.sink.session.is_lost
+        return self.sink.session.connection.is_lost
 
     def may_run_at_follower(self) -> bool:
         """Like `Session.may_read_at_follower`, which is inlined because followers ask for every read."""

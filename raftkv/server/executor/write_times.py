@@ -68,7 +68,7 @@ class WriteTimes:
                 name.split(b"|") if spec is None or spec.has_secrets else args,
                 time_s=self._clock.wall_ms() // 1000,
                 duration_us=took_ns // 1000,
-                address=session.address,
+                address=session.connection.address,
                 client_name=session.name,
             )
         # The clock picks a command at random. Always taking the oldest would miss the rest of a pipeline.

@@ -15,7 +15,7 @@ import hiredis
 from raftkv.server.clients import errors
 from raftkv.server.clients.access import check_rights
 from raftkv.server.http.connections import HttpConnection
-from raftkv.server.resp.replies import NO_SPACE, RESP2, CommandError, Error, encode
+from raftkv.server.resp.replies import NO_SPACE, RESP2, CommandError, encode
 from raftkv.server.server import Server
 
 #: Bytes that are passed to the connection, or parsed, in one step. Shorter replies are never dropped.
@@ -111,14 +111,7 @@ class Caller(asyncio.Transport):
     async def call_script(self, *args: bytes) -> Any:
         """Like `call`, for a script that may write. Its own errors have the status 422, whatever they say."""
         self.check(*args)
-        raised: list[Error] = []
-        count_error = self._connection.replies.count_error
-
-        def note_error(error: Error) -> None:
-            raised.append(error)
-            count_error(error)
-
-        self._connection.replies.count_error = note_error
+        raised = self._connection.replies.record_errors()
         try:
             return await self.call(*args)
         except HttpRefusal as refusal:

@@ -156,7 +156,7 @@ class Stopwatch:
             [args[0], *[_REDACTED] * (len(args) - 1)] if spec.has_secrets or sets_password else args,
             time_s=time_s,
             duration_us=duration_ns // 1000,
-            address="" if session is None else session.address,
+            address="" if session is None else session.connection.address,
             client_name=b"" if session is None else session.name,
         )
 

@@ -36,7 +36,9 @@ def with_passwords(node: NodeView, user: User) -> User:
 
 def is_local(session: Session) -> bool:
     """True if the client runs on this machine."""
-    return is_loopback(session.address.rpartition(":")[0].strip("[]") or session.node.settings.config.bind)
+    return is_loopback(
+        session.connection.address.rpartition(":")[0].strip("[]") or session.node.settings.config.bind
+    )
 
 
 def accepts(session: Session, user: User, password: bytes | None) -> bool:
@@ -46,13 +48,17 @@ def accepts(session: Session, user: User, password: bytes | None) -> bool:
     With `tls_auth_clients_user`, a TLS client needs a password, except as the user of its certificate.
     """
     config = session.node.settings.config
-    if user.name == session.certified_name:
+    if user.name == session.connection.certified_name:
         return user.is_enabled
-    if user.is_nopass and config.protected_mode and not (session.has_certificate or is_local(session)):
+    if (
+        user.is_nopass
+        and config.protected_mode
+        and not (session.connection.has_certificate or is_local(session))
+    ):
         return False
     user = with_passwords(session.node, user)
     digest = b"" if password is None else digest_of(password)
-    if user.is_nopass and session.is_tls and config.tls_auth_clients_user == "CN":
+    if user.is_nopass and session.connection.is_tls and config.tls_auth_clients_user == "CN":
         return False
     # The comparison takes constant time, so it does not reveal how much of a digest is right.
     return user.is_enabled and (
@@ -73,7 +79,11 @@ def hears_too_much(session: Session) -> bool:
 
 def log_out(session: Session) -> None:
     """Switch to the certificate's user, or else to `default`. Authenticate it if it needs no password."""
-    certified = find_user(session.node, session.certified_name) if session.certified_name else None
+    certified = (
+        find_user(session.node, session.connection.certified_name)
+        if session.connection.certified_name
+        else None
+    )
     session.become(certified if certified and certified.is_enabled else default_user(session.node))
     session.is_authenticated = accepts(session, session.user, None)
 

@@ -205,33 +205,68 @@ class Queued:
         return self.size_bytes + ARG_MEMORY_BYTES * self.args_count
 
 
-@dataclass(slots=True, eq=False)
-class Session:
-    """The state of a client's connection that commands read and change.
+@dataclass(slots=True)
+class ConnectionState:
+    """What others may know about a client's socket. Only its `Connection` changes it."""
 
-    Handlers set what the client requests. The connection sets the fields marked "Shell", and it acts on
-    changes of `is_closing`, `protocol`, `db` and `is_readonly`.
-    """
-
-    #: Starts at 1. Ids are never reused.
-    client_id: int
-    node: NodeView
     #: "host:port" of the client, and of the server's side of the connection.
     address: str = ""
     local_address: str = ""
     file_descriptor: int = -1
     #: Milliseconds of the Unix epoch.
     created_ms: int = 0
+    #: True if the client uses TLS, and if it has shown a valid certificate.
+    is_tls: bool = False
+    has_certificate: bool = False
+    #: The user that its certificate names, if `tls_auth_clients_user` is on. None otherwise.
+    certified_name: bytes | None = None
+    #: True if it has connected to the standalone port while the node was unavailable. Commands on data get
+    #: -LOADING.
+    is_loading: bool = False
+    #: True once the client has closed its sending side. It may still receive replies.
+    has_ended: bool = False
+    #: True while the node does not read from the client, and so can't see the end of its input.
+    is_unread: bool = False
+    #: True once the connection is closed. Nothing more is run or answered.
+    is_lost: bool = False
+    #: True while the client does not take its replies.
+    is_output_full: bool = False
+
+    # These are updated only when a command lists the sessions.
+
+    #: True while a command such as WAIT blocks, or during CLIENT PAUSE.
+    is_blocked: bool = False
+    #: Milliseconds of the Unix epoch when bytes were last received.
+    active_ms: int = 0
+    #: Bytes of pending requests, and of replies that were not sent yet.
+    input_bytes: int = 0
+    output_bytes: int = 0
+
+    @property
+    def may_have_left(self) -> bool:
+        """True if the node could not tell if the client had disconnected."""
+        return self.has_ended or self.is_unread
+
+
+@dataclass(slots=True, eq=False)
+class Session:
+    """The state of a client that its commands read and change.
+
+    Handlers set what the client requests. The `Client` acts on that, and records the last command and write.
+    """
+
+    #: Starts at 1. Ids are never reused.
+    client_id: int
+    node: NodeView
+    connection: ConnectionState = field(default_factory=ConnectionState)
     #: RESP version of the replies: 2, or 3 after HELLO 3.
     protocol: int = 2
     db: int = 0
     name: bytes = b""
     lib_name: bytes = b""
     lib_ver: bytes = b""
-    #: True if the client gave the password or did not need one. Shell: the initial value.
+    #: True if the client gave the password or did not need one.
     is_authenticated: bool = True
-    #: Shell: the number that `UnconfirmedLogins` gave to the newest doubt about this client's login, or 0.
-    unconfirmed_login_number: int = 0
     user: User = field(default_factory=lambda: DEFAULT_USER)
     #: True on the listener that behaves like a single Redis: 16 databases, no slots, no other nodes.
     is_standalone: bool = False
@@ -239,13 +274,6 @@ class Session:
     sentinel: SentinelView | None = None
     #: True on that listener, but not for HTTP: an error with `is_outage` closes the connection instead.
     hides_outages: bool = False
-    #: Shell: True if it has connected there while the node was unavailable. Commands on data get -LOADING.
-    is_loading: bool = False
-    #: Shell: True if it uses TLS, and if it has shown a valid certificate.
-    is_tls: bool = False
-    has_certificate: bool = False
-    #: Shell: the user that its certificate names, if `tls_auth_clients_user` is on. None otherwise.
-    certified_name: bytes | None = None
     #: True if a follower may answer its reads (redis READONLY).
     is_readonly: bool = False
     #: False after CLIENT NO-EVICT ON. This has no effect, because no client is closed to free memory.
@@ -258,33 +286,18 @@ class Session:
     watch: Watch | None = None
     #: None unless CLIENT TRACKING is on.
     tracker: Tracker | None = None
-    #: Shell: True after MONITOR.
+    #: True after MONITOR.
     is_monitor: bool = False
     #: True if no replies are sent (redis CLIENT REPLY OFF).
     is_silent: bool = False
-    #: The mode that CLIENT REPLY has just requested. The connection applies it and resets this to None.
+    #: The mode that CLIENT REPLY has just requested. The `Client` applies it and resets this to None.
     reply_change: ReplyMode | None = None
-    #: Shell: True while a command such as WAIT blocks, or during CLIENT PAUSE.
-    is_blocked: bool = False
     #: True if the connection is to be closed after the replies so far (redis QUIT).
     is_closing: bool = False
-    #: Shell: True once the client has closed its sending side. It may still receive replies.
-    has_ended: bool = False
-    #: Shell: True while the node does not read from the client, and so can't see the end of its input.
-    is_unread: bool = False
-    #: Shell: True once the connection is closed. Nothing more is run or answered.
-    is_lost: bool = False
-    #: Shell: True while the client does not take its replies.
-    is_output_full: bool = False
-    #: Shell: name of the last command, `client|list` for a subcommand.
+    #: Name of the last command, `client|list` for a subcommand.
     last_command: bytes = b""
-    #: Shell: milliseconds of the Unix epoch when bytes were last received.
-    active_ms: int = 0
-    #: Shell: log index of the last write that was answered. 0 if there was none.
+    #: Log index of the last write that was answered. 0 if there was none.
     last_write_index: int = 0
-    #: Shell: bytes of pending requests, and of replies that were not sent yet.
-    input_bytes: int = 0
-    output_bytes: int = 0
     #: Number of its subscriptions, by `TopicKind`.
     subscription_counts: list[int] = field(default_factory=lambda: [0, 0, 0])
 
@@ -305,7 +318,7 @@ class Session:
     def cluster_status(self) -> NodeStatus:
         """Return the node's status. For a client with TLS, the members have their TLS ports."""
         status = self.node.status()
-        if not self.is_tls:
+        if not self.connection.is_tls:
             return status
         return replace(
             status, members=[replace(each, port=each.ports.tls or each.port) for each in status.members]
@@ -329,6 +342,10 @@ class Session:
         queued_bytes = self.queued.size_bytes + 200 * len(self.queued.requests) if self.queued else 0
         return queued_bytes + (self.watch.size_bytes if self.watch else 0)
 
+    def close(self) -> None:
+        """Run no more requests, and close the connection after the replies so far."""
+        self.is_closing = True
+
     def note_write(self, index: int) -> None:
         """Remember the log index of a write that was answered, for WAIT."""
         self.last_write_index = index
@@ -343,11 +360,6 @@ class Session:
         if self.tracker is not None:
             self.node.tracked.remove(self.tracker)
             self.tracker = None
-
-    @property
-    def may_have_left(self) -> bool:
-        """True if the node could not tell if the client had disconnected."""
-        return self.has_ended or self.is_unread
 
     def may_read_at_follower(self, spec: CommandSpec) -> bool:
         """True if a follower answers this READ command instead of redirecting the client."""

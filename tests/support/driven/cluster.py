@@ -178,7 +178,7 @@ class Node:
     def connect_like_http(self) -> Client:
         """Open a standalone connection that gets the exact errors, as those of HTTP requests do."""
         client = self.connect_standalone()
-        client.connection.session.hides_outages = client.connection.session.is_loading = False
+        client.connection.session.hides_outages = client.connection.state.is_loading = False
         client.connection.client.adopt_user()
         return client
 

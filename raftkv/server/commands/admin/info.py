@@ -38,7 +38,7 @@ class InfoReport:
         self.node = session.node
         #: True if the client uses the standalone listener.
         self.is_standalone = session.is_standalone
-        self.is_tls = session.is_tls
+        self.is_tls = session.connection.is_tls
         self.status = session.cluster_status()
         self.config = self.node.settings.config
 
@@ -50,7 +50,9 @@ class InfoReport:
 
 def clients_bytes(node: NodeView) -> int:
     """Return the bytes of pending requests and of replies that were not sent yet."""
-    return sum(session.input_bytes + session.output_bytes for session in node.sessions())
+    return sum(
+        session.connection.input_bytes + session.connection.output_bytes for session in node.sessions()
+    )
 
 
 def client_addresses(status: NodeStatus) -> dict[str, list[str]]:
@@ -115,8 +117,8 @@ def _clients(report: InfoReport) -> Fields:
     yield "connected_clients", len(sessions)
     yield "cluster_connections", len(report.status.connected_others)
     yield "maxclients", report.config.clients_max
-    yield "client_recent_max_input_buffer", max((each.input_bytes for each in sessions), default=0)
-    yield "client_recent_max_output_buffer", max((each.output_bytes for each in sessions), default=0)
+    yield "client_recent_max_input_buffer", max((each.connection.input_bytes for each in sessions), default=0)
+    yield "client_recent_max_output_buffer", max((each.connection.output_bytes for each in sessions), default=0)
     yield "blocked_clients", report.node.counters().blocked_clients
     yield "tracking_clients", len(report.node.tracked.trackers)
 

@@ -79,7 +79,7 @@ def _check_name(session: Session, name: bytes) -> None:
 
 def _sentinel_port(session: Session, member: MemberStatus) -> int:
     """Return a member's Sentinel port of the kind that the client uses, or 0."""
-    return member.ports.tls_sentinel if session.is_tls else member.ports.sentinel
+    return member.ports.tls_sentinel if session.connection.is_tls else member.ports.sentinel
 
 
 def _other_sentinels(session: Session, status: NodeStatus) -> list[MemberStatus]:
@@ -215,7 +215,7 @@ def _server_fields(session: Session, status: NodeStatus) -> Fields:
     yield "redis_version", REDIS_VERSION
     yield "redis_mode", "sentinel"
     yield "run_id", member_name(status.cluster_id, status.node_id)
-    yield "tcp_port", config.tls_sentinel_port if session.is_tls else config.sentinel_port
+    yield "tcp_port", config.tls_sentinel_port if session.connection.is_tls else config.sentinel_port
     yield "uptime_in_seconds", uptime_s
     yield "uptime_in_days", uptime_s // 86400
 

@@ -58,7 +58,7 @@ def _refused(
 def on_sentinel(session: Session, _args: list[bytes]) -> Reply:
     """Tell a Sentinel client that it has connected to a data port."""
     config = session.node.settings.config
-    if session.is_tls:
+    if session.connection.is_tls:
         port = config.tls_sentinel_port or config.sentinel_port
     else:
         port = config.sentinel_port or config.tls_sentinel_port

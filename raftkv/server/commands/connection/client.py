@@ -109,18 +109,19 @@ def describe(session: Session, now_ms: int) -> bytes:
 
     It has to be quick, because ten thousand clients are described in one step.
     """
-    age = now_ms - session.created_ms
-    idle = now_ms - max(session.active_ms, session.created_ms)
+    connection = session.connection
+    age = now_ms - connection.created_ms
+    idle = now_ms - max(connection.active_ms, connection.created_ms)
     counts = session.subscription_counts
     queued_count = len(session.queued.requests) if session.queued else -1
     return (
-        f"id={session.client_id} addr={session.address} laddr={session.local_address}"
-        f" fd={session.file_descriptor} name={session.name.decode()}"
+        f"id={session.client_id} addr={connection.address} laddr={connection.local_address}"
+        f" fd={connection.file_descriptor} name={session.name.decode()}"
         f" age={max(0, age) // 1000} idle={max(0, idle) // 1000} flags={_flags_of(session)} db={session.db}"
         f" sub={counts[CHANNEL]} psub={counts[PATTERN]} ssub={counts[SHARD]} multi={queued_count}"
-        f" qbuf={session.input_bytes} qbuf-free=0 argv-mem=0 multi-mem={session.transaction_bytes}"
-        f" rbs=0 rbp=0 obl=0 oll=0 omem={session.output_bytes}"
-        f" tot-mem={session.input_bytes + session.output_bytes} events=r"
+        f" qbuf={connection.input_bytes} qbuf-free=0 argv-mem=0 multi-mem={session.transaction_bytes}"
+        f" rbs=0 rbp=0 obl=0 oll=0 omem={connection.output_bytes}"
+        f" tot-mem={connection.input_bytes + connection.output_bytes} events=r"
         f" cmd={session.last_command.decode() or 'NULL'} user={decode_text(session.user.name)}"
         f" redir={on_getredir(session, [])!s} resp={session.protocol}"
         f" lib-name={session.lib_name.decode()} lib-ver={session.lib_ver.decode()}"
@@ -139,7 +140,7 @@ def _flags_of(session: Session) -> str:
         ("O", session.is_monitor),
         ("P", session.is_subscribed),
         ("x", session.queued is not None),
-        ("b", session.is_blocked),
+        ("b", session.connection.is_blocked),
         ("t", session.tracker is not None),
         ("R", session.tracker is not None and session.tracker.is_redirect_broken),
         ("B", session.tracker is not None and bool(session.tracker.prefixes)),
@@ -170,8 +171,8 @@ class _Filter:
             if self.client_id in (None, other.client_id)
             and self.client_type in (None, b"pubsub" if other.is_subscribed else b"normal")
             and self.user_name in (None, other.user.name)
-            and self.address in (None, other.address)
-            and self.local_address in (None, other.local_address)
+            and self.address in (None, other.connection.address)
+            and self.local_address in (None, other.connection.local_address)
             and not (other is asking and self.spares_asking)
         ]
 

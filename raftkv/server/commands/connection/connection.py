@@ -1,6 +1,6 @@
 """Commands on the client's own connection, such as PING, HELLO, AUTH, SELECT, QUIT, RESET and READONLY.
 
-Handlers change the Session, and the connection acts on it. `clients.compound` runs a valid EXEC or WATCH.
+Handlers change the Session, and the `Client` acts on it. `clients.multi` runs a valid EXEC or WATCH.
 """
 
 from __future__ import annotations
@@ -88,10 +88,10 @@ def on_hello(session: Session, args: list[bytes]) -> Reply:
     if name is not None:
         session.name = name
     session.protocol = protocol
-    return _greeting(session)
+    return _hello_reply(session)
 
 
-def _greeting(session: Session) -> Reply:
+def _hello_reply(session: Session) -> Reply:
     fields: dict[bytes, Reply] = {
         b"server": b"redis",
         b"version": session.node.settings.config.hello_version.encode(),
@@ -132,7 +132,7 @@ def _authenticate(session: Session, name: bytes, password: bytes) -> bool:
         if name != DEFAULT_USER.name and not session.node.has_caught_up:
             raise CommandError(loading("this node may not know the user or its password yet"))
         note_denial(session, Denial("auth", b"AUTH"), name)
-        session.node.note_failed_login(session.address, user)
+        session.node.note_failed_login(session.connection.address, user)
         return False
     former = session.user
     session.become(user)
@@ -156,6 +156,7 @@ def on_monitor(session: Session, _args: list[bytes]) -> Reply:
     if session.last_command == b"exec":
         return Error("ERR MONITOR isn't allowed for DENY BLOCKING client")
     session.node.set_monitor(session, is_on=True)
+    session.is_monitor = True
     return OK
 
 
@@ -163,6 +164,7 @@ def on_reset(session: Session, _args: list[bytes]) -> Reply:
     session.end_tracking()
     if session.is_monitor:
         session.node.set_monitor(session, is_on=False)
+        session.is_monitor = False
     if session.is_subscribed:
         session.node.pubsub.subscriptions.remove_all(session.client_id)
         session.subscription_counts = [0, 0, 0]

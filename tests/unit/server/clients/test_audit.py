@@ -26,7 +26,7 @@ def logged(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 def client_at(node: Node, address: str) -> Client:
     client = node.connect()
-    client.connection.session.address = address
+    client.connection.state.address = address
     return client
 
 

@@ -58,7 +58,7 @@ def test_long_reads_of_clients_that_may_have_left_make_way() -> None:
     for _ in range(4):
         node.group.callbacks.run_sliced(Sliced(endless()), gone, 0)
     node.cluster.turn()
-    gone.session.has_ended = True
+    gone.session.connection.has_ended = True
     client = node.connect()
     client.send("KEYS *")
     for _ in range(10):

@@ -307,7 +307,7 @@ def test_answered_requests_no_longer_count(behind: str) -> None:
     client = single_node().connect_standalone()
     client.ask([b"SET", b"a", *_LONG], behind)
     assert client.connection.buffered_bytes < 1000
-    client.connection.client.set_output_full(True)
+    client.connection._set_output_full(True)
     assert client.connection.buffered_bytes < 1000
 
 

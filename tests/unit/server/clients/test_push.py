@@ -172,7 +172,7 @@ def test_a_client_that_does_not_read_is_cut_off(command: str) -> None:
 
 
 @pytest.mark.parametrize("ending", ["nothing", "QUIT", "end of input", "close"])
-def test_short_writes_to_a_client_that_does_not_read_are_gathered(ending: str) -> None:
+def test_short_writes_to_a_client_that_does_not_read_are_coalesced(ending: str) -> None:
     """uvloop needs 800 bytes for each queued write. So such clients took gigabytes within all limits."""
     node = single_node()
     client, writer = tracker(node, "ON BCAST"), node.connect()

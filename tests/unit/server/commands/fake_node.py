@@ -28,7 +28,7 @@ from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.layout import STRING, KeyCount
 from raftkv.server.keyspace.watch import KeyListeners
 from raftkv.server.resp.replies import CommandError, Reply
-from raftkv.server.session.session import ConfigNotWritten, NodeView, Session
+from raftkv.server.session.session import ConfigNotWritten, ConnectionState, NodeView, Session
 from raftkv.server.session.subscriptions import Subscriptions
 from raftkv.server.session.tracking import TrackedKeys
 from raftkv.server.stats import LatencyMonitor, Monitors, SlowLog
@@ -314,10 +314,12 @@ def open_session(node: FakeNode | None = None) -> Session:
     session = Session(
         client_id=len(node.open_sessions) + 1,
         node=view,
-        address="127.0.0.1:50000",
-        local_address="127.0.0.1:7001",
-        created_ms=NOW_US // 1000 - 5000,
-        active_ms=NOW_US // 1000 - 2000,
+        connection=ConnectionState(
+            address="127.0.0.1:50000",
+            local_address="127.0.0.1:7001",
+            created_ms=NOW_US // 1000 - 5000,
+            active_ms=NOW_US // 1000 - 2000,
+        ),
     )
     node.open_sessions.append(session)
     return session

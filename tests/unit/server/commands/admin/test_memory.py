@@ -26,7 +26,7 @@ def diagnosis(**changes: int) -> str:
 def test_stats_are_the_process_s_and_the_cache_s() -> None:
     """redis MEMORY STATS: a map, by Redis's names."""
     session = open_session(FakeNode(commands=TABLE, keys_by_slot={5: [b"a", b"b"]}))
-    session.input_bytes = 100
+    session.connection.input_bytes = 100
     stats = ask(session, "MEMORY", "STATS")
     assert stats == {
         b"peak.allocated": 4 << 20,
