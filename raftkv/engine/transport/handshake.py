@@ -30,6 +30,7 @@ learns nothing about the cluster, and an answer without one is ignored.
 from __future__ import annotations
 
 import hmac
+import re
 import struct
 from collections.abc import Callable
 from dataclasses import astuple, dataclass
@@ -193,7 +194,8 @@ def decode_struct(kind: Any, payload: Buffer) -> Any:
     try:
         return msgspec.msgpack.decode(payload, type=kind)
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
-        name = "answer" if isinstance(kind, UnionType) else kind.__name__.lower()
+        class_name = "Answer" if isinstance(kind, UnionType) else kind.__name__
+        name = re.sub(r"\B(?=[A-Z])", " ", class_name).lower()
         raise ProtocolError(f"invalid {name}: {error}") from None
 
 

@@ -27,7 +27,7 @@ ROW_COUNT = 20
 STATE_WRITER = """
 import sys
 from pathlib import Path
-from raftkv.server.keyspace.layout import AppliedState
+from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.errors import WriteStalled
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.engine.storage.threads import SyncWriter

@@ -61,7 +61,7 @@ class Side:
             is_leader=is_leader,
             commit_index=index,
             is_caught_up=True,
-            executor=SimpleNamespace(droppable_rows=(b"\x01", b"\xff")),
+            machine=SimpleNamespace(droppable_rows=(b"\x01", b"\xff")),
             on_rows_dropped=lambda: None,
             core=SimpleNamespace(
                 peers=frozenset({2}),

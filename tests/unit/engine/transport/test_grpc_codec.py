@@ -41,7 +41,7 @@ FROZEN = {
     "HeartbeatReply": "term sender to round clock_us",
     "TimeoutNow": "term sender to",
     "TransferRequest": "term sender to",
-    "Forward": "term sender to life number payload",
+    "Forward": "term sender to incarnation number payload",
     "DiskPressureReport": "term sender to degree",
     "ReadIndexRequest": "term sender to context",
     "ReadIndexReply": "term sender to context read_index leader_commit time_ms",

@@ -395,7 +395,7 @@ def test_state_has_one_column_family(store: KvStore, path: Path) -> None:
 LOSER = """
 import os, sys
 from pathlib import Path
-from raftkv.server.keyspace.layout import AppliedState
+from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.state.store import KvStore
 store = KvStore(Path(sys.argv[1]), create=True)
 for index in range(1, 11):
@@ -460,7 +460,7 @@ def test_mistake_of_the_caller_is_no_failure_of_the_disk(store: KvStore, key: ob
 FULL = """
 import resource, signal, sys
 from pathlib import Path
-from raftkv.server.keyspace.layout import AppliedState
+from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.errors import StorageFailure
 from raftkv.engine.storage.state.store import KvStore
 signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
