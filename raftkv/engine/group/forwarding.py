@@ -210,7 +210,7 @@ class ForwardInbox:
         if forward.number < next_number:
             return None
         sub_batches = decode_batch(forward.payload)
-        if forward.number > next_number and any(run.commands for run in sub_batches):
+        if forward.number > next_number and any(sub_batch.commands for sub_batch in sub_batches):
             return None
         self._taken[origin] = forward.number
         return sub_batches

@@ -582,7 +582,7 @@ class Group:
         if is_under_way or self.applier.is_stalled or not self.proposals.may_make_entry():
             return
         if self.machine.has_due(self.log_clock.now_ms()):
-            self._expiry = self.proposals.make_entry(lambda _: self.machine.remove_due())
+            self._expiry = self.proposals.make_entry(remove_due=True)
 
     def maybe_reset_clock(self) -> EntryId | None:
         """As the leader, propose an entry that sets the log time back to the majority's time. Return its id.
@@ -602,4 +602,4 @@ class Group:
             "setting the cluster's time back by %.3f s", lead_ms / 1000, extra={"event": "clock_reset"}
         )
         self.wake()
-        return self.proposals.make_entry(lambda _: None)
+        return self.proposals.make_entry()

@@ -66,7 +66,7 @@ class PendingBatch:
     #: before, or it has run for longer than an election timeout.
     is_suspect: bool = False
 
-    # The rest is for `WriteTimes`.
+    # The rest is for the statistics of the application.
 
     #: None until it is proposed, or its answer is applied.
     entry_id: EntryId | None = None
@@ -88,6 +88,25 @@ class PendingBatch:
         self.begin_ns = now_ns
         self.describe = describe
         self.oldest = describe(self.waiters[0][0], self.sub_batches[0].commands[0])
+
+    def on_proposed(self, entry_id: EntryId, now_ns: int, *, forwarded_count: int, is_slow: bool) -> None:
+        """Record that this node has run the batch. `is_slow` if the entry took over an election timeout."""
+        self.entry_id = entry_id
+        self.proposed_ns = now_ns
+        self.forwarded_count = forwarded_count
+        self.is_suspect |= is_slow
+
+    def on_forwarded(self, now_ns: int) -> None:
+        """Record that the batch was sent to the leader."""
+        self.proposed_ns = now_ns
+
+    def on_found(self, entry_id: EntryId) -> None:
+        """Record the entry that has decided the result of this forwarded batch."""
+        self.entry_id = entry_id
+
+    def mark_suspect(self) -> None:
+        """Record that the batch must be rejected if it is lost from now on."""
+        self.is_suspect = True
 
     def resolve(self, replies: list[Any]) -> None:
         """Send the replies to all commands."""
@@ -120,10 +139,10 @@ class PendingBatch:
         self.count -= count
         self.is_open = False
         while count:
-            run = self.sub_batches[0]
-            first.sub_batches.append(SubBatch(run.context, run.commands[:count]))
-            if count < len(run.commands):
-                self.sub_batches[0] = SubBatch(run.context, run.commands[count:])
+            sub_batch = self.sub_batches[0]
+            first.sub_batches.append(SubBatch(sub_batch.context, sub_batch.commands[:count]))
+            if count < len(sub_batch.commands):
+                self.sub_batches[0] = SubBatch(sub_batch.context, sub_batch.commands[count:])
                 break
             count -= len(self.sub_batches.pop(0).commands)
         if self.describe is not None:
@@ -133,7 +152,9 @@ class PendingBatch:
     def split_off(self, is_taken: Callable[[WriteSink], bool]) -> PendingBatch:
         """Move the requests of some clients from this queued batch to a new one, and return that."""
         taken = PendingBatch(self.deadline_ns)
-        commands = iter([(run.context, command) for run in self.sub_batches for command in run.commands])
+        commands = iter(
+            [(sub_batch.context, command) for sub_batch in self.sub_batches for command in sub_batch.commands]
+        )
         waiters = self.waiters
         self.sub_batches = []
         self.waiters = []
@@ -149,6 +170,7 @@ class PendingBatch:
         return taken
 
     def extend_deadline(self, deadline_ns: int) -> None:
+        """Let the clients wait at least until this time of the `DeadlineClock`."""
         self.deadline_ns = max(self.deadline_ns, deadline_ns)
 
     def take_back(self) -> None:
@@ -158,7 +180,7 @@ class PendingBatch:
         self.forwarded_count = self.synced_ns = self.committed_ns = 0
 
     def _commands_by_waiter(self) -> list[tuple[WriteSink, int, list[list[bytes]]]]:
-        commands = iter([command for run in self.sub_batches for command in run.commands])
+        commands = iter([command for sub_batch in self.sub_batches for command in sub_batch.commands])
         return [(sink, first_slot, list(islice(commands, count))) for sink, first_slot, count in self.waiters]
 
     def _mark_answered(self) -> None:
@@ -212,7 +234,13 @@ class WriteQueue:
         return bool(self._batches)
 
     def add(
-        self, sink: WriteSink, first_slot: int, context: int, commands: list[list[bytes]], size_bytes: int
+        self,
+        sink: WriteSink,
+        first_slot: int,
+        context: int,
+        commands: list[list[bytes]],
+        size_bytes: int,
+        memory_bytes: int = 0,
     ) -> PendingBatch:
         """Queue one client's consecutive commands. Return the batch that contains them.
 
@@ -231,8 +259,8 @@ class WriteQueue:
             self._batches.append(batch)
             self._own.append(batch)
         waiters = batch.waiters
-        if waiters and (run := batch.sub_batches[-1]).context == context:
-            run.commands.extend(commands)
+        if waiters and (sub_batch := batch.sub_batches[-1]).context == context:
+            sub_batch.commands.extend(commands)
         else:
             batch.sub_batches.append(SubBatch(context, list(commands)))
         if waiters and (last := waiters[-1])[0] is sink and last[1] + last[2] == first_slot:
@@ -241,6 +269,7 @@ class WriteQueue:
             waiters.append((sink, first_slot, count))
         batch.count += count
         batch.size_bytes += size_bytes
+        batch.memory_bytes += memory_bytes
         self.added_count += 1
         return batch
 
@@ -248,7 +277,7 @@ class WriteQueue:
         self, term: int, origin: Origin, sub_batches: list[SubBatch], *, size_bytes: int
     ) -> None:
         """Queue commands that another node forwarded in `term`."""
-        count = sum([len(run.commands) for run in sub_batches])
+        count = sum([len(sub_batch.commands) for sub_batch in sub_batches])
         self._batches.append(PendingBatch(0, sub_batches, [], count, size_bytes, origin=origin, term=term))
         self.forwarded_bytes += size_bytes
         self.added_count += 1
@@ -333,6 +362,7 @@ class PendingEntries:
         return len(self._by_index)
 
     def add(self, proposal: Proposal) -> None:
+        """Add the newest entry. Those of earlier terms must have been taken out."""
         assert proposal.entry_id.term == self.term or not self._by_index, (
             "an entry of an earlier term is open"
         )

@@ -31,7 +31,6 @@ from raftkv.engine.group.batch import (
     ARG_MEMORY_BYTES,
     FULL_ENTRY_NS,
     Answer,
-    Changes,
     CorruptEntry,
     Origin,
     Payload,
@@ -151,14 +150,17 @@ class Proposals:
         self._outbox = ForwardOutbox(config.node_id, incarnation)
         self._inbox = ForwardInbox()
         #: The term of the newest applied entry, and the one up to which lost batches were queued again.
-        self._applied_term = self._recovered_term = 0
+        self._applied_term = 0
+        self._recovered_term = 0
         #: A lost batch that was forwarded before this time may have hung the leader. It is set only while the
         #: leader sends nothing except `Busy`.
         self._suspect_until_ns = -_NEVER_NS
         #: True if this node has applied everything that was committed when it began to follow its leader.
         #: Writes are forwarded only then, because this node replies to them when it applies them. If it
         #: lacked much of the log, or waited for a snapshot, it could only answer -UNKNOWN.
-        self.keeps_up = self._is_asking = False
+        self.keeps_up = False
+        #: True while `check_lag` waits for its answer.
+        self._is_asking = False
         #: Time of the last `on_new_leader`, by `DeadlineClock`.
         self._leader_since_ns = -_NEVER_NS
         #: Number of times that this node has learned of a new leader.
@@ -182,6 +184,8 @@ class Proposals:
         """True if no write is queued, proposed or forwarded."""
         return not (self._queue.has_any or len(self._pending) or self._outbox.size_bytes)
 
+    # -- queue ------------------------------------------------------------------------------
+
     def submit(
         self, sink: WriteSink, first_slot: int, context: int, commands: list[list[bytes]], size_bytes: int
     ) -> PendingBatch:
@@ -195,8 +199,7 @@ class Proposals:
             raise ProposalDropped("the queue of proposals is full")
         args_count = len(commands[0]) if len(commands) == 1 else sum(map(len, commands))
         memory_bytes = size_bytes + ARG_MEMORY_BYTES * args_count
-        batch = self._queue.add(sink, first_slot, context, commands, size_bytes)
-        batch.memory_bytes += memory_bytes
+        batch = self._queue.add(sink, first_slot, context, commands, size_bytes, memory_bytes)
         self._memory_bytes += memory_bytes
         if batch.size_bytes == size_bytes:  # an older batch has a turn scheduled, or waits for an event
             self._forget_answered()
@@ -238,40 +241,7 @@ class Proposals:
                     self._queue.cancel(origin)
                 self._queue.add_forwarded(forward.term, origin, sub_batches, size_bytes=len(forward.payload))
 
-    def limit_to_space(self, pressure: DiskPressure, *, queue_bytes_max: int) -> None:
-        """Adapt to the free space; see `health.disk_space`. The disks must have room for a full queue."""
-        self.disk_pressure = pressure
-        self._queue_bytes_max = min(queue_bytes_max, self._settings.config.uncommitted_bytes_max)
-
-    def lacks_space_for(self, command: list[bytes]) -> bool:
-        """True if `submit` refuses this command for lack of disk space."""
-        return self.disk_pressure is DiskPressure.FULL or (
-            self.disk_pressure is DiskPressure.SHORT and self._callbacks.adds_data(command)
-        )
-
-    def report_pressure(self, to: int, pressure: DiskPressure) -> None:
-        self._send(DiskPressureReport(self._core.current_term, self._settings.config.node_id, to, pressure))
-
-    def pressures_since(self, since_ns: int) -> dict[int, DiskPressure]:
-        """Return the disk pressure that other nodes have reported since then."""
-        return {
-            node: pressure for node, (pressure, said_ns) in self._pressures.items() if said_ns >= since_ns
-        }
-
-    def check_lag(self, when_caught_up: Callable[[Callable[[], None]], None]) -> None:
-        """As a follower that does not keep up, find out when it does. See `Reads.when_caught_up`."""
-        is_following = self._core.role is not LEADER and self._core.leader_id != NOBODY
-        if is_following and not (self.keeps_up or self._is_asking):
-            self._is_asking = True
-            when_caught_up(self._note_caught_up)
-
-    def on_unanswered(self) -> None:
-        """Handle a request that has missed its deadline: a follower must show again that it keeps up."""
-        self.keeps_up = False
-
-    def _note_caught_up(self) -> None:
-        self.keeps_up = True
-        self._is_asking = False
+    # -- propose or forward -----------------------------------------------------------------
 
     def begin_turn(self) -> None:
         """Handle the beginning of a turn."""
@@ -280,18 +250,6 @@ class Proposals:
         if self._pending:
             core = self._core
             self._pending.note_progress(core.persisted_index, core.commit_index, self._clock.now_ns())
-
-    def on_new_leader(self) -> None:
-        """Handle a change of the leader, also to none."""
-        self.keeps_up = False
-        self._leader_since_ns = self._deadline_clock.now_ns
-        self.leaders_count += self._core.leader_id != NOBODY
-
-    def on_new_term(self) -> None:
-        """Handle a change of the core's term."""
-        self._batcher.on_new_term()
-
-    # -- propose or forward -----------------------------------------------------------------
 
     def advance(self) -> None:
         """Propose or forward the queued commands that need not wait any longer."""
@@ -311,6 +269,27 @@ class Proposals:
         elif self._deadline_clock.now_ns >= self._paused_until_ns:
             self._propose_queued()
 
+    def _propose_queued(self) -> None:
+        """As the leader, turn the queue into entries, until the commands that are left should wait."""
+        queue = self._queue
+        batcher = self._batcher
+        while queue.first(self._core.current_term) and self.may_make_entry():
+            if self._turn_ns >= FULL_ENTRY_NS:  # messages and reads come first
+                self._wake()
+                return
+            now_ns = self._clock.now_ns()
+            if batcher.in_flight_count >= _ENTRIES_IN_FLIGHT_MAX:
+                return
+            wait_ns = batcher.wait_ns(now_ns, int(self._settings.config.batch_wait_ms * 1_000_000))
+            if wait_ns > 0:
+                self._wake_in(wait_ns)
+                return
+            # If there is a second batch, the first one is full and need not wait for more commands.
+            if len(queue) <= 1 and self._maybe_wait_for_more(now_ns):
+                return
+            entry_id = self.make_entry(run_queued=True)
+            batcher.on_proposed(entry_id.index, now_ns)
+
     def may_make_entry(self) -> bool:
         """True if this node may begin an entry now."""
         core = self._core
@@ -319,155 +298,103 @@ class Proposals:
         self._batcher.on_applied(core.last_applied)
         return not self._batcher.is_backed_up
 
-    def pause(self, until_ns: int) -> None:
-        """As the leader, keep writes in the queue until this time of the `DeadlineClock`. 0 ends a pause."""
-        self._paused_until_ns = until_ns
+    def make_entry(self, *, run_queued: bool = False, remove_due: bool = False) -> EntryId:
+        """Make an entry, propose it, and return its id. Ask `may_make_entry` first.
 
-    def _recover_lost(self) -> None:
-        """Queue the open batches of earlier terms again, because an entry of a later term was applied.
-
-        A batch that may have stopped its leader is refused instead, or it would stop the next one too.
-        So are all batches behind it. The writes of clients that have left are refused as well: these
-        clients may have repeated them at the new leader, and written newer values since.
+        With `run_queued`, it runs the oldest commands until it is full, which may be inside a batch.
+        With `remove_due`, it removes expired data. With neither, it only carries the log time.
         """
-        term = self._recovered_term = self._applied_term
-        proposed = self._pending.pop_all() if self._pending.term < term else []
-        forwarded = self._outbox.take_lost(term)
-        for batch in forwarded:
-            batch.is_suspect |= batch.proposed_ns <= self._suspect_until_ns
-        lost = proposed + forwarded  # one of the two is empty
-        repeated = list(takewhile(lambda batch: not batch.is_suspect, lost))
-        refused = lost[len(repeated) :]
-        for batch in forwarded:
-            batch.is_suspect = True
-        queued = self._queue.pop_all()
-        if refused:
-            refused += queued
-        else:
-            repeated += queued
-        self._queue_again(repeated, refused)
-
-    def _queue_again(self, repeated: list[PendingBatch], refused: list[PendingBatch]) -> None:
-        """Put some batches at the front of the queue, without the clients that have left. Refuse others."""
-        for batch in repeated:
-            abandoned = batch.split_off(self._callbacks.has_left)
-            batch.take_back()
-            refused += [abandoned] if batch.count else [abandoned, batch]  # an empty one must be settled too
-        self._queue.put_back([batch for batch in repeated if batch.count])
-        for batch in refused:
-            batch.reject()
-
-    def _propose_queued(self) -> None:
+        core = self._core
+        machine = self._machine
         queue = self._queue
-        while queue.first(self._core.current_term) and self.may_make_entry():
-            if self._turn_ns >= FULL_ENTRY_NS:  # messages and reads come first
-                self._wake()
-                return
-            now_ns = self._clock.now_ns()
-            if self._must_wait(now_ns):
-                return
-            self._batcher.on_proposed(self.make_entry(self._run_queued).index, now_ns)
+        begin_ns = self._clock.now_ns()
+        entry_id = EntryId(core.current_term, core.last_index + 1)
+        time_ms = self._log_clock.now_ms()
+
+        # Run the commands on the newest state. Only the answers for other nodes go into the log.
+        machine.begin_entry(entry_id.index, time_ms, may_add=not self.disk_pressure)
+        if remove_due:
+            machine.remove_due()
+        own: list[tuple[PendingBatch, Answer]] = []
+        forwarded: list[Answer] = []
+        commands_count = 0
+        forwarded_count = 0
+        while run_queued and (batch := queue.first(entry_id.term)):
+            answer = self._run_batch(batch)
+            count = len(answer.replies)
+            commands_count += count
+            done = batch.cut(count) if answer.is_cut else queue.pop()
+            if answer.origin is None:
+                own.append((done, answer))
+            else:
+                forwarded.append(answer)
+                forwarded_count += count
+            if machine.is_entry_full:
+                break
+        if run_queued and not own:  # an empty batch, to measure the entry
+            own.append((PendingBatch(self._deadline_ns()), Answer(None)))
+        changes, size_bytes = machine.end_entry(entry_id, has_backlog=queue.has_any)
+
+        # Propose the changes, and hold back the replies until `apply` gets the entry.
+        payload = Payload(time_ms, commands_count, changes, forwarded)
+        core.propose(encode_payload(payload))
+        self._pending.add(Proposal(entry_id, payload, own))
+        end_ns = self._clock.now_ns()
+        took_ns = end_ns - begin_ns
+        is_slow = took_ns > core.election_timeout_ns
+        for done, _ in own:
+            done.on_proposed(entry_id, end_ns, forwarded_count=forwarded_count, is_slow=is_slow)
+            forwarded_count = 0  # only the first batch reports them
+        self._batcher.on_made(entry_id.index, size_bytes, took_ns)
+        self._turn_ns += took_ns
+        return entry_id
+
+    def _run_batch(self, batch: PendingBatch) -> Answer:
+        """Run commands from the start of a batch until the entry is full, at least one."""
+        machine = self._machine
+        answer = Answer(batch.origin)
+        end = 0
+        for sub_batch in batch.sub_batches:
+            first = end
+            end += len(sub_batch.commands)
+            rest = sub_batch
+            while (done_count := len(answer.replies)) < end:
+                if done_count and machine.is_entry_full:
+                    answer.is_cut = True
+                    return answer
+                if done_count > first:
+                    rest = SubBatch(sub_batch.context, sub_batch.commands[done_count - first :])
+                machine.execute(rest, answer)
+        return answer
 
     def _forward_queued(self, leader_id: int) -> None:
+        """As a follower, send the queued batches to the leader. The newest may wait for more commands."""
         queue = self._queue
         term = self._core.current_term
         while len(queue):
             now_ns = self._clock.now_ns()
-            if len(queue) == 1 and self._expects_more(now_ns):
+            if len(queue) == 1 and self._maybe_wait_for_more(now_ns):
                 return
             self._batcher.end_wait()
             batch = queue.pop()
-            batch.proposed_ns = now_ns
+            batch.on_forwarded(now_ns)
             self._send(
                 self._outbox.forward(batch, term=term, to=leader_id, now_ns=self._deadline_clock.now_ns)
             )
 
-    def _must_wait(self, now_ns: int) -> bool:
-        """True if queued commands should wait. Schedules the next check."""
-        batcher = self._batcher
-        if batcher.in_flight_count >= _ENTRIES_IN_FLIGHT_MAX:
-            return True
-        wait_ns = batcher.wait_ns(now_ns, int(self._settings.config.batch_wait_ms * 1_000_000))
-        if wait_ns > 0:
-            self._wake_in(wait_ns)
-            return True
-        # If there is a second batch, the first one is full and need not wait for more commands.
-        return len(self._queue) <= 1 and self._expects_more(now_ns)
-
-    def _expects_more(self, now_ns: int) -> bool:
+    def _maybe_wait_for_more(self, now_ns: int) -> bool:
+        """Schedule another turn if that one is likely to bring more commands. Return True if so."""
         wait_ns_max = int(self._settings.config.batch_wait_ms * 1_000_000)
         if self._batcher.expects_more(self._queue.added_count, now_ns, wait_ns_max):
             self._wake()
             return True
         return False
 
-    def make_entry(self, fill: Callable[[Proposal], None]) -> EntryId:
-        """Make and propose an entry, whose commands `fill` runs. Ask `may_make_entry` first."""
-        core = self._core
-        machine = self._machine
-        begin_ns = self._clock.now_ns()
-        entry_id = EntryId(core.current_term, core.last_index + 1)
-        payload = Payload(self._log_clock.now_ms(), 0, Changes())
-        proposal = Proposal(entry_id, payload, [])
-        machine.begin_entry(entry_id.index, payload.time_ms, may_add=not self.disk_pressure)
-        fill(proposal)
-        payload.changes, size_bytes = machine.end_entry(entry_id, has_backlog=self._queue.has_any)
-        core.propose(encode_payload(payload))
-        self._pending.add(proposal)
-        end_ns = self._clock.now_ns()
-        for batch, _ in proposal.own:
-            batch.entry_id = entry_id
-            batch.proposed_ns = end_ns
-            batch.is_suspect |= end_ns - begin_ns > core.election_timeout_ns
-        self._batcher.on_made(entry_id.index, size_bytes, end_ns - begin_ns)
-        self._turn_ns += end_ns - begin_ns
-        return entry_id
-
-    def _run_queued(self, proposal: Proposal) -> None:
-        """Run the oldest commands until the entry is full. It may end inside a batch."""
-        queue = self._queue
-        machine = self._machine
-        payload = proposal.payload
-        while batch := queue.first(proposal.entry_id.term):
-            answer = self._run_batch(batch)
-            payload.commands_count += len(answer.replies)
-            done = batch.cut(len(answer.replies)) if answer.is_cut else queue.pop()
-            if answer.origin is None:
-                proposal.own.append((done, answer))
-            else:
-                payload.answers.append(answer)
-            if machine.is_entry_full:
-                break
-        if not proposal.own:  # an empty batch, to measure the entry
-            proposal.own.append((PendingBatch(self._deadline_ns()), Answer(None)))
-        proposal.own[0][0].forwarded_count = sum([len(answer.replies) for answer in payload.answers])
-
-    def _run_batch(self, batch: PendingBatch) -> Answer:
-        machine = self._machine
-        answer = Answer(batch.origin)
-        end = 0
-        for run in batch.sub_batches:
-            first = end
-            end = end + len(run.commands)
-            while (done_count := len(answer.replies)) < end:
-                if done_count and machine.is_entry_full:
-                    answer.is_cut = True
-                    return answer
-                rest = (
-                    run if done_count == first else SubBatch(run.context, run.commands[done_count - first :])
-                )
-                machine.execute(rest, answer)
-        return answer
+    def pause(self, until_ns: int) -> None:
+        """As the leader, keep writes in the queue until this time of the `DeadlineClock`. 0 ends a pause."""
+        self._paused_until_ns = until_ns
 
     # -- applied entries --------------------------------------------------------------------
-
-    def announce(self) -> bool:
-        """Tell the origins of applied commands that these are committed. Return False if there are none."""
-        if not self._origins:
-            return False
-        self._core.announce_commit(self._origins)
-        self._origins.clear()
-        return True
 
     def apply(self, entry_id: EntryId, data: bytes) -> tuple[Payload, list[BatchResult]]:
         """Apply a COMMAND entry. Return its payload, and the results for the clients of this node."""
@@ -487,20 +414,61 @@ class Proposals:
         else:
             results = self._outbox.on_applied(entry_id.term, payload.answers, machine.replies_in, now_ns)
             for done in results:
-                done.batch.entry_id = entry_id
+                done.batch.on_found(entry_id)
         return payload, results
 
     def on_entry_applied(self, entry_id: EntryId) -> None:
         """Handle the end of an entry of any kind."""
         self._applied_term = entry_id.term
 
+    def announce(self) -> bool:
+        """Tell the origins of applied commands that these are committed. Return False if there are none."""
+        if not self._origins:
+            return False
+        self._core.announce_commit(self._origins)
+        self._origins.clear()
+        return True
+
+    # -- lost entries, and deadlines --------------------------------------------------------
+
+    def _recover_lost(self) -> None:
+        """Queue the open batches of earlier terms again, because an entry of a later term was applied.
+
+        A batch that may have stopped its leader is rejected instead, or it would stop the next one too.
+        So are all batches behind it. The writes of clients that have left are rejected as well: these
+        clients may have repeated them at the new leader, and written newer values since.
+        """
+        term = self._recovered_term = self._applied_term
+        proposed = self._pending.pop_all() if self._pending.term < term else []
+        forwarded = self._outbox.take_lost(term)
+        for batch in forwarded:
+            if batch.proposed_ns <= self._suspect_until_ns:
+                batch.mark_suspect()
+        lost = proposed + forwarded  # one of the two is empty
+        repeated = list(takewhile(lambda batch: not batch.is_suspect, lost))
+        rejected = lost[len(repeated) :]
+        for batch in forwarded:
+            batch.mark_suspect()
+        queued = self._queue.pop_all()
+        if rejected:
+            rejected += queued
+        else:
+            repeated += queued
+
+        for batch in repeated:
+            rejected.append(batch.split_off(self._callbacks.has_left))
+            batch.take_back()
+            if not batch.count:  # it must count as answered too
+                rejected.append(batch)
+        self._queue.put_back([batch for batch in repeated if batch.count])
+        for batch in rejected:
+            batch.reject()
+
     def on_snapshot(self, last: EntryId) -> None:
         """Give up the writes that were sent: a snapshot does not tell which of them it includes."""
         self._applied_term = last.term
         self._give_up()
         self._pending.pop_all()
-
-    # -- time -------------------------------------------------------------------------------
 
     def on_tick(self, *, is_busy: bool) -> None:
         """Answer the clients whose deadline has passed, and forward again what may be lost.
@@ -567,3 +535,52 @@ class Proposals:
         batches = self._counted_batches
         while batches and batches[0].is_answered:
             self._memory_bytes -= batches.popleft().memory_bytes
+
+    # -- leaders, and whether this node keeps up with them ----------------------------------
+
+    def check_lag(self, when_caught_up: Callable[[Callable[[], None]], None]) -> None:
+        """As a follower that does not keep up, find out when it does. See `Reads.when_caught_up`."""
+        is_following = self._core.role is not LEADER and self._core.leader_id != NOBODY
+        if is_following and not (self.keeps_up or self._is_asking):
+            self._is_asking = True
+            when_caught_up(self._note_caught_up)
+
+    def on_unanswered(self) -> None:
+        """Handle a request that has missed its deadline: a follower must show again that it keeps up."""
+        self.keeps_up = False
+
+    def _note_caught_up(self) -> None:
+        self.keeps_up = True
+        self._is_asking = False
+
+    def on_new_leader(self) -> None:
+        """Handle a change of the leader, also to none."""
+        self.keeps_up = False
+        self._leader_since_ns = self._deadline_clock.now_ns
+        self.leaders_count += self._core.leader_id != NOBODY
+
+    def on_new_term(self) -> None:
+        """Handle a change of the core's term."""
+        self._batcher.on_new_term()
+
+    # -- disk space -------------------------------------------------------------------------
+
+    def limit_to_space(self, pressure: DiskPressure, *, queue_bytes_max: int) -> None:
+        """Adapt to the free space; see `health.disk_space`. The disks must have room for a full queue."""
+        self.disk_pressure = pressure
+        self._queue_bytes_max = min(queue_bytes_max, self._settings.config.uncommitted_bytes_max)
+
+    def lacks_space_for(self, command: list[bytes]) -> bool:
+        """True if `submit` refuses this command for lack of disk space."""
+        return self.disk_pressure is DiskPressure.FULL or (
+            self.disk_pressure is DiskPressure.SHORT and self._callbacks.adds_data(command)
+        )
+
+    def report_pressure(self, to: int, pressure: DiskPressure) -> None:
+        self._send(DiskPressureReport(self._core.current_term, self._settings.config.node_id, to, pressure))
+
+    def pressures_since(self, since_ns: int) -> dict[int, DiskPressure]:
+        """Return the disk pressure that other nodes have reported since then."""
+        return {
+            node: pressure for node, (pressure, said_ns) in self._pressures.items() if said_ns >= since_ns
+        }
