@@ -13,7 +13,7 @@ from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.config.settings import EngineConfig
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.compaction import Compactor
-from raftkv.engine.group.flushes import Saves
+from raftkv.engine.group.flushes import Flushes
 from raftkv.engine.group.group import Group
 from raftkv.engine.group.state_machine import GroupCallbacks, StateMachine
 from raftkv.engine.health.clock_drift import ClockDriftDetector, Reference
@@ -89,8 +89,12 @@ class Engine:
         group_log = disks.log_store.group(GROUP_ID)
         core = _recovered_core(config, resources, machine, group_log)
         disk_stalls = DiskStallDetector(clock, settings, lambda: group_log.appended_bytes)
-        saves = self.saves = Saves(
-            timed("state-flush", disks.flush), clock, loop, on_flushed=lambda: self.compactor.on_flushed()
+        flushes = self.flushes = Flushes(
+            timed("state-flush", disks.flush),
+            clock,
+            loop,
+            on_flushed=lambda: self.compactor.on_flushed(),
+            count_changes=lambda: machine.changes_count,
         )
         self.compactor: Compactor = Compactor(
             group_log,
@@ -99,7 +103,7 @@ class Engine:
             needed_index=lambda: snapshots.needed_index,
             is_receiving=lambda: config.node_id in snapshots.progress(),
             is_group_short=lambda: bool(self.group.proposals.disk_pressure),
-            request_flush=saves.begin,
+            request_flush=flushes.begin,
             loop=loop,
         )
         self.group: Group = Group(
@@ -114,7 +118,7 @@ class Engine:
             loop=loop,
             incarnation=resources.random.getrandbits(63),
             sync=timed("fsync", disk_stalls.monitored(disks.log_store.sync)),
-            request_flush=saves.begin,
+            request_flush=flushes.begin,
             send_snapshot=snapshots.send_to,
             install_snapshot=snapshots.install,
             prepare_cluster_version=disks.data_dir.prepare_cluster_version,
@@ -127,7 +131,7 @@ class Engine:
         self.admission = Admission(
             settings, resources.identity, group=group, address_book=self.address_book, links=links
         )
-        group.on_members = self.admission.on_members
+        group.add_members_listener(self.admission.on_members)
         clock_drift = ClockDriftDetector(
             clock, drift_percent=config.clock_drift_percent, references=resources.references
         )
@@ -202,12 +206,12 @@ class Engine:
 
     def flush(self) -> Operation:
         """Flush everything that is applied. The result is the log index up to which it is durable."""
-        is_done = self.saves.begin()
+        is_done = self.flushes.begin()
         return lambda: Succeeded(self.disks.kv_store.durable_index) if is_done() else None
 
     def compact(self, keep_count: int) -> Operation:
         """Flush, then drop all but the last entries of the log. The result is its new first index."""
-        is_done = self.saves.begin()
+        is_done = self.flushes.begin()
         return lambda: Succeeded(self.compactor.drop_all(keep_count)) if is_done() else None
 
 

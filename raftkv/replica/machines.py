@@ -70,6 +70,7 @@ class LibraryMachine(GroupCallbacks):
 
     cluster_version = FIRST_CLUSTER_VERSION
     is_observed = has_passwords = False
+    changes_count = 0
     #: The user's code may look at the local state at any time.
     droppable_rows = None
 

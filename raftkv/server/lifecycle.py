@@ -128,7 +128,7 @@ class RunningNode:
         server = Server(
             settings, resources, backups=backups, request_stop=self._stop.set, secrets=self.secrets
         )
-        server.engine.group.on_transition = lambda: self._show_progress(server)
+        server.engine.group.add_transition_listener(lambda: self._show_progress(server))
         settings.watchers.append(lambda _config: self._update_watchdog(server))
         server.executor.scripts.engine.on_begin = self._watchdog.on_script
         launcher.start(server.engine, on_tick=lambda: self._on_tick(server), on_pubsub=server.pubsub.on_frame)

@@ -129,7 +129,6 @@ class Server:
         self._starvation = StarvationDetector(self._group)
         self.settings.watchers += [self.observer.adopt, self.clients.adopt]
         self.users.on_change = self._on_users_changed
-        self.engine.saves.count_changes = lambda: self.executor.changes_count
         self._was_current = self._must_flush = False
         if config.reset_default_user:
             log.warning("reset_default_user is set: the default user has all rights on this node")
@@ -164,7 +163,7 @@ class Server:
             self.quorum_loss.on_second()
         if self._must_flush:  # after a crash, logins are checked with the flushed users at first
             self._must_flush = False
-            self.engine.saves.begin()
+            self.engine.flushes.begin()
         raise_cluster_version(self._group, self.status())
 
     # -- users ------------------------------------------------------------------------------

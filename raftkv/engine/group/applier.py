@@ -94,8 +94,9 @@ class Applier:
         self.room_bytes = 0
         if self.is_stalled or self._machine.is_write_stopped():
             self.is_stalled = True
-            if not self._retry_store():
-                return False
+            if self._machine.is_write_stopped() or not self._store():
+                return False  # the next turn retries
+            self._deliver(0)
         begin_ns = self._clock.now_ns()
         end_ns = begin_ns + self._settings.config.slice_ms * 1_000_000
         while self._to_apply:
@@ -107,6 +108,10 @@ class Applier:
             return False
         self._deliver(self._clock.now_ns() - begin_ns)
         return True
+
+    def stop_collecting(self) -> None:
+        """Let the next turn apply the queued entries, however small they are."""
+        self.room_bytes = 0
 
     def stall(self) -> None:
         """Apply nothing, and so run no reads, until the store accepts rows again."""
@@ -166,11 +171,12 @@ class Applier:
         config = self._settings.config
         # Whole rows count too, because a restart has to write them again.
         stored_bytes = self._machine.stored_bytes() - self._bytes_at_flush
-        if (
+        is_flush_due = (
             self.commands_count - self._commands_at_flush >= config.flush_commands_max
             or max(self._logged_bytes, stored_bytes) >= config.flush_bytes_max
             or self._ranges_since_flush >= _RANGES_MAX
-        ):
+        )
+        if is_flush_due:
             self._note_flush()
             self._request_flush()
         return True
@@ -180,13 +186,6 @@ class Applier:
         self._bytes_at_flush = self._machine.stored_bytes()
         #: Since then: the size of the applied entries, and the number of deleted ranges.
         self._logged_bytes = self._ranges_since_flush = 0
-
-    def _retry_store(self) -> bool:
-        """Store the rows again if the stall is over. Otherwise the next turn retries."""
-        if self._machine.is_write_stopped() or not self._store():
-            return False
-        self._deliver(0)
-        return True
 
     def _deliver(self, apply_ns: int) -> None:
         """Send the replies of entries whose rows are stored."""

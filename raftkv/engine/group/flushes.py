@@ -1,4 +1,4 @@
-"""Tracks flushes of the state to disk, which SAVE or the node itself requests.
+"""Tracks flushes of the state to disk, which an operator or the node itself requests.
 
 Invariant: `_done` <= `_asked`. The flush with number n is done once `_done` >= n.
 """
@@ -12,20 +12,28 @@ from raftkv.engine.status import SaveStatus
 from raftkv.engine.storage.threads import Loop
 
 
-class Saves:
+class Flushes:
     """The flushes of one group's state."""
 
     def __init__(
-        self, flush: Callable[[], None], clock: Clock, loop: Loop, *, on_flushed: Callable[[], None]
+        self,
+        flush: Callable[[], None],
+        clock: Clock,
+        loop: Loop,
+        *,
+        on_flushed: Callable[[], None],
+        count_changes: Callable[[], int] = int,
     ) -> None:
-        """`flush` makes the state durable; it runs on a thread. `on_flushed` is called after each flush."""
+        """`flush` makes the state durable; it runs on a thread. `on_flushed` is called after each flush.
+
+        `count_changes` returns the number of changes so far, which only `status` reports.
+        """
         self._on_flushed = on_flushed
         self._flusher = loop.start_writer("flush", flush, self._on_done)
         self._clock = clock
         self._asked = self._done = 0
-        #: Returns the number of changes so far. The Redis server sets it, for INFO.
-        self.count_changes: Callable[[], int] = lambda: 0
-        #: That number when the newest flush was requested, and the part of it that is known to be flushed.
+        self._count_changes = count_changes
+        #: The number of changes when the newest flush was requested, and the part that is known to be flushed.
         self._asked_changes = self._done_changes = 0
         self._began_ns = 0
         self._ended_s = clock.wall_ms() // 1000
@@ -36,7 +44,7 @@ class Saves:
         if self._done == self._asked:
             self._began_ns = self._clock.now_ns()
         self._asked += 1
-        self._asked_changes = self.count_changes()
+        self._asked_changes = self._count_changes()
         number = self._asked
         self._flusher.request(number)
         return lambda: self._done >= number
@@ -49,7 +57,7 @@ class Saves:
             count=self._done,
             last_took_s=None if self._took_ns is None else self._took_ns // 1_000_000_000,
             under_way_s=(self._clock.now_ns() - self._began_ns) // 1_000_000_000 if is_under_way else None,
-            changes_count=self.count_changes() - self._done_changes,
+            changes_count=self._count_changes() - self._done_changes,
         )
 
     def _on_done(self, number: int) -> None:

@@ -54,8 +54,8 @@ class Group:
         "_announced_ns",
         "_driver",
         "_expiry",
+        "_has_deferred_apply",
         "_has_only_reads",
-        "_has_put_off",
         "_install_snapshot",
         "_is_expiry_wanted",
         "_is_stopped",
@@ -64,11 +64,13 @@ class Group:
         "_links",
         "_loop",
         "_members",
+        "_members_listeners",
         "_prepare_cluster_version",
         "_send_snapshot",
         "_settings",
         "_ticked_ns",
         "_transition",
+        "_transition_listeners",
         "applier",
         "callbacks",
         "clock",
@@ -77,8 +79,6 @@ class Group:
         "group_id",
         "log_clock",
         "machine",
-        "on_members",
-        "on_transition",
         "proposals",
         "reads",
         "transitions",
@@ -129,10 +129,8 @@ class Group:
         self._driver = Driver(
             core, durable_log, send=self._send, install_state=self._install, request_sync=writer.request
         )
-        #: Called when the members or peers change.
-        self.on_members: Callable[[], None] = lambda: None
-        #: Called when the role, the term or the leader has changed.
-        self.on_transition: Callable[[], None] = lambda: None
+        self._members_listeners: list[Callable[[], None]] = []
+        self._transition_listeners: list[Callable[[], None]] = []
         self.transitions = Transitions(core, settings.config)
         self._send_snapshot = send_snapshot
         self._install_snapshot = install_snapshot
@@ -168,15 +166,25 @@ class Group:
         )
         self._is_stopped = False
         #: Time of the last tick, and of the last `Busy` that the loop itself has sent.
-        self._ticked_ns = self._announced_ns = clock.now_ns()
-        self._is_turn_scheduled = self._is_timer_set = False
+        self._ticked_ns = clock.now_ns()
+        self._announced_ns = self._ticked_ns
+        self._is_turn_scheduled = False
+        self._is_timer_set = False
         #: True if the next turn has nothing to do except queued reads.
         self._has_only_reads = False
         #: True if the last turn applied nothing because of `_may_apply_later`. That never happens twice.
-        self._has_put_off = False
+        self._has_deferred_apply = False
         self._is_expiry_wanted = False
         #: The newest entry that this node proposed to remove expired keys.
         self._expiry = EntryId(0, 0)
+
+    def add_members_listener(self, listener: Callable[[], None]) -> None:
+        """Call `listener` whenever the members or the peers have changed."""
+        self._members_listeners.append(listener)
+
+    def add_transition_listener(self, listener: Callable[[], None]) -> None:
+        """Call `listener` whenever the role, the term or the leader has changed."""
+        self._transition_listeners.append(listener)
 
     # -- requests from connections ----------------------------------------------------------
 
@@ -222,12 +230,13 @@ class Group:
             self.reads.run_at(self.core.last_applied, [read], self.clock.now_ns())
             self.wake()
             return
-        if not self.reads.queued:  # otherwise the first queued read has scheduled a turn
-            self.reads.queued_ns = self.clock.now_ns()
-            if not self._is_turn_scheduled:
-                self.wake()
-                self._has_only_reads = True
-        self.reads.queued.append(read)
+        if queued := self.reads.queued:  # the first one has scheduled a turn
+            queued.append(read)
+            return
+        self.reads.queue_first(read, self.clock.now_ns())
+        if not self._is_turn_scheduled:
+            self.wake()
+            self._has_only_reads = True
 
     def read_after_next_entry(self, read: Read) -> None:
         """Run a read again after the next entry, which should remove the expired key that it met."""
@@ -341,14 +350,16 @@ class Group:
         """Pass a peer's messages, at least one, to the core. Raises `ProtocolError` if they are invalid."""
         if self._is_stopped:
             return
-        now_ns = self.transitions.heard_ns[messages[0].sender] = self.clock.now_ns()
+        now_ns = self.clock.now_ns()
+        self.transitions.on_heard(messages[0].sender, now_ns)
         self.wake()
         for message in messages:
             if type(message) is AppendEntriesReply or type(message) is HeartbeatReply:
                 self.log_clock.hear_clock(message.sender, message.clock_us, now_ns)
-            elif (type(message) is ReadIndexReply and message.read_index) or (
-                type(message) is Heartbeat and message.time_ms and message.term >= self.core.current_term
-            ):
+            elif type(message) is ReadIndexReply:
+                if message.read_index:
+                    self.log_clock.hear_leader(message.time_ms)
+            elif type(message) is Heartbeat and message.time_ms and message.term >= self.core.current_term:
                 self.log_clock.hear_leader(message.time_ms)
             self.core.step(message, now_ns)
 
@@ -366,7 +377,7 @@ class Group:
         if self._is_idle_follower():
             self._links.flush()
             return
-        self.applier.room_bytes = 0
+        self.applier.stop_collecting()
         is_busy = self.applier.is_busy
         if not self.proposals.is_empty:
             self.proposals.on_tick(is_busy=is_busy)
@@ -426,6 +437,7 @@ class Group:
     # -- one turn ---------------------------------------------------------------------------
 
     def _turn(self) -> None:
+        """Do everything that the events since the last turn have made possible."""
         self._is_turn_scheduled = False
         if self._is_stopped:
             return
@@ -433,6 +445,8 @@ class Group:
             self.reads.run_queued()
             if not self.callbacks.long_reads:
                 return
+
+        # Propose or forward the queued writes, ask to confirm reads, and hand entries to the log and peers.
         self.proposals.begin_turn()
         if self._is_expiry_wanted:
             self._is_expiry_wanted = False
@@ -443,17 +457,24 @@ class Group:
                 self.reads.confirm_queued()
             self.reads.ask(now_ns)
         self._advance()
+
+        # Apply committed entries, store their rows, and reply.
         is_following = self.core.role is not LEADER
         if is_following:
             self._links.flush()  # acknowledgements need not wait until entries are applied
-        self._has_put_off = is_following and not self._has_put_off and self._may_apply_later()
-        if not (self._has_put_off or (is_following and self._may_collect())) and self.applier.run():
+        self._has_deferred_apply = is_following and not self._has_deferred_apply and self._may_apply_later()
+        applies_later = self._has_deferred_apply or (is_following and self._may_collect())
+        if not applies_later and self.applier.run():
             self.reads.release(self.core.last_applied)
+
+        # Answer reads.
         if self.reads.queued:
             self._read_under_lease()
         if self.callbacks.long_reads:
             self.callbacks.continue_long_reads()
             self.wake()
+
+        # Answered clients may have submitted more. Then send all messages, and start the fsync.
         self._advance()
         if self.proposals.announce():
             self._advance()
@@ -461,11 +482,45 @@ class Group:
         # After all other work, because the sync thread needs the GIL for a moment, and an event loop that is
         # about to wait releases it anyway. This takes 10 instead of 15 context switches per entry.
         self._driver.request_sync()
+
         transition = (self.core.role, self.core.current_term, self.core.leader_id)
         if transition != self._transition:
             self._note_transition(transition)
         if self.core.membership is not self._members[0]:
             self._note_members()
+
+    def _advance(self) -> None:
+        """Propose queued commands and carry out every Ready."""
+        core = self.core
+        while True:
+            self.proposals.advance()
+            if not core.has_ready():
+                return
+            self._carry_out(core.ready())
+
+    def _carry_out(self, ready: Ready) -> None:
+        """Do what the core asks for: write and send entries, and queue the committed ones."""
+        for entry in ready.entries:
+            if entry.kind is CLUSTER_VERSION:
+                self._prepare_cluster_version(entry.payload)
+        for _ in self._driver.carry_out(ready):
+            pass  # only the simulator stops between two steps
+        for node_id in ready.snapshots_wanted:
+            self._send_snapshot(node_id)
+        if ready.read_states:
+            self.reads.on_read_states(ready.read_states)
+        if ready.forwards:
+            self.proposals.take_forwards(ready.forwards)
+        self.applier.take(ready.committed_entries)
+
+    def _send(self, messages: list[Message]) -> None:
+        """Send the core's messages, with the readings of the clocks that `LogClock` needs."""
+        for message in messages:
+            if type(message) is AppendEntriesReply or type(message) is HeartbeatReply:
+                message.clock_us = max(0, self.clock.wall_us())
+            elif type(message) is ReadIndexReply or (type(message) is Heartbeat and self.core.is_serving):
+                message.time_ms = self.log_clock.now_ms()
+            self._links.send(message.to, self.group_id, [message])
 
     def _may_apply_later(self) -> bool:
         """True if a follower should sync and acknowledge new entries before it applies older ones.
@@ -506,7 +561,8 @@ class Group:
         if core.current_term != self._transition[1]:
             self.proposals.on_new_term()
         self._transition = transition
-        self.on_transition()
+        for listener in self._transition_listeners:
+            listener()
         self._note_members()
 
     def _note_members(self) -> None:
@@ -516,16 +572,8 @@ class Group:
             return
         self.transitions.on_members(self._members[0])
         self._members = membership, peers
-        self.on_members()
-
-    def _advance(self) -> None:
-        """Propose queued commands and carry out every Ready."""
-        core = self.core
-        while True:
-            self.proposals.advance()
-            if not core.has_ready():
-                return
-            self._carry_out(core.ready())
+        for listener in self._members_listeners:
+            listener()
 
     def _wake_in(self, wait_ns: int) -> None:
         if not self._is_timer_set:
@@ -550,28 +598,6 @@ class Group:
         self.callbacks.on_snapshot()
         self.applier.begin_anew()
         self.proposals.on_snapshot(snapshot)
-
-    def _carry_out(self, ready: Ready) -> None:
-        for entry in ready.entries:
-            if entry.kind is CLUSTER_VERSION:
-                self._prepare_cluster_version(entry.payload)
-        for _ in self._driver.carry_out(ready):
-            pass  # only the simulator stops between two steps
-        for node_id in ready.snapshots_wanted:
-            self._send_snapshot(node_id)
-        if ready.read_states:
-            self.reads.on_read_states(ready.read_states)
-        if ready.forwards:
-            self.proposals.take_forwards(ready.forwards)
-        self.applier.take(ready.committed_entries)
-
-    def _send(self, messages: list[Message]) -> None:
-        for message in messages:
-            if type(message) is AppendEntriesReply or type(message) is HeartbeatReply:
-                message.clock_us = max(0, self.clock.wall_us())
-            elif type(message) is ReadIndexReply or (type(message) is Heartbeat and self.core.is_serving):
-                message.time_ms = self.log_clock.now_ms()
-            self._links.send(message.to, self.group_id, [message])
 
     # -- expired keys -----------------------------------------------------------------------
 

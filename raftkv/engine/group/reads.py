@@ -72,6 +72,7 @@ class Reads:
 
     @property
     def is_empty(self) -> bool:
+        """True if no read and no callback waits."""
         return not (self.queued or self._unconfirmed or self._confirmed)
 
     @property
@@ -82,6 +83,11 @@ class Reads:
     def waiting(self) -> list[Any]:
         """Return all reads that have not run yet."""
         return self.queued + [read for wait in self._unconfirmed + self._confirmed for read in wait.reads]
+
+    def queue_first(self, read: Read, now_ns: int) -> None:
+        """Queue the first read of a turn. For speed, the caller appends the others to `queued` itself."""
+        self.queued_ns = now_ns
+        self.queued.append(read)
 
     def run_queued(self) -> None:
         """Run the queued reads now. The caller holds the lease, and has applied all committed entries."""

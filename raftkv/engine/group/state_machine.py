@@ -35,6 +35,10 @@ class StateMachine(Protocol):
         """True if a client waits for changes, so that entries should be applied without delay."""
 
     @property
+    def changes_count(self) -> int:
+        """The number of changes that were stored since the start. Only statistics use it."""
+
+    @property
     def has_passwords(self) -> bool:
         """True if the state has passwords of clients. The nodes need a secret then to admit another."""
 

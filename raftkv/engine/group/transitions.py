@@ -28,6 +28,10 @@ class Transitions:
         #: By node id: the time of its last Raft message. Followers only hear each other in elections.
         self.heard_ns: dict[int, int] = {}
 
+    def on_heard(self, node_id: int, now_ns: int) -> None:
+        """Record that a Raft message of this node has arrived."""
+        self.heard_ns[node_id] = now_ns
+
     def heard_ms_ago(self, node_id: int, now_ns: int) -> int | None:
         """Return the time since a node's last Raft message. None if there was none since the start."""
         return (now_ns - self.heard_ns[node_id]) // 1_000_000 if node_id in self.heard_ns else None

@@ -49,8 +49,7 @@ class WriteTimes:
         # A batch that has only commands from other nodes has no `begin_ns`.
         took_ns = now_ns - (batch.begin_ns or batch.proposed_ns)
         if batch.synced_ns:
-            batch.committed_ns = batch.committed_ns or now_ns
-            durations.commit.observe(batch.committed_ns - batch.proposed_ns)
+            durations.commit.observe((batch.committed_ns or now_ns) - batch.proposed_ns)
         (durations.write if batch.synced_ns else durations.forwarded).observe(took_ns, batch.count)
         is_slow = 0 < config.slow_request_ms * 1_000_000 <= took_ns
         if is_slow:
@@ -84,9 +83,10 @@ def _slow_line(batch: PendingBatch, took_ns: int, now_ns: int) -> str:
     proposed_ns = batch.proposed_ns
     phases = {"waiting": took_ns - (now_ns - proposed_ns)}
     if batch.synced_ns:
+        committed_ns = batch.committed_ns or now_ns
         phases["own disk"] = batch.synced_ns - proposed_ns
-        phases["majority"] = batch.committed_ns - proposed_ns
-        phases["applying"] = now_ns - max(batch.synced_ns, batch.committed_ns)
+        phases["majority"] = committed_ns - proposed_ns
+        phases["applying"] = now_ns - max(batch.synced_ns, committed_ns)
     else:
         phases["forwarded"] = now_ns - proposed_ns
     count = batch.count + batch.forwarded_count

@@ -118,7 +118,10 @@ def _clients(report: InfoReport) -> Fields:
     yield "cluster_connections", len(report.status.connected_others)
     yield "maxclients", report.config.clients_max
     yield "client_recent_max_input_buffer", max((each.connection.input_bytes for each in sessions), default=0)
-    yield "client_recent_max_output_buffer", max((each.connection.output_bytes for each in sessions), default=0)
+    yield (
+        "client_recent_max_output_buffer",
+        max((each.connection.output_bytes for each in sessions), default=0),
+    )
     yield "blocked_clients", report.node.counters().blocked_clients
     yield "tracking_clients", len(report.node.tracked.trackers)
 
@@ -157,7 +160,7 @@ def _persistence(report: InfoReport) -> Fields:
     The status is always ok, because a node stops when its disk fails.
     """
     process = report.process
-    saves = report.node.engine.saves.status()
+    saves = report.node.engine.flushes.status()
     health = report.node.engine.health.status()
     is_saving = saves.under_way_s is not None
     yield "loading", int(report.is_standalone and report.node.reports_loading)

@@ -173,7 +173,7 @@ def on_save(session: Session, _args: list[bytes]) -> Reply | Awaited:
     """
     if session.node.engine.health.status().is_short_of_space:
         return _NO_SPACE
-    if session.node.engine.saves.status().under_way_s is not None:
+    if session.node.engine.flushes.status().under_way_s is not None:
         return _SAVE_UNDER_WAY
     outcome = session.node.engine.flush()
     return Awaited(poll=lambda: OK if outcome() else None, at_last=lambda: _SAVING_STARTED, timeout_ms=0)
@@ -186,7 +186,7 @@ def on_bgsave(session: Session, args: list[bytes]) -> Reply:
         return SYNTAX_ERROR
     if session.node.engine.health.status().is_short_of_space:
         return _NO_SPACE
-    is_under_way = session.node.engine.saves.status().under_way_s is not None
+    is_under_way = session.node.engine.flushes.status().under_way_s is not None
     if is_under_way and not is_scheduled:
         return _SAVE_UNDER_WAY
     session.node.engine.flush()
@@ -197,14 +197,14 @@ def on_bgrewriteaof(session: Session, _args: list[bytes]) -> Reply:
     """Start a flush, or schedule it after the one in progress."""
     if session.node.engine.health.status().is_short_of_space:
         return _NO_SPACE
-    is_under_way = session.node.engine.saves.status().under_way_s is not None
+    is_under_way = session.node.engine.flushes.status().under_way_s is not None
     session.node.engine.flush()
     return _REWRITE_SCHEDULED if is_under_way else _REWRITE_STARTED
 
 
 def on_lastsave(session: Session, _args: list[bytes]) -> Reply:
     """Return the time of the last flush, requested or not. Before the first, it is the node's start time."""
-    return session.node.engine.saves.status().last_time_s
+    return session.node.engine.flushes.status().last_time_s
 
 
 def on_shutdown(session: Session, args: list[bytes]) -> Reply | Awaited:

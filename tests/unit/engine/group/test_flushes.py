@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftkv.engine.group.flushes import Saves
+from raftkv.engine.group.flushes import Flushes
 from raftkv.engine.status import SaveStatus
 from tests.support.clock import START_MS, DrivenClock
 from tests.support.driven.parts import DrivenLoop
@@ -12,7 +12,7 @@ def test_a_flush_is_done_when_it_has_ended() -> None:
     """redis LASTSAVE, INFO persistence."""
     clock = DrivenClock()
     loop = DrivenLoop(clock)
-    saves = Saves(lambda: None, clock, loop, on_flushed=lambda: None)
+    saves = Flushes(lambda: None, clock, loop, on_flushed=lambda: None)
     started_s = START_MS // 1000 + 1
     assert saves.status() == SaveStatus(last_time_s=started_s)
     is_done = saves.begin()
@@ -29,7 +29,7 @@ def test_one_that_waits_for_another_ends_after_it() -> None:
     """redis BGSAVE SCHEDULE: a later request ends later."""
     clock = DrivenClock()
     loop = DrivenLoop(clock)
-    saves = Saves(lambda: None, clock, loop, on_flushed=lambda: None)
+    saves = Flushes(lambda: None, clock, loop, on_flushed=lambda: None)
     first, second = saves.begin(), saves.begin()
     loop.writers["flush"].finish()
     assert (first(), second()) == (True, False)

@@ -182,7 +182,7 @@ class FakeNode:
             group=SimpleNamespace(campaign=self.campaign, request_leadership=self.request_leadership),
             compactor=SimpleNamespace(first_index=self.first_index),
             health=SimpleNamespace(status=lambda: self.health),
-            saves=SimpleNamespace(status=lambda: self.saves.now),
+            flushes=SimpleNamespace(status=lambda: self.saves.now),
         )
 
     @property
