@@ -29,7 +29,7 @@ from raftkv.engine.version import own_cluster_version
 from raftkv.raft.types import NOBODY
 from raftkv.server.acl.permissions import User
 from raftkv.server.acl.users import Users
-from raftkv.server.clients.context import ServerContext
+from raftkv.server.clients.context import ServerContext, run_for_script
 from raftkv.server.clients.errors import UNBLOCKED
 from raftkv.server.clients.listener import Clients
 from raftkv.server.clients.pubsub import PubSub
@@ -41,6 +41,7 @@ from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.config.secrets import ServerSecrets
 from raftkv.server.executor.executor import Executor
 from raftkv.server.executor.reads import ServerCallbacks
+from raftkv.server.executor.scripts import NodeHooks
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.monitoring.observer import Observer
 from raftkv.server.resp.replies import Reply
@@ -76,8 +77,15 @@ class Server:
         clock = self.clock = resources.clock
         table = self.commands = load_commands(config)
         random = Random(resources.random.getrandbits(64))
+        pubsub = self.pubsub = PubSub(links, resources.loop, clock, push_buffers={})
+        hooks = NodeHooks(
+            on_events=pubsub.publish_events,
+            on_publication=pubsub.publish,
+            count_receivers=pubsub.count_receivers,
+            ask_node=partial(run_for_script, self),
+        )
         executor = self.executor = Executor(
-            resources.disks.kv_store, table, settings, random=random, timer_ns=clock.now_ns
+            resources.disks.kv_store, table, settings, random=random, timer_ns=clock.now_ns, hooks=hooks
         )
         observer = self.observer = Observer(clock, resources.loop, config, tick_ns=int(TICK_SECONDS * 1e9))
         observer.attach(table, executor.commands)
@@ -86,7 +94,6 @@ class Server:
         group = self._group = engine.group
         assert isinstance(group.callbacks, ServerCallbacks), "the group has other callbacks"
         self.callbacks = group.callbacks
-        pubsub = self.pubsub = PubSub(links, resources.loop, clock, push_buffers={})
         #: By the port that each one serves.
         self.sentinels = {
             port: Sentinel(

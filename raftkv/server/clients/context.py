@@ -45,6 +45,15 @@ _TURN_NS: Final = 20_000_000
 _MONITORS_MAX: Final = 16
 
 
+def run_for_script(
+    node: NodeView, spec: CommandSpec, args: list[bytes], user: User, is_standalone: bool
+) -> Reply:
+    """Run a LOCAL command that describes this node, such as INFO, for a script. Raises CommandError."""
+    outcome = spec.handler(Session(0, node, user=user, is_standalone=is_standalone), args)
+    assert not isinstance(outcome, Awaited | LateReply), f"{spec.name!r} waits"
+    return outcome.run() if isinstance(outcome, Sliced) else outcome
+
+
 class ServerContext:
     """The node as its clients see it."""
 
@@ -118,10 +127,6 @@ class ServerContext:
         #: The clients that have sent MONITOR, by id.
         self.monitoring: dict[int, PushBuffer] = {}
         self.blocked_keys = BlockedKeys(group, executor, self.is_overdue)
-        executor.on_publication = pubsub.publish
-        executor.on_events = pubsub.publish_events
-        executor.scripts.count_receivers = pubsub.count_receivers
-        executor.scripts.ask_node = self.run_for_script
         self.unconfirmed_logins = UnconfirmedLogins(group)
         #: Bytes received from all clients and sent to them.
         self.input_bytes = 0
@@ -183,12 +188,6 @@ class ServerContext:
         if isinstance(outcome, Error):
             self.counts.failed[spec.name] += 1
         return outcome
-
-    def run_for_script(self, spec: CommandSpec, args: list[bytes], user: User, is_standalone: bool) -> Reply:
-        """Run a LOCAL command that describes this node, such as INFO. Raises CommandError."""
-        outcome = spec.handler(Session(0, self.node, user=user, is_standalone=is_standalone), args)
-        assert not isinstance(outcome, Awaited | LateReply), f"{spec.name!r} waits"
-        return outcome.run() if isinstance(outcome, Sliced) else outcome
 
     def count_rejected(self, args: list[bytes]) -> None:
         """Count a request that is refused before it runs, if its command is known."""

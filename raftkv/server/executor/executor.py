@@ -44,7 +44,7 @@ from raftkv.server.executor.answers import pack_replies, unpack_replies
 from raftkv.server.executor.calls import error_of
 from raftkv.server.executor.notifications import SET_EVENTS, load_events
 from raftkv.server.executor.runner import Runner, error_at_limit
-from raftkv.server.executor.scripts import NeedsEntry, Scripts
+from raftkv.server.executor.scripts import NO_HOOKS, NeedsEntry, NodeHooks, Scripts
 from raftkv.server.executor.transactions import EXEC, Transaction
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.cache import RecordCache
@@ -81,6 +81,7 @@ class Executor:
         *,
         random: Random,
         timer_ns: Callable[[], int] = int,
+        hooks: NodeHooks = NO_HOOKS,
     ) -> None:
         """Continue from the state in the store. With the default `timer_ns`, no time passes."""
         self._store = store
@@ -91,15 +92,14 @@ class Executor:
         self.commands = CommandTable([*commands, _EXEC, SET_EVENTS, *USER_WRITES])
         self.users = Users()
         self.counts = CallCounts()
-        self.scripts = Scripts(settings, self.users, self.counts)
+        self.scripts = Scripts(settings, self.users, self.counts, hooks)
         self.listeners = KeyListeners()
         self.lookups = Lookups()
         #: Number of changed keys since this node started. A key counts once per write to the store.
         self.changes_count = 0
         self.expired_count = 0
-        #: The node sets them to `PubSub.publish_events` and `PubSub.publish`.
-        self.on_events: Callable[[list[list[bytes]]], None] = lambda _messages: None
-        self.on_publication: Callable[..., None] = lambda *_, **__: None
+        self.on_events = hooks.on_events
+        self.on_publication = hooks.on_publication
         self._open()
 
     def _open(self) -> None:

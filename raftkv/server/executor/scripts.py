@@ -7,6 +7,7 @@ undone at a limit. A read-only one runs on the stored state of its client's node
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final, NamedTuple, cast
 
 from raftkv.engine.group.batch import memory_of
@@ -72,20 +73,35 @@ class _Undone(Exception):
         self.reply = reply
 
 
+@dataclass(frozen=True, slots=True)
+class NodeHooks:
+    """What commands need of the node around the executor. The defaults suit an executor without a node."""
+
+    #: Sends keyspace notifications: `PubSub.publish_events`.
+    on_events: Callable[[list[list[bytes]]], None] = lambda _messages: None
+    #: Sends the message of a script: `PubSub.publish`.
+    on_publication: Callable[..., None] = lambda *_, **__: None
+    #: Returns what PUBLISH answers in a script: `PubSub.count_receivers`.
+    count_receivers: Callable[..., int] = lambda *_, **__: 0
+    #: Runs a command such as INFO for a script: `clients.context.run_for_script`.
+    ask_node: Callable[[CommandSpec, list[bytes], User, bool], Reply] = lambda *_: _NOT_ALLOWED
+
+
+NO_HOOKS: Final = NodeHooks()
+
+
 class Scripts:
     """Owns the node's Lua engine, and what scripts need of the node."""
 
-    def __init__(self, settings: ServerSettings, users: Users, counts: CallCounts) -> None:
+    def __init__(self, settings: ServerSettings, users: Users, counts: CallCounts, hooks: NodeHooks) -> None:
         self.users = users
         self.counts = counts
         self.engine = LuaEngine(lambda: settings.config)
         #: Scripts that have exceeded a time limit since the queue of writes was last empty, and when. Their
         #: queued calls are refused. Otherwise a pipeline of endless ones would hold all writes for hours.
         self.timed_out: dict[bytes, int] = {}
-        #: Returns what PUBLISH answers in a script. The node sets it to `PubSub.count_receivers`.
-        self.count_receivers: Callable[..., int] = lambda *_, **__: 0
-        #: The node sets it to `ServerContext.run_for_script`.
-        self.ask_node: Callable[[CommandSpec, list[bytes], User, bool], Reply] = lambda *_: _NOT_ALLOWED
+        self.count_receivers = hooks.count_receivers
+        self.ask_node = hooks.ask_node
 
 
 def declares_no_writes(spec: CommandSpec, args: list[bytes], keyspace: Keyspace) -> bool:
