@@ -82,7 +82,7 @@ class KeySpec:
     streams_from: int = 0
     #: If not 0, options begin here, and the last STORE or STOREDIST among them names a second key.
     store_from: int = 0
-    #: True if BY and GET may read any other key, which `keys_of` can't know; see `sorting.refuse_patterns`.
+    #: True if BY and GET may read any other key, which `keys_of` can't know; see `sort.refuse_patterns`.
     has_patterns: bool = False
 
     @property
@@ -293,9 +293,11 @@ class CommandSpec:
     args_max: int = field(init=False)
     #: True if only nodes of a Redis Cluster have the command.
     is_of_cluster: bool = field(init=False)
+    #: True for the subcommands of CLIENT.
+    is_of_client: bool = field(init=False)
     #: True if every request has exactly one key and `cluster_refusal` need not be checked.
     has_one_key: bool = field(init=False)
-    #: True if `clients.compound` starts its requests.
+    #: True if its arguments or the client's state decide how it runs; see `clients.compound`.
     is_compound: bool = field(init=False)
     #: True for a read or a write that is not compound.
     is_simple: bool = field(init=False)
@@ -312,6 +314,7 @@ class CommandSpec:
         object.__setattr__(self, "is_compound", is_compound)
         object.__setattr__(self, "is_simple", route is not LOCAL and not is_compound)
         object.__setattr__(self, "is_of_cluster", self.name.partition(b"|")[0] in _OF_CLUSTER)
+        object.__setattr__(self, "is_of_client", self.name.startswith(b"client|"))
         object.__setattr__(self, "args_min", abs(self.arity))
         object.__setattr__(self, "args_max", self.arity if self.arity > 0 else sys.maxsize)
         has_one_key = 0 < self.keys.first == self.keys.last and not (

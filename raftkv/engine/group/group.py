@@ -224,7 +224,7 @@ class Group:
     def submit_read(self, read: Read, is_confirmed: bool) -> None:
         """Run a read once the state may be read, mostly at the end of this turn; see `Reads.queued`.
 
-        `is_confirmed` skips the check of the lease, and ReadIndex; see `RequestQueue.is_confirmed`.
+        `is_confirmed` skips the check of the lease, and ReadIndex; see `Client.is_confirmed`.
         """
         if is_confirmed and (self.is_leader or read.may_run_at_follower()):
             self.reads.run_at(self.core.last_applied, [read], self.clock.now_ns())

@@ -137,9 +137,8 @@ def adopt_users(sessions: list[Session], group: Group, unconfirmed_logins: Uncon
     for session in sessions:
         old = session.user
         user = find_user(session.node, session.user.name)
-        if (
-            user and user.first_acl_version != old.first_acl_version
-        ):  # deleted and created in one commit or snapshot
+        # It may have been deleted and created again in one commit or snapshot.
+        if user and user.first_acl_version != old.first_acl_version:
             user = None
         session.become(user or User(old.name, acl_version=old.acl_version))  # a deleted user has no rights
         if user is old or not session.is_authenticated:

@@ -33,7 +33,7 @@ from raftkv.server.clients.context import ServerContext
 from raftkv.server.clients.lookup import Lookup
 from raftkv.server.clients.multi import Multi
 from raftkv.server.clients.pubsub import PushBuffer
-from raftkv.server.clients.push import advance_caching, cached_keys, show_requests
+from raftkv.server.clients.push import cached_keys, show_requests
 from raftkv.server.clients.reply_queue import ReplyQueue
 from raftkv.server.clients.request_queue import PARSE_BYTES_MAX, SHORT_CHUNK_BYTES, RequestQueue
 from raftkv.server.clients.requests import (
@@ -442,7 +442,7 @@ class Client:
         queued = session.queued
         slot = replies.next_slot
         if tracker:
-            advance_caching(tracker, spec, slot, queued)
+            tracker.advance_caching(slot, is_in_multi=queued is not None, is_of_client=spec.is_of_client)
             if tracker.has_caching:
                 specs = specs[:1]
                 batch = batch[:1]
@@ -482,13 +482,18 @@ class Client:
 
     # -- replies from the group: see `ReplySink` --------------------------------------------
 
-    def resolve(self, first_slot: int, replies: Sequence[Reply]) -> None:
-        if first_slot <= self._router.queued_slot:  # only replies from the queue of writes concern WAIT
+    def resolve(self, first_slot: int, replies: Sequence[Reply], has_run: bool = True) -> None:
+        """Send these replies in their turn, and resume if the client has waited for them."""
+        if self._connection.is_lost:
+            return
+        if has_run and first_slot <= self._router.queued_slot:  # only the queue of writes concerns WAIT
             self.session.last_write_index = self._context.group.core.last_applied
-        self._fill(first_slot, replies)
+        self._write(self.replies.resolve(first_slot, replies))
+        if self.blocked_reason is ORDER and not self.replies.pending:
+            self.resume()
 
     def reject(self, first_slot: int, commands: list[list[bytes]]) -> None:
-        self._fill(first_slot, [self._router.refusal_of(args) for args in commands])
+        self.resolve(first_slot, [self._router.refusal_of(args) for args in commands], has_run=False)
 
     def time_out(self, first_slot: int, commands: list[list[bytes]]) -> None:
         def error_for(args: list[bytes]) -> Error:
@@ -496,13 +501,7 @@ class Client:
             is_read = spec is not None and spec.route is READ
             return self._router.refusal_of(args) if is_read else errors.UNKNOWN
 
-        self._fill(first_slot, list(map(error_for, commands)))
-
-    def _fill(self, first_slot: int, replies: Sequence[Reply]) -> None:
-        if not self._connection.is_lost:
-            self._write(self.replies.resolve(first_slot, replies))
-            if self.blocked_reason is ORDER and not self.replies.pending:
-                self.resume()
+        self.resolve(first_slot, list(map(error_for, commands)), has_run=False)
 
     def resolve_encoded(self, read: WaitingRead, data: bytes) -> bool:
         count = len(read.requests)

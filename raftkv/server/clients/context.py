@@ -91,7 +91,7 @@ class ServerContext:
         "tick_ns",
         "tracked",
         "unconfirmed_logins",
-    )  # fmt: skip
+    )
 
     def __init__(
         self,

@@ -74,7 +74,8 @@ class Multi:
     def watch(self, keys: list[bytes]) -> Work:
         """The task of WATCH."""
         self._task.redirect(keys[0], is_write=False)
-        watch = self._session.watch = self._session.watch or Watch(self._context.executor.listeners)
+        watch = self._session.watch or Watch(self._context.executor.listeners)
+        self._session.watch = watch
 
         def add_all(keyspace: Keyspace) -> Reply:
             if not self._context.executor.listeners.has_room(keys, watch.size_bytes):

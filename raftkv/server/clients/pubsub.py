@@ -153,9 +153,8 @@ class PushBuffer:
             self.pushes = []
 
     def _write_pushes(self) -> None:
-        if not (
-            self.session.is_closing or self.session.connection.has_ended
-        ):  # else a write may close the socket
+        is_ending = self.session.is_closing or self.session.connection.has_ended
+        if not is_ending:  # else a write may close the socket
             self.release_pushes()
             self.write(self.replies.take())
 
@@ -216,7 +215,7 @@ class PubSub:
         "dropped_count",
         "push_buffers",
         "subscriptions",
-    )  # fmt: skip
+    )
 
     def __init__(
         self, links: Transport, loop: Loop, clock: Clock, push_buffers: dict[int, PushBuffer]
@@ -275,11 +274,13 @@ class PubSub:
         If it waited for short queues, a busy publisher could starve it.
         """
         if self._postponed or self._events or self._costs[_CLIENT] > _ROUND_COST:
-            delivered_count, resumed_count, tick = push_buffer.ticket = push_buffer.ticket or (
-                self._delivered_count + len(self._deliveries),
-                self._resumed_count + len(self._postponed),
-                self._ticks,
-            )
+            if push_buffer.ticket is None:
+                push_buffer.ticket = (
+                    self._delivered_count + len(self._deliveries),
+                    self._resumed_count + len(self._postponed),
+                    self._ticks,
+                )
+            delivered_count, resumed_count, tick = push_buffer.ticket
             is_early = self._delivered_count < delivered_count or self._resumed_count < resumed_count
             if is_early or self._must_follow_events(tick) or self._deliveries_bytes > _QUEUE_BYTES_MAX // 2:
                 return False
@@ -481,7 +482,8 @@ class PubSub:
         self._outgoing_bytes = 0
         self._next_broadcast = _PendingBroadcast()
         if pending.replies:
-            self._seq = pending.seq = self._seq + 1
+            self._seq += 1
+            pending.seq = self._seq
             self._pending.append(pending)
         body = msgspec.msgpack.encode(Broadcast(pending.seq, requests))
         for peer in self._links.peer_ids:

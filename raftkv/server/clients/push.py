@@ -8,7 +8,7 @@ from typing import Final
 from raftkv.server.clients.pubsub import PushBuffer
 from raftkv.server.command_table import READ, SCRIPT, WRITE, CommandSpec, keys_of
 from raftkv.server.resp.replies import RESP3, Encoded, encode
-from raftkv.server.session.session import Queued, Session
+from raftkv.server.session.session import Session
 from raftkv.server.session.tracking import Tracker
 
 log = logging.getLogger(__name__)
@@ -58,16 +58,6 @@ def send_invalidation(push_buffers: dict[int, PushBuffer], tracker: Tracker, key
         _push(target, b">2\r\n$10\r\ninvalidate\r\n" + encode(keys, protocol))
     elif tracker.redirect_id and target.session.is_subscribed:
         _push(target, encode([b"message", b"__redis__:invalidate", keys], protocol))
-
-
-def advance_caching(tracker: Tracker, spec: CommandSpec, slot: int, queued: Queued | None) -> None:
-    """End the effect of CLIENT CACHING after one command or transaction, not counting CLIENT itself.
-
-    This is called before each batch. `slot` is its place in the stream of replies.
-    """
-    if slot > tracker.caching_slot and queued is None:
-        tracker.has_caching = False
-    tracker.caching_slot = slot + spec.name.startswith(b"client|")
 
 
 def cached_keys(tracker: Tracker, requests: Requests) -> list[bytes]:

@@ -155,7 +155,7 @@ class ReplyQueue:
                 self.cut_at(first_slot + position)
 
     def fill(self, first: int, datas: list[bytes]) -> None:
-        """Fill the slots from `first` on, each of them once. The stream keeps the list `datas`."""
+        """Fill the slots from `first` on, each of them once. The queue keeps the list `datas`."""
         assert first + len(datas) <= self._reserved, "a reply for a slot that was not reserved"
         if (silent := self.silent) is not None:
             datas = [b"" if slot in silent else data for slot, data in enumerate(datas, first)]

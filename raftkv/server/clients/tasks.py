@@ -61,7 +61,7 @@ class Task:
         self._timer = timer
         self._answer = answer
         self._on_step = on_step
-        #: True during a blocking pop. Reading goes on then, or we would pop for a client that has left.
+        #: True during a blocking pop. The socket is still read then, so that no pop serves a closed client.
         self.is_popping = False
         #: True while the task waits for the reply to a write.
         self.is_writing = False

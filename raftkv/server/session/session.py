@@ -354,7 +354,8 @@ class Session:
         """Forget the queued requests and the watched keys."""
         if self.watch is not None:
             self.watch.end()
-        self.queued = self.watch = None
+        self.queued = None
+        self.watch = None
 
     def end_tracking(self) -> None:
         if self.tracker is not None:

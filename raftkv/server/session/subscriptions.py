@@ -59,7 +59,7 @@ class Tally(msgspec.Struct, array_like=True):
 
 
 class PubSubView(Protocol):
-    """Pub/sub as command handlers see it. `clients.channels` implements it."""
+    """Pub/sub as command handlers see it. `clients.pubsub` implements it."""
 
     subscriptions: Subscriptions
 

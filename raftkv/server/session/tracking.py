@@ -28,7 +28,7 @@ from raftkv.server.resp.replies import RESP2, CommandError, Encoded, Error, enco
 _ITEM_BYTES: Final = 400
 #: Memory for the keys of all clients. Beyond it, the oldest keys are invalidated.
 _SIZE_BYTES_MAX: Final = 64 << 20
-#: Length of one run's keys. Making room for more would invalidate too many other keys at once.
+#: Length of one batch's keys. Making room for more would invalidate too many other keys at once.
 _OPEN_BYTES_MAX: Final = 4 << 20
 #: Memory for the open keys of all clients, because each commit may look at all of them.
 _ALL_OPEN_BYTES_MAX: Final = 64 << 20
@@ -76,6 +76,15 @@ class Tracker:
         """True if NOLOOP hides the writes of this client."""
         return writer_id == self.client_id and b"noloop" in self.options
 
+    def advance_caching(self, slot: int, *, is_in_multi: bool, is_of_client: bool) -> None:
+        """End the effect of CLIENT CACHING after one command or transaction, not counting CLIENT itself.
+
+        This is called before each batch. `slot` is that of its first reply.
+        """
+        if slot > self.caching_slot and not is_in_multi:
+            self.has_caching = False
+        self.caching_slot = slot + is_of_client
+
     def on_read(self) -> None:
         """Forget the changes of the open keys so far. The read runs after them, so it shows them."""
         self.stale = set()
@@ -100,7 +109,9 @@ class TrackedKeys:
         self.by_prefix: dict[bytes, set[Tracker]] = {}
         #: The open keys of each client. None if they are unknown or too many.
         self._open: dict[Tracker, set[bytes] | None] = {}
-        self._size_bytes = self._open_bytes = self._prefixes_count = 0
+        self._size_bytes = 0
+        self._open_bytes = 0
+        self._prefixes_count = 0
 
     def add(self, tracker: Tracker, prefixes: list[bytes]) -> None:
         """Turn tracking on, or add prefixes. Raises CommandError."""
@@ -129,7 +140,7 @@ class TrackedKeys:
         if not self.trackers:
             self._listeners.of_all_keys = None
 
-    # -- one run of requests ----------------------------------------------------------------
+    # -- one batch of requests --------------------------------------------------------------
 
     def open(self, tracker: Tracker, keys: list[bytes] | None) -> None:
         """Begin to read keys. If they are unknown, too many or too long, `close` invalidates everything."""

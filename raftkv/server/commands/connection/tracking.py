@@ -1,4 +1,4 @@
-"""The subcommands of CLIENT for client-side caching. `commands.tracking` keeps the keys."""
+"""The subcommands of CLIENT for client-side caching. `session.tracking` keeps the keys."""
 
 from __future__ import annotations
 
