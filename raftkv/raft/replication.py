@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from raftkv.raft import lost_state, read_index, reconfiguration
-from raftkv.raft.election import hear_leader
+from raftkv.raft.election import on_leader_time
 from raftkv.raft.progress import PROBE, REPLICATE, Progress
 from raftkv.raft.quorum import joint_value
 from raftkv.raft.snapshot import maybe_leave_snapshot, want_snapshot
@@ -236,7 +236,7 @@ def on_append_entries(state: RaftState, msg: AppendEntries) -> None:
     HistoryDiverged; see `lost_state`.
     """
     _check_entries(msg)
-    hear_leader(state, msg.sender)
+    on_leader_time(state, msg.sender)
     log = state.log
     entries = msg.entries
     if msg.leader_commit >= log.commit_index:
@@ -270,7 +270,7 @@ def on_heartbeat(state: RaftState, msg: Heartbeat) -> None:
     Raises ProtocolError for a second leader in the term. Raises StateLost or HistoryDiverged; see
     `lost_state`.
     """
-    hear_leader(state, msg.sender)
+    on_leader_time(state, msg.sender)
     lost_state.check_heartbeat(state, msg)
     state.log.commit_to(msg.leader_commit)
     reply = HeartbeatReply(state.current_term, state.node_id, msg.sender, msg.round)

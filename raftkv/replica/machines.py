@@ -76,9 +76,9 @@ class LibraryMachine(GroupCallbacks):
 
     def __init__(self, store: RowStore) -> None:
         self._store = store
-        self.begin_anew()
+        self.reload()
 
-    def begin_anew(self) -> None:
+    def reload(self) -> None:
         """Continue from the state in the store: at the start, and after a snapshot has replaced it."""
         self.applied = self._store.applied
 
@@ -122,9 +122,9 @@ class RowMachine(LibraryMachine):
         self._limited_log = RateLimitedLog(log, interval_ms=5000, clock_ns=clock.now_ns)
         super().__init__(store)
 
-    def begin_anew(self) -> None:
+    def reload(self) -> None:
         """Continue from the state in the store. Raises Stopped if it has a field that the class lacks."""
-        super().begin_anew()
+        super().reload()
         self._stored = StoredRows(self._store)
         self._overlay = Overlay(self._store)
         self._newest = StoredRows(self._overlay.pending)
@@ -357,9 +357,9 @@ class ByteMachine(LibraryMachine):
         self._results: list[bytes] = []
         super().__init__(store)
 
-    def begin_anew(self) -> None:
+    def reload(self) -> None:
         """Restore the user's machine from the stored snapshot, if there is one."""
-        super().begin_anew()
+        super().reload()
         snapshot = b"".join([chunk for _, chunk in self._store.scan(_CHUNKS_FIRST, _CHUNKS_END)])
         if self.applied.index:
             self._machine.restore(snapshot)

@@ -39,8 +39,8 @@ from raftkv.server.commands.admin.backup import begin_backup, end_backup, read_b
 from raftkv.server.commands.modules import load_commands
 from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.config.secrets import ServerSecrets
+from raftkv.server.executor.callbacks import ServerCallbacks
 from raftkv.server.executor.executor import Executor
-from raftkv.server.executor.reads import ServerCallbacks
 from raftkv.server.executor.scripts import NodeHooks
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.monitoring.observer import Observer

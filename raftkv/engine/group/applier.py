@@ -123,7 +123,7 @@ class Applier:
             if result.batch.deadline_ns <= now_ns:
                 result.deliver(is_stored=False)
 
-    def begin_anew(self) -> None:
+    def on_snapshot(self) -> None:
         """Drop all queued entries and answer their clients, because a snapshot has replaced the rows.
 
         The outcome of their writes is unknown: a snapshot does not tell which entries it includes.

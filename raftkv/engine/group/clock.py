@@ -120,7 +120,7 @@ class LogClock:
 
     # -- at the leader ----------------------------------------------------------------------
 
-    def hear_clock(self, node_id: int, clock_us: int, now_ns: int) -> None:
+    def on_follower_clock(self, node_id: int, clock_us: int, now_ns: int) -> None:
         """Store a follower's time of day, which has arrived at `now_ns`."""
         is_known = self._has_reading(node_id, now_ns)
         self._readings[node_id] = clock_us * 1000 - now_ns, now_ns
@@ -182,7 +182,7 @@ class LogClock:
 
     # -- at a follower ----------------------------------------------------------------------
 
-    def hear_leader(self, time_ms: int) -> None:
+    def on_leader_time(self, time_ms: int) -> None:
         """Store the leader's log time, which has just arrived."""
         self._leader_offset_ns = time_ms * 1_000_000 - self._clock.now_ns()
 

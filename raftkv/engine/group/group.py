@@ -338,7 +338,7 @@ class Group:
         """Stop using the state until a snapshot replaces it; see `SnapshotManager._make_room`."""
         self.applier.stall()
         self.proposals.on_unanswered()
-        self.machine.begin_anew()
+        self.machine.reload()
         self.callbacks.on_snapshot()
 
     def on_snapshot_sent(self, node_id: int, index: int) -> None:
@@ -355,12 +355,12 @@ class Group:
         self.wake()
         for message in messages:
             if type(message) is AppendEntriesReply or type(message) is HeartbeatReply:
-                self.log_clock.hear_clock(message.sender, message.clock_us, now_ns)
+                self.log_clock.on_follower_clock(message.sender, message.clock_us, now_ns)
             elif type(message) is ReadIndexReply:
                 if message.read_index:
-                    self.log_clock.hear_leader(message.time_ms)
+                    self.log_clock.on_leader_time(message.time_ms)
             elif type(message) is Heartbeat and message.time_ms and message.term >= self.core.current_term:
-                self.log_clock.hear_leader(message.time_ms)
+                self.log_clock.on_leader_time(message.time_ms)
             self.core.step(message, now_ns)
 
     def on_synced(self, ticket: int) -> None:
@@ -385,7 +385,7 @@ class Group:
             self.applier.give_up_overdue(self.deadline_clock.now_ns)
         config = self._settings.config
         patience_ms = config.request_timeout_ms if self.leader_id else config.leader_wait_ms
-        if self.reads.maybe_refuse_overdue(patience_ms * 1_000_000):
+        if self.reads.maybe_reject_overdue(patience_ms * 1_000_000):
             self.proposals.on_unanswered()
         self.proposals.check_lag(self.reads.when_caught_up)
         self._note_members()
@@ -587,7 +587,7 @@ class Group:
     def _install(self, snapshot: EntryId) -> None:
         """Replace the state by a received snapshot, and continue from there."""
         self._install_snapshot(snapshot)
-        self.machine.begin_anew()
+        self.machine.reload()
         self.log_clock.adopt(self.machine.applied.log_time_ms)
         log.info(
             "installed snapshot %d of term %d",
@@ -596,7 +596,7 @@ class Group:
             extra={"event": "snapshot_installed", "index": snapshot.index},
         )
         self.callbacks.on_snapshot()
-        self.applier.begin_anew()
+        self.applier.on_snapshot()
         self.proposals.on_snapshot(snapshot)
 
     # -- expired keys -----------------------------------------------------------------------

@@ -111,7 +111,7 @@ class Reads:
         wait = _Wait(self._context + 1, self._clock.now_ns, self.queued, self.queued_ns)
         self.queued = []
         if self._core.role is not LEADER:
-            _refuse_at_follower(wait)
+            _reject_at_follower(wait)
         if wait.reads:
             self._unconfirmed.append(wait)
             self._must_ask = True
@@ -137,7 +137,7 @@ class Reads:
         self._must_ask = False
         self._retry_at_ns = self._clock.now_ns + self._retry_ns
 
-    def maybe_refuse_overdue(self, patience_ns: int) -> bool:
+    def maybe_reject_overdue(self, patience_ns: int) -> bool:
         """Refuse reads that have waited for longer than `patience_ns`. Return True if there were any.
 
         Also repeat an unanswered request, and drop the reads of closed connections, because no limit counts
@@ -161,7 +161,7 @@ class Reads:
     def on_follower(self) -> None:
         """Refuse the reads that only a leader may answer, because this node has ceased to lead."""
         for wait in self._confirmed + self._unconfirmed:
-            _refuse_at_follower(wait)
+            _reject_at_follower(wait)
 
     def on_read_states(self, states: Iterable[ReadState]) -> None:
         """Take read indexes from the core."""
@@ -194,7 +194,7 @@ class Reads:
         return reads
 
 
-def _refuse_at_follower(wait: _Wait) -> None:
+def _reject_at_follower(wait: _Wait) -> None:
     reads = wait.reads
     wait.reads = []
     for read in reads:

@@ -91,7 +91,7 @@ class StateMachine(Protocol):
     def is_write_stopped(self) -> bool:
         """True if `store` would raise WriteStalled now."""
 
-    def begin_anew(self) -> None:
+    def reload(self) -> None:
         """Continue from the state in the store, after a snapshot has replaced its rows."""
 
 

@@ -26,8 +26,8 @@ from raftkv.server.clients.push import send_invalidation
 from raftkv.server.clients.waiting import AwaitedReplies, Pause
 from raftkv.server.command_table import Awaited, CommandSpec, CommandTable, LateReply, Sliced
 from raftkv.server.config.settings import ServerConfig
+from raftkv.server.executor.callbacks import ServerCallbacks
 from raftkv.server.executor.executor import Executor
-from raftkv.server.executor.reads import ServerCallbacks
 from raftkv.server.resp.parser import Limits
 from raftkv.server.resp.replies import NO_CLUSTER, CommandError, Error, Reply, moved
 from raftkv.server.session.session import NodeView, Session

@@ -136,7 +136,7 @@ class Executor:
         keyspace.advance(applied.index, applied.log_time_ms)
         return keyspace
 
-    def begin_anew(self) -> None:
+    def reload(self) -> None:
         self._open()
         self.listeners.notify_all()
 

@@ -75,11 +75,11 @@ class Runner:
         keyspace = self._keyspace
         return keyspace.rows.size_bytes >= FULL_ENTRY_BYTES or keyspace.timer_ns() > self._full_ns
 
-    def run(self, run: SubBatch) -> list[Reply]:
-        """Run commands from the start of `run` until the entry is full, at least one. Return the replies."""
+    def run(self, sub_batch: SubBatch) -> list[Reply]:
+        """Run the first commands until the entry is full, at least one. Return the replies."""
         keyspace = self._keyspace
-        commands = run.commands
-        db, is_standalone, _, acl_version = split_context(run.context)
+        commands = sub_batch.commands
+        db, is_standalone, _, acl_version = split_context(sub_batch.context)
         if (user := self._users.find(keyspace, acl_version)) is None:
             return [RIGHTS_CHANGED] * len(commands)
         self.scripts.user = user
@@ -167,11 +167,8 @@ class Runner:
         spec = self._commands.known(first[0])
         if spec is None or spec.bulk_handler is None or spec.route is not WRITE or first[0] != commands[1][0]:
             return []
-        if (
-            keyspace.events
-            or not self._may_add
-            or not 0 <= len(first) - spec.args_min <= spec.bulk_extra_args
-        ):
+        has_plain_args = 0 <= len(first) - spec.args_min <= spec.bulk_extra_args
+        if keyspace.events or not self._may_add or not has_plain_args:
             return []
         try:
             names, *columns = zip(*commands, strict=True)
@@ -203,4 +200,5 @@ class Runner:
 
 
 def error_at_limit(exceeded: LimitExceeded) -> Error:
+    """Return the reply to a command that was undone at this limit."""
     return TOO_LARGE if isinstance(exceeded, TooLarge) else TOO_SLOW

@@ -37,7 +37,7 @@ def test_a_snapshot_brings_its_cluster_version() -> None:
     store = MemoryRows()
     replica = Replica(store)
     store.rows[CLUSTER_VERSION_ROW] = encode_cluster_version(2)
-    replica.executor.begin_anew()
+    replica.executor.reload()
     assert replica.executor.cluster_version == 2
 
 

@@ -55,7 +55,7 @@ def test_a_snapshot_in_the_middle_tells_the_clients(monkeypatch: pytest.MonkeyPa
     node.disk.is_slow = True
     client = node.connect()
     assert client.ask(*["INCR k"] * 5, "GET k") == []
-    node.group.applier.begin_anew()
+    node.group.applier.on_snapshot()
     node.group.proposals.on_snapshot(EntryId(node.core.current_term, node.core.commit_index))
     assert [error_prefix(reply) for reply in client.replies()] == ["UNKNOWN"] * 2 + ["TRYAGAIN"] * 4
 

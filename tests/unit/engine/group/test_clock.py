@@ -36,7 +36,7 @@ def hear(clock: DrivenClock, log_clock: LogClock, errors_ms: list[int | None]) -
     clock.wall_offset_ms = START_MS + (errors_ms[0] or 0)
     for node_id, error_ms in enumerate(errors_ms[1:], 2):
         if error_ms is not None:
-            log_clock.hear_clock(node_id, (true_ms(clock) + error_ms) * 1000, clock.ns)
+            log_clock.on_follower_clock(node_id, (true_ms(clock) + error_ms) * 1000, clock.ns)
 
 
 @pytest.mark.parametrize("error_ms", [DAY_MS, -DAY_MS])
@@ -70,7 +70,7 @@ def test_the_clock_of_a_node_that_left_does_not_count_with_a_later_wrong_one() -
 
 def test_the_time_of_an_earlier_leader_does_not_count_against_a_majority() -> None:
     clock, log_clock = log_clock_with([0, 0, DAY_MS])
-    log_clock.hear_leader(true_ms(clock) + DAY_MS)
+    log_clock.on_leader_time(true_ms(clock) + DAY_MS)
     clock.advance(10)
     assert log_clock.now_ms() == true_ms(clock)
 
@@ -78,7 +78,7 @@ def test_the_time_of_an_earlier_leader_does_not_count_against_a_majority() -> No
 def test_the_time_of_an_earlier_leader_counts_only_when_the_new_one_starts() -> None:
     """It came back much later, when one node had left and the other one's clock was wrong."""
     clock, log_clock = log_clock_with([0, 0, 0])
-    log_clock.hear_leader(true_ms(clock) + DAY_MS)
+    log_clock.on_leader_time(true_ms(clock) + DAY_MS)
     clock.advance(10)
     assert log_clock.now_ms() == true_ms(clock)
     clock.advance(6000)
@@ -88,7 +88,7 @@ def test_the_time_of_an_earlier_leader_counts_only_when_the_new_one_starts() -> 
 
 def test_a_reset_also_discards_the_time_of_an_earlier_leader() -> None:
     clock, log_clock = log_clock_with([0, 0, None], lead_ms=DAY_MS)
-    log_clock.hear_leader(true_ms(clock) + DAY_MS)
+    log_clock.on_leader_time(true_ms(clock) + DAY_MS)
     log_clock.reset()
     clock.advance(10)
     hear(clock, log_clock, [0, DAY_MS, None])
@@ -175,7 +175,9 @@ def reset_revives_no_key() -> None:
         for node in cluster.nodes.values():
             node.clock.wall_offset_ms = START_MS + error_ms
         for node_id in (2, 3):
-            leader.group.log_clock.hear_clock(node_id, cluster[node_id].clock.wall_us(), leader.clock.ns)
+            leader.group.log_clock.on_follower_clock(
+                node_id, cluster[node_id].clock.wall_us(), leader.clock.ns
+            )
         cluster.run(2)
         leader.ask("SET probe 1")
     assert leader.executor.keyspace.counts_by_db()[0].keys > 2000
@@ -231,7 +233,7 @@ def propose_before_serving(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def ignore_the_leaders_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(LogClock, "hear_leader", lambda *_: None)
+    monkeypatch.setattr(LogClock, "on_leader_time", lambda *_: None)
 
 
 SCENARIOS = [

@@ -9,7 +9,7 @@ from raftkv.engine.group.forwarding import BatchResult, ForwardInbox, ForwardOut
 from raftkv.engine.group.pending import PendingBatch, WriteQueue
 from raftkv.raft.types import Forward
 from raftkv.server.executor.scripts import Publication
-from tests.unit.engine.group.test_pending import Sink, add, new_gatherer
+from tests.unit.engine.group.test_pending import Sink, add, new_queue
 
 INCARNATION = 77
 
@@ -72,7 +72,7 @@ def test_answers_for_other_nodes_and_earlier_lives_are_not_taken() -> None:
 
 def test_only_the_rest_of_a_cut_batch_is_lost_with_its_leader() -> None:
     outbox, sink = ForwardOutbox(2, INCARNATION), Sink()
-    forward(outbox, add(new_gatherer(), sink, 0, b"a", b"b", b"c"))
+    forward(outbox, add(new_queue(), sink, 0, b"a", b"b", b"c"))
     (results,) = answered(outbox, Answer(Origin(2, INCARNATION, 1), [b"a", b"b"], is_cut=True))
     results.deliver(is_stored=True)
     assert sink.told == [(0, b"a"), (1, b"b")]
@@ -213,7 +213,7 @@ def take_names(queue: WriteQueue, *, term: int = 5) -> list[bytes]:
 
 def test_what_was_forwarded_in_an_earlier_term_never_runs() -> None:
     """Its origin forwards it again, so it would be executed twice."""
-    queue = new_gatherer()
+    queue = new_queue()
     add_forwarded(queue, b"old")
     add_forwarded(queue, b"new", term=6)
     assert take_names(queue, term=6) == [b"new"]
@@ -223,7 +223,7 @@ def test_what_was_forwarded_in_an_earlier_term_never_runs() -> None:
 
 
 def test_own_and_forwarded_batches_run_in_the_order_of_their_arrival() -> None:
-    queue = new_gatherer()
+    queue = new_queue()
     add_forwarded(queue, b"1")
     add(queue, Sink(), 0, b"2", size_bytes=1 << 20)
     add_forwarded(queue, b"3")

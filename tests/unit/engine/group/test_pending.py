@@ -56,7 +56,7 @@ class Sink:
         self.told += [(slot, "unknown") for slot in range(first_slot, first_slot + len(commands))]
 
 
-def new_gatherer() -> WriteQueue:
+def new_queue() -> WriteQueue:
     return WriteQueue(deadline_ns=lambda: 100)
 
 
@@ -73,7 +73,7 @@ def add(
 
 def test_each_waiter_gets_its_own_replies() -> None:
     """PendingBatch.resolve"""
-    queue = new_gatherer()
+    queue = new_queue()
     one, other = Sink(), Sink()
     add(queue, one, 5, b"a", b"b")
     add(queue, other, 0, b"c")
@@ -86,7 +86,7 @@ def test_each_waiter_gets_its_own_replies() -> None:
 
 def test_who_sent_in_pieces_is_told_once() -> None:
     """PendingBatch.add: a long pipeline arrives in pieces of 64; each notification costs a system call."""
-    queue = new_gatherer()
+    queue = new_queue()
     one, other = Sink(), Sink()
     add(queue, one, 0, b"a")
     add(queue, one, 1, b"b", b"c", db=1)
@@ -100,7 +100,7 @@ def test_who_sent_in_pieces_is_told_once() -> None:
 
 def test_a_refused_batch_names_each_waiters_own_commands() -> None:
     """PendingBatch.reject: also for commands of several databases."""
-    queue = new_gatherer()
+    queue = new_queue()
     one, other = Sink(), Sink()
     add(queue, one, 0, b"a")
     add(queue, other, 0, b"b", b"c", db=1)
@@ -112,7 +112,7 @@ def test_a_refused_batch_names_each_waiters_own_commands() -> None:
 
 
 def test_the_outcome_of_each_command_in_a_lost_batch_is_unknown() -> None:
-    queue = new_gatherer()
+    queue = new_queue()
     sink = Sink()
     batch = add(queue, sink, 3, b"a", b"b")
     batch.time_out()
@@ -124,7 +124,7 @@ def test_a_batch_counts_as_settled_before_anybody_hears() -> None:
     seen: list[bool] = []
     for end in ("resolve", "time_out", "reject"):
         sink = Sink()
-        batch = add(new_gatherer(), sink, 0, b"a")
+        batch = add(new_queue(), sink, 0, b"a")
         sink.on_told = partial(lambda batch: seen.append(batch.is_answered), batch)
         getattr(batch, end)(*([[OK]] if end == "resolve" else []))
     assert seen == [True, True, True]
@@ -132,7 +132,7 @@ def test_a_batch_counts_as_settled_before_anybody_hears() -> None:
 
 def test_a_batch_is_settled_once() -> None:
     """A client never gets both replies and -UNKNOWN."""
-    batch = add(new_gatherer(), Sink(), 0, b"a")
+    batch = add(new_queue(), Sink(), 0, b"a")
     batch.time_out()
     with pytest.raises(AssertionError, match="already answered"):
         batch.resolve([OK])
@@ -140,7 +140,7 @@ def test_a_batch_is_settled_once() -> None:
 
 def test_a_full_batch_is_closed() -> None:
     """Batches are taken in the order in which they were started. A large one is alone."""
-    queue = new_gatherer()
+    queue = new_queue()
     sink = Sink()
     first = add(queue, sink, 0, b"a", size_bytes=BATCH_BYTES_MAX - 40)
     assert add(queue, sink, 1, b"b", size_bytes=40) is first
@@ -152,7 +152,7 @@ def test_a_full_batch_is_closed() -> None:
 
 
 def test_a_batch_of_many_commands_is_closed() -> None:
-    queue = new_gatherer()
+    queue = new_queue()
     names = [b"a"] * (BATCH_COMMANDS_MAX - 1)
     first = add(queue, Sink(), 0, *names)
     assert add(queue, Sink(), 0, b"a") is first
@@ -161,7 +161,7 @@ def test_a_batch_of_many_commands_is_closed() -> None:
 
 
 def test_a_batch_is_overdue_at_its_deadline() -> None:
-    queue = new_gatherer()
+    queue = new_queue()
     batch = add(queue, Sink(), 0, b"a")
     assert (queue.is_overdue(99), queue.is_overdue(100)) == (False, True)
     assert queue.pop_all() == [batch]
@@ -174,7 +174,7 @@ def test_a_batch_is_overdue_at_its_deadline() -> None:
 
 
 def test_only_its_own_entry_settles_a_proposed_batch() -> None:
-    pending, batch = PendingEntries(), add(new_gatherer(), Sink(), 0, b"a")
+    pending, batch = PendingEntries(), add(new_queue(), Sink(), 0, b"a")
     pending.add(proposal := proposal_of(EntryId(3, 5), batch))
     assert pending.pop(EntryId(2, 5)) is None
     assert pending.pop(EntryId(3, 5)) is proposal
@@ -183,7 +183,7 @@ def test_only_its_own_entry_settles_a_proposed_batch() -> None:
 
 @pytest.mark.parametrize("count", [1, 2, 3])
 def test_a_batch_can_be_cut_between_any_two_commands(count: int) -> None:
-    queue, one, other = new_gatherer(), Sink(), Sink()
+    queue, one, other = new_queue(), Sink(), Sink()
     add(queue, one, 5, b"a", b"b")
     rest = add(queue, other, 0, b"c", b"d", db=1)
     first = rest.cut(count)

@@ -55,7 +55,7 @@ def reads_of(node: Node) -> Reads:
 
 def tick(reads: Reads, now_ns: int, patience_ns: int) -> None:
     reads._clock.now_ns = now_ns
-    reads.maybe_refuse_overdue(patience_ns)
+    reads.maybe_reject_overdue(patience_ns)
 
 
 def queue(reads: Reads, *, may_follow: bool = False) -> FakeReader:

@@ -106,7 +106,7 @@ def test_a_change_of_whole_databases_invalidates_everything(change: str) -> None
     client = tracker(node)
     client.ask("SET a 1", "GET a")
     if change == "snapshot":
-        node.executor.begin_anew()
+        node.executor.reload()
     else:
         node.connect_standalone().ask(change)
     assert client.ask("SET a 2") == [ALL, OK]

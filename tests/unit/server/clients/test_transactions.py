@@ -192,7 +192,7 @@ def test_a_snapshot_breaks_all_watches() -> None:
     node = single_node()
     client = node.connect()
     client.ask("WATCH a")
-    node.executor.begin_anew()
+    node.executor.reload()
     assert client.ask("MULTI", "INCR a", "EXEC")[-1] is None
 
 

@@ -206,7 +206,7 @@ def test_users_are_read_again_after_a_snapshot() -> None:
     node = single_node()
     node.ask(APP)
     node.executor.users.by_name.clear()
-    node.executor.begin_anew()
+    node.executor.reload()
     assert ask(app_at(node), "GET b") == ["NOPERM"]
 
 
