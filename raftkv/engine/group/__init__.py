@@ -1,1 +1,11 @@
-"""Runs one Raft group on this node: proposes clients' commands, applies committed entries, sends replies."""
+"""Runs one Raft group on this node: proposes clients' commands, applies committed entries, sends replies.
+
+Start with `Group._turn` in `group`, which drives everything else. A write is queued and becomes an entry in
+`proposals`; on a follower, `forwarding` sends it to the leader first. `applier` applies committed entries,
+stores their rows, and only then acknowledges the writes. `reads` holds reads back until the state is recent
+enough. `state_machine` defines what the application has to provide, and `batch` the format of an entry.
+
+The rest supports these: `pending` has the queues, `batching` decides when an entry is made, `clock` keeps
+the log time, `flushes` and `compaction` make the state durable and trim the log, and `transitions` logs
+changes of the role.
+"""

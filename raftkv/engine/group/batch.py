@@ -1,7 +1,7 @@
 """What nodes send each other about writes, encoded as MessagePack.
 
-A follower forwards a batch of commands to the leader: a list of `SubBatch`. The leader runs commands, and logs
-their outcome: a `Payload`.
+A follower forwards a batch of commands to the leader, as a list of `SubBatch`. The leader runs the commands,
+and logs their outcome as a `Payload`.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _Decoded = TypeVar("_Decoded")
 
 
 def memory_of(args: list[bytes]) -> int:
-    """Return the memory that a parsed request takes."""
+    """Return the bytes of memory that a parsed command takes."""
     return sum(map(len, args)) + ARG_MEMORY_BYTES * len(args)
 
 
@@ -105,22 +105,24 @@ _payload_decoder: Final = msgpack.Decoder(Payload)
 
 
 def encode_batch(sub_batches: list[SubBatch]) -> bytes:
+    """Return the payload of a `Forward` message."""
     return _encode(sub_batches)
 
 
 def decode_batch(data: bytes) -> list[SubBatch]:
-    """Raises CorruptEntry."""
+    """Undo `encode_batch`. Raises CorruptEntry."""
     return _decode(_batch_decoder, data)
 
 
 def encode_payload(payload: Payload) -> bytes:
+    """Return the bytes of a COMMAND entry."""
     if splices := payload.changes.splices:
         payload = replace(payload, changes=replace(payload.changes, splices=with_short_keys(splices)))
     return _encode(payload)
 
 
 def decode_payload(data: bytes) -> Payload:
-    """Raises CorruptEntry."""
+    """Undo `encode_payload`. Raises CorruptEntry."""
     payload = _decode(_payload_decoder, data)
     restore_keys(payload.changes.splices)
     return payload

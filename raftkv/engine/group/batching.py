@@ -3,9 +3,9 @@
 Every entry costs a message, a wake-up and an fsync on each node, whether it holds one command or a thousand.
 Waiting briefly for more commands therefore makes each of them cheaper. There are two rules:
 
-* While an earlier entry of this node is in flight, new commands are collected for `batch_wait_ms` at most. On a
-  network slower than that, several entries are in flight at once. An entry is in flight until it is applied,
-  because its replies are what makes clients send their next commands.
+* While an earlier entry of this node is in flight, new commands are collected for `batch_wait_ms` at most.
+  On a network slower than that, several entries are in flight at once. An entry is in flight until it is
+  applied, because its replies are what makes clients send their next commands.
 * After that, an entry waits as long as every turn brings more commands, for 1 ms at most. Clients that were
   just answered usually send again within that time. Their commands join the queued ones instead of always
   following in a separate entry. With 50 clients that wait for each reply, this saved a third of the CPU per
@@ -22,7 +22,7 @@ from typing import Final
 
 #: The longest time that queued commands wait for more, while every turn brings some.
 _WAIT_NS_MAX: Final = 1_000_000
-#: Whole rows and replies count, not the entry: EXPIRE of a long string is logged as a few bytes.
+#: Whole rows and replies count, not the entry: a small change of a long row is logged as a few bytes.
 HELD_BYTES_MAX: Final = 16 << 20
 #: After an entry that took longer, no command runs until it is stored. Otherwise its acknowledgements, its
 #: replies and each part of its transfer would wait for the next long command.
@@ -44,6 +44,7 @@ class Batcher:
         #: The same for all entries that this node has made, each with its memory. And their sum.
         self._held: deque[tuple[int, int]] = deque()
         self._held_bytes = 0
+        #: Number of turns since the start.
         self._turn = 0
         #: `added_count` at the last check, and the turn in which it last changed.
         self._added_count = 0

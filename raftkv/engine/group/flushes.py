@@ -33,7 +33,7 @@ class Flushes:
         self._clock = clock
         self._asked = self._done = 0
         self._count_changes = count_changes
-        #: The number of changes when the newest flush was requested, and the part that is known to be flushed.
+        #: The number of changes when the newest flush was requested, and how many of them are flushed.
         self._asked_changes = self._done_changes = 0
         self._began_ns = 0
         self._ended_s = clock.wall_ms() // 1000

@@ -7,8 +7,8 @@
 
 Only the log tells what became of a batch. A reply in a message of its own would be lost if the leader died
 after the commit. An entry can end inside a batch: the origin then answers the first commands, and after an
-election forwards only the others. Numbers start at 1 in every term and every incarnation, which is one run of the
-process.
+election forwards only the others. Numbers start at 1 in every term, and in every incarnation, which is one
+run of the process.
 
 Invariants:
 * The leader takes the batches of one origin and term in the order of their numbers, each once, and logs them
@@ -150,7 +150,7 @@ class ForwardOutbox:
     def take_lost(self, applied_term: int) -> list[PendingBatch]:
         """Take out the batches of terms before that of an applied entry. They never will be applied.
 
-        Return those that are not settled, oldest first.
+        Return those that are not answered, oldest first.
         """
         if applied_term <= self._term:
             return []
@@ -164,7 +164,7 @@ class ForwardOutbox:
         return any(each.batch.deadline_ns <= now_ns and not each.batch.is_answered for each in self._open)
 
     def give_up(self) -> list[PendingBatch]:
-        """Never send the open batches again. Return those that are not settled; the caller settles them."""
+        """Never send the open batches again. Return the unanswered ones, which the caller must answer."""
         if not self._open:
             return []
         unanswered = [waiting.batch for waiting in self._open if not waiting.batch.is_answered]
@@ -193,7 +193,8 @@ class ForwardInbox:
 
     def __init__(self) -> None:
         self._term = 0
-        #: (node, incarnation) -> number of the newest batch taken. Ended incarnations are kept: their messages may be late.
+        #: (node, incarnation) -> number of the newest batch taken. Ended incarnations are kept, because their
+        #: messages may be late.
         self._taken: dict[tuple[int, int], int] = {}
 
     def take(self, forward: Forward) -> list[SubBatch] | None:

@@ -105,6 +105,7 @@ class Group:
     ) -> None:
         """Build the group from its parts. `incarnation` identifies this run of the node's process.
 
+        `make_callbacks` gets the unfinished group: it may keep it and use its `clock`, but nothing else yet.
         `sync` makes the log durable; it runs on a thread. `request_flush` requests a flush of the state.
         `prepare_cluster_version` gets a CLUSTER_VERSION entry's payload before it is stored. It raises
         UnknownClusterVersion if this release can't apply later entries. For the snapshots, see
@@ -175,7 +176,7 @@ class Group:
         #: True if the last turn applied nothing because of `_may_apply_later`. That never happens twice.
         self._has_deferred_apply = False
         self._is_expiry_wanted = False
-        #: The newest entry that this node proposed to remove expired keys.
+        #: The newest entry that this node proposed to remove expired data.
         self._expiry = EntryId(0, 0)
 
     def add_members_listener(self, listener: Callable[[], None]) -> None:
@@ -186,7 +187,7 @@ class Group:
         """Call `listener` whenever the role, the term or the leader has changed."""
         self._transition_listeners.append(listener)
 
-    # -- requests from connections ----------------------------------------------------------
+    # -- requests from the application -------------------------------------------------------
 
     @property
     def is_leader(self) -> bool:
@@ -213,7 +214,7 @@ class Group:
         return not self.applier.is_stalled and self.core.lease_is_valid(now_ns)
 
     def now_ms(self) -> int:
-        """Return the time that the leader would give an entry now."""
+        """Return the time that the leader would give an entry now, in milliseconds of the Unix epoch."""
         return self.log_clock.now_ms() if self.core.is_serving else self.log_clock.leader_ms()
 
     def when_stored(self, callback: Callable[[], None]) -> None:
@@ -224,7 +225,8 @@ class Group:
     def submit_read(self, read: Read, is_confirmed: bool) -> None:
         """Run a read once the state may be read, mostly at the end of this turn; see `Reads.queued`.
 
-        `is_confirmed` skips the check of the lease, and ReadIndex; see `Client.is_confirmed`.
+        `is_confirmed` skips the check of the lease, and ReadIndex (thesis §6.4). The caller may set it if the
+        request had arrived before an earlier read was submitted that has been confirmed since.
         """
         if is_confirmed and (self.is_leader or read.may_run_at_follower()):
             self.reads.run_at(self.core.last_applied, [read], self.clock.now_ns())
@@ -239,7 +241,7 @@ class Group:
             self._has_only_reads = True
 
     def read_after_next_entry(self, read: Read) -> None:
-        """Run a read again after the next entry, which should remove the expired key that it met."""
+        """Run a read again after the next entry, which should remove the expired data that it met."""
         self.reads.run_at(self.core.last_applied + 1, [read], self.clock.now_ns())
         self._is_expiry_wanted = True
         self.wake()
@@ -261,7 +263,7 @@ class Group:
 
     @property
     def written_bytes(self) -> int:
-        """Size of the rows that were stored since the start."""
+        """Size in bytes of the rows that were stored since the start."""
         return self.machine.stored_bytes()
 
     @property
@@ -599,10 +601,10 @@ class Group:
         self.applier.on_snapshot()
         self.proposals.on_snapshot(snapshot)
 
-    # -- expired keys -----------------------------------------------------------------------
+    # -- expired data -----------------------------------------------------------------------
 
     def _maybe_expire(self) -> None:
-        """As the leader, propose the removal of expired keys. At most one such entry is in flight."""
+        """As the leader, propose the removal of expired data. At most one such entry is in flight."""
         core = self.core
         is_under_way = self._expiry.term == core.current_term and self._expiry.index > core.last_applied
         if is_under_way or self.applier.is_stalled or not self.proposals.may_make_entry():

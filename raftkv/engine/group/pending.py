@@ -4,7 +4,7 @@ A `PendingBatch` collects commands until the leader runs them, in one entry or s
 decides their result:
 * An entry with the same index and term is applied: the commands were done, and their replies are valid.
 * An entry of a later term is applied first: the commands were not done, and are queued again, or
-  refused if they may have stopped the leader.
+  rejected if they may have stopped the leader.
 * The deadline passes first: the result is unknown. A change of the leader alone decides nothing.
 """
 
@@ -25,7 +25,7 @@ BATCH_BYTES_MAX: Final = 1 << 20
 
 
 class WriteSink(Protocol):
-    """Receives the outcomes of writes."""
+    """Receives the outcomes of one client's writes. A slot is the number that it has given a command."""
 
     def resolve(self, first_slot: int, replies: Sequence[Any], /) -> None:
         """Take the replies for the slots from `first_slot` on."""
@@ -62,7 +62,7 @@ class PendingBatch:
     is_open: bool = True
     #: True if all clients of this node were answered, or are being answered now.
     is_answered: bool = False
-    #: True if it is refused instead of repeated when its entry is lost. It was forwarded and lost once
+    #: True if it is rejected instead of repeated when its entry is lost. It was forwarded and lost once
     #: before, or it has run for longer than an election timeout.
     is_suspect: bool = False
 
@@ -184,7 +184,7 @@ class PendingBatch:
         return [(sink, first_slot, list(islice(commands, count))) for sink, first_slot, count in self.waiters]
 
     def _mark_answered(self) -> None:
-        """Mark the batch as settled before any sink is called: a sink may submit more requests at once."""
+        """Mark the batch as answered before any sink is called: a sink may submit more requests at once."""
         assert not self.is_answered, "the batch is already answered"
         self.is_answered = True
 
@@ -394,7 +394,7 @@ class PendingEntries:
         return any(batch.deadline_ns <= now_ns for batch in self.unanswered())
 
     def pop_all(self) -> list[PendingBatch]:
-        """Take out all entries. Return their batches that are not settled, oldest first."""
+        """Take out all entries. Return their batches that are not answered, oldest first."""
         unanswered = self.unanswered()
         self._by_index.clear()
         return unanswered

@@ -1,20 +1,23 @@
 """Gets clients' writes into the log: queues them, then runs them here or forwards them to the leader.
 
+The way of a write: `submit` queues it. At the end of the turn, `advance` forwards it, or passes it to
+`make_entry`. Once that entry is committed, `apply` returns the result, which the `Applier` delivers.
+
 Invariants:
 * Writes enter the log in the order in which they were submitted. While batches of an earlier term are open,
   proposed or forwarded, no later write is sent. Those that the log has lost are sent again first.
-* A batch that is refused or given up takes all later ones with it. So the writes of a connection that are
-  done have no gap, and its client can't find a later write without an earlier one. A write that is
-  refused for lack of space is like one that fails: later deletions still run, as in Redis at `maxmemory`.
-* Only a serving leader runs commands. Otherwise it could run INCR without an older entry that is committed
-  later.
+* A batch that is rejected or times out takes all later ones with it. So the writes of a client that are
+  done have no gap, and the client can't find a later write without an earlier one. A write that is
+  refused for lack of space is like one that fails: later deletions still run.
+* Only a serving leader runs commands. Otherwise a command could miss an older entry that is committed later.
 * Running commands and proposing their entry are one step. The core is asked first, and must then take the
   entry. So the newest state always equals the store plus the leader's log.
 * Every command is answered through its own entry, even if it has changed nothing:
 
-  1. Leader A proposes entry 10, `SET k`, and is cut off. B is elected, commits it, and acknowledges `DEL k`.
-  2. A client then sends `SETNX k` to A. A finds the key, and computes 0.
-  3. A learns that entry 10 is committed. If it replied now, `SETNX` would have missed a finished `DEL`.
+  1. Leader A proposes entry 10, "put k", and is cut off. B is elected and commits it. Then B acknowledges
+     "delete k".
+  2. A client then sends "put k if it is absent" to A. A finds k, and changes nothing.
+  3. A learns that entry 10 is committed. If it replied now, the command would have missed a finished delete.
 """
 
 from __future__ import annotations
@@ -140,7 +143,7 @@ class Proposals:
         self._wake_in = wake_in
         config = settings.config
         self._queue = WriteQueue(deadline_ns=self._deadline_ns)
-        #: Batches of this node's clients, oldest first, including some settled ones.
+        #: Batches of this node's clients, oldest first, including some answered ones.
         self._counted_batches: deque[PendingBatch] = deque()
         #: Total memory of their requests. Answered batches count until the next batch begins.
         self._memory_bytes = 0
@@ -157,7 +160,7 @@ class Proposals:
         self._suspect_until_ns = -_NEVER_NS
         #: True if this node has applied everything that was committed when it began to follow its leader.
         #: Writes are forwarded only then, because this node replies to them when it applies them. If it
-        #: lacked much of the log, or waited for a snapshot, it could only answer -UNKNOWN.
+        #: lacked much of the log, or waited for a snapshot, the writes could only time out.
         self.keeps_up = False
         #: True while `check_lag` waits for its answer.
         self._is_asking = False
@@ -189,9 +192,11 @@ class Proposals:
     def submit(
         self, sink: WriteSink, first_slot: int, context: int, commands: list[list[bytes]], size_bytes: int
     ) -> PendingBatch:
-        """Queue one client's consecutive commands, or none of them.
+        """Queue one client's consecutive commands, or none of them. Return the batch that they have joined.
 
-        Raises NoSpace, or ProposalDropped if the queue is full.
+        `sink` gets the outcome of each command exactly once, under the slots from `first_slot` on. For
+        `context`, see `SubBatch`. `size_bytes` is the size of the commands. Raises NoSpace, or
+        ProposalDropped if the queue is full.
         """
         if self.disk_pressure and any(map(self.lacks_space_for, commands)):
             raise NoSpace
@@ -209,8 +214,8 @@ class Proposals:
         return batch
 
     def maybe_make_room(self) -> bool:
-        """Stop counting settled batches. Return True if the queue takes more commands, of any size."""
-        if self._memory_bytes >= self._queue_bytes_max:  # a deposed leader's may settle after later ones
+        """Stop counting answered batches. Return True if the queue takes more commands, of any size."""
+        if self._memory_bytes >= self._queue_bytes_max:  # a deposed leader's may be answered out of order
             batches = sorted(self._counted_batches, key=attrgetter("is_answered"), reverse=True)
             self._counted_batches = deque(batches)
             self._forget_answered()
@@ -516,7 +521,7 @@ class Proposals:
         return max(0, config.request_timeout_ms - config.leader_wait_ms) * 1_000_000
 
     def _give_up(self) -> None:
-        """Answer -UNKNOWN to the writes that were proposed or forwarded, and refuse those behind them."""
+        """Time out the writes that were proposed or forwarded, and reject those behind them."""
         core = self._core
         forwarded = self._outbox.give_up()
         if forwarded and core.role is not LEADER and core.leader_id != NOBODY:
@@ -577,6 +582,7 @@ class Proposals:
         )
 
     def report_pressure(self, to: int, pressure: DiskPressure) -> None:
+        """Tell the node `to` about the disk pressure on this node."""
         self._send(DiskPressureReport(self._core.current_term, self._settings.config.node_id, to, pressure))
 
     def pressures_since(self, since_ns: int) -> dict[int, DiskPressure]:

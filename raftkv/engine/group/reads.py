@@ -59,7 +59,7 @@ class Reads:
         self._run = run
         #: Reads that run together at the end of this turn. Whether the state is recent enough is checked
         #: once for all. The replies are sent one right after the other, so clients are still awake when the
-        #: next one comes. This saves a third of the CPU per GET.
+        #: next one comes. This saves a third of the CPU per read.
         self.queued: list[Read] = []
         #: Submission times: `queued_ns` of the oldest queued read, `since_ns` of the oldest running read.
         self.queued_ns = self.since_ns = 0
@@ -107,7 +107,7 @@ class Reads:
         self._confirmed.append(_Wait(index, self._clock.now_ns, reads, since_ns or now_ns))
 
     def confirm_queued(self) -> None:
-        """Confirm the queued reads by ReadIndex. A follower refuses those that only the leader may answer."""
+        """Confirm the queued reads by ReadIndex. A follower rejects those that only the leader may answer."""
         wait = _Wait(self._context + 1, self._clock.now_ns, self.queued, self.queued_ns)
         self.queued = []
         if self._core.role is not LEADER:
@@ -138,7 +138,7 @@ class Reads:
         self._retry_at_ns = self._clock.now_ns + self._retry_ns
 
     def maybe_reject_overdue(self, patience_ns: int) -> bool:
-        """Refuse reads that have waited for longer than `patience_ns`. Return True if there were any.
+        """Reject reads that have waited for longer than `patience_ns`. Return True if there were any.
 
         Also repeat an unanswered request, and drop the reads of closed connections, because no limit counts
         their memory. Called at every tick.
@@ -159,7 +159,7 @@ class Reads:
         return has_refused
 
     def on_follower(self) -> None:
-        """Refuse the reads that only a leader may answer, because this node has ceased to lead."""
+        """Reject the reads that only a leader may answer, because this node has ceased to lead."""
         for wait in self._confirmed + self._unconfirmed:
             _reject_at_follower(wait)
 

@@ -1,8 +1,7 @@
-"""What a group needs from the application on top of it: a state machine, and a front for its callers.
+"""What a group needs from the application on top of it: a `StateMachine`, and `GroupCallbacks`.
 
-There are two such faces: the Redis server (`machine.machine`, `group.command_front`) and the library
-(`replica.machines`). The modules of the engine import the types of the Redis server for annotations only, so
-that the library does not load them.
+A command is a list of byte strings. Commands, replies and reads mean nothing to the engine: it only passes
+them on. The server implements both classes in `raftkv.server.executor`, the library in `raftkv.replica`.
 """
 
 from __future__ import annotations
@@ -17,7 +16,12 @@ from raftkv.raft.types import EntryId
 
 
 class StateMachine(Protocol):
-    """Runs commands at the leader, and applies their changes at every node."""
+    """Runs commands at the leader, and applies their changes at every node.
+
+    Unlike the state machine of the Raft paper, it runs a command before it is logged, and the log carries
+    the changes. The *newest state* is the stored one plus the changes of all entries that the leader has
+    made since. All methods run on the event loop. They raise RowStoreFailure if the node has to stop.
+    """
 
     #: The last applied entry, even if its rows are not stored yet. The core's `last_applied` is stored.
     applied: AppliedState
@@ -43,19 +47,23 @@ class StateMachine(Protocol):
         """True if the state has passwords of clients. The nodes need a secret then to admit another."""
 
     def stored_bytes(self) -> int:
-        """Return the size of all rows that were stored since the start."""
+        """Return the size in bytes of all rows that were stored since the start."""
 
     # Only a serving leader calls these. It must propose each entry that it begins, at that index.
 
     def begin_entry(self, index: int, time_ms: int, /, *, may_add: bool) -> None:
-        """Begin an entry on the newest state. Without `may_add`, commands that add data are refused."""
+        """Begin the entry at `index` on the newest state.
+
+        `time_ms` is its log time, in milliseconds of the Unix epoch. Without `may_add`, commands that add
+        data are refused.
+        """
 
     @property
     def is_entry_full(self) -> bool:
         """True if the entry should take no further command."""
 
-    def execute(self, run: SubBatch, answer: Answer, /) -> None:
-        """Run commands from the start of a run, at least one, and add their replies to the answer."""
+    def execute(self, sub_batch: SubBatch, answer: Answer, /) -> None:
+        """Run the first commands, at least one, and append a reply for each to `answer`."""
 
     def has_due(self, time_ms: int, /) -> bool:
         """True if `remove_due` has work at this time. It may be called between entries."""
@@ -64,28 +72,32 @@ class StateMachine(Protocol):
         """Remove some of the data that has expired by the entry's time."""
 
     def end_entry(self, entry_id: EntryId, /, *, has_backlog: bool) -> tuple[Changes, int]:
-        """Return the entry's changes, and the memory that they and the replies take until they are stored.
+        """Return the entry's changes, and the bytes of memory that they and the replies hold until `store`.
 
         `has_backlog` is True if commands are still queued.
         """
 
     # Every node calls these for the committed entries, in order.
 
-    def apply(self, entry_id: EntryId, payload: Payload, /) -> None: ...
+    def apply(self, entry_id: EntryId, payload: Payload, /) -> None:
+        """Apply the changes of a COMMAND entry. They are kept in memory until `store`."""
 
     def replies_in(self, answer: Answer, /) -> list[Any]:
         """Return the replies for clients, given an answer of the entry that was just applied."""
 
-    def apply_empty(self, entry_id: EntryId, /) -> None: ...
+    def apply_empty(self, entry_id: EntryId, /) -> None:
+        """Apply an EMPTY entry, such as the first one of a term (Raft §8). No row changes."""
 
-    def apply_membership(self, entry_id: EntryId, membership: bytes, /) -> None: ...
+    def apply_membership(self, entry_id: EntryId, membership: bytes, /) -> None:
+        """Apply a MEMBERSHIP entry: keep the encoded `membership` in `applied`."""
 
-    def apply_cluster_version(self, entry_id: EntryId, payload: bytes, /) -> None: ...
+    def apply_cluster_version(self, entry_id: EntryId, payload: bytes, /) -> None:
+        """Apply a CLUSTER_VERSION entry, whose `payload` is the encoded version."""
 
     def store(self) -> int:
         """Store all applied entries atomically, and return the number of row ranges deleted.
 
-        After WriteStalled nothing is stored: try again.
+        Raises WriteStalled if the store takes no writes now. Nothing is stored then, and the group retries.
         """
 
     def is_write_stopped(self) -> bool:
@@ -96,7 +108,10 @@ class StateMachine(Protocol):
 
 
 class GroupCallbacks:
-    """Does a group's work for its callers. The defaults suit callers that submit no `Read`."""
+    """Connects a group to its clients. The defaults suit an application that submits no `Read`.
+
+    A `sink` is the `WriteSink` that the application has passed to `Proposals.submit`.
+    """
 
     #: Reads that continue in later turns.
     long_reads: Sized = ()
@@ -113,8 +128,8 @@ class GroupCallbacks:
         """True if a submitted command must be refused for lack of space. The leader may still refuse it."""
         return True
 
-    def resolve(self, results: list[BatchResult], _ns: int, /) -> None:
-        """Send the replies of entries that are stored. Applying them took so long."""
+    def resolve(self, results: list[BatchResult], _apply_ns: int, /) -> None:
+        """Send the replies of stored entries. `_apply_ns` is the time it took to apply and store them."""
         for result in results:
             result.deliver(is_stored=True)
 

@@ -1,6 +1,6 @@
 """Holds the rows that log entries change until they are in the store, and turns them into entries and back.
 
-    WriteBatch    the entry that the leader is making; its writes can be undone     -+
+    WriteBatch     the entry that the leader is making; its writes can be undone     -+
     Layer          entry 12, proposed                                                 |  the newest state
     Layer          entry 11, proposed                                                 |
     RowStore       all entries up to 10                                              -+- the stored state
@@ -177,15 +177,16 @@ class WriteBatch(Layer):
             self.edited[row_key] = is_page
 
     def delete_range(self, first: bytes, end: bytes) -> None:
-        doomed = []
+        """Delete the rows of [first, end), one by one if they are few. Raises TooLarge."""
+        row_keys = []
         size_bytes = 0
         for row_key, row in self.scan(first, end):
-            doomed.append(row_key)
+            row_keys.append(row_key)
             size_bytes += len(row)
-            if len(doomed) > POINT_DELETES_MAX or size_bytes > _SCANNED_BYTES_MAX:
+            if len(row_keys) > POINT_DELETES_MAX or size_bytes > _SCANNED_BYTES_MAX:
                 break
         else:
-            for row_key in doomed:
+            for row_key in row_keys:
                 self.put(row_key, None)
             return
         self.undo.setdefault(_RANGES, self.ranges)

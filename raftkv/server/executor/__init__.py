@@ -1,1 +1,9 @@
-"""The state machine: runs commands at the leader, and stores the rows of entries on every node."""
+"""The server's state machine: runs commands at the leader, and stores the rows of entries on every node.
+
+Start with `Executor` in `executor`. A write goes from there to `runner`, which enforces the limits, and to
+`calls`, which calls its handler. `transactions` and `scripts` run several commands as one, `notifications`
+derives keyspace events, and `answers` encodes the replies that the log carries to other nodes.
+
+The group reaches the clients through `callbacks`. It sends the replies to writes, which `write_times`
+measures, and passes each confirmed `waiting_read` to `reads`, or in slices to `long_reads`.
+"""

@@ -26,6 +26,7 @@ _INT_END: Final = 1 << 63
 
 
 def pack_replies(replies: list[Reply], protocol: int, *, is_nested: bool = False) -> list[Any]:
+    """Return the logged form of replies for a client that speaks this version of RESP."""
     packed: list[Any] = []
     for reply in replies:
         if reply is OK:
@@ -42,6 +43,7 @@ def pack_replies(replies: list[Reply], protocol: int, *, is_nested: bool = False
 
 
 def unpack_replies(packed: list[Any]) -> list[Reply]:
+    """Undo `pack_replies`. Replies that were logged as RESP stay encoded, except errors."""
     replies: list[Reply] = []
     for item in packed:
         if item is True:
