@@ -80,7 +80,7 @@ def check_quickly(path: Path, on_progress: OnProgress) -> Report:
 
 
 def check_fully(path: Path, on_progress: OnProgress, check_rows: RowsCheck) -> Report:
-    """Check everything, including the rows. The directory must be locked by `locked_for_reading`. Raises OSError."""
+    """Like `check_quickly`, and then check all rows with the application's `check_rows`."""
     return _DirectoryCheck(path, on_progress).run(check_rows)
 
 

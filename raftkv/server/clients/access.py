@@ -152,7 +152,7 @@ def adopt_users(sessions: list[Session], group: Group, unconfirmed_logins: Uncon
                 to_close.add(session)
     for read in group.reads.waiting():
         session = read.sink.session
-        if session in changed and read.look is None:  # a `Task` checks its own rights
+        if session in changed and read.function is None:  # a `Task` checks its own rights
             for spec, args in zip(cycle(read.specs), read.requests):
                 if group.clock.now_ns() > end_ns or not session.user.allows(spec, args):
                     to_close.add(session)

@@ -351,7 +351,7 @@ class Executor:
         self.lookups.count += len(replies or ())
         return replies
 
-    def look(self, read: Callable[[Keyspace], Reply], *, db: int, clock_ms: int) -> Reply:
+    def read_with(self, read: Callable[[Keyspace], Reply], *, db: int, clock_ms: int) -> Reply:
         """Like `read`, for a function instead of a request.
 
         The function may call `read_transaction` and `read_script`.
@@ -369,11 +369,11 @@ class Executor:
             keyspace.rows.size_bytes_max = sys.maxsize
 
     def read_transaction(self, transaction: Transaction) -> Reply:
-        """Within `look`, run a transaction of READ commands."""
+        """Within `read_with`, run a transaction of READ commands."""
         return self._make_reader().read_transaction(transaction)
 
     def read_script(self, session: Session, spec: CommandSpec, args: list[bytes]) -> Reply:
-        """Within `look`, run a command such as EVAL_RO. Return [reply], or None if it needs an entry."""
+        """Within `read_with`, run a command such as EVAL_RO. Return [reply], or None if it needs an entry."""
         scripts = self._make_reader().scripts
         scripts.user = session.user
         scripts.is_standalone = session.is_standalone
@@ -383,7 +383,7 @@ class Executor:
             return None
 
     def _make_reader(self) -> Runner:
-        self.keyspace.rows.size_bytes_max = self._settings.config.command_bytes_max  # until `look` ends
+        self.keyspace.rows.size_bytes_max = self._settings.config.command_bytes_max  # until `read_with` ends
         return Runner(self.keyspace, self.commands, self.scripts, self._settings.config, may_add=True)
 
     def digest(self) -> Sliced:

@@ -100,7 +100,7 @@ class ReadRunner:
         self._unanswered_count += len(read.requests)
         if session.connection.is_lost:
             return
-        if session.connection.is_output_full and read.look is None:
+        if session.connection.is_output_full and read.function is None:
             sink.end_read(read, 0)
             return
         replies: list[Reply] = []
@@ -108,10 +108,10 @@ class ReadRunner:
         long_count = 0
         for spec, args in zip(cycle(read.specs), read.requests):
             try:
-                if read.look is None:
+                if read.function is None:
                     reply = self._reply_to(session, spec, args, clock_ms)
                 else:
-                    reply = self._executor.look(read.look, db=session.db, clock_ms=clock_ms)
+                    reply = self._executor.read_with(read.function, db=session.db, clock_ms=clock_ms)
             except ReadsDueKey:
                 if replies:
                     break
@@ -151,7 +151,7 @@ class ReadRunner:
 
 
 def _encoded(alike: list[WaitingRead], replies: list[Reply], protocol: int) -> Iterable[bytes | None]:
-    """Return the bytes of each read's replies. None if they are long: the read is then repeated one by one."""
+    """Return the bytes of each read's replies. None if they are long: it is then repeated one by one."""
     if len(alike) == len(replies) and max(map(length_hint, replies)) < LONG_BYTES:
         return encode_many(replies, protocol)
     ends = accumulate([len(read.requests) for read in alike], initial=0)

@@ -47,8 +47,8 @@ class WaitingRead(Struct, eq=False):
     avoids_bulk: bool = False
     #: Time at which it first met a due key, or 0. Retries use it, so keys that expire later can't delay them.
     due_ms: int = 0
-    #: Runs instead of the only request; see `Task.read`.
-    look: Callable[[Keyspace], Reply] | None = None
+    #: Runs instead of the only request; see `Executor.read_with`.
+    function: Callable[[Keyspace], Reply] | None = None
 
     # The group uses only these; see `Read`.
 

@@ -160,7 +160,7 @@ def test_the_limit_holds_for_read_only_transactions_too() -> None:
     replica = stocked(command_bytes_max=MB)
     executor = replica.executor
     reads = decode_transaction(transaction([b"GET", b"a"], words("SMEMBERS wide"))[1])
-    assert executor.look(lambda _: executor.read_transaction(reads), db=0, clock_ms=0) is TOO_LARGE
+    assert executor.read_with(lambda _: executor.read_transaction(reads), db=0, clock_ms=0) is TOO_LARGE
     assert not isinstance(replica.read(b"SMEMBERS", b"wide"), Error), "a single read has the limit of a reply"
 
 
