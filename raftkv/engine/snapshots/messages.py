@@ -9,7 +9,7 @@
                                                <-   Decline        it does not want the snapshot
                                                <-   Done           it has the whole snapshot, durably
 
-In a backup, any node has the part of the leader, and RAFT BACKUP carries the messages; see `backups`.
+In a backup, any node has the part of the leader, and `backups` stands in for the follower.
 Between nodes, each is the body of one frame on the snapshot channel. All numbers are big-endian and unsigned.
 
     all          +---------+----------------+-----

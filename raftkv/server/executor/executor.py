@@ -1,7 +1,7 @@
 """The replicated state machine of the Redis server.
 
     leader       `begin_entry`, `execute`, `end_entry`    run commands on the newest state
-    every node   `apply`, `store`                        store the changes of committed entries
+    every node   `apply`, `store`                         store the changes of committed entries
     every node   `read`                                   runs reads on the stored state
 
 Applying runs no handler. So no command can stop a follower or a restart, and all replicas that have applied
@@ -177,11 +177,11 @@ class Executor:
     def is_entry_full(self) -> bool:
         return self._runner is None or self._runner.is_full
 
-    def execute(self, run: SubBatch, answer: Answer) -> None:
+    def execute(self, sub_batch: SubBatch, answer: Answer) -> None:
         assert self._runner is not None, "no entry has begun"
-        replies = self._runner.run(run)
+        replies = self._runner.run(sub_batch)
         if answer.origin is not None:
-            replies = pack_replies(replies, split_context(run.context)[2])
+            replies = pack_replies(replies, split_context(sub_batch.context)[2])
         answer.replies += replies
         answer.side_effects += self._runner.scripts.take_publications()
 
