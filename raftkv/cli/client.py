@@ -131,16 +131,16 @@ class NodeClient:
         return await self._open(ips[1:])
 
     async def _converse(self, requests: tuple[bytes, ...], ips: tuple[str, ...]) -> list[object]:
-        greeting: tuple[bytes, ...] = ()
+        login: tuple[bytes, ...] = ()
         if is_new := self._streams is None:
             self._streams = await self._open(ips)
             if self._password or self._user != "default":  # users without a password accept any
-                greeting = (encode_request("AUTH", self._user, self._password),)
+                login = (encode_request("AUTH", self._user, self._password),)
         reader, writer = self._streams
-        writer.write(b"".join((*greeting, *requests)))
+        writer.write(b"".join((*login, *requests)))
         parser = hiredis.Reader(encoding=self._encoding, errors="replace")
         replies: list[object] = []
-        while len(replies) < len(greeting) + len(requests):
+        while len(replies) < len(login) + len(requests):
             received = await reader.read(_READ_BYTES)
             if not received:
                 hint = "; if that port has TLS, add --cacert" if is_new and self._address.tls is None else ""
@@ -151,10 +151,10 @@ class NodeClient:
                 if isinstance(reply, hiredis.ReplyError) and str(reply).startswith(("NOAUTH", "WRONGPASS")):
                     verb = "requires a" if str(reply).startswith("NOAUTH") else "refuses the"
                     raise PasswordRefused(str(self._address), f"{verb} password: {reply}")
-                is_login = len(replies) <= len(greeting)
+                is_login = len(replies) <= len(login)
                 if isinstance(reply, hiredis.ReplyError) and (is_login or str(reply).startswith("NOPERM")):
                     raise NodeUnavailable(str(self._address), f"refuses the user: {reply}")
-        return replies[len(greeting) :]
+        return replies[len(login) :]
 
 
 async def ask_once(

@@ -128,7 +128,7 @@ class Joining:
     async def run(self) -> Admitted:
         """Ask until this node is a member. Raises JoinRefused."""
         if self._target is None:
-            self._log_progress("waiting for an invitation; run `raftkv member add` or CLUSTER MEET")
+            self._log_progress("waiting for an invitation; run `raftkv member add`")
             await self._invited.wait()
         pause = _PAUSE_SECONDS[0]
         was_redirected = False

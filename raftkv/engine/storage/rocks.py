@@ -73,8 +73,8 @@ def shared_options(*, block_cache_bytes: int, open_files_max: int) -> Options:
     table.set_pin_l0_filter_and_index_blocks_in_cache(True)
     # Split indexes and filters into partitions. The cache consists of many small shards, and the filter of a
     # table of a million keys fits into none of them, so each look-up read the whole filter from the file
-    # again. SETs of 1.5 million random keys, pipeline 16, three nodes on two cores: 20,000 a second instead
-    # of 6,400, and the loop late by 50 ms instead of 330.
+    # again. Writes to 1.5 million random keys, 16 at a time, three nodes on two cores: 20,000 a second
+    # instead of 6,400, and the loop late by 50 ms instead of 330.
     table.set_index_type(BlockBasedIndexType.two_level_index_search())
     table.set_partition_filters(True)
     options.set_block_based_table_factory(table)

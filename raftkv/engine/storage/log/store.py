@@ -28,7 +28,7 @@ from raftkv.engine.storage.rocks import (
     shared_options,
 )
 
-#: The only group so far. It owns all slots.
+#: The only group so far.
 GROUP_ID: Final = 0
 #: RocksDB keeps one write-ahead log file per write buffer, until the buffer is in a table. So a start replays
 #: at most four buffers, usually one or two. Tables have the same size limit, because a table is rewritten if
