@@ -35,7 +35,8 @@ CHECKOUT = Path(__file__).parents[2]
 _STATUS_SECONDS = 3.0
 _LOG_BYTES_SHOWN = 6_000
 #: Forks processes that have already imported raftkv, which takes most of the time of a node's start. They
-#: all have the same hash seed. Nodes of `tests.robustness.chaos` and `test_upgrading` have different ones, as usual.
+#: all have the same hash seed. Nodes of `tests.robustness.chaos` and `test_upgrading` have different ones, as
+#: usual.
 _FORK_SERVER: Final = multiprocessing.get_context("forkserver")
 _COMMANDS = [
     f"raftkv.server.commands.{path.parent.name}.{path.stem}"

@@ -1,6 +1,7 @@
 """A row store that keeps its rows in a dict.
 
-It passes the same contract tests as `raftkv.engine.storage.state.store`: `tests.unit.engine.storage.state.row_store_contract`.
+It passes the same contract tests as `raftkv.engine.storage.state.store`:
+`tests.unit.engine.storage.state.row_store_contract`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Compares raftkv with a real redis-server.
 
-python -m tests.compat.differential --seed 1 --count 1000    cases of seeds 1 to 1000; stops at the first difference
+python -m tests.compat.differential --seed 1 --count 1000    seeds 1 to 1000, up to the first difference
 python -m tests.compat.differential --seed 7 --count 1       repeat one seed
 python -m tests.compat.differential --case FILE              repeat a printed case
 """

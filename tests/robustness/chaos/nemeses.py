@@ -1,6 +1,7 @@
 """Faults that need hosts: full, slow and frozen disks, jumping clocks, late packets, damaged logs, bad DNS.
 
-All other faults are those of `tests.robustness.consistency.faults`. To add one, write a method and a row in `__init__`.
+All other faults are those of `tests.robustness.consistency.faults`. To add one, write a method and a row in
+`__init__`.
 Snapshots need no fault of their own: with these settings, a node needs one after some seconds of absence.
 """
 

@@ -1,6 +1,7 @@
 """A node that never syncs its Raft log. It takes the arguments of `raftkv`.
 
-It survives `kill -9`, because the kernel still has its writes. A run of `tests.robustness.power` must detect it.
+It survives `kill -9`, because the kernel still has its writes. A run of `tests.robustness.power` must detect
+it.
 """
 
 from __future__ import annotations

@@ -29,7 +29,8 @@ class RunSpec:
 
     def command(self) -> str:
         """Return the command line that repeats the run."""
-        command = f"python -m tests.simulation.raft --seed {self.seed} --nodes {self.node_count} --steps {self.steps}"
+        options = f"--seed {self.seed} --nodes {self.node_count} --steps {self.steps}"
+        command = f"python -m tests.simulation.raft {options}"
         return command if self.profile == "rough" else f"{command} --profile {self.profile}"
 
 

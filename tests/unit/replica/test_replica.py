@@ -307,4 +307,5 @@ def test_the_import_loads_neither_the_redis_server_nor_uvloop() -> None:
     code = "import sys, raftkv.replica; print(*sys.modules)"
     loaded = set(subprocess.check_output([sys.executable, "-c", code], text=True).split())
     assert not loaded & {"uvloop", "hiredis", "lupa", "grpc", "aiohttp", "typer", "pytest"}
-    assert not loaded & {f"raftkv.{name}" for name in ("commands", "clients", "resp", "scripts", "node")}
+    assert "raftkv.engine" in loaded
+    assert "raftkv.server" not in loaded

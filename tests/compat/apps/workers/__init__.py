@@ -1,4 +1,7 @@
-"""The programs of the applications. `tests/compat/apps/application.py` describes their arguments and environment."""
+"""The programs of the applications.
+
+`tests/compat/apps/application.py` describes their arguments and environment.
+"""
 
 import os
 import sys

@@ -25,6 +25,9 @@ def with_net(request: pytest.FixtureRequest) -> WithNet:
     ids=lambda param: f"{param[0]}-{param[1].__name__}",
 )
 def with_any_net(request: pytest.FixtureRequest) -> WithNet:
-    """As `with_net`, for the tests that every network must pass. tests/integration/library/test_grpc.py runs them, too."""
+    """As `with_net`, for the tests that every network must pass.
+
+    tests/integration/library/test_grpc.py runs them, too.
+    """
     loop, make_network = request.param
     return partial(run_with, loop, lambda: Net(make_network()))

@@ -1,6 +1,7 @@
 """Scripts for the pure Raft core, each with the transcript of its results.
 
 Each `.txt` file in `quorum`, `membership` and `interaction` is a scenario: a title that names the rule, then
-commands after `>`, each followed by its indented transcript. `python -m tests.unit.raft.scenarios` compares the
+commands after `>`, each followed by its indented transcript. `python -m tests.unit.raft.scenarios` compares
+the
 transcripts, and `--rewrite` updates them. Read the difference before you commit it.
 """

@@ -309,7 +309,7 @@ def test_elements_with_equal_hashes_share_a_page(monkeypatch: pytest.MonkeyPatch
     def poor_hash(element: bytes) -> int:
         return element[-1] % 3
 
-    for module in ("keyspace.tree", "keyspace.collections"):
+    for module in ("server.types.btree", "server.types.collections"):
         monkeypatch.setattr(f"raftkv.{module}.hash_of", poor_hash)
     assert filled(500).read(b"HMGET", b"h", *names(500)) == names(500)
 

@@ -1,4 +1,7 @@
-"""Keyspace notifications in a cluster. `tests/compat/differential/test_events.py` checks each command's events."""
+"""Keyspace notifications in a cluster.
+
+`tests/compat/differential/test_events.py` checks each command's events.
+"""
 
 from __future__ import annotations
 
