@@ -371,7 +371,7 @@ _STYLES = {"leader": "bold green", "follower": "", "candidate": "yellow", None: 
 
 
 def headline(status: ClusterStatus) -> str:
-    """Return the cluster's id, term, leader and cluster version in one line."""
+    """Return the cluster's id, term, leader and version in one line."""
     leader = "no leader" if status.leader is None else f"leader {status.leader}"
     cluster_version = f"cluster version {shown(status.cluster_version)}"
     if status.cluster_version_held_back_by:

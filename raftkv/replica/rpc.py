@@ -1,4 +1,4 @@
-"""Carries calls from other processes to a replica, on a connection that `transport.callers` has opened.
+"""Carries calls from other processes to a replica, on a connection opened by `engine.transport.rpc`.
 
     message   length u32 | MessagePack [number, [word, ...]]
 

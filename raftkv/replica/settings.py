@@ -83,7 +83,7 @@ def network_of(network: str | Network) -> Network:
 
 
 def make_config(settings: Mapping[str, object], **others: Any) -> ReplicaConfig:
-    """Return a EngineConfig with the user's settings and these other fields. Raises ValueError."""
+    """Return an EngineConfig with the user's settings and these other fields. Raises ValueError."""
     values = {"leader_wait_ms": _LEADER_WAIT_MS, **_checked(settings, ENGINE_KINDS)}
     try:
         return ReplicaConfig(cluster_version_max=FIRST_CLUSTER_VERSION, **values, **others)

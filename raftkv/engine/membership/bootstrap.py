@@ -128,7 +128,7 @@ def _ids(pairs: tuple[tuple[int, str], ...]) -> str:
 
 
 class _Bootstrap:
-    """One run of the forming protocol, with the peers' reports."""
+    """One run of the bootstrap protocol, with the peers' reports."""
 
     def __init__(
         self,

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-#: Holds the cluster version in force. Row keys that begin with 00 are not data.
+#: Holds the current cluster version. Row keys that begin with 00 are not data.
 CLUSTER_VERSION_ROW: Final = b"\x00level"
 
 

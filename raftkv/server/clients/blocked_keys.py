@@ -1,4 +1,6 @@
-"""Keeps this node's blocked clients in a queue per key, and gives them turns when there is something to pop.
+"""Keeps this node's blocked clients in a queue per key, and wakes them when there is something to pop.
+
+When this node stores a change of a key, `_on_change` notes it, and `_serve` gives its clients turns.
 
 The queues are not replicated. Each node proposes pops for its own clients, so none is proposed for a client
 or a node that is gone, and waiting costs no log entries. If nodes compete for an element, the log decides.

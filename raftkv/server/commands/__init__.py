@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 def build_table() -> CommandTable:
     """Return the table of all commands that this server knows. A process needs only one."""
-    # Imported here, so that an import of `commands.table` alone does not import every family.
+    # Imported here, so that importing one module of this package does not import every family.
     from raftkv.server.command_table import CommandTable
     from raftkv.server.commands.admin import (
         acl,

@@ -242,7 +242,7 @@ class Executor:
         self._advance(entry_id, self.log_time_ms, membership)
 
     def apply_cluster_version(self, entry_id: EntryId, payload: bytes) -> None:
-        """Apply a CLUSTER_VERSION entry. A lower cluster version than the one in force has no effect."""
+        """Apply a CLUSTER_VERSION entry. A version below the current one has no effect."""
         self._advance(entry_id, self.log_time_ms, self.applied.membership)
         if (cluster_version := decode_cluster_version(payload)) > self.cluster_version:
             self._overlay.unstored.add({CLUSTER_VERSION_ROW: payload}, ())

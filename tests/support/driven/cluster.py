@@ -294,7 +294,7 @@ class Cluster:
             old.disk.entries,
             old.disk.boundary,
         )
-        self._seed += 1 << 32  # a node draws the number of its life
+        self._seed += 1 << 32  # a node draws its incarnation
         node = self.nodes[node_id] = Node(
             self, config, old.identity, self._seed, disk, old.rows.after_crash()
         )

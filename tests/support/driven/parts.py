@@ -48,7 +48,7 @@ class DrivenWriter:
 
 
 class DrivenLoop:
-    """A `engine.storage.threads.Loop` that runs when the test says so. Workers run their jobs at once."""
+    """An `engine.storage.threads.Loop` that runs when the test says so. Workers run their jobs at once."""
 
     def __init__(self, clock: DrivenClock) -> None:
         self._clock = clock

@@ -210,7 +210,7 @@ def test_a_follower_asks_its_leader() -> None:
     assert [entry.index for entry in ready.committed_entries] == [1]
 
 
-def test_an_answer_twice_or_to_another_life_is_dropped() -> None:
+def test_an_answer_twice_or_to_another_incarnation_is_dropped() -> None:
     """A restarted node numbers its requests anew.
 
     An old reply could be older than the request with its number.

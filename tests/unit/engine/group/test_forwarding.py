@@ -63,7 +63,7 @@ def test_a_batch_is_settled_by_the_entry_that_holds_it() -> None:
     assert all(again.batch.is_answered for again in applied(outbox, first)), "once"
 
 
-def test_answers_for_other_nodes_and_earlier_lives_are_not_taken() -> None:
+def test_answers_for_other_nodes_and_earlier_incarnations_are_not_taken() -> None:
     outbox, batch = ForwardOutbox(2, INCARNATION), batch_of(b"a")
     own = answer_to(forward(outbox, batch))
     other, earlier = Answer(Origin(3, INCARNATION, 1), [b"x"]), Answer(Origin(2, INCARNATION + 1, 1), [b"y"])
@@ -182,7 +182,7 @@ def test_a_leader_takes_each_batch_once_and_in_order() -> None:
     assert taken == [1, 2, 3]
 
 
-def test_every_origin_life_and_term_is_counted_apart() -> None:
+def test_every_origin_incarnation_and_term_is_counted_apart() -> None:
     """A message of an earlier incarnation may arrive after the first one of the new incarnation."""
     inbox = ForwardInbox()
     for incarnation, sender in ((INCARNATION, 2), (INCARNATION, 3), (INCARNATION + 1, 2)):

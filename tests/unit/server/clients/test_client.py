@@ -171,7 +171,7 @@ def test_a_follower_answers_what_names_no_key() -> None:
 
 
 def test_a_follower_asks_again_when_the_answer_was_lost() -> None:
-    """`Reads.on_tick`"""
+    """`Reads.ask`"""
     cluster = three_nodes()
     cluster[1].ask("SET a 1")
     cluster.cut.add((2, 1))
@@ -230,7 +230,7 @@ def test_a_read_waits_for_what_is_committed_and_not_yet_applied() -> None:
 
 
 def test_a_read_behind_an_own_write_reflects_what_others_committed_meanwhile() -> None:
-    """`Group.maybe_place_read`: a follower may already have returned these values."""
+    """`Router._queue_reads`: a follower may already have returned these values."""
     cluster = three_nodes(batch_wait_ms=0.0)
     leader = cluster[1]
     leader.disk.is_slow = True

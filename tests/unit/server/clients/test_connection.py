@@ -37,7 +37,7 @@ def test_a_pipeline_takes_effect_in_its_order() -> None:
 
 @pytest.mark.parametrize("between", ["NOSUCH", "GET", "PING", "MSET a 1 b 2", "GET z"])
 def test_a_read_reflects_the_own_write_before_it_whatever_stands_between(between: str) -> None:
-    """`Group.maybe_place_read`: a read after a pending write of its connection runs directly after it."""
+    """`Router._queue_reads`: a read after a pending write of its connection runs directly after it."""
     node = single_node()
     replies = node.ask("GET a", "SET a 1", between, "GET a")
     assert (replies[1], replies[3]) == (b"OK", b"1")
@@ -74,7 +74,7 @@ def test_hello_leaves_the_replies_before_it_as_they_were() -> None:
 
 
 def test_hello_waits_for_a_read_that_was_placed_behind_what_is_committed() -> None:
-    """`Group.maybe_place_read`: the reply to such a read still has the old protocol."""
+    """`Router._queue_reads`: the reply to such a read still has the old protocol."""
     cluster = three_nodes()
     leader = cluster[1]
     client, other = leader.connect(), leader.connect()

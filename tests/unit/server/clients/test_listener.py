@@ -75,7 +75,7 @@ def test_client_ids_are_never_used_again() -> None:
 
 
 def test_a_known_leader_that_is_another_node_is_told_of() -> None:
-    """`Clients.other_leader` is None at the leader itself, and without a leader."""
+    """`ServerContext.other_leader` is None at the leader itself, and without a leader."""
     cluster = three_nodes()
     assert cluster[1].clients.context.other_leader() is None
     other = cluster[2].clients.context.other_leader()

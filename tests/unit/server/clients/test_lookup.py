@@ -268,7 +268,7 @@ def test_the_limits_of_strangers_come_back_with_reset() -> None:
 
 
 def test_a_connection_that_is_gone_is_freed_without_a_search_for_cycles() -> None:
-    """`node.run._GC_THRESHOLDS`: old objects are never searched for cycles."""
+    """`server.main._GC_THRESHOLDS`: old objects are never searched for cycles."""
     node = guarded_node()
     client = node.connect()
     client.send("AUTH secret", "SET a 1", "RESET", "GET a")

@@ -1,4 +1,4 @@
-"""Writes that get into the log between the check of a watch and its EXEC (`listeners.may_have_changed`)."""
+"""Writes that get into the log between the check of a watch and its EXEC (`watch.may_have_changed`)."""
 
 from __future__ import annotations
 
