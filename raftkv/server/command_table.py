@@ -347,11 +347,11 @@ class CommandSpec:
         return self.args_min <= args_count <= self.args_max
 
 
-def integer_of(text: bytes, complaint: Error = NOT_AN_INTEGER, *, least: int = INT64_MIN) -> int:
-    """Return the integer in an argument. If it is none, or below `least`, raise CommandError(complaint)."""
+def integer_of(text: bytes, error: Error = NOT_AN_INTEGER, *, least: int = INT64_MIN) -> int:
+    """Return the integer in an argument. If it is none, or below `least`, raise CommandError(error)."""
     number = parse_integer(text)
     if number is None or number < least:
-        raise CommandError(complaint)
+        raise CommandError(error)
     return number
 
 

@@ -25,10 +25,10 @@ log = logging.getLogger(__name__)
 def load_commands(config: ServerConfig) -> CommandTable:
     """Return the table of built-in and configured commands. Each module runs once. Raises ConfigError."""
     rows = {spec.name: spec for spec in build_table()}
-    complaints = RateLimitedLog(log, interval_ms=60_000, clock_ns=monotonic_ns)
+    limited_log = RateLimitedLog(log, interval_ms=60_000, clock_ns=monotonic_ns)
 
     def on_bug(name: str) -> Error:
-        if (omitted := complaints.admit(name)) is not None:
+        if (omitted := limited_log.admit(name)) is not None:
             log.exception("command %s failed and was undone (%d failures were not logged)", name, omitted)
         return Error(f"ERR '{name}' failed, nothing was done; see the log of the node that ran it")
 

@@ -296,8 +296,8 @@ def _output_limits(value: str) -> dict[str, object]:
                 for key, text in zip(_OUTPUT_LIMIT_KEYS, (hard, soft, seconds), strict=True)
             }
         except ValueError:
-            complaint = "Error in hard, soft or soft_seconds setting in buffer limit configuration."
-            raise _refused(_OUTPUT_LIMITS, complaint) from None
+            reason = "Error in hard, soft or soft_seconds setting in buffer limit configuration."
+            raise _refused(_OUTPUT_LIMITS, reason) from None
         if kind.lower() == "normal":
             changes = limits
     return changes

@@ -71,8 +71,8 @@ class WriteTimes:
                 client_name=session.name,
             )
         # The clock picks a command at random. Always taking the oldest would miss the rest of a pipeline.
-        command_choice, run_choice = divmod(now_ns // 1000, len(sub_batches))
-        commands = sub_batches[run_choice].commands
+        command_choice, sub_batch_choice = divmod(now_ns // 1000, len(sub_batches))
+        commands = sub_batches[sub_batch_choice].commands
         chosen = table.find(commands[command_choice % len(commands)])
         self._monitors.timings[name if chosen is None else chosen.name].add(took_ns, batch.count)
 

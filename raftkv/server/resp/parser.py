@@ -30,8 +30,8 @@ from raftkv.server.resp.replies import printable
 class MalformedRequest(Exception):
     """The client violated the protocol. The text is the error reply to send, including its prefix."""
 
-    def __init__(self, complaint: str) -> None:
-        super().__init__(f"ERR Protocol error: {complaint}")
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"ERR Protocol error: {reason}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -339,11 +339,11 @@ class RequestParser:
             self._args = []
             self._args_bytes = 0
 
-    def _end_of_header(self, buffer: bytes, position: int, complaint: str) -> int:
+    def _end_of_header(self, buffer: bytes, position: int, reason: str) -> int:
         """Return where the line at `position` ends, or -1 if the buffer does not contain its end."""
         line_end = buffer.find(b"\r", position)
         if line_end < 0 and len(buffer) - position > self.limits.inline_bytes_max:
-            raise MalformedRequest(complaint)
+            raise MalformedRequest(reason)
         return line_end if line_end + 2 <= len(buffer) else -1
 
     def _read_inline(self, buffer: bytes, position: int) -> int:

@@ -65,10 +65,10 @@ def admit(
 
 
 def node_id_of(text: bytes) -> int:
-    complaint = Error(f"ERR Invalid node id: {printable(text)}")
-    node_id = integer_of(text, complaint, least=1)
+    error = Error(f"ERR Invalid node id: {printable(text)}")
+    node_id = integer_of(text, error, least=1)
     if node_id > _ID_MAX:
-        raise CommandError(complaint)
+        raise CommandError(error)
     return node_id
 
 

@@ -45,12 +45,12 @@ _PLAIN = bytes(range(0x21, 0x7F))
 _NAME_BYTES_MAX = 1024
 
 
-def check_name(name: bytes, complaint: Error = _BAD_CLIENT_NAME) -> None:
+def check_name(name: bytes, error: Error = _BAD_CLIENT_NAME) -> None:
     """Refuse a name or version that does not fit into CLIENT LIST (redis validateClientName)."""
     if len(name) > _NAME_BYTES_MAX:
         raise CommandError(Error(f"ERR a client's name or version has at most {_NAME_BYTES_MAX} bytes"))
     if name.translate(None, _PLAIN):
-        raise CommandError(complaint)
+        raise CommandError(error)
 
 
 def on_setname(session: Session, args: list[bytes]) -> Reply:
@@ -70,8 +70,8 @@ def on_setinfo(session: Session, args: list[bytes]) -> Reply:
     value = args[3]
     if attribute not in (b"lib-name", b"lib-ver"):
         return Error(f"ERR Unrecognized option '{printable(args[2])}'")
-    complaint = Error(f"ERR {printable(args[2])} cannot contain spaces, newlines or special characters.")
-    check_name(value, complaint)
+    error = Error(f"ERR {printable(args[2])} cannot contain spaces, newlines or special characters.")
+    check_name(value, error)
     if attribute == b"lib-name":
         session.lib_name = value
     else:

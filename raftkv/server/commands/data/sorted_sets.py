@@ -79,19 +79,19 @@ _NUMBER: Final = re.compile(
 )
 
 
-def read_score(text: bytes, complaint: Error = NOT_A_FLOAT, *, may_overflow: bool = False) -> float:
+def read_score(text: bytes, error: Error = NOT_A_FLOAT, *, may_overflow: bool = False) -> float:
     """Parse a number as C's strtod does. Refuse NaN, and digits that round to 0 or to infinity."""
     if text.isdigit() and len(text) < 20:
         return float(text)
     if (match := _NUMBER.fullmatch(text)) is None:
-        raise CommandError(complaint)
+        raise CommandError(error)
     try:
         score = float.fromhex(text.decode()) if match["hex"] else float(text)
     except OverflowError:
         score = -inf if text.startswith(b"-") else inf
     digits = match["hex"] or match["decimal"] or b""
     if (isinf(score) or not score) and digits.strip(b"0.") and not may_overflow:
-        raise CommandError(complaint)
+        raise CommandError(error)
     return score
 
 

@@ -79,12 +79,12 @@ def read_name(name: bytes) -> bytes:
     return name
 
 
-def find_group(stream: Stream, key: bytes, name: bytes, complaint: str = NO_KEY_OR_GROUP) -> ConsumerGroup:
+def find_group(stream: Stream, key: bytes, name: bytes, template: str = NO_KEY_OR_GROUP) -> ConsumerGroup:
     """Return a consumer group. Raises CommandError if it does not exist."""
     if (group := stream.group(read_name(name))) is None:
         shown_key = printable(key, NAME_BYTES_MAX)
         shown_name = printable(name, NAME_BYTES_MAX)
-        raise CommandError(Error(complaint.format(key=shown_key, name=shown_name)))
+        raise CommandError(Error(template.format(key=shown_key, name=shown_name)))
     return group
 
 
