@@ -11,6 +11,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from raftkv.server.resp.replies import encode
+from tests.compat.differential.table_differences import NEW_COMMANDS
 from tests.compat.test_against_redis import NOW_MS, TABLE, VALUES, answer, comparable, list_of, redis
 from tests.support.executor import Replica, check_rows
 from tests.support.wire import Wire
@@ -210,7 +211,11 @@ def described(raw: bytes) -> list[object]:
 
 @pytest.mark.parametrize(
     "name",
-    [spec.name.decode() for spec in TABLE if "string" in spec.acl_categories and spec.name != b"delex"],
+    [
+        spec.name.decode()
+        for spec in TABLE
+        if "string" in spec.acl_categories and spec.name.decode() not in NEW_COMMANDS
+    ],
 )
 def test_row_is_the_one_of_redis(redis: Wire, name: str) -> None:
     """redis COMMAND INFO. Redis 7 lacks DELEX."""

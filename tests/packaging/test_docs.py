@@ -20,6 +20,7 @@ from raftkv.server.commands import build_table
 from raftkv.server.commands.specs import read_docs
 from raftkv.server.config.sources import SETTINGS, Setting
 from raftkv.server.http.metrics import METRICS
+from tests.compat.differential.table_differences import NEW_COMMANDS
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
@@ -98,7 +99,7 @@ def _shown(setting: Setting, value: object) -> str:
 def commands_page() -> str:
     """Return docs/reference/commands.md with the commands of the table below its marker."""
     written, marker, _ = COMMANDS.read_text(encoding="utf-8").partition(MARKER)
-    rows = [row for row in build_table() if row.name not in (b"raft", b"delex")]
+    rows = [row for row in build_table() if row.name.decode() not in NEW_COMMANDS.keys() - {"sentinel"}]
     names = sorted(spec.name.decode() for row in rows for spec in (row, *row.subcommands.values()))
     docs, lines = read_docs(), []
     for group, notes in tomllib.loads(

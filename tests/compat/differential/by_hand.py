@@ -11,6 +11,7 @@ from typing import Final
 
 from raftkv.server.resp.integers import parse_integer
 from tests.compat.differential.cases import Request
+from tests.compat.differential.table_differences import NEW_COMMANDS
 from tests.compat.differential.values import Values
 
 #: Commands with these flags are only used if there is a writer below. They change or stop the server, wait
@@ -36,7 +37,7 @@ LEFT_OUT: Final = {
     "monitor": "sends lines that answer no request",
     "lolwut": "the output is different by design",
     "waitaof": "came with 7.2",
-    "delex": "came with 8.4",
+    **NEW_COMMANDS,
     **dict.fromkeys(("multi", "exec", "discard"), "`test_compounds` compares transactions"),
 }
 
