@@ -46,7 +46,8 @@ SECTIONS = {
 }
 NOTES = {
     "Raft timing": (
-        "They must be the same on all nodes, or reads can return old data. Stop all nodes to change them."
+        "Except for `busy_ms_max`, they must be the same on all nodes, or reads can return old data.\n"
+        "Stop all nodes to change them."
     )
 }
 

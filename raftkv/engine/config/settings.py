@@ -175,7 +175,7 @@ class EngineConfig:
         64 * _MB, Size(_MB, _TB), "RocksDB's cache of blocks of the data's files"
     )
     write_buffer_bytes: int = _setting(
-        64 * _MB, Size(_MB, _GB), "RocksDB's buffer for data that is not flushed; there are up to four"
+        64 * _MB, Size(_MB, _GB), "RocksDB's buffer for data that is not flushed; there are up to three"
     )
     flush_commands_max: int = _setting(
         100_000,
