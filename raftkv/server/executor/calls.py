@@ -53,7 +53,10 @@ def error_of(failure: Exception, args: list[bytes]) -> Error:
     if isinstance(failure, CommandError):
         return failure.reply
     if isinstance(failure, LimitExceeded | ScriptAborted | ReadsDueKey | MemoryError | RowStoreFailure):
-        raise failure
+        try:
+            raise failure
+        finally:  # the traceback holds this frame, and the cycle would keep the handler's memory
+            del failure
     if isinstance(failure, WrongType):
         return WRONG_TYPE
     if isinstance(failure, StringTooLong):

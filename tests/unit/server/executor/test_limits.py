@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import tracemalloc
 from collections.abc import Callable
 from copy import deepcopy
@@ -121,6 +122,22 @@ def test_work_beyond_command_bytes_max_is_undone_in_bounded_memory(wrap: Wrapper
     assert "command-bytes-max" in TOO_LARGE.text
     assert_nothing_was_done(replica)
     assert replica.write(*INCR) == 1
+
+
+@everywhere
+def test_a_command_beyond_the_limit_frees_its_memory_without_the_garbage_collector(wrap: Wrapper) -> None:
+    """A node collects rarely, so a client that repeated such a command used up its memory."""
+    replica = stocked(command_bytes_max=4 * MB, cache_bytes_max=1)
+
+    def repeat() -> None:
+        for _ in range(10):
+            assert replica.write(*wrap(words("SMEMBERS wide"))) is TOO_LARGE
+
+    gc.disable()
+    try:
+        assert peak_bytes(repeat) < 20 * MB
+    finally:
+        gc.enable()
 
 
 def test_a_refused_command_does_not_affect_the_others_of_its_entry() -> None:
