@@ -47,10 +47,12 @@ _ABOUT_THE_NODE: Final = (b"info", b"command", b"lastsave", b"memory", b"slowlog
 
 _NOT_ALLOWED: Final = Error("ERR This Redis command is not allowed from script")
 _JUST_TIMED_OUT: Final = Error(
-    "ERR the script was not run, because a call of it ahead in the queue has exceeded lua-time-limit"
+    "ERR the script was not run, because a script ahead of it in the queue has exceeded lua-time-limit"
 )
-#: A script that has timed out may run again after this time, even if the queue of writes is never empty.
+#: Timeouts are forgotten this long after the last one, even if the queue of writes is never empty.
 _TIMED_OUT_NS: Final = 5_000_000_000
+#: After so many different scripts have timed out, all queued scripts are refused.
+_TIMED_OUT_COUNT: Final = 3
 
 
 class Publication(NamedTuple):
@@ -90,6 +92,31 @@ class NodeHooks:
 NO_HOOKS: Final = NodeHooks()
 
 
+class TimedOutScripts:
+    """The scripts that have exceeded a time limit since the queue of writes was last empty.
+
+    Their queued calls are refused. Otherwise a pipeline of endless ones would hold all writes for hours.
+    """
+
+    def __init__(self) -> None:
+        self.names: set[bytes] = set()
+        self._last_ns = 0
+
+    def add(self, name: bytes, now_ns: int) -> None:
+        self.names.add(name)
+        self._last_ns = now_ns
+
+    def clear(self) -> None:
+        self.names.clear()
+
+    def check(self, name: bytes, now_ns: int) -> None:
+        """Raise CommandError if a script must not run now."""
+        if now_ns - self._last_ns >= _TIMED_OUT_NS:
+            self.clear()
+        elif name in self.names or len(self.names) >= _TIMED_OUT_COUNT:
+            raise CommandError(_JUST_TIMED_OUT)
+
+
 class Scripts:
     """Owns the node's Lua engine, and what scripts need of the node."""
 
@@ -97,9 +124,7 @@ class Scripts:
         self.users = users
         self.counts = counts
         self.engine = LuaEngine(lambda: settings.config)
-        #: Scripts that have exceeded a time limit since the queue of writes was last empty, and when. Their
-        #: queued calls are refused. Otherwise a pipeline of endless ones would hold all writes for hours.
-        self.timed_out: dict[bytes, int] = {}
+        self.timed_out = TimedOutScripts()
         self.count_receivers = hooks.count_receivers
         self.ask_node = hooks.ask_node
 
@@ -161,7 +186,7 @@ class ScriptRunner:
             del self.publications[published_count:]
             self._known.clear()
             if self._may_store and isinstance(failure, ScriptTimedOut | TooSlow):
-                self._scripts.timed_out[self._name] = keyspace.timer_ns()
+                self._scripts.timed_out.add(self._name, keyspace.timer_ns())
             return failure.reply if isinstance(failure, ScriptAborted | _Undone) else error_of(failure, args)
         finally:
             keyspace.end(savepoint)
@@ -221,15 +246,15 @@ class ScriptRunner:
         return self._execute(script, keys, argv)
 
     def _execute(self, script: Script, keys: list[bytes], argv: list[bytes]) -> Reply:
-        if self._scripts.timed_out and self._has_timed_out(script.sha):
-            return _JUST_TIMED_OUT
-        self._name = script.sha
+        self._begin(script.sha)
         self._earlier_count = len(self._keyspace.rows.undo) + len(self.publications)
         return self._engine.run(script, keys, argv, self._call)
 
-    def _has_timed_out(self, name: bytes) -> bool:
-        timed_out_ns = self._scripts.timed_out.get(name) if self._may_store else None
-        return timed_out_ns is not None and self._keyspace.timer_ns() - timed_out_ns < _TIMED_OUT_NS
+    def _begin(self, name: bytes) -> None:
+        """Note which script runs now. Raises CommandError if it must not; see `TimedOutScripts`."""
+        self._name = name
+        if self._scripts.timed_out.names and self._may_store:
+            self._scripts.timed_out.check(name, self._keyspace.timer_ns())
 
     # -- FunctionHost -----------------------------------------------------------------------
 
@@ -238,6 +263,7 @@ class ScriptRunner:
         return self._keyspace
 
     def register(self, name: bytes, code: bytes) -> Library:
+        self._begin(name)
         return Library(name, code, [LuaFunction(name, *fields) for fields in self._engine.register(code)])
 
     def call_function(self, function: LuaFunction, keys: list[bytes], argv: list[bytes]) -> Reply:
@@ -250,9 +276,7 @@ class ScriptRunner:
     # -- PythonHost -------------------------------------------------------------------------
 
     def call_python(self, name: bytes, run: Callable[..., Reply], is_readonly: bool) -> Reply:
-        if self._has_timed_out(name):
-            return _JUST_TIMED_OUT
-        self._name = name
+        self._begin(name)
         self._is_readonly = is_readonly
         self._earlier_count = len(self.publications)
         reply = self._engine.run_python(name, run, self._call)

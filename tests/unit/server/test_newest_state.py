@@ -671,6 +671,41 @@ def test_queued_calls_of_an_endless_script_are_refused(node_id: int, ending: str
     assert cluster[3].connect_standalone().ask("GET n", ENDLESS[:-1]) == [b"199", 1]
 
 
+@pytest.mark.parametrize(("texts_count", "runs_count"), [(2, 2), (200, 3)])
+def test_several_endless_scripts_do_not_let_each_other_run_again(texts_count: int, runs_count: int) -> None:
+    cluster = three_nodes(script_ms_max=20)
+    leader, runs = cluster[1], []
+
+    def take_long(name: bytes) -> None:
+        if name != b"compiler":
+            runs.append(name)
+            skipped_ns[0] += 6_000_000_000
+
+    skipped_ns, timer_ns = [0], leader.executor._timer_ns
+    leader.executor._timer_ns = lambda: timer_ns() + skipped_ns[0]
+    leader.executor._newest = None
+    leader.executor.scripts.engine.on_begin = take_long
+    client = leader.connect_standalone()
+    client.send(*[[b"EVAL", b"while true do end --%d" % (n % texts_count), b"0"] for n in range(200)])
+    cluster.run(100)
+    assert len(client.replies()) == 200
+    assert len(runs) == runs_count
+
+
+def test_an_endless_library_does_not_refuse_the_script_before_it() -> None:
+    endless = [b"FUNCTION", b"LOAD", b"#!lua name=endless\nwhile true do end"]
+    good = "EVAL return(1) 0"
+    node = single_node(script_ms_max=20)
+    clients = [node.connect() for _ in range(4)]
+    for client, request in zip(clients, (good, endless, endless, good), strict=True):
+        client.send(request)
+    node.cluster.run(100)
+    first, error, refusal, last = [client.replies()[0] for client in clients]
+    assert (first, last) == (1, 1)
+    assert "exceeded the time limit" in str(error)
+    assert "was not run" in str(refusal)
+
+
 def test_a_script_that_has_timed_out_runs_again_at_once_if_nothing_is_queued() -> None:
     cluster = three_nodes(script_ms_max=20)
     assert "lua-time-limit" in str(cluster[1].ask(ENDLESS)[0])
