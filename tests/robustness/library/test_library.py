@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.robustness import library
+from tests.robustness.library import __main__ as soak
 from tests.robustness.library.process import FinalState, Record
 
 STATE = FinalState(["a", "b"], (2, 0))
@@ -19,7 +19,7 @@ RECORDS = [
 
 @pytest.mark.parametrize(("storage", "network"), [("rocksdb", "tcp"), ("sqlite", "grpc")])
 def test_killed_replicas_keep_their_promises(storage: str, network: str) -> None:
-    assert library.main(["--storage", storage, "--network", network, "--seconds", "4", "--seed", "2"]) == 0
+    assert soak.main(["--storage", storage, "--network", network, "--seconds", "4", "--seed", "2"]) == 0
 
 
 @pytest.mark.parametrize(
@@ -36,7 +36,7 @@ def test_killed_replicas_keep_their_promises(storage: str, network: str) -> None
     ],
 )
 def test_wrong_answer_is_found(record: Record, problem: str) -> None:
-    assert list(library.problems_in([*RECORDS, record], [STATE] * 3, {})) == [problem]
+    assert list(soak.problems_in([*RECORDS, record], [STATE] * 3, {})) == [problem]
 
 
 @pytest.mark.parametrize(
@@ -49,9 +49,9 @@ def test_wrong_answer_is_found(record: Record, problem: str) -> None:
     ],
 )
 def test_wrong_state_is_found(states: list[FinalState], problem: str) -> None:
-    assert list(library.problems_in(RECORDS, states, {})) == [problem]
+    assert list(soak.problems_in(RECORDS, states, {})) == [problem]
 
 
 def test_traceback_is_found() -> None:
     logs = {"0.log": "started\n", "1.log": "Traceback (most recent call last):\n"}
-    assert list(library.problems_in(RECORDS, [STATE] * 3, logs)) == ["1.log has a traceback"]
+    assert list(soak.problems_in(RECORDS, [STATE] * 3, logs)) == ["1.log has a traceback"]
