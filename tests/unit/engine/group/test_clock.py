@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import random
+from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
@@ -182,7 +183,8 @@ def reset_revives_no_key() -> None:
         leader.ask("SET probe 1")
     assert leader.executor.keyspace.counts_by_db()[0].keys > 2000
     assert round(answer_to(leader, "RAFT CLOCK RESET") / 1000) == 86_400
-    assert leader.ask(*(f"GET {key}" for key in keys)) == [None] * len(keys)
+    # Where CI is set, pytest takes minutes to show the difference between two such lists.
+    assert Counter(leader.ask(*(f"GET {key}" for key in keys))) == {None: len(keys)}
 
 
 def reset_lasts_although_the_next_leader_has_not_applied_it() -> None:
