@@ -109,19 +109,17 @@ class Compactor:
         if is_short or self._is_group_short():
             self._pressure_index = self._log.last_index
         if is_short or self._compacted_index < self._pressure_index:
-            self._shrink_state()
+            # Shrink the state: flush it, and compact it to free the space of deleted rows.
+            if not self._disks.kv_store.is_flushed:
+                self._request_flush()
+            if not (self._is_compacting or self._is_receiving()):
+                self._is_compacting = True
+                self._compacted_index = self._disks.kv_store.durable_index
+                self._state_compactor.submit(self._disks.compact_state, self._on_compacted)
 
     def _maybe_give_up_tail(self) -> None:
         if self._disks.space.is_short:
             self._unneeded_index = self._log.last_index
-
-    def _shrink_state(self) -> None:
-        if not self._disks.kv_store.is_flushed:
-            self._request_flush()
-        if not (self._is_compacting or self._is_receiving()):
-            self._is_compacting = True
-            self._compacted_index = self._disks.kv_store.durable_index
-            self._state_compactor.submit(self._disks.compact_state, self._on_compacted)
 
     def _on_compacted(self, _result: None) -> None:
         self._is_compacting = False

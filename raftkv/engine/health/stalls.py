@@ -53,7 +53,10 @@ class DiskStallDetector:
 
         def monitored() -> None:
             self.begin()
-            self._delay()
+            # Wait for `debug_sync_delay_ms`, which may change meanwhile.
+            began_ns = self._clock.now_ns()
+            while self._clock.now_ns() - began_ns < self._settings.config.debug_sync_delay_ms * 1_000_000:
+                select.select((), (), (), _DELAY_CHECK_SECONDS)
             sync()
             self.end()
 
@@ -90,9 +93,3 @@ class DiskStallDetector:
             # Wait for a while, because a slow fsync is often followed by another one.
             self._recovered_ns += elapsed_ns
             self.is_stalled = self._recovered_ns < limit_ns
-
-    def _delay(self) -> None:
-        """Wait for `debug_sync_delay_ms`, which may change meanwhile."""
-        began_ns = self._clock.now_ns()
-        while self._clock.now_ns() - began_ns < self._settings.config.debug_sync_delay_ms * 1_000_000:
-            select.select((), (), (), _DELAY_CHECK_SECONDS)
