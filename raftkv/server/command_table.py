@@ -118,6 +118,9 @@ class Sliced:
     #: Size of the arguments and long values that `work` holds while it waits for its turn.
     held_bytes: int = 0
 
+    def hold(self, size_bytes: int) -> None:
+        self.held_bytes += size_bytes
+
     def steps(self) -> Iterator[None]:
         """Do the work, one small piece per step. Then set `result`."""
         self.result = yield from self.work
@@ -206,10 +209,13 @@ class Awaited:
 class LateReply:
     """A reply to a LOCAL command that has run, and only lacks the counts of other nodes, as for PUBLISH.
 
-    The caller sets `on_reply`. It is called exactly once, in a later turn, in the order of the commands.
+    The function given to `send_to` is called exactly once, in a later turn, in the order of the commands.
     """
 
     on_reply: Callable[[Reply], None] = lambda _reply: None
+
+    def send_to(self, on_reply: Callable[[Reply], None]) -> None:
+        self.on_reply = on_reply
 
 
 #: Handlers of WRITE and READ get the Keyspace, those of LOCAL the Session, those of SCRIPT a ScriptHost.

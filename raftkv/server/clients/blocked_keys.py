@@ -87,7 +87,7 @@ class BlockedKeys:
         self._listeners.of_databases[self._on_databases] = None
 
     def add(self, client: BlockedClient) -> None:
-        self._listeners.size_bytes += client.size_bytes
+        self._listeners.count_memory(client.size_bytes)
         for name in client.names:
             if name not in self._queues:
                 db, key, _ = name
@@ -106,7 +106,7 @@ class BlockedKeys:
 
     def remove(self, client: BlockedClient) -> None:
         self.end_turn(client)
-        self._listeners.size_bytes -= client.size_bytes
+        self._listeners.count_memory(-client.size_bytes)
         for name in client.names:
             del self._queues[name].clients[client]
             if not self._queues[name].clients:

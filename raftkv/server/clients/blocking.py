@@ -175,7 +175,7 @@ def _try_read(
 
     (reply,) = yield from task.read(read)
     if isinstance(reply, Sliced):
-        reply.held_bytes += memory_of(args)
+        reply.hold(memory_of(args))
         task.context.callbacks.run_sliced(reply, task, 0)
         reply = yield FOR_TASK
     return reply

@@ -637,9 +637,8 @@ class Client:
     def adopt_session(self) -> None:
         """Act on changes of the session."""
         self._lookup.update()
-        if self.session.reply_change is not None:
-            self.replies.change_mode(self.session.reply_change)
-            self.session.reply_change = None
+        if (mode := self.session.take_reply_change()) is not None:
+            self.replies.change_mode(mode)
 
     def _end_task(self, reply: Reply) -> None:
         self.adopt_session()

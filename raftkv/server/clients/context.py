@@ -159,6 +159,9 @@ class ServerContext:
         self.long_bytes = min(BATCH_BYTES_MAX, config.command_bytes_max // 20)
         self.parser_limits = Limits(bulk_bytes_max=config.bulk_bytes_max)
 
+    def count_allocated(self, size_bytes: int) -> None:
+        self.allocated_bytes += size_bytes
+
     def count_error(self, error: Error) -> None:
         """Count an error reply. Scripts can invent any kind, so odd or surplus kinds count as ERR."""
         kind = error.prefix

@@ -136,7 +136,7 @@ class Lookup:
         """Resolve a request of a client that has not authenticated (redis processCommand, authRequired)."""
         spec = self._table.resolve(args)
         if not must_authenticate(self._session):  # there is no password any more
-            self._session.is_authenticated = True
+            self._session.admit()
             self.update()
             check_rights(self._session, spec, args)
         elif "no_auth" not in spec.flags:

@@ -74,8 +74,7 @@ class Multi:
     def watch(self, keys: list[bytes]) -> Work:
         """The task of WATCH."""
         self._task.redirect(keys[0], is_write=False)
-        watch = self._session.watch or Watch(self._context.executor.listeners)
-        self._session.watch = watch
+        watch = self._session.begin_watch(self._context.executor.listeners)
 
         def add_all(keyspace: Keyspace) -> Reply:
             if not self._context.executor.listeners.has_room(keys, watch.size_bytes):
@@ -110,7 +109,7 @@ class Multi:
             reply: Reply = _QUEUED
         except CommandError as refused:
             self._context.count_rejected(args)
-            self._session.queued = Queued(is_broken=True)
+            self._session.break_transaction()
             reply = refused.reply
             if args[0].lower() == b"exec":  # it has arguments, or is denied
                 self._end_transaction()
@@ -124,8 +123,7 @@ class Multi:
             raise CommandError(self._context.with_standalone_hint(self._session, refusal))
         if keys := keys_of(spec, args):
             self._task.redirect(keys[0], is_write=spec.may_write)
-            queued.key = keys[0]
-            queued.slots.add(slot_of(keys[0]))
+            queued.add_key(keys[0], slot_of(keys[0]))
 
     def _end_transaction(self) -> None:
         self._session.end_transaction()
@@ -250,7 +248,7 @@ class Multi:
         left = iter(data_replies)
         if len(data_replies) < len(queued.requests):  # they stay in memory while the task waits
             self.unfinished_bytes = held_bytes_of(data_replies)
-            context.allocated_bytes += self.unfinished_bytes
+            context.count_allocated(self.unfinished_bytes)
         replies: list[Reply] = [None] * len(queued.requests)
         late_count = 0
         is_waiting = False
@@ -260,7 +258,7 @@ class Multi:
             data = encode(reply, session.protocol)
             replies[position] = Encoded(data)
             self.unfinished_bytes += len(data)
-            context.allocated_bytes += len(data)
+            context.count_allocated(len(data))
 
         def put_late(position: int, reply: Reply) -> None:
             nonlocal late_count
@@ -285,7 +283,7 @@ class Multi:
             if "sets_tracking" in spec.traits and data_replies and session.tracker:
                 context.tracked.open(session.tracker, None)  # the reads have run under the old options
             if isinstance(outcome, LateReply):
-                outcome.on_reply = partial(put_late, position)
+                outcome.send_to(partial(put_late, position))
                 late_count += 1
             elif isinstance(outcome, Sliced):
                 context.callbacks.run_sliced(outcome, task, 0)

@@ -148,8 +148,7 @@ class PushBuffer:
     def release_pushes(self) -> None:
         """Put the messages behind the replies that are ready. They take no slots, so they are never muted."""
         if self.pushes:
-            self.replies.encode_answers()
-            self.replies.ready += self.pushes
+            self.replies.add_pushes(self.pushes)
             self.pushes = []
 
     def _write_pushes(self) -> None:
@@ -376,7 +375,7 @@ class PubSub:
 
         slot = push_buffer.replies.reserve(1)
         push_buffer.slots = range(slot - len(push_buffer.slots), slot + 1)
-        later.on_reply = on_reply
+        later.send_to(on_reply)
 
     def forget(self, client_id: int) -> None:
         """Forget a client that has disconnected."""

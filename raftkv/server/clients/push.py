@@ -51,7 +51,7 @@ def send_invalidation(push_buffers: dict[int, PushBuffer], tracker: Tracker, key
         return
     target = push_buffers.get(tracker.redirect_id or tracker.client_id)
     if target is None or (tracker.redirect_id and target.session.is_closing):
-        tracker.is_redirect_broken = True
+        tracker.on_redirect_broken()
         if own.session.protocol == RESP3:
             _push(own, b">2\r\n$21\r\ntracking-redir-broken\r\n:%d\r\n" % tracker.redirect_id)
     elif (protocol := target.session.protocol) == RESP3:

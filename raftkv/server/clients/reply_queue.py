@@ -201,6 +201,11 @@ class ReplyQueue:
                 self._hide_errors(self._reserved, answers, datas)
             self.fill(self.reserve(len(datas)), datas)
 
+    def add_pushes(self, pushes: list[bytes]) -> None:
+        """Put encoded messages behind the replies that are ready."""
+        self.encode_answers()
+        self.ready += pushes
+
     def take(self) -> bytes | None:
         """Return all replies that can be sent now joined, or None."""
         self.encode_answers()

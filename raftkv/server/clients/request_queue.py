@@ -74,7 +74,7 @@ class RequestQueue:
                 self._parsed_memory_bytes = _MEMORY_PER_BYTE * size_bytes
                 return requests, size_bytes  # whole requests in RESP are never longer in a log entry
             self._parsed_memory_bytes = _MEMORY_PER_INLINE_BYTE * size_bytes
-            self._context.allocated_bytes += self._parsed_memory_bytes
+            self._context.count_allocated(self._parsed_memory_bytes)
             return requests, 0
         requests = self._parse_and_count(data)
         return requests, size_bytes if was_between and not parser.has_read_inline else 0
@@ -89,7 +89,7 @@ class RequestQueue:
         self._parsed_memory_bytes = (
             before_bytes + len(data) - parser.buffered_bytes + ARG_MEMORY_BYTES * count
         )
-        self._context.allocated_bytes += ARG_MEMORY_BYTES * max(0, count + parser.args_count - before_count)
+        self._context.count_allocated(ARG_MEMORY_BYTES * max(0, count + parser.args_count - before_count))
         return requests
 
     def parse_next(self) -> None:
@@ -113,7 +113,7 @@ class RequestQueue:
 
     def adopt_limits(self) -> None:
         """Apply changed limits of the parser."""
-        self.parser.limits = self._context.parser_limits
+        self.parser.set_limits(self._context.parser_limits)
 
     def change_parser(self, *, is_locked: bool) -> None:
         """Continue with another parser after the client has logged in or out."""

@@ -330,7 +330,7 @@ class Executor:
         except Exception as failure:  # noqa: BLE001 - `error_of` raises what must not be answered
             reply = error_of(failure, args)
         if type(reply) is Sliced:
-            reply.held_bytes += memory_of(args)
+            reply.hold(memory_of(args))
         self.lookups.count += 1 if spec.has_one_key else len(keys_of(spec, args))
         return reply  # type: ignore[return-value]  # reads never return an Awaited
 

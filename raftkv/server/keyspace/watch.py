@@ -82,6 +82,13 @@ class KeyListeners:
             for on_databases in self.of_databases:
                 on_databases(databases)
 
+    def listen_to_all_keys(self, listener: Callable[[set[bytes] | None, bool], None] | None) -> None:
+        self.of_all_keys = listener
+
+    def count_memory(self, size_bytes: int) -> None:
+        """Add to `size_bytes`. A negative size frees memory."""
+        self.size_bytes += size_bytes
+
     def notify_all(self) -> None:
         """Report that all databases have changed, because a snapshot has replaced the rows."""
         if self.of_all_keys:
@@ -168,7 +175,7 @@ class Watch:
         if not self.is_broken and (keyspace.db, key) not in self.guards:
             self.guards[keyspace.db, key] = guard_of(keyspace, key)
             self.size_bytes += len(key) + KEY_BYTES
-            self._listeners.size_bytes += len(key) + KEY_BYTES
+            self._listeners.count_memory(len(key) + KEY_BYTES)
             self._listeners.of_databases[self._on_databases] = None
             self._listeners.add(keyspace.db, key, self._on_change)
 
@@ -190,7 +197,7 @@ class Watch:
         for db, key in self.guards:
             self._listeners.remove(db, key, self._on_change)
         self._listeners.of_databases.pop(self._on_databases, None)
-        self._listeners.size_bytes -= self.size_bytes
+        self._listeners.count_memory(-self.size_bytes)
         self.guards = {}
         self.size_bytes = 0
         self.is_broken = True

@@ -134,6 +134,10 @@ class RequestParser:
         #: True if the next byte begins a request: nothing is buffered and there was no error.
         self.is_between = True
 
+    def set_limits(self, limits: Limits) -> None:
+        """Apply other limits from now on."""
+        self.limits = limits
+
     def read(self, data: bytes) -> list[list[bytes]]:
         """Parse a chunk, and return the requests that it completes. None of them is empty."""
         if self.is_between and len(data) < _SMALL_BYTES:

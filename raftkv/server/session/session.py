@@ -18,7 +18,7 @@ from raftkv.server.acl.users import Users
 from raftkv.server.command_table import Awaited, CommandSpec, CommandTable, Sliced
 from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.keyspace.keyspace import Keyspace
-from raftkv.server.keyspace.watch import Watch
+from raftkv.server.keyspace.watch import KeyListeners, Watch
 from raftkv.server.resp.replies import Reply
 from raftkv.server.session.subscriptions import PubSubView, Subscriptions
 from raftkv.server.session.tracking import TrackedKeys, Tracker
@@ -199,6 +199,10 @@ class Queued:
         self.args_count += len(args)
         self.may_write = self.may_write or spec.may_write
 
+    def add_key(self, key: bytes, slot: int) -> None:
+        self.key = key
+        self.slots.add(slot)
+
     @property
     def memory_bytes(self) -> int:
         """Memory of the requests, as `command_bytes_max` counts it."""
@@ -290,7 +294,7 @@ class Session:
     is_monitor: bool = False
     #: True if no replies are sent (redis CLIENT REPLY OFF).
     is_silent: bool = False
-    #: The mode that CLIENT REPLY has just requested. The `Client` applies it and resets this to None.
+    #: The mode that CLIENT REPLY has just requested. See `take_reply_change`.
     reply_change: ReplyMode | None = None
     #: True if the connection is to be closed after the replies so far (redis QUIT).
     is_closing: bool = False
@@ -326,8 +330,7 @@ class Session:
 
     def become(self, user: User) -> None:
         if tracker := self.tracker:
-            tracker.has_new_rights |= user.acl_version != self.user.acl_version
-            tracker.user = user
+            tracker.change_user(user, has_new_rights=user.acl_version != self.user.acl_version)
         self.user = user
 
     @property
@@ -349,6 +352,25 @@ class Session:
     def note_write(self, index: int) -> None:
         """Remember the log index of a write that was answered, for WAIT."""
         self.last_write_index = index
+
+    def admit(self) -> None:
+        """Count the client as logged in, because no password is required any more."""
+        self.is_authenticated = True
+
+    def take_reply_change(self) -> ReplyMode | None:
+        """Return the mode that CLIENT REPLY has requested since the last call, or None."""
+        mode = self.reply_change
+        self.reply_change = None
+        return mode
+
+    def begin_watch(self, listeners: KeyListeners) -> Watch:
+        """Return the client's watched keys, which may be none yet."""
+        self.watch = self.watch or Watch(listeners)
+        return self.watch
+
+    def break_transaction(self) -> None:
+        """Drop the queued requests, and let EXEC fail."""
+        self.queued = Queued(is_broken=True)
 
     def end_transaction(self) -> None:
         """Forget the queued requests and the watched keys."""

@@ -85,6 +85,13 @@ class Tracker:
             self.has_caching = False
         self.caching_slot = slot + is_of_client
 
+    def change_user(self, user: User, *, has_new_rights: bool) -> None:
+        self.user = user
+        self.has_new_rights |= has_new_rights
+
+    def on_redirect_broken(self) -> None:
+        self.is_redirect_broken = True
+
     def on_read(self) -> None:
         """Forget the changes of the open keys so far. The read runs after them, so it shows them."""
         self.stale = set()
@@ -125,7 +132,7 @@ class TrackedKeys:
         if not self.trackers:
             self._take_sole_writer()  # discards the writes from before tracking began
         self.trackers.add(tracker)
-        self._listeners.of_all_keys = self._on_change
+        self._listeners.listen_to_all_keys(self._on_change)
 
     def remove(self, tracker: Tracker) -> None:
         for table, names in (self.by_key, tracker.keys), (self.by_prefix, tracker.prefixes):
@@ -138,7 +145,7 @@ class TrackedKeys:
         self._take_open(tracker)
         self.trackers.remove(tracker)
         if not self.trackers:
-            self._listeners.of_all_keys = None
+            self._listeners.listen_to_all_keys(None)
 
     # -- one batch of requests --------------------------------------------------------------
 
