@@ -343,7 +343,11 @@ class Connection(asyncio.Protocol):
             self.close()
         elif data is None or self.is_reading_paused:
             if self.replies.waiting_bytes != self._checked_bytes:
-                self._check_waiting(transport)
+                # Enforce the limits on replies that can't be sent yet, because an earlier one is missing.
+                before = self._checked_bytes
+                self._checked_bytes = self.replies.waiting_bytes
+                self._check_output(transport)
+                self._on_buffered(max(0, self._checked_bytes - before))
             self.throttle()
 
     def _maybe_close_anonymous(self, transport: asyncio.Transport) -> bool:
@@ -371,13 +375,6 @@ class Connection(asyncio.Protocol):
         self._update_flow()
         self._check_output(transport)
         self._on_buffered(len(data))
-
-    def _check_waiting(self, transport: asyncio.Transport) -> None:
-        """Enforce the limits on replies that can't be sent yet, because an earlier one is missing."""
-        before = self._checked_bytes
-        self._checked_bytes = self.replies.waiting_bytes
-        self._check_output(transport)
-        self._on_buffered(max(0, self._checked_bytes - before))
 
     def _write_coalesced(self) -> None:
         if self._coalesced and self._transport is not None and not self.state.is_lost:
