@@ -68,7 +68,11 @@ class NodeProcess:
             # Restarting does not help against an invalid configuration.
             stays_down = not self._restart or process.returncode == EXIT_USAGE
             delay = None if stays_down else restart_delay(deaths_in_row)
-            self._report_exit(process.returncode, delay)
+            what_next = "not restarted" if delay is None else f"restarted after {delay:g} s"
+            self.note = f"{how_it_ended(process.returncode)}, {what_next}"
+            self._say(f"node {self._node_id} died: {self.note}; the end of its log:")
+            for line in last_lines(self._log_path):
+                self._say(f"  | {line}")
             if delay is None:
                 return
             await self._until_stopping(asyncio.sleep(delay))
@@ -151,13 +155,6 @@ class NodeProcess:
         finally:
             for task in tasks:
                 task.cancel()
-
-    def _report_exit(self, returncode: int, delay: float | None) -> None:
-        what_next = "not restarted" if delay is None else f"restarted after {delay:g} s"
-        self.note = f"{how_it_ended(returncode)}, {what_next}"
-        self._say(f"node {self._node_id} died: {self.note}; the end of its log:")
-        for line in last_lines(self._log_path):
-            self._say(f"  | {line}")
 
     def _signal(self, number: signal.Signals) -> None:
         if self._process is not None and self._process.returncode is None:

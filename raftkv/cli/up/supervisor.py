@@ -118,7 +118,7 @@ class Supervisor:
             now = assemble(self._addresses, await ask_members(self._addresses, password=self._password))
             for line in changes(before, now):
                 self._screen.say(line)
-            notes = self._notes()
+            notes = {node_id: node.note for node_id, node in self._nodes.items() if node.note}
             # A majority may serve before node 1 has started. The advice waits for the node that it names.
             usable = [node for node in now.nodes if node.suffrage != "removed" and node.id not in notes]
             if now.is_serving and usable and usable[0].reachable and not has_advised:
@@ -129,9 +129,6 @@ class Supervisor:
             for node in self._nodes.values():
                 node.rotate_log()
             await asyncio.sleep(POLL_SECONDS)
-
-    def _notes(self) -> dict[int, str]:
-        return {node_id: node.note for node_id, node in self._nodes.items() if node.note}
 
     def _on_reload_signal(self) -> None:
         self._screen.say("SIGHUP: the nodes read cluster_secret again")
@@ -221,7 +218,8 @@ def advice(shape: ClusterShape, config: ServerConfig, node_id: int) -> str:
         imports += ", getpass"
         arguments.append("password=getpass.getpass()")
     python = _from_here(Path(sys.executable))
-    lines += ["", cli, f"{_command_name()} status" + f" --port {port}" * (port != DEFAULT_PORT)]
+    command = "raftkv" if shutil.which("raftkv") else _from_here(Path(sys.executable).with_name("raftkv"))
+    lines += ["", cli, f"{command} status" + f" --port {port}" * (port != DEFAULT_PORT)]
     if importlib.util.find_spec("redis") is None:
         lines.append(f"{python} -m pip install --quiet redis")
     lines.append(
@@ -230,11 +228,6 @@ def advice(shape: ClusterShape, config: ServerConfig, node_id: int) -> str:
     )
     lines += ["", "Stop with Ctrl-C. The next start continues with the same data.", ""]
     return "\n".join(f"  {line}".rstrip() for line in lines)
-
-
-def _command_name() -> str:
-    """Return how to call raftkv in a shell: by name, or by its path in this virtual environment."""
-    return "raftkv" if shutil.which("raftkv") else _from_here(Path(sys.executable).with_name("raftkv"))
 
 
 def _from_here(path: Path) -> str:
