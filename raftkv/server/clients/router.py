@@ -101,6 +101,10 @@ class Router:
                 return self._queue_reads(specs, requests, is_followed)
             self.queued_slot = -1
             self._queued_reads_count = 0
+        if replies.answers and not (self._group.is_leader or self._session.may_read_at_follower(specs[0])):
+            # A write before it may just have got MOVED. By the end of the turn, this node may be on its way
+            # to leading, and would answer the read before the client has repeated that write.
+            return self._redirect(requests)
         if self._timer.since_ns is not None and self._timer.has_waited(self._context.config.leader_wait_ms):
             return self.refuse_reads(specs, requests, errors.NOT_CONFIRMED)
         if replies.silent is not None and replies.skips_next:

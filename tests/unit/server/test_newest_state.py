@@ -729,3 +729,19 @@ def test_the_writes_of_a_client_that_has_left_are_done_behind_slow_scripts(node_
     client.end()
     cluster.run(300)
     assert cluster[1].ask("GET jobs") == [b"2000"]
+
+
+def test_a_read_behind_a_redirected_write_is_redirected_although_its_node_becomes_the_leader() -> None:
+    """The client repeats the write afterwards. The read would have missed it."""
+    cluster = three_nodes()
+    cluster[1].core.transfer_leadership(2, cluster[1].clock.ns)
+    cluster[1].group.wake()
+    clients = []
+    for _ in range(10):
+        for step in (cluster.turn, cluster.sync, cluster.deliver):
+            clients.append(cluster[2].connect())
+            clients[-1].send("RPUSH list a", "LLEN list")
+            step()
+    cluster.run(200)
+    outcomes = {tuple(str(reply).startswith("MOVED") for reply in each.replies()) for each in clients}
+    assert outcomes == {(True, True), (False, False)}
