@@ -50,10 +50,17 @@ def test_lock_has_one_owner(trial: Trial) -> None:
 
 @on_both_ports
 def test_plain_pipeline_keeps_its_order(trial: Trial) -> None:
+    """Each thread has its own client, because the order holds for one connection.
+
+    RedisCluster looks up the node of each command. If another thread updates the slots between two look-ups,
+    it sends the pipeline to two nodes.
+    """
     client = connect(trial)
+    unused = [connect(trial) for _ in range(CLIENTS)]
+    by_thread = defaultdict(unused.pop)
 
     def step(number: int) -> None:
-        pipeline = client.pipeline(transaction=False)
+        pipeline = by_thread[threading.get_ident()].pipeline(transaction=False)
         length, place = pipeline.rpush("done", number).lpos("done", number, rank=-1).execute()
         assert place == length - 1
 
