@@ -354,7 +354,7 @@ class CommandSpec:
 
 
 def integer_of(text: bytes, error: Error = NOT_AN_INTEGER, *, least: int = INT64_MIN) -> int:
-    """Return the integer in an argument. If it is none, or below `least`, raise CommandError(error)."""
+    """Parse an argument as an integer of at least `least`. Raises CommandError(error) otherwise."""
     number = parse_integer(text)
     if number is None or number < least:
         raise CommandError(error)

@@ -99,7 +99,7 @@ class EngineConfig:
     protected_mode: bool = _setting(
         True, Flag(), "refuse to listen beyond loopback without password and secret"
     )
-    #: A path, or "environment" if RAFTKV_CLUSTER_SECRET holds the secret itself. "" means that there is none.
+    #: A path, or "environment" if RAFTKV_CLUSTER_SECRET holds the secret itself. "" without a secret.
     cluster_secret_file: str = _setting(
         "", Text(may_be_empty=True), "file with the secret that all nodes share; SIGHUP reads it again"
     )

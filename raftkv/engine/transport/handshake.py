@@ -236,7 +236,7 @@ def printable_reason(reason: str) -> str:
 def common_version(theirs: tuple[int, int]) -> int:
     """Return the highest protocol version in both VERSIONS and the peer's (lowest, highest).
 
-    Raises ProtocolError if there is none.
+    Raises ProtocolError if the two ranges do not overlap.
     """
     version = min(VERSIONS[1], theirs[1])
     if version < max(VERSIONS[0], theirs[0]):

@@ -289,7 +289,7 @@ def _replicas(status: NodeStatus) -> list[MemberStatus]:
 
 
 def _member_named(status: NodeStatus, name: bytes) -> MemberStatus:
-    """Return the member with this name. Raises CommandError if there is none."""
+    """Return the member with this name. Raises CommandError if no member has it."""
     for member in status.members:
         if _name(status, member) == name.lower():
             return member
