@@ -256,9 +256,9 @@ _READ_SCRIPTS: Final = frozenset({b"script|exists", b"function|list", b"function
 _NO_SUBCOMMANDS: Final[Mapping[bytes, CommandSpec]] = MappingProxyType({})
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class CommandSpec:
-    """One row of the table."""
+    """One row of the table. Rows are compared by identity."""
 
     #: In lower case. The name of a subcommand includes its container: `client|id`.
     name: bytes

@@ -6,8 +6,9 @@ all of them in one loop, and encodes their replies in another.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable
-from itertools import accumulate, cycle, groupby, islice, pairwise, repeat
+from itertools import accumulate, chain, cycle, pairwise, repeat
 from operator import length_hint
 from typing import Final
 
@@ -37,6 +38,9 @@ _RUN_BYTES_MAX: Final = 256 << 10
 #: Shorter replies are not shared. This excludes those for missing keys, which INFO counts.
 _SHARED_BYTES_MIN: Final = 16
 
+#: What the reads for one call of a bulk handler have in common: command, database and protocol.
+_Bulk = tuple[CommandSpec, int, int]
+
 
 class ReadRunner:
     """Runs confirmed reads on the state machine, and passes on their replies."""
@@ -61,36 +65,51 @@ class ReadRunner:
         finally:
             self._shared.clear()
         count = -self._unanswered_count
-        for read in reads[: -len(left)] if left else reads:
+        for read in reads:
             count += len(read.requests)
+        for read in left:
+            count -= len(read.requests)
         self._durations.observe(self._clock.now_ns() - self._group.reads.since_ns, count)
         return left
 
     def _run(self, reads: list[WaitingRead], clock_ms: int, end_ns: int) -> list[WaitingRead]:
-        kinds = [
-            (read.specs, session.db, session.protocol, session.is_touching and not read.avoids_bulk)
-            for read in reads[:_READERS_MAX]
-            for session in [read.sink.session]
-        ]
-        left = iter(reads)
-        for (specs, db, protocol, allows_bulk), same in groupby(kinds):
-            alike = list(islice(left, len(list(same))))
-            replies = None
-            if allows_bulk and len(specs) == 1 and specs[0].bulk_handler is not None:
-                keys = [request[1] for read in alike for request in read.requests]
-                replies = self._executor.read_keys(specs[0], keys, db=db, clock_ms=clock_ms)
-            encoded = repeat(None) if replies is None else _encoded(alike, replies, protocol)
+        # The oldest read is in the first group, so none waits forever.
+        groups: defaultdict[_Bulk | None, list[WaitingRead]] = defaultdict(list)
+        for read in reads[:_READERS_MAX]:
+            session = read.sink.session
+            spec = read.specs[0]
+            has_bulk = spec.bulk_handler is not None and len(read.specs) == 1
+            may_bulk = has_bulk and session.is_touching and not read.avoids_bulk
+            groups[(spec, session.db, session.protocol) if may_bulk else None].append(read)
+
+        now_ns = self._clock.now_ns
+        later_groups = iter(groups.values())
+        for bulk, alike in zip(groups, later_groups, strict=True):
+            encoded = repeat(None) if bulk is None else self._run_in_bulk(bulk, alike, clock_ms)
             for read, data in zip(alike, encoded, strict=False):
                 if data is None:
                     # The clock is before `due_ms` only after a reset.
                     self._run_one_by_one(read, min(read.due_ms or clock_ms, clock_ms), end_ns)
                 elif not read.sink.resolve_encoded(read, data) and len(data) <= LONG_BYTES:
                     continue
-                if self._clock.now_ns() > end_ns:
-                    for other in alike:
+                if now_ns() > end_ns:
+                    left = alike[alike.index(read) + 1 :]
+                    for other in left:
                         other.avoids_bulk = True
-                    return reads[reads.index(read) + 1 :]
+                    return [*left, *chain.from_iterable(later_groups), *reads[_READERS_MAX:]]
         return reads[_READERS_MAX:]
+
+    def _run_in_bulk(self, bulk: _Bulk, alike: list[WaitingRead], clock_ms: int) -> Iterable[bytes | None]:
+        """Return the bytes of each read's replies. None if it has to run one by one, as long ones have."""
+        spec, db, protocol = bulk
+        keys = [request[1] for read in alike for request in read.requests]
+        replies = self._executor.read_keys(spec, keys, db=db, clock_ms=clock_ms)
+        if replies is None:
+            return repeat(None)
+        if len(alike) == len(replies) and max(map(length_hint, replies)) < LONG_BYTES:
+            return encode_many(replies, protocol)
+        ends = accumulate([len(read.requests) for read in alike], initial=0)
+        return (encode_run(replies[first:end], protocol) for first, end in pairwise(ends))
 
     def _run_one_by_one(self, read: WaitingRead, clock_ms: int, end_ns: int) -> None:
         """Run requests until time or memory is used up. The rest goes back to the request queue."""
@@ -148,11 +167,3 @@ class ReadRunner:
         if request and _SHARED_BYTES_MIN <= len(encoded.data) <= _RUN_BYTES_MAX:
             self._shared[request] = encoded
         return encoded
-
-
-def _encoded(alike: list[WaitingRead], replies: list[Reply], protocol: int) -> Iterable[bytes | None]:
-    """Return the bytes of each read's replies. None if they are long: it is then repeated one by one."""
-    if len(alike) == len(replies) and max(map(length_hint, replies)) < LONG_BYTES:
-        return encode_many(replies, protocol)
-    ends = accumulate([len(read.requests) for read in alike], initial=0)
-    return (encode_run(replies[first:end], protocol) for first, end in pairwise(ends))

@@ -449,3 +449,22 @@ def test_any_pipeline_yields_to_the_tick_between_its_runs(requests: list[str]) -
     node.clock.step_ns = 0
     node.cluster.run(20)
     assert client.owes_nothing
+
+
+def test_mixed_reads_of_many_clients_are_all_answered_when_the_slices_end_between_them() -> None:
+    """GETs run in bulk for each database, and so not in the order of their arrival."""
+    node = single_node()
+    node.connect_standalone().ask("SET k zero", "HSET h f v", "SELECT 1", "SET k one")
+    cases = [
+        (0, "GET k", b"zero"),
+        (0, "HGETALL h", [b"f", b"v"]),
+        (1, "GET k", b"one"),
+        (0, "STRLEN k", 4),
+    ] * 5
+    clients = [node.connect_standalone() for _ in cases]
+    for client, (db, _, _) in zip(clients, cases, strict=True):
+        client.ask(f"SELECT {db}")
+    for client, (_, request, _) in zip(clients, cases, strict=True):
+        client.send(request)
+    node.clock.step_ns = 1_000_000
+    assert [client.ask() for client in clients] == [[reply] for _, _, reply in cases]
