@@ -488,9 +488,19 @@ class Client:
             return
         if has_run and first_slot <= self._router.queued_slot:  # only the queue of writes concerns WAIT
             self.session.last_write_index = self._context.group.core.last_applied
-        self._write(self.replies.resolve(first_slot, replies))
-        if self.blocked_reason is ORDER and not self.replies.pending:
+        data = self.replies.resolve(first_slot, replies)
+        has_waited = self.blocked_reason is ORDER and not self.replies.pending
+        if has_waited and self._has_nothing_to_resume():
+            self.blocked_reason = None
+        self._write(data)
+        if has_waited and self.blocked_reason is ORDER:
             self.resume()
+
+    def _has_nothing_to_resume(self) -> bool:
+        """True if `resume` would only unblock the client. That is usual for clients without a pipeline."""
+        queue = self.request_queue
+        has_input = queue.backlog or queue.unparsed or queue.parser.error
+        return not (has_input or self.session.tracker or self._connection.is_output_full)
 
     def reject(self, first_slot: int, commands: list[list[bytes]]) -> None:
         self.resolve(first_slot, [self._router.refusal_of(args) for args in commands], has_run=False)
