@@ -8,10 +8,14 @@ INT64_MIN: Final = -(1 << 63)
 INT64_MAX: Final = (1 << 63) - 1
 #: Length of the longest integer, -9223372036854775808.
 _LENGTH_MAX: Final = 20
+#: So many digits always fit.
+_SAFE_LENGTH_MAX: Final = 18
 
 
 def parse_integer(text: bytes) -> int | None:
     """Return the signed 64-bit integer in `text`, or None if it is not exactly one (redis string2ll)."""
+    if text.isdigit() and len(text) <= _SAFE_LENGTH_MAX and text >= b"1":  # the usual case, in half the time
+        return int(text)
     if len(text) > _LENGTH_MAX:
         return None
     try:

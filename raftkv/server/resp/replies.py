@@ -68,21 +68,21 @@ class Verbatim:
     text: bytes
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ReplySet:
     """A set. Its items are sent in this order (RESP2: array)."""
 
     items: Sequence[Any]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ReplyMap:
     """A map, given as each key followed by its value (RESP2: array)."""
 
     items: Sequence[Any]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class PairedMap:
     """A map, given as each key followed by its value (RESP2: array of pairs)."""
 
@@ -94,7 +94,7 @@ class PairedMap:
         return list(map(list, zip(self.items[::2], self.items[1::2], strict=True)))
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Pairs:
     """An array of pairs, given as each name followed by its value (RESP2: one flat array)."""
 
@@ -230,6 +230,8 @@ _NULL_ARRAY_BYTES: Final = (b"", b"", b"*-1\r\n", b"_\r\n")
 _SMALL_INTEGERS: Final = tuple(b":%d\r\n" % number for number in range(1024))
 _SMALL_HEADERS: Final = tuple(b"$%d\r\n" % length for length in range(1024))
 _SMALL_BULK_HEADERS: Final = tuple(b"$%d" % length for length in range(1024))
+#: Whole doubles up to this are written as integers.
+_INTEGER_MAX: Final = float(1 << 62)
 
 
 #: If a container is longer, an error is sent instead, because its bytes are in memory two or three times.
@@ -368,18 +370,25 @@ def _append_reply(pieces: list[bytes], reply: Reply, protocol: int) -> None:
     if type(reply) in SEQUENCES:
         header, items = _header_and_items(reply, protocol)
         pieces.append(header)
-        if type(items) is list and (joined := _join_strings(items)):
+        # Scores come last, so this seldom tries in vain.
+        if type(items) is list and items and type(items[-1]) is bytes and (joined := _join_strings(items)):
             pieces.append(joined)
         else:
             for item in items:
                 if type(item) is bytes and len(item) < 1024:  # a fifth of the time of a call
                     pieces.append(_SMALL_HEADERS[len(item)] + item + b"\r\n")
+                elif type(item) is float:
+                    pieces.append(_double_bytes(item, protocol))
+                elif type(item) is int:
+                    pieces.append(b":%d\r\n" % item)
                 else:
                     _append_reply(pieces, item, protocol)
         return
     match reply:
         case _ if reply is OK:
             pieces.append(_OK_BYTES)
+        case Simple():
+            pieces.append(b"+%b\r\n" % _text_bytes(reply.text))
         case bytes() if len(reply) >= LONG_BYTES:
             pieces += (b"$%d\r\n" % len(reply), reply, b"\r\n")
         case bytes():
@@ -392,13 +401,10 @@ def _append_reply(pieces: list[bytes], reply: Reply, protocol: int) -> None:
             pieces.append(_NULL_BYTES[protocol])
         case NullArray():
             pieces.append(_NULL_ARRAY_BYTES[protocol])
-        case Simple():
-            pieces.append(b"+%b\r\n" % _text_bytes(reply.text))
         case Error():
             pieces.append(b"-%b\r\n" % _text_bytes(reply.text))
         case float():
-            text = format_double(reply)
-            pieces.append(b",%b\r\n" % text if protocol == RESP3 else b"$%d\r\n%b\r\n" % (len(text), text))
+            pieces.append(_double_bytes(reply, protocol))
         case Verbatim() if protocol == RESP3:
             pieces.append(b"=%d\r\ntxt:%b\r\n" % (len(reply.text) + 4, reply.text))
         case Verbatim():
@@ -442,14 +448,20 @@ def _text_bytes(text: str) -> bytes:
     return text.encode("utf-8", "surrogateescape")
 
 
+def _double_bytes(number: float, protocol: int) -> bytes:
+    text = format_double(number)
+    return b",%b\r\n" % text if protocol == RESP3 else _SMALL_HEADERS[len(text)] + text + b"\r\n"
+
+
 def format_double(number: float) -> bytes:
     """Return the shortest text that parses as `number`, in the format of Redis 7.2 (redis d2string)."""
     if type(number) is FixedDouble:
         return (b"%.17f" % number).rstrip(b"0").rstrip(b".")
-    if number.is_integer() and abs(number) <= 1 << 62:
-        return b"%.0f" % number
-    if not isfinite(number) or 0.001 <= abs(number) < 10_000:
-        return b"%r" % number
+    if number.is_integer() and -_INTEGER_MAX <= number <= _INTEGER_MAX:
+        return b"%d" % number if number else b"%.0f" % number  # the latter keeps the sign of -0
+    text = b"%r" % number
     # Redis writes an exponent instead of 8 zeros at the end, or instead of 7 digits after the point.
+    if not isfinite(number) or 0.001 <= abs(number) < 10_000 or (b"." in text[-7:] and b"e" not in text):
+        return text
     exact = Decimal(repr(number)).normalize()
     return format(exact, "f" if -7 < int(exact.as_tuple().exponent) < 8 else "e").encode()

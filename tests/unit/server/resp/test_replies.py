@@ -126,6 +126,10 @@ def test_a_client_reads_back_what_was_encoded(value: Reply) -> None:
         (1e-6, b"0.000001"),
         (1e-7, b"1e-7"),
         (12345.678901234, b"1.2345678901234e+4"),
+        (1766939112.123456, b"1766939112.123456"),
+        (12345.6789012, b"1.23456789012e+4"),
+        (0.0005, b"0.0005"),
+        (1.5e-05, b"0.000015"),
     ],
 )
 def test_double_has_the_shortest_digits(number: float, text: bytes) -> None:
