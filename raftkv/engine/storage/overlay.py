@@ -219,9 +219,10 @@ class WriteBatch(Layer):
 
     def end(self, outer: Undo) -> None:
         """End the innermost write. Undoing the outer one undoes it too."""
-        for row_key, before in self.undo.items():
-            outer.setdefault(row_key, before)
-        self.undo = outer
+        if outer:  # else the inner write's undo serves as it is
+            for row_key, before in self.undo.items():
+                outer.setdefault(row_key, before)
+            self.undo = outer
 
     def rollback(self) -> tuple[list[bytes], bool]:
         """Undo the innermost write. Return the keys of its rows, and True if it had deleted a range."""
