@@ -225,8 +225,9 @@ class DataDir:
 
     def note_committed(self, entry_id: EntryId) -> None:
         """Store the id of a committed entry. A loss of power may undo that. Raises StorageFailure."""
-        with disk_failures(f"saving {self.path / _COMMITTED}"):
-            descriptor = os.open(self.path / _COMMITTED, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        path = f"{self.path}/{_COMMITTED}"  # this runs 100 times per second, and `Path` is slow
+        with disk_failures(f"saving {path}"):
+            descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
             try:
                 # In place, which needs no free space. The content never gets shorter.
                 os.pwrite(descriptor, encode_fields({"term": entry_id.term, "index": entry_id.index}), 0)

@@ -11,6 +11,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
 
+import msgspec
+
 _Fields = TypeVar("_Fields")
 
 
@@ -40,7 +42,8 @@ def make_directory(path: Path, mode: int = 0o777) -> None:
 
 def encode_fields(fields: dict[str, object]) -> bytes:
     """Encode the content of a small file: JSON with a checksum of the other fields."""
-    return json.dumps({**fields, "checksum": _checksum(fields)}, indent=1).encode() + b"\n"
+    content = msgspec.json.encode({**fields, "checksum": _checksum(fields)})
+    return msgspec.json.format(content, indent=1) + b"\n"  # `json` would indent in Python, ten times slower
 
 
 def decode_fields(content: bytes, decode: Callable[[dict[str, Any]], _Fields]) -> _Fields:
