@@ -24,6 +24,9 @@ _KINDS_BY_NAME: Final = {
     for name in TYPE_NAMES.values()
 }
 
+#: Rows that SCAN reads unless the client says otherwise. Redis takes 10. Here each call begins with a search
+#: in every level of RocksDB, so tools such as `redis-cli --bigkeys` would spend most of their time on that.
+_SCAN_COUNT: Final = 100
 #: Number of keys from which RANDOMKEY chooses.
 _CANDIDATES_MAX: Final = 16
 
@@ -40,7 +43,7 @@ def on_keys(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
 def on_scan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     """redis SCAN. It is stateless and works on every node. Keys with the same hash come in one reply."""
     cursor = read_cursor(args[1])
-    options = read_scan_options(args, 2)
+    options = read_scan_options(args, 2, count=_SCAN_COUNT)
 
     def page() -> Sliced:
         found, after = keyspace.scans().scan(cursor, options.count)
@@ -51,15 +54,15 @@ def on_scan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
 
 @dataclass(slots=True)
 class ScanOptions:
+    #: Number of rows to read.
+    count: int
     pattern: bytes = b"*"
     kinds: frozenset[int] = _ALL_KINDS
-    #: Number of rows to read.
-    count: int = 10
 
 
-def read_scan_options(args: list[bytes], first: int) -> ScanOptions:
+def read_scan_options(args: list[bytes], first: int, *, count: int = 10) -> ScanOptions:
     """Read the options after the cursor. If an option is repeated, the last one counts."""
-    options = ScanOptions()
+    options = ScanOptions(count)
     for position in range(first, len(args), 2):
         word = args[position].lower()
         value = args[position + 1 : position + 2]

@@ -211,6 +211,12 @@ def test_scan_gives_every_key_once_in_the_order_of_the_rows(keys: list[bytes], c
     assert scan_all(Replica(replica.store, cache_bytes_max=0), b"COUNT", b"%d" % count) == pages
 
 
+def test_scan_without_a_count_reads_a_hundred_keys() -> None:
+    replica = Replica()
+    fill(replica, [b"%d" % number for number in range(250)])
+    assert list(map(len, scan_all(replica))) == [100, 100, 50]
+
+
 def test_keys_of_one_slot_and_hash_come_in_one_page() -> None:
     """The cursor is the slot and the CRC-32 of the next row."""
     # CRC-32 is linear, so flipping the bits of its polynomial in a key does not change the key's checksum.
