@@ -20,7 +20,7 @@ WORKERS ?= $(shell $(PYTHON) -c 'import os; print(len(os.sched_getaffinity(0)) +
 LOCK ?= requirements.lock
 APPS_LOCK := $(if $(LOCK),tests/compat/apps/requirements.lock)
 
-# make bench BENCH_ARGS=--quick
+# make bench BENCH_ARGS="--section applications"
 BENCH_ARGS ?=
 
 PIP_INSTALL := -m pip install --quiet --disable-pip-version-check
@@ -48,7 +48,7 @@ help:
 	@echo "make check             static and test"
 	@echo "make fix               rewrites what format and lint can"
 	@echo "make docs              the documentation as a web site, in site/"
-	@echo "make bench             the benchmarks, about 40 minutes; BENCH_ARGS=--quick for about 8"
+	@echo "make bench             the comparison with Redis and etcd; BENCH_ARGS=--help lists its parts"
 	@echo "make apps-pauses       how long clients of Sentinel pause, beside real Redis"
 	@echo "make lock              updates the lock files; LOCK_ARGS=--upgrade for the newest versions"
 
@@ -104,7 +104,10 @@ soak: $(VENV)/.installed-dev
 	done; done
 	$(BIN)/python -m tests.robustness chaos --seed $(SEED) --seconds $(SECONDS) || test $$? -eq 77
 
+# A job queue that can't be installed leaves its row empty. .ci/run puts Redis 7.2 into .tools/bin.
+bench: export PATH := $(CURDIR)/.tools/bin:$(PATH)
 bench: $(VENV)/.installed-dev
+	-@$(MAKE) --silent --keep-going $(APPS)/.installed tests/compat/apps/node_modules/.installed
 	@$(BIN)/python -m benchmarks $(BENCH_ARGS)
 
 COMPILE := $(BIN)/uv pip compile pyproject.toml --quiet --universal --python-version 3.11 --no-annotate \

@@ -1,25 +1,18 @@
-"""Benchmarks raftkv on this machine, compared with Redis and etcd, and optionally with another checkout.
+"""Benchmarks raftkv on this machine, compared with Redis and etcd, and optionally with other commits.
 
-  python -m benchmarks                                        everything, about 40 minutes
-  python -m benchmarks --quick                                the same in about 8 minutes, less accurate
-  python -m benchmarks --section pipelines failover           some sections only
-  python -m benchmarks --against ../before --no-redis --no-etcd --section pipelines
-                                                              the effect of a change, as a ratio
-  python -m benchmarks --rights '+@all ~key:*' --against . --no-redis --no-etcd --command set get
-                                                              the cost of a restricted user
-  python -m benchmarks --command set --pipeline 1 16 --value-bytes 1024
-                                                              custom loads, in all combinations
+  python -m benchmarks                                    all sections except `keys`
+  python -m benchmarks --section applications --publish   the table of the README, written into it
+  python -m benchmarks --against HEAD~1 --rivals --workload mix bullmq
+                                                          the effect of a change, as ratios
 
-Each system has three durable nodes. By default there are 50 connections, values of 64 bytes, and 100,000
-keys; sections that are about something else use one key. The systems are measured in turns, so that a slower
-machine affects all of them. Compare ratios, not figures of different runs.
+Sections:
+  applications   a mix of commands, job queues, SET and GET, one client, data larger than the cache
+  commands       collections and pipelines, compared with Redis only
+  failover       the time without a leader
+  keys           one node of this checkout with ten million keys
 
-Sections: pipelines (strings); collections (the other tests of redis-benchmark, and many small collections);
-connections (1 to 1,000); values (64 B to 1 MB); follower (the node that clients connect
-to); costs (processor time, bytes written); delays (0, 1 and 10 ms more for links and for fsync); keys (memory
-per key, restart); failover.
-
-The exit code is 2 if a system does not prove that it is durable.
+docs/internals/performance.md describes the workloads and the method. The exit code is 2 if a system does not
+prove that it is durable.
 """
 
 from __future__ import annotations
@@ -28,205 +21,153 @@ import argparse
 import functools
 import shutil
 import signal
+import subprocess
 import sys
 import tempfile
-from collections.abc import Callable
-from dataclasses import replace
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from rich.console import Console
-
-from benchmarks import plan, report
+from benchmarks import many_keys, plots, report
 from benchmarks.durability import NotDurable
-from benchmarks.machine import describe_machine
+from benchmarks.machine import describe_setup, version_of
 from benchmarks.results import Results
 from benchmarks.session import Factory, Session
 from benchmarks.systems.etcd import Etcd
 from benchmarks.systems.raftkv import Raftkv
-from benchmarks.systems.redis import Redis
-from benchmarks.systems.system import Environment
-from benchmarks.workload import COMMANDS, MANY_KEYS, At, Workload
+from benchmarks.systems.redis import Redis, WaitingRedis
+from benchmarks.workload import KEYS_COUNT, SECTIONS, Keys
 from tests.support.cluster import CHECKOUT
 
-#: Programs that a system needs, and the Debian packages that contain them.
-_PROGRAMS = {
-    "Redis": {"redis-server": "redis-server"},
-    "etcd": {"etcd": "etcd-server", "h2load": "nghttp2-client"},
+#: By their names on the command line. They hold all data in memory, so they ignore the size of the cache.
+_RIVALS: Mapping[str, tuple[str, Factory]] = {
+    "redis": (Redis.name, lambda directory, _: Redis(directory)),
+    "waitaof": (WaitingRedis.name, lambda directory, _: WaitingRedis(directory)),
+    "etcd": (Etcd.name, lambda directory, _: Etcd(directory)),
 }
-
+_DEFAULT_SECTIONS = (*SECTIONS, "failover")
+_PLOT = "bench.svg"
 
 #: Exit codes.
-REFUSED = 2
+_REFUSED = 2
 _INTERRUPTED = 130
 
 
-def main() -> int:
+def main(words: Sequence[str] | None = None) -> int:
     """Parse the command line, measure, print and write."""
-    arguments = _parse()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    console = Console(width=None if sys.stdout.isatty() else 200)
-    if shutil.which("redis-benchmark") is None:
-        console.print("redis-benchmark is missing: apt-get install redis-tools")
-        return 1
-    directory = Path(tempfile.mkdtemp(prefix="raftkv-bench-", dir=arguments.dir))
-    checkouts = {"raftkv": CHECKOUT}
-    for number, checkout in enumerate(arguments.against, 1):
-        checkouts["against" if number == 1 else f"against {number}"] = checkout.resolve()
-    factories = _factories(checkouts, arguments)
-    results = Results(list(factories), describe_machine(directory, checkouts))
-    for name, why in _missing(arguments).items():
-        results.left_out.append(f"{name}: {why}")
-    session = Session(
-        list(factories.values()), directory, pace=_pace(arguments), results=results, console=console
-    )
-    try:
-        code = measured(lambda: _measure(session, arguments), console)
-    except BaseException:
-        console.print("failed: the results so far, and the reason")
-        _write(results, arguments.out, console)
-        raise
-    finally:
-        shutil.rmtree(directory)
-    if code != REFUSED:
-        _write(results, arguments.out, console)
-    return code
-
-
-def measured(measure: Callable[[], None], console: Console) -> int:
-    """Measure, and return the exit code. It is 2 if a system does not prove that it is durable."""
-    try:
-        measure()
-    except NotDurable as refusal:
-        console.print(f"refused, since only durable systems are compared: {refusal}", highlight=False)
-        return REFUSED
-    except KeyboardInterrupt:
-        console.print("interrupted: the results so far")
-        return _INTERRUPTED
+    arguments = _parse(words)
+    with tempfile.TemporaryDirectory(prefix="raftkv-bench-", dir=arguments.dir) as name:
+        directory = Path(name).resolve()
+        factories = _factories(arguments, directory)
+        results = Results(list(factories), _setup(directory))
+        try:
+            _measure(arguments, factories, directory, results)
+        except NotDurable as refusal:
+            print(f"refused, since only durable systems are compared: {refusal}")
+            return _REFUSED
+        except KeyboardInterrupt:
+            return _INTERRUPTED
+        finally:
+            parts = _write(results, arguments.out)
+    if arguments.publish:
+        if "plot" in parts:
+            shutil.copy(arguments.out / _PLOT, report.PERFORMANCE_PAGE.with_name(_PLOT))
+        report.publish(parts)
+        print("The README and the documentation have the new figures: see `git diff`.")
     return 0
 
 
-def _measure(session: Session, arguments: argparse.Namespace) -> None:
-    given = _given_loads(arguments)
-    sections = arguments.section or ([] if given else plan.SECTIONS)
-    loads = {name: plan.loads(name, _pace(arguments)) for name in plan.LOAD_SECTIONS if name in sections}
-    if given:
-        loads["given"] = given
-    session.measure_loads(loads, with_takeovers="failover" in sections or arguments.takeovers is not None)
-    if "delays" in sections:
-        session.measure_delays()
-    if "keys" in sections:
-        session.measure_keys()
+def _measure(
+    arguments: argparse.Namespace, factories: Mapping[str, Factory], directory: Path, results: Results
+) -> None:
+    session = Session(
+        directory, results, keys=Keys(arguments.keys), rounds=arguments.rounds, seconds=arguments.seconds
+    )
+    for section, workloads in SECTIONS.items():
+        chosen = [
+            each for each in workloads if section in arguments.section or each.name in arguments.workload
+        ]
+        without = (WaitingRedis.name, Etcd.name) if section == "commands" else ()
+        session.measure_workloads(
+            {name: each for name, each in factories.items() if name not in without}, chosen
+        )
+    if "failover" in arguments.section:
+        session.measure_takeovers(factories, times=arguments.takeovers)
+    if "keys" in arguments.section:
+        many_keys.measure(
+            directory / "keys", results.many_keys, count=arguments.keys_loaded, seconds=arguments.seconds
+        )
 
 
-def _write(results: Results, directory: Path, console: Console) -> None:
-    report.show(results, console)
+def _write(results: Results, directory: Path) -> dict[str, str]:
+    """Print the results so far, and write them to files. Return the parts of the report."""
+    for system, proof in results.durability.items():
+        print(f"{system}: {proof}")
+    parts = report.parts_of(results)
+    report.show(parts)
     directory.mkdir(parents=True, exist_ok=True)
     results.write_json(directory / "bench.json")
-    console.print(f"all runs: {directory / 'bench.json'}", highlight=False)
-    try:
-        from benchmarks import plots
-    except ImportError:
-        console.print("no plots without matplotlib: pip install '.[dev]'", markup=False)
-        return
-    for path in plots.draw(results, directory):
-        console.print(f"plot: {path}", highlight=False)
+    for name, text in parts.items():
+        (directory / f"{name}.md").write_text(text + "\n", encoding="utf-8")
+    if workloads := report.measured_workloads(results, SECTIONS["applications"]):
+        plots.draw(results, workloads, directory / _PLOT)
+        parts["plot"] = f"![The same figures as bars]({_PLOT})"
+    print(f"The tables, the plot and all runs are in {directory}/.")
+    return parts
 
 
-def _factories(checkouts: dict[str, Path], arguments: argparse.Namespace) -> dict[str, Factory]:
-    def raftkv(name: str, checkout: Path, directory: Path, environment: Environment) -> Raftkv:
-        return Raftkv(name, directory, checkout, environment, arguments.rights if name == "raftkv" else "")
-
-    found: dict[str, Factory] = {
-        name: functools.partial(raftkv, name, checkout) for name, checkout in checkouts.items()
-    }
-    missing = _missing(arguments)
-    if not arguments.no_redis and "Redis" not in missing:
-        found["Redis"] = Redis
-    if not arguments.no_etcd and "etcd" not in missing:
-        found["etcd"] = Etcd
-    return found
+def _factories(arguments: argparse.Namespace, directory: Path) -> dict[str, Factory]:
+    checkouts = {"raftkv": CHECKOUT}
+    for number, other in enumerate(arguments.against):
+        checkouts[f"raftkv at {other}"] = _checkout(other, directory / f"checkout-{number}")
+    ours = {name: functools.partial(Raftkv, name, checkout) for name, checkout in checkouts.items()}
+    return {**ours, **dict(_RIVALS[name] for name in arguments.rivals)}
 
 
-def _missing(arguments: argparse.Namespace) -> dict[str, str]:
-    """Return what is missing for each requested system."""
-    unasked = {"Redis": arguments.no_redis, "etcd": arguments.no_etcd}
-    found: dict[str, str] = {}
-    for name, programs in _PROGRAMS.items():
-        packages = [package for program, package in programs.items() if shutil.which(program) is None]
-        if packages and not unasked[name]:
-            found[name] = f"apt-get install {' '.join(packages)}"
-    return found
-
-
-def _given_loads(arguments: argparse.Namespace) -> list[Workload]:
-    """Return all combinations of the loads on the command line, or nothing if there are none."""
-    given = (
-        arguments.command,
-        arguments.pipeline,
-        arguments.connections,
-        arguments.value_bytes,
-        arguments.at,
-        arguments.keys,
+def _checkout(other: str, directory: Path) -> Path:
+    """Return the source of another version. A commit is extracted into `directory`."""
+    if Path(other, "raftkv").is_dir():
+        return Path(other).resolve()
+    archive = subprocess.run(
+        ["git", "-C", CHECKOUT, "archive", other, "raftkv"], capture_output=True, check=False
     )
-    if not any(given):
-        return []
-    return [
-        Workload(
-            command=command,
-            pipeline=pipeline,
-            connections=connections,
-            value_bytes=value_bytes,
-            keys=keys,
-            at=At(at),
-        )
-        for keys in arguments.keys or (MANY_KEYS,)
-        for command in arguments.command or ("set", "get", "incr")
-        for at in arguments.at or (At.LEADER,)
-        for connections in arguments.connections or (50,)
-        for value_bytes in arguments.value_bytes or (64,)
-        for pipeline in arguments.pipeline or (1, 16, 64)
-    ]
+    if archive.returncode != 0:
+        sys.exit(f"{other} is neither a checkout of raftkv nor a commit")
+    directory.mkdir()
+    subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
+    return directory
 
 
-def _pace(arguments: argparse.Namespace) -> plan.Pace:
-    pace = plan.QUICK if arguments.quick else plan.FULL
-    given = {name: getattr(arguments, name) for name in ("rounds", "seconds", "takeovers", "keys_loaded")}
-    return replace(pace, **{name: value for name, value in given.items() if value is not None})
+def _setup(directory: Path) -> str:
+    versions = {Redis.name: version_of("redis-server"), Etcd.name: version_of("etcd")}
+    rivals = [f"{name} is {version}." for name, version in versions.items() if version]
+    return " ".join([describe_setup(directory), *rivals])
 
 
-def _parse() -> argparse.Namespace:
+def _parse(words: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
-    parser.add_argument("--section", nargs="+", choices=plan.SECTIONS, help="default: all")
-    parser.add_argument("--quick", action="store_true", help="one round of short runs, less accurate")
-    parser.add_argument(
-        "--against", nargs="+", type=Path, default=[], help="other checkouts of raftkv to compare with"
-    )
-    parser.add_argument("--rights", default="", help="ACL rules for the clients of this checkout only")
-    parser.add_argument("--no-redis", action="store_true", help="leave Redis out")
-    parser.add_argument("--no-etcd", action="store_true", help="leave etcd out")
-    own = parser.add_argument_group("custom loads, in all combinations")
-    own.add_argument("--command", nargs="+", choices=COMMANDS, help="default: set get incr")
-    own.add_argument("--pipeline", nargs="+", type=int, help="default: 1 16 64")
-    own.add_argument("--connections", nargs="+", type=int, help="default: 50")
-    own.add_argument("--value-bytes", nargs="+", type=int, help="default: 64")
-    own.add_argument("--at", nargs="+", choices=[str(at) for at in At], help="default: leader")
-    own.add_argument("--keys", nargs="+", type=int, help="number of different keys; default: 100000")
-    pace = parser.add_argument_group("duration")
-    pace.add_argument("--rounds", type=int, help="runs of each load (default 3; most sections have one less)")
-    pace.add_argument("--seconds", type=float, help="length of one run (default 2)")
-    pace.add_argument("--takeovers", type=int, help="number of failovers (default 7)")
-    pace.add_argument(
-        "--keys-loaded", type=int, help="number of keys in the section `keys` (default 1,000,000)"
-    )
-    parser.add_argument(
-        "--dir", type=Path, help="directory for the data (default: the one for temporary files)"
-    )
-    parser.add_argument(
-        "--out", type=Path, default=Path("bench"), help="directory for the results (default: bench/)"
-    )
-    return parser.parse_args()
+    add = parser.add_argument
+    names = [workload.name for workloads in SECTIONS.values() for workload in workloads]
+    add("--section", nargs="+", choices=(*_DEFAULT_SECTIONS, "keys"), default=[])
+    add("--workload", nargs="+", choices=names, default=[], metavar="NAME", help=f"of: {', '.join(names)}")
+    add("--against", nargs="+", default=[], metavar="COMMIT", help="other commits or checkouts of raftkv")
+    add("--rivals", nargs="*", choices=_RIVALS, default=list(_RIVALS), help="default: all; may be empty")
+    add("--publish", action="store_true", help="write the results into the README and the documentation")
+    add("--rounds", type=int, default=3, help="runs of each workload (default: 3)")
+    add("--seconds", type=float, default=2.0, help="length of one run (default: 2)")
+    add("--keys", type=int, default=KEYS_COUNT, help="scales the data of the workloads (default: 100000)")
+    add("--keys-loaded", type=int, default=10_000_000, help="in the section `keys` (default: 10000000)")
+    add("--takeovers", type=int, default=7, help="number of failovers (default: 7)")
+    add("--dir", type=Path, help="directory for the data (default: the one for temporary files)")
+    add("--out", type=Path, default=Path("bench"), help="directory for the results (default: bench/)")
+    arguments = parser.parse_args(words)
+    if arguments.publish and (arguments.against or arguments.workload or arguments.keys != KEYS_COUNT):
+        parser.error("the documentation describes whole sections of this commit, with the default of --keys")
+    if not arguments.section and not arguments.workload:
+        arguments.section = _DEFAULT_SECTIONS
+    return arguments
 
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     sys.exit(main())

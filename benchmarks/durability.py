@@ -27,7 +27,7 @@ class NotDurable(Exception):
 def prove(system: System, directory: Path) -> str:
     """Return both proofs as text.
 
-    The system must be awake, with `directory` on its disk. Raises NotDurable.
+    `directory` must be on the system's disk. Raises NotDurable.
     """
     promise = system.prove_durable()
     floor = fastest_sync_seconds(directory)
@@ -56,7 +56,7 @@ def fastest_sync_seconds(directory: Path) -> float:
 
 def median_write_seconds(system: System) -> float:
     """Return the duration of a write without any other load."""
-    leader, *_ = system.members().values()
+    leader, *_ = system.members()
     write = leader.writer()
 
     def seconds() -> float | None:

@@ -4,27 +4,27 @@ from __future__ import annotations
 
 import os
 import platform
+import re
 import subprocess
-from collections.abc import Mapping
 from pathlib import Path
 
+from tests.support.cluster import CHECKOUT
 
-def describe_machine(directory: Path, checkouts: Mapping[str, Path]) -> dict[str, str]:
-    """Return the description.
 
-    `directory` is for the data, and `checkouts` are the measured versions of raftkv.
-    """
-    described = {
-        "machine": f"{os.cpu_count()} x {_processor_name()}, Linux {platform.release()}",
-        "disk": f"{_filesystem_of(directory)} at {directory}",
-        "python": platform.python_version(),
-        "redis-server": _first_line("redis-server", "--version"),
-        "etcd": _first_line("etcd", "--version"),
-        "h2load": _first_line("h2load", "--version"),
-    }
-    for name, checkout in checkouts.items():
-        described[name] = _first_line("git", "-C", str(checkout), "describe", "--always", "--dirty")
-    return described
+def describe_setup(directory: Path) -> str:
+    """Return a sentence about this checkout and this machine. `directory` is for the data."""
+    commit = _output("git", "-C", str(CHECKOUT), "rev-parse", "--short=8", "HEAD").strip() or "unknown"
+    cores = f"{len(os.sched_getaffinity(0))} cores ({_processor_name()})"
+    return (
+        f"Measured at commit {commit} with Python {platform.python_version()}. "
+        f"Servers and clients share {cores} and one disk ({_filesystem_of(directory.resolve())})."
+    )
+
+
+def version_of(program: str) -> str:
+    """Return the version of a program, or "" if it is not installed."""
+    found = re.search(r"\d+\.\d+\.\d+", _output(program, "--version"))
+    return found[0] if found else ""
 
 
 def _processor_name() -> str:
@@ -39,12 +39,11 @@ def _filesystem_of(directory: Path) -> str:
     mounts = [line.split() for line in Path("/proc/mounts").read_text().splitlines()]
     under = [(len(place), kind) for _, place, kind, *_ in mounts if directory.is_relative_to(place)]
     kind = max(under)[1]
-    return f"{kind} (NOT A DISK: syncs take no time)" if kind in ("tmpfs", "ramfs") else kind
+    return f"{kind}, NOT A DISK: syncs take no time" if kind in ("tmpfs", "ramfs") else kind
 
 
-def _first_line(*command: str) -> str:
+def _output(*command: str) -> str:
     try:
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        return subprocess.run(command, capture_output=True, text=True, check=False).stdout
     except FileNotFoundError:
-        return "not installed"
-    return (done.stdout or done.stderr).partition("\n")[0] or "unknown"
+        return ""

@@ -1,35 +1,42 @@
-"""Reads the kernel's counters of a process: processor time, bytes written, memory."""
+"""Reads the kernel's counters of processes: processor time and memory."""
 
 from __future__ import annotations
 
-import os
+import contextlib
+import time
+from collections.abc import Sequence
 from pathlib import Path
 
-_TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
+#: Processes are calm if together they use less than this share of a core for this long.
+_CALM_CORES = 0.3
+_CALM_SECONDS = 0.1
+_CALM_CHECKS_MAX = 300
 
 
 def cpu_seconds(pid: int) -> float:
-    """Return user and system time (proc(5), fields 14 and 15 of stat)."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / _TICKS_PER_SECOND
+    """Return the processor time of all threads. Raises OSError if the process has ended."""
+    # The id that clock_getcpuclockid(3) returns. The times in /proc have steps of 10 ms.
+    return time.clock_gettime(~pid << 3 | 2)
 
 
-def written_bytes(pid: int) -> int:
-    """Return the bytes that the process made the kernel write to disks (proc(5), write_bytes of io).
-
-    Pages are counted when they become dirty. A page that is written twice before a sync counts once. Writes
-    of the file system's journal and of the disk itself are not included.
-    """
-    return _field(Path(f"/proc/{pid}/io").read_text(), "write_bytes")
-
-
-def memory_bytes(pid: int) -> int:
-    """Return the process's own memory with its share of shared memory (Pss of smaps_rollup)."""
-    return _field(Path(f"/proc/{pid}/smaps_rollup").read_text(), "Pss") * 1024
+def family_cpu_seconds(pid: int) -> float:
+    """Return the processor time of a process and of its running descendants."""
+    with contextlib.suppress(OSError):
+        children = Path(f"/proc/{pid}/task/{pid}/children")
+        pids = children.read_text().split() if children.exists() else []
+        return cpu_seconds(pid) + sum(family_cpu_seconds(int(child)) for child in pids)
+    return 0.0
 
 
-def _field(text: str, name: str) -> int:
-    for line in text.splitlines():
-        if line.startswith(f"{name}:"):
-            return int(line.split()[1])
-    raise ValueError(f"no {name} in {text!r}")
+def wait_until_calm(pids: Sequence[int]) -> None:
+    """Wait for the end of background work, such as compactions, but for at most half a minute."""
+    for _ in range(_CALM_CHECKS_MAX):
+        before = sum(map(family_cpu_seconds, pids))
+        time.sleep(_CALM_SECONDS)
+        if abs(sum(map(family_cpu_seconds, pids)) - before) < _CALM_CORES * _CALM_SECONDS:
+            return
+
+
+def resident_bytes(pid: int) -> int:
+    """Return the resident memory (proc(5), VmRSS of status)."""
+    return int(Path(f"/proc/{pid}/status").read_text().partition("VmRSS:")[2].split()[0]) << 10

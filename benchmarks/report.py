@@ -1,122 +1,184 @@
-"""Prints the results as tables."""
+"""Writes the results as Markdown, in named parts, and puts the parts into the README and the documentation.
+
+A page marks the place of a part like this:
+
+    <!-- benchmarks: applications -->
+    ...
+    <!-- end -->
+"""
 
 from __future__ import annotations
 
+import math
+import re
 import statistics
+import sys
+import textwrap
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 
 from rich.console import Console
-from rich.table import Table
+from rich.markdown import Markdown
 
-from benchmarks.results import Results
-from benchmarks.workload import Outcome, Run
+from benchmarks.results import ManyKeys, Outcome, Results, Run
+from benchmarks.workload import APPLICATION_MIX, SECTIONS, VALUE_BYTES, Workload
+from tests.support.cluster import CHECKOUT
 
-_NONE = "-"
-#: From this value on, the load tool is the limit (`Run.tool_busy`).
-_TOOL_BUSY = 0.9
+PERFORMANCE_PAGE = CHECKOUT / "docs/internals/performance.md"
+PAGES = (CHECKOUT / "README.md", PERFORMANCE_PAGE)
+PLACE = re.compile(r"(<!-- benchmarks: ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
+
+#: Clients that use this share of a core may be the limit. They compete with the servers for the cores.
+_CLIENTS_BUSY_CORES = 0.8
+_BUSY_NOTE = "† The clients used most of a core or more, so the server may be capable of more."
+_EMPTY = "-"
+_LINE_LENGTH = 120
 
 
-def show(results: Results, console: Console) -> None:
-    """Print everything except the single runs."""
-    for title, content in (*results.machine.items(), *results.durability.items()):
-        console.print(f"{title}: {content}", highlight=False)
-    for section in results.sections():
-        console.print(_throughput(results, section))
-    if results.runs:
-        console.print(_costs(results))
-    if results.keys:
-        console.print(_keys(results))
+def parts_of(results: Results) -> dict[str, str]:
+    """Return the text of each part that has results, by its name."""
+    parts: dict[str, str] = {}
+    for section, workloads in SECTIONS.items():
+        if measured := measured_workloads(results, workloads):
+            parts[f"{section}-details"] = _details(results, measured)
+            parts[section] = _summary(results, measured)
     if results.takeovers:
-        console.print(_takeovers(results))
-    for line in dict.fromkeys(results.left_out):
-        console.print(f"left out: {line}", highlight=False)
+        parts["failover"] = _takeovers(results)
+    if results.many_keys.restart_seconds:
+        parts["keys"] = _many_keys(results.many_keys, results.setup)
+    return parts
 
 
-def _throughput(results: Results, section: str) -> Table:
-    first, *others = results.systems
-    table = Table(
-        title=f"{section}: requests per second, median (lowest - highest); latency p50 / p95 / p99 in ms",
-        caption="*: the load generator used a whole core, and may have limited the result",
-    )
-    table.add_column("load")
-    for name in results.systems:
-        table.add_column(name, justify="right")
-    for name in others:
-        table.add_column(f"{first} / {name}", justify="right", style="bold")
-    for workload in results.workloads(section):
-        cells = [_throughput_cell(results.of(section, name, workload)) for name in results.systems]
-        ratios = [results.ratio(section, workload, name) for name in others]
-        table.add_row(str(workload), *cells, *(f"{ratio:.2f}" if ratio else _NONE for ratio in ratios))
-    return table
+def show(parts: Mapping[str, str]) -> None:
+    console = Console(width=None if sys.stdout.isatty() else 160)
+    for name, text in parts.items():
+        console.print(Markdown(f"## {name}\n\n{text}"))
 
 
-def _costs(results: Results) -> Table:
-    table = Table(
-        title="processor seconds per million requests; bytes written per change; by process",
-        caption="bytes that the processes wrote, without those of the file system's journal",
-    )
-    table.add_column("section")
-    table.add_column("load")
-    for name in results.systems:
-        table.add_column(name, justify="right")
-    for section in results.sections():
-        for workload in results.workloads(section):
-            runs = [results.of(section, name, workload) for name in results.systems]
-            table.add_row(section, str(workload), *(_costs_cell(each) for each in runs))
-    return table
+def publish(parts: Mapping[str, str], pages: Sequence[Path] = PAGES) -> None:
+    """Replace these parts wherever a page has a place for them. Other parts stay as they are."""
+
+    def replaced(place: re.Match[str]) -> str:
+        opening, name, closing = place.groups()
+        return f"{opening}\n{parts[name]}\n\n{closing}" if name in parts else place[0]
+
+    for page in pages:
+        page.write_text(PLACE.sub(replaced, page.read_text(encoding="utf-8")), encoding="utf-8")
 
 
-def _keys(results: Results) -> Table:
-    table = Table(
-        title="many keys: memory per key in bytes, by process; restart after kill -9 until a key is answered",
-        caption="memory: growth of the process (Pss), including its share of mapped files",
-    )
-    for heading in ("system", "keys", "memory per key", "restarted", "seconds"):
-        table.add_column(heading, justify="left" if heading == "system" else "right")
-    for each in results.keys:
-        memory = ", ".join(f"{size:.0f}" for size in each.memory_bytes.values())
-        seconds = f"{statistics.median(each.restart_seconds):.2f}"
-        table.add_row(each.system, f"{each.count:,}", memory, each.restart_part, seconds)
-    return table
+def measured_workloads(results: Results, workloads: Sequence[Workload]) -> list[Workload]:
+    """Return the workloads that have a run, or a reason why they have none."""
+    names = {run.workload for run in results.runs} | {gap.workload for gap in results.gaps}
+    return [workload for workload in workloads if workload.name in names]
 
 
-def _takeovers(results: Results) -> Table:
-    table = Table(title="seconds from kill -9 of the leader to the first write on another node")
-    for heading in ("system", "times", "median", "worst"):
-        table.add_column(heading, justify="left" if heading == "system" else "right")
-    for name, seconds in results.takeovers.items():
-        if seconds:
-            figures = (f"{statistics.median(seconds):.2f}", f"{max(seconds):.2f}")
-            table.add_row(name, str(len(seconds)), *figures)
+def rate_cell(runs: Sequence[Run]) -> str:
+    """Return the median rate, marked if the clients may have limited it."""
+    is_limited = statistics.median(run.client_cores for run in runs) >= _CLIENTS_BUSY_CORES
+    return rounded(statistics.median(run.outcome.per_second for run in runs)) + (" †" if is_limited else "")
+
+
+def latencies(outcomes: Sequence[Outcome]) -> str:
+    """Return the median and the 99th percentile, each as the median of the rounds."""
+    p50_ms = statistics.median(outcome.p50_ms for outcome in outcomes)
+    p99_ms = statistics.median(outcome.p99_ms for outcome in outcomes)
+    return f"{rounded(p50_ms, 2)} / {rounded(p99_ms, 2)}"
+
+
+def rounded(number: float, digits: int = 3) -> str:
+    """Return a positive number with this many significant digits."""
+    decimals = digits - 1 - math.floor(math.log10(number))
+    return f"{round(number, decimals):,.{max(decimals, 0)}f}"
+
+
+def table(rows: Sequence[Sequence[str]]) -> str:
+    """Return a table whose first row has the headings."""
+    headings, *body = (f"| {' | '.join(row)} |" for row in rows)
+    return "\n".join([headings, "|---" * len(rows[0]) + "|", *body])
+
+
+def paragraph(text: str) -> str:
+    return textwrap.fill(text, _LINE_LENGTH, break_on_hyphens=False)
+
+
+def _summary(results: Results, workloads: Sequence[Workload]) -> str:
+    """Return a table with a column for each system, and the notes that explain its marks and empty cells."""
+    names = {workload.name for workload in workloads}
+    gaps = [gap for gap in results.gaps if gap.workload in names]
+    present = {run.system for run in results.runs if run.workload in names} | {gap.system for gap in gaps}
+    systems = [system for system in results.systems if system in present]
+    rows = [["", *systems]]
+    for workload in workloads:
+        columns = [results.of(system, workload.name) for system in systems]
+        if workload.connections == 1:
+            cells = [latencies([run.outcome for run in runs]) if runs else _EMPTY for runs in columns]
+            rows.append([f"{workload.title}, ms: median / 99th percentile", *cells])
         else:
-            table.add_row(name, _NONE, "no failover", _NONE)
-    return table
+            cells = [rate_cell(runs) if runs else _EMPTY for runs in columns]
+            rows.append([f"{workload.title}, per second", *cells])
+        if workload is APPLICATION_MIX:
+            cells = [_leader_cell(runs) if runs else _EMPTY for runs in columns]
+            rows.append([f"{workload.title}, processor time of the leader, µs", *cells])
+    text = table(rows)
+    notes = [_BUSY_NOTE] if "†" in text else []
+    if gaps:
+        notes.append(" ".join(["Empty cells:", *dict.fromkeys(gap.reason for gap in gaps)]))
+    return "\n\n".join([text, *map(paragraph, [*notes, results.setup])])
 
 
-def _throughput_cell(runs: Sequence[Run]) -> str:
-    if not runs:
-        return _NONE
-    mark = "*" if statistics.median(run.tool_busy for run in runs) > _TOOL_BUSY else ""
-    return outcomes_cell([run.outcome for run in runs], mark)
+def _details(results: Results, workloads: Sequence[Workload]) -> str:
+    """Return a table with a row for each workload and system."""
+    ratio = f"{results.systems[0]} / this"
+    rows = [["", "system", "per second", ratio, "latency, ms", "leader, µs", ratio, "clients, cores"]]
+    for workload in workloads:
+        title = workload.title
+        for system in results.systems:
+            runs = results.of(system, workload.name)
+            if not runs:
+                continue
+            rates = [run.outcome.per_second for run in runs]
+            rate_ratio = results.ratio(system, workload.name, lambda run: run.outcome.per_second)
+            leader_ratio = results.ratio(system, workload.name, lambda run: run.leader_us)
+            is_compared = system != results.systems[0]
+            row = [
+                title,
+                system,
+                f"{rounded(statistics.median(rates))} ({rounded(min(rates))} to {rounded(max(rates))})",
+                f"{rate_ratio:.2f}" if is_compared and rate_ratio else "",
+                latencies([run.outcome for run in runs]),
+                _leader_cell(runs),
+                f"{leader_ratio:.2f}" if is_compared and leader_ratio else "",
+                f"{statistics.median(run.client_cores for run in runs):.2f}",
+            ]
+            rows.append(row)
+            title = ""
+    return table(rows)
 
 
-def outcomes_cell(found: Sequence[Outcome], mark: str = "") -> str:
-    """Return the median throughput with its range, and the median latencies."""
-    rates = [each.per_second for each in found]
-    columns = ([o.p50_ms for o in found], [o.p95_ms for o in found], [o.p99_ms for o in found])
-    latencies = " / ".join(f"{statistics.median(column):.1f}" for column in columns)
-    spread = f" ({min(rates):,.0f} - {max(rates):,.0f})" if len(rates) > 1 else ""
-    return f"{statistics.median(rates):,.0f}{mark}{spread}, {latencies}"
+def _leader_cell(runs: Sequence[Run]) -> str:
+    return rounded(statistics.median(run.leader_us for run in runs))
 
 
-def _costs_cell(runs: Sequence[Run]) -> str:
-    if not runs:
-        return _NONE
-    cell = _medians([run.cpu_seconds for run in runs])
-    written = _medians([run.written_per_change for run in runs])
-    return f"{cell}; {written}" if written else cell
+def _takeovers(results: Results) -> str:
+    rows = [["", "failovers", "median, s", "worst, s"]]
+    for system, seconds in results.takeovers.items():
+        rows.append([system, str(len(seconds)), f"{statistics.median(seconds):.2f}", f"{max(seconds):.2f}"])
+    return f"{table(rows)}\n\n{paragraph(results.setup)}"
 
 
-def _medians(rows: Sequence[Mapping[str, float]]) -> str:
-    """Return the median of each part over all rows."""
-    return ", ".join(f"{statistics.median(row[part] for row in rows):.1f}" for part in rows[0])
+def _many_keys(found: ManyKeys, setup: str) -> str:
+    loading = [["keys", "loaded per second", "resident memory, MB", "data directory, MB"]]
+    for each in found.growth:
+        sizes = (f"{each.resident_bytes >> 20:,}", f"{each.disk_bytes >> 20:,}")
+        loading.append([f"{each.keys_count:,}", rounded(each.per_second), *sizes])
+    count = found.growth[-1].keys_count
+    serving = [[f"random keys of {count:,}", "per second", "ms: median / 99th percentile"]]
+    for title, outcome in found.outcomes.items():
+        serving.append([title, rounded(outcome.per_second), latencies([outcome])])
+    restarts = ", ".join(f"{seconds:.1f} s" for seconds in found.restart_seconds)
+    text = (
+        f"Each value has {VALUE_BYTES} random bytes. Resident memory never exceeded "
+        f"{found.resident_peak_bytes >> 20:,} MB. The node was then killed with `kill -9`, first "
+        f"directly after the writes. It accepted a write again after {restarts}."
+    )
+    return "\n\n".join([table(loading), table(serving), paragraph(text), paragraph(setup)])

@@ -4,11 +4,83 @@ from __future__ import annotations
 
 import json
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
-from benchmarks.workload import Run, Workload
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Outcome:
+    """The rate and the latencies that the clients saw in one run."""
+
+    #: Number of operations.
+    count: int
+    per_second: float
+    p50_ms: float
+    p99_ms: float
+
+    @classmethod
+    def of(cls, latencies_s: Sequence[float], *, seconds: float, pipeline: int = 1) -> Outcome:
+        """Summarize a run. Each latency is that of `pipeline` operations."""
+        ascending = sorted(latencies_s)
+        count = len(ascending) * pipeline
+        return cls(
+            count=count,
+            per_second=count / seconds,
+            p50_ms=_percentile(ascending, 50) * 1000,
+            p99_ms=_percentile(ascending, 99) * 1000,
+        )
+
+
+def _percentile(ascending: Sequence[float], percent: int) -> float:
+    """Return the smallest element that is not below `percent` percent of all (nearest rank)."""
+    return ascending[-(-len(ascending) * percent // 100) - 1]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Run:
+    """One workload on one system, in one round."""
+
+    system: str
+    workload: str
+    round: int
+    outcome: Outcome
+    #: Processor time of all threads of the leader, per operation.
+    leader_us: float
+    #: Processor seconds of the clients per second of the run.
+    client_cores: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Gap:
+    """The reason why a run is missing."""
+
+    system: str
+    workload: str
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Growth:
+    """The state of a node while it is loaded with keys."""
+
+    keys_count: int
+    #: The rate since the previous state.
+    per_second: float
+    resident_bytes: int
+    disk_bytes: int
+
+
+@dataclass(slots=True)
+class ManyKeys:
+    """The cost of many keys on one node."""
+
+    growth: list[Growth] = field(default_factory=list)
+    #: By the title of the workload, with all keys loaded.
+    outcomes: dict[str, Outcome] = field(default_factory=dict)
+    resident_peak_bytes: int = 0
+    #: For each `kill -9`: the time from the start of the new process to its first acknowledged write.
+    restart_seconds: list[float] = field(default_factory=list)
 
 
 @dataclass(slots=True)
@@ -17,59 +89,30 @@ class Results:
 
     #: In the order of the tables' columns. Ratios compare the first system with each other one.
     systems: Sequence[str]
-    machine: Mapping[str, str]
+    #: A sentence about the machine and the versions.
+    setup: str
     #: By system: the proofs that it syncs a write before it replies.
     durability: dict[str, str] = field(default_factory=dict)
     runs: list[Run] = field(default_factory=list)
+    gaps: list[Gap] = field(default_factory=list)
     #: By system: the seconds of each failover.
     takeovers: dict[str, list[float]] = field(default_factory=dict)
-    keys: list[LoadedKeys] = field(default_factory=list)
-    #: Skipped measurements, with the reason.
-    left_out: list[str] = field(default_factory=list)
+    many_keys: ManyKeys = field(default_factory=ManyKeys)
 
     def write_json(self, path: Path) -> None:
         """Write all runs, not only the medians."""
         path.write_text(json.dumps(asdict(self), indent=1) + "\n")
 
-    def sections(self) -> list[str]:
-        """Return the sections that have runs, in order."""
-        return list(dict.fromkeys(run.section for run in self.runs))
+    def of(self, system: str, workload: str) -> list[Run]:
+        """Return the runs of a workload on a system."""
+        return [run for run in self.runs if run.system == system and run.workload == workload]
 
-    def workloads(self, section: str) -> list[Workload]:
-        """Return the loads of a section, in order."""
-        return list(dict.fromkeys(run.workload for run in self.runs if run.section == section))
+    def ratio(self, other: str, workload: str, figure: Callable[[Run], float]) -> float | None:
+        """Return the first system's figure divided by that of `other`, as the median of the rounds.
 
-    def of(self, section: str, system: str, workload: Workload) -> list[Run]:
-        """Return the runs of a load on a system, round by round, or none if it was left out."""
-        return [
-            run for run in self.runs if (run.section, run.system, run.workload) == (section, system, workload)
-        ]
-
-    def per_second(self, section: str, system: str, workload: Workload) -> float | None:
-        """Return the median of the rounds, or None if it was left out."""
-        found = self.of(section, system, workload)
-        return statistics.median(run.outcome.per_second for run in found) if found else None
-
-    def ratio(self, section: str, workload: Workload, other: str) -> float | None:
-        """Return the median ratio of the first system's throughput to that of `other`, over the rounds.
-
-        None if one of them was left out.
+        None if no round has both.
         """
-        first = self.of(section, self.systems[0], workload)
-        theirs = {run.round: run.outcome.per_second for run in self.of(section, other, workload)}
-        pairs = [(run.outcome.per_second, theirs[run.round]) for run in first if run.round in theirs]
-        return statistics.median(mine / their for mine, their in pairs) if pairs else None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LoadedKeys:
-    """The cost of many keys for a system, and the time until a restarted process has them again."""
-
-    system: str
-    count: int
-    value_bytes: int
-    #: Additional memory of each process, per key.
-    memory_bytes: dict[str, float]
-    #: Time from the start of a killed process (kill -9) until it returns the correct value of a key.
-    restart_part: str
-    restart_seconds: list[float]
+        ours = {run.round: figure(run) for run in self.of(self.systems[0], workload)}
+        theirs = {run.round: figure(run) for run in self.of(other, workload)}
+        ratios = [ours[number] / theirs[number] for number in ours if number in theirs]
+        return statistics.median(ratios) if ratios else None

@@ -15,14 +15,11 @@ _TRY_SECONDS = 0.005
 
 
 def takeover_seconds(system: System, *, times: int) -> list[float]:
-    """Kill the leader this number of times, each time after the system has recovered.
-
-    The system must be awake.
-    """
+    """Kill the leader this number of times, each time after the system has recovered."""
     found: list[float] = []
     for _ in range(times):
         system.wait_until_whole()
-        leader, *others = system.members().values()
+        leader, *others = system.members()
         writers = [other.writer() for other in others]
         begin = time.monotonic()
         leader.kill()

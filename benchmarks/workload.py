@@ -1,116 +1,255 @@
-"""The loads, and the result of one run."""
+"""The workloads: their commands, the keys that they expect, and the sections that they belong to."""
 
 from __future__ import annotations
 
+import hashlib
+import random
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
-from enum import StrEnum
 
-#: Number of keys in an MSET, as in redis-benchmark.
-MSET_KEYS = 10
-#: Length of redis-benchmark's keys, `key:000000000000`. The other tools use keys of the same length.
-KEY_BYTES = 16
+Command = tuple[bytes, ...]
 
-#: The usual number of keys, or of elements in the one collection of a test of redis-benchmark.
-MANY_KEYS = 100_000
-
-STRING_COMMANDS = ("set", "get", "incr", "mset")
-#: Loads that remove elements, each with the load that adds them before.
-FILLED_BY = {"lpop": "lpush", "rpop": "rpush", "spop": "sadd", "zpopmin": "zadd"}
-#: Loads that are passed to redis-benchmark word by word. The small ones use many collections.
-CUSTOM = {
-    **{f"lrange_{count}": f"LRANGE ranged 0 {count - 1}" for count in (100, 300, 500, 600)},
-    "xadd": f"XADD mystream * myfield {'x' * 64}",  # redis-benchmark has its own test only from 7.2 on
-    "small_hset": "HSET h:__rand_int__ f v",
-    "small_lpush": "LPUSH l:__rand_int__ v",
-    "small_sadd": "SADD s:__rand_int__ __rand_int__",
-    "small_zadd": "ZADD z:__rand_int__ __rand_int__ m",
-}
-COLLECTION_COMMANDS = ("hset", *FILLED_BY.values(), *FILLED_BY, *CUSTOM)
-PINGS = ("ping_inline", "ping_mbulk")
-COMMANDS = (*STRING_COMMANDS, *COLLECTION_COMMANDS, *PINGS)
-
-
-class At(StrEnum):
-    """The nodes that clients connect to."""
-
-    LEADER = "leader"
-    LEADER_STANDALONE = "leader-standalone"
-    FOLLOWER_STANDALONE = "follower-standalone"
-
-
-class Disturbed(Exception):
-    """The leader has changed during a run, which has to be repeated."""
+VALUE_BYTES = 64
+#: The usual number of strings, and of elements in a large collection.
+KEYS_COUNT = 100_000
+#: Elements of a small collection. There is one small collection of each type for this many strings.
+_SMALL = 10
+#: Elements that one command adds while a large collection is filled.
+_ADDED_AT_ONCE = 100
+_LONG_VALUE_BYTES = 1000
+#: A rate limiter.
+_SCRIPT = b"local n = redis.call('incr', KEYS[1]) redis.call('pexpire', KEYS[1], ARGV[1]) return n"
+_SCRIPT_SHA = hashlib.sha1(_SCRIPT).hexdigest().encode()
 
 
 class LoadFailed(Exception):
-    """A system or the tool could not complete a load."""
+    """A system or its client could not complete a workload."""
 
 
 class Unsupported(Exception):
-    """A system has no counterpart of the load."""
+    """A workload can't run on a system, or on this machine. The message is a sentence for the reader."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Workload:
-    """A load. Its text has everything that differs from the defaults."""
+@dataclass(frozen=True, slots=True)
+class Keys:
+    """Creates the keys that operations expect, and draws random ones. `count` scales all data."""
 
-    command: str
-    #: Maximum number of pending requests of a connection.
-    pipeline: int = 1
-    connections: int = 50
-    value_bytes: int = 64
-    #: Number of different keys. With 1, it is always the same.
-    keys: int = 1
-    at: At = At.LEADER
-    #: The injected delay, such as "10 ms per link".
-    delay: str = ""
-
-    def __str__(self) -> str:
-        parts = [self.command.upper(), f"-P {self.pipeline}"]
-        if self.connections != 50:
-            parts.append(f"-c {self.connections}")
-        if self.value_bytes != 64:
-            parts.append(f"-d {self.value_bytes}")
-        if self.keys != 1:
-            parts.append(f"-r {self.keys}")
-        if self.at is not At.LEADER:
-            parts.append(f"at {self.at}")
-        if self.delay:
-            parts.append(f"({self.delay})")
-        return " ".join(parts)
+    count: int
 
     @property
-    def changes_count(self) -> int:
-        """Number of keys or elements that a request changes."""
-        if self.command.startswith(("get", "lrange", "ping")):
-            return 0
-        return MSET_KEYS if self.command == "mset" else 1
+    def small_cache_bytes(self) -> int:
+        """A fifth of the size of the long strings: 64 MB with the usual number of keys."""
+        return self._long_count * _LONG_VALUE_BYTES // 5
+
+    @property
+    def _long_count(self) -> int:
+        return self.count * 16 // 5
+
+    def any(self, prefix: bytes) -> bytes:
+        return name(prefix, _below(self.count))
+
+    def any_small(self, prefix: bytes) -> bytes:
+        return name(prefix, _below(self.count // _SMALL))
+
+    def any_long(self) -> bytes:
+        return name(b"long", _below(self._long_count))
+
+    def strings(self) -> Iterator[Command]:
+        for number in range(self.count):
+            yield b"SET", name(b"key", number), value()
+
+    def long_strings(self) -> Iterator[Command]:
+        for number in range(self._long_count):
+            yield b"SET", name(b"long", number), value(_LONG_VALUE_BYTES)
+
+    def sessions(self) -> Iterator[Command]:
+        for number in range(self.count):
+            yield b"SET", name(b"session", number), value(), b"EX", b"36000"
+
+    def counters(self) -> Iterator[Command]:
+        for number in range(self.count):
+            yield b"SET", name(b"counter", number), b"0"
+
+    def limiters(self) -> Iterator[Command]:
+        yield b"SCRIPT", b"LOAD", _SCRIPT
+        for number in range(self.count // _SMALL):
+            yield b"SET", name(b"block", number), b"0", b"EX", b"36000"
+            yield b"SET", name(b"script", number), b"0", b"EX", b"36000"
+
+    def small_hashes(self) -> Iterator[Command]:
+        return self._small(b"HSET", b"hash", _field)
+
+    def small_sorted_sets(self) -> Iterator[Command]:
+        return self._small(b"ZADD", b"zset", _scored)
+
+    def small_lists(self) -> Iterator[Command]:
+        return self._small(b"RPUSH", b"list", _member)
+
+    def large_hash(self) -> Iterator[Command]:
+        return self._large(b"HSET", b"hash", _field)
+
+    def large_set(self) -> Iterator[Command]:
+        return self._large(b"SADD", b"set", _member)
+
+    def large_sorted_set(self) -> Iterator[Command]:
+        return self._large(b"ZADD", b"zset", _scored)
+
+    def _small(self, command: bytes, prefix: bytes, element: Callable[[int], Command]) -> Iterator[Command]:
+        for number in range(self.count // _SMALL):
+            yield command, name(prefix, number), *(word for each in range(_SMALL) for word in element(each))
+
+    def _large(self, command: bytes, key: bytes, element: Callable[[int], Command]) -> Iterator[Command]:
+        for first in range(0, self.count, _ADDED_AT_ONCE):
+            numbers = range(first, first + _ADDED_AT_ONCE)
+            yield command, key, *(word for number in numbers for word in element(number))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Outcome:
-    """The output of the load tool for one run. Latencies are in milliseconds."""
-
-    per_second: float
-    p50_ms: float
-    p95_ms: float
-    p99_ms: float
-    max_ms: float
+def name(prefix: bytes, number: int) -> bytes:
+    return b"%b:%012d" % (prefix, number)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Run:
-    """A measured run."""
+def value(size_bytes: int = VALUE_BYTES) -> bytes:
+    """Return random bytes, which no system can compress."""
+    return random.randbytes(size_bytes)
 
-    section: str
-    system: str
-    workload: Workload
-    round: int
-    requests: int
-    outcome: Outcome
-    #: Processor seconds of the tool per second of the run. At 1, the tool was the limit.
-    tool_busy: float
-    #: Processor seconds per million requests, by part of the system.
-    cpu_seconds: dict[str, float] = field(default_factory=dict)
-    #: Bytes that each part of the system wrote per change. Empty for reads.
-    written_per_change: dict[str, float] = field(default_factory=dict)
+
+def _below(end: int) -> int:
+    return int(random.random() * end)  # several times as fast as randrange
+
+
+def _field(number: int) -> Command:
+    return b"f:%d" % number, value(16)
+
+
+def _member(number: int) -> Command:
+    return (b"m:%d" % number,)
+
+
+def _scored(number: int) -> Command:
+    return b"%d" % _below(1 << 30), b"m:%d" % number
+
+
+def _block(key: bytes) -> list[Command]:
+    return [(b"MULTI",), (b"INCR", key), (b"EXPIRE", key, b"3600"), (b"EXEC",)]
+
+
+@dataclass(frozen=True, slots=True)
+class Operation:
+    """One command or one MULTI block, with random arguments."""
+
+    draw: Callable[[Keys], list[Command]]
+    #: Yields the commands that create the keys which the operation expects.
+    data: Callable[[Keys], Iterator[Command]] | None = None
+
+
+OPERATIONS = {
+    "get": Operation(lambda keys: [(b"GET", keys.any(b"key"))], Keys.strings),
+    "set": Operation(lambda keys: [(b"SET", keys.any(b"key"), value())], Keys.strings),
+    "get long": Operation(lambda keys: [(b"GET", keys.any_long())], Keys.long_strings),
+    "set long": Operation(
+        lambda keys: [(b"SET", keys.any_long(), value(_LONG_VALUE_BYTES))], Keys.long_strings
+    ),
+    "get session": Operation(lambda keys: [(b"GET", keys.any(b"session"))], Keys.sessions),
+    "set session": Operation(
+        lambda keys: [(b"SET", keys.any(b"session"), value(), b"EX", b"3600")], Keys.sessions
+    ),
+    "incr": Operation(lambda keys: [(b"INCR", keys.any(b"counter"))], Keys.counters),
+    "hset": Operation(
+        lambda keys: [(b"HSET", keys.any_small(b"hash"), *_field(_below(_SMALL)))], Keys.small_hashes
+    ),
+    "hgetall": Operation(lambda keys: [(b"HGETALL", keys.any_small(b"hash"))], Keys.small_hashes),
+    "expire": Operation(lambda keys: [(b"EXPIRE", keys.any_small(b"hash"), b"3600")], Keys.small_hashes),
+    "zrange": Operation(
+        lambda keys: [(b"ZRANGE", keys.any_small(b"zset"), b"0", b"9", b"WITHSCORES")], Keys.small_sorted_sets
+    ),
+    "lrange": Operation(lambda keys: [(b"LRANGE", keys.any_small(b"list"), b"0", b"9")], Keys.small_lists),
+    "hset large": Operation(lambda keys: [(b"HSET", b"hash", *_field(_below(keys.count)))], Keys.large_hash),
+    "sadd large": Operation(
+        lambda keys: [(b"SADD", b"set", *_member(_below(100 * keys.count)))], Keys.large_set
+    ),
+    "zadd large": Operation(
+        lambda keys: [(b"ZADD", b"zset", *_scored(_below(keys.count)))], Keys.large_sorted_set
+    ),
+    "lpush large": Operation(lambda _: [(b"LPUSH", b"list", value(16))]),
+    "xadd": Operation(lambda _: [(b"XADD", b"stream", b"*", b"field", value())]),
+    "multi": Operation(lambda keys: _block(keys.any_small(b"block")), Keys.limiters),
+    "evalsha": Operation(
+        lambda keys: [(b"EVALSHA", _SCRIPT_SHA, b"1", keys.any_small(b"script"), b"3600000")], Keys.limiters
+    ),
+}
+#: The commands of the operations that only read.
+READS = frozenset((b"GET", b"HGETALL", b"ZRANGE", b"LRANGE"))
+
+
+@dataclass(frozen=True, slots=True)
+class Workload:
+    """A row of a table."""
+
+    #: For the command line.
+    name: str
+    title: str
+    #: The weight of each operation.
+    mix: Mapping[str, int] = field(default_factory=dict)
+    #: The job queue that runs instead of a mix.
+    library: str = ""
+    connections: int = 50
+    #: Operations that a connection sends at once.
+    pipeline: int = 1
+    is_at_follower: bool = False
+    #: True if raftkv runs with `Keys.small_cache_bytes`.
+    has_small_cache: bool = False
+
+    def draw(self, keys: Keys) -> Iterator[list[Command]]:
+        """Yield the commands that a connection sends at once, endlessly."""
+        choices = [OPERATIONS[each].draw for each, weight in self.mix.items() for _ in range(weight)]
+        while True:
+            yield [command for _ in range(self.pipeline) for command in choices[_below(len(choices))](keys)]
+
+
+APPLICATION_MIX = Workload(
+    "mix",
+    "application mix",
+    {
+        "get session": 35,
+        "set session": 20,
+        "hset": 10,
+        "hgetall": 10,
+        "expire": 5,
+        "zadd large": 5,
+        "zrange": 5,
+        "multi": 5,
+        "evalsha": 5,
+    },
+)
+
+SECTIONS = {
+    "applications": (
+        APPLICATION_MIX,
+        Workload("bullmq", "BullMQ jobs", library="BullMQ"),
+        Workload("celery", "Celery jobs", library="Celery"),
+        Workload("set", "SET", {"set": 1}),
+        Workload("get", "GET", {"get": 1}),
+        Workload("alone", "one client's SET at the leader", {"set": 1}, connections=1),
+        Workload(
+            "follower", "one client's SET at a follower", {"set": 1}, connections=1, is_at_follower=True
+        ),
+        Workload(
+            "uncached", "data five times the cache", {"get long": 9, "set long": 1}, has_small_cache=True
+        ),
+    ),
+    "commands": (
+        Workload("small-reads", "reads of small collections", {"hgetall": 1, "zrange": 1, "lrange": 1}),
+        Workload(
+            "large-writes",
+            "writes to large collections",
+            {"hset large": 1, "sadd large": 1, "zadd large": 1, "lpush large": 1},
+        ),
+        Workload("set-16", "pipelined SET", {"set": 1}, pipeline=16),
+        Workload("get-16", "pipelined GET", {"get": 1}, pipeline=16),
+        Workload("incr-16", "pipelined INCR", {"incr": 1}, pipeline=16),
+        Workload("hset-16", "pipelined HSET, small hashes", {"hset": 1}, pipeline=16),
+        Workload("lpush-16", "pipelined LPUSH, one list", {"lpush large": 1}, pipeline=16),
+        Workload("zadd-16", "pipelined ZADD, one large set", {"zadd large": 1}, pipeline=16),
+        Workload("xadd-16", "pipelined XADD, one stream", {"xadd": 1}, pipeline=16),
+    ),
+}

@@ -19,13 +19,12 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
-from rich.console import Console
-from rich.table import Table
 
-from benchmarks.library.orders import CALLERS_COUNT, Order
-from benchmarks.machine import describe_machine
-from benchmarks.report import outcomes_cell
-from benchmarks.workload import LoadFailed, Outcome
+from benchmarks import report
+from benchmarks.library.orders import Order
+from benchmarks.machine import describe_setup
+from benchmarks.results import Outcome
+from benchmarks.workload import LoadFailed
 from tests.support.ports import free_ports
 
 _OURS: Final = "raftkv"
@@ -87,18 +86,16 @@ def measure(system: str, directory: Path, seconds: float) -> Iterator[tuple[str,
             yield load, msgspec.json.decode(line, type=Outcome)
 
 
-def _table(outcomes: Mapping[tuple[str, str], Sequence[Outcome]]) -> Table:
-    table = Table("load", "system", title=f"three replicas, {CALLERS_COUNT} callers")
-    table.add_column("per second (lowest - highest), p50 / p95 / p99 in ms", justify="right")
-    table.add_column(f"{_OURS} / this", justify="right", style="bold")
+def _table(outcomes: Mapping[tuple[str, str], Sequence[Outcome]]) -> str:
+    rows = [["workload", "system", "per second", f"{_OURS} / this", "median / 99th percentile, ms"]]
     for load in _LOADS:
         for system in _SYSTEMS:
             if found := outcomes.get((load, system)):
                 pairs = zip(outcomes[load, _OURS], found, strict=True)
                 ratio = statistics.median(ours.per_second / each.per_second for ours, each in pairs)
-                table.add_row(load, system, outcomes_cell(found), f"{ratio:.2f}")
-        table.add_section()
-    return table
+                rate = statistics.median(each.per_second for each in found)
+                rows.append([load, system, report.rounded(rate), f"{ratio:.2f}", report.latencies(found)])
+    return report.table(rows)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -106,6 +103,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--rounds", type=int, default=3, help="each starts all systems anew (default 3)")
     parser.add_argument("--seconds", type=float, default=2.5, help="length of one run (default 2.5)")
     parser.add_argument("--directory", type=Path, default=tempfile.gettempdir(), help="on the disk to use")
+    parser.add_argument("--publish", action="store_true", help="write the table into the documentation")
     options = parser.parse_args(arguments)
     if options.rounds < 1 or options.seconds < 0.5 or not options.directory.is_dir():
         parser.error("it needs at least one round, half a second, and a directory that exists")
@@ -113,10 +111,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
         version = importlib.metadata.version("pysyncobj")
     except importlib.metadata.PackageNotFoundError:
         parser.error("PySyncObj is missing: pip install -e '.[bench]'")
-    described = describe_machine(options.directory.resolve(), {_OURS: Path(__file__).parents[2]})
-    for title in ("machine", "disk", "python", _OURS):
-        print(f"{title}: {described[title]}")
-    print(f"PySyncObj: {version}", flush=True)
 
     outcomes: dict[tuple[str, str], list[Outcome]] = defaultdict(list)
     for number in range(options.rounds):
@@ -128,7 +122,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
             except LoadFailed as failure:
                 print(f"{system}: {failure}", file=sys.stderr)
                 return 1
-    Console(width=None if sys.stdout.isatty() else 150).print(_table(outcomes))
+    setup = report.paragraph(f"{describe_setup(options.directory)} PySyncObj is {version}.")
+    parts = {"library": f"{_table(outcomes)}\n\n{setup}"}
+    report.show(parts)
+    if options.publish:
+        report.publish(parts)
     return 0
 
 

@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import os
 import random
-import statistics
 import sys
 import time
 from dataclasses import dataclass
 
 import msgspec
 
-from benchmarks.workload import Outcome
+from benchmarks.results import Outcome
 
 CALLERS_COUNT = 64
 VALUE = b"x" * 64
@@ -63,11 +62,4 @@ class Stopwatch:
         return now < self._end
 
     def outcome(self) -> Outcome:
-        cuts = statistics.quantiles(self._latencies, n=100)
-        return Outcome(
-            per_second=len(self._latencies) / (self._end - self._first),
-            p50_ms=cuts[49] * 1000,
-            p95_ms=cuts[94] * 1000,
-            p99_ms=cuts[98] * 1000,
-            max_ms=max(self._latencies) * 1000,
-        )
+        return Outcome.of(self._latencies, seconds=self._end - self._first)

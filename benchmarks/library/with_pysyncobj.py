@@ -23,7 +23,8 @@ from typing import Any
 from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, replicated
 
 from benchmarks.library.orders import CALLERS_COUNT, VALUE, Order, Stopwatch, answer, next_order
-from benchmarks.workload import LoadFailed, Outcome
+from benchmarks.results import Outcome
+from benchmarks.workload import LoadFailed
 
 #: By default the leader sends entries every 0.1 s. These were the fastest periods for each way of flushing.
 #: With shorter ones, it sends entries again that a follower is still flushing.

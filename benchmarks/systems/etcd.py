@@ -1,31 +1,28 @@
-"""etcd: three members with default settings, except for the maximum size of the database, which is 8 GB.
-
-SET is a Put, MSET a transaction of Puts, and GET a linearizable Range. There is no counterpart of INCR. etcd
-keeps old values of keys, which are compacted before each run.
-"""
+"""etcd: three members with default settings, except for the maximum size of the database, which is 8 GB."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+import base64
+import contextlib
+import http.client
+import json
+from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import Any
 
-from benchmarks import grpc_frames, h2load
 from benchmarks.durability import NotDurable
-from benchmarks.systems.etcd_gateway import Gateway, GatewayError, Status
-from benchmarks.systems.server_process import RelayProcess, ServerProcess, ServerProcesses
-from benchmarks.systems.system import Environment, Member, key_name
-from benchmarks.workload import MSET_KEYS, At, Disturbed, LoadFailed, Outcome, Unsupported, Workload
+from benchmarks.systems.etcd_grpc import GrpcClient
+from benchmarks.systems.server_process import ServerProcess, require
+from benchmarks.systems.system import Member
+from benchmarks.workload import Unsupported, Workload
 from tests.support.ports import free_ports
 from tests.support.waiting import wait_until
-from tests.support.wire import NoAnswer
+from tests.support.wire import LOOPBACK
 
 _UNSAFE = ("unsafe-no-fsync", "ETCD_UNSAFE_NO_FSYNC")
 _QUOTA_BYTES = 8 << 30
 _NODE_COUNT = 3
-#: Maximum operations of a transaction (the default limit), and parallel transactions while keys are loaded.
-_LOADED_AT_ONCE = 128
-_LOADERS = 16
+_OPERATIONS = frozenset(("get", "set", "get long", "set long"))
 #: Maximum seconds of an attempt to write. A member without a leader holds a write for 7 s, longer than the
 #: election, and then refuses it. A new attempt succeeds earlier.
 _TRY_SECONDS = 0.2
@@ -34,62 +31,41 @@ _ANSWER_SECONDS = 3.0
 
 
 class EtcdMember(ServerProcess):
-    """A member."""
-
-    port = 0
+    """A member. Single requests go to its JSON gateway, which is too slow for a workload."""
 
     def writer(self) -> Callable[[], bool]:
-        gateway = Gateway(self.port, seconds_max=_TRY_SECONDS)
+        gateway = http.client.HTTPConnection(LOOPBACK, self.port, timeout=_TRY_SECONDS)
+        put = {"key": base64.b64encode(b"alone").decode(), "value": base64.b64encode(b"1").decode()}
+        return lambda: bool(post(gateway, "/v3/kv/put", put))
 
-        def write() -> bool:
-            try:
-                gateway.put("alone", "1")
-            except GatewayError:
-                return False
-            return True
+    def leads(self) -> bool:
+        status = self._status()
+        return bool(status) and status.get("leader") == status["header"]["member_id"]
 
-        return write
+    def leader_id(self) -> str:
+        """Return the id of the member's leader, or "0" if it is down or knows none."""
+        return str(self._status().get("leader", "0"))
 
-    def serves(self, key: str, value: str) -> bool:
-        gateway = Gateway(self.port, seconds_max=_ANSWER_SECONDS)
-        try:
-            return gateway.get(key) == value
-        except GatewayError:
-            return False
-        finally:
-            gateway.close()
-
-    def status(self) -> Status | None:
-        """Return the member's status, or None if it is down."""
-        gateway = Gateway(self.port, seconds_max=_ANSWER_SECONDS)
-        try:
-            return gateway.status()
-        except GatewayError:
-            return None
-        finally:
-            gateway.close()
+    def _status(self) -> Any:
+        gateway = http.client.HTTPConnection(LOOPBACK, self.port, timeout=_ANSWER_SECONDS)
+        with contextlib.closing(gateway):
+            return post(gateway, "/v3/maintenance/status", {}) or {}
 
 
-class Etcd(ServerProcesses):
+class Etcd:
     """Two members sync each write before it is acknowledged."""
 
+    name = "etcd"
     takes_over = True
+    client = GrpcClient()
 
-    def __init__(self, directory: Path, environment: Environment) -> None:
-        super().__init__()
-        self.name = "etcd"
-        self._compacted = 0
-        ports = free_ports(3 * _NODE_COUNT)
-        clients = ports[:_NODE_COUNT]
-        bound = ports[_NODE_COUNT : 2 * _NODE_COUNT]
-        announced = bound
-        if environment.link_ms is not None:
-            announced = ports[2 * _NODE_COUNT :]
-            ways = dict(zip(announced, bound, strict=True))
-            self._processes.append(RelayProcess(ways, delay_ms=environment.link_ms, directory=directory))
-        everyone = ",".join(f"node{place}={_url(port)}" for place, port in enumerate(announced))
+    def __init__(self, directory: Path) -> None:
+        """Raises Unsupported."""
+        require("etcd", package="etcd-server")
+        peers = [_url(port) for port in free_ports(_NODE_COUNT)]
+        everyone = ",".join(f"node{place}={url}" for place, url in enumerate(peers))
         self._members: list[EtcdMember] = []
-        for place, port in enumerate(clients):
+        for place, port in enumerate(free_ports(_NODE_COUNT)):
             own = directory / f"node{place}"
             own.mkdir(parents=True)
             options = {
@@ -97,18 +73,20 @@ class Etcd(ServerProcesses):
                 "data-dir": own / "data",
                 "listen-client-urls": _url(port),
                 "advertise-client-urls": _url(port),
-                "listen-peer-urls": _url(bound[place]),
-                "initial-advertise-peer-urls": _url(announced[place]),
+                "listen-peer-urls": peers[place],
+                "initial-advertise-peer-urls": peers[place],
                 "initial-cluster": everyone,
                 "quota-backend-bytes": _QUOTA_BYTES,
                 "logger": "zap",
                 "log-level": "warn",
             }
             command = ["etcd", *(f"--{name}={value}" for name, value in options.items())]
-            member = EtcdMember(command, log=own / "etcd.log", environment=environment.variables)
-            member.port = port
-            self._members.append(member)
-        self._processes += self._members
+            self._members.append(EtcdMember(command, port=port, log=own / "etcd.log"))
+
+    def start(self) -> None:
+        for member in self._members:
+            member.start()
+        self.wait_until_whole()
 
     def prove_durable(self) -> str:
         for member in self._members:
@@ -118,111 +96,42 @@ class Etcd(ServerProcesses):
                     raise NotDurable(f"{self.name} at port {member.port} was started with {_UNSAFE[0]}")
         return "started without --unsafe-no-fsync"
 
-    def members(self) -> dict[str, Member]:
-        leader = self._leader()
-        first, second = (member for member in self._members if member is not leader)
-        return {"leader": leader, "follower 1": first, "follower 2": second}
+    def members(self) -> list[Member]:
+        leader, *_ = wait_until(
+            lambda: [member for member in self._members if member.leads()], "etcd has a leader"
+        )
+        return [leader, *(member for member in self._members if member is not leader)]
 
     def check(self, workload: Workload) -> None:
-        if workload.command not in ("set", "get", "mset"):
-            raise Unsupported(f"has no {workload.command.upper()}")
-        if workload.keys > 1:
-            raise Unsupported("h2load repeats one request, so it uses only one key")
-        if workload.at is At.LEADER_STANDALONE:
-            raise Unsupported("has only one kind of port")
-
-    def prepare(self, workload: Workload) -> None:
-        gateway = Gateway(self._leader().port)
-        revision = gateway.status().revision
-        if revision > self._compacted + 1:
-            gateway.compact(revision - 1)
-            self._compacted = revision - 1
-        if workload.command == "get":
-            gateway.put(key_name(0), "x" * workload.value_bytes)
-        gateway.close()
-
-    def run(self, workload: Workload, *, requests: int) -> Outcome:
-        """Run h2load, then check that all requests were done. h2load counts errors of gRPC as successes."""
-        leader = self._leader()
-        at = leader
-        if workload.at is At.FOLLOWER_STANDALONE:
-            at = next(member for member in self._members if member is not leader)
-        path, body = _request(workload)
-        before = _status_of(leader).revision
-        outcome = h2load.run(
-            f"{_url(at.port)}{path}",
-            body,
-            requests=requests,
-            connections=workload.connections,
-            pipeline=workload.pipeline,
-        )
-        if self._leader() is not leader:
-            raise Disturbed("the leader of etcd changed during a run")
-        done = _status_of(leader).revision - before
-        wanted = 0 if workload.command == "get" else requests
-        if done != wanted:
-            raise LoadFailed(f"etcd did {done} of {wanted} writes of {workload}")
-        stored = Gateway(at.port).get(key_name(0)) or ""
-        if len(stored) != workload.value_bytes:
-            raise LoadFailed(f"etcd has {len(stored)} bytes after {workload}")
-        return outcome
-
-    def client_ports(self) -> list[int]:
-        """Return the ports for clients, in any order."""
-        return [member.port for member in self._members]
-
-    def load_keys(self, count: int, value: str) -> None:
-        port = self._leader().port
-
-        def load(first: int) -> None:
-            gateway = Gateway(port)
-            for begin in range(first, count, _LOADERS * _LOADED_AT_ONCE):
-                end = min(begin + _LOADED_AT_ONCE, count)
-                gateway.put_all([key_name(number) for number in range(begin, end)], value)
-            gateway.close()
-
-        with ThreadPoolExecutor(_LOADERS) as loaders:
-            list(loaders.map(load, range(0, _LOADERS * _LOADED_AT_ONCE, _LOADED_AT_ONCE)))
+        if workload.library or not workload.mix.keys() <= _OPERATIONS:
+            raise Unsupported(
+                "etcd has no collections and no scripts, which the mix and the job queues need."
+            )
 
     def wait_until_whole(self) -> None:
         def all_follow_one() -> bool:
-            found = [member.status() for member in self._members]
-            leaders = {status.leader_id if status else "" for status in found}
-            return len(leaders) == 1 and not leaders & {"", "0"}
+            leaders = {member.leader_id() for member in self._members}
+            return len(leaders) == 1 and "0" not in leaders
 
         wait_until(all_follow_one, "etcd's members follow one leader")
-        wait_until(self._leader().writer(), "etcd acknowledges a write")
+        wait_until(self.members()[0].writer(), "etcd acknowledges a write")
 
-    def _leader(self) -> EtcdMember:
-        def found() -> EtcdMember | None:
-            for member in self._members:
-                status = member.status()
-                if status and status.leader_id == status.member_id:
-                    return member
-            return None
-
-        leader = wait_until(found, "etcd has a leader")
-        assert leader is not None, "a true value is not None"
-        return leader
+    def close(self) -> None:
+        for member in self._members:
+            member.close()
 
 
-def _status_of(member: EtcdMember) -> Status:
-    status = member.status()
-    if status is None:
-        raise NoAnswer(f"etcd at port {member.port} does not report its status")
-    return status
-
-
-def _request(workload: Workload) -> tuple[str, bytes]:
-    """Return the path and the body of the load's requests. It uses the first keys that can be loaded."""
-    value = b"x" * workload.value_bytes
-    if workload.command == "get":
-        return grpc_frames.RANGE, grpc_frames.range_request(key_name(0).encode())
-    if workload.command == "mset":
-        pairs = [(key_name(number).encode(), value) for number in range(MSET_KEYS)]
-        return grpc_frames.TXN, grpc_frames.txn_request(pairs)
-    return grpc_frames.PUT, grpc_frames.put_request(key_name(0).encode(), value)
+def post(gateway: http.client.HTTPConnection, path: str, question: Mapping[str, Any]) -> Any:
+    """Return the answer of a member, or None if it is down or has refused the request."""
+    try:
+        gateway.request("POST", path, json.dumps(question))
+        response = gateway.getresponse()
+        text = response.read()
+    except (OSError, http.client.HTTPException):
+        gateway.close()
+        return None
+    return json.loads(text) if response.status == http.client.OK else None
 
 
 def _url(port: int) -> str:
-    return f"http://127.0.0.1:{port}"
+    return f"http://{LOOPBACK}:{port}"

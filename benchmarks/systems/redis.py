@@ -1,53 +1,45 @@
-"""Redis: a master that syncs every write before it replies, and two asynchronous replicas that sync as well.
-
-This is a weaker promise than raftkv's: an acknowledged write may be only on the disk of the master.
-"""
+"""Redis: a master that syncs every write before it replies, and two replicas that sync as well."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from benchmarks import redis_benchmark
 from benchmarks.durability import NotDurable
-from benchmarks.systems import resp
-from benchmarks.systems.server_process import RelayProcess, ServerProcess, ServerProcesses
-from benchmarks.systems.system import Environment, Member
-from benchmarks.workload import At, Outcome, Unsupported, Workload
+from benchmarks.load import Connection, Request, RespClient, RespConnection, read
+from benchmarks.machine import version_of
+from benchmarks.systems.server_process import ServerProcess, require
+from benchmarks.systems.system import Member, resp_writer
+from benchmarks.workload import READS, Command, LoadFailed, Unsupported, Workload
 from tests.support.ports import free_ports
 from tests.support.waiting import wait_until
-from tests.support.wire import NoAnswer, ask
+from tests.support.wire import NoAnswer, ask, request_bytes
 
 _DURABLE = {"appendonly": "yes", "appendfsync": "always"}
+#: The last argument is a timeout in milliseconds.
+_WAITAOF = request_bytes("WAITAOF 1 1 1")
 
 
 class RedisMember(ServerProcess):
     """A redis-server."""
 
-    port = 0
-
     def writer(self) -> Callable[[], bool]:
-        return resp.writer(self.port)
-
-    def serves(self, key: str, value: str) -> bool:
-        return resp.serves(self.port, key, value)
+        return resp_writer(self.port)
 
 
-class Redis(ServerProcesses):
-    """There is no automatic failover, which needs Redis Sentinel or Redis Cluster."""
+class Redis:
+    """An acknowledged write may be only on the disk of the master. There is no automatic failover."""
 
+    name = "Redis"
     takes_over = False
+    client = RespClient()
 
-    def __init__(self, directory: Path, environment: Environment, *, appendfsync: str = "always") -> None:
-        super().__init__()
-        self.name = "Redis"
+    def __init__(self, directory: Path, *, appendfsync: str = "always") -> None:
+        """Raises Unsupported."""
+        require("redis-server", package="redis-server")
         self._servers: list[RedisMember] = []
         master, *replicas = free_ports(3)
-        source = master
-        if environment.link_ms is not None:
-            (source,) = free_ports(1)
-            ways = {source: master}
-            self._processes.append(RelayProcess(ways, delay_ms=environment.link_ms, directory=directory))
         for port in (master, *replicas):
             own = directory / str(port)
             own.mkdir(parents=True)
@@ -56,12 +48,14 @@ class Redis(ServerProcesses):
             # By default, the first synchronization waits 5 s for further replicas.
             options += ["--repl-diskless-sync-delay", "0"]
             if port != master:
-                options += ["--replicaof", f"127.0.0.1 {source}"]
+                options += ["--replicaof", f"127.0.0.1 {master}"]
             command = ["redis-server", *map(str, options)]
-            server = RedisMember(command, log=own / "redis.log", environment=environment.variables)
-            server.port = port
-            self._servers.append(server)
-        self._processes += self._servers
+            self._servers.append(RedisMember(command, port=port, log=own / "redis.log"))
+
+    def start(self) -> None:
+        for server in self._servers:
+            server.start()
+        self.wait_until_whole()
 
     def prove_durable(self) -> str:
         for server in self._servers:
@@ -71,22 +65,12 @@ class Redis(ServerProcesses):
                     raise NotDurable(f"{self.name} at port {server.port} has {name} {found.decode()}")
         return ", ".join(f"{name} {value}" for name, value in _DURABLE.items())
 
-    def members(self) -> dict[str, Member]:
-        return dict(zip(("master", "replica 1", "replica 2"), self._servers, strict=True))
+    def members(self) -> list[Member]:
+        return list(self._servers)
 
     def check(self, workload: Workload) -> None:
-        if workload.at is At.FOLLOWER_STANDALONE and workload.command != "get":
-            raise Unsupported("a replica takes no writes")
-
-    def prepare(self, workload: Workload) -> None:
-        resp.prepare(self._servers[0].port, workload)
-
-    def run(self, workload: Workload, *, requests: int) -> Outcome:
-        at_follower = workload.at is At.FOLLOWER_STANDALONE
-        return redis_benchmark.run(self._servers[int(at_follower)].port, workload, requests=requests)
-
-    def load_keys(self, count: int, value: str) -> None:
-        resp.load_keys(self._servers[0].port, count, value)
+        if workload.is_at_follower:
+            raise Unsupported("A replica of Redis accepts no writes.")
 
     def wait_until_whole(self) -> None:
         def both_follow() -> bool:
@@ -97,3 +81,72 @@ class Redis(ServerProcesses):
             return isinstance(reply, bytes) and reply.count(b"state=online") == 2
 
         wait_until(both_follow, "Redis serves with two replicas")
+
+    def close(self) -> None:
+        for server in self._servers:
+            server.close()
+
+
+class WaitingConnection(RespConnection):
+    """Sends WAITAOF after the replies to a write, and repeats it until both disks are confirmed.
+
+    This is the fastest way that we found. A replica answers the master's question at once, even if it has not
+    synced the write yet, and by itself reports only once a second. So a WAITAOF without a timeout, or one in
+    the same packet as the write, often blocks for most of a second. Each repetition asks the replicas again.
+    """
+
+    def __init__(self, port: int) -> None:
+        super().__init__(port)
+        self._is_write = False
+        self._is_waiting = False
+
+    def send(self, request: Request) -> None:
+        self._is_write = not READS.issuperset(request[1])
+        super().send(request)
+
+    def receive(self) -> bool:
+        if not self._is_waiting:
+            if not super().receive():
+                return False
+            if not self._is_write:
+                return True
+        else:
+            self._reader.feed(read(self.socket))
+            disks_counts = self._reader.gets()
+            if disks_counts is False:
+                return False
+            if not isinstance(disks_counts, list):
+                raise LoadFailed(str(disks_counts))
+            if all(disks_counts):
+                self._is_waiting = False
+                return True
+        self._is_waiting = True
+        self.socket.sendall(_WAITAOF)
+        return False
+
+
+class WaitingClient(RespClient):
+    def connect(self, port: int) -> Connection:
+        return WaitingConnection(port)
+
+    def fill(self, port: int, commands: Iterator[Command]) -> None:
+        RespClient().fill(port, commands)  # it is not measured, so it need not wait
+
+
+class WaitingRedis(Redis):
+    """Clients wait until each write is on the disks of the master and of one replica."""
+
+    name = "Redis + WAITAOF"
+    client = WaitingClient()
+
+    def __init__(self, directory: Path) -> None:
+        """Raises Unsupported."""
+        super().__init__(directory)
+        version = version_of("redis-server")
+        if [int(number) for number in re.findall(r"\d+", version)] < [7, 2]:
+            raise Unsupported(f"WAITAOF needs Redis 7.2, and this is {version}.")
+
+    def check(self, workload: Workload) -> None:
+        super().check(workload)
+        if workload.library:
+            raise Unsupported("BullMQ and Celery do not send WAITAOF.")

@@ -1,30 +1,20 @@
-"""The interface of measured systems.
-
-A system knows how to start, the ports of its clients, and the tool for its loads. While one system is
-measured, the others are paused with SIGSTOP, so that their timers use no processor time.
-"""
+"""The interface of measured systems."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable
 from typing import Protocol
 
-from benchmarks.workload import Outcome, Workload
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Environment:
-    """Injected delays of a system."""
-
-    #: Milliseconds of delay in each direction between two processes, or None for direct links.
-    link_ms: float | None = None
-    #: Additional environment variables of each process.
-    variables: Mapping[str, str] = field(default_factory=dict)
+from benchmarks.load import Client
+from benchmarks.workload import Workload
+from tests.support.wire import NoAnswer, Wire
 
 
 class Member(Protocol):
     """A process of a system."""
+
+    #: The port for clients.
+    port: int
 
     @property
     def pid(self) -> int:
@@ -42,9 +32,6 @@ class Member(Protocol):
         After a broken connection it always returns False. Raises NoAnswer.
         """
 
-    def serves(self, key: str, value: str) -> bool:
-        """True if the process returns this value of the key. Does not raise if it is down."""
-
 
 class System(Protocol):
     """Three processes with the same data."""
@@ -53,40 +40,37 @@ class System(Protocol):
     #: True if the others continue without the process that accepts writes.
     takes_over: bool
 
+    @property
+    def client(self) -> Client:
+        """The protocol of its clients."""
+
     def start(self) -> None:
         """Start all processes, and wait until they serve."""
 
     def prove_durable(self) -> str:
         """Return the settings that guarantee a sync before each reply. Raises NotDurable."""
 
-    def members(self) -> dict[str, Member]:
-        """Return each process by its role: first the one that accepts writes, then the others."""
+    def members(self) -> list[Member]:
+        """Return the leader, then the other processes."""
 
     def check(self, workload: Workload) -> None:
-        """Raise Unsupported if the system has no counterpart of the load."""
-
-    def prepare(self, workload: Workload) -> None:
-        """Write the data for a load of reads. Raises Disturbed."""
-
-    def run(self, workload: Workload, *, requests: int) -> Outcome:
-        """Run the load once. Raises Disturbed, LoadFailed."""
-
-    def load_keys(self, count: int, value: str) -> None:
-        """Set this number of keys (`key_name`) to the value, as fast as possible."""
+        """Raise Unsupported if the system has no counterpart of the workload."""
 
     def wait_until_whole(self) -> None:
         """Wait until all processes serve."""
-
-    def rest(self) -> None:
-        """Pause all processes."""
-
-    def wake(self) -> None:
-        """Continue all processes, and wait until they serve."""
 
     def close(self) -> None:
         """Stop all processes."""
 
 
-def key_name(number: int) -> str:
-    """Return the name of a loaded key, which has KEY_BYTES bytes."""
-    return f"key:{number:012d}"
+def resp_writer(port: int) -> Callable[[], bool]:
+    """`Member.writer` for the Redis protocol."""
+    wire = Wire(port)
+
+    def write() -> bool:
+        try:
+            return bool(wire.call("SET", "alone", "1") == b"OK")
+        except NoAnswer:
+            return False
+
+    return write

@@ -384,8 +384,8 @@ class Cluster:
             "peer_port": peer_port,
             "data_dir": str(node.data_dir),
         }
-        if self._checkout == CHECKOUT:  # an older commit in a benchmark may not have these settings
-            own["standalone_port"] = node.standalone_port = standalone_port
+        own["standalone_port"] = node.standalone_port = standalone_port
+        if self._checkout == CHECKOUT:  # an older commit in a benchmark may not have this setting
             own["sentinel_port"] = node.sentinel_port = free_ports(1)[0]
         if self._tls is not None:
             node.tls = self._tls

@@ -1,43 +1,50 @@
-"""A minimal run of the benchmarks."""
+"""Minimal runs of the benchmarks. tests/compat/apps/test_benchmarks.py runs the job queues."""
 
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from tests.support.waiting import SECONDS_MAX
+from benchmarks.__main__ import main
+from benchmarks.workload import SECTIONS
 
-ROOT = Path(__file__).parents[3]
+
+def results_of(directory: Path, options: str) -> Any:
+    """Run the benchmarks, and return their JSON. They must leave only their results behind."""
+    short = ["--rounds", "1", "--seconds", "0.05", "--keys", "100"]
+    assert main([*options.split(), *short, "--dir", str(directory), "--out", str(directory / "out")]) == 0
+    assert [path.name for path in directory.iterdir()] == ["out"]
+    return json.loads((directory / "out/bench.json").read_text())
 
 
 @pytest.mark.needs_tool("redis-server")
-@pytest.mark.needs_tool("redis-benchmark")
-def test_benchmarks_measure_throughput_and_takeover(tmp_path: Path) -> None:
-    """One short run of each system, and one failover."""
-    loads = ["--command", "set", "--pipeline", "16", "--keys", "1", "--rounds", "1", "--seconds", "0.1"]
-    options = [*loads, "--takeovers", "1", "--no-etcd"]
-    paths = ["--dir", str(tmp_path), "--out", str(tmp_path / "out")]
-    done = subprocess.run(
-        [sys.executable, "-m", "benchmarks", *options, *paths],
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        timeout=SECONDS_MAX,
-        check=False,
+def test_every_mix_runs_on_raftkv_and_redis(tmp_path: Path) -> None:
+    names = [each.name for workloads in SECTIONS.values() for each in workloads if each.mix]
+    results = results_of(
+        tmp_path, f"--rivals redis --section failover --takeovers 1 --workload {' '.join(names)}"
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "raftkv / Redis" in done.stdout
-    results = json.loads((tmp_path / "out" / "bench.json").read_text())
-    assert results["systems"] == ["raftkv", "Redis"]
-    assert sorted(run["system"] for run in results["runs"]) == ["Redis", "raftkv"]
-    for run in results["runs"]:
-        assert run["outcome"]["per_second"] > 0
-        assert len(run["cpu_seconds"]) == len(run["written_per_change"]) == 3
-    assert len(results["takeovers"]["raftkv"]) == 1
-    assert results["takeovers"]["Redis"] == []
+    assert [run["workload"] for run in results["runs"] if run["system"] == "raftkv"] == names
+    assert [(gap["system"], gap["workload"]) for gap in results["gaps"]] == [("Redis", "follower")]
+    assert all(run["leader_us"] > 0 and run["client_cores"] > 0 for run in results["runs"])
     assert sorted(results["durability"]) == ["Redis", "raftkv"]
-    assert [path.name for path in tmp_path.iterdir()] == ["out"]
+    assert {system: len(seconds) for system, seconds in results["takeovers"].items()} == {"raftkv": 1}
+    assert "application mix" in (tmp_path / "out/bench.svg").read_text()
+
+
+def test_missing_programs_leave_explained_gaps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+    results = results_of(tmp_path, "--rivals redis etcd --workload bullmq")
+    assert results["runs"] == []
+    text = (tmp_path / "out/applications.md").read_text()
+    assert all(f"{name} is missing" in " ".join(text.split()) for name in ("redis-server", "etcd", "BullMQ"))
+
+
+def test_many_keys_are_loaded_in_steps_and_survive_restarts(tmp_path: Path) -> None:
+    found = results_of(tmp_path, "--section keys --keys-loaded 995")["many_keys"]
+    assert [each["keys_count"] for each in found["growth"]] == [*range(100, 1000, 100), 995]
+    assert len(found["outcomes"]) == 4
+    assert len(found["restart_seconds"]) == 3
+    assert "random keys of 995" in (tmp_path / "out/keys.md").read_text()

@@ -11,8 +11,7 @@ import fcntl
 from collections.abc import Iterator
 from pathlib import Path
 
-from benchmarks import slow_sync
-from benchmarks.workload import Unsupported
+from tests.robustness.chaos.preloading import NotBuilt, built
 
 
 class FrozenDisks:
@@ -25,9 +24,9 @@ class FrozenDisks:
         #: Why disks can't be frozen, or "" if they can.
         self.reason_against = ""
         try:
-            self._library = slow_sync.built(directory, Path(__file__).with_name("frozen_disk.c"))
-        except Unsupported as unsupported:
-            self.reason_against = str(unsupported)
+            self._library = built(directory, "frozen_disk.c")
+        except NotBuilt as reason:
+            self.reason_against = str(reason)
 
     def environment(self, node_id: int, disk: Path) -> dict[str, str]:
         """Return the environment for a node's process. `disk` is the root of a file system of its own."""

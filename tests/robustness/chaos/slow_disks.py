@@ -1,15 +1,14 @@
 """Slow syncs: the delay of each node is in a file, and can change at any time.
 
-The delay is inserted between RocksDB and the C library (`benchmarks.slow_sync`).
+The delay is inserted between RocksDB and the C library (`sync_delay.c`).
 """
 
 from __future__ import annotations
 
 from pathlib import Path
 
-from benchmarks import slow_sync
-from benchmarks.workload import Unsupported
 from tests.robustness.chaos.dials import Dials
+from tests.robustness.chaos.preloading import NotBuilt, built
 
 
 class SlowDisks:
@@ -22,9 +21,9 @@ class SlowDisks:
         #: Why disks can't be slowed down, or "" if they can.
         self.reason_against = ""
         try:
-            self._library = slow_sync.built(directory)
-        except Unsupported as unsupported:
-            self.reason_against = str(unsupported)
+            self._library = built(directory, "sync_delay.c")
+        except NotBuilt as reason:
+            self.reason_against = str(reason)
 
     def environment(self, node_id: int) -> dict[str, str]:
         """Return the environment for a node's process. Its disk has no delay at first."""

@@ -1,5 +1,5 @@
-/* For LD_PRELOAD: delays every fsync and fdatasync of a process by SYNC_DELAY_MS milliseconds, or by the number
-   in the file SYNC_DELAY_FILE, which is read each time. */
+/* For LD_PRELOAD: delays every fsync and fdatasync of a process by the milliseconds in the file
+   SYNC_DELAY_FILE, which is read each time. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -8,8 +8,8 @@
 #include <time.h>
 
 static double delay_ms(void) {
-    const char *text = getenv("SYNC_DELAY_MS"), *path = getenv("SYNC_DELAY_FILE");
-    double ms = text ? atof(text) : 0;
+    const char *path = getenv("SYNC_DELAY_FILE");
+    double ms = 0;
     FILE *file = path ? fopen(path, "r") : NULL;
     if (file) {
         if (fscanf(file, "%lf", &ms) != 1) ms = 0;

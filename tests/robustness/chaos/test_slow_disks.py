@@ -9,8 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import slow_sync
-from benchmarks.workload import Unsupported
+from tests.robustness.chaos.slow_disks import SlowDisks
 
 _DELAY_MS = 50
 #: Calls fsync and fdatasync, and prints the shorter duration in nanoseconds.
@@ -24,10 +23,11 @@ print(min(took(os.fsync), took(os.fdatasync)))
 
 def test_both_syncs_take_at_least_the_delay(tmp_path: Path) -> None:
     """nanosleep(2) never returns early, so this lower bound holds on any machine."""
-    try:
-        environment = {**os.environ, **slow_sync.environment(tmp_path, delay_ms=_DELAY_MS)}
-    except Unsupported as reason:
-        pytest.skip(str(reason))
+    disks = SlowDisks(tmp_path)
+    if disks.reason_against:
+        pytest.skip(disks.reason_against)
+    environment = {**os.environ, **disks.environment(1)}
+    disks.slow(1, delay_ms=_DELAY_MS)
     with (tmp_path / "file").open("wb") as file:
         done = subprocess.run(
             [sys.executable, "-c", _PROGRAM], env=environment, stdin=file, capture_output=True, check=True
@@ -36,7 +36,6 @@ def test_both_syncs_take_at_least_the_delay(tmp_path: Path) -> None:
 
 
 def test_missing_compiler_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The section is left out, and the reason names the missing package."""
+    """The reason names the missing package."""
     monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(Unsupported, match="apt-get install gcc"):
-        slow_sync.environment(tmp_path, delay_ms=1)
+    assert "apt-get install gcc" in SlowDisks(tmp_path).reason_against

@@ -1,0 +1,55 @@
+"""Calls a Celery task and fetches its results. __init__.py describes the arguments and the output."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import time
+from collections import deque
+from typing import Any
+
+from celery import Celery
+
+_PENDING_JOBS = 10
+_WORKER = ["--quiet", "worker", "--concurrency=2", "--without-mingle"]
+
+
+def _send(address: str) -> dict[str, str]:
+    return {"sent": address}
+
+
+def _run_for(task: Any, seconds: float) -> list[float]:
+    """Return the seconds that each job took."""
+    end = time.perf_counter() + seconds
+    pending = deque((time.perf_counter(), task.delay("user@example.com")) for _ in range(_PENDING_JOBS))
+    latencies = []
+    while pending:
+        began, result = pending.popleft()
+        result.get()
+        now = time.perf_counter()
+        latencies.append(now - began)
+        if now < end:
+            pending.append((now, task.delay("user@example.com")))
+    return latencies
+
+
+def main() -> None:
+    port, warm_up_seconds, seconds = sys.argv[1:]
+    url = f"redis://127.0.0.1:{port}"
+    app = Celery(broker=url, backend=url)
+    task = app.task(name="send")(_send)
+    if os.fork() == 0:
+        os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
+        app.start(_WORKER)
+        return
+    task.delay("user@example.com").get()
+    _run_for(task, float(warm_up_seconds))
+    print("warm", flush=True)
+    input()
+    print(json.dumps(_run_for(task, float(seconds))), flush=True)
+    input()
+
+
+if __name__ == "__main__":
+    main()

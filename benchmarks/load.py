@@ -1,0 +1,188 @@
+"""The load generator. It is the same for all systems, and runs in this process on one thread.
+
+Each connection sends a request, waits for all its replies, and then sends the next one.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import select
+import socket
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+import hiredis
+
+from benchmarks.results import Outcome
+from benchmarks.workload import Command, Keys, LoadFailed, Workload
+from tests.support.waiting import SECONDS_MAX
+from tests.support.wire import LOOPBACK, packed
+
+#: The bytes to send at once, and the names of the commands in them.
+Request = tuple[bytes, list[bytes]]
+
+#: The length of the warm-up, relative to the run.
+WARM_UP_SHARE = 0.25
+#: Bounds the memory of the requests that are prepared for a run. The run ends early if it uses them all.
+_PREPARED_OPERATIONS_MAX = 500_000
+_READ_BYTES = 1 << 16
+#: Commands in a pipeline, and connections, while keys are created.
+_FILL_PIPELINE = 500
+_FILL_CONNECTIONS = 4
+
+
+class Connection(Protocol):
+    """A client's connection, with at most one pending request."""
+
+    socket: socket.socket
+
+    def send(self, request: Request) -> None:
+        """Send a request."""
+
+    def receive(self) -> bool:
+        """Read once. Return True if the request has all its replies now. Raises LoadFailed for an error."""
+
+
+class Client(Protocol):
+    """The protocol of a system."""
+
+    def connect(self, port: int) -> Connection:
+        """Open a connection."""
+
+    def encode(self, commands: Sequence[Command]) -> Request:
+        """Return the request for commands that are sent at once."""
+
+    def fill(self, port: int, commands: Iterator[Command]) -> None:
+        """Run the commands as fast as possible, in any order. Raises LoadFailed."""
+
+
+@dataclass(frozen=True, slots=True)
+class WarmClients:
+    """Clients that are ready for one run."""
+
+    run: Callable[[], Outcome]
+    #: Returns their processor time so far.
+    cpu_seconds: Callable[[], float]
+
+
+class RespConnection:
+    def __init__(self, port: int) -> None:
+        self.socket = open_socket(port)
+        self._reader = hiredis.Reader()
+        self._missing_count = 0
+
+    def send(self, request: Request) -> None:
+        data, names = request
+        self._missing_count = len(names)
+        self.socket.sendall(data)
+
+    def receive(self) -> bool:
+        self._reader.feed(read(self.socket))
+        while (reply := self._reader.gets()) is not False:
+            if reply is None or type(reply) is hiredis.ReplyError:
+                raise LoadFailed(str(reply or "a key is missing"))
+            self._missing_count -= 1
+        return not self._missing_count
+
+
+class RespClient:
+    """The Redis protocol."""
+
+    def connect(self, port: int) -> Connection:
+        return RespConnection(port)
+
+    def encode(self, commands: Sequence[Command]) -> Request:
+        return packed(commands), [command[0] for command in commands]
+
+    def fill(self, port: int, commands: Iterator[Command]) -> None:
+        pipelines = iter(lambda: list(itertools.islice(commands, _FILL_PIPELINE)), [])
+        with connected(self, port, _FILL_CONNECTIONS) as connections:
+            drive(connections, map(self.encode, pipelines))
+
+
+def open_socket(port: int) -> socket.socket:
+    opened = socket.create_connection((LOOPBACK, port))
+    opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return opened
+
+
+def read(source: socket.socket) -> bytes:
+    """Return the next bytes. Raises LoadFailed at the end of the connection."""
+    if data := source.recv(_READ_BYTES):
+        return data
+    raise LoadFailed("the server has closed a connection")
+
+
+@contextlib.contextmanager
+def connected(client: Client, port: int, count: int) -> Iterator[list[Connection]]:
+    """Open connections, and close them at the end. Turns errors of the sockets into LoadFailed."""
+    connections: list[Connection] = []
+    try:
+        connections.extend(client.connect(port) for _ in range(count))
+        yield connections
+    except OSError as failure:
+        raise LoadFailed(str(failure)) from failure
+    finally:
+        for connection in connections:
+            connection.socket.close()
+
+
+@contextlib.contextmanager
+def warmed_up(
+    client: Client, port: int, workload: Workload, keys: Keys, *, seconds: float
+) -> Iterator[WarmClients]:
+    """Connect and warm up. Raises LoadFailed.
+
+    The requests of the run are encoded in advance, which saves the generator's time. None is sent twice,
+    since it would find its key in a cache, or change nothing.
+    """
+    requests = map(client.encode, workload.draw(keys))
+    with connected(client, port, workload.connections) as connections:
+        warm_up_count = len(drive(connections, requests, seconds=seconds * WARM_UP_SHARE))
+        expected_count = int(warm_up_count / WARM_UP_SHARE)
+        count = min(2 * expected_count, _PREPARED_OPERATIONS_MAX // workload.pipeline)
+        prepared = list(itertools.islice(requests, count))
+
+        def run() -> Outcome:
+            began = time.perf_counter()
+            latencies = drive(connections, prepared, seconds=seconds)
+            return Outcome.of(latencies, seconds=time.perf_counter() - began, pipeline=workload.pipeline)
+
+        yield WarmClients(run, time.process_time)
+
+
+def drive(
+    connections: Sequence[Connection], requests: Iterable[Request], *, seconds: float = float("inf")
+) -> list[float]:
+    """Send requests until they or the time are used up. Return the seconds that each took."""
+    unsent = iter(requests)
+    by_descriptor = {connection.socket.fileno(): connection for connection in connections}
+    sent_at: dict[int, float] = {}
+    latencies: list[float] = []
+    clock = time.perf_counter
+    end = clock() + seconds
+    with select.epoll() as poller:
+        for (descriptor, connection), first in zip(by_descriptor.items(), unsent, strict=False):
+            poller.register(descriptor, select.EPOLLIN)
+            sent_at[descriptor] = clock()
+            connection.send(first)
+        while sent_at:
+            events = poller.poll(SECONDS_MAX)
+            if not events:
+                raise LoadFailed(f"no reply for {SECONDS_MAX:g} s")
+            for descriptor, _ in events:
+                connection = by_descriptor[descriptor]
+                if not connection.receive():
+                    continue
+                now = clock()
+                latencies.append(now - sent_at[descriptor])
+                if now < end and (request := next(unsent, None)):
+                    sent_at[descriptor] = now
+                    connection.send(request)
+                else:
+                    del sent_at[descriptor]
+                    poller.unregister(descriptor)
+    return latencies

@@ -1,0 +1,158 @@
+"""A minimal gRPC client for etcd: SET is a Put, and GET a linearizable Range.
+
+Existing tools would distort the comparison. h2load repeats one request, so it can use only one key, and
+grpcio needs more processor time per request than a load generator can spare.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator, Sequence
+
+from benchmarks import load
+from benchmarks.load import Connection, Request
+from benchmarks.workload import Command, LoadFailed
+
+#: Frame types and flags of HTTP/2 (RFC 9113 §6).
+_DATA = 0
+_HEADERS = 1
+_RST_STREAM = 3
+_SETTINGS = 4
+_PING = 6
+_GOAWAY = 7
+_WINDOW_UPDATE = 8
+_END_STREAM = _ACK = 1
+_END_HEADERS = 4
+#: The length in the upper three bytes and the type in the lowest, the flags, and the stream.
+_FRAME_HEADER = struct.Struct(">IBI")
+_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+#: The bytes that a connection may receive. Each one is new, and is used for a few seconds.
+_WINDOW_BYTES = 1 << 30
+#: The methods of etcd's service KV. They are the names in a `Request`.
+_METHODS = (b"Put", b"Range", b"Txn")
+
+#: A transaction fits into one frame of 16 KB, and has at most the 128 operations that etcd allows.
+_TXN_BYTES = 14_000
+_TXN_PUTS_MAX = 128
+_FILL_CONNECTIONS = 32
+
+
+class GrpcConnection:
+    """Has one pending request of one frame, so it never reaches the limits of the server's flow control."""
+
+    def __init__(self, port: int) -> None:
+        self.socket = load.open_socket(port)
+        self._headers = {method: _headers(method) for method in _METHODS}
+        self._stream = -1
+        self._unparsed = b""
+        self._has_message = False
+        window = _frame(_WINDOW_UPDATE, 0, 0, _WINDOW_BYTES.to_bytes(4))
+        self.socket.sendall(_PREFACE + _frame(_SETTINGS, 0, 0, b"") + window)
+
+    def send(self, request: Request) -> None:
+        message, (method,) = request
+        self._stream += 2
+        self._has_message = False
+        headers = _frame(_HEADERS, _END_HEADERS, self._stream, self._headers[method])
+        self.socket.sendall(headers + _frame(_DATA, _END_STREAM, self._stream, message))
+
+    def receive(self) -> bool:
+        """Headers are not decoded: a call has failed if its stream ends without a message."""
+        data = self._unparsed + load.read(self.socket)
+        is_complete = False
+        while len(data) >= _FRAME_HEADER.size:
+            length_and_kind, flags, _ = _FRAME_HEADER.unpack_from(data)
+            length, kind = divmod(length_and_kind, 256)
+            end = _FRAME_HEADER.size + length
+            if len(data) < end:
+                break
+            payload = data[_FRAME_HEADER.size : end]
+            data = data[end:]
+            ends_stream = kind == _HEADERS and flags & _END_STREAM
+            if kind == _DATA:
+                self._has_message = True
+            elif ends_stream and self._has_message:
+                is_complete = True
+            elif ends_stream or kind in (_RST_STREAM, _GOAWAY):
+                raise LoadFailed("etcd has refused a request")
+            elif kind in (_SETTINGS, _PING) and not flags & _ACK:
+                self.socket.sendall(_frame(kind, _ACK, 0, payload if kind == _PING else b""))
+        self._unparsed = data
+        return is_complete
+
+
+class GrpcClient:
+    """Translates SET and GET into the messages of etcd's rpc.proto."""
+
+    def connect(self, port: int) -> Connection:
+        return GrpcConnection(port)
+
+    def encode(self, commands: Sequence[Command]) -> Request:
+        """RangeRequest has key = 1. Several SETs are a TxnRequest: success = 2, RequestOp.request_put = 2."""
+        if len(commands) > 1:
+            return _message(b"".join(_field(2, _field(2, _put(each))) for each in commands)), [b"Txn"]
+        (command,) = commands
+        if command[0] == b"GET":
+            return _message(_field(1, command[1])), [b"Range"]
+        return _message(_put(command)), [b"Put"]
+
+    def fill(self, port: int, commands: Iterator[Command]) -> None:
+        with load.connected(self, port, _FILL_CONNECTIONS) as connections:
+            load.drive(connections, map(self.encode, _transactions(commands)))
+
+
+def _transactions(commands: Iterator[Command]) -> Iterator[list[Command]]:
+    batch: list[Command] = []
+    size_bytes = 0
+    for command in commands:
+        batch.append(command)
+        size_bytes += sum(map(len, command))
+        if size_bytes >= _TXN_BYTES or len(batch) == _TXN_PUTS_MAX:
+            yield batch
+            batch = []
+            size_bytes = 0
+    if batch:
+        yield batch
+
+
+def _frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
+    return _FRAME_HEADER.pack(len(payload) << 8 | kind, flags, stream) + payload
+
+
+def _headers(method: bytes) -> bytes:
+    """Encode the headers of a call as literals without indexing (RFC 7541 §6.2.2)."""
+    headers = {
+        b":method": b"POST",
+        b":scheme": b"http",
+        b":path": b"/etcdserverpb.KV/" + method,
+        b":authority": b"etcd",
+        b"content-type": b"application/grpc",
+        b"te": b"trailers",
+    }
+    return b"".join(b"\0%c%b%c%b" % (len(name), name, len(text), text) for name, text in headers.items())
+
+
+def _message(content: bytes) -> bytes:
+    """Add gRPC's prefix: a zero for "not compressed", and the length."""
+    return b"\0" + len(content).to_bytes(4) + content
+
+
+def _put(command: Command) -> bytes:
+    """Encode a PutRequest: key = 1, value = 2."""
+    _, key, value = command
+    return _field(1, key) + _field(2, value)
+
+
+def _field(number: int, content: bytes) -> bytes:
+    """Encode a field of the wire type 2, which has a length."""
+    return varint(number << 3 | 2) + varint(len(content)) + content
+
+
+def varint(number: int) -> bytes:
+    """Encode a number in groups of 7 bits, lowest first, with the high bit set on all but the last."""
+    encoded = bytearray()
+    while number > 0x7F:
+        encoded.append(number & 0x7F | 0x80)
+        number >>= 7
+    encoded.append(number)
+    return bytes(encoded)
