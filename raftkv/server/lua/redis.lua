@@ -2,6 +2,7 @@
 local shared = ...
 local python, host, globals, settings = shared.python, shared.host, shared.globals, shared.settings
 local type, select, unpack, rawget, next, gcinfo, xpcall = type, select, unpack, rawget, next, gcinfo, xpcall
+local format, python_call = string.format, python.call
 -- A request or a result may hold the longest string and a little more.
 local MESSAGE_BYTES_MAX = shared.STRING_BYTES_MAX + 65536
 local RESULT_ITEMS_MAX, RESULT_DEPTH_MAX = 250000, 100
@@ -49,7 +50,7 @@ local function command(...)
   -- Most commands are two or three strings, which need no table and no loop.
   if (count == 2 or count == 3 and type(c) == "string") and type(a) == "string" and type(b) == "string"
     and #a + #b + #(c or "") <= MESSAGE_BYTES_MAX then
-    return build(host(python.call, protocol, ...))
+    return build(host(python_call, protocol, ...))
   end
   local args, size = {...}, 0
   if count == 0 then return failure("Please specify at least one argument for this redis lib call") end
@@ -60,7 +61,7 @@ local function command(...)
     elseif type(value) ~= "number" then
       return failure("Lua redis lib command arguments must be strings or integers")
     elseif value % 1 == 0 and value < 2 ^ 62 and value > -2 ^ 62 then
-      args[i] = string.format("%d", value)
+      args[i] = format("%d", value)
     else
       args[i] = host(python.format_double, value)
     end
@@ -70,7 +71,7 @@ local function command(...)
     for i = 1, count, 200 do host(python.emit, i - 1, unpack(args, i, math.min(i + 199, count))) end
     count = 0
   end
-  return build(host(python.call, protocol, unpack(args, 1, count)))
+  return build(host(python_call, protocol, unpack(args, 1, count)))
 end
 
 function redis.pcall(...) return (command(...)) end

@@ -61,21 +61,29 @@ def pieces_of(reply: Any, protocol: int) -> Iterator[Piece]:
             return
         if is_resp3 and kind in (ReplyMap, ReplySet):
             yield b"map" if kind is ReplyMap else b"set", len(items)
-        elif len(items) <= step and _are_short_strings(items):
-            yield b"list", *items
+        elif len(items) <= step and (strings := _short_strings(items, is_resp3)) is not None:
+            yield b"list", *strings
             return
         else:
             yield b"array", len(items)
         for first in range(0, len(items), step):
-            if _are_short_strings(some := items[first : first + step]):
-                yield b"items", *some
+            some = items[first : first + step]
+            if (strings := _short_strings(some, is_resp3)) is not None:
+                yield b"items", *strings
             else:
                 for item in some:
                     yield from pieces_of(item, protocol)
 
 
-def _are_short_strings(items: list[Any]) -> bool:
-    return set(map(type, items)) <= {bytes} and sum(map(len, items)) <= PIECE_BYTES_MAX
+def _short_strings(items: list[Any], is_resp3: bool) -> list[Any] | None:
+    """Return the items for one piece, if they are short strings or the nulls of RESP2. Otherwise None."""
+    size_bytes = 0
+    for item in items:
+        if type(item) is bytes:
+            size_bytes += len(item)
+        elif item is not None or is_resp3:
+            return None
+    return [False if item is None else item for item in items] if size_bytes <= PIECE_BYTES_MAX else None
 
 
 def reply_from(tokens: Iterator[Any], check_time: Callable[[], None]) -> Reply:
