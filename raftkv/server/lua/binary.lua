@@ -270,7 +270,12 @@ local function read_many(name, data, limit, offset)
   return unpack(values, wants_all and 1 or 0, count)
 end
 
-function cmsgpack.unpack(data) return read_many("unpack", data, 0) end
+function cmsgpack.unpack(data)
+  local is_worth_a_call = type(data) == "string" and #data > 160
+  local decoded = is_worth_a_call and host(python.decode_msgpack, data)
+  if decoded then return decoded end
+  return read_many("unpack", data, 0)
+end
 function cmsgpack.unpack_one(data, offset) return read_many("unpack_one", data, 1, offset) end
 function cmsgpack.unpack_limit(data, limit, offset)
   return read_many("unpack_limit", data, shared.integer(limit, 2, "unpack_limit"), offset)

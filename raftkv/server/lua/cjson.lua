@@ -1,4 +1,4 @@
--- The library cjson. It is written in Lua so that the limits apply to it.
+-- The library cjson. It is written in Lua so that the limits apply to it. decoders.py takes ordinary texts.
 local shared = ...
 local settings = shared.settings
 local byte, char, find, format = string.byte, string.char, string.find, string.format
@@ -210,6 +210,9 @@ function cjson.decode(...)
   if select("#", ...) ~= 1 then shared.bad_argument(1, "decode", "expected 1 argument") end
   local text = shared.check("string", ..., 1, "decode")
   if #text >= 2 and find(text, "^.?%z") then error("JSON parser does not support UTF-16 or UTF-32") end
+  local is_worth_a_call = #text > 48 and not settings.decode_max_depth
+  local decoded = is_worth_a_call and shared.host(shared.python.decode_json, text, null)
+  if decoded then return decoded end
   local value, pos = decode(text, 1, token(text, 1))
   local kind, first = token(text, pos)
   if kind ~= "T_END" then unexpected("the end", kind, first) end

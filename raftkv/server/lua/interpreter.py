@@ -1,7 +1,7 @@
 """Compiles and runs Lua scripts. The other half of the engine is in limits.lua and redis.lua.
 
-Only strings, numbers and booleans pass between Python and a script. Exceptions never do: a function that Lua
-calls stores its exception and returns nothing. Lua then unwinds, and the runtime is replaced.
+Only strings, numbers, booleans and Lua's own tables pass from Python to a script. Exceptions never do: a
+function that Lua calls stores its exception and returns nothing. Lua unwinds, and the runtime is replaced.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from time import monotonic_ns, thread_time_ns
 from typing import Any, Final, Protocol
 
 from raftkv.server.lua.bytecode import patch_bytecode
+from raftkv.server.lua.decoders import decode_json, decode_msgpack
 from raftkv.server.lua.values import PIECE_BYTES_MAX, PIECE_ITEMS_MAX, Piece, one_line, pieces_of, reply_from
 from raftkv.server.resp.replies import OK, RESP2, Error, Reply, format_double, printable
 
@@ -91,7 +92,8 @@ class LuaEngine:
         #: Scripts by text and libraries by digest, oldest first.
         self._scripts: dict[bytes | str, Script] = {}
         self._cached_bytes = 0
-        #: The function `enter` of redis.lua, and the only reference to the runtime.
+        #: The runtime, and the function `enter` of its redis.lua. Nothing else refers to the runtime.
+        self._runtime: Any = None
         self._enter: Any = None
         # The other fields belong to the current run.
         self._call: Callable[[list[bytes]], Reply] | None = None
@@ -172,7 +174,7 @@ class LuaEngine:
             tokens[result[0] :] = result[1:]
             return reply_from(iter(tokens), self.check_time)
         except BaseException as error:
-            self._enter = None
+            self._retire()
             self._tokens = []
             if self._failure is None and not type(error).__module__.startswith("lupa"):
                 raise
@@ -225,7 +227,7 @@ class LuaEngine:
             from lupa.lua51 import LuaRuntime
         except ImportError as error:
             raise ScriptAborted(Error("ERR this node cannot load lupa, which runs scripts")) from error
-        runtime = LuaRuntime(
+        runtime = self._runtime = LuaRuntime(
             encoding=None,
             register_eval=False,
             register_builtins=False,
@@ -243,6 +245,8 @@ class LuaEngine:
             b"log": self._log,
             b"sha": _sha_of,
             b"format_double": lambda number: format_double(float(number)),
+            b"decode_json": lambda text, null: self._make_table(decode_json(text, null)),
+            b"decode_msgpack": lambda data: self._make_table(decode_msgpack(data)),
             b"pack_float": struct.pack,
             b"unpack_float": struct.unpack,
         }
@@ -314,9 +318,13 @@ class LuaEngine:
         """Receive a part of a long request or result."""
         self._tokens[offset:] = tokens
 
+    def _make_table(self, content: Any) -> Any:
+        """Return a Lua table, or False for None."""
+        return content is not None and self._runtime.table_from(content, recursive=True)
+
     def _retire(self) -> None:
         """Free the runtime after this run."""
-        self._enter = None
+        self._runtime = self._enter = None
 
     def _log(self, level: int, message: bytes) -> None:
         self._log_lines += 1

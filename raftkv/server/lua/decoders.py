@@ -1,0 +1,70 @@
+"""Decodes ordinary JSON and MessagePack for Lua with msgspec, which is several times as fast as Lua.
+
+The decoders in cjson.lua and binary.lua define the results. They get all input that is invalid, long, deeply
+nested, or that msgspec may read differently than Redis.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+
+import msgspec
+
+#: Lua must not run out of memory while lupa builds the tables, and no limit is checked meanwhile. A table of
+#: about 100 bytes takes two bytes of JSON or one of MessagePack, so these sizes need at most 26 MB.
+JSON_BYTES_MAX: Final = 512 << 10
+MSGPACK_BYTES_MAX: Final = 256 << 10
+DEPTH_MAX: Final = 32
+
+#: msgspec drops the sign of this number.
+_NEGATIVE_ZERO: Final = re.compile(rb"-0[\s,\]}]")
+_REFUSALS: Final = (msgspec.DecodeError, ValueError, TypeError, OverflowError, RecursionError)
+
+_decode_json: Final = msgspec.json.Decoder().decode
+_decode_msgpack: Final = msgspec.msgpack.Decoder().decode
+_encode_msgpack: Final = msgspec.msgpack.Encoder().encode
+_skip_msgpack: Final = msgspec.msgpack.Decoder(msgspec.Raw).decode
+
+
+def decode_json(text: bytes, null: object) -> Any:
+    """Return the content of a Lua table, as a list or dict. None if Lua has to decode the text."""
+    if len(text) > JSON_BYTES_MAX or _NEGATIVE_ZERO.search(text):
+        return None
+    try:
+        return _table_of(_decode_json(text), null, DEPTH_MAX)
+    except _REFUSALS:
+        return None
+
+
+def decode_msgpack(data: bytes) -> Any:
+    """Like `decode_json`, for a single value in MessagePack."""
+    if len(data) > MSGPACK_BYTES_MAX:
+        return None
+    try:
+        _skip_msgpack(data)  # decoding allocates an array of the announced length, even if the data ends
+        value = _decode_msgpack(data)
+        # If a map repeats a key, the value that is lost might be one that Redis refuses.
+        return _table_of(value, None, DEPTH_MAX) if _encode_msgpack(value) == data else None
+    except _REFUSALS:
+        return None
+
+
+def _table_of(value: Any, null: object, depth_left: int) -> Any:
+    """Return a list or dict with bytes for strings, and `null` for None. Raises ValueError, TypeError.
+
+    Only the types that are named here may reach Lua. lupa would give a script any other as a Python object.
+    """
+    is_map = type(value) is dict
+    if not depth_left or not (is_map or type(value) is list):
+        raise ValueError
+    items = []
+    for item in value.values() if is_map else value:
+        kind = type(item)
+        if kind is str:
+            items.append(item.encode())
+        elif (kind is int and -(1 << 63) <= item < 1 << 63) or kind is float or kind is bool:
+            items.append(item)
+        else:
+            items.append(null if item is None else _table_of(item, null, depth_left - 1))
+    return dict(zip(map(str.encode, value), items, strict=True)) if is_map else items
