@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import logging
-from typing import Any
+from typing import Any, Final
 
 from raftkv.engine.storage.overlay import LimitExceeded
 from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.server.command_table import READ, CommandSpec, Sliced, keys_of
+from raftkv.server.commands.data.sort import SORTS_IN_SCRIPTS
 from raftkv.server.executor.notifications import add_events
 from raftkv.server.keyspace.errors import ReadsDueKey, StringTooLong, WrongType
 from raftkv.server.keyspace.keyspace import Keyspace, finish
@@ -15,6 +16,22 @@ from raftkv.server.lua.interpreter import ScriptAborted
 from raftkv.server.resp.replies import STRING_TOO_LONG, WRONG_TYPE, CommandError, Error, Reply
 
 log = logging.getLogger(__name__)
+
+#: The commands that leave their collections open in a script. Their handlers reach values only through
+#: `types.collections` and `types.elements`, and refuse a request only before their first change.
+KEEP_OPEN: Final = frozenset(
+    b"""hset hmset hsetnx hdel hincrby hincrbyfloat hget hmget hexists hlen hstrlen
+    sadd srem sismember smismember scard
+    zadd zincrby zrem zremrangebyrank zremrangebyscore zremrangebylex zpopmin zpopmax zscore zmscore zcard
+    zcount zlexcount zrank zrevrank zrange zrevrange zrangebyscore zrevrangebyscore zrangebylex zrevrangebylex
+    lpush rpush lpop rpop lmove rpoplpush ltrim lrem llen lindex
+    xadd xtrim xlen""".split()
+)
+#: Open collections hold what their commands have read and added. They are closed after this much
+#: `Keyspace.work`, which bounds their memory, and the changes that the limit of a write has not seen yet.
+OPEN_WORK_MAX: Final = 1 << 20
+#: Memory of an argument in an open collection, besides its bytes.
+_ARGUMENT_WORK: Final = 64
 
 
 def run_call(keyspace: Keyspace, spec: CommandSpec, args: list[bytes]) -> Reply:
@@ -46,6 +63,39 @@ def run_call(keyspace: Keyspace, spec: CommandSpec, args: list[bytes]) -> Reply:
     finally:
         keyspace.end(savepoint)
     return reply  # type: ignore[no-any-return]  # writes return plain replies
+
+
+def run_in_script(keyspace: Keyspace, spec: CommandSpec, args: list[bytes]) -> Reply:
+    """Like `run_call`, but collections may stay open. The script has to close them, or be undone."""
+    opened = keyspace.opened
+    if spec.name not in KEEP_OPEN or keyspace.events:  # events are derived from the rows of each command
+        # Close them before the command begins. Otherwise its undo would include their changes.
+        if opened.by_key and spec.keys.first and "movablekeys" not in spec.flags:
+            for key in keys_of(spec, args):
+                opened.close(key)
+        elif opened.by_key:
+            opened.close_all()
+        return run_call(keyspace, SORTS_IN_SCRIPTS.get(spec.name, spec), args)
+    if keyspace.work > opened.work_end:
+        opened.close_all()
+        opened.work_end = keyspace.work + OPEN_WORK_MAX
+    if spec.route is READ:
+        keyspace.is_writing = False
+        keyspace.lookups.count += 1
+    else:
+        keyspace.is_writing = True
+        keyspace.work += sum(map(len, args)) + _ARGUMENT_WORK * len(args)
+    # Changes in memory can't be undone one by one. So any failure but a refusal undoes the whole script.
+    opened.is_on = True
+    try:
+        reply: Any = spec.handler(keyspace, args)
+        if type(reply) is Sliced:
+            reply = finish(keyspace, reply.work)
+    except (CommandError, WrongType) as refused:
+        reply = error_of(refused, args)
+    finally:
+        opened.is_on = False
+    return reply  # type: ignore[no-any-return]  # it is no `Awaited`
 
 
 def error_of(failure: Exception, args: list[bytes]) -> Error:

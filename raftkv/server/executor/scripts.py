@@ -19,10 +19,9 @@ from raftkv.server.commands.connection.pubsub import MESSAGE_TOO_LONG
 from raftkv.server.commands.data.functions import find_function
 from raftkv.server.commands.data.keys import read_database
 from raftkv.server.commands.data.scripting import MAY_WRITE, NO_SCRIPT
-from raftkv.server.commands.data.sort import SORTS_IN_SCRIPTS
 from raftkv.server.commands.data.steps import wrong_arity
 from raftkv.server.config.runtime import ServerSettings
-from raftkv.server.executor.calls import error_of, run_call
+from raftkv.server.executor.calls import error_of, run_in_script
 from raftkv.server.keyspace.errors import TooSlow
 from raftkv.server.keyspace.functions import LIBRARY_PREFIX, Library, LuaFunction, decode_library
 from raftkv.server.keyspace.keyspace import Keyspace
@@ -176,7 +175,10 @@ class ScriptRunner:
         savepoint = keyspace.begin()
         keyspace.is_writing = self._may_store
         try:
-            return spec.handler(self, args)  # type: ignore[return-value]  # a plain reply
+            reply = spec.handler(self, args)
+            if keyspace.opened.by_key:
+                keyspace.opened.close_all()
+            return reply  # type: ignore[return-value]  # a plain reply
         except (CommandError, InvalidScript) as refused:
             return refused.reply
         except NeedsEntry:
@@ -189,6 +191,7 @@ class ScriptRunner:
                 self._scripts.timed_out.add(self._name, keyspace.timer_ns())
             return failure.reply if isinstance(failure, ScriptAborted | _Undone) else error_of(failure, args)
         finally:
+            keyspace.opened.by_key.clear()
             keyspace.end(savepoint)
 
     def read(self, spec: CommandSpec, args: list[bytes]) -> Reply:
@@ -288,8 +291,10 @@ class ScriptRunner:
 
     def _call(self, args: list[bytes]) -> Reply:
         counts = self._scripts.counts
+        spec = self._commands.known(args[0])
         try:
-            spec = self._commands.resolve(args)
+            if spec is None or not spec.args_min <= len(args) <= spec.args_max:
+                spec = self._commands.resolve(args)
         except CommandError:
             if args[0] == _CHECK and args[1:]:
                 return self._check(args[1:])
@@ -303,7 +308,7 @@ class ScriptRunner:
             counts.rejected[spec.name] += 1
             return refusal
         if spec.route is READ or spec.route is WRITE:
-            reply = run_call(self._keyspace, SORTS_IN_SCRIPTS.get(spec.name, spec), args)
+            reply = run_in_script(self._keyspace, spec, args)
         else:
             try:
                 reply = self._call_local(spec, args)
@@ -328,6 +333,7 @@ class ScriptRunner:
         if self._is_readonly and (spec.route is WRITE or spec.name in (b"publish", b"spublish")):
             return Error("ERR Write commands are not allowed from read-only scripts.")
         if not self._may_add and spec.adds_data:
+            self._keyspace.opened.close_all()
             if len(self._keyspace.rows.undo) + len(self.publications) > self._earlier_count:
                 raise ScriptAborted(NO_SPACE)
             return NO_SPACE  # much cheaper: an abort replaces the Lua runtime
@@ -352,6 +358,7 @@ class ScriptRunner:
                 seconds, ms = divmod(self._keyspace.clock_ms, 1000)
                 return [b"%d" % seconds, b"%d" % (ms * 1000)]
             case b"select":
+                self._keyspace.opened.close_all()
                 self._keyspace.db = read_database(args[1])
                 return OK
             case b"wait":  # it never blocks, and no replica has the writes of a running script

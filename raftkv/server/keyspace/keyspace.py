@@ -27,6 +27,7 @@ from raftkv.server.keyspace.errors import ReadsDueKey, StringTooLong, TooSlow, W
 from raftkv.server.keyspace.events import Event, Events
 from raftkv.server.keyspace.expiry import Expiries
 from raftkv.server.keyspace.layout import ABSENT, LONG_STRING, STRING, VALUE_OFFSET, Found, KeyCount
+from raftkv.server.keyspace.opened import OpenCollections
 from raftkv.server.keyspace.pages import LazyFreeQueue, chunks_of, head_of, new_id
 from raftkv.server.keyspace.scan import KeyScans
 
@@ -94,7 +95,7 @@ class Keyspace:
         "_counts", "_db", "_elements_first", "_expiries", "_is_outdated", "_lasting_string", "_physical_db",
         "_shards", "_version_offset", "cache", "check_script_time", "clock_ms", "database_map", "db_cache",
         "deadline_ns", "events", "history", "index", "is_writing", "lazy_free", "lookups", "now_ms",
-        "page_view", "random", "rows", "string_bytes_max", "timer_ns", "version", "work",
+        "opened", "page_view", "random", "rows", "string_bytes_max", "timer_ns", "version", "work",
     )  # fmt: skip
 
     def __init__(
@@ -138,6 +139,7 @@ class Keyspace:
         #: During a step of a long read: looks up pages as they were when the read began.
         self.page_view: Callable[[bytes], bytes | None] | None = None
         self.lazy_free = LazyFreeQueue(pending)
+        self.opened = OpenCollections()
         self.history = History(self.version)
         #: None while keyspace notifications are off. `executor.notifications` sets it.
         self.events: Events | None = None
@@ -308,6 +310,7 @@ class Keyspace:
         """Delete a key. Return True if it existed."""
         if (record := self.find(key)) is None:
             return False
+        self.opened.by_key.pop(key, None)
         self._remove(key, record)
         return True
 

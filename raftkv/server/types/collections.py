@@ -6,6 +6,7 @@ A handler opens a collection, reads and changes it, and calls `save` once if Red
     if members.add(b"a"):
         members.save()                  # sets the key's version, or deletes the key if it is empty
 
+`Set.open(keyspace, key)` does the same, but lets a script keep the collection open; see `keyspace.opened`.
 Commands on a single element use `elements` instead, which opens a collection only if it has to.
 """
 
@@ -69,9 +70,9 @@ _Changes = list[tuple[int, tuple[bytes, Any, bool]]]
 
 
 class Collection:
-    """The value of one key, opened for one command."""
+    """The value of one key, opened for one command or script."""
 
-    __slots__ = ("_encoding", "_key", "_keyspace", "tree")
+    __slots__ = ("_encoding", "_is_unwritten", "_key", "_keyspace", "tree")
 
     KIND: ClassVar[int]
     _ORDER: ClassVar[Order] = BY_HASH
@@ -85,6 +86,10 @@ class Collection:
         """
         self._keyspace = keyspace
         self._key = key
+        #: True if it has been saved while a script keeps it open.
+        self._is_unwritten = False
+        if value is None and key in keyspace.opened.by_key:
+            keyspace.opened.close(key)
         record = keyspace.find(key) if value is None else None
         if record is not None and record.kind != self.KIND:
             raise WrongType
@@ -95,6 +100,23 @@ class Collection:
             self.tree = Tree(keyspace, self._ORDER, head.roots[0], TreeRows(keyspace, head))
         else:
             self.tree = Tree(keyspace, self._ORDER, value[1:], None)
+
+    @classmethod
+    def open(cls, keyspace: Keyspace, key: bytes, *, flushes: bool = True) -> Self:
+        """Open a key, or return the collection that the running script has open. Raises like the constructor.
+
+        A caller that has changed it must call `save`. It needs no `flush` if it only counts the elements,
+        accesses them by name, or calls `List.push`.
+        """
+        opened = keyspace.opened
+        collection = opened.by_key.get(key)
+        if type(collection) is not cls:
+            collection = cls(keyspace, key)
+            if opened.is_on and collection.tree.count:
+                opened.by_key[key] = collection
+        elif flushes:
+            collection.flush()
+        return collection
 
     def __len__(self) -> int:
         return self.tree.count
@@ -112,7 +134,19 @@ class Collection:
         self.tree.flush()
 
     def save(self) -> None:
-        """Write all changes. The collection must not be changed afterwards. Raises TooLarge."""
+        """Write all changes, or leave that to `close`. Open it again for more changes. Raises TooLarge."""
+        by_key = self._keyspace.opened.by_key
+        if by_key.get(self._key) is self and self.tree.count:
+            self._is_unwritten = True
+        else:
+            by_key.pop(self._key, None)  # it is empty, or this is a copy that replaces it
+            self._write()
+
+    def close(self) -> None:
+        if self._is_unwritten:
+            self._write()
+
+    def _write(self) -> None:
         tree = self.tree
         keyspace = self._keyspace
         self.flush()
@@ -369,6 +403,8 @@ class SortedSet(NamedElements[float]):
         return score
 
     def patch(self, changes: _Changes) -> list[float | None]:
+        if self._entries is None:  # it has just become large
+            self.flush()
         found = super().patch(changes)
         for (_, (name, score, _)), before in zip(changes, found, strict=True):
             if score != before and score is not None:
@@ -412,6 +448,7 @@ class SortedSet(NamedElements[float]):
         tree.flush()
         while entries is not None and tree.root is not None and entries.count > tree.count:
             entries.remove_some(first, first + entries.count - tree.count)
+        self.flush()
 
     def flush(self) -> None:
         tree = self.tree
@@ -475,10 +512,27 @@ class SortedSet(NamedElements[float]):
 class List(Collection):
     """Items by position. Handlers work on the pages of `tree`."""
 
-    __slots__ = ()
+    __slots__ = ("_pushed", "_pushes_left")
     KIND = layout.LIST
     _ORDER = BY_POSITION
     _EMPTY = bytes((LISTPACK,)) + pack([])
+
+    def __init__(self, keyspace: Keyspace, key: bytes, *, value: bytes | None = None) -> None:
+        Collection.__init__(self, keyspace, key, value=value)
+        #: The items of `push` that are not in the tree yet, and their end of the list.
+        self._pushed: list[bytes] = []
+        self._pushes_left = False
+
+    def __len__(self) -> int:
+        return self.tree.count + len(self._pushed)
+
+    def push(self, items: Sequence[bytes], is_left: bool) -> int:
+        """Like `push_all`, but the items reach the tree in `flush`. Return the new length."""
+        if not self._pushed or is_left != self._pushes_left:
+            self.flush()
+            self._pushes_left = is_left
+        self._pushed += items
+        return self.tree.count + len(self._pushed)
 
     def push_all(self, items: Sequence[bytes], *, is_left: bool = False) -> None:
         """Push items, one after the other."""
@@ -533,13 +587,15 @@ class List(Collection):
             copy.push_all(items)
         return copy
 
-    def save(self) -> None:
+    def flush(self) -> None:
+        if self._pushed:
+            self.push_all(self._pushed, is_left=self._pushes_left)
+            self._pushed = []
         size_bytes = self.size_bytes()
         if size_bytes > _LISTPACK_LIST_BYTES_MAX:
             self._encoding = QUICKLIST
         elif 2 * size_bytes <= _LISTPACK_LIST_BYTES_MAX:
             self._encoding = LISTPACK
-        Collection.save(self)
 
 
 def copy_pages(keyspace: Keyspace, source: Record, new_key: bytes, *, to_db: int) -> None:

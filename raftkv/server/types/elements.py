@@ -34,10 +34,20 @@ _NEW: Final = bytes((LISTPACK,))
 
 def find_collection(kind: type[Collection], keyspace: Keyspace, key: bytes) -> Record | None:
     """Return a key's record, or None if it is missing. Raises WrongType, ReadsDueKey."""
+    if key in keyspace.opened.by_key:
+        keyspace.opened.close(key)
     record = keyspace.find(key)
     if record is not None and record.kind != kind.KIND:
         raise WrongType
     return record
+
+
+def _should_open(keyspace: Keyspace, key: bytes) -> bool:
+    """True if a script comes back to a key. For a single change, opening takes a third longer."""
+    if key in keyspace.opened.by_key:
+        return True
+    record = keyspace.db_cache.get(key)
+    return record is not None and record.version == keyspace.version
 
 
 def small_page(kind: type[Collection], keyspace: Keyspace, key: bytes) -> btree.Page | None:
@@ -51,6 +61,8 @@ def small_page(kind: type[Collection], keyspace: Keyspace, key: bytes) -> btree.
 
 def get_element(kind: type[NamedElements[Any]], keyspace: Keyspace, key: bytes, name: bytes) -> Any:
     """Return the value of a field or member, or None if it does not exist."""
+    if key in keyspace.opened.by_key:
+        return kind.open(keyspace, key, flushes=False).get(name)
     if (record := find_collection(kind, keyspace, key)) is None:
         return None
     if record.value[0] & LARGE:
@@ -62,6 +74,13 @@ def set_element(
     kind: type[NamedElements[Any]], keyspace: Keyspace, key: bytes, name: bytes, value: Any
 ) -> Any:
     """Set the value of a field or member. Return its old value, or None if it is new."""
+    if keyspace.opened.is_on and _should_open(keyspace, key):
+        table = kind.open(keyspace, key, flushes=False)
+        before = table.get(name)
+        if before != value or kind is Hash:
+            table.replace(name, before, value)
+            table.save()
+        return before
     record = find_collection(kind, keyspace, key)
     is_hash = kind is Hash
     # Only a short element can leave the encoding as it is. Parsing a word as a number takes 5 microseconds.
@@ -113,6 +132,11 @@ def _set_all(table: NamedElements[Any], names: Sequence[bytes], values: Sequence
 
 def push_items(is_left: bool, keyspace: Keyspace, key: bytes, items: Sequence[bytes]) -> int:
     """Push items, and return the new length of the list."""
+    if keyspace.opened.is_on and _should_open(keyspace, key):
+        opened = List.open(keyspace, key, flushes=False)
+        length = opened.push(items, is_left)
+        opened.save()
+        return length
     record = find_collection(List, keyspace, key)
     if len(items) == 1 and (record is None or record.value[0] < LARGE):
         page = [] if record is None else unpack(record.value[1:])

@@ -194,7 +194,7 @@ class Stream(List):
             tree.flush()
         return self._rows.head.size_bytes + sum([len(tree.row) for tree in trees if tree.root is None])
 
-    def save(self) -> None:
+    def _write(self) -> None:
         head = self._rows.head
         for position, tree in self._trees.items():
             tree.flush()

@@ -59,7 +59,7 @@ NOT_SYMMETRIC: Final = Error(f"ERR value is out of range, value must between {-I
 
 def on_count(kind: type[Collection], keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis HLEN, LLEN, SCARD, ZCARD"""
-    return len(kind(keyspace, args[1]))
+    return len(kind.open(keyspace, args[1], flushes=False))
 
 
 def on_get(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Reply:
@@ -75,7 +75,7 @@ def on_exists(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[byt
 
 def on_get_many(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     """redis HMGET, SMISMEMBER, ZMSCORE"""
-    table = kind(keyspace, args[1])
+    table = kind.open(keyspace, args[1], flushes=False)
     pages = ([int(value is not None) if kind is Set else value] for value in map(table.get, args[2:]))
     if table.tree.root is None and len(args) <= _NAMES_AT_ONCE_MAX:
         return list(chain.from_iterable(pages))
@@ -84,13 +84,15 @@ def on_get_many(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[b
 
 def on_remove(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis HDEL, SREM, ZREM"""
-    table = kind(keyspace, args[1])
-    before = len(table)
-    names = args[2:]
-    table.put_all(names, [None] * len(names))
-    if len(table) < before:
+    table = kind.open(keyspace, args[1], flushes=False)
+    before = table.tree.count
+    if len(args) == 3:
+        table.remove(args[2])
+    else:
+        table.put_all(args[2:], [None] * (len(args) - 2))
+    if removed_count := before - table.tree.count:
         table.save()
-    return before - len(table)
+    return removed_count
 
 
 def on_scan(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Steps:
@@ -169,7 +171,7 @@ def on_hset(keyspace: Keyspace, args: list[bytes]) -> Reply:
         return int(set_element(Hash, keyspace, args[1], args[2], args[3]) is None)
     if len(args) % 2:
         return wrong_arity(args)
-    fields = Hash(keyspace, args[1])
+    fields = Hash.open(keyspace, args[1], flushes=False)
     found = fields.put_all(args[2::2], args[3::2])
     fields.save()
     return found.count(None)

@@ -48,13 +48,16 @@ def on_push(is_left: bool, keyspace: Keyspace, args: list[bytes], *, creates: bo
 
 def on_pop(is_left: bool, keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis LPOP, RPOP"""
+    if len(args) == 2 and keyspace.opened.is_on:
+        items = List.open(keyspace, args[1])
+        return _pop(keyspace, items, 1, is_left)[0] if items else None
     if len(args) == 2:
         item: Reply = pop_each(is_left, keyspace, args[1:])[0]
         return item
     if len(args) > 3:
         return wrong_arity(args)
     count = integer_of(args[2], NOT_POSITIVE, least=0)
-    items = List(keyspace, args[1])
+    items = List.open(keyspace, args[1])
     return _pop(keyspace, items, count, is_left) if items else NULL_ARRAY
 
 
@@ -79,10 +82,10 @@ def _pop(keyspace: Keyspace, items: List, count: int, is_left: bool) -> list[byt
 def on_lmove(keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis LMOVE, RPOPLPUSH"""
     from_left, to_left = [is_first_of(word, b"left", b"right") for word in args[3:]] or (_RIGHT, _LEFT)
-    source = List(keyspace, args[1])
+    source = List.open(keyspace, args[1])
     if not source:
         return None
-    target = source if args[2] == args[1] else List(keyspace, args[2])
+    target = source if args[2] == args[1] else List.open(keyspace, args[2])
     moved = source.pop(1, is_left=from_left)
     target.push_all(moved, is_left=to_left)
     target.save()
@@ -98,7 +101,7 @@ def _find_index(items: List, text: bytes) -> tuple[list[bytes], int] | None:
 
 
 def on_lindex(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    items = List(keyspace, args[1])
+    items = List.open(keyspace, args[1])
     if not items or (found := _find_index(items, args[2])) is None:
         return None
     page, position = found
@@ -130,7 +133,7 @@ def on_lrange(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
 def on_ltrim(keyspace: Keyspace, args: list[bytes]) -> Reply:
     first = integer_of(args[2])
     last = integer_of(args[3])
-    items = List(keyspace, args[1])
+    items = List.open(keyspace, args[1])
     first, end = ranks_of(first, last, len(items))
     if first == end:
         keyspace.delete(args[1])
@@ -159,7 +162,7 @@ def on_lrem(keyspace: Keyspace, args: list[bytes]) -> Reply:
     count = integer_of(args[2])
     if count == INT64_MIN:
         return NOT_SYMMETRIC
-    items = List(keyspace, args[1])
+    items = List.open(keyspace, args[1])
     before = unseen_count = len(items)
     wanted_count = abs(count) or before
     while unseen_count and wanted_count:

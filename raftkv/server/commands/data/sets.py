@@ -49,7 +49,7 @@ from raftkv.server.types.elements import find_collection, set_element, set_eleme
 def on_sadd(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if len(args) == 3:
         return int(set_element(Set, keyspace, args[1], args[2], True) is None)
-    members = Set(keyspace, args[1])
+    members = Set.open(keyspace, args[1], flushes=False)
     if added_count := members.put_all(args[2:], [True] * (len(args) - 2)).count(None):
         members.save()
     return added_count

@@ -120,7 +120,7 @@ def on_zadd(keyspace: Keyspace, args: list[bytes], *, increments: bool = False) 
         if increments and len(names) > 1:
             return Error("ERR INCR option supports a single increment-element pair")
     scores = list(map(read_score, args[first::2]))
-    members = SortedSet(keyspace, args[1])
+    members = SortedSet.open(keyspace, args[1], flushes=False)
     added_count = 0
     changed_count = 0
     result = None
@@ -172,7 +172,7 @@ def on_zrank(keyspace: Keyspace, args: list[bytes], *, backwards: bool = False) 
     with_score = len(args) == 4
     if with_score and args[3].lower() != b"withscore":
         return SYNTAX_ERROR
-    members = SortedSet(keyspace, args[1])
+    members = SortedSet.open(keyspace, args[1])
     if (score := members.get(args[2])) is None:
         return NULL_ARRAY if with_score else None
     rank = members.rank_of(score, args[2])
@@ -288,7 +288,7 @@ def _select(
     if by is by_member and with_scores:
         raise CommandError(Error("ERR syntax error, WITHSCORES not supported in combination with BYLEX"))
     ranks = by(high, low) if backwards and by is not by_rank else by(low, high)
-    members = SortedSet(keyspace, key)
+    members = SortedSet.open(keyspace, key)
     first, end = ranks(members)
     if by is not by_rank:
         left_count = max(0, end - first - offset) if offset >= 0 else 0
@@ -329,14 +329,14 @@ def on_zrangestore(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 def on_count_range(by: _By, keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis ZCOUNT, ZLEXCOUNT"""
-    first, end = by(args[2], args[3])(SortedSet(keyspace, args[1]))
+    first, end = by(args[2], args[3])(SortedSet.open(keyspace, args[1]))
     return end - first
 
 
 def on_remove_range(by: _By, keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis ZREMRANGEBYRANK, ZREMRANGEBYSCORE, ZREMRANGEBYLEX"""
     ranks = by(args[2], args[3])
-    members = SortedSet(keyspace, args[1])
+    members = SortedSet.open(keyspace, args[1])
     first, end = ranks(members)
     if end - first == len(members):
         keyspace.delete(args[1])
@@ -350,7 +350,7 @@ def on_zpop(keyspace: Keyspace, args: list[bytes], *, backwards: bool = False) -
     if len(args) > 3:
         return SYNTAX_ERROR
     count = integer_of(args[2], NOT_POSITIVE, least=0) if len(args) == 3 else 1
-    items = _pop(keyspace, SortedSet(keyspace, args[1]), count, backwards)
+    items = _pop(keyspace, SortedSet.open(keyspace, args[1]), count, backwards)
     return Pairs(items) if len(args) == 3 else items
 
 

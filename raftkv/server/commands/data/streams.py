@@ -215,7 +215,7 @@ def _trim(stream: Stream, options: _AddOptions) -> Stream:
 
 def on_xadd(keyspace: Keyspace, args: list[bytes]) -> Reply:
     options = _read_xadd(args)
-    stream = Stream(keyspace, args[1])
+    stream = Stream.open(keyspace, args[1])
     if not (stream.exists or options.creates):
         return None
     entry_id = _next_id(stream, options, keyspace.now_ms)
@@ -263,7 +263,7 @@ def on_many_xadds(keyspace: Keyspace, *columns: Sequence[bytes]) -> list[Reply] 
 
 def on_xtrim(keyspace: Keyspace, args: list[bytes]) -> Reply:
     options = _read_options(args, adds=False)
-    stream = Stream(keyspace, args[1])
+    stream = Stream.open(keyspace, args[1])
     count = len(stream)
     stream = _trim(stream, options)
     if len(stream) < count:

@@ -1,0 +1,46 @@
+"""Keeps collections open between the calls of one script, so that each is decoded and written only once.
+
+    redis.call("HSET", "h", "a", 1)     opens h, and changes it in memory
+    redis.call("HSET", "h", "b", 2)     changes it in memory
+    redis.call("DUMP", "h")             h is closed first, which writes its rows
+
+`executor.calls.run_in_script` decides when they are closed.
+
+Invariants:
+* Collections are open only while a script runs, and only in the selected database.
+* An open collection is not empty. Its key's row exists, with the right type and expiry. Only the value and
+  the pages may be outdated: a collection is written at once when it is created, emptied or replaced.
+"""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+
+class Closable(Protocol):
+    """A `types.collections.Collection`."""
+
+    def close(self) -> None:
+        """Write the changes that have been saved while it was open. Raises TooLarge, TooSlow."""
+
+
+class OpenCollections:
+    """The collections that the running script has open."""
+
+    __slots__ = ("by_key", "is_on", "work_end")
+
+    def __init__(self) -> None:
+        self.by_key: dict[bytes, Closable] = {}
+        #: True while a command runs that may leave collections open.
+        self.is_on = False
+        #: All are closed when `Keyspace.work` exceeds this.
+        self.work_end = 0
+
+    def close(self, key: bytes) -> None:
+        """Bring a key's rows up to date, if its collection is open."""
+        if (collection := self.by_key.pop(key, None)) is not None:
+            collection.close()
+
+    def close_all(self) -> None:
+        for key in list(self.by_key):
+            self.close(key)

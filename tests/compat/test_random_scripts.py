@@ -1,0 +1,60 @@
+"""Compares scripts that keep collections open, or decode long input, with those of a redis-server 7.2.
+
+`SEEDS=20 pytest ...` makes it a long test.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from random import Random
+
+import pytest
+
+from raftkv.server.resp.replies import RESP2, encode
+from tests.support.executor import Replica, check_rows
+from tests.support.programs import running_redis
+from tests.support.wire import Wire, replies_in
+from tests.unit.server.commands.data.random_commands import use_tiny_pages
+from tests.unit.server.executor.random_scripts import RandomScripts, comparable, request_of
+from tests.unit.server.lua.test_decoders import DESCRIBE, documents
+
+pytestmark = pytest.mark.needs_tool("redis-server")
+
+SEEDS_COUNT = int(os.environ.get("SEEDS", "2"))
+
+
+@pytest.fixture(scope="module")
+def redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wire]:
+    with running_redis(tmp_path_factory.mktemp("redis")) as port, Wire(port) as wire:
+        if b"redis_version:7.0" in wire.call("INFO", "server"):
+            pytest.skip("Redis 7.0 formats scores differently")
+        yield wire
+
+
+@pytest.mark.parametrize("seed", range(SEEDS_COUNT))
+@pytest.mark.parametrize("size", [4, 150, 600])
+def test_random_scripts_get_the_replies_of_redis(
+    redis: Wire, monkeypatch: pytest.MonkeyPatch, size: int, seed: int
+) -> None:
+    if size == 150:
+        use_tiny_pages(monkeypatch)
+    random = Random(f"{seed} {size}")
+    scripts = RandomScripts(random, size)
+    replica = Replica()
+    redis.call("FLUSHALL")
+    for turn in range(1, 41):
+        calls = scripts.reads() if turn % 10 == 0 else scripts.draw(60)
+        calls = [call for call in calls if call[0] != b"OBJECT"]
+        request = request_of(calls, "error('boom')" if turn % 7 == 0 else "")
+        (ours,) = replies_in(encode(replica.write(*request, time_ms=1000), RESP2))
+        (theirs,) = replies_in(redis.raw_reply(request))
+        assert comparable(calls, ours) == comparable(calls, theirs)
+    check_rows(replica)
+
+
+def test_documents_are_decoded_as_in_redis(redis: Wire) -> None:
+    replica = Replica()
+    for argv in documents(2000 * SEEDS_COUNT):
+        request = [b"EVAL", DESCRIBE, b"0", *argv]
+        assert encode(replica.write(*request), RESP2) == redis.raw_reply(request), argv
