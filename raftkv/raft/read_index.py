@@ -172,6 +172,9 @@ def _answer(state: RaftState, asker: int, context: int, index: int) -> None:
         return
     leader_commit = 0
     if state.leader is not None and index > 0 and asker in state.leader.progresses:
-        leader_commit = min(state.leader.progresses[asker].match_index, state.log.commit_index)
+        progress = state.leader.progresses[asker]
+        leader_commit = min(progress.match_index, state.log.commit_index)
+        if leader_commit < index:
+            progress.awaited_commit = max(progress.awaited_commit, index)
     reply = ReadIndexReply(state.current_term, state.node_id, asker, context, index, leader_commit)
     state.outbox.messages.append(reply)

@@ -102,17 +102,17 @@ def on_leader_tick(state: RaftState) -> None:
         read_index.begin_round(state)
         send_heartbeats(state)
         return
-    announce_commit(state, leader.progresses)
+    for progress in leader.progresses.values():
+        _maybe_send_commit(state, leader, progress)
 
 
 def announce_commit(state: RaftState, to: Iterable[int]) -> None:
-    """Leader: send the commit index to those of the given nodes that have the entries but don't know it."""
+    """Leader: send these nodes the commit index, each as soon as it has acknowledged the entries."""
     leader = state.leading()
-    commit_index = state.log.commit_index
     for node_id in to:
-        progress = leader.progresses.get(node_id)
-        if progress is not None and progress.sent_commit < min(progress.match_index, commit_index):
-            _send_heartbeat(state, leader, progress)
+        if (progress := leader.progresses.get(node_id)) is not None:
+            progress.awaited_commit = max(progress.awaited_commit, state.log.commit_index)
+            _maybe_send_commit(state, leader, progress)
 
 
 def on_append_entries_reply(state: RaftState, msg: AppendEntriesReply) -> None:
@@ -133,6 +133,8 @@ def on_append_entries_reply(state: RaftState, msg: AppendEntriesReply) -> None:
             maybe_leave_snapshot(state, progress)
             maybe_commit(state)
             maybe_send_timeout_now(state)
+            if state.leader is leader and progress.sent_commit < progress.awaited_commit:
+                _maybe_send_commit(state, leader, progress)
     elif _is_fresh_rejection(progress, msg.match_index):
         progress.become_probe(max(progress.match_index + 1, _next_after_rejection(state, msg)))
     if progress.wants_append(state.log.last_index):
@@ -185,6 +187,12 @@ def _send_append(state: RaftState, leader: LeaderState, progress: Progress) -> N
     )
     progress.sent(last_index, sum([len(entry.payload) for entry in entries]), state.now_ns)
     progress.sent_commit = max(progress.sent_commit, min(log.commit_index, last_index))
+
+
+def _maybe_send_commit(state: RaftState, leader: LeaderState, progress: Progress) -> None:
+    """Send a heartbeat if the follower has entries of which it does not know that they are committed."""
+    if progress.sent_commit < min(progress.match_index, state.log.commit_index):
+        _send_heartbeat(state, leader, progress)
 
 
 def _send_heartbeat(state: RaftState, leader: LeaderState, progress: Progress) -> None:

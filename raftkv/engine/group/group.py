@@ -71,6 +71,7 @@ class Group:
         "_ticked_ns",
         "_transition",
         "_transition_listeners",
+        "_turn_listeners",
         "applier",
         "callbacks",
         "clock",
@@ -132,6 +133,7 @@ class Group:
         )
         self._members_listeners: list[Callable[[], None]] = []
         self._transition_listeners: list[Callable[[], None]] = []
+        self._turn_listeners: list[Callable[[], None]] = []
         self.transitions = Transitions(core, settings.config)
         self._send_snapshot = send_snapshot
         self._install_snapshot = install_snapshot
@@ -186,6 +188,10 @@ class Group:
     def add_transition_listener(self, listener: Callable[[], None]) -> None:
         """Call `listener` whenever the role, the term or the leader has changed."""
         self._transition_listeners.append(listener)
+
+    def add_turn_listener(self, listener: Callable[[], None]) -> None:
+        """Call `listener` at the end of each turn, except for those that only run reads."""
+        self._turn_listeners.append(listener)
 
     # -- requests from the application -------------------------------------------------------
 
@@ -490,6 +496,8 @@ class Group:
             self._note_transition(transition)
         if self.core.membership is not self._members[0]:
             self._note_members()
+        for listener in self._turn_listeners:
+            listener()
 
     def _advance(self) -> None:
         """Propose queued commands and carry out every Ready."""

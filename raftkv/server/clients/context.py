@@ -121,6 +121,7 @@ class ServerContext:
         self._client_ports = client_ports
         self.pause = Pause()
         self.awaited = AwaitedReplies(clock, lambda: group.core.match_indexes)
+        group.add_turn_listener(self.awaited.check_replicas)
         self.tracked = TrackedKeys(
             executor.listeners, partial(send_invalidation, pubsub.push_buffers), callbacks.take_sole_writer
         )

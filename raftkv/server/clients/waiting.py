@@ -68,8 +68,8 @@ class _Waiting:
 class AwaitedReplies:
     """The clients that wait for the reply of WAIT or a similar command.
 
-    Thousands of clients may wait for replicas. A tick checks a client only once enough replicas have stored
-    its last write.
+    Thousands of clients may wait for replicas. A client is checked only once enough replicas have stored its
+    last write.
     """
 
     def __init__(self, clock: Clock, match_indexes: Callable[[], list[int]]) -> None:
@@ -81,7 +81,7 @@ class AwaitedReplies:
         self._polled: set[int] = set()
         #: By number of replicas: the log index that each client needs them to reach.
         self._needs: defaultdict[int, dict[int, int]] = defaultdict(dict)
-        #: `match_indexes` at the last tick, highest first.
+        #: `match_indexes` at the last check, highest first.
         self._reached: list[int] = []
         #: A heap of (deadline, client). It also has deadlines of waits that have ended.
         self._deadlines: list[tuple[int, int]] = []
@@ -127,19 +127,27 @@ class AwaitedReplies:
         if not self._waiting:
             self._reached = sorted(self._match_indexes(), reverse=True)
             return
-        for client_id in [*self._polled, *self._reached_now()]:
-            waiting = self._waiting.get(client_id)
-            reply = None if waiting is None else waiting.awaited.poll and waiting.awaited.poll()
-            if waiting is not None and reply is not None:
-                self.remove(client_id)
-                waiting.answer(reply)
+        self._poll([*self._polled, *self._reached_now()])
         while self._deadlines and self._deadlines[0][0] <= now_ns:
             _, client_id = heappop(self._deadlines)
             if client_id in self._waiting and self._waiting[client_id].deadline_ns <= now_ns:
                 self.unblock(client_id)
 
+    def check_replicas(self) -> None:
+        """Answer the clients whose last write has reached enough replicas."""
+        if self._needs:
+            self._poll(self._reached_now())
+
+    def _poll(self, client_ids: list[int]) -> None:
+        for client_id in client_ids:
+            waiting = self._waiting.get(client_id)
+            reply = None if waiting is None else waiting.awaited.poll and waiting.awaited.poll()
+            if waiting is not None and reply is not None:
+                self.remove(client_id)
+                waiting.answer(reply)
+
     def _reached_now(self) -> list[int]:
-        """Return the clients whose replicas have reached the required index since the last tick."""
+        """Return the clients whose replicas have reached the required index since the last check."""
         before = self._reached
         reached = sorted(self._match_indexes(), reverse=True)
         self._reached = reached
@@ -149,7 +157,7 @@ class AwaitedReplies:
             client_id
             for count, index in enumerate(reached, 1)
             if index != before[count - 1]
-            for client_id, needed_index in self._needs[count].items()
+            for client_id, needed_index in self._needs.get(count, {}).items()
             if needed_index <= index
         ]
 
