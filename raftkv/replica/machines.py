@@ -55,8 +55,6 @@ from raftkv.replica.table import CallContext, count_row
 
 log = logging.getLogger(__name__)
 
-#: Entries of tables that one log entry removes at most.
-_EXPIRED_COUNT_MAX: Final = 1000
 
 _CHUNKS_FIRST: Final = b"\x22"
 _CHUNKS_END: Final = b"\x23"
@@ -180,10 +178,10 @@ class RowMachine(LibraryMachine):
         """True if an entry of a Table has expired by this log time, and is not removed yet."""
         return any(self._newest.due(time_ms))
 
-    def remove_due(self) -> None:
-        """Remove expired entries of Tables, oldest first, as many as fit into the log entry."""
+    def remove_due(self, count_max: int) -> None:
+        """Remove up to `count_max` expired entries of Tables, oldest first, until the log entry is full."""
         pending = self._overlay.pending
-        for expiry_key in islice(self._newest.due(self._time_ms), _EXPIRED_COUNT_MAX):
+        for expiry_key in islice(self._newest.due(self._time_ms), count_max):
             row_key = expiry_key[EXPIRY_PREFIX_BYTES:]
             table_row = field_row_of(row_key)
             self._put(
@@ -393,7 +391,7 @@ class ByteMachine(LibraryMachine):
         """Return False, because nothing expires."""
         return False
 
-    def remove_due(self) -> None:
+    def remove_due(self, _count_max: int) -> None:
         """Nothing expires."""
 
     def end_entry(self, _entry_id: EntryId, **_: bool) -> tuple[EntryChanges, int]:

@@ -7,6 +7,7 @@ from random import Random
 from typing import Any
 
 from raftkv.engine.group.batch import Answer, Payload, SubBatch, decode_payload, encode_payload
+from raftkv.engine.group.removal import DUE_COUNT_MAX
 from raftkv.engine.storage.row_store import AppliedState, RowStore
 from raftkv.raft.types import EntryId
 from raftkv.server.check.btree import TreeCheck
@@ -60,6 +61,8 @@ class Replica:
         #: The entries that it has made and not applied, and the last one that it has made, encoded.
         self.proposed: list[tuple[EntryId, Payload]] = []
         self.last_entry = b""
+        #: Number of due keys that an entry without commands removes.
+        self.due_count = DUE_COUNT_MAX
 
     def next_id(self) -> EntryId:
         """Return the id of the next entry."""
@@ -71,7 +74,7 @@ class Replica:
         executor, entry_id, answer = self.executor, self.next_id(), Answer(None)
         executor.begin_entry(entry_id.index, time_ms, may_add=True)
         if not commands:
-            executor.remove_due()
+            executor.remove_due(self.due_count)
         while len(answer.replies) < len(commands):
             executor.execute(SubBatch(db, list(commands[len(answer.replies) :])), answer)
         payload = Payload(time_ms, len(commands), executor.end_entry(entry_id)[0])

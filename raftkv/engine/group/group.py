@@ -618,7 +618,7 @@ class Group:
         if is_under_way or self.applier.is_stalled or not self.proposals.may_make_entry():
             return
         if self.machine.has_due(self.log_clock.now_ms()):
-            self._expiry = self.proposals.make_entry(remove_due=True)
+            self._expiry = self.proposals.remove_due()
 
     def maybe_reset_clock(self) -> EntryId | None:
         """As the leader, propose an entry that sets the log time back to the majority's time. Return its id.

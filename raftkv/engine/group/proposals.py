@@ -46,6 +46,7 @@ from raftkv.engine.group.batching import Batcher
 from raftkv.engine.group.clock import Clock, DeadlineClock, LogClock
 from raftkv.engine.group.forwarding import BatchResult, ForwardInbox, ForwardOutbox
 from raftkv.engine.group.pending import PendingBatch, PendingEntries, Proposal, WriteQueue, WriteSink
+from raftkv.engine.group.removal import DUE_COUNT_MAX, RemovalBudget
 from raftkv.engine.group.state_machine import GroupCallbacks, StateMachine
 from raftkv.engine.storage.space import DiskPressure
 from raftkv.raft.core import RaftCore
@@ -99,6 +100,7 @@ class Proposals:
         "_queue",
         "_queue_bytes_max",
         "_recovered_term",
+        "_removal",
         "_send",
         "_settings",
         "_suspect_until_ns",
@@ -148,6 +150,7 @@ class Proposals:
         #: Total memory of their requests. Answered batches count until the next batch begins.
         self._memory_bytes = 0
         self._batcher = Batcher()
+        self._removal = RemovalBudget()
         self._paused_until_ns = 0
         self._pending = PendingEntries()
         self._outbox = ForwardOutbox(config.node_id, incarnation)
@@ -282,6 +285,9 @@ class Proposals:
             if self._turn_ns >= FULL_ENTRY_NS:  # messages and reads come first
                 self._wake()
                 return
+            if self._removal.comes_first:
+                self.remove_due()
+                continue
             now_ns = self._clock.now_ns()
             if batcher.in_flight_count >= _ENTRIES_IN_FLIGHT_MAX:
                 return
@@ -303,11 +309,16 @@ class Proposals:
         self._batcher.on_applied(core.last_applied)
         return not self._batcher.is_backed_up
 
-    def make_entry(self, *, run_queued: bool = False, remove_due: bool = False) -> EntryId:
+    def remove_due(self) -> EntryId:
+        """Propose an entry that removes expired data, and return its id. Ask `may_make_entry` first."""
+        do_writes_wait = self.disk_pressure or self._deadline_clock.now_ns < self._paused_until_ns
+        return self.make_entry(due_count=DUE_COUNT_MAX if do_writes_wait else self._removal.due_count)
+
+    def make_entry(self, *, run_queued: bool = False, due_count: int = 0) -> EntryId:
         """Make an entry, propose it, and return its id. Ask `may_make_entry` first.
 
         With `run_queued`, it runs the oldest commands until it is full, which may be inside a batch.
-        With `remove_due`, it removes expired data. With neither, it only carries the log time.
+        With `due_count`, it removes up to so many expired items. With neither, it only carries the log time.
         """
         core = self._core
         machine = self._machine
@@ -318,8 +329,8 @@ class Proposals:
 
         # Run the commands on the newest state. Only the answers for other nodes go into the log.
         machine.begin_entry(entry_id.index, time_ms, may_add=not self.disk_pressure)
-        if remove_due:
-            machine.remove_due()
+        if due_count:
+            machine.remove_due(due_count)
         own: list[tuple[PendingBatch, Answer]] = []
         forwarded: list[Answer] = []
         commands_count = 0
@@ -339,6 +350,10 @@ class Proposals:
         if run_queued and not own:  # an empty batch, to measure the entry
             own.append((PendingBatch(self._deadline_ns()), Answer(None)))
         changes, size_bytes = machine.end_entry(entry_id, has_backlog=queue.has_any)
+        if due_count:
+            self._removal.on_removed(len(changes.puts), has_more=machine.has_due(time_ms))
+        else:
+            self._removal.on_written(len(changes.puts))
 
         # Propose the changes, and hold back the replies until `apply` gets the entry.
         payload = Payload(time_ms, commands_count, changes, forwarded)

@@ -58,9 +58,6 @@ from raftkv.server.stats import CallCounts
 
 log = logging.getLogger(__name__)
 
-#: Maximum number of expired keys, and of pages of deleted collections, that one entry removes.
-EXPIRED_COUNT_MAX: Final = 1000
-
 #: The row of a submitted transaction. Its handler is never called: see `Runner._run_transaction`.
 _EXEC: Final = CommandSpec(
     name=EXEC, arity=3, flags=frozenset({"write"}), keys=KeySpec(2, 2, 1), handler=lambda *_: None
@@ -189,19 +186,20 @@ class Executor:
         keyspace = self._open_newest()
         return keyspace.lazy_free.has_any() or bool(keyspace.due_keys(time_ms, 1))
 
-    def remove_due(self) -> None:
+    def remove_due(self, count_max: int) -> None:
+        """Remove up to `count_max` expired keys, and about as many pages of deleted collections."""
         keyspace = self._open_newest()
         keyspace.is_writing = True
         keyspace.deadline_ns = NO_DEADLINE
         if keyspace.events:
             keyspace.events.existed.clear()
-        for db, keys in keyspace.due_keys(keyspace.now_ms, EXPIRED_COUNT_MAX).items():
+        for db, keys in keyspace.due_keys(keyspace.now_ms, count_max).items():
             keyspace.db = db
             for key in keys:
                 keyspace.find(key)
                 if keyspace.rows.size_bytes >= FULL_ENTRY_BYTES:
                     return
-        keyspace.lazy_free.clear(EXPIRED_COUNT_MAX)
+        keyspace.lazy_free.clear(count_max)
 
     def end_entry(self, entry_id: EntryId, *, has_backlog: bool = False) -> tuple[Changes, int]:
         if not has_backlog:

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 
 from raftkv.engine.group.batch import Answer, Payload, SubBatch
 from raftkv.engine.group.clock import Clock
+from raftkv.engine.group.removal import DUE_COUNT_MAX
 from raftkv.raft.types import EntryId
 from raftkv.replica import CommandFailed, State, Stopped, Table, at, command
 from raftkv.replica.errors import NotDone
@@ -46,7 +47,7 @@ class Leader:
         if commands:
             self.machine.execute(SubBatch(0, list(commands)), answer)
         else:
-            self.machine.remove_due()
+            self.machine.remove_due(DUE_COUNT_MAX)
         return Payload(self.time_ms, len(commands), self.machine.end_entry(entry_id)[0]), answer
 
     def store(self, payload: Payload) -> None:

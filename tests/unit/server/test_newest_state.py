@@ -19,12 +19,13 @@ from raftkv.engine.group.batching import HELD_BYTES_MAX, Batcher
 from raftkv.engine.group.forwarding import ForwardOutbox
 from raftkv.engine.group.pending import PendingEntries, WriteQueue
 from raftkv.engine.group.proposals import Proposals
+from raftkv.engine.group.removal import DUE_COUNT_MAX
 from raftkv.engine.storage import overlay
 from raftkv.engine.storage.overlay import Layer, Overlay, WriteBatch
 from raftkv.engine.storage.splices import WrongBase
 from raftkv.raft.core import RaftCore
 from raftkv.raft.types import LEADER, ProposalDropped
-from raftkv.server.executor.executor import EXPIRED_COUNT_MAX, Executor
+from raftkv.server.executor.executor import Executor
 from raftkv.server.executor.transactions import Transaction
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.cache import RecordCache
@@ -618,7 +619,7 @@ def test_mass_expiry_with_notifications_keeps_nothing_of_earlier_entries() -> No
     node.ask("CONFIG SET notify-keyspace-events Ex", *[f"SET {number} 1 PX 10" for number in range(2500)])
     node.cluster.run(1000)
     assert node.ask("DBSIZE") == [0]
-    assert len(node.executor._newest.events.existed) <= EXPIRED_COUNT_MAX
+    assert len(node.executor._newest.events.existed) <= DUE_COUNT_MAX
 
 
 def test_a_sort_without_store_never_has_an_unknown_outcome() -> None:

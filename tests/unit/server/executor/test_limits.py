@@ -14,8 +14,9 @@ from typing import Any
 import pytest
 
 from raftkv.engine.group.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS, Answer, SubBatch, decode_payload
+from raftkv.engine.group.removal import DUE_COUNT_MAX
 from raftkv.server.command_table import Sliced
-from raftkv.server.executor.executor import EXPIRED_COUNT_MAX, Executor
+from raftkv.server.executor.executor import Executor
 from raftkv.server.executor.runner import TOO_LARGE, TOO_SLOW
 from raftkv.server.executor.transactions import decode_transaction
 from raftkv.server.keyspace.watch import Watch
@@ -323,9 +324,7 @@ def test_pipelined_sets_let_their_entry_end_when_they_replace_long_values() -> N
 
 def test_an_entry_removes_a_limited_number_of_due_keys() -> None:
     replica = Replica()
-    replica.apply(
-        *[[b"SET", name, b"", b"PXAT", b"1"] for name in names(2 * EXPIRED_COUNT_MAX + 1)], time_ms=0
-    )
+    replica.apply(*[[b"SET", name, b"", b"PXAT", b"1"] for name in names(2 * DUE_COUNT_MAX + 1)], time_ms=0)
     replica.advance(1)
     assert clear_all(replica) == 3
     assert replica.all_rows() == []

@@ -12,7 +12,6 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.server.command_table import Sliced
 from raftkv.server.commands.admin.cluster import on_countkeysinslot, on_getkeysinslot
-from raftkv.server.executor import executor
 from raftkv.server.keyspace import expiry as expiries
 from raftkv.server.keyspace.cache import Record, RecordCache, cost_bytes
 from raftkv.server.keyspace.errors import ReadsDueKey
@@ -411,13 +410,11 @@ def test_due_keys_does_not_look_again_where_it_found_nothing() -> None:
     assert keyspace.due_keys(95, 10) == {0: [b"l"]}
 
 
-def test_due_keys_of_one_time_are_not_looked_for_where_they_were_removed(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_due_keys_of_one_time_are_not_looked_for_where_they_were_removed() -> None:
     """A million keys can be due at once. Each scan would walk over the rows that were removed before."""
-    monkeypatch.setattr(executor, "EXPIRED_COUNT_MAX", 3)
     store = ScanRecorder()
     replica = Replica(store)
+    replica.due_count = 3
     for number in range(9):
         replica.write(b"SET", b"k%d" % number, b"v", b"PXAT", b"70", db=number % 2)
     replica.apply(time_ms=70)

@@ -1,0 +1,51 @@
+"""Decides how much expired data the leader removes in one entry.
+
+Reads treat expired data as missing, so its removal is not urgent, and must not delay clients. Each tick
+removes one short slice, which takes about a quarter of the time, as the active expiry of Redis does.
+
+Clients can write faster than that. So while a slice leaves due data behind, each row that a command writes
+obliges the leader to remove one. Slices grow with that debt, and commands wait while it is large. The number
+of rows therefore can't keep growing while some of them are due, whatever the rate of writes.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+#: Number of items, such as keys, that an entry removes without a debt (2 ms), and at most.
+DUE_COUNT_MIN: Final = 128
+DUE_COUNT_MAX: Final = 1000
+#: An item has its own row, and one in the index of expiry times.
+_ROWS_PER_ITEM: Final = 2
+
+
+class RemovalBudget:
+    """The rows that one leader has yet to remove in return for those that commands have written."""
+
+    __slots__ = ("_is_behind", "_owed_count")
+
+    def __init__(self) -> None:
+        #: True if the last removal has left due data behind.
+        self._is_behind = False
+        #: Invariant: 0 unless `_is_behind`.
+        self._owed_count = 0
+
+    @property
+    def due_count(self) -> int:
+        """The number of items that the next entry should remove."""
+        return min(DUE_COUNT_MIN + self._owed_count // _ROWS_PER_ITEM, DUE_COUNT_MAX)
+
+    @property
+    def comes_first(self) -> bool:
+        """True if no command may run before more is removed."""
+        return self._owed_count >= DUE_COUNT_MAX * _ROWS_PER_ITEM
+
+    def on_written(self, rows_count: int) -> None:
+        """Record an entry whose commands have changed this many rows."""
+        if self._is_behind:
+            self._owed_count += rows_count
+
+    def on_removed(self, rows_count: int, *, has_more: bool) -> None:
+        """Record an entry that has removed this many rows. `has_more` is True if data is still due."""
+        self._is_behind = has_more
+        self._owed_count = max(0, self._owed_count - rows_count) if has_more else 0

@@ -1,0 +1,44 @@
+"""Removing expired data yields to clients, and keeps up with them."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.engine.group.removal import RemovalBudget
+from tests.support.driven.cluster import Node, single_node
+
+_FILL = b"for n = 1, ARGV[2] do redis.call('set', ARGV[1] .. n, '', 'px', ARGV[3]) end"
+
+
+def fill(node: Node, prefix: int, count: int, expiry_ms: int) -> None:
+    assert node.ask([b"EVAL", _FILL, b"0", b"%d:" % prefix, b"%d" % count, b"%d" % expiry_ms]) == [None]
+
+
+def test_a_tick_removes_only_a_slice_of_the_due_keys() -> None:
+    """An entry of 1000 keys kept all clients waiting for 20 ms, and the next one followed at once."""
+    node = single_node()
+    fill(node, 0, 1000, 5)
+    node.cluster.run(20)
+    assert node.executor.expired_count == 256
+    node.cluster.run(60)
+    assert node.ask("DBSIZE") == [0]
+
+
+def most_keys_under_steady_writes() -> int:
+    """Write 1500 keys per tick that expire at once. Return the largest number of stored keys."""
+    node = single_node()
+    counts = []
+    for prefix in range(8):
+        fill(node, prefix, 1500, 1)
+        node.cluster.run(10)
+        counts += node.ask("DBSIZE")
+    return int(max(counts))
+
+
+def test_removal_keeps_up_with_any_rate_of_writes() -> None:
+    assert most_keys_under_steady_writes() <= 3000
+
+
+def test_a_budget_that_ignores_the_writes_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(RemovalBudget, "on_written", lambda *_: None)
+    assert most_keys_under_steady_writes() > 10_000
