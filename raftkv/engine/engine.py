@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from random import Random
+from typing import Final
 
 from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.config.settings import EngineConfig
@@ -16,6 +17,7 @@ from raftkv.engine.group.compaction import Compactor
 from raftkv.engine.group.flushes import Flushes
 from raftkv.engine.group.group import Group
 from raftkv.engine.group.state_machine import GroupCallbacks, StateMachine
+from raftkv.engine.group.ticker import NOW_NS
 from raftkv.engine.health.clock_drift import ClockDriftDetector, Reference
 from raftkv.engine.health.clock_skew import ClockSkewDetector
 from raftkv.engine.health.disk_space import DiskSpaceMonitor
@@ -36,9 +38,12 @@ from raftkv.engine.transport.transport import Transport
 from raftkv.engine.version import FIRST_CLUSTER_VERSION, encode_cluster_version
 from raftkv.raft.core import RaftCore
 from raftkv.raft.membership import decode_membership
-from raftkv.raft.types import COMMAND, AppendEntries, EntryId, Message, RequestVote
+from raftkv.raft.types import COMMAND, AppendEntries, EntryId, Heartbeat, HeartbeatReply, Message, RequestVote
 
 _Work = Callable[[], None]
+
+#: The messages of an idle cluster. They do not end a rest.
+_HEARTBEATS: Final = frozenset({Heartbeat, HeartbeatReply})
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -104,6 +109,7 @@ class Engine:
             is_receiving=lambda: config.node_id in snapshots.progress(),
             is_group_short=lambda: bool(self.group.proposals.disk_pressure),
             request_flush=flushes.begin,
+            clock=clock,
             loop=loop,
         )
         self.group: Group = Group(
@@ -143,12 +149,18 @@ class Engine:
 
     def on_messages(self, _sender: int, messages: list[Message]) -> None:
         """Handle a peer's messages. Raises ProtocolError, HistoryDiverged, StorageFailure."""
-        if RequestVote in map(type, messages):
+        ticker = self.group.ticker
+        kinds = set(map(type, messages))
+        if not kinds <= _HEARTBEATS:
+            ticker.on_input()
+        if RequestVote in kinds:
             self.health.check_clock()
         if self.disks.space.is_full:
             messages = [message for message in messages if self._has_room_for(message)]
         if messages:
             self.lost_state.on_messages(messages)
+        if ticker.is_resting and Heartbeat in kinds:
+            ticker.tick()  # the process is awake anyway, so this saves the wake-up by the timer
 
     def _has_room_for(self, message: Message) -> bool:
         """False if a message must be treated as lost, because this node's log can't take its entries."""
@@ -160,13 +172,19 @@ class Engine:
         return not (self.disks.space.is_exhausted and any(entry.kind is COMMAND for entry in message.entries))
 
     def on_tick(self) -> None:
-        """Run the timers of all components. Call it every 10 ms. Raises ClockBroken, StorageFailure."""
+        """Run the timers of all components. The `Ticker` calls it. Raises ClockBroken, StorageFailure."""
         self.health.on_tick()
         self.group.on_tick()
         self.skew.on_tick()
         self.lost_state.on_tick()
         self.snapshots.on_tick()
         self.compactor.on_tick()
+
+    def tick_due_ns(self) -> int:
+        """Return when a component next needs a tick."""
+        if self.snapshots.is_active:
+            return NOW_NS
+        return min(self.health.tick_due_ns, self.group.tick_due_ns())
 
     # -- changes of the cluster, which only the leader can make ------------------------------
 

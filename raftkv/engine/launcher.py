@@ -4,7 +4,7 @@ launcher = Launcher(config, secrets, stack, on_failure=...)    opens the directo
 await launcher.enter_cluster(on_waiting=...)                   listens; bootstraps or joins the cluster
 resources = launcher.resources(settings)                       checks that log and state fit together
 engine = Engine(settings, resources, machine, ...)             recovers the group
-launcher.start(engine, on_tick=engine.on_tick)                 connects to the peers, and ticks
+launcher.start(engine, on_tick=..., tick_due_ns=...)           connects to the peers, and ticks
 await launcher.hand_over(engine.group)                         before the stack is closed
 """
 
@@ -16,6 +16,7 @@ import os
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Final, TypeVar
@@ -27,6 +28,7 @@ from raftkv.engine.credentials import Secrets
 from raftkv.engine.engine import Engine, Resources
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.group import Group
+from raftkv.engine.group.ticker import TICK_NS, Ticker
 from raftkv.engine.health.clock_drift import REFERENCES, Reference
 from raftkv.engine.membership.bootstrap import answers_of_formed, bootstrap_cluster, open_identity
 from raftkv.engine.membership.join import join_cluster
@@ -50,8 +52,8 @@ from raftkv.raft.types import ProtocolError
 
 log = logging.getLogger(__name__)
 
-#: Seconds between two ticks.
-TICK_SECONDS: Final = 0.01
+#: Seconds between two regular ticks.
+TICK_SECONDS: Final = TICK_NS / 1e9
 #: Nanoseconds between two marks in the log of how far it was synced.
 _MARK_NS: Final = 100_000_000
 #: Maximum seconds to wait for a new leader when a leader stops.
@@ -98,9 +100,9 @@ class GuardedLoop:
         """Run a callback in the next turn of the event loop."""
         self._loop.call_soon(self.run, callback)
 
-    def call_later(self, seconds: float, callback: Callable[[], None]) -> None:
-        """Run a callback after this many seconds. It can't be cancelled."""
-        self._loop.call_later(seconds, self.run, callback)
+    def call_later(self, seconds: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
+        """Run a callback after this many seconds."""
+        return self._loop.call_later(seconds, self.run, callback)
 
     def call_soon_threadsafe(self, callback: Callable[[], None]) -> None:
         """Like `call_soon`, for other threads."""
@@ -193,6 +195,7 @@ class Launcher:
             closing(self._environment.open_state(data_dir.state_path, is_new, config))
         )
         self._marked_ns = 0
+        self._tick_timer: asyncio.TimerHandle | None = None
 
     @property
     def _identity(self) -> Identity:
@@ -313,13 +316,15 @@ class Launcher:
         engine: Engine,
         *,
         on_tick: Callable[[], None],
+        tick_due_ns: Callable[[], int],
         on_pubsub: Callable[[int, bytes], None] = lambda _sender, _body: None,
     ) -> None:
-        """Connect to the peers, and call `on_tick` now and every `TICK_SECONDS`.
+        """Connect to the peers, and call `on_tick` now and whenever the group's `Ticker` decides.
 
-        `on_tick` must call `engine.on_tick`. `on_pubsub` gets the sender's id and the body of each frame on
-        the channel PUBSUB.
+        `on_tick` must call `engine.on_tick`, and `tick_due_ns` must include `engine.tick_due_ns`. `on_pubsub`
+        gets the sender's id and the body of each frame on the channel PUBSUB.
         """
+        ticker = engine.group.ticker
         core = engine.group.core
         admission = engine.admission
         own = self.config.member
@@ -334,13 +339,19 @@ class Launcher:
         callbacks = Callbacks(
             check_peer=admission.check_peer,
             on_messages=self._received(engine.on_messages),
-            on_snapshot=self._received(engine.snapshots.on_frame),
-            on_pubsub=self._received(on_pubsub),
+            on_snapshot=self._received(_as_input(ticker, engine.snapshots.on_frame)),
+            on_pubsub=self._received(_as_input(ticker, on_pubsub)),
             on_peer_address=admission.on_peer_address,
             on_refused=admission.on_refused,
         )
         self._transport.start(admission.cluster_id, (own.peer_host, own.peer_port), callbacks)
-        self.loop.run(self._tick, on_tick)
+        ticker.start(
+            partial(self._tick, on_tick),
+            next_due_ns=tick_due_ns,
+            set_timer=partial(self._set_tick_timer, ticker),
+            run=self.loop.run,
+        )
+        ticker.tick()
 
     def _tick(self, on_tick: Callable[[], None]) -> None:
         now_ns = self._environment.clock.now_ns()
@@ -348,7 +359,11 @@ class Launcher:
             self._marked_ns = now_ns
             self._log_store.mark_synced()
         on_tick()
-        self.loop.call_later(TICK_SECONDS, lambda: self._tick(on_tick))
+
+    def _set_tick_timer(self, ticker: Ticker, wait_ns: int) -> None:
+        if self._tick_timer is not None:
+            self._tick_timer.cancel()
+        self._tick_timer = self.loop.call_later(wait_ns / 1e9, ticker.tick)
 
     def _received(self, handle: Callable[[int, _Content], None]) -> Callable[[int, int, _Content], None]:
         """Return a function that checks the group's id, then calls `handle` with the sender and the content.
@@ -377,6 +392,16 @@ class Launcher:
             log.info("stopping, transferring leadership to node %s", successor)
             await _until(lambda: not group.is_leader, _HANDOVER_SECONDS)
         await _until(lambda: not group.has_pending, _DRAIN_SECONDS)
+
+
+def _as_input(ticker: Ticker, handle: Callable[[int, bytes], None]) -> Callable[[int, bytes], None]:
+    """Return a function that ends a rest, then passes a peer's frame to `handle`."""
+
+    def on_frame(sender: int, body: bytes) -> None:
+        ticker.on_input()
+        handle(sender, body)
+
+    return on_frame
 
 
 async def _until(is_done: Callable[[], bool], seconds: float) -> None:

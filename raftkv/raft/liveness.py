@@ -22,7 +22,7 @@ from typing import Final
 from raftkv.raft.progress import Progress
 from raftkv.raft.quorum import joint_value
 from raftkv.raft.state import LeaderState, RaftState
-from raftkv.raft.types import Busy
+from raftkv.raft.types import NOBODY, Busy
 
 #: A longer time between two ticks means that the process was busy or stopped.
 _LATE_TICK_NS: Final = 100_000_000
@@ -33,6 +33,30 @@ _COUNTED_NS: Final = 50_000_000
 def stalled_ns_of(tick_gap_ns: int) -> int:
     """Return the `stalled_ns` of `RaftCore.tick`, given the time since the previous tick."""
     return tick_gap_ns - _COUNTED_NS if tick_gap_ns > _LATE_TICK_NS else 0
+
+
+def tick_due_ns(state: RaftState) -> int:
+    """Return the time before which a tick has nothing to do. It has passed unless the group is quiet.
+
+    Ticks are regular again `_LATE_TICK_NS` before a timeout can expire. So they notice a stall that could be
+    taken for silence of the peers, and an election begins exactly when its random timer expires.
+    """
+    log = state.log
+    leader = state.leader
+    if state.leader_id == NOBODY or log.commit_index < log.last_index or awaits_busy_peer(state):
+        return 0
+    silence_ns_max = state.election_timeout_ns - _LATE_TICK_NS
+    if leader is None:
+        # Only until the next heartbeat is overdue, because the watchdog notices long work by a missing tick.
+        return state.leader_message_ns + min(3 * state.heartbeat_interval_ns // 2, silence_ns_max)
+    if leader.transfer or state.membership.staged or state.node_id not in state.membership.voters:
+        return 0
+    heard = {state.node_id: state.now_ns}
+    for node_id, progress in leader.progresses.items():
+        if progress.leaves_at_index or progress.sent_commit < min(progress.match_index, log.commit_index):
+            return 0
+        heard[node_id] = silent_since_ns(leader, progress)
+    return min(leader.heartbeat_due_ns, joint_value(heard, state.halves) + silence_ns_max)
 
 
 def on_busy_leader(state: RaftState, msg: Busy) -> None:

@@ -20,6 +20,7 @@ from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.credentials import Secrets
 from raftkv.engine.engine import Engine, Resources
 from raftkv.engine.group.proposals import NoSpace
+from raftkv.engine.group.ticker import Interval
 from raftkv.engine.launcher import Environment, Launcher
 from raftkv.engine.status import Failed, Operation, Succeeded, Waiting, suffrage_of
 from raftkv.engine.storage.directory import Identity, read_identity
@@ -164,7 +165,6 @@ class ClusterMember(ABC):
         #: The queues of `events`, and the newest events of each kind.
         self._listeners: dict[int, deque[object]] = {}
         self._last_events: tuple[object, ...] = ()
-        self._ticks_count = 0
 
     @abstractmethod
     def _make_machine(self, resources: Resources) -> RowMachine | ByteMachine: ...
@@ -242,12 +242,13 @@ class ClusterMember(ABC):
             machine = self._make_machine(resources)
             self._engine = Engine(settings, resources, machine, lambda _group: machine)
             resources.links.accept_callers(lambda: RpcServer(self._config.command_bytes_max, self._serve))
+            self._second = Interval(resources.clock, 1)
             self._is_started = True
             if len(self._config.members) == 1 < len(self.members) and not self._is_told_to_join:
                 log.warning(
                     "give this replica join=, or it bootstraps a new cluster if its directory is lost"
                 )
-            launcher.start(self._engine, on_tick=self._on_tick)
+            launcher.start(self._engine, on_tick=self._on_tick, tick_due_ns=self._tick_due_ns)
             self._is_listening.set()
         except Exception as error:  # noqa: BLE001 - the callers get it as the cause of Stopped
             self._fail(error)
@@ -279,19 +280,25 @@ class ClusterMember(ABC):
         return error
 
     def _check(self) -> None:
-        """Raise an exception unless the replica runs, in this process and on this event loop."""
+        """Raise an exception unless the replica runs, in this process and on this event loop. End a rest."""
         if self._end is not None:
             raise self._stopped()
         if os.getpid() != self._pid:
             raise Stopped("a replica can't be used after a fork; use a Client in the child")
         if asyncio.get_running_loop() is not self._loop:
             raise RuntimeError("the replica runs on another event loop; use Blocking, or a Client")
+        if self._is_started:
+            self._engine.group.ticker.on_input()
+            if self._end is not None:  # by that tick
+                raise self._stopped()
+
+    def _tick_due_ns(self) -> int:
+        return self._engine.tick_due_ns()
 
     def _on_tick(self) -> None:
         engine = self._engine
         engine.on_tick()
-        self._ticks_count += 1
-        if self._ticks_count % 100 == 0:
+        if self._second.maybe_advance():
             engine.admission.on_tick()
         if self._listeners:
             self._publish_events()
@@ -431,6 +438,7 @@ class ClusterMember(ABC):
             if not core.is_serving:
                 continue
             task = asyncio.ensure_future(work(term := core.current_term))
+            task.add_done_callback(lambda _task: self._engine.group.ticker.on_input())
             try:
                 await self._until(lambda: task.done() or not core.is_serving or core.current_term != term)  # noqa: B023 - awaited here
             finally:
@@ -537,6 +545,7 @@ class ClusterMember(ABC):
 
         def is_decided() -> bool:
             nonlocal outcome
+            self._engine.group.ticker.on_input()  # an operation needs regular ticks
             outcome = operation()
             return isinstance(outcome, Succeeded | Failed)
 

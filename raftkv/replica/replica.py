@@ -11,6 +11,7 @@ from typing import Any, Concatenate, Final, Self
 import msgspec
 
 from raftkv.engine.engine import Resources
+from raftkv.engine.group.ticker import NEVER_NS
 from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.engine.transport.network import Network
 from raftkv.raft.types import NOBODY
@@ -22,9 +23,9 @@ from raftkv.replica.rpc import APPLY, READ, WaitForRoom
 from raftkv.replica.settings import arguments_in
 from raftkv.replica.state import Command, P, R, S
 
-#: Ticks between two calls of a watched function: while the state changes, and if it only uses `State.now`.
-_TICKS_PER_POLL: Final = 5
-_TICKS_PER_TIMED_POLL: Final = 100
+#: Time between two calls of a watched function: while the state changes, and if it only uses `State.now`.
+_POLL_NS: Final = 50_000_000
+_TIMED_POLL_NS: Final = 1_000_000_000
 
 
 @dataclass(slots=True)
@@ -37,10 +38,16 @@ class _Watched:
     failure: Exception | None = None
     #: Rises with each call whose outcome is new.
     version: int = 0
-    #: The applied index and the tick of the last call.
+    #: The applied index and the time of the last call.
     index: int = -1
-    tick: int = 0
+    called_ns: int = 0
     uses_now: bool = False
+
+    def due_ns(self, applied_index: int) -> int:
+        """Return when the function has to be called again."""
+        if self.index != applied_index:
+            return self.called_ns + _POLL_NS
+        return self.called_ns + _TIMED_POLL_NS if self.uses_now else NEVER_NS
 
 
 class Replica(ClusterMember, Commands[S]):
@@ -181,17 +188,20 @@ class Replica(ClusterMember, Commands[S]):
                 del self._watched[key]
 
     def _on_tick(self) -> None:
-        if self._watched and self._ticks_count % _TICKS_PER_POLL == 0:
-            index = self._engine.group.core.last_applied
-            timed = self._ticks_count - _TICKS_PER_TIMED_POLL
-            for watched in self._watched.values():
-                if watched.index != index or (watched.uses_now and watched.tick <= timed):
-                    self._refresh(watched)
+        group = self._engine.group
+        now_ns = group.clock.now_ns()
+        for watched in self._watched.values():
+            if watched.due_ns(group.core.last_applied) <= now_ns:
+                self._refresh(watched)
         super()._on_tick()
+
+    def _tick_due_ns(self) -> int:
+        index = self._engine.group.core.last_applied
+        return min([super()._tick_due_ns(), *(each.due_ns(index) for each in self._watched.values())])
 
     def _refresh(self, watched: _Watched) -> None:
         watched.index = self._engine.group.core.last_applied
-        watched.tick = self._ticks_count
+        watched.called_ns = self._engine.group.clock.now_ns()
         try:
             value, watched.uses_now = self._read_local(watched.function)
             if watched.version and watched.failure is None and value == watched.value:

@@ -12,6 +12,7 @@ import signal
 import socket
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, closing
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -38,8 +39,9 @@ from raftkv.server.systemd import Notifier
 
 log = logging.getLogger(__name__)
 
-#: Nanoseconds between two checks whether the watchdog needs other secrets or peers.
+#: Nanoseconds between two checks whether the watchdog needs other secrets or peers; the same while idle.
 _SETUP_NS: Final = 100_000_000
+_IDLE_SETUP_NS: Final = 1_000_000_000
 
 _CLIENT_PORT_KEYS: Final = (
     *("port", "standalone_port", "sentinel_port"),
@@ -128,10 +130,17 @@ class RunningNode:
         server = Server(
             settings, resources, backups=backups, request_stop=self._stop.set, secrets=self.secrets
         )
-        server.engine.group.add_transition_listener(lambda: self._show_progress(server))
+        group = server.engine.group
+        group.add_transition_listener(lambda: self._show_progress(server, server.clock.now_ns()))
+        group.ticker.add_listener(partial(self._show_progress, server))
         settings.watchers.append(lambda _config: self._update_watchdog(server))
         server.executor.scripts.engine.on_begin = self._watchdog.on_script
-        launcher.start(server.engine, on_tick=lambda: self._on_tick(server), on_pubsub=server.pubsub.on_frame)
+        launcher.start(
+            server.engine,
+            on_tick=lambda: self._on_tick(server),
+            tick_due_ns=server.tick_due_ns,
+            on_pubsub=server.pubsub.on_frame,
+        )
         stack.callback(self._watchdog.close)  # closing the node may take longer than its limit
         stack.push_async_callback(server.clients.close)
         for port, bound in sockets.items():
@@ -142,7 +151,7 @@ class RunningNode:
         await self._stop.wait()
         self._notifier.stopping()
         server.is_stopping = True
-        await launcher.hand_over(server.engine.group)
+        await launcher.hand_over(group)
         self.server = self.reports = None
 
     async def _listen(self, server: Server, port: int, bound: socket.socket) -> None:
@@ -177,17 +186,17 @@ class RunningNode:
 
     def _on_tick(self, server: Server) -> None:
         now_ns = server.clock.now_ns()
-        if now_ns - self._setup_ns >= _SETUP_NS:
+        interval_ns = _IDLE_SETUP_NS if server.engine.group.ticker.rested_ns else _SETUP_NS
+        if now_ns - self._setup_ns >= interval_ns:
             self._setup_ns = now_ns
             self._update_watchdog(server)
-        self._show_progress(server)
+        self._show_progress(server, now_ns)
         if server.observer.on_tick():
             server.on_second()
             if self.reports is not None:
                 self.reports.on_second()
             self._notifier.ready(server.summary)
         server.on_tick()
-        server.observer.await_tick()
 
     def _update_watchdog(self, server: Server) -> None:
         secrets = self.secrets
@@ -196,9 +205,9 @@ class RunningNode:
             WatchdogSetup(server.settings.config, secrets.for_peers, secrets.loads_count, targets)
         )
 
-    def _show_progress(self, server: Server) -> None:
+    def _show_progress(self, server: Server, due_ns: int) -> None:
         core = server.engine.group.core
-        self._watchdog.on_tick(server.clock.now_ns(), core.current_term, core.leader_id)
+        self._watchdog.on_tick(due_ns, core.current_term, core.leader_id)
 
 
 def _die(error: BaseException) -> None:

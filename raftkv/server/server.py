@@ -16,10 +16,10 @@ from raftkv import __version__
 from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.engine import Engine, Resources
 from raftkv.engine.group.clock import Clock
+from raftkv.engine.group.ticker import NOW_NS
 from raftkv.engine.health.busy import StarvationDetector
 from raftkv.engine.health.corruption_check import CorruptionCheck
 from raftkv.engine.health.quorum_loss import QuorumLossDetector
-from raftkv.engine.launcher import TICK_SECONDS
 from raftkv.engine.membership.upgrade import raise_cluster_version
 from raftkv.engine.snapshots.backups import Backups
 from raftkv.engine.status import NO_PORTS, MemberStatus, NodeStatus, suffrage_of
@@ -87,11 +87,12 @@ class Server:
         executor = self.executor = Executor(
             resources.disks.kv_store, table, settings, random=random, timer_ns=clock.now_ns, hooks=hooks
         )
-        observer = self.observer = Observer(clock, resources.loop, config, tick_ns=int(TICK_SECONDS * 1e9))
+        observer = self.observer = Observer(clock, resources.loop, config)
         observer.attach(table, executor.commands)
         make_callbacks = partial(ServerCallbacks, settings, executor, observer.monitors)
         engine = self.engine = Engine(settings, resources, executor, make_callbacks, observer.timed)
         group = self._group = engine.group
+        group.ticker.add_listener(observer.await_tick)
         assert isinstance(group.callbacks, ServerCallbacks), "the group has other callbacks"
         self.callbacks = group.callbacks
         #: By the port that each one serves.
@@ -149,7 +150,7 @@ class Server:
     # -- ticks ------------------------------------------------------------------------------
 
     def on_tick(self) -> None:
-        """Run what is due. Called every `TICK_SECONDS`."""
+        """Run what is due. The group's `Ticker` calls it."""
         self._was_current = self.has_caught_up
         self.engine.on_tick()
         self._starvation.on_tick()
@@ -159,6 +160,12 @@ class Server:
         for sentinel in self.sentinels.values():
             sentinel.on_tick()
         self.clients.on_tick()
+
+    def tick_due_ns(self) -> int:
+        """Return when a component next needs a tick."""
+        if self.pubsub.needs_ticks:
+            return NOW_NS
+        return min(self.engine.tick_due_ns(), self.corruption_check.tick_due_ns, self.clients.tick_due_ns)
 
     def on_second(self) -> None:
         """Do what is done once a second, before the tick."""

@@ -21,18 +21,15 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable
-from typing import Final
 
 from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.group.clock import Clock
+from raftkv.engine.group.ticker import Interval
 from raftkv.engine.storage.log.protocols import AnyGroupLog
 from raftkv.engine.storage.space import Disks
 from raftkv.engine.storage.threads import Loop
 
 log = logging.getLogger(__name__)
-
-#: Ticks between two checks of which entries followers need (one second), and of the log's size (ten seconds).
-_TICKS_PER_LOOK: Final = 100
-_TICKS_PER_SIZE: Final = 1000
 
 
 class Compactor:
@@ -48,6 +45,7 @@ class Compactor:
         is_receiving: Callable[[], bool],
         is_group_short: Callable[[], bool],
         request_flush: Callable[[], object],
+        clock: Clock,
         loop: Loop,
     ) -> None:
         """Drop the entries that earlier runs of this node left in the log, except for a tail."""
@@ -63,7 +61,9 @@ class Compactor:
         self._reclaimer = loop.start_worker("reclaim")
         self._state_compactor = loop.start_worker("compact")
         self._was_short = self._is_compacting = False
-        self._ticks_count = self._warned_bytes = 0
+        self._second = Interval(clock, 1)
+        self._ten_seconds = Interval(clock, 10)
+        self._warned_bytes = 0
         #: The last entry that arrived during disk pressure, and the last one that a compaction has covered.
         self._pressure_index = self._compacted_index = 0
         # The sizes of single entries aren't known without reading them, so assume that all are equal.
@@ -89,16 +89,15 @@ class Compactor:
 
     def on_tick(self) -> None:
         """Once a second, drop entries that followers no longer need, or that exceed the limit."""
-        self._ticks_count += 1
         is_short = self._disks.space.is_short
         if is_short is not self._was_short:
             self._was_short = is_short
             self._disks.kv_store.allow_compactions(not is_short)
             self._request_flush()
-        if self._ticks_count % _TICKS_PER_SIZE == 0:
-            self._maybe_warn()
-        if self._ticks_count % _TICKS_PER_LOOK:
+        if not self._second.maybe_advance():
             return
+        if self._ten_seconds.maybe_advance():
+            self._maybe_warn()
         self._maybe_give_up_tail()
         index = min(self._unneeded_index, self._disks.kv_store.durable_index)
         # Not in small steps while a follower catches up, because freeing the space takes work.

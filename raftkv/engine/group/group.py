@@ -18,6 +18,7 @@ from raftkv.engine.group.clock import Clock, DeadlineClock, LogClock
 from raftkv.engine.group.proposals import Proposals
 from raftkv.engine.group.reads import Read, Reads
 from raftkv.engine.group.state_machine import GroupCallbacks, StateMachine
+from raftkv.engine.group.ticker import NOW_NS, REST_NS_MAX, Ticker
 from raftkv.engine.group.transitions import Transitions
 from raftkv.engine.storage.threads import Loop
 from raftkv.engine.transport.transport import Transport
@@ -82,6 +83,7 @@ class Group:
         "machine",
         "proposals",
         "reads",
+        "ticker",
         "transitions",
     )  # fmt: skip
 
@@ -116,6 +118,7 @@ class Group:
         self.core = core
         self.machine = machine
         self.clock = clock
+        self.ticker = Ticker(clock)
         self.log_clock = LogClock(
             clock,
             machine.applied.log_time_ms,
@@ -217,7 +220,8 @@ class Group:
 
     def has_lease(self, now_ns: int) -> bool:
         """True if reads may be answered here at `now_ns`, which was sampled after they were received."""
-        return not self.applier.is_stalled and self.core.lease_is_valid(now_ns)
+        # A resting node has not checked its clock lately.
+        return not (self.applier.is_stalled or self.ticker.is_resting) and self.core.lease_is_valid(now_ns)
 
     def now_ms(self) -> int:
         """Return the time that the leader would give an entry now, in milliseconds of the Unix epoch."""
@@ -360,7 +364,8 @@ class Group:
             return
         now_ns = self.clock.now_ns()
         self.transitions.on_heard(messages[0].sender, now_ns)
-        self.wake()
+        if not self.ticker.is_resting:
+            self.wake()
         for message in messages:
             if type(message) is AppendEntriesReply or type(message) is HeartbeatReply:
                 self.log_clock.on_follower_clock(message.sender, message.clock_us, now_ns)
@@ -370,6 +375,8 @@ class Group:
             elif type(message) is Heartbeat and message.time_ms and message.term >= self.core.current_term:
                 self.log_clock.on_leader_time(message.time_ms)
             self.core.step(message, now_ns)
+        if self.ticker.is_resting and self.core.has_ready():  # most replies to heartbeats need no turn
+            self.wake()
 
     def on_synced(self, ticket: int) -> None:
         """Handle the end of an fsync that began after `ticket` was requested."""
@@ -378,7 +385,7 @@ class Group:
             self.wake()
 
     def on_tick(self) -> None:
-        """Run timers and check deadlines. Called about every ten milliseconds."""
+        """Run timers and check deadlines. See `Ticker` for when it is called."""
         if self._is_stopped:
             return
         self._advance_clocks()
@@ -400,6 +407,24 @@ class Group:
         self._is_expiry_wanted = True
         self.wake()
 
+    def tick_due_ns(self) -> int:
+        """Return when the next tick is needed. The leader does not rest shortly before data expires."""
+        if not self._is_idle():
+            return NOW_NS
+        if self.core.is_serving and self.machine.has_due(self.log_clock.now_ms() + REST_NS_MAX // 1_000_000):
+            return NOW_NS
+        return self.core.tick_due_ns
+
+    def _is_idle(self) -> bool:
+        """True if this node has applied its whole log, and no request is pending."""
+        return (
+            self.is_current
+            and self.core.last_applied == self.core.last_index
+            and self.proposals.is_empty
+            and self.reads.is_empty
+            and not (self.applier.is_stalled or self.callbacks.long_reads)
+        )
+
     def _is_idle_follower(self) -> bool:
         """True if this follower's term and leader are unchanged, and nothing is pending."""
         core = self.core
@@ -417,7 +442,7 @@ class Group:
         core = self.core
         now_ns = self.clock.now_ns()
         elapsed_ns = max(0, now_ns - self._ticked_ns)
-        stalled_ns = stalled_ns_of(elapsed_ns)
+        stalled_ns = stalled_ns_of(elapsed_ns - self.ticker.rested_ns)
         self._ticked_ns = now_ns
         core.tick(now_ns, stalled_ns=stalled_ns)
         is_delayed = core.awaits_busy_peer
@@ -498,6 +523,8 @@ class Group:
             self._note_members()
         for listener in self._turn_listeners:
             listener()
+        if self.ticker.is_resting:
+            self.ticker.tick_by(self.core.tick_due_ns if self._is_idle() else NOW_NS)
 
     def _advance(self) -> None:
         """Propose queued commands and carry out every Ready."""

@@ -102,9 +102,10 @@ class StarvationDetector:
         now_ns = group.clock.now_ns()
         used_ns = self._processor_ns()
         gap_ns = now_ns - self._ticked_ns
-        was_starved = stalled_ns_of(gap_ns) and used_ns - self._used_ns < gap_ns // 10
+        awake_ns = gap_ns - group.ticker.rested_ns
+        was_starved = stalled_ns_of(awake_ns) and used_ns - self._used_ns < awake_ns // 10
         if was_starved and group.is_leader:
-            self._starved_ns += min(gap_ns, _GAP_NS_MAX)
+            self._starved_ns += min(awake_ns, _GAP_NS_MAX)
         else:
             self._starved_ns = max(0, self._starved_ns - gap_ns)
         self._ticked_ns = now_ns

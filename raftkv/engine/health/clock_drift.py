@@ -27,11 +27,12 @@ _COARSE_NS: Final = 15_000_000
 _JUMP_NS: Final = 20_000_000
 #: Period over which the clocks' rates are compared.
 _WINDOW_NS: Final = 2_000_000_000
-#: A check that took longer was interrupted and is ignored.
+#: A check that took longer was interrupted. It is repeated at once, because the last one may be a rest ago.
 _CHECK_NS_MAX: Final = 2_000_000
+_ATTEMPTS_MAX: Final = 3
 #: A larger step back stops the node, because timers and deadlines would stand still for as long.
 _BACK_NS_MAX: Final = 1_000_000_000
-#: Number of checks without a fault after which a clock is trusted again: ten seconds.
+#: Number of checks without a fault after which a clock is trusted again: ten seconds of regular ticks.
 _GOOD_CHECKS_COUNT: Final = 1000
 
 Reference = Callable[[], int]
@@ -75,6 +76,9 @@ class ClockDriftDetector:
         self._clock = clock
         self._drift_percent = drift_percent
         self._references = references
+        #: The time in which the tolerated drift and the error of `times` stay within `_JUMP_NS`. Checks this
+        #: far apart need no further tolerance, so they find the same jumps as frequent ones.
+        self._gap_ns_max = (_JUMP_NS - _COARSE_NS) * 200 // max(drift_percent, 1)
         self._now_ns = self._window_ns = clock.now_ns()
         #: How far the clock is ahead of each reference: at the last check, and at the start of the period.
         self._ahead_ns = [self._now_ns - read() for read in references]
@@ -87,13 +91,21 @@ class ClockDriftDetector:
         """True if no fault was found for a while."""
         return self._good_count >= _GOOD_CHECKS_COUNT
 
+    @property
+    def check_due_ns(self) -> int:
+        """The latest time for the next check."""
+        return self._now_ns + self._gap_ns_max
+
     def check(self) -> Fault | None:
-        """Compare the clocks. Called about every ten milliseconds. Raises ClockBroken."""
-        before_ns = self._clock.now_ns()
-        if before_ns < self._now_ns - _BACK_NS_MAX:
-            raise ClockBroken(self._now_ns - before_ns)
-        ahead_ns = [before_ns - read() for read in self._references]
-        if not 0 <= self._clock.now_ns() - before_ns <= _CHECK_NS_MAX:
+        """Compare the clocks. Called at every tick. Raises ClockBroken."""
+        for _ in range(_ATTEMPTS_MAX):
+            before_ns = self._clock.now_ns()
+            if before_ns < self._now_ns - _BACK_NS_MAX:
+                raise ClockBroken(self._now_ns - before_ns)
+            ahead_ns = [before_ns - read() for read in self._references]
+            if 0 <= self._clock.now_ns() - before_ns <= _CHECK_NS_MAX:
+                break
+        else:
             return None
         fault = self._find_fault(before_ns, ahead_ns)
         self._now_ns = before_ns
@@ -108,7 +120,7 @@ class ClockDriftDetector:
         return fault
 
     def _find_fault(self, now_ns: int, ahead_ns: list[int]) -> Fault | None:
-        jump_ns = _JUMP_NS + self._tolerated_ns(now_ns - self._now_ns)
+        jump_ns = _JUMP_NS + self._tolerated_ns(max(0, now_ns - self.check_due_ns))
         if now_ns < self._now_ns or _difference(ahead_ns, self._ahead_ns) > jump_ns:
             return Fault.JUMP
         window_ns = now_ns - self._window_ns

@@ -1,7 +1,7 @@
 """Finds clocks whose time of day differs from the majority's, and a log time that is ahead of it.
 
 Only the leader has the readings for that; see `LogClock`. A reply that was delayed looks like a clock that
-is behind. So a difference counts only as far as all samples of the last second have it.
+is behind. So a difference counts only as far as all of the last five samples have it.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from raftkv.engine.status import SKEW_MS_MAX
 
 log = logging.getLogger(__name__)
 
-_SAMPLE_NS: Final = 100_000_000
-_SAMPLES_COUNT: Final = 10
+_SAMPLE_NS: Final = 200_000_000
+_SAMPLES_COUNT: Final = 5
 
 
 class ClockSkewDetector:
@@ -33,7 +33,7 @@ class ClockSkewDetector:
         self.lead_ms = 0
 
     def on_tick(self) -> None:
-        """Take a sample every 100 ms, and update `errors_ms` and `lead_ms` from the last ten."""
+        """Take a sample at most every 200 ms, and update `errors_ms` and `lead_ms` from the last five."""
         group = self._group
         elapsed_ns = group.clock.now_ns() - self._sampled_ns
         if elapsed_ns < _SAMPLE_NS:

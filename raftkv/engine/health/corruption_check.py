@@ -21,6 +21,7 @@ from typing import Final, Protocol
 import msgspec
 
 from raftkv.engine.group.group import Group
+from raftkv.engine.group.ticker import NEVER_NS
 from raftkv.engine.health.monitor import HealthMonitor
 from raftkv.engine.membership.address_book import AddressBook
 from raftkv.engine.storage.digest import PendingDigest
@@ -97,6 +98,11 @@ class CorruptionCheck:
     def on_question(self, _question: bytes) -> bytes:
         """Answer the leader with the newest digest."""
         return msgspec.msgpack.encode(self._newest)
+
+    @property
+    def tick_due_ns(self) -> int:
+        """When the next step of the digest is due."""
+        return NEVER_NS if self._work is None else self._resume_ns
 
     def on_tick(self) -> None:
         """Continue the current digest and, as the leader, the comparison."""

@@ -21,15 +21,14 @@ from collections.abc import Callable
 from typing import Final
 
 from raftkv.engine.group.group import Group
+from raftkv.engine.group.ticker import Interval
 from raftkv.engine.storage.log.protocols import AnyGroupLog
 from raftkv.engine.storage.space import DiskPressure, DiskSpace
 from raftkv.raft.types import NOBODY, PeerStatus
 
 log = logging.getLogger(__name__)
 
-#: Ticks between two regular checks of the disk space: one second.
-_TICKS_PER_CHECK: Final = 100
-#: The free space is also checked whenever this much was written, or `DiskSpace.unseen_bytes_max`.
+#: The free space is checked once a second, and after this many bytes or `DiskSpace.unseen_bytes_max`.
 _BYTES_PER_CHECK: Final = 32 << 20
 #: How long a report of disk pressure is valid, and how long a silent follower counts as available.
 _REPORT_NS: Final = 5_000_000_000
@@ -62,7 +61,8 @@ class DiskSpaceMonitor:
         self._group = group
         self._log = group_log
         self._send_snapshot = send_snapshot
-        self._ticks_count = self._bytes_at_check = self._reports_count = 0
+        self._second = Interval(group.clock, 1)
+        self._bytes_at_check = self._reports_count = 0
         #: The leader at the last decision. None before the first.
         self._leader_id: int | None = None
         #: This node's disk pressure as it was logged last, and the disk pressure that it reported last.
@@ -76,8 +76,7 @@ class DiskSpaceMonitor:
         """Check the space once a second, after many writes, a report from another node, or an election."""
         space = self.space
         proposals = self._group.proposals
-        self._ticks_count += 1
-        is_regular = self._ticks_count % _TICKS_PER_CHECK == 0
+        is_regular = self._second.maybe_advance()
         written_bytes = self._group.written_bytes + self._log.appended_bytes
         if is_regular or written_bytes - self._bytes_at_check > min(_BYTES_PER_CHECK, space.unseen_bytes_max):
             self._bytes_at_check = written_bytes

@@ -22,6 +22,7 @@ import logging
 from typing import Final
 
 from raftkv.engine.group.group import Group
+from raftkv.engine.group.ticker import NOW_NS
 from raftkv.engine.health.clock_drift import ClockDriftDetector, Fault
 from raftkv.engine.health.disk_space import DiskSpaceMonitor
 from raftkv.engine.health.stalls import DiskStallDetector
@@ -63,6 +64,13 @@ class HealthMonitor:
             self._on_stall_changed()
         self._check_backlog(now_ns)
         self._space_monitor.on_tick()
+
+    @property
+    def tick_due_ns(self) -> int:
+        """When the next tick is needed. Regular ticks time an fsync, and the recovery from a fault."""
+        if self._disk.is_syncing or self._disk.is_stalled or not self._clock_drift.is_trusted:
+            return NOW_NS
+        return self._clock_drift.check_due_ns
 
     def status(self) -> HealthStatus:
         """Return the current status. The free space is up to a second old."""

@@ -48,6 +48,11 @@ class DiskStallDetector:
         #: Number of hangs since the start.
         self.stalls_count = 0
 
+    @property
+    def is_syncing(self) -> bool:
+        """True while an fsync runs."""
+        return self._begun_count != self._ended_count
+
     def monitored(self, sync: Callable[[], None]) -> Callable[[], None]:
         """Return `sync` with its begin and end reported, and delayed if a test requests it."""
 

@@ -1,7 +1,7 @@
 """Watches the event loop from a second process: tells the peers while it is busy, and kills it if it hangs.
 
-At every tick the loop writes the time, its term and its leader to shared memory. When that time is old, the
-watchdog asks the kernel what the loop's thread does:
+At every tick the loop writes its term, its leader and the time of its next tick to shared memory. The
+watchdog sleeps until then. If the tick is overdue, it asks the kernel what the loop's thread does:
 
 * **It works.** The watchdog sends `Busy`, so the node keeps its role (`raft.liveness`). It kills a loop that
   has used `busy_ms_max` of processor time without a tick. Real time would kill correct work on a loaded
@@ -31,11 +31,12 @@ from typing import Final
 
 from raftkv.engine.config.settings import EngineConfig
 from raftkv.engine.group.clock import Clock
+from raftkv.engine.group.ticker import REST_NS_MAX
 from raftkv.engine.health.busy import BusySender, WatchdogSetup
 
 log = logging.getLogger(__name__)
 
-#: The shared memory: time of the last tick, term, leader, and the name of the last script begun since then.
+#: The shared memory: time of the next tick, term, leader, and the name of the last script begun since then.
 _SHARED: Final = struct.Struct("=qQI128s")
 _SCRIPT: Final = struct.Struct("128s")
 #: Precedes each pickled `WatchdogSetup` on the socket.
@@ -71,9 +72,9 @@ class Watchdog:
         other_end.close()
         self._socket.setblocking(False)
 
-    def on_tick(self, now_ns: int, term: int, leader_id: int) -> None:
-        """Record that the loop runs. Also call it when the term or the leader has changed."""
-        _SHARED.pack_into(self._memory, 0, now_ns, term, leader_id, b"")
+    def on_tick(self, due_ns: int, term: int, leader_id: int) -> None:
+        """Record that the loop runs, and ticks again at `due_ns`. Also call it for a new term or leader."""
+        _SHARED.pack_into(self._memory, 0, due_ns, term, leader_id, b"")
 
     def on_script(self, name: bytes) -> None:
         """Record that a script begins, for the log line of a kill."""
@@ -201,10 +202,12 @@ async def _watch(parent_id: int, config: EngineConfig, memory: mmap.mmap, setups
     sender = BusySender()
     stall: Stall | None = None
     seen_ns = 0
+    sleep_ns = interval_ns
     received = bytearray()
     setups.setblocking(False)
     while True:
-        await asyncio.sleep(interval_ns / 1e9)
+        await asyncio.sleep(sleep_ns / 1e9)
+        sleep_ns = interval_ns
         with contextlib.suppress(BlockingIOError):
             while data := setups.recv(1 << 16):
                 received += data
@@ -212,11 +215,16 @@ async def _watch(parent_id: int, config: EngineConfig, memory: mmap.mmap, setups
         while setup := _pop_setup(received):
             config = setup.config
             await sender.adopt(setup)
-        ticked_ns, term, leader_id, script = _SHARED.unpack_from(memory)
-        if ticked_ns != seen_ns or not ticked_ns:
-            seen_ns = ticked_ns
-            stall = None
+        due_ns, term, leader_id, script = _SHARED.unpack_from(memory)
+        if not due_ns:
             continue
+        if due_ns != seen_ns:
+            seen_ns = due_ns
+            stall = None
+            overdue_in_ns = due_ns + interval_ns // 2 - Clock.now_ns()
+            if overdue_in_ns > 0:
+                sleep_ns = min(overdue_in_ns, REST_NS_MAX + interval_ns)  # the clock may have gone back
+                continue
         try:
             usage = ThreadUsage.of(task)
         except OSError:
@@ -229,7 +237,7 @@ async def _watch(parent_id: int, config: EngineConfig, memory: mmap.mmap, setups
             name = script.rstrip(b"\0").decode(errors="replace")
             log.critical(
                 "the event loop has been blocked for %.1f s%s, which exceeds %s: killing the process",
-                (Clock.now_ns() - ticked_ns) / 1e9,
+                (Clock.now_ns() - due_ns) / 1e9,
                 f" in or after the script {name}" if name else "",
                 setting,
                 extra={"event": "fatal"},

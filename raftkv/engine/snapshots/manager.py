@@ -114,6 +114,11 @@ class SnapshotManager:
         needed = (sent_index, self._catch_ups.needed_index)
         return min((index for index in needed if index is not None), default=None)
 
+    @property
+    def is_active(self) -> bool:
+        """True while a snapshot is sent or received, or a follower catches up after one."""
+        return bool(self._snapshot or self._waiting or self._catch_ups or self._receiver.progress())
+
     def progress(self) -> dict[int, TransferStatus]:
         """Return the state of the current transfers, by the receiving node."""
         incoming = self._receiver.progress()

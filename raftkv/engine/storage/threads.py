@@ -172,7 +172,7 @@ class Loop(Protocol):
     def call_soon(self, callback: Callable[[], None]) -> None:
         """Run a callback before the loop waits again."""
 
-    def call_later(self, seconds: float, callback: Callable[[], None]) -> None:
+    def call_later(self, seconds: float, callback: Callable[[], None]) -> object:
         """Run a callback after this time."""
 
     def call_soon_threadsafe(self, callback: Callable[[], None]) -> None:

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Final, cast
 
 from raftkv.engine.group.batch import ARG_MEMORY_BYTES
+from raftkv.engine.group.ticker import NOW_NS
 from raftkv.engine.transport.certificates import common_name
 from raftkv.engine.transport.sockets import (
     ANONYMOUS_UNREAD_BYTES_MAX,
@@ -163,6 +164,7 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         context = self._context
+        context.group.ticker.on_input()
         size_bytes = len(data)
         self.active_ns = context.tick_ns
         self.input_bytes += size_bytes
@@ -244,6 +246,7 @@ class Connection(asyncio.Protocol):
         self._is_backed_up = False
         self._has_long_pipeline = False
         self._above_since_ns = None
+        self._context.group.ticker.tick_by(NOW_NS)  # the requests may begin to wait
         self._is_resuming = True
         try:
             self._resume_requests()

@@ -13,6 +13,7 @@ from raftkv.engine.config.addresses import Member
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.group import Group
 from raftkv.engine.group.pending import BATCH_BYTES_MAX
+from raftkv.engine.group.ticker import NEVER_NS, NOW_NS
 from raftkv.engine.membership.address_book import AddressBook
 from raftkv.engine.status import NO_PORTS, ClientPorts
 from raftkv.raft.types import NOBODY
@@ -277,6 +278,7 @@ class ServerContext:
     def defer(self, client_id: int, resume: Callable[[], None]) -> None:
         """Call `resume` after the next tick, behind the clients that are deferred already."""
         self._deferred[client_id] = resume
+        self.group.ticker.tick_by(NOW_NS)
 
     def is_deferred(self, client_id: int) -> bool:
         return client_id in self._deferred
@@ -284,6 +286,7 @@ class ServerContext:
     def watch(self, client_id: int, is_over: Callable[[], bool], resume: Callable[[], None]) -> None:
         """Call `resume` once a tick finds that the client's wait `is_over`."""
         self._watched[client_id] = is_over, resume
+        self.group.ticker.tick_by(NOW_NS)
 
     def forget(self, client_id: int) -> None:
         """Forget a client that has disconnected."""
@@ -293,6 +296,13 @@ class ServerContext:
         self._deferred.pop(client_id, None)
         self.awaited.remove(client_id)
         self.unconfirmed_logins.forget(client_id)
+
+    @property
+    def tick_due_ns(self) -> int:
+        """When a waiting client next needs a tick."""
+        if self._watched or self._deferred:
+            return NOW_NS
+        return min(self.awaited.tick_due_ns, self.pause.end_ns or NEVER_NS)
 
     def on_tick(self) -> None:
         """Check the waiting clients, then continue with the deferred ones. Each can disconnect others."""

@@ -16,6 +16,7 @@ from functools import partial
 from operator import attrgetter
 from typing import Final
 
+from raftkv.engine.group.ticker import NOW_NS
 from raftkv.engine.transport.acceptor import AcceptLimits, Acceptor
 from raftkv.server.clients.access import adopt_users
 from raftkv.server.clients.connection import Connection
@@ -217,6 +218,11 @@ class Clients:
     def blocked_count(self) -> int:
         """Number of clients that wait in a blocking command, or for the end of CLIENT PAUSE."""
         return sum(each.client.blocked_reason is BLOCKED for each in self._connections.values())
+
+    @property
+    def tick_due_ns(self) -> int:
+        """When a client next needs a tick."""
+        return NOW_NS if self._paused else self.context.tick_due_ns
 
     def on_tick(self) -> None:
         """Check timeouts, and continue with waiting requests."""

@@ -547,6 +547,11 @@ class PubSub:
         if not awaited.broadcasts:
             del self._awaited[sender]
 
+    @property
+    def needs_ticks(self) -> bool:
+        """True while ticks are counted, for a peer's receipt or for queued notifications."""
+        return bool(self._awaited or self._events)
+
     def on_tick(self) -> None:
         """Stop waiting for silent peers. Send them empty broadcasts to learn when they are back."""
         self._ticks += 1

@@ -10,12 +10,11 @@ from heapq import heappop, heappush
 from typing import Final
 
 from raftkv.engine.group.clock import Clock
+from raftkv.engine.group.ticker import NEVER_NS, NOW_NS
 from raftkv.server.command_table import Awaited, CommandSpec
 from raftkv.server.executor.scripts import declares_no_writes
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.resp.replies import Error, Reply
-
-_NEVER_NS: Final = 1 << 62
 
 
 class BlockedReason(Enum):
@@ -88,7 +87,7 @@ class AwaitedReplies:
 
     def add(self, client_id: int, awaited: Awaited, answer: Callable[[Reply], None]) -> None:
         """Answer a client as soon as its reply is ready, or at the deadline."""
-        deadline_ns = _NEVER_NS
+        deadline_ns = NEVER_NS
         if awaited.timeout_ms:
             deadline_ns = self._clock.now_ns() + awaited.timeout_ms * 1_000_000
             if len(self._deadlines) > 2 * len(self._waiting):
@@ -121,6 +120,13 @@ class AwaitedReplies:
             return False
         waiting.answer(waiting.awaited.at_last() if error is None else error)
         return True
+
+    @property
+    def tick_due_ns(self) -> int:
+        """When a client next has to be checked."""
+        if self._polled:
+            return NOW_NS
+        return self._deadlines[0][0] if self._waiting and self._deadlines else NEVER_NS
 
     def on_tick(self, now_ns: int) -> None:
         """Answer the clients whose reply is ready or whose time is over. An answer can end other waits."""

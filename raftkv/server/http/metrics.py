@@ -100,7 +100,7 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_event_loop_lag_seconds", "histogram",
-            "Delay of the event loop's tick, which is due every 10 ms. Clients have the same delay.",
+            "Delay of the event loop's tick, due every 10 ms under load. Clients have the same delay.",
             lambda s: s.durations.loop_lag,
         ),
         Metric(

@@ -6,22 +6,20 @@ INFO, SLOWLOG and LATENCY show the results.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
 
 from raftkv.engine.group.clock import Clock
+from raftkv.engine.group.ticker import TICK_NS, Interval
 from raftkv.engine.storage.threads import Loop
 from raftkv.server.command_table import CommandTable
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.monitoring.stopwatch import Stopwatch
 from raftkv.server.stats import LatencyMonitor, Monitors, Rates, SlowLog
 
-_TICKS_PER_SECOND: Final = 100
-
 
 class Observer:
     """Owns everything that measures one node's speed."""
 
-    def __init__(self, clock: Clock, loop: Loop, config: ServerConfig, *, tick_ns: int) -> None:
+    def __init__(self, clock: Clock, loop: Loop, config: ServerConfig) -> None:
         self._clock = clock
         self._loop = loop
         self.monitors = Monitors(
@@ -30,14 +28,13 @@ class Observer:
             rates=Rates(clock.now_ns()),
         )
         self.stopwatch = Stopwatch(self.monitors, clock, config)
-        self._tick_ns = tick_ns
-        self._ticks_count = 0
+        self._second = Interval(clock, 1)
 
     def attach(self, *tables: CommandTable) -> None:
         """Measure the commands of these tables. Ticks start soon after this call."""
         for table in tables:
             self.stopwatch.attach(table)
-        self.await_tick()
+        self.await_tick(self._clock.now_ns() + TICK_NS)
 
     def adopt(self, config: ServerConfig) -> None:
         """Apply changed settings."""
@@ -49,12 +46,11 @@ class Observer:
         self.monitors.durations.loop_lag.observe(late_ns)
         self.note("event-loop", late_ns)
         self.stopwatch.on_tick()
-        self._ticks_count += 1
-        return self._ticks_count % _TICKS_PER_SECOND == 0
+        return self._second.maybe_advance()
 
-    def await_tick(self) -> None:
-        """Record that the next tick is scheduled now."""
-        self.monitors.loop_lag.due_ns = self._clock.now_ns() + self._tick_ns
+    def await_tick(self, due_ns: int) -> None:
+        """Record when the next tick is due."""
+        self.monitors.loop_lag.due_ns = due_ns
 
     def note(self, event: str, took_ns: int) -> None:
         """Report the duration of an event to LATENCY."""

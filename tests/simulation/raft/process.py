@@ -208,7 +208,8 @@ class Process:
             self.is_tick_due = False
             stalled_ns = 0 if self._ticked_ns is None else stalled_ns_of(now_ns - self._ticked_ns)
             self._ticked_ns = now_ns
-            self.core.tick(now_ns, stalled_ns=stalled_ns)
+            if stalled_ns or now_ns >= self.core.tick_due_ns:  # otherwise a real node rests
+                self.core.tick(now_ns, stalled_ns=stalled_ns)
             self.state.committed = self.core.committed_entry
             self._give_up_streams(now_ns)
 

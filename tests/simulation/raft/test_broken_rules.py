@@ -29,6 +29,7 @@ from tests.simulation.raft.scenarios.scenario import Scenario
 BY_SCENARIO = (
     ByScenario(elections.node_campaigns_without_asking, scenarios.CUT_OFF_NODE_COMES_BACK, None),
     ByScenario(elections.leader_without_a_majority_stays, scenarios.LEADER_IS_HEARD_AND_HEARS_NOBODY, None),
+    ByScenario(elections.quiet_leader_never_wakes_up, scenarios.CUT_OFF_NODE_COMES_BACK, None),
     ByScenario(elections.longer_log_wins, scenarios.LONGER_LOG_IS_OLDER, LeaderCompleteness),
     ByScenario(elections.empty_directory_is_let_in, scenarios.DIRECTORY_IS_LOST, HardStateNeverForgotten),
     ByScenario(

@@ -8,6 +8,7 @@ encoded and decoded as on a real connection.
 from __future__ import annotations
 
 import itertools
+import operator
 import random
 from collections import deque
 from collections.abc import Callable
@@ -18,6 +19,7 @@ import pytest
 
 from raftkv.engine.config.addresses import Member
 from raftkv.engine.engine import Resources
+from raftkv.engine.group.ticker import TICK_NS
 from raftkv.engine.storage.directory import Identity
 from raftkv.engine.storage.space import Disks, DiskSpace, Room
 from raftkv.engine.transport.handshake import Address
@@ -143,6 +145,12 @@ class Node:
         self.writer.on_begun = self.engine.health._disk.begin
         #: True while the process is stopped (SIGSTOP).
         self.is_stopped = False
+        self.ticks_count = 0
+        #: When the timer for the next tick expires.
+        self._timer_ns = 0
+        self.group.ticker.start(
+            self._on_tick, next_due_ns=self.server.tick_due_ns, set_timer=self._set_timer, run=operator.call
+        )
 
     @property
     def peer_address(self) -> Address:
@@ -183,8 +191,20 @@ class Node:
         return client
 
     def tick(self) -> None:
-        """Do what a node does every ten milliseconds."""
+        """Run a tick now, whether or not it is due."""
+        self.group.ticker.tick()
+
+    def tick_if_due(self) -> None:
+        """Run a tick, unless the node rests. Call it every 10 ms; the timer is rounded to that."""
+        if not self.group.ticker.is_resting or self.clock.ns + TICK_NS // 2 >= self._timer_ns:
+            self.tick()
+
+    def _on_tick(self) -> None:
+        self.ticks_count += 1
         self.server.on_tick()
+
+    def _set_timer(self, wait_ns: int) -> None:
+        self._timer_ns = self.clock.ns + wait_ns
 
     def ask(self, *requests: str | list[bytes]) -> list[Any]:
         """Send requests on a new connection, and return the replies that don't need time to pass."""
@@ -379,6 +399,7 @@ class Cluster:
         published, self.published = self.published, []
         for sender, to, data in published:
             if self.reaches(sender, to):
+                self.nodes[to].group.ticker.on_input()
                 self.nodes[to].server.pubsub.on_frame(sender, data)
         return bool(underway or published)
 
@@ -402,13 +423,13 @@ class Cluster:
         raise AssertionError("the nodes never come to rest")
 
     def run(self, ms: int) -> None:
-        """Advance the clocks, with a tick every ten milliseconds."""
+        """Advance the clocks, with a tick every ten milliseconds at each node that does not rest."""
         for _ in range(ms):
             self._ticks_due += 1
             for node in self.nodes.values():
                 node.clock.advance(1)
                 if not node.is_stopped and self._ticks_due % 10 == 0:
-                    node.tick()
+                    node.tick_if_due()
             if self._ticks_due % 10 == 0:
                 self.greet()
             if self._ticks_due % 100 == 0:

@@ -139,6 +139,7 @@ class Copies:
 
     #: No log entry is kept for a transfer.
     needed_index = None
+    is_active = False
 
     def __init__(self, node: Node) -> None:
         self._node = node

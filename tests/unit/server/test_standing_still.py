@@ -51,6 +51,7 @@ def test_a_leader_waits_some_long_turns_for_the_answers_of_its_peers() -> None:
     """Its event loop got to their sockets only after those of 3000 clients, several turns later."""
     leader, roles = three_nodes()[1], []
     for _ in range(10):
+        leader.group.ticker.on_input()
         leader.clock.advance(200)
         leader.tick()
         roles.append(leader.core.role)

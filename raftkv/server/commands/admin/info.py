@@ -218,7 +218,7 @@ def _stats(report: InfoReport) -> Fields:
     yield "total_error_replies", sum(counters.errors.values())
     for reason in "auth", "command", "key", "channel":
         yield f"acl_access_denied_{reason.replace('command', 'cmd')}", counters.denials[reason]
-    # Not in Redis: the delay of the event loop's tick, which is due every 10 ms.
+    # Not in Redis: the delay of the event loop's tick, which is due every 10 ms under load.
     yield "loop_lag_usec", lag.latest_ns // 1000
     yield "loop_lag_recent_max_usec", lag.recent_worst_ns // 1000
     yield "loop_lag_max_usec", lag.worst_ns // 1000

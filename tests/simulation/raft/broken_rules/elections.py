@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator
 import pytest
 
 from raftkv.engine.membership import bootstrap_protocol
-from raftkv.raft import election
+from raftkv.raft import election, liveness
 from raftkv.raft import quorum as raft_quorum
 from raftkv.raft.core import RaftCore
 from raftkv.raft.log import RaftLog
@@ -142,6 +142,18 @@ def node_campaigns_without_asking(monkeypatch: pytest.MonkeyPatch) -> type[Proce
 def leader_without_a_majority_stays(monkeypatch: pytest.MonkeyPatch) -> type[Process]:
     """Thesis §6.2, check-quorum: without it, pre-vote and stickiness keep a leader that can't commit."""
     monkeypatch.setattr(election, "check_quorum", lambda _: None)
+    return Process
+
+
+def quiet_leader_never_wakes_up(monkeypatch: pytest.MonkeyPatch) -> type[Process]:
+    """A leader that rests must still send heartbeats, or its followers campaign."""
+    tick_due_ns = liveness.tick_due_ns
+
+    def never_if_quiet(state: RaftState) -> int:
+        due_ns = tick_due_ns(state)
+        return 1 << 62 if due_ns and state.role is LEADER else due_ns
+
+    monkeypatch.setattr(liveness, "tick_due_ns", never_if_quiet)
     return Process
 
 

@@ -13,6 +13,7 @@ import pytest
 from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.config.settings import EngineConfig
 from raftkv.engine.group.compaction import Compactor
+from tests.support.clock import DrivenClock
 
 
 @dataclass
@@ -47,6 +48,7 @@ class Group:
         #: What was done to the state.
         self.calls: list[str] = []
         self.settings = RuntimeSettings(EngineConfig(log_tail_bytes=1 << 10))
+        self.clock = DrivenClock()
         self.compactor = Compactor(
             self.log,
             self.settings,
@@ -55,6 +57,7 @@ class Group:
             is_receiving=lambda: self.is_receiving,
             is_group_short=lambda: self.is_group_short,
             request_flush=lambda: self.calls.append("flush"),
+            clock=self.clock,
             loop=self,
         )
 
@@ -87,6 +90,7 @@ class Group:
         """Let a second pass without writes. Return the dropped entries."""
         self.log.compactions.clear()
         for _ in range(100):
+            self.clock.advance(10)
             self.compactor.on_tick()
         return self.log.compactions
 

@@ -49,6 +49,19 @@ def test_a_jump_is_noticed_at_the_next_look(jump_ms: int) -> None:
     assert not clocks.guard.is_trusted
 
 
+@pytest.mark.parametrize("drift_percent", [1, 5, 50])
+def test_the_longest_rest_hides_no_jump_and_invents_none(drift_percent: int) -> None:
+    """The clock drifts as far as is tolerated, and the reference lags by its whole error."""
+    clocks = Guarded(drift_percent)
+    rest_ns = clocks.guard.check_due_ns - clocks.clock.ns
+    clocks.clock.ns += rest_ns
+    clocks.clock.reference_ns += rest_ns - rest_ns * drift_percent // 200 - 15 * MILLISECOND
+    assert clocks.guard.check() is None
+    clocks.clock.ns += rest_ns
+    clocks.clock.reference_ns += rest_ns - 20 * MILLISECOND - 1
+    assert clocks.guard.check() is Fault.JUMP
+
+
 @pytest.mark.parametrize("rate", [1.05, 0.95, 2.0, 0.5])
 def test_a_wrong_rate_is_noticed(rate: float) -> None:
     """More than half of the allowed difference between two nodes."""
@@ -101,6 +114,20 @@ def test_an_interrupted_look_tells_nothing() -> None:
     assert clocks.guard.check() is None
     clocks.clock.now_ns = right_ns  # type: ignore[method-assign]
     assert clocks.run(5) == set()
+
+
+def test_an_interrupted_look_is_repeated_at_once() -> None:
+    """The look before it may have been made before a rest."""
+    clock = DrivenClock()
+    pauses_ms = [0, 500, 0]
+
+    def reference_ns() -> int:
+        clock.advance(pauses_ms.pop(0))
+        return clock.reference_ns
+
+    guard = ClockDriftDetector(clock, drift_percent=5, references=[reference_ns])
+    clock.ns += 100 * MILLISECOND
+    assert guard.check() is Fault.JUMP
 
 
 def test_the_real_clocks_agree() -> None:

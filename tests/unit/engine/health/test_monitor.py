@@ -501,6 +501,7 @@ def test_a_leader_whose_clock_jumps_confirms_its_reads() -> None:
     assert client.replies() == [b"1"]
     assert info(cluster, 1, "raft")["raft_lease_trusted"] == "0"
     cluster.run(10_500)
+    leader.group.ticker.on_input()
     assert leader.group.has_lease(leader.clock.ns)
     assert info(cluster, 1, "raft")["raft_lease_trusted"] == "1"
 

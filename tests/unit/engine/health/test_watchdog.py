@@ -44,6 +44,11 @@ def test_a_process_that_hangs_is_killed() -> None:
     assert "which exceeds loop_stall_ms: killing the process" in done.stderr
 
 
+def test_a_process_that_hangs_during_a_rest_is_killed() -> None:
+    done = run(f"dog.on_tick(Clock.now_ns() + 200_000_000, 1, 1)\nselect.select((), (), (), {SECONDS_MAX})")
+    assert done.returncode == -9
+
+
 def test_a_process_that_computes_forever_is_killed_and_its_script_is_named() -> None:
     done = run("tick()\ndog.on_script(b'e0e1f9fa')\nwhile True:\n    pass")
     assert done.returncode == -9

@@ -79,6 +79,7 @@ def test_blocked_clients_cost_an_idle_node_no_calls() -> None:
         node, events = single_node(), []
         for number in range(clients_count):
             blocked(node, f"BLPOP q{number} 100")
+        node.cluster.run(20)
         sys.setprofile(lambda _frame, event, _arg: events.append(event))
         node.cluster.run_seconds(1)
         sys.setprofile(None)

@@ -114,6 +114,7 @@ def test_reading_pauses_if_the_tick_is_long_overdue(line: str) -> None:
     node = single_node()
     first, second, _ = clients = [node.connect() for _ in range(3)]
     node.cluster.run(20)
+    node.group.ticker.on_input()  # the other work
     node.clock.advance(150)
     first.send(line)
     assert not any(client.socket.is_paused for client in clients), "other work has caused this delay"
@@ -227,6 +228,7 @@ def test_slow_local_commands_wait_for_an_overdue_tick() -> None:
     node = single_node()
     client = node.connect()
     node.cluster.run(20)
+    node.group.ticker.on_input()  # another client's, which takes long
     node.clock.advance(60)
     client.send("PING", "INFO")
     assert client.replies() == [b"PONG"]

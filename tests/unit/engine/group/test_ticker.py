@@ -1,0 +1,175 @@
+"""An idle node rests, and nothing happens later or less safely for that."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from raftkv.engine.group import group
+from raftkv.engine.group.ticker import NEVER_NS, Interval, Ticker
+from raftkv.raft import liveness
+from raftkv.raft.types import FOLLOWER
+from raftkv.server.clients.waiting import AwaitedReplies
+from tests.support.clock import MILLISECOND, DrivenClock
+from tests.support.driven.cluster import ELECTION_TIMEOUT_MS, Cluster, single_node, three_nodes
+
+
+def resting_cluster(seed: int = 0) -> Cluster:
+    """Return three nodes that rest, right after a heartbeat."""
+    cluster = three_nodes(seed=seed)
+    cluster[1].ask("SET a 1")
+    cluster.run(100)
+    cluster.run_until(lambda: cluster[2].core.leader_message_ns == cluster[2].clock.ns)
+    assert all(node.group.ticker.is_resting for node in cluster.nodes.values())
+    return cluster
+
+
+def ms_until(cluster: Cluster, is_done: Callable[[], object]) -> int:
+    """Return the time until the condition is true, in steps of a tick."""
+    begin_ns = cluster[2].clock.ns
+    cluster.run_until(is_done)
+    return (cluster[2].clock.ns - begin_ns) // MILLISECOND
+
+
+def test_an_idle_node_ticks_once_per_heartbeat() -> None:
+    """Also with connected clients, blocked clients, and keys that expire much later."""
+    cluster = resting_cluster()
+    cluster[1].ask("SET later 1 EX 1000")
+    for node in cluster.nodes.values():
+        assert node.connect_standalone().ask("BLPOP jobs 100") == []
+        node.ask("SUBSCRIBE news")
+    cluster.run(100)
+    before = [node.ticks_count for node in cluster.nodes.values()]
+    cluster.run(1000)
+    assert [node.ticks_count for node in cluster.nodes.values()] == [count + 10 for count in before]
+
+
+def test_a_rest_is_no_delay_of_the_event_loop() -> None:
+    """Otherwise deadlines would almost stand still, and a leader would excuse silent followers."""
+    node = single_node(heartbeat_interval_ms=200)
+    before_ns = node.group.deadline_clock.now_ns - node.group._ticked_ns
+    node.cluster.run(1000)
+    assert node.group.deadline_clock.now_ns - node.group._ticked_ns == before_ns
+
+
+# -- deadlines ------------------------------------------------------------------------------------
+
+
+def check_blocking_timeout() -> None:
+    cluster = resting_cluster()
+    client = cluster[2].connect_standalone()
+    client.ask("BLPOP jobs 0.25")
+    assert ms_until(cluster, client.take) == 250, "late"
+
+
+def check_expiry() -> None:
+    cluster = resting_cluster()
+    subscriber = cluster[2].connect_standalone()
+    cluster[1].ask("CONFIG SET notify-keyspace-events Ex", "SET k 1 PX 450")
+    subscriber.ask("SUBSCRIBE __keyevent@0__:expired")
+    assert 450 <= ms_until(cluster, subscriber.take) <= 470, "late"  # a tick passes on the commit index
+
+
+def check_end_of_pause() -> None:
+    cluster = resting_cluster()
+    client = cluster[1].connect()
+    client.ask("CLIENT PAUSE 250 WRITE", "SET k 1")
+    assert ms_until(cluster, client.take) == 250, "late"
+
+
+def check_election() -> None:
+    """The follower campaigns in the tick after its random timer has expired."""
+    for seed in range(3):
+        cluster = resting_cluster(seed)
+        cluster[1].is_stopped = cluster[3].is_stopped = True
+        core = cluster[2].core
+        wait_ms = core._state.election_wait_ns / MILLISECOND
+        assert wait_ms <= ms_until(cluster, lambda: core.role is not FOLLOWER) < wait_ms + 10, "late"  # noqa: B023 - called here
+
+
+def check_step_down() -> None:
+    cluster = resting_cluster()
+    cluster.isolate(1)
+    cluster.run(30)
+    cluster[1].ask("PING")  # ticks at other times than the heartbeats
+    assert 30 + ms_until(cluster, lambda: not cluster[1].group.is_leader) == ELECTION_TIMEOUT_MS, "late"
+
+
+@pytest.mark.parametrize(
+    "check", [check_blocking_timeout, check_expiry, check_end_of_pause, check_election, check_step_down]
+)
+def test_a_resting_node_meets_its_deadlines(check: Callable[[], None]) -> None:
+    check()
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "broken", "check"),
+    [
+        (AwaitedReplies, "tick_due_ns", NEVER_NS, check_blocking_timeout),
+        (group, "REST_NS_MAX", 0, check_expiry),
+        (
+            liveness,
+            "tick_due_ns",
+            lambda state: state.leader.heartbeat_due_ns if state.leader else NEVER_NS,
+            check_election,
+        ),
+    ],
+    ids=["timeout", "expiry", "election"],
+)
+def test_a_missed_deadline_is_caught(
+    owner: object, name: str, broken: object, check: Callable[[], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(owner, name, broken)
+    with pytest.raises(AssertionError, match="late"):
+        check()
+
+
+def test_work_that_begins_without_input_ends_the_rest() -> None:
+    cluster = resting_cluster()
+    cluster.is_held = True
+    cluster[1].group.transfer_to(2)
+    cluster.run(10)
+    assert not cluster[1].group.ticker.is_resting
+
+
+# -- the clock ------------------------------------------------------------------------------------
+
+
+def is_read_confirmed_after_jump(node_id: int, jump_ms: int) -> bool:
+    """Let the leader's clock jump during a rest. True if a read at this node then waits for a majority."""
+    cluster = resting_cluster()
+    cluster.run(90)
+    cluster[1].clock.ns += jump_ms * MILLISECOND
+    state = cluster[1].core._state
+    round_before = state.leading().round
+    assert cluster[node_id].connect_standalone().ask("GET a") == [b"1"]
+    return state.leading().round > round_before and not state.is_clock_trusted
+
+
+@pytest.mark.parametrize("node_id", [1, 2])
+@pytest.mark.parametrize("jump_ms", [21, -21, -90])
+def test_a_jump_during_a_rest_voids_the_lease_before_the_next_read(node_id: int, jump_ms: int) -> None:
+    """Also the smallest jump that regular ticks find, and one after which no time seems to have passed."""
+    assert is_read_confirmed_after_jump(node_id, jump_ms)
+
+
+def test_input_that_does_not_end_the_rest_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Ticker, "on_input", lambda _: None)
+    assert not is_read_confirmed_after_jump(2, -90)
+
+
+def test_a_resting_leader_does_not_use_its_lease() -> None:
+    leader = resting_cluster()[1]
+    assert leader.core.lease_is_valid(leader.clock.ns)
+    assert not leader.group.has_lease(leader.clock.ns)
+
+
+def test_an_interval_keeps_its_rate_and_skips_missed_periods() -> None:
+    clock = DrivenClock()
+    interval = Interval(clock, 1)
+    answers = []
+    for ms in (900, 200, 800, 100, 5500, 0, 500):
+        clock.advance(ms)
+        answers.append(interval.maybe_advance())
+    assert answers == [False, True, False, True, True, False, True]
