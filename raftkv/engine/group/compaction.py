@@ -13,6 +13,9 @@ RocksDB starts no compactions meanwhile, because it would not check if there is 
 While the group refuses writes, a node with enough space compacts its state too, but keeps the tail of its
 log. Equal disks fill up together, so it would be the next one to be short.
 
+Scans visit each deleted row until a compaction has dropped it, and only writes make RocksDB compact. So a
+quiet node flushes and compacts its state too, if it has many deleted rows for its size.
+
 Invariant: only entries that are durable in the state are dropped.
 """
 
@@ -21,6 +24,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable
+from typing import Final
 
 from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.group.clock import Clock
@@ -30,6 +34,9 @@ from raftkv.engine.storage.space import Disks
 from raftkv.engine.storage.threads import Loop
 
 log = logging.getLogger(__name__)
+
+#: A node is quiet if it has stored fewer bytes in the last second.
+_QUIET_BYTES: Final = 256 << 10
 
 
 class Compactor:
@@ -64,6 +71,8 @@ class Compactor:
         self._second = Interval(clock, 1)
         self._ten_seconds = Interval(clock, 10)
         self._warned_bytes = 0
+        #: The bytes that were stored until the last second, and the size of the tables at their last check.
+        self._written_bytes = self._checked_bytes = 0
         #: The last entry that arrived during disk pressure, and the last one that a compaction has covered.
         self._pressure_index = self._compacted_index = 0
         # The sizes of single entries aren't known without reading them, so assume that all are equal.
@@ -112,9 +121,28 @@ class Compactor:
             if not self._disks.kv_store.is_flushed:
                 self._request_flush()
             if not (self._is_compacting or self._is_receiving()):
-                self._is_compacting = True
-                self._compacted_index = self._disks.kv_store.durable_index
-                self._state_compactor.submit(self._disks.compact_state, self._on_compacted)
+                self._compact_state()
+        elif self._disks.kv_store.written_bytes - self._written_bytes < _QUIET_BYTES:
+            self._drop_tombstones()
+        self._written_bytes = self._disks.kv_store.written_bytes
+
+    def _drop_tombstones(self) -> None:
+        """Take the next step to remove many deleted rows: first a flush, then a compaction."""
+        store = self._disks.kv_store
+        # A snapshot that is being sent keeps the old tables on the disk.
+        if self._is_compacting or self._is_receiving() or self._needed_index() is not None:
+            return
+        if store.is_worth_flushing():
+            self._request_flush()
+        elif (table_bytes := store.table_bytes()) != self._checked_bytes:
+            self._checked_bytes = table_bytes
+            if store.is_worth_compacting():
+                self._compact_state()
+
+    def _compact_state(self) -> None:
+        self._is_compacting = True
+        self._compacted_index = self._disks.kv_store.durable_index
+        self._state_compactor.submit(self._disks.compact_state, self._on_compacted)
 
     def _maybe_give_up_tail(self) -> None:
         if self._disks.space.is_short:

@@ -136,6 +136,12 @@ class StallingRows(MemoryRows):
     def unflushed_bytes(self) -> int:
         return 0
 
+    def is_worth_flushing(self) -> bool:
+        return False
+
+    def is_worth_compacting(self) -> bool:
+        return False
+
     def allow_compactions(self, _is_allowed: bool) -> None:
         """Do nothing: the rows use no disk space."""
 

@@ -29,7 +29,18 @@ from itertools import pairwise
 from operator import itemgetter
 from pathlib import Path
 
-from rocksdict import Checkpoint, Options, Rdict, RdictIter, ReadOptions, Snapshot, WriteBatch, WriteOptions
+from rocksdict import (
+    BottommostLevelCompaction,
+    Checkpoint,
+    CompactOptions,
+    Options,
+    Rdict,
+    RdictIter,
+    ReadOptions,
+    Snapshot,
+    WriteBatch,
+    WriteOptions,
+)
 
 from raftkv.engine.storage.errors import StorageFailure, disk_failures, failure_of
 from raftkv.engine.storage.rocks import (
@@ -57,6 +68,10 @@ _LEVEL_1_BYTES = 256 << 20
 #: Scans visit each tombstone. So a table is compacted if 128K of 144K entries in a row are tombstones.
 _TOMBSTONES_MAX = 128 << 10
 _TOMBSTONE_WINDOW = 144 << 10
+#: Fewer tombstones delay a scan by less than a millisecond.
+_TOMBSTONES_MIN = 2000
+#: Bytes of tables that may be rewritten to remove one tombstone. That costs about as much as the deletion.
+_BYTES_PER_TOMBSTONE = 2 << 10
 #: RocksDB cuts tables so that a compaction into the last level reads about this much at most (its default).
 _COMPACTION_BYTES = 1600 << 20
 #: Pause between two checks for disk space.
@@ -123,6 +138,8 @@ class KvStore:
         self.applied = applied_of(self.get(APPLIED_KEY))
         #: The applied index that survives a crash. Thread-safe.
         self.durable_index = self.applied.index
+        #: The applied index of the newest write that has deleted a range.
+        self._range_index = 0
         #: True if rows are missing; see `drop_rows`.
         self.is_dropped = self.get(DROPPED_KEY) is not None
         #: RocksDB's sequence numbers of the newest write that a flush, and that `compact`, has covered.
@@ -193,6 +210,8 @@ class KvStore:
             raise failure from error
         self.applied = applied
         self.written_bytes += size_bytes
+        if range_deletes:
+            self._range_index = applied.index
 
     def drop_rows(self, first: bytes, end: bytes) -> None:
         """Delete the rows of [first, end) on this node only, and mark the state as incomplete, atomically.
@@ -246,6 +265,22 @@ class KvStore:
         """True if nothing was written since the last `flush` began."""
         return self._flushed_sequence == self._database.latest_sequence_number()
 
+    def is_worth_flushing(self) -> bool:
+        """True if the rows in memory include a deleted range, or enough tombstones to pay for a flush.
+
+        Its cost is that of the compaction which follows, into the first level.
+        """
+        count = self._database.property_int_value("rocksdb.num-deletes-active-mem-table") or 0
+        return self._range_index > self.durable_index or _pay_for(
+            count, min(self.table_bytes(), _LEVEL_1_BYTES)
+        )
+
+    def is_worth_compacting(self) -> bool:
+        """True if the tables have enough tombstones to pay for `compact`. Raises StorageFailure."""
+        with disk_failures("listing the tables of the state"):
+            count = sum(table["num_deletions"] for table in self._database.live_files())
+        return _pay_for(count, self.table_bytes())
+
     def allow_compactions(self, is_allowed: bool) -> None:
         """Say whether RocksDB may start compactions by itself, from the next `flush` on. Thread-safe."""
         self._may_compact = is_allowed
@@ -264,6 +299,9 @@ class KvStore:
                 return
             self._compacted_sequence = sequence
             self._retry_free_bytes = None
+            # By default, a table that overlaps no other is only moved to the last level, with its tombstones.
+            options = CompactOptions()
+            options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
             for first, end in pairwise([None, *_step_borders(database), None]):
                 if self._is_stopping.is_set():
                     return
@@ -274,7 +312,7 @@ class KvStore:
                 if self.compaction_bytes() > room_bytes and not rows_fit(database, live_bytes_max):
                     self._retry_free_bytes = free_bytes + SLACK_BYTES
                     return
-                database.compact_range(first, end)
+                database.compact_range(first, end, options)
 
     def _has_room_to_retry(self) -> bool:
         """True if the last `compact` ended for lack of room, and more space is free now."""
@@ -352,6 +390,11 @@ class KvStore:
         for scan in list(self._scans):
             scan.cut_off()
         self._scans.clear()
+
+
+def _pay_for(tombstones_count: int, table_bytes: int) -> bool:
+    """True if removing so many tombstones is worth rewriting tables of this size."""
+    return tombstones_count >= max(_TOMBSTONES_MIN, table_bytes // _BYTES_PER_TOMBSTONE)
 
 
 def _step_borders(database: Rdict) -> Iterator[bytes]:

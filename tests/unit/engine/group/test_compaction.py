@@ -45,6 +45,9 @@ class Group:
         self.reclaims_count = 0
         self.is_short = self.is_group_short = self.is_receiving = False
         self.is_flushed = True
+        self.written_bytes = 0
+        #: Numbers of deleted rows in memory, and in the tables.
+        self.unflushed_count = self.tombstones_count = 0
         #: What was done to the state.
         self.calls: list[str] = []
         self.settings = RuntimeSettings(EngineConfig(log_tail_bytes=1 << 10))
@@ -68,6 +71,15 @@ class Group:
 
     def compact_state(self) -> None:
         self.calls.append("compact")
+
+    def is_worth_flushing(self) -> bool:
+        return self.unflushed_count > 0
+
+    def is_worth_compacting(self) -> bool:
+        return self.tombstones_count > 0
+
+    def table_bytes(self) -> int:
+        return self.tombstones_count
 
     def size_bytes(self) -> int:
         return 100 * (self.log.last_index + 1 - self.log.first_index)
@@ -237,3 +249,35 @@ def test_a_larger_tail_takes_hold_at_the_next_flush() -> None:
     group.flush_at(20)
     group.settings.adopt(EngineConfig(log_tail_bytes=1 << 20))
     assert group.flush_at(60) == []
+
+
+def test_deleted_rows_are_flushed_and_compacted_away_once_the_node_is_quiet() -> None:
+    """SCAN stayed slow until later writes caused a compaction."""
+    group = Group()
+    group.unflushed_count = 5000
+    group.written_bytes = 1 << 20
+    group.pass_second()
+    assert group.calls == []
+    group.pass_second()
+    assert group.calls == ["flush"]
+    group.unflushed_count = 0
+    group.tombstones_count = 5000
+    for _ in range(3):
+        group.pass_second()
+    assert group.calls == ["flush", "compact"], "not again, even if it has found no room"
+
+
+@pytest.mark.parametrize(
+    ("name", "during", "after"), [("is_receiving", True, False), ("needed_index", 0, None)]
+)
+def test_a_quiet_node_compacts_only_after_a_snapshot_transfer(
+    name: str, during: object, after: object
+) -> None:
+    group = Group()
+    group.tombstones_count = 5000
+    setattr(group, name, during)
+    group.pass_second()
+    assert group.calls == []
+    setattr(group, name, after)
+    group.pass_second()
+    assert group.calls == ["compact"]

@@ -66,6 +66,35 @@ def test_long_runs_of_tombstones_are_compacted_away(store: KvStore) -> None:
     wait_until(lambda: store.table_bytes() < 50_000, "a compaction")
 
 
+def test_a_compaction_drops_the_tombstones_of_a_table_that_overlaps_no_other(path: Path) -> None:
+    """RocksDB only moved such a table to the last level, so scans stayed slow."""
+    store = KvStore(path, create=True)
+    put_and_flush(store, dict.fromkeys(b"\x02%d" % number for number in range(5000)))
+    store.compact(keep_free_bytes=0)
+    assert [table["num_deletions"] for table in store._database.live_files()] == [0]
+    store.close()
+
+
+def test_tombstones_are_worth_work_in_proportion_to_the_tables(path: Path) -> None:
+    store = KvStore(path, create=True)
+    put_and_flush(store, {b"\x01large": os.urandom(8 << 20)})
+    keys = [b"\x02%d" % number for number in range(5000)]
+    store.write(dict.fromkeys(keys[:3000]), [], AppliedState(2, 1))
+    assert not store.is_worth_flushing()
+    store.write(dict.fromkeys(keys[3000:]), [], AppliedState(3, 1))
+    assert (store.is_worth_flushing(), store.is_worth_compacting()) == (True, False)
+    store.close()
+    store = KvStore(path, create=False)
+    assert (store.is_worth_flushing(), store.is_worth_compacting()) == (False, True)
+    store.compact(keep_free_bytes=0)
+    assert not store.is_worth_compacting()
+    store.write({}, [(b"\x02", b"\x03")], AppliedState(4, 1))
+    assert store.is_worth_flushing()
+    store.flush()
+    assert not store.is_worth_flushing()
+    store.close()
+
+
 def test_scan_shows_the_moment_of_its_call(store: KvStore) -> None:
     """Contract of scan: the view is from the call, not from the first row.
 
