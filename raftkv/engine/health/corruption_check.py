@@ -35,6 +35,8 @@ log = logging.getLogger(__name__)
 _CORE_SHARE: Final = 0.01
 #: Minimum time between two comparisons.
 _PAUSE_NS: Final = 60_000_000_000
+#: While nothing is written, the pause is this many times as long as the digest took, so that idle nodes rest.
+_IDLE_PAUSE_FACTOR: Final = 20
 #: Time after which the leader asks again.
 _ASK_NS: Final = 2_000_000_000
 
@@ -88,6 +90,8 @@ class CorruptionCheck:
         #: For the leader: when to ask again for missing digests, when to compare without them, and when to
         #: start the next comparison.
         self._look_ns = self._give_up_ns = self._next_ns = 0
+        #: Without new entries, the next comparison starts no earlier than this.
+        self._idle_next_ns = 0
         self._differing: set[int] = set()
 
     @property
@@ -130,6 +134,7 @@ class CorruptionCheck:
             self._work = None
             self._newest = Digest(end.value, work.index)
             self._found = {self._address_book.node_id: self._newest.digest}
+            self._idle_next_ns = now_ns + _IDLE_PAUSE_FACTOR * (now_ns - self._began_ns)
             # Other nodes may take longer than this one.
             self._give_up_ns = now_ns + max(_PAUSE_NS, 2 * (now_ns - self._began_ns))
         self._resume_ns = now_ns + int((self._now_ns() - now_ns) / _CORE_SHARE)
@@ -152,6 +157,8 @@ class CorruptionCheck:
                         addresses[node_id], DIGEST, b"", partial(self._on_answer, node_id)
                     )
         elif self._work is None and now_ns >= self._next_ns:
+            if self._group.core.last_index == index and now_ns < self._idle_next_ns:
+                return
             self._next_ns = now_ns + _PAUSE_NS
             self._group.maybe_propose(b"", EMPTY)
 

@@ -137,3 +137,22 @@ def test_a_leader_without_answers_does_not_clear_its_own_mark() -> None:
     check._found = {2: check._newest.digest}
     check._compare()
     assert set(check.differing) == {2}
+
+
+def test_a_long_comparison_is_repeated_rarely_until_something_is_written(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """With much data, an idle node computed digests most of the time."""
+    monkeypatch.setattr(corruption_check, "_PAUSE_NS", 100_000_000)
+    monkeypatch.setattr(corruption_check, "_ASK_NS", 10_000_000)
+    cluster = filled_cluster()
+    leader = cluster[1]
+    leader.ask(*(f"SET {number} v" for number in range(2000)))
+    check = leader.server.corruption_check
+    written_index = leader.core.last_index
+    cluster.run_until(lambda: check._compared_index > written_index)
+    cluster.run(300)
+    assert leader.core.last_index == check._compared_index
+    leader.ask("SET k w")
+    cluster.run(20)
+    assert leader.core.last_index == check._compared_index + 2
