@@ -38,6 +38,9 @@ def stalled_ns_of(tick_gap_ns: int) -> int:
 def tick_due_ns(state: RaftState) -> int:
     """Return the time before which a tick has nothing to do. It has passed unless the group is quiet.
 
+    A quiet leader skips every second heartbeat, as far as the election timeout allows: heartbeats are most of
+    what an idle group costs. Any earlier tick sends the skipped one.
+
     Ticks are regular again `_LATE_TICK_NS` before a timeout can expire. So they notice a stall that could be
     taken for silence of the peers, and an election begins exactly when its random timer expires.
     """
@@ -46,9 +49,11 @@ def tick_due_ns(state: RaftState) -> int:
     if state.leader_id == NOBODY or log.commit_index < log.last_index or awaits_busy_peer(state):
         return 0
     silence_ns_max = state.election_timeout_ns - _LATE_TICK_NS
+    interval_ns = state.heartbeat_interval_ns
+    skipped_ns = max(0, min(interval_ns, 2 * state.election_timeout_ns // 5 - interval_ns))
     if leader is None:
         # Only until the next heartbeat is overdue, because the watchdog notices long work by a missing tick.
-        return state.leader_message_ns + min(3 * state.heartbeat_interval_ns // 2, silence_ns_max)
+        return state.leader_message_ns + min((interval_ns + skipped_ns) * 5 // 4, silence_ns_max)
     if leader.transfer or state.membership.staged or state.node_id not in state.membership.voters:
         return 0
     heard = {state.node_id: state.now_ns}
@@ -56,7 +61,7 @@ def tick_due_ns(state: RaftState) -> int:
         if progress.leaves_at_index or progress.sent_commit < min(progress.match_index, log.commit_index):
             return 0
         heard[node_id] = silent_since_ns(leader, progress)
-    return min(leader.heartbeat_due_ns, joint_value(heard, state.halves) + silence_ns_max)
+    return min(leader.heartbeat_due_ns + skipped_ns, joint_value(heard, state.halves) + silence_ns_max)
 
 
 def on_busy_leader(state: RaftState, msg: Busy) -> None:

@@ -116,7 +116,7 @@ class EngineConfig:
     heartbeat_interval_ms: int = _setting(
         100,
         Integer(5, _MINUTE_MS),
-        "time between two heartbeats of the leader; at most half of election_timeout_ms",
+        "time between two heartbeats, up to twice that while idle; at most half of election_timeout_ms",
     )
     busy_ms_max: int = _setting(
         30_000,

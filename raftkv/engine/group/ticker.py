@@ -26,7 +26,7 @@ from raftkv.engine.group.clock import Clock
 #: Time between two regular ticks.
 TICK_NS: Final = 10_000_000
 #: The longest rest. Periodic checks name no deadline, so they are at most this late.
-REST_NS_MAX: Final = 200_000_000
+REST_NS_MAX: Final = 250_000_000
 #: The deadline of a component that needs regular ticks, and that of one that needs none.
 NOW_NS: Final = 0
 NEVER_NS: Final = 1 << 62

@@ -19,6 +19,7 @@ from operator import sub
 from typing import Final
 
 from raftkv.engine.group.clock import Clock
+from raftkv.engine.group.ticker import TICK_NS
 
 #: Tolerance for `times`, which counts hundredths of a second.
 _COARSE_NS: Final = 15_000_000
@@ -93,8 +94,8 @@ class ClockDriftDetector:
 
     @property
     def check_due_ns(self) -> int:
-        """The latest time for the next check."""
-        return self._now_ns + self._gap_ns_max
+        """The latest time for the next check, at which it tolerates the drift of one regular tick."""
+        return self._now_ns + self._gap_ns_max + TICK_NS
 
     def check(self) -> Fault | None:
         """Compare the clocks. Called at every tick. Raises ClockBroken."""
@@ -120,7 +121,7 @@ class ClockDriftDetector:
         return fault
 
     def _find_fault(self, now_ns: int, ahead_ns: list[int]) -> Fault | None:
-        jump_ns = _JUMP_NS + self._tolerated_ns(max(0, now_ns - self.check_due_ns))
+        jump_ns = _JUMP_NS + self._tolerated_ns(max(0, now_ns - self._now_ns - self._gap_ns_max))
         if now_ns < self._now_ns or _difference(ahead_ns, self._ahead_ns) > jump_ns:
             return Fault.JUMP
         window_ns = now_ns - self._window_ns

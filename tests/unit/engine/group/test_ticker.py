@@ -32,22 +32,22 @@ def ms_until(cluster: Cluster, is_done: Callable[[], object]) -> int:
     return (cluster[2].clock.ns - begin_ns) // MILLISECOND
 
 
-def test_an_idle_node_ticks_once_per_heartbeat() -> None:
+def test_an_idle_node_ticks_five_times_a_second() -> None:
     """Also with connected clients, blocked clients, and keys that expire much later."""
     cluster = resting_cluster()
     cluster[1].ask("SET later 1 EX 1000")
     for node in cluster.nodes.values():
         assert node.connect_standalone().ask("BLPOP jobs 100") == []
         node.ask("SUBSCRIBE news")
-    cluster.run(100)
+    cluster.run(300)
     before = [node.ticks_count for node in cluster.nodes.values()]
     cluster.run(1000)
-    assert [node.ticks_count for node in cluster.nodes.values()] == [count + 10 for count in before]
+    assert [node.ticks_count for node in cluster.nodes.values()] == [count + 5 for count in before]
 
 
 def test_a_rest_is_no_delay_of_the_event_loop() -> None:
     """Otherwise deadlines would almost stand still, and a leader would excuse silent followers."""
-    node = single_node(heartbeat_interval_ms=200)
+    node = single_node()
     before_ns = node.group.deadline_clock.now_ns - node.group._ticked_ns
     node.cluster.run(1000)
     assert node.group.deadline_clock.now_ns - node.group._ticked_ns == before_ns
@@ -66,9 +66,9 @@ def check_blocking_timeout() -> None:
 def check_expiry() -> None:
     cluster = resting_cluster()
     subscriber = cluster[2].connect_standalone()
-    cluster[1].ask("CONFIG SET notify-keyspace-events Ex", "SET k 1 PX 450")
+    cluster[1].ask("CONFIG SET notify-keyspace-events Ex", "SET k 1 PX 550")
     subscriber.ask("SUBSCRIBE __keyevent@0__:expired")
-    assert 450 <= ms_until(cluster, subscriber.take) <= 470, "late"  # a tick passes on the commit index
+    assert 550 <= ms_until(cluster, subscriber.take) <= 570, "late"  # a tick passes on the commit index
 
 
 def check_end_of_pause() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.engine.group.clock import Clock
+from raftkv.engine.group.ticker import TICK_NS
 from raftkv.engine.health.clock_drift import ClockBroken, ClockDriftDetector, Fault, kernel_ticks_ns, raw_ns
 from tests.support.clock import MILLISECOND, DrivenClock
 
@@ -58,7 +59,7 @@ def test_the_longest_rest_hides_no_jump_and_invents_none(drift_percent: int) -> 
     clocks.clock.reference_ns += rest_ns - rest_ns * drift_percent // 200 - 15 * MILLISECOND
     assert clocks.guard.check() is None
     clocks.clock.ns += rest_ns
-    clocks.clock.reference_ns += rest_ns - 20 * MILLISECOND - 1
+    clocks.clock.reference_ns += rest_ns - 20 * MILLISECOND - TICK_NS * drift_percent // 200 - 1
     assert clocks.guard.check() is Fault.JUMP
 
 
