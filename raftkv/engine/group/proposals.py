@@ -350,10 +350,6 @@ class Proposals:
         if run_queued and not own:  # an empty batch, to measure the entry
             own.append((PendingBatch(self._deadline_ns()), Answer(None)))
         changes, size_bytes = machine.end_entry(entry_id, has_backlog=queue.has_any)
-        if due_count:
-            self._removal.on_removed(len(changes.puts), has_more=machine.has_due(time_ms))
-        else:
-            self._removal.on_written(len(changes.puts))
 
         # Propose the changes, and hold back the replies until `apply` gets the entry.
         payload = Payload(time_ms, commands_count, changes, forwarded)
@@ -367,6 +363,10 @@ class Proposals:
             forwarded_count = 0  # only the first batch reports them
         self._batcher.on_made(entry_id.index, size_bytes, took_ns)
         self._turn_ns += took_ns
+        if due_count:
+            self._removal.on_removed(due_count, len(changes.puts), took_ns, has_more=machine.has_due(time_ms))
+        else:
+            self._removal.on_written(len(changes.puts))
         return entry_id
 
     def _run_batch(self, batch: PendingBatch) -> Answer:

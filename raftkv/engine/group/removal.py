@@ -12,8 +12,12 @@ from __future__ import annotations
 
 from typing import Final
 
-#: Number of items, such as keys, that an entry removes without a debt (2 ms), and at most.
-DUE_COUNT_MIN: Final = 128
+#: Time to make the entry of a slice without a debt. Storing and sending it takes about as long again.
+_SLICE_NS: Final = 1_250_000
+#: Limits for the number of items, such as keys, in such a slice.
+_SLICE_COUNT_MIN: Final = 16
+_SLICE_COUNT_MAX: Final = 128
+#: Maximum number of items that any entry removes.
 DUE_COUNT_MAX: Final = 1000
 #: An item has its own row, and one in the index of expiry times.
 _ROWS_PER_ITEM: Final = 2
@@ -22,18 +26,20 @@ _ROWS_PER_ITEM: Final = 2
 class RemovalBudget:
     """The rows that one leader has yet to remove in return for those that commands have written."""
 
-    __slots__ = ("_is_behind", "_owed_count")
+    __slots__ = ("_is_behind", "_owed_count", "_slice_count")
 
     def __init__(self) -> None:
         #: True if the last removal has left due data behind.
         self._is_behind = False
         #: Invariant: 0 unless `_is_behind`.
         self._owed_count = 0
+        #: Number of items that fit into `_SLICE_NS`, as last measured.
+        self._slice_count = _SLICE_COUNT_MAX
 
     @property
     def due_count(self) -> int:
         """The number of items that the next entry should remove."""
-        return min(DUE_COUNT_MIN + self._owed_count // _ROWS_PER_ITEM, DUE_COUNT_MAX)
+        return min(self._slice_count + self._owed_count // _ROWS_PER_ITEM, DUE_COUNT_MAX)
 
     @property
     def comes_first(self) -> bool:
@@ -45,7 +51,10 @@ class RemovalBudget:
         if self._is_behind:
             self._owed_count += rows_count
 
-    def on_removed(self, rows_count: int, *, has_more: bool) -> None:
-        """Record an entry that has removed this many rows. `has_more` is True if data is still due."""
+    def on_removed(self, due_count: int, rows_count: int, took_ns: int, *, has_more: bool) -> None:
+        """Record an entry that was to remove `due_count` items. `has_more` is True if data is still due."""
+        if has_more:
+            fitting_count = due_count * _SLICE_NS // max(took_ns, 1)
+            self._slice_count = max(_SLICE_COUNT_MIN, min(fitting_count, _SLICE_COUNT_MAX))
         self._is_behind = has_more
         self._owed_count = max(0, self._owed_count - rows_count) if has_more else 0

@@ -24,6 +24,13 @@ def test_a_tick_removes_only_a_slice_of_the_due_keys() -> None:
     assert node.ask("DBSIZE") == [0]
 
 
+@pytest.mark.parametrize(("took_ms", "count"), [(1, 128), (4, 40), (100, 16)])
+def test_a_slice_shrinks_if_it_takes_long(took_ms: int, count: int) -> None:
+    budget = RemovalBudget()
+    budget.on_removed(128, 256, took_ms * 1_000_000, has_more=True)
+    assert budget.due_count == count
+
+
 def most_keys_under_steady_writes() -> int:
     """Write 1500 keys per tick that expire at once. Return the largest number of stored keys."""
     node = single_node()
