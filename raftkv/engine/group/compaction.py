@@ -13,6 +13,9 @@ RocksDB starts no compactions meanwhile, because it would not check if there is 
 While the group refuses writes, a node with enough space compacts its state too, but keeps the tail of its
 log. Equal disks fill up together, so it would be the next one to be short.
 
+Scans visit each deleted row until a compaction has dropped it, and only writes make RocksDB compact. So a
+quiet node flushes and compacts its state too, if it has many deleted rows for its size.
+
 Invariant: only entries that are durable in the state are dropped.
 """
 
@@ -24,15 +27,16 @@ from collections.abc import Callable
 from typing import Final
 
 from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.group.clock import Clock
+from raftkv.engine.group.ticker import Interval
 from raftkv.engine.storage.log.protocols import AnyGroupLog
 from raftkv.engine.storage.space import Disks
 from raftkv.engine.storage.threads import Loop
 
 log = logging.getLogger(__name__)
 
-#: Ticks between two checks of which entries followers need (one second), and of the log's size (ten seconds).
-_TICKS_PER_LOOK: Final = 100
-_TICKS_PER_SIZE: Final = 1000
+#: A node is quiet if it has stored fewer bytes in the last second.
+_QUIET_BYTES: Final = 256 << 10
 
 
 class Compactor:
@@ -48,6 +52,7 @@ class Compactor:
         is_receiving: Callable[[], bool],
         is_group_short: Callable[[], bool],
         request_flush: Callable[[], object],
+        clock: Clock,
         loop: Loop,
     ) -> None:
         """Drop the entries that earlier runs of this node left in the log, except for a tail."""
@@ -63,7 +68,11 @@ class Compactor:
         self._reclaimer = loop.start_worker("reclaim")
         self._state_compactor = loop.start_worker("compact")
         self._was_short = self._is_compacting = False
-        self._ticks_count = self._warned_bytes = 0
+        self._second = Interval(clock, 1)
+        self._ten_seconds = Interval(clock, 10)
+        self._warned_bytes = 0
+        #: The bytes that were stored until the last second, and the size of the tables at their last check.
+        self._written_bytes = self._checked_bytes = 0
         #: The last entry that arrived during disk pressure, and the last one that a compaction has covered.
         self._pressure_index = self._compacted_index = 0
         # The sizes of single entries aren't known without reading them, so assume that all are equal.
@@ -89,16 +98,15 @@ class Compactor:
 
     def on_tick(self) -> None:
         """Once a second, drop entries that followers no longer need, or that exceed the limit."""
-        self._ticks_count += 1
         is_short = self._disks.space.is_short
         if is_short is not self._was_short:
             self._was_short = is_short
             self._disks.kv_store.allow_compactions(not is_short)
             self._request_flush()
-        if self._ticks_count % _TICKS_PER_SIZE == 0:
-            self._maybe_warn()
-        if self._ticks_count % _TICKS_PER_LOOK:
+        if not self._second.maybe_advance():
             return
+        if self._ten_seconds.maybe_advance():
+            self._maybe_warn()
         self._maybe_give_up_tail()
         index = min(self._unneeded_index, self._disks.kv_store.durable_index)
         # Not in small steps while a follower catches up, because freeing the space takes work.
@@ -113,9 +121,28 @@ class Compactor:
             if not self._disks.kv_store.is_flushed:
                 self._request_flush()
             if not (self._is_compacting or self._is_receiving()):
-                self._is_compacting = True
-                self._compacted_index = self._disks.kv_store.durable_index
-                self._state_compactor.submit(self._disks.compact_state, self._on_compacted)
+                self._compact_state()
+        elif self._disks.kv_store.written_bytes - self._written_bytes < _QUIET_BYTES:
+            self._drop_tombstones()
+        self._written_bytes = self._disks.kv_store.written_bytes
+
+    def _drop_tombstones(self) -> None:
+        """Take the next step to remove many deleted rows: first a flush, then a compaction."""
+        store = self._disks.kv_store
+        # A snapshot that is being sent keeps the old tables on the disk.
+        if self._is_compacting or self._is_receiving() or self._needed_index() is not None:
+            return
+        if store.is_worth_flushing():
+            self._request_flush()
+        elif (table_bytes := store.table_bytes()) != self._checked_bytes:
+            self._checked_bytes = table_bytes
+            if store.is_worth_compacting():
+                self._compact_state()
+
+    def _compact_state(self) -> None:
+        self._is_compacting = True
+        self._compacted_index = self._disks.kv_store.durable_index
+        self._state_compactor.submit(self._disks.compact_state, self._on_compacted)
 
     def _maybe_give_up_tail(self) -> None:
         if self._disks.space.is_short:

@@ -10,12 +10,11 @@ from heapq import heappop, heappush
 from typing import Final
 
 from raftkv.engine.group.clock import Clock
+from raftkv.engine.group.ticker import NEVER_NS, NOW_NS
 from raftkv.server.command_table import Awaited, CommandSpec
 from raftkv.server.executor.scripts import declares_no_writes
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.resp.replies import Error, Reply
-
-_NEVER_NS: Final = 1 << 62
 
 
 class BlockedReason(Enum):
@@ -68,8 +67,8 @@ class _Waiting:
 class AwaitedReplies:
     """The clients that wait for the reply of WAIT or a similar command.
 
-    Thousands of clients may wait for replicas. A tick checks a client only once enough replicas have stored
-    its last write.
+    Thousands of clients may wait for replicas. A client is checked only once enough replicas have stored its
+    last write.
     """
 
     def __init__(self, clock: Clock, match_indexes: Callable[[], list[int]]) -> None:
@@ -81,14 +80,14 @@ class AwaitedReplies:
         self._polled: set[int] = set()
         #: By number of replicas: the log index that each client needs them to reach.
         self._needs: defaultdict[int, dict[int, int]] = defaultdict(dict)
-        #: `match_indexes` at the last tick, highest first.
+        #: `match_indexes` at the last check, highest first.
         self._reached: list[int] = []
         #: A heap of (deadline, client). It also has deadlines of waits that have ended.
         self._deadlines: list[tuple[int, int]] = []
 
     def add(self, client_id: int, awaited: Awaited, answer: Callable[[Reply], None]) -> None:
         """Answer a client as soon as its reply is ready, or at the deadline."""
-        deadline_ns = _NEVER_NS
+        deadline_ns = NEVER_NS
         if awaited.timeout_ms:
             deadline_ns = self._clock.now_ns() + awaited.timeout_ms * 1_000_000
             if len(self._deadlines) > 2 * len(self._waiting):
@@ -122,24 +121,39 @@ class AwaitedReplies:
         waiting.answer(waiting.awaited.at_last() if error is None else error)
         return True
 
+    @property
+    def tick_due_ns(self) -> int:
+        """When a client next has to be checked."""
+        if self._polled:
+            return NOW_NS
+        return self._deadlines[0][0] if self._waiting and self._deadlines else NEVER_NS
+
     def on_tick(self, now_ns: int) -> None:
         """Answer the clients whose reply is ready or whose time is over. An answer can end other waits."""
         if not self._waiting:
             self._reached = sorted(self._match_indexes(), reverse=True)
             return
-        for client_id in [*self._polled, *self._reached_now()]:
-            waiting = self._waiting.get(client_id)
-            reply = None if waiting is None else waiting.awaited.poll and waiting.awaited.poll()
-            if waiting is not None and reply is not None:
-                self.remove(client_id)
-                waiting.answer(reply)
+        self._poll([*self._polled, *self._reached_now()])
         while self._deadlines and self._deadlines[0][0] <= now_ns:
             _, client_id = heappop(self._deadlines)
             if client_id in self._waiting and self._waiting[client_id].deadline_ns <= now_ns:
                 self.unblock(client_id)
 
+    def check_replicas(self) -> None:
+        """Answer the clients whose last write has reached enough replicas."""
+        if self._needs:
+            self._poll(self._reached_now())
+
+    def _poll(self, client_ids: list[int]) -> None:
+        for client_id in client_ids:
+            waiting = self._waiting.get(client_id)
+            reply = None if waiting is None else waiting.awaited.poll and waiting.awaited.poll()
+            if waiting is not None and reply is not None:
+                self.remove(client_id)
+                waiting.answer(reply)
+
     def _reached_now(self) -> list[int]:
-        """Return the clients whose replicas have reached the required index since the last tick."""
+        """Return the clients whose replicas have reached the required index since the last check."""
         before = self._reached
         reached = sorted(self._match_indexes(), reverse=True)
         self._reached = reached
@@ -149,7 +163,7 @@ class AwaitedReplies:
             client_id
             for count, index in enumerate(reached, 1)
             if index != before[count - 1]
-            for client_id, needed_index in self._needs[count].items()
+            for client_id, needed_index in self._needs.get(count, {}).items()
             if needed_index <= index
         ]
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.engine.group.clock import Clock
+from raftkv.engine.group.ticker import TICK_NS
 from raftkv.engine.health.clock_drift import ClockBroken, ClockDriftDetector, Fault, kernel_ticks_ns, raw_ns
 from tests.support.clock import MILLISECOND, DrivenClock
 
@@ -47,6 +48,19 @@ def test_a_jump_is_noticed_at_the_next_look(jump_ms: int) -> None:
     clocks.clock.ns += jump_ms * MILLISECOND
     assert clocks.guard.check() is Fault.JUMP
     assert not clocks.guard.is_trusted
+
+
+@pytest.mark.parametrize("drift_percent", [1, 5, 50])
+def test_the_longest_rest_hides_no_jump_and_invents_none(drift_percent: int) -> None:
+    """The clock drifts as far as is tolerated, and the reference lags by its whole error."""
+    clocks = Guarded(drift_percent)
+    rest_ns = clocks.guard.check_due_ns - clocks.clock.ns
+    clocks.clock.ns += rest_ns
+    clocks.clock.reference_ns += rest_ns - rest_ns * drift_percent // 200 - 15 * MILLISECOND
+    assert clocks.guard.check() is None
+    clocks.clock.ns += rest_ns
+    clocks.clock.reference_ns += rest_ns - 20 * MILLISECOND - TICK_NS * drift_percent // 200 - 1
+    assert clocks.guard.check() is Fault.JUMP
 
 
 @pytest.mark.parametrize("rate", [1.05, 0.95, 2.0, 0.5])
@@ -101,6 +115,20 @@ def test_an_interrupted_look_tells_nothing() -> None:
     assert clocks.guard.check() is None
     clocks.clock.now_ns = right_ns  # type: ignore[method-assign]
     assert clocks.run(5) == set()
+
+
+def test_an_interrupted_look_is_repeated_at_once() -> None:
+    """The look before it may have been made before a rest."""
+    clock = DrivenClock()
+    pauses_ms = [0, 500, 0]
+
+    def reference_ns() -> int:
+        clock.advance(pauses_ms.pop(0))
+        return clock.reference_ns
+
+    guard = ClockDriftDetector(clock, drift_percent=5, references=[reference_ns])
+    clock.ns += 100 * MILLISECOND
+    assert guard.check() is Fault.JUMP
 
 
 def test_the_real_clocks_agree() -> None:
