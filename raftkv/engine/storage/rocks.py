@@ -42,7 +42,9 @@ VIEW_PREFIX = "0."
 _WRITTEN_BY_READERS = frozenset({"LOCK", "LOG", "rocksdict-config.json"})
 
 
-def shared_options(*, block_cache_bytes: int, open_files_max: int) -> Options:
+def shared_options(
+    *, block_cache_bytes: int, open_files_max: int, block_bytes: int = _BLOCK_BYTES
+) -> Options:
     """Return options that limit the block cache, open files, threads and diagnostic logs."""
     options = Options(raw_mode=True)
     options.create_if_missing(True)
@@ -65,7 +67,7 @@ def shared_options(*, block_cache_bytes: int, open_files_max: int) -> Options:
     table = BlockBasedOptions()
     table.set_format_version(_TABLE_FORMAT_VERSION)
     table.set_block_cache(Cache(block_cache_bytes))
-    table.set_block_size(_BLOCK_BYTES)
+    table.set_block_size(block_bytes)
     # With ten bits per key, one point get in a hundred reads a file that doesn't hold its key.
     table.set_bloom_filter(10, False)
     # Otherwise the filters and indexes of all open files would use memory outside the cache's limit.

@@ -48,6 +48,8 @@ WRITE_BUFFER_BYTES = 64 << 20
 #: write changes the filter, so a larger one causes more misses in the processor's cache.
 _MEMTABLE_BLOOM_RATIO = 0.02
 BLOCK_CACHE_BYTES = 64 << 20
+#: Small, because a look-up reads and decompresses a whole block, and the cache keeps all of it.
+_BLOCK_BYTES = 4 << 10
 _OPEN_FILES_MAX = 512
 #: Compaction begins early, since reads look into every table of level 0, and writes are stopped late. The
 #: triggers for stopping and for slowing down are equal, so that RocksDB never slows writes down.
@@ -456,7 +458,9 @@ def state_options(
     block_cache_bytes: int = BLOCK_CACHE_BYTES, write_buffer_bytes: int = WRITE_BUFFER_BYTES
 ) -> Options:
     """Return RocksDB's options for a state, with a block cache and write buffers of these sizes."""
-    options = shared_options(block_cache_bytes=block_cache_bytes, open_files_max=_OPEN_FILES_MAX)
+    options = shared_options(
+        block_cache_bytes=block_cache_bytes, open_files_max=_OPEN_FILES_MAX, block_bytes=_BLOCK_BYTES
+    )
     options.set_write_buffer_size(write_buffer_bytes)
     # A write to a new key looks for its row first. The filter makes that 1.0 instead of 2.8-3.7 us with a
     # million rows, and each write 0.4 us slower.
