@@ -24,6 +24,7 @@ from raftkv.engine.membership.upgrade import raise_cluster_version
 from raftkv.engine.snapshots.backups import Backups
 from raftkv.engine.status import NO_PORTS, MemberStatus, NodeStatus, suffrage_of
 from raftkv.engine.storage.files import replace_file
+from raftkv.engine.storage.loader import Loader
 from raftkv.engine.storage.space import Disks
 from raftkv.engine.version import own_cluster_version
 from raftkv.raft.types import NOBODY
@@ -41,6 +42,7 @@ from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.config.secrets import ServerSecrets
 from raftkv.server.executor.callbacks import ServerCallbacks
 from raftkv.server.executor.executor import Executor
+from raftkv.server.executor.prefetch import Prefetcher
 from raftkv.server.executor.scripts import NodeHooks
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.monitoring.observer import Observer
@@ -84,12 +86,15 @@ class Server:
             count_receivers=pubsub.count_receivers,
             ask_node=partial(run_for_script, self),
         )
+        store = resources.disks.kv_store
+        loader = self.loader = Loader(store, settings, resources.loop, clock.now_ns)
         executor = self.executor = Executor(
-            resources.disks.kv_store, table, settings, random=random, timer_ns=clock.now_ns, hooks=hooks
+            store, table, settings, random=random, timer_ns=clock.now_ns, hooks=hooks, reader=loader
         )
+        prefetcher = Prefetcher(store, executor, loader, clock.now_ns)
         observer = self.observer = Observer(clock, resources.loop, config, tick_ns=int(TICK_SECONDS * 1e9))
         observer.attach(table, executor.commands)
-        make_callbacks = partial(ServerCallbacks, settings, executor, observer.monitors)
+        make_callbacks = partial(ServerCallbacks, settings, executor, prefetcher, observer.monitors)
         engine = self.engine = Engine(settings, resources, executor, make_callbacks, observer.timed)
         group = self._group = engine.group
         assert isinstance(group.callbacks, ServerCallbacks), "the group has other callbacks"
@@ -301,6 +306,7 @@ class Server:
             keyspace_hits=max(0, executor.lookups.count - missed_count),
             keyspace_misses=missed_count,
             expired_keys=executor.expired_count,
+            prefetched_rows=self.loader.loaded_count,
             dropped_messages=self.pubsub.dropped_count,
             errors=clients.context.errors.copy(),
             denials=self.users.denials.copy(),

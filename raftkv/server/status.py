@@ -43,6 +43,8 @@ class Counters:
     keyspace_hits: int = 0
     keyspace_misses: int = 0
     expired_keys: int = 0
+    #: See `Loader.loaded_count`.
+    prefetched_rows: int = 0
     #: See `PubSub.dropped_count`.
     dropped_messages: int = 0
     #: Number of error replies by prefix (redis INFO errorstats).

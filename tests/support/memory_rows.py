@@ -30,6 +30,12 @@ class MemoryRows:
         self.gets_count += 1
         return self.rows.get(row_key)
 
+    def is_in_memory(self, _row_key: bytes) -> bool:
+        return True
+
+    def load(self, _row_keys: Sequence[bytes]) -> None:
+        """Do nothing: all rows are in memory."""
+
     def scan(self, first: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
         """Yield the rows of [first, end) as they are at the time of the call."""
         return iter(

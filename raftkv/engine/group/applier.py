@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable
+from itertools import islice
 from typing import Final
 
 from raftkv.engine.config.runtime import RuntimeSettings
@@ -30,6 +31,8 @@ _COLLECTED_BYTES_MAX: Final = 32 << 10
 
 #: Number of deleted ranges in RocksDB's memtable that triggers a flush. Each one slows all reads until then.
 _RANGES_MAX: Final = 64
+#: Number of committed entries whose rows are prefetched together.
+_PREFETCHED_ENTRIES_MAX: Final = 16
 
 
 class Applier:
@@ -59,6 +62,9 @@ class Applier:
         self._request_flush = request_flush
         #: Committed entries, oldest first.
         self._to_apply: deque[Entry] = deque()
+        #: The newest entry whose rows were prefetched, and True while that goes on.
+        self._prefetched_index = 0
+        self._is_loading = False
         #: Bytes that `_to_apply` may still grow by before it has to be applied.
         self.room_bytes = _COLLECTED_BYTES_MAX
         #: Results that wait until their rows are stored.
@@ -89,7 +95,7 @@ class Applier:
 
     def run(self) -> bool:
         """Apply entries for one time slice, store the rows, reply. Return False if rows aren't stored."""
-        if not self.is_stalled and not self._to_apply:
+        if not self.is_stalled and (not self._to_apply or self._maybe_wait_for_rows()):
             return True
         self.room_bytes = 0
         if self.is_stalled or self._machine.is_write_stopped():
@@ -99,7 +105,7 @@ class Applier:
             self._deliver(0)
         begin_ns = self._clock.now_ns()
         end_ns = begin_ns + self._settings.config.slice_ms * 1_000_000
-        while self._to_apply:
+        while self._to_apply and not self._maybe_wait_for_rows():
             self._apply(self._to_apply.popleft())
             if self._clock.now_ns() > end_ns:
                 self._wake()
@@ -137,6 +143,22 @@ class Applier:
             result.deliver(is_stored=False)
 
     # -- one entry --------------------------------------------------------------------------
+
+    def _maybe_wait_for_rows(self) -> bool:
+        """Have the rows that the next entries need prefetched, once. Return True until they are loaded."""
+        if self._core.is_serving:  # it has made the entries, and still has their rows
+            return False
+        is_due = self._callbacks.is_prefetching and self._to_apply[0].index > self._prefetched_index
+        if is_due and not self._is_loading:
+            entries = list(islice(self._to_apply, _PREFETCHED_ENTRIES_MAX))
+            self._prefetched_index = entries[-1].index
+            payloads = (entry.payload for entry in entries if entry.kind is COMMAND)
+            self._is_loading = self._callbacks.maybe_prefetch_entries(payloads, self._on_rows_loaded)
+        return self._is_loading
+
+    def _on_rows_loaded(self) -> None:
+        self._is_loading = False
+        self._wake()
 
     def _apply(self, entry: Entry) -> None:
         entry_id = EntryId(entry.term, entry.index)

@@ -11,7 +11,7 @@ decides their result:
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Any, Final, Protocol
@@ -65,6 +65,9 @@ class PendingBatch:
     #: True if it is rejected instead of repeated when its entry is lost. It was forwarded and lost once
     #: before, or it has run for longer than an election timeout.
     is_suspect: bool = False
+    #: True once the leader has begun to prefetch the rows of its commands, and True until that has ended.
+    is_prefetched: bool = False
+    is_loading: bool = False
 
     # The rest is for the statistics of the application.
 
@@ -103,6 +106,12 @@ class PendingBatch:
     def on_found(self, entry_id: EntryId) -> None:
         """Record the entry that has decided the result of this forwarded batch."""
         self.entry_id = entry_id
+
+    def on_prefetched(self, *, is_loading: bool) -> None:
+        """Record whether the commands wait for their rows. Later commands go into another batch."""
+        self.is_prefetched = True
+        self.is_loading = is_loading
+        self.is_open = False
 
     def mark_suspect(self) -> None:
         """Record that the batch must be rejected if it is lost from now on."""
@@ -287,6 +296,14 @@ class WriteQueue:
         while self._batches and self._batches[0].origin is not None and self._batches[0].term != term:
             self.pop()
         return self._batches[0] if self._batches else None
+
+    def oldest(self, commands_count: int) -> Iterator[PendingBatch]:
+        """Yield the batches that have the oldest `commands_count` commands."""
+        for batch in self._batches:
+            if commands_count <= 0:
+                return
+            yield batch
+            commands_count -= batch.count
 
     def pop(self) -> PendingBatch:
         """Take out the oldest batch."""

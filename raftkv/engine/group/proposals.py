@@ -25,6 +25,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from itertools import takewhile
 from operator import attrgetter
 from typing import Final
@@ -66,6 +67,8 @@ _NEVER_NS: Final = 1 << 62
 _EMPTY_BATCH: Final = encode_batch([])
 #: Maximum number of entries with commands that are proposed, and not applied yet.
 _ENTRIES_IN_FLIGHT_MAX: Final = 64
+#: While the oldest batch waits for its rows, those of so many queued commands are loaded too.
+_PREFETCHED_COMMANDS_MAX: Final = 256
 
 
 class NoSpace(ProposalDropped):
@@ -278,7 +281,7 @@ class Proposals:
         """As the leader, turn the queue into entries, until the commands that are left should wait."""
         queue = self._queue
         batcher = self._batcher
-        while queue.first(self._core.current_term) and self.may_make_entry():
+        while (first := queue.first(self._core.current_term)) and self.may_make_entry():
             if self._turn_ns >= FULL_ENTRY_NS:  # messages and reads come first
                 self._wake()
                 return
@@ -292,8 +295,26 @@ class Proposals:
             # If there is a second batch, the first one is full and need not wait for more commands.
             if len(queue) <= 1 and self._maybe_wait_for_more(now_ns):
                 return
+            if self._maybe_wait_for_rows(first):
+                for batch in queue.oldest(_PREFETCHED_COMMANDS_MAX):
+                    self._maybe_wait_for_rows(batch)
+                return
             entry_id = self.make_entry(run_queued=True)
             batcher.on_proposed(entry_id.index, now_ns)
+
+    def _maybe_wait_for_rows(self, batch: PendingBatch) -> bool:
+        """Have the rows of a queued batch prefetched, once. Return True until they are loaded.
+
+        Later batches wait too, whatever their rows are: they may have commands of the same clients.
+        """
+        if self._callbacks.is_prefetching and not batch.is_prefetched:
+            on_done = partial(self._on_rows_loaded, batch)
+            batch.on_prefetched(is_loading=self._callbacks.maybe_prefetch_writes(batch.sub_batches, on_done))
+        return batch.is_loading
+
+    def _on_rows_loaded(self, batch: PendingBatch) -> None:
+        batch.on_prefetched(is_loading=False)
+        self._wake()
 
     def may_make_entry(self) -> bool:
         """True if this node may begin an entry now."""
@@ -324,7 +345,7 @@ class Proposals:
         forwarded: list[Answer] = []
         commands_count = 0
         forwarded_count = 0
-        while run_queued and (batch := queue.first(entry_id.term)):
+        while run_queued and (batch := queue.first(entry_id.term)) and not self._maybe_wait_for_rows(batch):
             answer = self._run_batch(batch)
             count = len(answer.replies)
             commands_count += count

@@ -10,11 +10,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from raftkv.engine.group.clock import DeadlineClock
 from raftkv.raft.core import RaftCore
 from raftkv.raft.types import LEADER, NotLeader, ReadState
+
+#: No log gets this long.
+_NO_INDEX: Final = 1 << 62
 
 
 class Read(Protocol):
@@ -77,7 +80,7 @@ class Reads:
 
     @property
     def has_confirmed(self) -> bool:
-        """True if reads wait only until entries are applied."""
+        """True if reads wait only until entries are applied, or rows are loaded."""
         return bool(self._confirmed)
 
     def waiting(self) -> list[Any]:
@@ -105,6 +108,19 @@ class Reads:
     def run_at(self, index: int, reads: list[Any], now_ns: int, since_ns: int = 0) -> None:
         """Run confirmed reads when `index` is applied. `since_ns` is for reads that have waited before."""
         self._confirmed.append(_Wait(index, self._clock.now_ns, reads, since_ns or now_ns))
+
+    def hold(self, read: Read) -> Callable[[], None]:
+        """Take back a read that was about to run. It is due again after a call of the returned function.
+
+        It needs no second confirmation: any later state also includes the writes that ended before it began.
+        """
+        wait = _Wait(_NO_INDEX, self._clock.now_ns, [read], self.since_ns)
+        self._confirmed.append(wait)
+
+        def let_go() -> None:
+            wait.until = 0
+
+        return let_go
 
     def confirm_queued(self) -> None:
         """Confirm the queued reads by ReadIndex. A follower rejects those that only the leader may answer."""

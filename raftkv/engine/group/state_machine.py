@@ -6,7 +6,7 @@ them on. The server implements both classes in `raftkv.server.executor`, the lib
 
 from __future__ import annotations
 
-from collections.abc import Sized
+from collections.abc import Callable, Iterable, Sized
 from typing import Any, Protocol
 
 from raftkv.engine.group.batch import Answer, Changes, Payload, SubBatch
@@ -132,6 +132,22 @@ class GroupCallbacks:
         """Send the replies of stored entries. `_apply_ns` is the time it took to apply and store them."""
         for result in results:
             result.deliver(is_stored=True)
+
+    @property
+    def is_prefetching(self) -> bool:
+        """True while the disk is slow. Only then does the group call the next two methods."""
+        return False
+
+    def maybe_prefetch_writes(self, _sub_batches: list[SubBatch], _on_done: Callable[[], None], /) -> bool:
+        """Begin to load the rows that queued commands need. Return False if they should run without a wait.
+
+        Otherwise `_on_done` is called in a later turn, and within a bounded time.
+        """
+        return False
+
+    def maybe_prefetch_entries(self, _payloads: Iterable[bytes], _on_done: Callable[[], None], /) -> bool:
+        """Like `maybe_prefetch_writes`, for the rows that committed COMMAND entries need to be applied."""
+        return False
 
     def run_reads(self, _reads: list[Any], /) -> None:
         """Run confirmed reads for one time slice."""

@@ -257,12 +257,14 @@ class WriteBatch(Layer):
 class Overlay:
     """The rows of all entries that are not in the store yet, whether this node has made or applied them."""
 
-    def __init__(self, store: RowStore) -> None:
+    def __init__(self, store: RowStore, reader: RowReader | None = None) -> None:
+        """`reader` reads the rows of the store. By default, that is the store itself."""
         self._store = store
+        self._reader = reader or store
         #: The top of the newest state.
-        self.pending = WriteBatch(store)
+        self.pending = WriteBatch(self._reader)
         #: The changes of the applied entries, which `write` stores together.
-        self.unstored = Layer(store, {})
+        self.unstored = Layer(self._reader, {})
         #: The entries that this node has made as the leader of `_term`, each with its index. Oldest first.
         self._layers: deque[tuple[int, Layer]] = deque()
         self._term = 0
@@ -314,19 +316,19 @@ class Overlay:
         """Drop the newest state. Return True if it had entries after `applied_index`, which are lost."""
         has_lost = bool(self._layers) and self._layers[-1][0] > applied_index
         self._layers.clear()
-        self.pending.restart(self._store)
+        self.pending.restart(self._reader)
         return has_lost
 
     def write(self, applied: AppliedState) -> Layer:
         """Store the changes of the applied entries, and return them. After WriteStalled, try again."""
         stored = self.unstored
         self._store.write(stored.puts, stored.ranges, applied)
-        self.unstored = Layer(self._store, {})
+        self.unstored = Layer(self._reader, {})
         layers = self._layers
         while layers and layers[0][0] <= applied.index:
             layers.popleft()
         lowest = layers[0][1] if layers else self.pending
-        lowest.below = self._store
+        lowest.below = self._reader
         return stored
 
 

@@ -51,6 +51,12 @@ class RowStore(RowReader, Protocol):
     def written_bytes(self) -> int:
         """The size of all batches since the store was opened."""
 
+    def is_in_memory(self, row_key: bytes) -> bool:
+        """True if `get` would probably read no file for this row. The answer itself reads none."""
+
+    def load(self, row_keys: Sequence[bytes]) -> None:
+        """Bring rows into memory, for as long as there is room. Blocks, but releases the GIL. Thread-safe."""
+
     def write(
         self,
         puts: Mapping[bytes, bytes | None],

@@ -136,7 +136,8 @@ class Task:
         """
         if self._timer.has_waited(self.context.config.leader_wait_ms):
             raise CommandError(errors.NOT_CONFIRMED)
-        self.context.group.submit_read(WaitingRead(self, 0, _READ, [[]], function=read), False)
+        waiting = WaitingRead(self, 0, _READ, [[]], function=read, task_requests=self.requests)
+        self.context.group.submit_read(waiting, False)
         if type(result := (yield FOR_TASK)) is Error:
             raise CommandError(result)
         self._check_rights()

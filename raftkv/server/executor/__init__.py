@@ -5,5 +5,6 @@ Start with `Executor` in `executor`. A write goes from there to `runner`, which 
 derives keyspace events, and `answers` encodes the replies that the log carries to other nodes.
 
 The group reaches the clients through `callbacks`. It sends the replies to writes, which `write_times`
-measures, and passes each confirmed `waiting_read` to `reads`, or in slices to `long_reads`.
+measures, and passes each confirmed `waiting_read` to `reads`, or in slices to `long_reads`. While the disk is
+slow, `prefetch` finds the rows that waiting commands will need.
 """

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from typing import Final, cast
 
+from raftkv.engine.group.batch import SubBatch
 from raftkv.engine.group.forwarding import BatchResult
 from raftkv.engine.group.group import Group
 from raftkv.engine.group.pending import PendingBatch
@@ -12,6 +14,7 @@ from raftkv.server.command_table import CommandSpec, Sliced
 from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.executor.executor import Executor
 from raftkv.server.executor.long_reads import LongReads
+from raftkv.server.executor.prefetch import Prefetcher
 from raftkv.server.executor.reads import ReadRunner
 from raftkv.server.executor.transactions import EXEC, MAY_HAVE_CHANGED, TOO_LATE, decode_transaction
 from raftkv.server.executor.waiting_read import ReplySink, WaitingRead
@@ -32,10 +35,17 @@ class ServerCallbacks(GroupCallbacks):
     long_reads: LongReads
 
     def __init__(
-        self, settings: ServerSettings, executor: Executor, monitors: Monitors, group: Group
+        self,
+        settings: ServerSettings,
+        executor: Executor,
+        prefetcher: Prefetcher,
+        monitors: Monitors,
+        group: Group,
     ) -> None:
         self._settings = settings
         self._executor = executor
+        self._prefetcher = prefetcher
+        self._loader = prefetcher.loader
         self._group = group
         self._durations = monitors.durations
         self.long_reads = LongReads(group.clock, executor.stored_bytes)
@@ -115,8 +125,11 @@ class ServerCallbacks(GroupCallbacks):
         end_ns = now_ns() + self._settings.config.slice_ms * 1_000_000
         applied_index = group.core.last_applied
         # A client that got its replies may have submitted its next reads, which are confirmed already.
-        while reads := self._runner.run(reads, clock_ms, end_ns) + group.reads.take_due(applied_index):
-            if now_ns() > end_ns:
+        while reads:
+            if self._loader.is_active:
+                reads = [read for read in reads if not self._maybe_prefetch_read(read)]
+            reads = self._runner.run(reads, clock_ms, end_ns) + group.reads.take_due(applied_index)
+            if reads and now_ns() > end_ns:
                 group.reads.run_at(applied_index, reads, now_ns(), group.reads.since_ns)
                 group.wake()
                 return
@@ -131,3 +144,31 @@ class ServerCallbacks(GroupCallbacks):
 
     def on_snapshot(self) -> None:
         self.long_reads.abandon()
+
+    # -- rows on a slow disk ----------------------------------------------------------------
+
+    @property
+    def is_prefetching(self) -> bool:
+        return self._loader.is_active
+
+    def maybe_prefetch_writes(self, sub_batches: list[SubBatch], on_done: Callable[[], None]) -> bool:
+        return self._loader.maybe_prefetch(self._prefetcher.for_writes(sub_batches), on_done)
+
+    def maybe_prefetch_entries(self, payloads: Iterable[bytes], on_done: Callable[[], None]) -> bool:
+        return self._loader.maybe_prefetch(self._prefetcher.for_entries(payloads), on_done)
+
+    def _maybe_prefetch_read(self, read: WaitingRead) -> bool:
+        """Hold a read back until its rows are loaded. Return False if it can run now."""
+        if read.is_prefetched:
+            return False
+        read.is_prefetched = True
+        group = self._group
+
+        def on_done() -> None:
+            let_go()
+            group.wake()
+
+        if not self._loader.maybe_prefetch(self._prefetcher.for_read(read), on_done):
+            return False
+        let_go = group.reads.hold(read)
+        return True

@@ -27,7 +27,13 @@ from typing import Any, Final
 from raftkv.engine.group.batch import FULL_ENTRY_BYTES, Answer, Changes, Payload, SubBatch, memory_of
 from raftkv.engine.storage.digest import PendingDigest, digest_in_steps
 from raftkv.engine.storage.overlay import Layer, LimitExceeded, Overlay, WriteBatch
-from raftkv.engine.storage.row_store import CLUSTER_VERSION_ROW, AppliedState, RowStore, RowStoreFailure
+from raftkv.engine.storage.row_store import (
+    CLUSTER_VERSION_ROW,
+    AppliedState,
+    RowReader,
+    RowStore,
+    RowStoreFailure,
+)
 from raftkv.engine.version import decode_cluster_version
 from raftkv.raft.types import EntryId
 from raftkv.server.acl.users import USER_WRITES, Users
@@ -82,9 +88,14 @@ class Executor:
         random: Random,
         timer_ns: Callable[[], int] = int,
         hooks: NodeHooks = NO_HOOKS,
+        reader: RowReader | None = None,
     ) -> None:
-        """Continue from the state in the store. With the default `timer_ns`, no time passes."""
+        """Continue from the state in the store. With the default `timer_ns`, no time passes.
+
+        Commands and splices read the stored rows through `reader`. By default, that is the store itself.
+        """
         self._store = store
+        self._reader = reader or store
         self._settings = settings
         self._random = random
         self._timer_ns = timer_ns
@@ -107,9 +118,9 @@ class Executor:
         self.applied = store.applied
         self.cluster_version = decode_cluster_version(store.get(CLUSTER_VERSION_ROW))
         self._cache = RecordCache(self._settings.config.cache_bytes_max)
-        self._overlay = Overlay(store)
+        self._overlay = Overlay(store, self._reader)
         #: The stored state.
-        self.keyspace = self._make_keyspace(WriteBatch(store), self._overlay.covers)
+        self.keyspace = self._make_keyspace(WriteBatch(self._reader), self._overlay.covers)
         #: The newest state. None unless this node has made entries since it applied one of another term.
         self._newest: Keyspace | None = None
         self._runner: Runner | None = None

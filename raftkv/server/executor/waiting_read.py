@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from msgspec import Struct
@@ -49,6 +49,10 @@ class WaitingRead(Struct, eq=False):
     due_ms: int = 0
     #: Runs instead of the only request; see `Executor.read_with`.
     function: Callable[[Keyspace], Reply] | None = None
+    #: The client's requests for which `function` runs. Their rows are prefetched.
+    task_requests: Sequence[tuple[CommandSpec, list[bytes]]] = ()
+    #: True once it has had its chance to wait for the `Loader`.
+    is_prefetched: bool = False
 
     # The group uses only these; see `Read`.
 

@@ -20,7 +20,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from raftkv.server.keyspace.layout import ELEMENTS, KEY_OFFSET, KEYS
+from raftkv.server.keyspace.layout import ABSENT, ELEMENTS, KEY_OFFSET, KEYS, pack_value
 
 #: Approximate memory of a cached record besides its key, which is held twice, and its value.
 _OVERHEAD_BYTES: Final = 300
@@ -53,6 +53,14 @@ class Record(Struct, gc=False):
     used_ms: int = 0
     #: `used_ms` when the record was loaded or last got a second chance. It gets another one if they differ.
     spared_ms: int = 0
+
+    def row(self) -> bytes | None:
+        """Return the value of the record's row, or None if there is no such row."""
+        if not self.row_key:  # a page
+            return self.value
+        return (
+            None if self.kind == ABSENT else pack_value(self.kind, self.expires_ms, self.version, self.value)
+        )
 
 
 # Struct's own methods keep the interpreter from specializing assignments to fields: 30 ns instead of 6.
@@ -133,6 +141,12 @@ class RecordCache:
         if db_cache is None:
             db_cache = self._db_caches[physical_db] = DatabaseCache(self)
         return db_cache
+
+    def get_row(self, row_key: bytes) -> Record | None:
+        """Return the record of a row, or None if it is not cached. This does not count as a use."""
+        if row_key[0] == KEYS:
+            return self.of(row_key[1]).get(row_key[KEY_OFFSET:])
+        return self.of(row_key[1]).get(row_key[2:].decode("latin-1")) if row_key[0] == ELEMENTS else None
 
     def drop_rows(self, row_keys: Iterable[bytes]) -> None:
         """Remove the records of these rows, as far as they are cached."""

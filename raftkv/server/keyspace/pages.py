@@ -129,6 +129,11 @@ def head_of(kind: int, value: bytes) -> Head | None:
     return _unpack_head(value[1:]) if kind > layout.STRING and value[0] & LARGE else None
 
 
+def has_pages(kind: int, value: bytes) -> bool:
+    """True if a key's value has a head; see `head_of`."""
+    return kind == layout.LONG_STRING or (kind > layout.STRING and bool(value[0] & LARGE))
+
+
 def page_row(prefix: bytes, number: int) -> bytes:
     """Return the page key of a page or node. After `layout.elements_first`, that is its row key."""
     return prefix + number.to_bytes(8)

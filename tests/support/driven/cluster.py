@@ -10,7 +10,7 @@ from __future__ import annotations
 import itertools
 import random
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -27,6 +27,8 @@ from raftkv.server.clients.sentinel import Sentinel
 from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.executor import runner
+from raftkv.server.keyspace import layout
+from raftkv.server.keyspace.cache import Record
 from raftkv.server.server import Server
 from tests.support.clock import DrivenClock
 from tests.support.driven.links import Copies, Links, NoBackups
@@ -157,6 +159,12 @@ class Node:
         """Complete all requested flushes."""
         while self.flusher.finish():
             pass
+
+    def evict(self) -> None:
+        """Drop all keys and pages from the caches. The node regards its disk as slow from now on."""
+        self.executor._cache.clear()
+        self.rows.cold = {key for key in self.rows.rows if key[0] in (layout.KEYS, layout.ELEMENTS)}
+        self.server.loader._active_until_ns = self.server.loader._sample_at_ns = 1 << 62
 
     def set(self, **changes: Any) -> None:
         """Change any settings, also those that are fixed in a real node."""
@@ -391,10 +399,15 @@ class Cluster:
         nodes = [node for node in self.nodes.values() if not (node.disk.is_slow or node.is_stopped)]
         return sum(node.writer.finish() for node in nodes) > 0
 
+    def load(self) -> bool:
+        """Advance the loads of rows that aren't held. Return True if there were any."""
+        nodes = [node for node in self.nodes.values() if not (node.loop.loads.is_held or node.is_stopped)]
+        return sum(node.loop.loads.take_steps() for node in nodes) > 0
+
     def settle(self) -> None:
         """Run everything that can happen without the clocks advancing."""
         for _ in range(10_000):
-            is_busy = self.turn() | self.sync()
+            is_busy = self.turn() | self.sync() | self.load()
             if not self.is_held:
                 is_busy |= self.deliver()
             if not is_busy:
@@ -459,7 +472,7 @@ class Cluster:
         self.cut.clear()
         self.is_held = False
         for node in self.nodes.values():
-            node.disk.is_slow = False
+            node.disk.is_slow = node.loop.loads.is_held = False
             node.rows.is_stalled = node.rows.will_stall = False
             node.is_stopped = False
 
@@ -480,3 +493,27 @@ def cut_entries(monkeypatch: pytest.MonkeyPatch, size_bytes: int = 0) -> None:
     """End each entry with the command that brings it to this size. A changed row counts about 300 bytes."""
     monkeypatch.setattr(runner, "FULL_ENTRY_BYTES", size_bytes)
     monkeypatch.setattr(runner.Runner, "_run_in_bulk", lambda *_: [])
+
+
+def cache_loaded_values(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Break new nodes: the keys that a thread has read go into the cache when the loop gets its result."""
+    make_node = Node.__init__
+
+    def make_broken_node(node: Node, *args: Any) -> None:
+        make_node(node, *args)
+
+        def load(row_keys: Sequence[bytes]) -> None:
+            StallingRows.load(node.rows, row_keys)
+            rows = {key: node.rows.rows.get(key) for key in row_keys if key[0] == layout.KEYS}
+            node.loop.loads.steps.append(lambda: cache(rows))
+
+        def cache(rows: dict[bytes, bytes | None]) -> None:
+            for row_key, row in rows.items():
+                db_cache = node.executor._cache.of(row_key[1])
+                if row and db_cache.get(layout.key_of(row_key)) is None:
+                    record = Record(row_key, *layout.unpack_value(row), row[layout.VALUE_OFFSET :])
+                    db_cache.add(layout.key_of(row_key), record)
+
+        monkeypatch.setattr(node.rows, "load", load)
+
+    monkeypatch.setattr(Node, "__init__", make_broken_node)

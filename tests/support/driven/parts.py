@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from raftkv.engine.storage.row_store import AppliedState
@@ -47,13 +48,36 @@ class DrivenWriter:
         return True
 
 
+class DrivenLoads:
+    """The threads of the `Loader`. A job takes two steps: it runs, and later the loop gets its result."""
+
+    def __init__(self) -> None:
+        self.steps: list[Callable[[], None]] = []
+        #: True if steps only happen when the test says so. Otherwise `Cluster.settle` takes them.
+        self.is_held = False
+
+    def submit(self, job: Callable[[], Any], on_done: Callable[[Any], None]) -> None:
+        self.steps.append(lambda: self.steps.append(partial(on_done, job())))
+
+    def take_steps(self) -> bool:
+        """Take the next step of each job. Return False if there is no job."""
+        steps, self.steps = self.steps, []
+        for step in steps:
+            step()
+        return bool(steps)
+
+
 class DrivenLoop:
-    """An `engine.storage.threads.Loop` that runs when the test says so. Workers run their jobs at once."""
+    """An `engine.storage.threads.Loop` that runs when the test says so.
+
+    Workers run their jobs at once, except for `loads`.
+    """
 
     def __init__(self, clock: DrivenClock) -> None:
         self._clock = clock
         self._soon: deque[Callable[[], None]] = deque()
         self.writers: dict[str, DrivenWriter] = {}
+        self.loads = DrivenLoads()
 
     def call_soon_threadsafe(self, callback: Callable[[], None]) -> None:
         callback()
@@ -64,8 +88,8 @@ class DrivenLoop:
         writer = self.writers[name] = DrivenWriter(sync, on_synced)
         return writer
 
-    def start_worker(self, _name: str) -> DrivenLoop:
-        return self
+    def start_worker(self, name: str) -> DrivenLoop | DrivenLoads:
+        return self.loads if name == "load" else self
 
     def submit(self, job: Callable[[], None], on_done: Callable[[None], None] = lambda _: None) -> None:
         """Run the job (see `Worker`)."""
@@ -121,6 +145,21 @@ class StallingRows(MemoryRows):
         self.durable_index = 0
         self.is_dropped = False
         self._flushed: tuple[dict[bytes, bytes], AppliedState] = {}, self.applied
+        #: The keys of the rows that count as being only on the disk. `on_wait` gets one when it is read.
+        self.cold: set[bytes] = set()
+        self.on_wait: Callable[[bytes], object] = lambda _: None
+
+    def get(self, row_key: bytes) -> bytes | None:
+        if row_key in self.cold:
+            self.cold.remove(row_key)
+            self.on_wait(row_key)
+        return super().get(row_key)
+
+    def is_in_memory(self, row_key: bytes) -> bool:
+        return row_key not in self.cold
+
+    def load(self, row_keys: Sequence[bytes]) -> None:
+        self.cold.difference_update(row_keys)
 
     def after_crash(self) -> StallingRows:
         """Return the rows as of the last flush."""
@@ -162,6 +201,7 @@ class StallingRows(MemoryRows):
         self.will_stall = False
         self.on_write()
         super().write(puts, range_deletes, applied)
+        self.cold.difference_update(puts)
 
 
 class Socket(asyncio.Transport):

@@ -28,6 +28,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from operator import itemgetter
 from pathlib import Path
+from typing import Any
 
 from rocksdict import Checkpoint, Options, Rdict, RdictIter, ReadOptions, Snapshot, WriteBatch, WriteOptions
 
@@ -75,7 +76,7 @@ _APPLIED = struct.Struct(">QQQ")
 
 
 class KvStore:
-    """The rows of one group. Not thread-safe, except for `flush`, `compact`, `checkpoint` and the sizes."""
+    """The rows of one group. Only `load`, `flush`, `compact`, `checkpoint` and the sizes are thread-safe."""
 
     def __init__(
         self,
@@ -104,6 +105,9 @@ class KvStore:
         self._flushing = threading.Lock()
         #: Held during `compact`.
         self.compacting = threading.Lock()
+        #: The database of each running `load`. The condition guards the list, and signals removals.
+        self._loads: list[Rdict] = []
+        self._load_ended = threading.Condition()
         self.written_bytes = 0
         self._scans: weakref.WeakSet[Scan | RowView] = weakref.WeakSet()
         self._is_stopping = threading.Event()
@@ -140,6 +144,29 @@ class KvStore:
         except Exception as error:
             raise failure_of("reading the state", error) from error
         return value
+
+    def is_in_memory(self, row_key: bytes) -> bool:
+        """True if `get` would find the row, or its absence, in the write buffers and the block cache.
+
+        The value that RocksDB fetches here is no substitute for `get`: it reports a damaged block as a
+        missing row, and may report an index that is not cached as an empty value.
+        """
+        found: Any = self._database.key_may_exist(row_key, fetch=True)
+        may_exist, value = found
+        return bool(value) or not may_exist
+
+    def load(self, row_keys: Sequence[bytes]) -> None:
+        """Bring rows into the block cache. Raises StorageFailure."""
+        with self._load_ended:
+            database = self._database
+            self._loads.append(database)
+        try:
+            with disk_failures("reading the state"):
+                database.get(list(row_keys))  # only a `get` of a list releases the GIL
+        finally:
+            with self._load_ended:
+                self._loads.remove(database)
+                self._load_ended.notify_all()
 
     def scan(self, first: bytes, end: bytes | None) -> Scan:
         """Iterate over the rows of [first, end) in key order; `end` None means up to the last row.
@@ -310,6 +337,8 @@ class KvStore:
         self._cut_scans_off()
 
         def close_old() -> None:
+            with self._load_ended:
+                self._load_ended.wait_for(lambda: old not in self._loads)
             with self.compacting, self._flushing, disk_failures("closing the old state"):
                 old.close()
 
@@ -344,7 +373,7 @@ class KvStore:
         return directory_bytes(self._path)
 
     def close(self) -> None:
-        """Flush and close the database. No other thread may be in `flush`. Raises StorageFailure."""
+        """Flush and close the database. No other thread may be using it. Raises StorageFailure."""
         self._cut_scans_off()
         with disk_failures("closing the state"):
             self._database.close()

@@ -207,6 +207,7 @@ def _stats(report: InfoReport) -> Fields:
     yield "evicted_scripts", scripts_info(report.node.keyspace.rows).evicted_count
     yield "keyspace_hits", counters.keyspace_hits
     yield "keyspace_misses", counters.keyspace_misses
+    yield "prefetched_rows", counters.prefetched_rows  # not in Redis
     topics = report.node.pubsub.subscriptions.topics
     yield "pubsub_channels", len(topics[CHANNEL])
     yield "pubsub_patterns", len(topics[PATTERN])

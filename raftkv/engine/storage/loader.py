@@ -1,0 +1,189 @@
+"""Loads rows on threads while the disk is slow, so that the event loop does not wait for it.
+
+The threads only bring rows into RocksDB's block cache. The command runs afterwards, and reads its rows like
+any other command. No value passes from a thread to the loop, so none can be stale, whatever was written,
+flushed or replaced meanwhile. A row that was not loaded, or was evicted again, only makes the loop wait.
+
+RocksDB can't tell if a block is in the kernel's page cache. If it is, a read takes 10 us, much less than the
+way through a thread. So the loop times its own reads, and uses the threads only after several have been
+slow. From then on it reads one missing row itself now and then, to learn if the disk is still slow. The
+threads can't measure that, because their times include the wait for the GIL.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from itertools import islice
+from math import ceil
+from typing import Final
+
+from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.storage.row_store import RowStore
+from raftkv.engine.storage.threads import Loop, Worker
+
+#: A read that takes longer has probably waited for the disk. For shorter waits, threads gain nothing.
+_SLOW_READ_NS: Final = 200_000
+#: A slow read adds this to a score, and a fast one takes 1 off. So the score rises if more than one read in
+#: 32 is slow. Reads that are only slow because the process was preempted are rarer.
+_SLOW_READ_SCORE: Final = 32
+_SLOW_DISK_SCORE: Final = 8 * _SLOW_READ_SCORE
+#: The loop samples the disk this often at most. The threads are used for `_ACTIVE_NS` after a slow sample.
+_SAMPLE_INTERVAL_NS: Final = 250_000_000
+_ACTIVE_NS: Final = 5_000_000_000
+
+_THREADS_COUNT: Final = 8
+#: Rows that a thread loads in one job, if enough are waiting. Each job takes the GIL from the loop twice.
+_JOB_ROWS_MAX: Final = 8
+#: A step of a prefetch ends with this many missing rows, or after this time.
+_STEP_ROWS_MAX: Final = 64
+_STEP_NS: Final = 2_000_000
+#: Limits the searches of one prefetch, and the rows that wait for all threads. The loop reads further rows
+#: itself. Loading them early would evict others from the block cache before they are used.
+ROWS_MAX: Final = 4096
+
+#: Yields the key of each row that has to be loaded, and continues after that has been done.
+Search = Iterator[bytes]
+
+
+@dataclass(slots=True)
+class _Prefetch:
+    searches: deque[Search]
+    #: None once it has been called.
+    on_done: Callable[[], None] | None
+    #: Number of the rows of its current step that are not loaded yet.
+    unloaded_count: int = 0
+
+    def end(self) -> None:
+        self.searches.clear()
+        if (on_done := self.on_done) is not None:
+            self.on_done = None
+            on_done()
+
+
+class Loader:
+    """A `RowReader` that notices a slow disk, and the threads that load rows from it."""
+
+    def __init__(
+        self, store: RowStore, settings: RuntimeSettings, loop: Loop, now_ns: Callable[[], int]
+    ) -> None:
+        self._store = store
+        self._settings = settings
+        self._loop = loop
+        self._now_ns = now_ns
+        self._score = 0
+        self._active_until_ns = 0
+        self._sample_at_ns = 0
+        #: Rows that wait for a thread, each with its prefetch. The count includes those of running jobs.
+        self._queue: deque[tuple[bytes, _Prefetch]] = deque()
+        self._unloaded_count = 0
+        #: Threads are started when they are first needed.
+        self._idle_workers: list[Worker] = []
+        self._jobs_count = 0
+        #: Number of rows that the threads have loaded since the start.
+        self.loaded_count = 0
+
+    def get(self, row_key: bytes) -> bytes | None:
+        """Return a row's value, or None if there is no such row. This may wait for the disk."""
+        began_ns = self._now_ns()
+        row = self._store.get(row_key)
+        if self._now_ns() - began_ns > _SLOW_READ_NS:
+            self._score += _SLOW_READ_SCORE
+            if self._score >= _SLOW_DISK_SCORE:
+                self._score = 0
+                self._active_until_ns = self._now_ns() + _ACTIVE_NS
+        elif self._score:
+            self._score -= 1
+        return row
+
+    def scan(self, first: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        """See `RowReader`."""
+        return self._store.scan(first, end)
+
+    def view(self) -> Callable[[bytes], bytes | None]:
+        """See `RowReader`."""
+        return self._store.view()
+
+    @property
+    def is_active(self) -> bool:
+        """True if reads have waited for the disk lately, so that rows should be prefetched."""
+        return self._active_until_ns > 0 and self._now_ns() < self._active_until_ns
+
+    def maybe_prefetch(self, searches: Iterable[Search], on_done: Callable[[], None]) -> bool:
+        """Load the rows that the searches yield, and then call `on_done`, in a later turn.
+
+        Return False, and never call it, if there is nothing to wait for. The wait ends long before a request
+        would time out. The loop then waits for the disk itself, so the watchdog notices one that hangs.
+        """
+        prefetch = _Prefetch(deque(islice(searches, ROWS_MAX)), on_done)
+        if not self._maybe_step(prefetch):
+            return False
+        self._loop.call_later(self._settings.config.request_timeout_ms / 4000, prefetch.end)
+        return True
+
+    def _maybe_step(self, prefetch: _Prefetch) -> bool:
+        """Find the next missing rows, and pass them to the threads. Return False if the prefetch is over."""
+        if self._unloaded_count >= ROWS_MAX:
+            return False
+        searches = prefetch.searches
+        end_ns = self._now_ns() + _STEP_NS
+        row_keys: dict[bytes, None] = {}
+        waiting = []
+        while searches and len(row_keys) < _STEP_ROWS_MAX:
+            search = searches.popleft()
+            if (row_key := next(search, None)) is not None:
+                row_keys[row_key] = None
+                waiting.append(search)
+            if self._now_ns() > end_ns:
+                break
+        searches += waiting
+        if row_keys and self._now_ns() >= self._sample_at_ns:
+            self._sample(row_keys.popitem()[0])
+        if row_keys:
+            self._enqueue(prefetch, row_keys)
+        elif searches:
+            self._loop.call_soon(partial(self._continue, prefetch))
+        return bool(searches)
+
+    def _continue(self, prefetch: _Prefetch) -> None:
+        if not self._maybe_step(prefetch):
+            prefetch.end()
+
+    def _sample(self, row_key: bytes) -> None:
+        """Load a row on the loop, and stay active if that was slow."""
+        began_ns = self._now_ns()
+        self._store.get(row_key)
+        now_ns = self._now_ns()
+        self._sample_at_ns = now_ns + _SAMPLE_INTERVAL_NS
+        if now_ns - began_ns > _SLOW_READ_NS:
+            self._active_until_ns = now_ns + _ACTIVE_NS
+
+    def _enqueue(self, prefetch: _Prefetch, row_keys: Collection[bytes]) -> None:
+        if not self._queue:
+            self._loop.call_soon(self._start_jobs)  # other prefetches of this turn share the jobs
+        self._queue += [(row_key, prefetch) for row_key in row_keys]
+        self._unloaded_count += len(row_keys)
+        prefetch.unloaded_count = len(row_keys)
+
+    def _start_jobs(self) -> None:
+        """Give queued rows to the idle threads. A failed read stops the node, as it does on the loop."""
+        queue = self._queue
+        share = min(_JOB_ROWS_MAX, ceil(self._unloaded_count / _THREADS_COUNT))
+        while queue and self._jobs_count < _THREADS_COUNT:
+            worker = self._idle_workers.pop() if self._idle_workers else self._loop.start_worker("load")
+            row_keys, prefetches = zip(*[queue.popleft() for _ in range(min(share, len(queue)))], strict=True)
+            self._jobs_count += 1
+            worker.submit(partial(self._store.load, row_keys), partial(self._on_loaded, worker, prefetches))
+
+    def _on_loaded(self, worker: Worker, prefetches: Collection[_Prefetch], _result: None) -> None:
+        self._jobs_count -= 1
+        self._idle_workers.append(worker)
+        self._unloaded_count -= len(prefetches)
+        self.loaded_count += len(prefetches)
+        for prefetch in prefetches:
+            prefetch.unloaded_count -= 1
+            if not prefetch.unloaded_count:
+                self._continue(prefetch)
+        self._start_jobs()
