@@ -18,12 +18,13 @@ from raftkv.server.clients.reply_queue import ReplyQueue
 from raftkv.server.clients.waiting import BLOCKED, NODE
 from tests.robustness.consistency.checker import check
 from tests.robustness.consistency.history import Operation
-from tests.support.driven.cluster import Client, Cluster, Node, cut_entries
+from tests.support.driven.cluster import Client, Cluster, Node, cache_loaded_values, cut_entries
 from tests.support.driven.invariants import check_cache, check_newest_state
 from tests.support.wire import Decoder, error_prefix, request_bytes
 
 KEYS = (b"{s}a", b"{s}b", b"c")
 SEEDS = range(60)
+COLD_SEEDS = range(100, 108)
 
 _NOT_DONE = ("LOADING", "EXECABORT")
 _FIELDS = "".join(f" field{number} {number}" for number in range(300))
@@ -105,7 +106,7 @@ class ScenarioClient:
 class Scenario:
     """A run of one seed."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, **settings: int) -> None:
         self.random = random.Random(seed)
         self.events = itertools.count(1)
         self.cluster = Cluster(
@@ -116,10 +117,13 @@ class Scenario:
             batch_wait_ms=self.random.choice((0.0, 1.0, 5.0)),
             command_bytes_max=self.random.choice((8 << 10, 1 << 20, 1 << 20)),
             slice_ms=1,
+            **settings,
         )
         self._cache_bytes_max = self.random.choice((1500, 1 << 20))
         self.operations: list[Operation] = []
         self.clients: list[ScenarioClient] = []
+        #: Further events, each with its weight.
+        self.more_happenings: dict[Callable[[], None], int] = {}
 
     # -- clients -----------------------------------------------------------------------------
 
@@ -254,7 +258,7 @@ class Scenario:
             self.be_stuck: 1, self.cut: 1, self.isolate_leader: 1, self.lose: 3, self.slow_disk: 2,
             self.finish_sync: 4, self.stall: 2, self.stop: 1, self.transfer: 1, self.heal: 3, self.hold: 2,
             self.restart: 1, self.compact: 2,
-        }  # fmt: skip
+        } | self.more_happenings  # fmt: skip
         for node in self.cluster.nodes.values():
             node.executor._cache.bytes_max = self._cache_bytes_max
             check_newest_state(node)
@@ -277,6 +281,50 @@ class Scenario:
             client.look()
 
 
+class ColdScenario(Scenario):
+    """A run in which rows leave the caches all the time, and their loads end at any moment."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed, log_cache_bytes_max=0)  # so a node that lags needs a snapshot
+        self.more_happenings = {self.evict: 25, self.advance_load: 25, self.hold_loads: 4, self.flush: 2}
+        self.cluster.elect()
+
+    def evict(self) -> None:
+        for node in self.cluster.nodes.values():
+            node.evict()
+
+    def advance_load(self) -> None:
+        node = self._any_node()
+        if (steps := node.loop.loads.steps) and not node.is_stopped:
+            steps.pop(self.random.randrange(len(steps)))()
+
+    def hold_loads(self) -> None:
+        for node in self.cluster.nodes.values():
+            node.loop.loads.is_held = self.random.random() < 0.7
+
+    def flush(self) -> None:
+        self._any_node().rows.flush()
+
+
+@pytest.mark.parametrize("seed", COLD_SEEDS)
+def test_promises_hold_while_rows_are_loaded(
+    seed: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    play(seed, monkeypatch, ColdScenario)
+    assert [record for record in caplog.records if record.exc_info] == [], "a handler has failed"
+
+
+def test_threads_that_fill_the_cache_of_keys_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    cache_loaded_values(monkeypatch)
+
+    def play_all() -> None:
+        for seed in COLD_SEEDS:
+            play(seed, monkeypatch, ColdScenario)
+
+    with pytest.raises(AssertionError, match=r"a cached key|Violation"):
+        play_all()
+
+
 @pytest.mark.parametrize("seed", SEEDS)
 def test_promises_hold(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     play(seed, monkeypatch)
@@ -294,7 +342,7 @@ def test_a_port_that_sends_raftkvs_own_errors_is_caught(monkeypatch: pytest.Monk
         play_all()
 
 
-def play(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def play(seed: int, monkeypatch: pytest.MonkeyPatch, kind: type[Scenario] = Scenario) -> None:
     """Each request has one reply, in order, unless its connection is closed.
 
     Keys are linearizable, replicas are equal, and nothing is left pending. The writes of a standalone
@@ -305,7 +353,7 @@ def play(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(overlay, "SPLICED_BYTES_MIN", 32)
     monkeypatch.setattr(overlay, "POINT_DELETES_MAX", 1)
     monkeypatch.setattr(proposals, "_ENTRIES_IN_FLIGHT_MAX", (1, 4, 64)[seed % 3])
-    scenario = Scenario(seed)
+    scenario = kind(seed)
     for _ in range(250):
         scenario.step()
     scenario.end()

@@ -34,6 +34,13 @@ class RowStoreContract:
         assert (store.get(b"\x01a"), store.get(b"\x01b"), store.get(b"\x01c")) == (None, b"", b"4")
         assert store.applied == APPLIED
 
+    def test_loaded_rows_are_in_memory(self, store: RowStore) -> None:
+        """Contract: also a missing row, so that no caller waits for it twice."""
+        store.write({b"\x01a": b"1"}, [], APPLIED)
+        store.load([b"\x01a", b"\x01b"])
+        assert store.is_in_memory(b"\x01a")
+        assert store.is_in_memory(b"\x01b")
+
     def test_ranges_are_deleted_before_rows_are_put(self, store: RowStore) -> None:
         """Contract: a row put after its range was deleted stays."""
         store.write({bytes((1, n)): b"old" for n in range(10)}, [], AppliedState(1, 1))

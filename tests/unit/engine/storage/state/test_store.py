@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -167,7 +168,32 @@ def test_scan_that_meets_a_damaged_block_raises(path: Path) -> None:
         list(store.scan(b"\x01", None))
     with pytest.raises(StorageFailure, match="Corruption"):
         [store.get(b"\x01%06d" % n) for n in range(5000)]
+    with pytest.raises(StorageFailure, match="Corruption"):
+        store.load([b"\x01%06d" % n for n in range(5000)])
     store.close()
+
+
+# -- loads on other threads ----------------------------------------------------------------------------
+
+
+def test_flushed_row_is_in_memory_only_after_it_was_loaded(store: KvStore) -> None:
+    first, last = ROWS[0][0], ROWS[-1][0]
+    assert store.is_in_memory(first)
+    store.flush()
+    assert [store.is_in_memory(row_key) for row_key in (first, first, last)] == [False] * 3
+    store.load([first])
+    assert [store.is_in_memory(row_key) for row_key in (first, last)] == [True, False]
+
+
+def test_replaced_database_is_closed_only_after_its_loads(store: KvStore, tmp_path: Path) -> None:
+    """rocksdict refuses to close a database that another thread is using."""
+    KvStore(tmp_path / "new", create=True).close()
+    row_keys = [row_key for row_key, _ in ROWS] * 300
+    with ThreadPoolExecutor(1) as thread:
+        load = thread.submit(store.load, row_keys)
+        wait_until(lambda: store._loads or load.done(), "the load has begun")
+        store.switch_to(tmp_path / "new")()
+        load.result()
 
 
 # -- refused writes ------------------------------------------------------------------------------------
