@@ -39,7 +39,8 @@ def tick_due_ns(state: RaftState) -> int:
     """Return the time before which a tick has nothing to do. It has passed unless the group is quiet.
 
     A quiet leader skips every second heartbeat, as far as the election timeout allows: heartbeats are most of
-    what an idle group costs. Any earlier tick sends the skipped one.
+    what an idle group costs. Any earlier tick sends the skipped one. It skips none while a follower lacks
+    entries, because that one catches up by its replies.
 
     Ticks are regular again `_LATE_TICK_NS` before a timeout can expire. So they notice a stall that could be
     taken for silence of the peers, and an election begins exactly when its random timer expires.
@@ -60,6 +61,8 @@ def tick_due_ns(state: RaftState) -> int:
     for node_id, progress in leader.progresses.items():
         if progress.leaves_at_index or progress.sent_commit < min(progress.match_index, log.commit_index):
             return 0
+        if progress.match_index < log.last_index:
+            skipped_ns = 0
         heard[node_id] = silent_since_ns(leader, progress)
     return min(leader.heartbeat_due_ns + skipped_ns, joint_value(heard, state.halves) + silence_ns_max)
 

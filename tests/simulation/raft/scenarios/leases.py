@@ -82,7 +82,7 @@ def pristine_voter_restarts(stage: Stage) -> None:
 
 
 def slow_answer(stage: Stage) -> None:
-    """The reply to the last round before the leader is isolated takes most of an election timeout.
+    """The reply to the last round before the leader is isolated takes over half an election timeout.
 
     A lease that starts at the arrival of the reply would be too long by this time.
     """
@@ -102,7 +102,8 @@ def slow_answer(stage: Stage) -> None:
     stage.run_until(lambda: bool(answers), within_ms=300)
     stage.separate([leader], [voter])
     answer = answers[0]
-    stage.timeline.after(350 * MILLISECOND, lambda: leader.receive(answer))
+    # Later, the leader would have stepped down: while idle, it had its last reply 200 ms before this round.
+    stage.timeline.after(270 * MILLISECOND, lambda: leader.receive(answer))
     stage.run_ms(ELECTION_TIMEOUT_MS + 20)
     stage.let_lead(rival)
     stage.write(rival)

@@ -242,7 +242,7 @@ def test_a_due_key_that_stays_unsettled_is_not_waited_for_for_ever() -> None:
     for node in cluster.nodes.values():
         node.clock.wall_offset_ms += 60_000
         node.disk.is_slow = True  # the leader's entry is never committed
-    cluster.run(110)  # until the leader has heard the clocks
+    cluster.run(210)  # until the idle leader has heard the clocks
     client = cluster[2].connect()
     client.send("READONLY", "GET a", "PING")
     cluster.run(400)
