@@ -38,7 +38,7 @@ from benchmarks.systems.redis import Redis, WaitingRedis
 from benchmarks.workload import KEYS_COUNT, SECTIONS, Keys
 from tests.support.cluster import CHECKOUT
 
-#: By their names on the command line. They hold all data in memory, so they ignore the size of the cache.
+#: By their names on the command line. The size of the cache applies only to raftkv.
 _RIVALS: Mapping[str, tuple[str, Factory]] = {
     "redis": (Redis.name, lambda directory, _: Redis(directory)),
     "waitaof": (WaitingRedis.name, lambda directory, _: WaitingRedis(directory)),

@@ -36,9 +36,9 @@ def stalled_ns_of(tick_gap_ns: int) -> int:
 
 
 def tick_due_ns(state: RaftState) -> int:
-    """Return the time before which a tick has nothing to do. It has passed unless the group is quiet.
+    """Return when the next tick is needed, or 0 if ticks must be regular.
 
-    A quiet leader skips every second heartbeat, as far as the election timeout allows: heartbeats are most of
+    An idle leader skips every second heartbeat, as far as the election timeout allows: heartbeats are most of
     what an idle group costs. Any earlier tick sends the skipped one. It skips none while a follower lacks
     entries, because that one catches up by its replies.
 

@@ -39,8 +39,9 @@ from raftkv.server.systemd import Notifier
 
 log = logging.getLogger(__name__)
 
-#: Nanoseconds between two checks whether the watchdog needs other secrets or peers; the same while idle.
+#: Nanoseconds between two checks whether the watchdog needs other secrets or peers.
 _SETUP_NS: Final = 100_000_000
+#: The same while the node rests.
 _IDLE_SETUP_NS: Final = 1_000_000_000
 
 _CLIENT_PORT_KEYS: Final = (

@@ -62,8 +62,9 @@ class Applier:
         self._request_flush = request_flush
         #: Committed entries, oldest first.
         self._to_apply: deque[Entry] = deque()
-        #: The newest entry whose rows were prefetched, and True while that goes on.
+        #: The newest entry whose rows were prefetched.
         self._prefetched_index = 0
+        #: True while entries wait for that.
         self._is_loading = False
         #: Bytes that `_to_apply` may still grow by before it has to be applied.
         self.room_bytes = _COLLECTED_BYTES_MAX

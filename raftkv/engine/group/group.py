@@ -409,13 +409,13 @@ class Group:
 
     def tick_due_ns(self) -> int:
         """Return when the next tick is needed. The leader does not rest shortly before data expires."""
-        if not self._is_idle():
+        if not self._may_rest():
             return NOW_NS
         if self.core.is_serving and self.machine.has_due(self.log_clock.now_ms() + REST_NS_MAX // 1_000_000):
             return NOW_NS
         return self.core.tick_due_ns
 
-    def _is_idle(self) -> bool:
+    def _may_rest(self) -> bool:
         """True if this node has applied its whole log, and no request is pending."""
         return (
             self.is_current
@@ -524,7 +524,7 @@ class Group:
         for listener in self._turn_listeners:
             listener()
         if self.ticker.is_resting:
-            self.ticker.tick_by(self.core.tick_due_ns if self._is_idle() else NOW_NS)
+            self.ticker.tick_by(self.core.tick_due_ns if self._may_rest() else NOW_NS)
 
     def _advance(self) -> None:
         """Propose queued commands and carry out every Ready."""

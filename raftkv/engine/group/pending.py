@@ -65,8 +65,9 @@ class PendingBatch:
     #: True if it is rejected instead of repeated when its entry is lost. It was forwarded and lost once
     #: before, or it has run for longer than an election timeout.
     is_suspect: bool = False
-    #: True once the leader has begun to prefetch the rows of its commands, and True until that has ended.
-    is_prefetched: bool = False
+    #: True once the leader has begun to prefetch the rows of its commands.
+    has_begun_prefetch: bool = False
+    #: True until that has ended.
     is_loading: bool = False
 
     # The rest is for the statistics of the application.
@@ -107,9 +108,9 @@ class PendingBatch:
         """Record the entry that has decided the result of this forwarded batch."""
         self.entry_id = entry_id
 
-    def on_prefetched(self, *, is_loading: bool) -> None:
+    def set_loading(self, *, is_loading: bool) -> None:
         """Record whether the commands wait for their rows. Later commands go into another batch."""
-        self.is_prefetched = True
+        self.has_begun_prefetch = True
         self.is_loading = is_loading
         self.is_open = False
 

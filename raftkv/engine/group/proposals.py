@@ -49,6 +49,7 @@ from raftkv.engine.group.forwarding import BatchResult, ForwardInbox, ForwardOut
 from raftkv.engine.group.pending import PendingBatch, PendingEntries, Proposal, WriteQueue, WriteSink
 from raftkv.engine.group.removal import DUE_COUNT_MAX, RemovalBudget
 from raftkv.engine.group.state_machine import GroupCallbacks, StateMachine
+from raftkv.engine.group.ticker import NEVER_NS
 from raftkv.engine.storage.space import DiskPressure
 from raftkv.raft.core import RaftCore
 from raftkv.raft.types import (
@@ -64,7 +65,6 @@ from raftkv.raft.types import (
 
 log = logging.getLogger(__name__)
 
-_NEVER_NS: Final = 1 << 62
 _EMPTY_BATCH: Final = encode_batch([])
 #: Maximum number of entries with commands that are proposed, and not applied yet.
 _ENTRIES_IN_FLIGHT_MAX: Final = 64
@@ -142,7 +142,7 @@ class Proposals:
         #: Time for which commands have run in this turn.
         self._turn_ns = 0
         #: When the last entry with commands was applied, by `DeadlineClock`.
-        self._progress_ns = -_NEVER_NS
+        self._progress_ns = -NEVER_NS
         self._send = send
         self._wake = wake
         self._wake_in = wake_in
@@ -163,7 +163,7 @@ class Proposals:
         self._recovered_term = 0
         #: A lost batch that was forwarded before this time may have hung the leader. It is set only while the
         #: leader sends nothing except `Busy`.
-        self._suspect_until_ns = -_NEVER_NS
+        self._suspect_until_ns = -NEVER_NS
         #: True if this node has applied everything that was committed when it began to follow its leader.
         #: Writes are forwarded only then, because this node replies to them when it applies them. If it
         #: lacked much of the log, or waited for a snapshot, the writes could only time out.
@@ -171,7 +171,7 @@ class Proposals:
         #: True while `check_lag` waits for its answer.
         self._is_asking = False
         #: Time of the last `on_new_leader`, by `DeadlineClock`.
-        self._leader_since_ns = -_NEVER_NS
+        self._leader_since_ns = -NEVER_NS
         #: Number of times that this node has learned of a new leader.
         self.leaders_count = 0
         #: Decides which writes are refused for lack of disk space; see `limit_to_space`.
@@ -313,13 +313,13 @@ class Proposals:
 
         Later batches wait too, whatever their rows are: they may have commands of the same clients.
         """
-        if self._callbacks.is_prefetching and not batch.is_prefetched:
+        if self._callbacks.is_prefetching and not batch.has_begun_prefetch:
             on_done = partial(self._on_rows_loaded, batch)
-            batch.on_prefetched(is_loading=self._callbacks.maybe_prefetch_writes(batch.sub_batches, on_done))
+            batch.set_loading(is_loading=self._callbacks.maybe_prefetch_writes(batch.sub_batches, on_done))
         return batch.is_loading
 
     def _on_rows_loaded(self, batch: PendingBatch) -> None:
-        batch.on_prefetched(is_loading=False)
+        batch.set_loading(is_loading=False)
         self._wake()
 
     def may_make_entry(self) -> bool:
@@ -538,7 +538,7 @@ class Proposals:
             if core.leader_busy_ns > core.election_timeout_ns:
                 self._suspect_until_ns = core.leader_message_ns + core.election_timeout_ns
             else:
-                self._suspect_until_ns = -_NEVER_NS
+                self._suspect_until_ns = -NEVER_NS
             for forward in self._outbox.repeat(term=core.current_term, to=core.leader_id, now_ns=now_ns):
                 self._send(forward)
 

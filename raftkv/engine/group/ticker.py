@@ -11,8 +11,9 @@ A rest does not weaken the checks that leases rely on:
   does not depend on what the doubtful clock says about the length of the rest.
 * A comparison covers all the time since the previous one, and a rest does not raise its tolerance
   (`health.clock_drift`). So a jump or a suspend during a rest is found before it can have an effect.
-* Heartbeats and their replies are handled during a rest. They only begin promises and leases. A fault that is
-  found afterwards voids the lease, and begins the promise anew. Each vote has its own comparison.
+* Heartbeats and their replies are handled during a rest. They only start a lease, or a follower's promise
+  not to vote. A clock fault that is found later voids the lease and restarts the promise. The clocks are
+  compared before each vote.
 * A lease ends at a time of the clock, not after a number of ticks. So a paused process gains nothing.
 """
 

@@ -78,7 +78,8 @@ class ClockDriftDetector:
         self._drift_percent = drift_percent
         self._references = references
         #: The time in which the tolerated drift and the error of `times` stay within `_JUMP_NS`. Checks this
-        #: far apart need no further tolerance, so they find the same jumps as frequent ones.
+        #: far apart need no further tolerance, so they find the same jumps as frequent ones. The formula is
+        #: the inverse of `_tolerated_ns`.
         self._gap_ns_max = (_JUMP_NS - _COARSE_NS) * 200 // max(drift_percent, 1)
         self._now_ns = self._window_ns = clock.now_ns()
         #: How far the clock is ahead of each reference: at the last check, and at the start of the period.

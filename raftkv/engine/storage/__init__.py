@@ -2,8 +2,8 @@
 
 Start with `directory`, which draws the data directory and locks it. `log/` stores the Raft log, and `state/`
 the rows and their snapshots. `row_store` is the interface through which a state machine sees its rows.
-`space` watches the free disk space. `threads` keeps blocking calls off the event loop, and `loader` the reads
-of a slow disk.
+`space` watches the free disk space. `threads` keeps blocking calls off the event loop, and `loader` reads
+rows on threads while the disk is slow.
 
 A failed write or fsync raises `errors.StorageFailure` and is never retried: the node stops.
 """

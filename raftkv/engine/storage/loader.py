@@ -43,6 +43,8 @@ _STEP_NS: Final = 2_000_000
 #: Limits the searches of one prefetch, and the rows that wait for all threads. The loop reads further rows
 #: itself. Loading them early would evict others from the block cache before they are used.
 ROWS_MAX: Final = 4096
+#: A prefetch ends after this share of `request_timeout_ms`.
+_WAIT_SHARE: Final = 0.25
 
 #: Yields the key of each row that has to be loaded, and continues after that has been done.
 Search = Iterator[bytes]
@@ -120,7 +122,7 @@ class Loader:
         prefetch = _Prefetch(deque(islice(searches, ROWS_MAX)), on_done)
         if not self._maybe_step(prefetch):
             return False
-        self._loop.call_later(self._settings.config.request_timeout_ms / 4000, prefetch.end)
+        self._loop.call_later(self._settings.config.request_timeout_ms / 1000 * _WAIT_SHARE, prefetch.end)
         return True
 
     def _maybe_step(self, prefetch: _Prefetch) -> bool:

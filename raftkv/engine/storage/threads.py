@@ -1,6 +1,6 @@
 """Threads for disk work, so that the event loop never waits for the disk.
 
-`Worker` runs jobs that no client waits for: digests, chunks of snapshots, the removal of old files. Jobs run
+`Worker` runs blocking jobs: digests, chunks of snapshots, the removal of old files, loads of rows. Jobs run
 in the order of their submission. After one has failed, no other runs.
 
 `SyncWriter` syncs the log and flushes the state. It groups requests: while one sync runs, all new requests

@@ -152,7 +152,7 @@ class ServerContext:
         #: By client: what continues its requests after the next tick, in this order.
         self._deferred: dict[int, Callable[[], None]] = {}
         #: Time from which the tick is overdue. It is in the far future until the first tick.
-        self._turn_end_ns = 1 << 62
+        self._turn_end_ns = NEVER_NS
 
     def adopt(self, config: ServerConfig) -> None:
         """Use a new configuration."""

@@ -16,7 +16,7 @@ from functools import partial
 from operator import attrgetter
 from typing import Final
 
-from raftkv.engine.group.ticker import NOW_NS
+from raftkv.engine.group.ticker import NEVER_NS, NOW_NS
 from raftkv.engine.transport.acceptor import AcceptLimits, Acceptor
 from raftkv.server.clients.access import adopt_users
 from raftkv.server.clients.connection import Connection
@@ -33,7 +33,6 @@ _CHECK_NS: Final = 1_000_000_000
 _PAUSE_AFTER_NS: Final = 120_000_000
 #: Minimum time for reading between two ticks, so that slow work, such as a script, does not starve clients.
 _READING_NS_MIN: Final = 10_000_000
-_NEVER_NS: Final = 1 << 62
 
 #: Growth of buffers after which their total size is computed again.
 _SUM_AFTER_BYTES: Final = 64 << 20
@@ -183,7 +182,7 @@ class Clients:
         if self._reading_end_ns is None:
             self._reading_end_ns = max(self.context.tick_ns + _PAUSE_AFTER_NS, now_ns + _READING_NS_MIN)
         elif now_ns > self._reading_end_ns:
-            self._reading_end_ns = _NEVER_NS
+            self._reading_end_ns = NEVER_NS
             self._paused = sorted(self._connections.values(), key=attrgetter("active_ns"))
             for connection in self._paused:
                 connection.set_awaits_tick(True)

@@ -159,9 +159,9 @@ class ServerCallbacks(GroupCallbacks):
 
     def _maybe_prefetch_read(self, read: WaitingRead) -> bool:
         """Hold a read back until its rows are loaded. Return False if it can run now."""
-        if read.is_prefetched:
+        if read.has_begun_prefetch:
             return False
-        read.is_prefetched = True
+        read.has_begun_prefetch = True
         group = self._group
 
         def on_done() -> None:

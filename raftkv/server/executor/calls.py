@@ -86,7 +86,7 @@ def run_in_script(keyspace: Keyspace, spec: CommandSpec, args: list[bytes]) -> R
         keyspace.is_writing = True
         keyspace.work += sum(map(len, args)) + _ARGUMENT_WORK * len(args)
     # Changes in memory can't be undone one by one. So any failure but a refusal undoes the whole script.
-    opened.is_on = True
+    opened.may_open = True
     try:
         reply: Any = spec.handler(keyspace, args)
         if type(reply) is Sliced:
@@ -94,7 +94,7 @@ def run_in_script(keyspace: Keyspace, spec: CommandSpec, args: list[bytes]) -> R
     except (CommandError, WrongType) as refused:
         reply = error_of(refused, args)
     finally:
-        opened.is_on = False
+        opened.may_open = False
     return reply  # type: ignore[no-any-return]  # it is no `Awaited`
 
 

@@ -67,7 +67,7 @@ class _RowsInMemory:
     def __init__(self, store: RowStore, stored: Keyspace) -> None:
         self._store = store
         self.stored = stored
-        #: False for a write. It needs its rows in RocksDB too, which has the bases of splices.
+        #: False for a write: a splice reads its old row from RocksDB, even if the record is cached.
         self.accepts_cached = True
 
     def get(self, row_key: bytes) -> bytes | None:

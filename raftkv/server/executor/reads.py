@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
-from itertools import accumulate, chain, cycle, pairwise, repeat
+from itertools import accumulate, cycle, pairwise, repeat
 from operator import length_hint
 from typing import Final
 
@@ -83,8 +83,8 @@ class ReadRunner:
             groups[(spec, session.db, session.protocol) if may_bulk else None].append(read)
 
         now_ns = self._clock.now_ns
-        later_groups = iter(groups.values())
-        for bulk, alike in zip(groups, later_groups, strict=True):
+        remaining = iter(groups.items())
+        for bulk, alike in remaining:
             encoded = repeat(None) if bulk is None else self._run_in_bulk(bulk, alike, clock_ms)
             for read, data in zip(alike, encoded, strict=False):
                 if data is None:
@@ -96,7 +96,8 @@ class ReadRunner:
                     left = alike[alike.index(read) + 1 :]
                     for other in left:
                         other.avoids_bulk = True
-                    return [*left, *chain.from_iterable(later_groups), *reads[_READERS_MAX:]]
+                    left += [other for _, later in remaining for other in later]
+                    return left + reads[_READERS_MAX:]
         return reads[_READERS_MAX:]
 
     def _run_in_bulk(self, bulk: _Bulk, alike: list[WaitingRead], clock_ms: int) -> Iterable[bytes | None]:

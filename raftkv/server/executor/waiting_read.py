@@ -52,7 +52,7 @@ class WaitingRead(Struct, eq=False):
     #: The client's requests for which `function` runs. Their rows are prefetched.
     task_requests: Sequence[tuple[CommandSpec, list[bytes]]] = ()
     #: True once it has had its chance to wait for the `Loader`.
-    is_prefetched: bool = False
+    has_begun_prefetch: bool = False
 
     # The group uses only these; see `Read`.
 

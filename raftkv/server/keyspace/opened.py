@@ -27,12 +27,12 @@ class Closable(Protocol):
 class OpenCollections:
     """The collections that the running script has open."""
 
-    __slots__ = ("by_key", "is_on", "work_end")
+    __slots__ = ("by_key", "may_open", "work_end")
 
     def __init__(self) -> None:
         self.by_key: dict[bytes, Closable] = {}
         #: True while a command runs that may leave collections open.
-        self.is_on = False
+        self.may_open = False
         #: All are closed when `Keyspace.work` exceeds this.
         self.work_end = 0
 

@@ -124,9 +124,9 @@ def chunks_of(value: bytes) -> ChunksHead:
 
 def head_of(kind: int, value: bytes) -> Head | None:
     """Return the head in a key's value, or None if that is not a large collection or a long string."""
-    if kind == layout.LONG_STRING:
-        return chunks_of(value)
-    return _unpack_head(value[1:]) if kind > layout.STRING and value[0] & LARGE else None
+    if not has_pages(kind, value):
+        return None
+    return chunks_of(value) if kind == layout.LONG_STRING else _unpack_head(value[1:])
 
 
 def has_pages(kind: int, value: bytes) -> bool:

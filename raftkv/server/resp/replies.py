@@ -370,7 +370,7 @@ def _append_reply(pieces: list[bytes], reply: Reply, protocol: int) -> None:
     if type(reply) in SEQUENCES:
         header, items = _header_and_items(reply, protocol)
         pieces.append(header)
-        # Scores come last, so this seldom tries in vain.
+        # Joining fails if an item is not a string. Scores come last, so check the last item first.
         if type(items) is list and items and type(items[-1]) is bytes and (joined := _join_strings(items)):
             pieces.append(joined)
         else:

@@ -105,14 +105,14 @@ class Collection:
     def open(cls, keyspace: Keyspace, key: bytes, *, flushes: bool = True) -> Self:
         """Open a key, or return the collection that the running script has open. Raises like the constructor.
 
-        A caller that has changed it must call `save`. It needs no `flush` if it only counts the elements,
-        accesses them by name, or calls `List.push`.
+        A caller that has changed it must call `save`. An open collection is flushed first. Pass
+        `flushes=False` if the caller only counts the elements, accesses them by name, or calls `List.push`.
         """
         opened = keyspace.opened
         collection = opened.by_key.get(key)
         if type(collection) is not cls:
             collection = cls(keyspace, key)
-            if opened.is_on and collection.tree.count:
+            if opened.may_open and collection.tree.count:
                 opened.by_key[key] = collection
         elif flushes:
             collection.flush()

@@ -43,7 +43,10 @@ def find_collection(kind: type[Collection], keyspace: Keyspace, key: bytes) -> R
 
 
 def _should_open(keyspace: Keyspace, key: bytes) -> bool:
-    """True if a script comes back to a key. For a single change, opening takes a third longer."""
+    """True if a script comes back to a key: it has the key open, or has given it the current version.
+
+    For a single change, opening takes a third longer.
+    """
     if key in keyspace.opened.by_key:
         return True
     record = keyspace.db_cache.get(key)
@@ -74,7 +77,7 @@ def set_element(
     kind: type[NamedElements[Any]], keyspace: Keyspace, key: bytes, name: bytes, value: Any
 ) -> Any:
     """Set the value of a field or member. Return its old value, or None if it is new."""
-    if keyspace.opened.is_on and _should_open(keyspace, key):
+    if keyspace.opened.may_open and _should_open(keyspace, key):
         table = kind.open(keyspace, key, flushes=False)
         before = table.get(name)
         if before != value or kind is Hash:
@@ -132,7 +135,7 @@ def _set_all(table: NamedElements[Any], names: Sequence[bytes], values: Sequence
 
 def push_items(is_left: bool, keyspace: Keyspace, key: bytes, items: Sequence[bytes]) -> int:
     """Push items, and return the new length of the list."""
-    if keyspace.opened.is_on and _should_open(keyspace, key):
+    if keyspace.opened.may_open and _should_open(keyspace, key):
         opened = List.open(keyspace, key, flushes=False)
         length = opened.push(items, is_left)
         opened.save()

@@ -25,7 +25,6 @@ class Shop(State):
         self.sold += 1
         return self.sold
 
-@pytest.mark.raftkv_seeds(3)
 async def test_each_order_is_sold_once(simulation):
     cluster = await simulation.start(Shop, 1)
     client = cluster.client()

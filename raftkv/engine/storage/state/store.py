@@ -297,18 +297,17 @@ class KvStore:
     def is_worth_flushing(self) -> bool:
         """True if the rows in memory include a deleted range, or enough tombstones to pay for a flush.
 
-        Its cost is that of the compaction which follows, into the first level.
+        The cost is the compaction into level 1 that follows.
         """
         count = self._database.property_int_value("rocksdb.num-deletes-active-mem-table") or 0
-        return self._range_index > self.durable_index or _pay_for(
-            count, min(self.table_bytes(), _LEVEL_1_BYTES)
-        )
+        level_1_bytes = min(self.table_bytes(), _LEVEL_1_BYTES)
+        return self._range_index > self.durable_index or _is_worth_rewriting(count, level_1_bytes)
 
     def is_worth_compacting(self) -> bool:
         """True if the tables have enough tombstones to pay for `compact`. Raises StorageFailure."""
         with disk_failures("listing the tables of the state"):
             count = sum(table["num_deletions"] for table in self._database.live_files())
-        return _pay_for(count, self.table_bytes())
+        return _is_worth_rewriting(count, self.table_bytes())
 
     def allow_compactions(self, is_allowed: bool) -> None:
         """Say whether RocksDB may start compactions by itself, from the next `flush` on. Thread-safe."""
@@ -423,7 +422,7 @@ class KvStore:
         self._scans.clear()
 
 
-def _pay_for(tombstones_count: int, table_bytes: int) -> bool:
+def _is_worth_rewriting(tombstones_count: int, table_bytes: int) -> bool:
     """True if removing so many tombstones is worth rewriting tables of this size."""
     return tombstones_count >= max(_TOMBSTONES_MIN, table_bytes // _BYTES_PER_TOMBSTONE)
 

@@ -48,7 +48,7 @@ def on_push(is_left: bool, keyspace: Keyspace, args: list[bytes], *, creates: bo
 
 def on_pop(is_left: bool, keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis LPOP, RPOP"""
-    if len(args) == 2 and keyspace.opened.is_on:
+    if len(args) == 2 and keyspace.opened.may_open:  # the bulk handler below would close the list
         items = List.open(keyspace, args[1])
         return _pop(keyspace, items, 1, is_left)[0] if items else None
     if len(args) == 2:
