@@ -56,6 +56,7 @@ def test_a_long_pipeline_does_not_hold_up_the_node() -> None:
     node = single_node()
     greedy, other = node.connect(), node.connect()
     node.cluster.run(20)
+    node.group.ticker.on_input()  # another client's, which takes long
     node.clock.advance(60)
     greedy.send(*[f"ECHO {place}" for place in range(150)])
     begun = greedy.replies()
@@ -74,6 +75,7 @@ def test_a_pipeline_of_long_requests_does_not_hold_up_the_node() -> None:
     node = single_node()
     client = node.connect()
     node.cluster.run(20)
+    node.group.ticker.on_input()  # another client's, which takes long
     node.clock.advance(60)
     client.send_bytes((b"MGET" + b" a" * 300 + b"\n") * 5)
     node.loop.run_once()
@@ -117,6 +119,7 @@ def test_clients_with_long_pipelines_take_turns() -> None:
     node = single_node()
     first, second, gone = node.connect(), node.connect(), node.connect()
     node.cluster.run(20)
+    node.group.ticker.on_input()  # another client's, which takes long
     node.clock.advance(60)
     for client in (first, second, gone):
         client.send(*["PING"] * 150)

@@ -74,8 +74,15 @@ def start_linked(cluster: Cluster) -> None:
     wait_until_linked(cluster)
 
 
+def has_loaded(node: NodeProcess) -> bool:
+    """A node that has just found its leader answers -LOADING until it has caught up."""
+    with Wire(node.standalone_port, host=node.host.address) as wire:
+        return b"loading:0" in wire.call("INFO", "persistence").split()
+
+
 def increment_at_each(cluster: Cluster) -> list[int]:
     wait_until_linked(cluster)
+    cluster.wait_for(lambda: all(map(has_loaded, cluster.nodes)), "all nodes have caught up")
     counts = []
     for node in cluster.nodes:
         with Wire(node.standalone_port, host=node.host.address) as wire:
