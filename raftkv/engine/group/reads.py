@@ -97,7 +97,7 @@ class Reads:
         queued = self.queued
         self.queued = []
         self.since_ns = self.queued_ns
-        self._run(queued)
+        self._run(self.take_due(self._core.last_applied) + queued)  # older reads first
 
     def run_queued_at(self, index: int, now_ns: int) -> None:
         """Run the queued reads once `index` is applied. The caller holds the lease."""

@@ -73,7 +73,7 @@ class ReadRunner:
         return left
 
     def _run(self, reads: list[WaitingRead], clock_ms: int, end_ns: int) -> list[WaitingRead]:
-        # The oldest read is in the first group, so none waits forever.
+        # The oldest read is in the first group, and the rest is returned in order. So none waits forever.
         groups: defaultdict[_Bulk | None, list[WaitingRead]] = defaultdict(list)
         for read in reads[:_READERS_MAX]:
             session = read.sink.session
@@ -96,8 +96,8 @@ class ReadRunner:
                     left = alike[alike.index(read) + 1 :]
                     for other in left:
                         other.avoids_bulk = True
-                    left += [other for _, later in remaining for other in later]
-                    return left + reads[_READERS_MAX:]
+                    unrun = {*left, *(other for _, later in remaining for other in later)}
+                    return [other for other in reads if other in unrun] + reads[_READERS_MAX:]
         return reads[_READERS_MAX:]
 
     def _run_in_bulk(self, bulk: _Bulk, alike: list[WaitingRead], clock_ms: int) -> Iterable[bytes | None]:

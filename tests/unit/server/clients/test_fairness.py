@@ -470,3 +470,23 @@ def test_mixed_reads_of_many_clients_are_all_answered_when_the_slices_end_betwee
         client.send(request)
     node.clock.step_ns = 1_000_000
     assert [client.ask() for client in clients] == [[reply] for _, _, reply in cases]
+
+
+@pytest.mark.parametrize("requests", [["LRANGE l 0 0"], ["LRANGE l 0 0", "PING"] * 20])
+def test_a_read_is_answered_while_other_clients_fill_each_slice(requests: list[str]) -> None:
+    """Their newer reads must not overtake it again and again, whether they are pipelined or not."""
+    node = single_node()
+    node.ask("SET k v", "RPUSH l a")
+    others = [node.connect() for _ in range(60)]
+    client = node.connect()
+    for other in others:
+        other.send(*requests)
+    client.send("GET k")
+    node.clock.step_ns = 100_000
+    for _ in range(25):
+        node.tick_if_due()
+        node.loop.run_once()
+        for other in others:
+            if other.owes_nothing:
+                other.send(*requests)
+    assert client.take() == b"$1\r\nv\r\n"
