@@ -109,6 +109,10 @@ class Reads:
         """Run confirmed reads when `index` is applied. `since_ns` is for reads that have waited before."""
         self._confirmed.append(_Wait(index, self._clock.now_ns, reads, since_ns or now_ns))
 
+    def put_back(self, reads: list[Any]) -> None:
+        """Take back reads that did not fit into their slice. They run before any others."""
+        self._confirmed.insert(0, _Wait(0, self._clock.now_ns, reads, self.since_ns))
+
     def hold(self, read: Read) -> Callable[[], None]:
         """Take back a read that was about to run. It is due again after a call of the returned function.
 

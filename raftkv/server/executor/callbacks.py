@@ -130,7 +130,7 @@ class ServerCallbacks(GroupCallbacks):
                 reads = [read for read in reads if not self._maybe_prefetch_read(read)]
             reads = self._runner.run(reads, clock_ms, end_ns) + group.reads.take_due(applied_index)
             if reads and now_ns() > end_ns:
-                group.reads.run_at(applied_index, reads, now_ns(), group.reads.since_ns)
+                group.reads.put_back(reads)
                 group.wake()
                 return
 
