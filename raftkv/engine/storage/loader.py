@@ -6,8 +6,8 @@ flushed or replaced meanwhile. A row that was not loaded, or was evicted again, 
 
 RocksDB can't tell if a block is in the kernel's page cache. If it is, a read takes 10 us, much less than the
 way through a thread. So the loop times its own reads, and uses the threads only after several have been
-slow. From then on it reads one missing row itself now and then, to learn if the disk is still slow. The
-threads can't measure that, because their times include the wait for the GIL.
+slow. From then on it reads one missing row itself now and then, and goes on while these samples are slow on
+average. The threads can't measure that, because their times include the wait for the GIL.
 """
 
 from __future__ import annotations
@@ -30,9 +30,16 @@ _SLOW_READ_NS: Final = 200_000
 #: 32 is slow. Reads that are only slow because the process was preempted are rarer.
 _SLOW_READ_SCORE: Final = 32
 _SLOW_DISK_SCORE: Final = 8 * _SLOW_READ_SCORE
-#: The loop samples the disk this often at most. The threads are used for `_ACTIVE_NS` after a slow sample.
-_SAMPLE_INTERVAL_NS: Final = 250_000_000
+#: The pause after a sample is this many times as long as the sample, so they take 2 % of the time.
+_SAMPLE_PAUSE_FACTOR: Final = 50
+#: A longer sample counts as this long, because the process may have been preempted.
+_SAMPLE_NS_MAX: Final = 4_000_000
+#: The share of the newest sample in their moving average.
+_SAMPLE_WEIGHT: Final = 1 / 16
+#: The threads are used until this long after the last sample.
 _ACTIVE_NS: Final = 5_000_000_000
+#: After samples have found the disk fast on average, slow reads are ignored for this long.
+_INACTIVE_NS: Final = 1_000_000_000
 
 _THREADS_COUNT: Final = 8
 #: Rows that a thread loads in one job, if enough are waiting. Each job takes the GIL from the loop twice.
@@ -77,7 +84,9 @@ class Loader:
         self._now_ns = now_ns
         self._score = 0
         self._active_until_ns = 0
+        self._inactive_until_ns = 0
         self._sample_at_ns = 0
+        self._average_ns = 0.0
         #: Rows that wait for a thread, each with its prefetch. The count includes those of running jobs.
         self._queue: deque[tuple[bytes, _Prefetch]] = deque()
         self._unloaded_count = 0
@@ -95,10 +104,16 @@ class Loader:
             self._score += _SLOW_READ_SCORE
             if self._score >= _SLOW_DISK_SCORE:
                 self._score = 0
-                self._active_until_ns = self._now_ns() + _ACTIVE_NS
+                self._activate()
         elif self._score:
             self._score -= 1
         return row
+
+    def _activate(self) -> None:
+        now_ns = self._now_ns()
+        if now_ns >= max(self._active_until_ns, self._inactive_until_ns):
+            self._active_until_ns = now_ns + _ACTIVE_NS
+            self._average_ns = 2 * _SLOW_READ_NS
 
     def scan(self, first: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
         """See `RowReader`."""
@@ -154,13 +169,18 @@ class Loader:
             prefetch.end()
 
     def _sample(self, row_key: bytes) -> None:
-        """Load a row on the loop, and stay active if that was slow."""
+        """Load a row on the loop, and stay active only if such reads are slow on average."""
         began_ns = self._now_ns()
         self._store.get(row_key)
         now_ns = self._now_ns()
-        self._sample_at_ns = now_ns + _SAMPLE_INTERVAL_NS
-        if now_ns - began_ns > _SLOW_READ_NS:
+        took_ns = min(now_ns - began_ns, _SAMPLE_NS_MAX)
+        self._sample_at_ns = now_ns + _SAMPLE_PAUSE_FACTOR * took_ns
+        self._average_ns += (took_ns - self._average_ns) * _SAMPLE_WEIGHT
+        if self._average_ns > _SLOW_READ_NS:
             self._active_until_ns = now_ns + _ACTIVE_NS
+        else:
+            self._active_until_ns = 0
+            self._inactive_until_ns = now_ns + _INACTIVE_NS
 
     def _enqueue(self, prefetch: _Prefetch, row_keys: Collection[bytes]) -> None:
         if not self._queue:

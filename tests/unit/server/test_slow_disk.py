@@ -136,10 +136,24 @@ def test_threads_are_used_only_while_reads_are_slow(read_ms: float, is_slow: boo
     # The loop has read eight keys to notice the slow disk, and one as a sample.
     assert node.server.loader.loaded_count == (11 if is_slow else 0)
     read_ms = 0.02
-    for number in range(20, 26):
-        node.cluster.run(900)
+    for number in range(20, 40):
+        node.cluster.run(50)
         assert client.ask(f"GET key{number}") == [b"1"]
     assert not node.server.loader.is_active
+
+
+def test_threads_are_hardly_used_if_only_a_few_reads_are_slow() -> None:
+    """The way through a thread would take longer than the average read."""
+    node = single_node()
+    client = node.connect_standalone()
+    client.ask(*[f"SET key{number} 1" for number in range(400)])
+    node.executor._cache.clear()
+    node.rows.cold = set(node.rows.rows)
+    node.rows.on_wait = lambda row_key: node.clock.advance(0.5 if row_key.endswith(b"0") else 0.02)
+    for number in range(400):
+        node.cluster.run(1)
+        assert client.ask(f"GET key{number}") == [b"1"]
+    assert 0 < node.server.loader.loaded_count < 100
 
 
 # -- progress ---------------------------------------------------------------------------------------
