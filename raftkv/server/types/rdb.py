@@ -25,7 +25,8 @@ from raftkv.server.resp.replies import HELD_ITEM_BYTES, REPLY_BYTES_MAX, REPLY_T
 REDIS_6: Final = 9
 REDIS_7_0: Final = 10
 REDIS_7_2: Final = 11
-
+#: Valkey counts from here on. Its types from 22 on differ from those of Redis with the same number.
+VALKEY_9: Final = 80
 
 BAD_FORMAT: Final = Error("ERR Bad data format")
 
@@ -175,11 +176,16 @@ class PayloadReader(RdbBytes):
         self._end -= 10  # the version and the checksum
         self._size_bytes = 0
 
+    @property
+    def version(self) -> int:
+        """The RDB version of the server that has made the payload."""
+        return int.from_bytes(self._data[-10:-8], "little")
+
     def verify(self) -> None:
+        """Check the checksum. Any version is valid, because a new format always gets a new type."""
         data = self._data
-        is_known = self._end >= 0 and int.from_bytes(data[-10:-8], "little") <= REDIS_7_2
         if (
-            not is_known
+            self._end < 0
             or finish(self._keyspace, _checksum(self._keyspace, data, len(data) - 8)) != data[-8:]
         ):
             raise CommandError(Error("ERR DUMP payload version or checksum are wrong"))

@@ -27,6 +27,7 @@ from raftkv.server.types.rdb import (
     REDIS_6,
     REDIS_7_0,
     REDIS_7_2,
+    VALKEY_9,
     Packing,
     PayloadReader,
     PayloadWriter,
@@ -46,6 +47,18 @@ _LISTPACKS = 18
 _STREAM_6 = 15
 _STREAM_7_0 = 19
 _STREAM_7_2 = 21
+_STREAM_8_6 = 26
+_STREAM_8_8 = 27
+_STREAMS: Final = (_STREAM_6, _STREAM_7_0, _STREAM_7_2, _STREAM_8_6, _STREAM_8_8)
+#: Redis and Valkey agree on the types up to this one.
+_LAST_COMMON: Final = _STREAM_7_2
+#: What the types that raftkv lacks hold, for the error message.
+_EXPIRING_FIELDS: Final = "a hash whose fields expire"
+_LACKING_OF_BOTH: Final = dict.fromkeys((6, 7), "the value of a module")
+_LACKING_OF_REDIS: Final = (
+    _LACKING_OF_BOTH | dict.fromkeys(range(22, 26), _EXPIRING_FIELDS) | {28: "an array"}
+)
+_LACKING_OF_VALKEY: Final = _LACKING_OF_BOTH | {22: _EXPIRING_FIELDS}
 #: These types have a count, followed by that many elements or packed lists.
 _COUNTED: Final[dict[int, type[Collection]]] = {
     _LIST: List,
@@ -178,10 +191,10 @@ def on_restore(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if expires_ms > INT64_MAX:
         return Error("ERR invalid expire time in 'restore' command")
     value: bytes | Collection
-    if (code := reader.integer(1)) == _STRING:
+    if (code := _read_type(reader)) == _STRING:
         value = reader.string()
         size_bytes = 0
-    elif code in (_STREAM_6, _STREAM_7_0, _STREAM_7_2):
+    elif code in _STREAMS:
         value = Stream(keyspace, key, value=b"")
         _read_stream(reader, code, value)
         size_bytes = value.new_bytes()
@@ -221,6 +234,21 @@ def _read_options(words: list[bytes]) -> dict[bytes, int]:
         if not 0 <= options.get(b"freq", 0) <= 255:
             raise refusal("Invalid FREQ value, must be >= 0 and <= 255")
     return options
+
+
+def _read_type(reader: PayloadReader) -> int:
+    """Read the type byte. Refuse by name a type that is valid in Redis or Valkey, and that raftkv lacks."""
+    code = reader.integer(1)
+    is_valkey = reader.version >= VALKEY_9
+    if lacking := (_LACKING_OF_VALKEY if is_valkey else _LACKING_OF_REDIS).get(code):
+        raise _cannot_restore(lacking)
+    if code > _LAST_COMMON and (is_valkey or code not in _STREAMS):
+        raise _cannot_restore(f"the type {code} of RDB version {reader.version}")
+    return code
+
+
+def _cannot_restore(content: str) -> CommandError:
+    return refusal(f"raftkv can't restore {content}; copy its content with other commands")
 
 
 def _read_collection(reader: PayloadReader, code: int, keyspace: Keyspace, key: bytes) -> Collection:
@@ -289,6 +317,21 @@ def _read_stream(reader: PayloadReader, code: int, stream: Stream) -> None:
         require(count <= counters.added_count <= INT64_MAX)
     for _ in range(reader.length()):
         _read_group(reader, code, stream)
+    if code >= _STREAM_8_6:
+        _skip_producers(reader)
+
+
+def _skip_producers(reader: PayloadReader) -> None:
+    """Skip what Redis remembers for the option IDMP of XADD, which raftkv lacks."""
+    reader.length()  # how long it remembers an id
+    reader.length()  # and how many
+    for _ in range(reader.length()):
+        reader.string()  # the producer
+        for _ in range(reader.length()):
+            reader.string()  # the id that it has chosen
+            _read_id(reader)
+    reader.length()  # the number of added entries
+    reader.length()  # and of duplicates
 
 
 def _read_id(reader: PayloadReader) -> bytes:
@@ -340,7 +383,7 @@ def _read_group(reader: PayloadReader, code: int, stream: Stream) -> None:
     for _ in range(consumers_count):
         name = reader.string()
         seen_ms = reader.integer(8, signed=True)
-        active_ms = reader.integer(8, signed=True) if code == _STREAM_7_2 else seen_ms
+        active_ms = reader.integer(8, signed=True) if code >= _STREAM_7_2 else seen_ms
         require(len(name) <= NAME_BYTES_MAX and stream.consumer(group, name) is None)
         require(seen_ms >= 0 and active_ms >= -1)
         consumer = Consumer(name, group.tag + stream.new_tag(), seen_ms, active_ms)
@@ -349,6 +392,8 @@ def _read_group(reader: PayloadReader, code: int, stream: Stream) -> None:
             require((entry_id := reader.take(ID_BYTES)) in unowned)
             reader.count_item(len(name))
             stream.deliver(group, entry_id, Delivery(name, consumer.tag, *unowned.pop(entry_id)))
+    if code >= _STREAM_8_8 and reader.length():
+        raise _cannot_restore("a stream with entries that XNACK has released")
     require(not unowned)
 
 

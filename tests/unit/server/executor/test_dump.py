@@ -98,11 +98,31 @@ def test_hostile_payloads_are_refused() -> None:
         (b"\5\1\1a" + b"\xff" * 8, "Bad data"),  # NaN
     ):
         assert complaint in str(replica.write(b"RESTORE", b"k", b"0", sealed(body)))
-    for payload in (b"", sealed(b"\0\0", 12), b"\1" + sealed(b"\0\0")[1:]):
+    for payload in (b"", b"\1" + sealed(b"\0\0")[1:]):
         assert replica.write(b"RESTORE", b"k", b"0", payload) == Error(
             "ERR DUMP payload version or checksum are wrong"
         )
     assert replica.all_rows() == []
+
+
+@pytest.mark.parametrize(
+    ("code", "version", "content"),
+    [
+        (7, 11, "the value of a module"),
+        (23, 12, "a hash whose fields expire"),
+        (22, 80, "a hash whose fields expire"),
+        (23, 81, "the type 23 of RDB version 81"),
+        (27, 81, "the type 27 of RDB version 81"),
+        (29, 15, "the type 29 of RDB version 15"),
+    ],
+)
+def test_a_payload_is_judged_by_its_type(code: int, version: int, content: str) -> None:
+    """The same number means different types in Redis and Valkey."""
+    replica = Replica()
+    assert replica.write(b"RESTORE", b"k", b"0", sealed(b"%c\0" % code, version)) == Error(
+        f"ERR raftkv can't restore {content}; copy its content with other commands"
+    )
+    assert replica.write(b"RESTORE", b"k", b"0", sealed(b"\0\1a", version)) == OK
 
 
 @pytest.mark.parametrize("body", [b"\0\1a", b"\1\1\1a"])
