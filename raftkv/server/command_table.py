@@ -78,6 +78,8 @@ class KeySpec:
     flags_of: Callable[[list[bytes]], tuple[str, ...]] | None = None
     #: Position of an argument that tells how many more keys follow it. 0 if there is none.
     count_at: int = 0
+    #: Number of arguments that each of those keys has, including itself.
+    counted_step: int = 1
     #: If not 0, the word STREAMS is here or later. The first half of the arguments after it are keys.
     streams_from: int = 0
     #: If not 0, options begin here, and the last STORE or STOREDIST among them names a second key.
@@ -474,9 +476,9 @@ def keys_of(spec: CommandSpec, args: list[bytes]) -> list[bytes]:
     keys = spec.keys
     first = keys.first
     if keys.count_at:
-        count = parse_integer(args[keys.count_at]) or 0
+        count = (parse_integer(args[keys.count_at]) or 0) * keys.counted_step
         behind = args[keys.count_at + 1 :]
-        return args[1 : 1 + first] + behind[:count] if 0 < count <= len(behind) else []
+        return args[1 : 1 + first] + behind[: count : keys.counted_step] if 0 < count <= len(behind) else []
     if first == 0:
         return _stream_keys(args) if keys.streams_from else []
     if keys.last == first:

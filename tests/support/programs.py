@@ -66,8 +66,10 @@ def _read(descriptor: int, complaint: str) -> str:
 
 
 @contextlib.contextmanager
-def running_redis(directory: Path, *options: str, config: Path | None = None) -> Iterator[int]:
-    """Run a redis-server that stores nothing on disk. Return its port."""
+def running_redis(
+    directory: Path, *options: str, config: Path | None = None, program: str = "redis-server"
+) -> Iterator[int]:
+    """Run a redis-server, or a program like it, that stores nothing on disk. Return its port."""
     (port,) = free_ports(1)
     words = (
         "--port",
@@ -81,8 +83,8 @@ def running_redis(directory: Path, *options: str, config: Path | None = None) ->
         "--logfile",
         "redis.log",
     )
-    program = ["redis-server"] if config is None else ["redis-server", str(config)]
-    process = subprocess.Popen([*program, *map(str, words), *options])
+    command = [program] if config is None else [program, str(config)]
+    process = subprocess.Popen([*command, *map(str, words), *options])
 
     def serves() -> bool:
         assert process.poll() is None, f"redis-server ended by itself, see {directory}/redis.log"

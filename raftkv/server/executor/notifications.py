@@ -25,19 +25,19 @@ _ZADD_OPTIONS: Final = frozenset(b"nx xx gt lt ch incr".split())
 #: The events of each class. `del=del,unlink` means that DEL and UNLINK report `del`. `persist` is short for
 #: `persist=persist`.
 _BY_CLASS: Final = {
-    b"g": b"""del=del,unlink,getdel,delex expire=expire,pexpire,expireat,pexpireat,getex persist copy_to=copy
-        rename=rename,renamenx move restore=restore,restore-asking""",
-    b"$": b"""set=set,setnx,setex,psetex,getset,mset,msetnx,bitop append setrange incrbyfloat
+    b"g": b"""del=del,unlink,getdel,delex,delifeq expire=expire,pexpire,expireat,pexpireat,getex persist
+        copy_to=copy rename=rename,renamenx move restore=restore,restore-asking""",
+    b"$": b"""set=set,setnx,setex,psetex,getset,mset,msetnx,msetex,bitop append setrange incrbyfloat
         incrby=incr,decr,incrby,decrby setbit=setbit,bitfield pfadd=pfadd,pfmerge""",
-    b"h": b"hset=hset,hmset,hsetnx hdel hincrby hincrbyfloat",
+    b"h": b"hset=hset,hmset,hsetnx hdel=hdel,hgetdel hincrby hincrbyfloat",
     b"l": b"""lpush=lpush,lpushx rpush=rpush,rpushx lpop=lpop,blpop,lmpop,blmpop rpop=rpop,brpop lset linsert
         ltrim lrem sortstore=sort lmove=lmove,blmove,rpoplpush,brpoplpush""",
     b"s": b"sadd=sadd,smove srem spop sunionstore sinterstore sdiffstore",
     b"z": b"""zadd=zadd,geoadd zincr=zincrby zrem zremrangebyrank zremrangebyscore zremrangebylex zrangestore
         zpopmin=zpopmin,bzpopmin,zmpop,bzmpop zpopmax=zpopmax,bzpopmax zunionstore zinterstore zdiffstore
         georadiusstore=georadius,georadiusbymember geosearchstore""",
-    b"t": b"""xadd xtrim xdel xsetid xgroup|create xgroup|setid xgroup|destroy xgroup|delconsumer
-        xgroup|createconsumer=xgroup|createconsumer,xreadgroup,xclaim,xautoclaim""",
+    b"t": b"""xadd xtrim xdel=xdel,xdelex,xackdel xsetid xgroup|create xgroup|setid xgroup|destroy
+        xgroup|delconsumer xgroup|createconsumer=xgroup|createconsumer,xreadgroup,xclaim,xautoclaim""",
 }
 #: The usual event of each command. `_events_of` has the exceptions.
 EVENT_OF: Final = {
@@ -109,6 +109,11 @@ def _events_of(
         planned[0] = b"s:srem", source
     elif name in (b"mset", b"msetnx"):  # keys may repeat
         planned = [(event, (own_db, key)) for key in args[1::2]]
+    elif name == b"msetex":  # unlike SET, it reports the expiry first
+        end = 2 + 2 * int(args[1])
+        has_expiry = any(word.lower() in (b"ex", b"px", b"exat", b"pxat") for word in args[end:])
+        of_each_key = (b"g:expire", event) if has_expiry else (event,)
+        planned = [(each, (own_db, key)) for key in args[2:end:2] for each in of_each_key]
     elif name.endswith(b"mpop"):  # it ends with the side, or with the side, COUNT and a number
         side = (args[-1] if args[-1].isalpha() else args[-3]).lower()
         planned[0] = {b"right": b"l:rpop", b"max": b"z:zpopmax"}.get(side, event), planned[0][1]
@@ -118,7 +123,7 @@ def _events_of(
         planned = [(b"g:persist", source)]
     elif name == b"xadd" and noted:
         planned.append((b"t:xtrim", source))
-    elif name in (b"xreadgroup", b"xclaim", b"xautoclaim"):
+    elif name in (b"xreadgroup", b"xclaim", b"xautoclaim", b"xdelex", b"xackdel"):
         planned = [(event, each) for each in changes if each[1] in noted]
     for event, (db, key) in planned:
         existed, row = changes[db, key]
@@ -131,15 +136,17 @@ def _events_of(
             changes[db, key] = True, row
             yield _NEW, db, key
         yield event, db, key
-        if event == b"$:set" and unpack_value(row)[1] and (name != b"set" or not _keeps_expiry(args)):
+        if event == b"$:set" and unpack_value(row)[1] and _sets_expiry(name, args):
             yield b"g:expire", db, key
 
 
-def _keeps_expiry(args: list[bytes]) -> bool:
-    """True if a valid SET has the option KEEPTTL."""
+def _sets_expiry(name: bytes, args: list[bytes]) -> bool:
+    """True if the expiry of a string that this command has set is new, and not reported yet."""
+    if name != b"set":
+        return name != b"msetex"
     for word in (words := map(bytes.lower, args[3:])):
         if word in (b"ifeq", b"ifne"):
             next(words)
         elif word == b"keepttl":
-            return True
-    return False
+            return False
+    return True

@@ -39,7 +39,7 @@ class Events:
         self._added = added
         #: By row key: True if the key existed before this command. Overwritten strings may be left out.
         self.existed: dict[bytes, bool] = {}
-        #: The streams that this command has trimmed by XADD, or given a new consumer. No row shows that.
+        #: The streams from which this command has removed entries, or that it has given a new consumer.
         self.noted: set[bytes] = set()
 
     def on_change(self, db: int, record: Record, now_ms: int) -> None:

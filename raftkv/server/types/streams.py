@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import struct
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import cached_property
 from itertools import chain
 from typing import Final, Self
@@ -204,7 +204,7 @@ class Stream(List):
         self._keyspace.set_collection(self._key, self.KIND, self._EMPTY[:1] + pack(head), KEEP_EXPIRY)
 
     def note_event(self) -> None:
-        """Record for keyspace notifications that XADD has trimmed, or that a consumer is new."""
+        """Record for keyspace notifications that entries are gone, or that a consumer is new."""
         if self._keyspace.events:
             self._keyspace.events.noted.add(self._key)
 
@@ -215,6 +215,14 @@ class Stream(List):
         self.push_all(entries)
         self.counters.last_id = entries[-1][:ID_BYTES]
         self.counters.added_count = min(self.counters.added_count + len(entries), INT64_MAX)
+
+    def delete(self, entry_id: bytes) -> bool:
+        """Delete an entry, as XDEL does. Return True if it existed."""
+        if self.entries.remove(entry_id) is None:
+            return False
+        self.counters.deleted_id = max(self.counters.deleted_id, entry_id)
+        self.note_event()
+        return True
 
     def _should_copy(self, kept_count: int) -> bool:
         removed_count = len(self) - kept_count
@@ -259,6 +267,10 @@ class Stream(List):
     def consumer(self, group: ConsumerGroup, name: bytes) -> Consumer | None:
         found = self.names.get(_name_key(group.tag, name))
         return Consumer(*unpack(found)) if found else None
+
+    @property
+    def has_groups(self) -> bool:
+        return bool(self.names.tree.count)
 
     def groups(self) -> Iterator[ConsumerGroup]:
         return (ConsumerGroup(*unpack(array)) for array in self._named(GROUPS_TAG))
@@ -331,6 +343,38 @@ class Stream(List):
         if found := self.pending.remove(group.tag + entry_id):
             self.owned.remove(Delivery(*unpack(found)).consumer_tag + entry_id)
         return found is not None
+
+    def forget_deliveries(self, ids: Iterable[bytes]) -> bool:
+        """Acknowledge entries in all groups. Return True if any was pending."""
+        before = self.pending.tree.count
+        groups = list(self.groups())
+        for entry_id in ids if before else ():
+            self._keyspace.check_time()
+            for group in groups:
+                self.acknowledge(group, entry_id)
+        return self.pending.tree.count < before
+
+    def is_referenced(self, entry_id: bytes) -> bool:
+        """True if a group has not read this id yet, or has not acknowledged it."""
+        self._keyspace.check_time()
+        return any(entry_id > each.last_id or each.tag + entry_id in self.pending for each in self.groups())
+
+    def remove_unreferenced(self, count: int, *, end_id: bytes | None) -> None:
+        """Remove up to `count` of the oldest entries before `end_id` that all groups have acknowledged."""
+        groups = list(self.groups())
+        end = self.entries.rank_of(min(group.last_id for group in groups) + BEHIND)
+        if end_id is not None:
+            end = min(end, self.entries.rank_of(end_id))
+        rank = 0
+        while rank < end and count:
+            self._keyspace.check_time()
+            entry_id = self.entries.at(rank)[:ID_BYTES]
+            if any(group.tag + entry_id in self.pending for group in groups):
+                rank += 1
+            else:
+                self.entries.remove(entry_id)
+                end -= 1
+                count -= 1
 
     # -- the progress of a group ------------------------------------------------------------
     # The tree could always give the exact lag. But clients expect Redis's figures, including its nulls.

@@ -15,6 +15,7 @@ from tests.compat.differential.by_hand import LEFT_OUT, LEFT_OUT_FLAGS, WRITERS,
 from tests.compat.differential.cases import Case, Request, Step
 from tests.compat.differential.malformed import malformed
 from tests.compat.differential.silence import BARRIER, Silence
+from tests.compat.differential.table_differences import LATER_VERSIONS
 from tests.compat.differential.values import ODD_KEYS, TAGGED_KEYS, Values
 
 #: Default number of steps in a case.
@@ -138,7 +139,7 @@ class Generator:
         for argument in arguments:
             if "optional" not in argument.flags:
                 required += self._some(argument)
-            elif self._values.chance(3):
+            elif argument.since not in LATER_VERSIONS and self._values.chance(3):
                 options.append(self._some(argument))
         self._random.shuffle(options)
         if options and self._values.chance(8):
@@ -164,7 +165,7 @@ class Generator:
             case "pure-token":
                 return [values.word(argument.token)]
             case "oneof":
-                known = [each for each in argument.arguments if each.since != "8.4.0"]
+                known = [each for each in argument.arguments if each.since not in LATER_VERSIONS]
                 return self._some(self._random.choice(known))
             case "block":
                 return self._arguments(argument.arguments)

@@ -15,8 +15,11 @@ NEW_COMMANDS: Final = {
     "raft": "raftkv's own",
     **dict.fromkeys(_OWN_COMMANDS.split(), "raftkv's own"),
     "sentinel": "only a Sentinel has it",
-    "delex": "came with 8.4",
+    **dict.fromkeys(("delex", "hgetdel", "msetex", "xackdel", "xdelex"), "came with Redis 8"),
+    "delifeq": "came with Valkey 9",
 }
+#: The `since` of arguments that Redis 7.2 doesn't know.
+LATER_VERSIONS: Final = frozenset({"7.4.0", "8.0.0", "8.2.0", "8.4.0", "8.8.0"})
 #: Further commands that Redis 7.0 doesn't know.
 NEW_IN_7_2: Final = frozenset({"client|no-touch", "client|setinfo", "cluster|myshardid", "waitaof"})
 

@@ -17,6 +17,7 @@ from tests.compat.differential.replies import Reply
 from tests.compat.differential.servers import DrivenServer, Face, Link, SocketServer
 from tests.compat.differential.servers import ask as ask_bytes
 from tests.compat.differential.table_differences import (
+    LATER_VERSIONS,
     NEW_COMMANDS,
     NEW_IN_7_2,
     TABLE_DIFFERENCES,
@@ -66,10 +67,11 @@ def fields_of(link: Link, name: str) -> Iterator[tuple[str, object]]:
 
 
 def plain(reply: Reply) -> object:
-    """Return a reply whose sets are sorted, without the arguments that came with Redis 8.4."""
+    """Return a reply whose sets are sorted, without the arguments that came after Redis 7.2."""
     if reply.items is None:
         return str(reply)
-    items = [plain(item) for item in reply.items if all(part.text != b"8.4.0" for part in item.items or ())]
+    later = {version.encode() for version in LATER_VERSIONS}
+    items = [plain(item) for item in reply.items if all(part.text not in later for part in item.items or ())]
     return reply.mark, sorted(map(str, items)) if reply.mark == "~" else items
 
 

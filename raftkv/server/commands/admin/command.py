@@ -135,7 +135,10 @@ def _key_spec(keys: KeySpec, keyword: bytes = b"") -> Reply:
     last = keys.last if keys.last < 0 else keys.last - keys.first
     found = {b"type": b"range", b"spec": {b"lastkey": last, b"keystep": keys.step, b"limit": 0}}
     if keys.count_at:
-        found = {b"type": b"keynum", b"spec": {b"keynumidx": 0, b"firstkey": 1, b"keystep": 1}}
+        found = {
+            b"type": b"keynum",
+            b"spec": {b"keynumidx": 0, b"firstkey": 1, b"keystep": keys.counted_step},
+        }
     begin = {b"type": b"index", b"spec": {b"index": keys.count_at or keys.first}}
     if keyword:
         begin = {b"type": b"keyword", b"spec": {b"keyword": keyword, b"startfrom": keys.store_from}}

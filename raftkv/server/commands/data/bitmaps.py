@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -27,7 +27,18 @@ _CHUNK_BYTES: Final = 64 << 10
 _OPERAND_COUNTS: Final = {b"get": 2, b"set": 3, b"incrby": 3, b"overflow": 1}
 _WIDTHS: Final = {b"%c%d" % (sign, width): width for sign in b"iu" for width in range(1, 65)}
 #: NOT reads its only source as OR does, and inverts the result.
-_OPERATORS: Final = {b"and": operator.and_, b"or": operator.or_, b"xor": operator.xor, b"not": operator.or_}
+#: By operation of BITOP: how it folds its sources into one.
+_OPERATORS: Final = {
+    b"and": operator.and_,
+    b"xor": operator.xor,
+    **dict.fromkeys((b"or", b"not", b"one", b"diff", b"diff1", b"andor"), operator.or_),
+}
+#: These leave the first source out of that, and then combine it with the result.
+_WITH_FIRST: Final[dict[bytes, Callable[[int, int], int]]] = {
+    b"diff": lambda first, others: first & ~others,
+    b"diff1": lambda first, others: ~first & others,
+    b"andor": operator.and_,
+}
 
 #: Redis's texts.
 _BAD_OFFSET: Final = Error("ERR bit offset is not an integer or out of range")
@@ -135,34 +146,47 @@ def on_bitpos(keyspace: Keyspace, args: list[bytes]) -> Steps:
 
 
 def on_bitop(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis BITOP. Only one source is in memory at a time. Shorter ones are padded with zeros."""
+    """redis BITOP. It reads one source after the other. Shorter ones are padded with zeros."""
     name = args[1].lower()
     if name not in _OPERATORS:
         return SYNTAX_ERROR
     if name == b"not" and len(args) > 4:
         return Error("ERR BITOP NOT must be called with a single source key.")
+    with_first = _WITH_FIRST.get(name)
+    if with_first and len(args) < 5:
+        return Error(f"ERR BITOP {name.upper().decode()} must be called with at least two source keys.")
+    # Both are by the offset of a chunk. `repeated` has the bits that ONE has found in several sources.
     chunks: dict[int, int] = {}
-    # OR with zeros copies the first source.
-    length = 0
-    combine = _OPERATORS[b"or"]
-    for key in args[3:]:
+    repeated: dict[int, int] = {}
+    first_source = StringValue(keyspace, args[3])
+    length = first_source.length
+    combine = _OPERATORS[b"or"]  # with zeros, that copies the source
+    for key in args[4:] if with_first else args[3:]:
         source = StringValue(keyspace, key)
         length = max(length, source.length)
         keyspace.check_time()
-        for first in range(0, length, _CHUNK_BYTES):
-            chunk = int.from_bytes(source.read(first, first + _CHUNK_BYTES), "little")
-            chunks[first] = combine(chunks.get(first, 0), chunk)
+        for offset in range(0, length, _CHUNK_BYTES):
+            before = chunks.get(offset, 0)
+            chunk = _chunk_at(source, offset)
+            chunks[offset] = combine(before, chunk)
+            if name == b"one":
+                repeated[offset] = repeated.get(offset, 0) | before & chunk
         combine = _OPERATORS[name]
     parts = []
-    for first, chunk in chunks.items():
-        size_bytes = min(_CHUNK_BYTES, length - first)
-        flipped = (1 << 8 * size_bytes) - 1 if name == b"not" else 0
-        parts.append((chunk ^ flipped).to_bytes(size_bytes, "little"))
+    for offset, chunk in chunks.items():
+        size_bytes = min(_CHUNK_BYTES, length - offset)
+        flipped = (1 << 8 * size_bytes) - 1 if name == b"not" else repeated.get(offset, 0)
+        result = with_first(_chunk_at(first_source, offset), chunk) if with_first else chunk ^ flipped
+        parts.append(result.to_bytes(size_bytes, "little"))
     if length:
         keyspace.set_string(args[2], b"".join(parts))
     else:
         keyspace.delete(args[2])
     return length
+
+
+def _chunk_at(string: StringValue, offset: int) -> int:
+    return int.from_bytes(string.read(offset, offset + _CHUNK_BYTES), "little")
 
 
 @dataclass(slots=True)

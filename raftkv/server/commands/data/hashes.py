@@ -13,6 +13,7 @@ from raftkv.server.commands.data.steps import (
     DELETE_KEY,
     INSERT_KEY,
     ITEM_BYTES,
+    POP_KEY,
     ReplyBuilder,
     Steps,
     read_command,
@@ -103,6 +104,7 @@ def on_scan(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes
     if not table:
         return [b"0", []]
     options = read_scan_options(args, 3)
+    has_values = kind is not Set and options.has_values
     matches = compile_glob(options.pattern).fullmatch
     work_of = matching_work(options.pattern)
     while True:
@@ -110,7 +112,7 @@ def on_scan(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes
         for name, value in page.items():
             keyspace.work += work_of(name)
             if matches(name):
-                found.add([name] if kind is Set else [name, value if kind is Hash else format_double(value)])
+                found.add([name, value if kind is Hash else format_double(value)] if has_values else [name])
             yield
         options.count -= len(page)
         if not cursor or options.count <= 0:
@@ -216,6 +218,22 @@ def on_hincrbyfloat(keyspace: Keyspace, args: list[bytes]) -> Reply:
     return text
 
 
+def on_hgetdel(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis HGETDEL, of 8.0."""
+    fields = Hash(keyspace, args[1])
+    if args[2].lower() != b"fields":
+        return Error("ERR Mandatory argument FIELDS is missing or not at the right position")
+    count = integer_of(args[3], Error("ERR Number of fields must be a positive integer"), least=1)
+    if count != len(args) - 4:
+        return Error("ERR The `numfields` parameter must match the number of arguments")
+    values = ReplyBuilder(keyspace)
+    for name in args[4:]:
+        values.add([fields.remove(name)])
+    if values.items.count(None) < count:
+        fields.save()
+    return values.items
+
+
 def on_hstrlen(keyspace: Keyspace, args: list[bytes]) -> Reply:
     return len(get_element(Hash, keyspace, args[1], args[2]) or b"")
 
@@ -242,6 +260,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
     _write("hmset", -4, on_hmset, "denyoom fast", RW_UPDATE_KEY),
     _write("hsetnx", 4, on_hsetnx, "denyoom fast", INSERT_KEY),
     _write("hdel", -3, partial(on_remove, Hash), "fast", DELETE_KEY),
+    _write("hgetdel", -5, on_hgetdel, "fast", POP_KEY),
     _write("hincrby", 4, on_hincrby, "denyoom fast", RW_ACCESS_UPDATE_KEY),
     _write("hincrbyfloat", 4, on_hincrbyfloat, "denyoom fast", RW_ACCESS_UPDATE_KEY),
     _read("hget", 3, partial(on_get, Hash), "fast"),

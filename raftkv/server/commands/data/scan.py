@@ -58,20 +58,26 @@ class ScanOptions:
     count: int
     pattern: bytes = b"*"
     kinds: frozenset[int] = _ALL_KINDS
+    #: False with NOVALUES or NOSCORES.
+    has_values: bool = True
 
 
 def read_scan_options(args: list[bytes], first: int, *, count: int = 10) -> ScanOptions:
     """Read the options after the cursor. If an option is repeated, the last one counts."""
     options = ScanOptions(count)
-    for position in range(first, len(args), 2):
-        word = args[position].lower()
-        value = args[position + 1 : position + 2]
-        if word == b"match" and value:
-            options.pattern = value[0]
-        elif word == b"type" and value and args[0].lower() == b"scan":
-            options.kinds = _KINDS_BY_NAME.get(value[0].lower(), _NO_KINDS)
-        elif word == b"count" and value:
-            options.count = integer_of(value[0])
+    command = args[0].lower()
+    rest = iter(args[first:])
+    for word in map(bytes.lower, rest):
+        if (command, word) in ((b"hscan", b"novalues"), (b"zscan", b"noscores")):
+            options.has_values = False
+        elif (value := next(rest, None)) is None:
+            raise CommandError(SYNTAX_ERROR)
+        elif word == b"match":
+            options.pattern = value
+        elif word == b"type" and command == b"scan":
+            options.kinds = _KINDS_BY_NAME.get(value.lower(), _NO_KINDS)
+        elif word == b"count":
+            options.count = integer_of(value)
         else:
             raise CommandError(SYNTAX_ERROR)
         if options.count < 1:

@@ -381,7 +381,12 @@ def _sum(first: float, second: float) -> float:
     return 0.0 if isnan(first + second) else first + second
 
 
-_AGGREGATES: Final[dict[bytes, Callable[[float, float], float]]] = {b"sum": _sum, b"min": min, b"max": max}
+_AGGREGATES: Final[dict[bytes, Callable[[float, float], float]]] = {
+    b"sum": _sum,
+    b"min": min,
+    b"max": max,
+    b"count": _sum,
+}
 
 
 def _open_sources(
@@ -416,7 +421,7 @@ def _combine(
     """Return the members of the result with their scores, and True if the request has WITHSCORES."""
     sources, options = yield from _open_sources(keyspace, args, 2 if stores else 1)
     weights = [1.0] * len(sources)
-    aggregate = _AGGREGATES[b"sum"]
+    aggregation = b"sum"
     with_scores = False
     position = 0
     while position < len(options):
@@ -427,18 +432,20 @@ def _combine(
             weights = [read_score(text, Error("ERR weight value is not a float")) for text in texts]
             position += len(sources)
         elif word == b"aggregate" and values_count and options[position + 1].lower() in _AGGREGATES:
-            aggregate = _AGGREGATES[options[position + 1].lower()]
+            aggregation = options[position + 1].lower()
             position += 1
         elif word == b"withscores" and not stores:
             with_scores = True
         else:
             raise CommandError(SYNTAX_ERROR)
         position += 1
+    aggregate = _AGGREGATES[aggregation]
+    ignores_scores = aggregation == b"count"
     scores: dict[bytes, float] = {}
     held = ReplyBuilder(keyspace, SORTED_ITEM_BYTES)
     for position, page in combination(sources):
         for name, value in page.items():
-            score = value * weights[position]
+            score = weights[position] if ignores_scores else value * weights[position]
             before = scores.get(name)
             if isnan(score) and (before is None or combination is union):  # 0 times infinity
                 score = 0.0

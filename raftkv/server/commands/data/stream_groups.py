@@ -16,10 +16,16 @@ from raftkv.server.commands.data.steps import (
     refusal,
 )
 from raftkv.server.commands.data.streams import (
+    ACKED,
+    DELETED,
+    DELREF,
+    NOT_FOUND,
+    REFERENCED,
     EntryReplies,
     format_id,
     parse_id,
     read_bound,
+    read_deletion,
     read_id,
     stream_write,
 )
@@ -295,6 +301,28 @@ def on_xack(keyspace: Keyspace, args: list[bytes]) -> Reply:
     return count
 
 
+def on_xackdel(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis XACKDEL, of 8.2. It deletes only entries that are pending in the group."""
+    stream = Stream(keyspace, args[1])
+    policy, texts = read_deletion(args[3:])
+    if (group := stream.group(read_name(args[2]))) is None:
+        return [NOT_FOUND] * len(texts)
+    replies = []
+    for entry_id in list(map(read_id, texts)):
+        if not stream.acknowledge(group, entry_id):
+            replies.append(NOT_FOUND)
+        elif policy == ACKED and stream.is_referenced(entry_id):
+            replies.append(REFERENCED)
+        else:
+            if policy == DELREF:
+                stream.forget_deliveries([entry_id])
+            stream.delete(entry_id)
+            replies.append(DELETED)
+    if replies.count(NOT_FOUND) < len(replies):
+        stream.save()
+    return replies
+
+
 def on_xclaim(keyspace: Keyspace, args: list[bytes]) -> Reply:
     stream = Stream(keyspace, args[1])
     now_ms = keyspace.now_ms
@@ -480,5 +508,6 @@ COMMANDS: tuple[CommandSpec, ...] = (
     stream_write("xclaim", -6, on_xclaim, "fast", RW_UPDATE_KEY),
     stream_write("xautoclaim", -6, on_xautoclaim, "fast", DELETE_KEY),
     stream_write("xack", -4, on_xack, "fast", RW_UPDATE_KEY),
+    stream_write("xackdel", -6, on_xackdel, "fast", KeySpec(1, 1, 1, ("RW", "update", "delete"))),
     _XGROUP,
 )

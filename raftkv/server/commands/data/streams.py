@@ -48,6 +48,13 @@ _DELIVERED_DIVISOR: Final = 4
 #: An entry with at most this many fields and values is encoded without a pause.
 _SHORT_ENTRY_COUNT: Final = 128
 
+#: How a deletion treats consumer groups: it ignores them, acknowledges for them, or keeps what they need.
+KEEPREF, DELREF, ACKED = _POLICIES = (b"keepref", b"delref", b"acked")
+#: The replies of XDELEX and XACKDEL for one id.
+NOT_FOUND: Final = -1
+DELETED: Final = 1
+REFERENCED: Final = 2
+
 _INVALID_ID: Final = "Invalid stream ID specified as stream command argument"
 
 
@@ -131,6 +138,8 @@ class _AddOptions:
     is_approximate: bool = False
     limit: int | None = None
     creates: bool = True
+    #: One of `_POLICIES`, or None if none was given.
+    policy: bytes | None = None
     #: Position of the first argument that is not an option.
     end: int = 2
     #: The lowest and highest id that the new entry may get. They differ for `ms-*`. None for `*`.
@@ -154,6 +163,9 @@ def _read_options(args: Sequence[bytes], *, adds: bool) -> _AddOptions:
         elif word == b"limit" and values:
             options.limit = _read_amount(values[0], "LIMIT")
             position += 2
+        elif word in _POLICIES and options.policy is None:
+            options.policy = word
+            position += 1
         elif not adds:
             raise CommandError(SYNTAX_ERROR)
         elif word == b"nomkstream":
@@ -210,7 +222,14 @@ def _trim(stream: Stream, options: _AddOptions) -> Stream:
         count = min(count, _BLOCKS_MAX * block_count if options.limit is None else options.limit or count)
         if count < len(stream):
             count -= count % block_count
-    return stream.trimmed(count, len(stream)) if count > 0 else stream
+    if count <= 0:
+        return stream
+    if options.policy == ACKED and stream.has_groups:
+        stream.remove_unreferenced(count, end_id=None if isinstance(threshold, int) else threshold)
+        return stream
+    if options.policy == DELREF:
+        stream.forget_deliveries(entry[:ID_BYTES] for entry in stream.entries.elements(range(count)))
+    return stream.trimmed(count, len(stream))
 
 
 def on_xadd(keyspace: Keyspace, args: list[bytes]) -> Reply:
@@ -276,12 +295,55 @@ def on_xdel(keyspace: Keyspace, args: list[bytes]) -> Reply:
     count = 0
     ids = map(read_id, args[2:] if stream.exists else ())
     for entry_id in sorted(ids):  # so that each page is read once
-        if stream.entries.remove(entry_id):
-            stream.counters.deleted_id = max(stream.counters.deleted_id, entry_id)
-            count += 1
+        count += stream.delete(entry_id)
     if count:
         stream.save()
     return count
+
+
+def on_xdelex(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis XDELEX, of 8.2."""
+    stream = Stream(keyspace, args[1])
+    policy, texts = read_deletion(args[2:])
+    if not stream.exists:
+        return [NOT_FOUND] * len(texts)
+    replies = []
+    has_changed = False
+    for entry_id in list(map(read_id, texts)):
+        if policy == DELREF:
+            has_changed |= stream.forget_deliveries([entry_id])
+        if policy == ACKED and stream.is_referenced(entry_id):
+            replies.append(REFERENCED)
+        else:
+            replies.append(DELETED if stream.delete(entry_id) else NOT_FOUND)
+    if has_changed or DELETED in replies:
+        stream.save()
+    return replies
+
+
+def read_deletion(words: list[bytes]) -> tuple[bytes, list[bytes]]:
+    """Parse the options of XDELEX or XACKDEL. Return the policy, and the texts of the ids."""
+    policy = None
+    texts = None
+    position = 0
+    while position < len(words):
+        word = words[position].lower()
+        position += 1
+        if word in _POLICIES and policy is None:
+            policy = word
+        elif word == b"ids" and position < len(words):
+            count = integer_of(
+                words[position], Error("ERR Number of IDs must be a positive integer"), least=1
+            )
+            texts = words[position + 1 : position + 1 + count]
+            if len(texts) < count:
+                raise refusal("The `numids` parameter must match the number of arguments")
+            position += 1 + count
+        else:
+            raise CommandError(SYNTAX_ERROR)
+    if texts is None:
+        raise refusal("IDS option is required")
+    return policy or KEEPREF, texts
 
 
 def on_xsetid(keyspace: Keyspace, args: list[bytes]) -> Reply:
@@ -361,6 +423,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
     ),
     stream_write("xtrim", -4, on_xtrim, "", DELETE_KEY),
     stream_write("xdel", -3, on_xdel, "fast", DELETE_KEY),
+    stream_write("xdelex", -5, on_xdelex, "fast", DELETE_KEY),
     stream_write("xsetid", -3, on_xsetid, "denyoom fast", RW_UPDATE_KEY),
     read_command("stream", "xlen", 2, partial(on_count, Stream), "fast", RO_KEY),
     read_command("stream", "xrange", -4, on_xrange),

@@ -13,7 +13,7 @@ from typing import Final
 
 from raftkv.server.command_table import CommandSpec, Handler, KeySpec, Sliced, in_slices, integer_of
 from raftkv.server.commands.data.expiry import ExpiryUnit, on_persist, read_expiry
-from raftkv.server.commands.data.steps import wrong_arity
+from raftkv.server.commands.data.steps import refusal, wrong_arity
 from raftkv.server.commands.specs import RO_ACCESS_KEY, RO_KEY, RW_ACCESS_UPDATE_KEY, RW_UPDATE_KEY, row
 from raftkv.server.keyspace.errors import WrongType
 from raftkv.server.keyspace.keyspace import KEEP_EXPIRY, Keyspace
@@ -39,6 +39,9 @@ _SETS_WORK_MAX: Final = 8 << 20
 _SETS_AT_ONCE: Final = 128
 _MSET_ARITY: Final = Error("ERR wrong number of arguments for 'mset' command")
 _MSETNX_ARITY: Final = Error("ERR wrong number of arguments for 'msetnx' command")
+_INVALID_KEYS_COUNT: Final = Error("ERR invalid numkeys value")
+#: Redis reads the number of keys of MSETEX as a signed integer of 32 bits.
+_KEYS_COUNT_MAX: Final = (1 << 31) - 1
 
 
 def on_get(keyspace: Keyspace, args: list[bytes]) -> Reply:
@@ -151,6 +154,7 @@ _EXPIRY_WORDS: Final = {
 _LASTING_WORDS: Final = frozenset({b"keepttl", b"persist"})
 _COMPARISONS: Final = frozenset({b"ifeq", b"ifne"})
 _SET_CONFLICTS: Final = {b"nx": b"xx", b"xx": b"nx", b"get": b"", b"keepttl": b""}
+_MSETEX_CONFLICTS: Final = {b"nx": b"xx", b"xx": b"nx", b"keepttl": b""}
 _GETEX_CONFLICTS: Final = {b"persist": b""}
 
 
@@ -197,6 +201,11 @@ def on_delex(keyspace: Keyspace, args: list[bytes]) -> Reply:
     return int(keyspace.delete(args[1]))
 
 
+def on_delifeq(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """valkey DELIFEQ"""
+    return int(keyspace.get_string(args[1], len(args[2])) == args[2] and keyspace.delete(args[1]))
+
+
 def _key_flags_of_delex(args: list[bytes]) -> tuple[str, ...]:
     return ("RW", "access", "delete") if len(args) > 2 else ("RM", "delete")
 
@@ -235,6 +244,29 @@ def on_msetnx(keyspace: Keyspace, args: list[bytes]) -> Reply:
         if keyspace.find(key) is not None:
             return 0
     keyspace.set_strings(args[1::2], args[2::2])
+    return 1
+
+
+def on_msetex(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis MSETEX, of 8.4. It sets all keys or none."""
+    count = integer_of(args[1], _INVALID_KEYS_COUNT, least=1)
+    if count > _KEYS_COUNT_MAX:
+        return _INVALID_KEYS_COUNT
+    end = 2 + 2 * count
+    if end > len(args):
+        raise refusal("wrong number of key-value pairs")
+    options = _read_options(args, first=end, conflicts=_MSETEX_CONFLICTS)
+    words = options.words
+    expires_ms = KEEP_EXPIRY if b"keepttl" in words else 0
+    if options.unit is not None:
+        expires_ms = read_expiry(options.number, options.unit, keyspace.now_ms, b"msetex")
+    keys = args[2:end:2]
+    for key in keys:  # this also removes expired keys, whose expiry KEEPTTL must not keep
+        exists = keyspace.find(key) is not None
+        if (b"nx" in words and exists) or (b"xx" in words and not exists):
+            return 0
+    for key, value in zip(keys, args[3:end:2], strict=True):
+        keyspace.set_string(key, value, expires_ms)
     return 1
 
 
@@ -384,10 +416,19 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "string",
         keys=KeySpec(1, 1, 1, ("RW", "access", "delete", "variable_flags"), flags_of=_key_flags_of_delex),
     ),
+    row("delifeq", 3, on_delifeq, "write fast", "string", keys=KeySpec(1, 1, 1, ("RM", "delete"))),
     row("getex", -2, on_getex, "write fast", "string", keys=RW_ACCESS_UPDATE_KEY),
     row("mget", -2, on_mget, "readonly fast", "string", keys=KeySpec(1, -1, 1, ("RO", "access"))),
     row("mset", -3, on_mset, "write denyoom", "string", keys=_MANY_SET),
     row("msetnx", -3, on_msetnx, "write denyoom", "string", keys=KeySpec(1, -1, 2, ("OW", "insert"))),
+    row(
+        "msetex",
+        -4,
+        on_msetex,
+        "write denyoom movablekeys",
+        "string",
+        keys=KeySpec(flags=("OW", "update"), count_at=1, counted_step=2),
+    ),
     row(
         "append",
         3,

@@ -1,0 +1,203 @@
+"""Compares what came after Redis 7.2 with Redis 8.8 and Valkey 9.1. `SEEDS=20 pytest ...` takes longer."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from random import Random
+from typing import Any, Final
+
+import pytest
+
+from tests.compat.differential.test_dump import content
+from tests.compat.differential.twins import Twins
+from tests.support.driven.cluster import single_node, three_nodes
+from tests.support.programs import running_redis
+from tests.support.wire import Wire
+from tests.unit.server.commands.data.random_commands import RandomCommands, use_tiny_pages
+from tests.unit.server.commands.data.random_streams import RandomStreamCommands
+from tests.unit.server.executor.test_scripts import assert_same_rows
+
+REDIS: Final = "redis-server-8.8"
+VALKEY: Final = "valkey-server"
+pytestmark = [pytest.mark.needs_tool(REDIS), pytest.mark.needs_tool(VALKEY)]
+
+_POLICY: Final = "[KEEPREF|DELREF|ACKED|ACKED]"
+#: By family: its reference, commands that prepare and show the data, and the commands under test. See
+#: `random_commands.TEMPLATES`. Only the latter are also sent with invalid arguments.
+_FAMILIES: Final = {
+    "strings": (
+        REDIS,
+        "DEL key; EXPIRETIME key; MGET key key; SADD {c}other a",
+        """MSETEX 1 key name [NX|XX] [KEEPTTL]; MSETEX 2 key name key name [NX|XX] [EXAT 9000000000];
+        MSETEX 3 key a key b key c [PXAT 9100000000000] [XX]""",
+    ),
+    "comparisons": (
+        REDIS,
+        "SET key a|b; GET key; DELEX key [IFEQ|IFNE a|b]",  # its errors name IFDEQ, which raftkv lacks
+        "SET key a|b IFEQ|IFNE a|b [GET]",
+    ),
+    "bits": (
+        REDIS,
+        "SET key name; SETBIT key 3|900|300000 1; DEL key; GET key; SADD {c}other a",
+        "BITOP DIFF|DIFF1|ANDOR|ONE|AND|XOR key key [key] [key] [key]",
+    ),
+    "hashes": (
+        REDIS,
+        "HSET key <name value>; HLEN key; SET {c}other a",
+        """HGETDEL key FIELDS 1 name; HGETDEL key FIELDS 5 name name name name name;
+        HSCAN key 0 [NOVALUES] [MATCH *1*] COUNT 100000 [NOVALUES]""",
+    ),
+    "sorted sets": (
+        REDIS,
+        "ZADD key <rank name>; SADD {c}other <name>; ZRANGE key 0 -1 WITHSCORES",
+        """ZUNION|ZINTER 3 key key key [WEIGHTS rank rank inf|-inf|rank] AGGREGATE COUNT WITHSCORES;
+        ZUNIONSTORE|ZINTERSTORE key 2 key key [WEIGHTS rank rank] AGGREGATE COUNT""",
+    ),
+    "streams": (
+        REDIS,
+        """XADD key new name value; XADD key new a b; XADD key new a b; XADD key new a b; XADD key new a b;
+        XGROUP CREATE key group 0|$; XREADGROUP GROUP group c COUNT count STREAMS key >; XACK key group <id>;
+        XREADGROUP GROUP group d STREAMS key >; XPENDING key group; XRANGE key - +; XGROUP DESTROY key g""",
+        f"""XDELEX key {_POLICY} IDS 2 id id; XACKDEL key group {_POLICY} IDS 3 id id id;
+        XACKDEL key group IDS 1 id {_POLICY}; XTRIM key MAXLEN count {_POLICY}; XTRIM key MINID id {_POLICY};
+        XADD key {_POLICY} MAXLEN count new a b""",
+    ),
+    "valkey": (
+        VALKEY,
+        "SET key a|b; GET key; ZADD {c}other <rank name>",
+        "DELIFEQ key a|b; ZSCAN {c}other 0 [MATCH *1*] COUNT 100000 NOSCORES",
+    ),
+}
+
+
+@pytest.fixture(scope="module")
+def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, int]]:
+    with (
+        running_redis(tmp_path_factory.mktemp("redis"), program=REDIS) as redis,
+        running_redis(tmp_path_factory.mktemp("valkey"), program=VALKEY) as valkey,
+    ):
+        yield {REDIS: redis, VALKEY: valkey}
+
+
+def comparable(args: list[bytes], reply: Any) -> str:
+    """Return a reply as text. The elements of a scan come in any order."""
+    if args[0].endswith(b"SCAN") and isinstance(reply, list):
+        reply = [reply[0], sorted(reply[1])]
+    return repr(reply)
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "1"))))
+@pytest.mark.parametrize("family", _FAMILIES)
+def test_random_commands_have_the_replies_and_events_of_their_reference(
+    ports: dict[str, int], monkeypatch: pytest.MonkeyPatch, family: str, seed: int
+) -> None:
+    use_tiny_pages(monkeypatch)
+    program, usual, tested = _FAMILIES[family]
+    random = Random(f"{family} {seed}")
+    commands = RandomStreamCommands(random, 30) if family == "streams" else RandomCommands(random, "hash", 60)
+    cluster = three_nodes()
+    twins = Twins(cluster[1], ports[program])
+    subscribers = Twins(cluster[1], ports[program])
+    with twins.theirs, subscribers.theirs:
+        twins.agree("FLUSHALL")
+        twins.agree("CONFIG SET notify-keyspace-events Eg$hzt")
+        subscribers.agree("PSUBSCRIBE *")
+        for number in range(400):
+            is_tested = random.randrange(3) == 0
+            args = commands.draw(random.choice((tested if is_tested else usual).split(";")))
+            script = [b"EVAL", b"return redis.pcall(unpack(ARGV))", b"0"] if number % 4 == 0 else []
+            is_scan = args[0].endswith(b"SCAN")  # other cursors and counts give other elements
+            if is_tested and not (script or is_scan) and random.randrange(4) == 0:
+                args = commands.spoiled(args)
+            ours, theirs = twins.ask([*script, *args])
+            assert comparable(args, ours) == comparable(args, theirs), args
+            twins.theirs.call("PUBLISH", "end", "end")
+            expected = list(iter(subscribers.theirs.receive, [b"pmessage", b"*", b"end", b"end"]))
+            assert subscribers.ours.ask() == expected, args
+        for key in commands.keys:
+            assert content(lambda *args: twins.ours.ask(list(args))[0], key) == content(
+                twins.theirs.call, key
+            )
+    cluster.run(500)  # until all nodes have cleared the pages of deleted keys
+    assert_same_rows(cluster)
+
+
+@pytest.mark.parametrize(
+    ("program", "name"),
+    [*((REDIS, name) for name in ("msetex", "hgetdel", "xdelex", "xackdel")), (VALKEY, "delifeq")],
+)
+def test_a_command_is_described_as_its_reference_describes_it(
+    ports: dict[str, int], program: str, name: str
+) -> None:
+    twins = Twins(single_node(), ports[program])
+    with twins.theirs:
+        (ours,), (theirs,) = twins.ask(f"COMMAND INFO {name}")
+        for row in (ours, theirs):
+            row[2].sort()  # the flags
+            row[6].sort()  # the ACL categories
+        assert ours == theirs
+        twins.agree("COMMAND GETKEYS MSETEX 2 a 1 b 2 EX 5")
+
+
+_VALUES: Final = {
+    "SET": ["v" * 100],
+    "RPUSH": range(1000),
+    "SADD": range(1000),
+    "HSET": range(10),
+    "ZADD": range(1000),
+    "XADD": ["*", "a", "b"],
+}
+
+
+@pytest.mark.parametrize("program", [REDIS, VALKEY])
+def test_values_survive_the_way_from_a_later_release_and_back(ports: dict[str, int], program: str) -> None:
+    client = single_node().connect_standalone()
+    with Wire(ports[program]) as wire:
+        wire.call("FLUSHALL")
+        for name, args in _VALUES.items():
+            key = name.encode()
+            wire.call(name, key, *args)
+            expected = content(wire.call, key)
+            assert client.ask([b"RESTORE", key, b"0", wire.call("DUMP", key)]) == [b"OK"]
+            assert content(lambda *args: client.ask(list(args))[0], key) == expected
+            assert wire.call("RESTORE", key, 0, *client.ask([b"DUMP", key]), "REPLACE") == b"OK"
+            assert content(wire.call, key) == expected
+
+
+def test_a_stream_of_redis_8_keeps_its_groups_and_loses_its_producers(ports: dict[str, int]) -> None:
+    twins = Twins(single_node(), ports[REDIS])
+    with twins.theirs as wire:
+        wire.call("FLUSHALL")
+        for producer, message in ("a1", "a2", "b1"):
+            wire.call("XADD", "s", "IDMP", producer, message, "*", "field", message)
+        for group in "gh":
+            wire.call("XGROUP", "CREATE", "s", group, 0)
+            wire.call("XREADGROUP", "GROUP", group, "c", "COUNT", 2, "STREAMS", "s", ">")
+        assert twins.ours.ask([b"RESTORE", b"s", b"0", wire.call("DUMP", "s")]) == [b"OK"]
+        for request in ("XRANGE s - +", "XINFO GROUPS s", "XPENDING s g", "XPENDING s h"):
+            twins.agree(request)
+
+
+@pytest.mark.parametrize(
+    ("program", "writes", "lacking"),
+    [
+        (REDIS, "HSET k a b; HEXPIRE k 9000 FIELDS 1 a", "a hash whose fields expire"),
+        (VALKEY, "HSET k a b; HEXPIRE k 9000 FIELDS 1 a", "a hash whose fields expire"),
+        (REDIS, "ARSET k 0 a", "an array"),
+        (REDIS, "VADD k VALUES 2 1 1 a", "the value of a module"),
+        (
+            REDIS,
+            "XADD k 1 a b; XGROUP CREATE k g 0; XREADGROUP GROUP g c STREAMS k >; XNACK k g FAIL IDS 1 1",
+            "a stream with entries that XNACK has released",
+        ),
+    ],
+)
+def test_restore_names_what_it_lacks(ports: dict[str, int], program: str, writes: str, lacking: str) -> None:
+    with Wire(ports[program]) as wire:
+        wire.call("FLUSHALL")
+        for write in writes.split(";"):
+            wire.call(*write.split())
+        reply, exists = single_node().ask([b"RESTORE", b"k", b"0", wire.call("DUMP", "k")], "EXISTS k")
+    assert f"raftkv can't restore {lacking};" in str(reply)
+    assert not exists
