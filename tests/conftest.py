@@ -28,8 +28,7 @@ def pytest_collection_finish() -> None:
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Skip a test if its program is missing. If CI is set, fail instead, so that the gap is noticed."""
-    for marker in item.iter_markers("needs_tool"):
-        (name,) = marker.args
+    for name in (name for marker in item.iter_markers("needs_tool") for name in marker.args):
         if shutil.which(name) is None:
             reason = f"needs the program {name}"
             if os.environ.get("CI"):

@@ -20,7 +20,7 @@ from tests.unit.server.executor.test_scripts import assert_same_rows
 
 REDIS: Final = "redis-server-8.8"
 VALKEY: Final = "valkey-server"
-pytestmark = [pytest.mark.needs_tool(REDIS), pytest.mark.needs_tool(VALKEY)]
+pytestmark = pytest.mark.needs_tool(REDIS, VALKEY)
 
 _POLICY: Final = "[KEEPREF|DELREF|ACKED|ACKED]"
 #: By family: its reference, commands that prepare and show the data, and the commands under test. See
