@@ -29,7 +29,7 @@ def family_cpu_seconds(pid: int) -> float:
 
 
 def wait_until_calm(pids: Sequence[int]) -> None:
-    """Wait for the end of background work, such as compactions, but for at most half a minute."""
+    """Wait up to 30 seconds until background work, such as a compaction, has ended."""
     for _ in range(_CALM_CHECKS_MAX):
         before = sum(map(family_cpu_seconds, pids))
         time.sleep(_CALM_SECONDS)

@@ -30,7 +30,7 @@ _SLOW_READ_NS: Final = 200_000
 #: 32 is slow. Reads that are only slow because the process was preempted are rarer.
 _SLOW_READ_SCORE: Final = 32
 _SLOW_DISK_SCORE: Final = 8 * _SLOW_READ_SCORE
-#: The pause after a sample is this many times as long as the sample, so they take 2 % of the time.
+#: The pause after a sample is this many times as long as the sample. So sampling takes 2 % of the time.
 _SAMPLE_PAUSE_FACTOR: Final = 50
 #: A longer sample counts as this long, because the process may have been preempted.
 _SAMPLE_NS_MAX: Final = 4_000_000

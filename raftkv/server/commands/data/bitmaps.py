@@ -27,13 +27,13 @@ _CHUNK_BYTES: Final = 64 << 10
 _OPERAND_COUNTS: Final = {b"get": 2, b"set": 3, b"incrby": 3, b"overflow": 1}
 _WIDTHS: Final = {b"%c%d" % (sign, width): width for sign in b"iu" for width in range(1, 65)}
 #: NOT reads its only source as OR does, and inverts the result.
-#: By operation of BITOP: how it folds its sources into one.
+#: The operator with which each operation of BITOP combines its sources.
 _OPERATORS: Final = {
     b"and": operator.and_,
     b"xor": operator.xor,
     **dict.fromkeys((b"or", b"not", b"one", b"diff", b"diff1", b"andor"), operator.or_),
 }
-#: These leave the first source out of that, and then combine it with the result.
+#: These operations combine all sources except the first, and then apply this function to both.
 _WITH_FIRST: Final[dict[bytes, Callable[[int, int], int]]] = {
     b"diff": lambda first, others: first & ~others,
     b"diff1": lambda first, others: ~first & others,
@@ -155,8 +155,8 @@ def on_bitop(keyspace: Keyspace, args: list[bytes]) -> Reply:
     with_first = _WITH_FIRST.get(name)
     if with_first and len(args) < 5:
         return Error(f"ERR BITOP {name.upper().decode()} must be called with at least two source keys.")
-    # Both are by the offset of a chunk. `repeated` has the bits that ONE has found in several sources.
     chunks: dict[int, int] = {}
+    # For ONE: by the offset of a chunk, the bits that are set in several sources.
     repeated: dict[int, int] = {}
     first_source = StringValue(keyspace, args[3])
     length = first_source.length
