@@ -86,6 +86,9 @@ STREAM: Final = 6
 #: A string in chunks. To clients it is a string like any other.
 LONG_STRING: Final = 7
 
+#: The string in which ONCE keeps a reply begins with these bytes.
+ONCE_MARK: Final = b"\xffonce\x01"
+
 #: Offset of the key in the row key of a `keys` row.
 KEY_OFFSET: Final = 8
 #: Offset of the value in the value of a `keys` row.
