@@ -61,6 +61,9 @@ def encode_request(*words: str | bytes | int) -> bytes:
 class NodeClient:
     """A connection to a node. The first request opens it, and the next one after a failure opens another."""
 
+    #: What the user has to do to connect with TLS.
+    tls_hint = "add --cacert"
+
     def __init__(
         self,
         address: Address,
@@ -70,7 +73,10 @@ class NodeClient:
         encoding: str | None = "utf-8",
         resolver: Resolver | None = None,
     ) -> None:
-        """`password` is "" if there is none. With `encoding` None, replies contain `bytes`, not `str`."""
+        """`password` is "" if there is none. With `encoding` None, replies contain `bytes`, not `str`.
+
+        With `user` "", AUTH names no user.
+        """
         self._address = address
         self._resolver = resolver or Resolver()
         self._user = user
@@ -111,6 +117,16 @@ class NodeClient:
             if not is_done:
                 self.close()
 
+    def detach(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Hand the connection of the last `ask` to the caller, for replies that are not RESP.
+
+        The caller closes it, with `writer.transport.abort()`.
+        """
+        streams = self._streams
+        assert streams is not None, "no request has opened the connection"
+        self._streams = None
+        return streams
+
     def close(self) -> None:
         if self._streams is not None:
             self._streams[1].transport.abort()  # with TLS, `close` would need the loop for longer
@@ -134,8 +150,9 @@ class NodeClient:
         login: tuple[bytes, ...] = ()
         if is_new := self._streams is None:
             self._streams = await self._open(ips)
-            if self._password or self._user != "default":  # users without a password accept any
-                login = (encode_request("AUTH", self._user, self._password),)
+            if self._password or self._user not in ("", "default"):  # users without a password accept any
+                user = (self._user,) if self._user else ()
+                login = (encode_request("AUTH", *user, self._password),)
         reader, writer = self._streams
         writer.write(b"".join((*login, *requests)))
         parser = hiredis.Reader(encoding=self._encoding, errors="replace")
@@ -143,7 +160,8 @@ class NodeClient:
         while len(replies) < len(login) + len(requests):
             received = await reader.read(_READ_BYTES)
             if not received:
-                hint = "; if that port has TLS, add --cacert" if is_new and self._address.tls is None else ""
+                may_need_tls = is_new and self._address.tls is None
+                hint = f"; if that port has TLS, {self.tls_hint}" if may_need_tls else ""
                 raise ConnectionResetError(f"the node closed the connection{hint}")
             parser.feed(received)
             while (reply := parser.gets()) is not False:

@@ -27,6 +27,8 @@ _Result = TypeVar("_Result")
 PASSWORD_VARIABLE = "RAFTKV_PASSWORD"
 _SETTING_VARIABLE = "RAFTKV_REQUIREPASS"
 USER_VARIABLE = "RAFTKV_USER"
+#: The password of the Redis or Valkey server in a URL that has none.
+SOURCE_PASSWORD_VARIABLE = "RAFTKV_SOURCE_PASSWORD"
 #: The options for TLS, named as those of redis-cli, with their help. Each file implies --tls.
 _TLS_OPTIONS = {
     "tls": "Connect with TLS. Without --cacert, trust the CAs of the system.",
@@ -35,7 +37,12 @@ _TLS_OPTIONS = {
     "key": "The private key of --cert, unless that file has it.",
 }
 #: The environment variables that are not settings of a node.
-CLIENT_VARIABLES = (USER_VARIABLE, PASSWORD_VARIABLE, *(f"RAFTKV_{name.upper()}" for name in _TLS_OPTIONS))
+CLIENT_VARIABLES = (
+    USER_VARIABLE,
+    PASSWORD_VARIABLE,
+    SOURCE_PASSWORD_VARIABLE,
+    *(f"RAFTKV_{name.upper()}" for name in _TLS_OPTIONS),
+)
 
 
 def given_password(*, password: str | None, path: Path | None, environ: Mapping[str, str]) -> str:
@@ -100,7 +107,7 @@ def with_tls(command: Callable[..., None]) -> Callable[..., None]:
 
     @functools.wraps(command)
     def run(*, tls: bool, cacert: str, cert: str, key: str, **others: Any) -> None:
-        command(tls=_client_context(cacert, cert, key) if tls or cacert or cert or key else None, **others)
+        command(tls=client_context(cacert, cert, key) if tls or cacert or cert or key else None, **others)
 
     signature = inspect.signature(command, eval_str=True)
     parameters = [each for each in signature.parameters.values() if each.name != "tls"]
@@ -116,7 +123,7 @@ def with_tls(command: Callable[..., None]) -> Callable[..., None]:
     return run
 
 
-def _client_context(ca_path: str, cert_path: str, key_path: str) -> ssl.SSLContext:
+def client_context(ca_path: str, cert_path: str, key_path: str) -> ssl.SSLContext:
     """Return a context that checks the node's certificate and host name. Raises ConfigError."""
     if key_path and not cert_path:
         raise ConfigError("needs --cert", source="--key")
@@ -136,10 +143,10 @@ def _client_context(ca_path: str, cert_path: str, key_path: str) -> ssl.SSLConte
     return context
 
 
-def address_of(text: str, tls: ssl.SSLContext | None = None) -> Address:
-    """Parse the value of --node. Raises ConfigError."""
+def address_of(text: str, tls: ssl.SSLContext | None = None, *, option: str = "--node") -> Address:
+    """Parse the value of --node, or of another `option`. Raises ConfigError."""
     try:
         host, port, _ = parse_address(text, for_clients=True)
     except ValueError as refusal:
-        raise ConfigError(f"{text!r} {refusal}", source="--node") from None
+        raise ConfigError(f"{text!r} {refusal}", source=option) from None
     return Address(host, port, tls)

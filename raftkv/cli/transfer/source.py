@@ -1,0 +1,143 @@
+"""Connects to the Redis or Valkey server that a URL names, and finds the masters of a Redis Cluster.
+
+    redis://[[USER]:PASSWORD@]HOST[:PORT]
+    rediss://[[USER]:PASSWORD@]HOST[:PORT][?cacert=FILE&cert=FILE&key=FILE]
+
+No message contains the URL, because it may contain a password.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ssl
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, Final
+from urllib.parse import parse_qsl, unquote, urlsplit
+
+import hiredis
+
+from raftkv.cli.client import Address, CliFailure, NodeClient, PasswordRefused, encode_request
+from raftkv.cli.options import SOURCE_PASSWORD_VARIABLE, client_context
+from raftkv.engine.config.settings import ConfigError
+
+#: Longest wait for the replies to one batch of requests.
+ANSWER_SECONDS_MAX: Final = 60.0
+_DEFAULT_PORT: Final = 6379
+_PLAIN_SCHEMES: Final = ("redis", "valkey")
+_TLS_SCHEMES: Final = ("rediss", "valkeys")
+_TLS_FILES: Final = ("cacert", "cert", "key")
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """A Redis or Valkey server, with the credentials for it. As a text, it is only HOST:PORT."""
+
+    address: Address
+    #: "" if the URL names none. Redis before 6 has no users.
+    user: str = ""
+    password: str = field(default="", repr=False)
+    #: The slots of a master of a Redis Cluster, as found by `masters_of`. Otherwise empty.
+    slots: tuple[range, ...] = ()
+    #: The id of such a master in its cluster.
+    node_id: str = ""
+
+    def __str__(self) -> str:
+        return str(self.address)
+
+
+def is_url(text: str) -> bool:
+    """True if the text is meant as a URL, not as the name of a file."""
+    return "://" in text
+
+
+def source_of(url: str, environ: Mapping[str, str]) -> Source:
+    """Parse a URL. If it has no password, take the one in the environment. Raises ConfigError."""
+    try:
+        parts = urlsplit(url)
+        port = parts.port or _DEFAULT_PORT
+    except ValueError:
+        parts = None
+    if parts is None or parts.scheme not in _PLAIN_SCHEMES + _TLS_SCHEMES or not parts.hostname:
+        raise _bad_url("must be redis://[USER:PASSWORD@]HOST:PORT, or rediss://... for TLS")
+    if "@" in parts.path + parts.query + parts.fragment:
+        raise _bad_url(f"has /, ? or # in its password; put the password into {SOURCE_PASSWORD_VARIABLE}")
+    if parts.path not in ("", "/", "/0"):
+        raise _bad_url("must not name a database, because all databases are used")
+    files = dict(parse_qsl(parts.query, keep_blank_values=True))
+    has_tls = parts.scheme in _TLS_SCHEMES
+    if files and not (has_tls and files.keys() <= set(_TLS_FILES)):
+        raise _bad_url("may only have the parameters cacert, cert and key, and only with rediss://")
+    tls: ssl.SSLContext | None = None
+    if has_tls:
+        try:
+            tls = client_context(*(files.get(name, "") for name in _TLS_FILES))
+        except ConfigError as refusal:
+            raise _bad_url(str(refusal).replace("--", "")) from None
+    password = unquote(parts.password or "", errors="surrogateescape")
+    return Source(
+        Address(parts.hostname, port, tls),
+        unquote(parts.username or ""),
+        password or environ.get(SOURCE_PASSWORD_VARIABLE, ""),
+    )
+
+
+def _bad_url(reason: str) -> ConfigError:
+    return ConfigError(reason, source="the URL")
+
+
+class SourceClient(NodeClient):
+    """A connection to a source. Replies contain `bytes`. `detach` returns the socket, for PSYNC."""
+
+    tls_hint = "use rediss://"
+
+    def __init__(self, source: Source) -> None:
+        super().__init__(source.address, password=source.password, user=source.user, encoding=None)
+        self.source = source
+
+    async def ask(self, *requests: bytes, seconds_max: float = ANSWER_SECONDS_MAX) -> list[Any]:
+        """As `NodeClient.ask`, but without PasswordRefused, which would prompt for raftkv's password."""
+        try:
+            return await super().ask(*requests, seconds_max=seconds_max)
+        except PasswordRefused as refusal:
+            raise CliFailure(f"{refusal} Give it in the URL or in {SOURCE_PASSWORD_VARIABLE}.") from None
+
+    async def call(self, *words: str | bytes | int) -> Any:
+        """Send one request and return its reply. Raises CliFailure, also if the reply is an error."""
+        (reply,) = await self.ask(encode_request(*words))
+        if isinstance(reply, hiredis.ReplyError):
+            raise CliFailure(f"{self.source} answers {words[0]!s} with: {reply}")
+        return reply
+
+    async def info(self, section: str) -> dict[str, str]:
+        """Return the fields of a section of INFO. Raises CliFailure."""
+        return info_fields(await self.call("INFO", section))
+
+
+def info_fields(reply: bytes) -> dict[str, str]:
+    """Return the fields of a reply to INFO by their names."""
+    lines = (line.partition(":") for line in reply.decode(errors="replace").splitlines())
+    return {name: value for name, colon, value in lines if colon}
+
+
+async def masters_of(source: Source) -> list[Source]:
+    """Return the masters that have slots, ordered by their first slot, or `[source]` if it is no cluster.
+
+    Raises CliFailure.
+    """
+    with contextlib.closing(SourceClient(source)) as client:
+        if (await client.info("cluster")).get("cluster_enabled") != "1":
+            return [source]
+        rows = await client.call("CLUSTER", "SLOTS")
+    masters: dict[bytes, Source] = {}
+    for first, last, (host, port, node_id, *_), *_ in sorted(rows, key=lambda row: row[0]):
+        if node_id not in masters:
+            # A node that does not know its own address reports none.
+            host_text = source.address.host if host in (None, b"", b"?") else host.decode()
+            address = Address(host_text, port, source.address.tls)
+            masters[node_id] = replace(source, address=address, node_id=node_id.decode())
+        master = masters[node_id]
+        masters[node_id] = replace(master, slots=(*master.slots, range(first, last + 1)))
+    if not masters:
+        raise CliFailure(f"{source} is part of a Redis Cluster in which no node has slots")
+    return list(masters.values())
