@@ -30,6 +30,7 @@ from types import MappingProxyType
 from typing import Any, Final, Literal
 
 from raftkv.server.keyspace.layout import Found
+from raftkv.server.refusals import refusal_reason
 from raftkv.server.resp.integers import INT64_MIN, parse_integer
 from raftkv.server.resp.replies import (
     NOT_AN_INTEGER,
@@ -380,13 +381,21 @@ def check_count(args: list[bytes], count_max: int) -> None:
 
 def unknown_command(args: list[bytes]) -> Error:
     """Return the error for a request with an unknown command (redis processCommand)."""
+    name = printable(args[0])
+    if reason := refusal_reason(args[0]):
+        return Error(f"ERR unknown command '{name}'. It is not supported: {reason}")
     quoted = b""
     for arg in args[1:]:
         if len(quoted) >= 128:
             break
         quoted += b"'%b' " % arg.partition(b"\0")[0][: 128 - len(quoted)]
-    name = printable(args[0])
     return Error(f"ERR unknown command '{name}', with args beginning with: {printable(quoted, 256)}")
+
+
+def _unknown_subcommand(container: bytes, word: bytes) -> Error:
+    reason = refusal_reason(b"%b|%b" % (container, word))
+    advice = f"It is not supported: {reason}" if reason else f"Try {container.decode().upper()} HELP."
+    return Error(f"ERR unknown subcommand '{printable(word)}'. {advice}")
 
 
 #: Number of additional spellings to cache. Other spellings are converted to lower case each time.
@@ -449,8 +458,7 @@ class CommandTable:
             container = spec
             spec = spec.subcommands.get(args[1].lower())
             if spec is None:
-                name = container.name.decode().upper()
-                raise CommandError(Error(f"ERR unknown subcommand '{printable(args[1])}'. Try {name} HELP."))
+                raise CommandError(_unknown_subcommand(container.name, args[1]))
         if not spec.args_min <= args_count <= spec.args_max:
             raise CommandError(Error(f"ERR wrong number of arguments for '{spec.name.decode()}' command"))
         return spec

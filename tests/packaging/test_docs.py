@@ -20,7 +20,7 @@ from raftkv.server.commands import build_table
 from raftkv.server.commands.specs import read_docs
 from raftkv.server.config.sources import SETTINGS, Setting
 from raftkv.server.http.metrics import METRICS
-from tests.compat.differential.table_differences import NEW_COMMANDS
+from raftkv.server.refusals import REFUSED_COMMANDS, REFUSED_OPTIONS
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
@@ -100,7 +100,7 @@ def _shown(setting: Setting, value: object) -> str:
 def commands_page() -> str:
     """Return docs/reference/commands.md with the commands of the table below its marker."""
     written, marker, _ = COMMANDS.read_text(encoding="utf-8").partition(MARKER)
-    rows = [row for row in build_table() if row.name.decode() not in NEW_COMMANDS.keys() - {"sentinel"}]
+    rows = [row for row in build_table() if row.name != b"raft"]
     names = sorted(spec.name.decode() for row in rows for spec in (row, *row.subcommands.values()))
     docs, lines = read_docs(), []
     for group, notes in tomllib.loads(
@@ -115,14 +115,24 @@ def commands_page() -> str:
                 answer = (1, f"**yes, but** {differences.pop(name)}.")
             else:
                 answer = (0, "**yes**.")
-            answers[answer].append(f"`{name.replace('|', ' ').upper()}`")
+            answers[answer].append(_as_code(name))
         assert not differences, f"notes without a command in the group {group}"
         lines.append(f"\n## {notes['title']}\n")
         if "text" in notes:
             lines.append(_wrapped(notes["text"], indent="") + "\n")
         for answer in sorted(answers, key=lambda each: each[0]):
             lines.append(_wrapped(f"* {', '.join(answers[answer])}: {answer[1]}"))
+    for title, table in (("Refused commands", REFUSED_COMMANDS), ("Refused options", REFUSED_OPTIONS)):
+        lines.append(f"\n## {title} of later releases\n")
+        for refused, reason in table.items():
+            lines.append(
+                _wrapped(f"* {', '.join(map(_as_code, refused.split()))}: **no**, because {reason}.")
+            )
     return written + marker + "\n".join(lines) + "\n"
+
+
+def _as_code(name: str) -> str:
+    return f"`{name.replace('|', ' ').upper()}`"
 
 
 def metrics_page() -> str:

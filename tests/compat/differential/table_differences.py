@@ -44,6 +44,7 @@ _REFUSED: Final = "raftkv refuses it, and does not describe its options"
 #: By command and field.
 TABLE_DIFFERENCES: Final[dict[tuple[str, str], str]] = {
     ("client|kill", "arguments"): "raftkv describes no deprecations",
+    ("cluster|replicate", "arity"): "raftkv gives its reason for Valkey's form with NO ONE, too",
     ("cluster|reset", "arguments"): _REFUSED,
     ("cluster|setslot", "arguments"): _REFUSED,
     ("migrate", "arguments"): _REFUSED,

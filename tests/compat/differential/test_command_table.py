@@ -12,6 +12,7 @@ from collections.abc import Iterator
 import pytest
 
 from raftkv.server.commands import build_table
+from raftkv.server.refusals import REFUSED_COMMANDS, REFUSED_OPTIONS
 from tests.compat.differential.cases import Step
 from tests.compat.differential.replies import Reply
 from tests.compat.differential.servers import DrivenServer, Face, Link, SocketServer
@@ -95,10 +96,13 @@ def test_commands_that_redis_lacks_are_known(links: tuple[Link, Link], redis: So
 
 
 def test_commands_page_answers_once_for_each_command_of_redis(links: tuple[Link, Link]) -> None:
-    """The reference is COMMAND LIST, with SENTINEL and the four commands that Redis 7.0 lacks."""
+    """The reference is COMMAND LIST, with the commands that Redis 7.0 lacks. RAFT has another page."""
     expected = {(item.text or b"").decode() for item in ask(links[1], "COMMAND", "LIST").items or ()}
-    expected |= NEW_IN_7_2 | {"sentinel"}
-    items = re.findall(r"^\* ([^:*]*):\s+\*\*(?:yes|no)", COMMANDS.read_text(encoding="utf-8"), re.M)
+    expected |= NEW_IN_7_2 | {name for name in NEW_COMMANDS if not name.startswith("raft")}
+    expected |= set(" ".join([*REFUSED_COMMANDS, *REFUSED_OPTIONS]).split())
+    items = re.findall(
+        r"^\* ((?:`[^`]*`,?\s*)+):\s+\*\*(?:yes|no)", COMMANDS.read_text(encoding="utf-8"), re.M
+    )
     listed = [name.lower().replace(" ", "|") for name in re.findall("`(.*?)`", "".join(items))]
     assert sorted(listed) == sorted(expected)
 

@@ -14,6 +14,7 @@ from raftkv.server.commands.admin.info import InfoReport, sections_of, text_of
 from raftkv.server.commands.connection.client import read_timeout_ms
 from raftkv.server.commands.specs import flagged_local, row
 from raftkv.server.config.settings import REDIS_VERSION
+from raftkv.server.refusals import refused_option
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, Error, Reply, Simple, Verbatim
 from raftkv.server.session.session import Session
 from raftkv.server.status import master_of
@@ -183,7 +184,7 @@ def on_bgsave(session: Session, args: list[bytes]) -> Reply:
     """Start a flush. With SCHEDULE, it may follow the one in progress."""
     is_scheduled = len(args) == 2 and args[1].lower() == b"schedule"
     if len(args) > 1 and not is_scheduled:
-        return SYNTAX_ERROR
+        return refused_option(args[0], args[1]) if args[1].lower() == b"cancel" else SYNTAX_ERROR
     if session.node.engine.health.status().is_short_of_space:
         return _NO_SPACE
     is_under_way = session.node.engine.flushes.status().under_way_s is not None
@@ -213,6 +214,8 @@ def on_shutdown(session: Session, args: list[bytes]) -> Reply | Awaited:
     The state is always flushed and nothing is lost. NOSAVE, SAVE, NOW and FORCE are accepted without effect.
     """
     options = {arg.lower() for arg in args[1:]}
+    if refused := options & {b"safe", b"failover"}:
+        return refused_option(args[0], min(refused))
     if options - {b"nosave", b"save", b"now", b"force", b"abort"}:
         return SYNTAX_ERROR
     if {b"save", b"nosave"} <= options or (b"abort" in options and len(options) > 1):

@@ -1,6 +1,7 @@
 """Refuses Redis commands that would conflict with what Raft does by itself, and tells what to do instead.
 
 They are in the table so that clients learn the reason, instead of getting an error for an unknown command.
+`raftkv.server.refusals` has the commands of later releases and of modules.
 """
 
 from __future__ import annotations
@@ -103,7 +104,7 @@ CLUSTER_ROWS: tuple[CommandSpec, ...] = (
     _refused("cluster|delslotsrange", -4, _SLOTS, _OF_CLUSTER),
     _refused("cluster|setslot", -4, _SLOTS, _OF_CLUSTER),
     _refused("cluster|flushslots", 2, _SLOTS, _OF_CLUSTER),
-    _refused("cluster|replicate", 3, _REPLICATE, _OF_CLUSTER),
+    _refused("cluster|replicate", -3, _REPLICATE, _OF_CLUSTER),
     _refused("cluster|reset", -2, _RESET, "admin noscript stale"),
     _refused("cluster|saveconfig", 2, _NODES_FILE, _OF_CLUSTER),
     _refused("cluster|bumpepoch", 2, _EPOCH, _OF_CLUSTER),

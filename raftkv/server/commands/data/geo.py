@@ -27,6 +27,7 @@ from raftkv.server.commands.data.steps import (
 )
 from raftkv.server.commands.specs import RW_UPDATE_KEY
 from raftkv.server.keyspace.keyspace import Keyspace, finish
+from raftkv.server.refusals import refused_option
 from raftkv.server.resp.replies import NULL_ARRAY, SYNTAX_ERROR, CommandError, Error, FixedDouble, Reply
 from raftkv.server.types.collections import SCORE_BYTES, SortedSet, score_of
 from raftkv.server.types.geohash import (
@@ -110,7 +111,9 @@ _WITH: Final = frozenset({b"withdist", b"withhash", b"withcoord"})
 #: The options of the commands, each with its number of values.
 _OPTIONS: Final = dict.fromkeys((*_WITH, b"any", b"asc", b"desc"), 0) | {b"count": 1}
 _RADIUS_OPTIONS: Final = _OPTIONS | {b"store": 1, b"storedist": 1}
-_SEARCH_OPTIONS: Final = _OPTIONS | {b"frommember": 1, b"fromlonlat": 2, b"byradius": 2, b"bybox": 3}
+_SEARCH_OPTIONS: Final = (
+    _OPTIONS | {b"frommember": 1, b"fromlonlat": 2} | {b"byradius": 2, b"bybox": 3, b"bypolygon": 0}
+)
 _CENTERS: Final = frozenset({b"frommember", b"fromlonlat"})
 _SHAPES: Final = frozenset({b"byradius", b"bybox"})
 
@@ -161,6 +164,8 @@ class _GeoSearch:
                 area.center = position_of(score)
             case b"byradius" | b"bybox":
                 self._set_shape(values, is_box=word == b"bybox")
+            case b"bypolygon":
+                raise CommandError(refused_option(b"geosearch", word))
 
     def _set_shape(self, values: list[bytes], *, is_box: bool) -> None:
         names = ("width", "height") if is_box else ("radius",)

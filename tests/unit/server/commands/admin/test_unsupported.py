@@ -33,6 +33,7 @@ from tests.unit.server.commands.fake_node import ask, open_session
         ("CLUSTER FLUSHSLOTS", "ERR CLUSTER FLUSHSLOTS is not supported: ", "all 16384"),
         ("CLUSTER RESET HARD", "ERR CLUSTER RESET is not supported: ", "empty directories"),
         ("CLUSTER REPLICATE x", "ERR CLUSTER REPLICATE is not supported: ", "RAFT ADD LEARNER"),
+        ("CLUSTER REPLICATE NO ONE", "ERR CLUSTER REPLICATE is not supported: ", "RAFT ADD LEARNER"),
         ("CLUSTER SAVECONFIG", "ERR CLUSTER SAVECONFIG is not supported: ", "nodes.conf"),
         ("CLUSTER BUMPEPOCH", "ERR CLUSTER BUMPEPOCH is not supported: ", "terms"),
         ("CLUSTER SET-CONFIG-EPOCH 1", "ERR CLUSTER SET-CONFIG-EPOCH is not supported: ", "terms"),

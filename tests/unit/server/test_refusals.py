@@ -1,0 +1,28 @@
+"""Tests of the errors for commands and options of later releases and of modules."""
+
+from __future__ import annotations
+
+from tests.support.driven.cluster import single_node
+
+_REFUSED = {
+    "FT.SEARCH index *": "ERR unknown command 'FT.SEARCH'. It is not supported: raftkv has no search index.",
+    "bf.add k a": "ERR unknown command 'bf.add'. It is not supported: raftkv has no Bloom",
+    "VSIM k": "ERR unknown command 'VSIM'. It is not supported: raftkv has no vector index.",
+    "HOTKEYS GET": "ERR unknown command 'HOTKEYS'. It is not supported: raftkv does not count",
+    "CLUSTER Migration": "ERR unknown subcommand 'Migration'. It is not supported: every node holds",
+    "BGSAVE cancel": "ERR BGSAVE CANCEL is not supported: ",
+    "SHUTDOWN NOSAVE SAFE": "ERR SHUTDOWN SAFE is not supported: ",
+    "GEOSEARCH k BYPOLYGON 3 0 0 0 1 1 1": "ERR GEOSEARCH BYPOLYGON is not supported: ",
+    "GEOSEARCHSTORE k k BYPOLYGON 3 0 0 0 1 1 1": "ERR GEOSEARCH BYPOLYGON is not supported: ",
+    "FT a": "ERR unknown command 'FT', with args",
+    "VSIM.X a": "ERR unknown command 'VSIM.X', with args",
+}
+
+
+def test_the_error_gives_the_reason() -> None:
+    for start, reply in zip(_REFUSED.values(), single_node().ask(*_REFUSED), strict=True):
+        assert start in str(reply)
+
+
+def test_clients_that_ask_for_a_refused_command_do_not_find_it() -> None:
+    assert single_node().ask("COMMAND INFO ft.search vadd") == [[None, None]]
