@@ -102,6 +102,8 @@ def _describe_row(row_key: bytes, row: bytes) -> Description:
         return dict(zip(("keys", "expiring"), layout.unpack_counts(row), strict=True))
     if table == layout.EXPIRES:
         return {}
+    if row_key.startswith(layout.SETTINGS_FIRST):
+        return {"value": _plain(row)}
     if table in (layout.USERS, layout.LAZY_FREE, layout.LAST_ID):  # a user's row has the digests of passwords
         return {"bytes": len(row)}
     return {"value": _plain(row)}

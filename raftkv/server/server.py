@@ -47,6 +47,7 @@ from raftkv.server.executor.scripts import NodeHooks
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.monitoring.observer import Observer
 from raftkv.server.resp.replies import Reply
+from raftkv.server.session.auth import default_user
 from raftkv.server.session.session import ConfigNotWritten, Session
 from raftkv.server.stats import Monitors, Totals
 from raftkv.server.status import Counters, ProcessStatus
@@ -74,10 +75,9 @@ class Server:
         self.backups = backups
         self.secrets = secrets
         self._request_stop = request_stop
-        config = settings.config
         links = resources.links
         clock = self.clock = resources.clock
-        table = self.commands = load_commands(config)
+        table = self.commands = load_commands(settings.config)
         random = Random(resources.random.getrandbits(64))
         pubsub = self.pubsub = PubSub(links, resources.loop, clock, push_buffers={})
         hooks = NodeHooks(
@@ -91,6 +91,7 @@ class Server:
         executor = self.executor = Executor(
             store, table, settings, random=random, timer_ns=clock.now_ns, hooks=hooks, reader=loader
         )
+        config = settings.config  # the executor has added the cluster's values
         prefetcher = Prefetcher(store, executor, loader, clock.now_ns)
         observer = self.observer = Observer(clock, resources.loop, config)
         observer.attach(table, executor.commands)
@@ -140,11 +141,16 @@ class Server:
         self.tracked = context.tracked
         self.quorum_loss = QuorumLossDetector(self._group, config)
         self._starvation = StarvationDetector(self._group)
-        self.settings.watchers += [self.observer.adopt, self.clients.adopt]
+        self.settings.watchers += [self.observer.adopt, self.clients.adopt, self._on_settings_changed]
         self.users.on_change = self._on_users_changed
         self._was_current = self._must_flush = False
         if config.reset_default_user:
             log.warning("reset_default_user is set: the default user has all rights on this node")
+        elif config.requirepass and not default_user(self).uses_requirepass:
+            message = (
+                "the cluster stores the default user's password, which overrides this node's requirepass"
+            )
+            log.warning(message, extra={"event": "setting_differs"})
         #: True once the node was told to stop.
         self.is_stopping = False
         self._process = ProcessProbe(clock)
@@ -180,12 +186,12 @@ class Server:
         self.engine.admission.on_tick()
         if not (self.engine.admission.is_removed or self._group.core.has_lost_state):
             self.quorum_loss.on_second()
-        if self._must_flush:  # after a crash, logins are checked with the flushed users at first
+        if self._must_flush:  # after a crash, the node has the flushed users and settings at first
             self._must_flush = False
             self.engine.flushes.begin()
         raise_cluster_version(self._group, self.status())
 
-    # -- users ------------------------------------------------------------------------------
+    # -- users and settings -----------------------------------------------------------------
 
     @property
     def users(self) -> Users:
@@ -207,6 +213,9 @@ class Server:
 
     def _on_users_changed(self, names: set[bytes]) -> None:
         self.clients.adopt_users(names)
+        self._must_flush = True
+
+    def _on_settings_changed(self, _config: object) -> None:
         self._must_flush = True
 
     # -- the cluster ------------------------------------------------------------------------

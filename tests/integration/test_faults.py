@@ -39,12 +39,14 @@ def check(node: NodeProcess, count: int) -> None:
 @contextlib.contextmanager
 def request_timeout(node: NodeProcess, timeout_ms: int) -> Iterator[None]:
     """Change the request timeout of a node for a while."""
-    name, before = node.ask("CONFIG", "GET", "request-timeout-ms")
-    assert node.ask("CONFIG", "SET", name, timeout_ms) == b"OK"
+    name = "request-timeout-ms"
+    (fields,) = node.ask("RAFT", "CONFIG", "GET", name)
+    before = fields[fields.index(b"value") + 1]
+    assert node.ask("RAFT", "CONFIG", "LOCAL", name, timeout_ms) == b"OK"
     try:
         yield
     finally:
-        assert node.ask("CONFIG", "SET", name, before) == b"OK"
+        assert node.ask("RAFT", "CONFIG", "LOCAL", name, before) == b"OK"
 
 
 # -- the leader's disk hangs ------------------------------------------------------------------

@@ -63,8 +63,7 @@ def test_redis_py_finds_the_tls_port_with_a_certificate_and_a_password(tmp_path:
         leader = cluster.start_and_wait()
         (follower,) = cluster.followers()
         assert leader.ask("ACL", "SETUSER", "app", "on", ">word", "~*", "+@all", "-@dangerous") == b"OK"
-        for node in cluster.nodes:
-            assert node.ask("CONFIG", "SET", "requirepass", "secret") == b"OK"
+        assert leader.ask("CONFIG", "SET", "requirepass", "secret") == b"OK"
         tls = {
             "ssl": True,
             "ssl_ca_certs": ca.path,

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.engine.config.values import Choice, Integer, Number, Size
+from raftkv.engine.config.values import Choice, Integer, Number, Scope, Size
 from raftkv.server.commands import build_table
 from raftkv.server.commands.specs import read_docs
 from raftkv.server.config.sources import SETTINGS, Setting
@@ -77,8 +77,9 @@ def _item(setting: Setting) -> str:
         text += f" Range: {_shown(setting, setting.kind.first)} to {_shown(setting, setting.kind.last)}."
     elif isinstance(setting.kind, Choice):
         text += f" One of {', '.join(setting.kind.choices)}."
-    if setting.is_runtime:
-        text += f" `CONFIG SET {setting.redis_name}`."
+    if setting.scope is not Scope.START:
+        nodes = "the cluster" if setting.scope is Scope.CLUSTER else "one node"
+        text += f" `CONFIG SET {setting.redis_name}` changes it for {nodes}."
     return _wrapped(text)
 
 

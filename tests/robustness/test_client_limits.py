@@ -472,7 +472,7 @@ def test_too_many_clients_are_turned_away() -> None:
     """redis maxclients, changed by CONFIG SET."""
     node = single_node()
     first = node.connect()
-    first.send("CONFIG SET maxclients 2")
+    first.ask("CONFIG SET maxclients 2")
     second = node.connect()
     third = node.connect()
     assert third.take() == b"-ERR max number of clients reached\r\n"

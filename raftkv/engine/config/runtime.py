@@ -15,7 +15,7 @@ class RuntimeSettings:
     """The current settings of a running node."""
 
     def __init__(self, config: EngineConfig) -> None:
-        #: Only the settings with `is_runtime` can differ from the ones at the start.
+        #: Settings with the scope START never change.
         self.config = config
         #: Called with each new `config`. A watcher may rely on its subclass, which never changes.
         self.watchers: list[Callable[[Any], None]] = []

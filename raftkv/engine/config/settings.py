@@ -20,6 +20,7 @@ from raftkv.engine.config.values import (
     Flag,
     Integer,
     Number,
+    Scope,
     Size,
     Text,
 )
@@ -122,7 +123,7 @@ class EngineConfig:
         30_000,
         Integer(1000, 10 * _MINUTE_MS),
         "longest time that a node may compute without a pause; then it loses its role and is killed",
-        is_runtime=True,
+        scope=Scope.CLUSTER,
     )
     clock_drift_percent: int = _setting(
         5, Integer(0, 50), "largest difference between the rates of two nodes' clocks; reads rely on it"
@@ -134,19 +135,19 @@ class EngineConfig:
         5000,
         _MILLISECONDS,
         "longest wait for the outcome of a request, not counting long work; then a write gets -UNKNOWN",
-        is_runtime=True,
+        scope=Scope.CLUSTER,
     )
     leader_wait_ms: int = _setting(
         5000,
         Integer(0, 10 * _MINUTE_MS),
         "longest wait for a leader; then requests get -CLUSTERDOWN, or -LOADING on the standalone port",
-        is_runtime=True,
+        scope=Scope.CLUSTER,
     )
     batch_wait_ms: float = _setting(
         5.0,
         Number(0, 1000),
         "longest time that writes are gathered into one log entry while others are replicated",
-        is_runtime=True,
+        scope=Scope.CLUSTER,
     )
     #: A write needs up to nine times this much memory on every node.
     command_bytes_max: int = _setting(
@@ -190,23 +191,23 @@ class EngineConfig:
         32 * _MB,
         _ANY_SIZE,
         "flushed entries kept in the log for nodes that were away; others receive a snapshot",
-        is_runtime=True,
+        scope=Scope.NODE,
     )
     #: The log only grows this large if a flush or a snapshot does not finish.
     log_warn_bytes: int = _setting(
-        4 * _GB, _ANY_SIZE, "size of the log from which the node logs a warning", is_runtime=True
+        4 * _GB, _ANY_SIZE, "size of the log from which the node logs a warning", scope=Scope.NODE
     )
     disk_free_min: int = _setting(
         256 * _MB,
         Size(0, _TB),
         "space left free besides room to compact, at most a quarter of the disk; 0: never refuse writes",
-        is_runtime=True,
+        scope=Scope.NODE,
     )
     disk_stall_ms: int = _setting(
         2000,
         Integer(0, 10 * _MINUTE_MS),
         "a node with a slower fsync hands leadership over; at least 500; 0: never",
-        is_runtime=True,
+        scope=Scope.NODE,
     )
     loop_stall_ms: int = _setting(
         30_000,
@@ -214,13 +215,13 @@ class EngineConfig:
         "a process whose event loop hangs for longer is killed; at least 1000; 0: never",
     )
     debug_sync_delay_ms: int = _setting(
-        0, Integer(0, 10 * _MINUTE_MS), "delay of fsyncs, for tests", is_runtime=True, is_hidden=True
+        0, Integer(0, 10 * _MINUTE_MS), "delay of fsyncs, for tests", scope=Scope.NODE, is_hidden=True
     )
     slice_ms: int = _setting(
         3,
         Integer(1, 1000),
         "time that long commands use the event loop before other clients are served",
-        is_runtime=True,
+        scope=Scope.CLUSTER,
     )
 
     # -- TLS --
@@ -229,9 +230,11 @@ class EngineConfig:
         "",
         Text(may_be_empty=True),
         "certificate of this node in PEM format, followed by any intermediate ones",
-        is_runtime=True,
+        scope=Scope.NODE,
     )
-    tls_key_file: str = _setting("", Text(may_be_empty=True), "private key of tls_cert_file", is_runtime=True)
+    tls_key_file: str = _setting(
+        "", Text(may_be_empty=True), "private key of tls_cert_file", scope=Scope.NODE
+    )
     tls_key_password_file: str = _setting(
         "", Text(may_be_empty=True), "file whose first line is the password of encrypted private keys"
     )
@@ -239,40 +242,40 @@ class EngineConfig:
         "",
         Text(may_be_empty=True),
         "certificates of the CAs that sign the certificates of clients",
-        is_runtime=True,
+        scope=Scope.NODE,
     )
     tls_protocols: str = _setting(
         "TLSv1.2 TLSv1.3",
         Choice(("TLSv1.2 TLSv1.3", "TLSv1.2", "TLSv1.3")),
         "versions of TLS",
-        is_runtime=True,
+        scope=Scope.NODE,
     )
     tls_ciphers: str = _setting(
         "",
         Text(may_be_empty=True),
         "ciphers for TLS 1.2 in OpenSSL's notation; by default those with forward secrecy",
-        is_runtime=True,
+        scope=Scope.NODE,
     )
     tls_cluster: str = _setting(
         "no",
         Choice(("no", "allow", "yes")),
         "TLS between the nodes; allow: only with nodes that have it, while a cluster is being switched",
-        is_runtime=True,
+        scope=Scope.NODE,
     )
     tls_cluster_cert_file: str = _setting(
         "",
         Text(may_be_empty=True),
         "certificate for the other nodes; by default tls_cert_file",
-        is_runtime=True,
+        scope=Scope.NODE,
     )
     tls_cluster_key_file: str = _setting(
-        "", Text(may_be_empty=True), "private key of tls_cluster_cert_file", is_runtime=True
+        "", Text(may_be_empty=True), "private key of tls_cluster_cert_file", scope=Scope.NODE
     )
     tls_cluster_ca_cert_file: str = _setting(
         "",
         Text(may_be_empty=True),
         "CAs that sign the certificates of nodes; by default tls_ca_cert_file",
-        is_runtime=True,
+        scope=Scope.NODE,
     )
 
     def __post_init__(self) -> None:

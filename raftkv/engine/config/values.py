@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import field
+from enum import StrEnum
 from importlib.resources import files
 from typing import Any
 
@@ -19,6 +20,17 @@ FROM_ENVIRONMENT = "environment"
 
 LOG_LEVELS = ("debug", "info", "warning", "error")
 _MODULE_LEVEL = re.compile(rf"([a-z_]{{1,32}}(?:\.[a-z_]{{1,32}})*)=({'|'.join(LOG_LEVELS)})")
+
+
+class Scope(StrEnum):
+    """Which nodes a change of a setting reaches while they run."""
+
+    #: None. Each node reads the setting at its start.
+    START = "start"
+    #: The node that is asked, until it stops.
+    NODE = "node"
+    #: All nodes of a server, through the log.
+    CLUSTER = "cluster"
 
 
 class Kind:
@@ -52,19 +64,19 @@ def setting_field(
     kind: Kind,
     help_text: str,
     *,
-    is_runtime: bool = False,
+    scope: Scope = Scope.START,
     is_hidden: bool = False,
     is_secret: bool = False,
 ) -> Any:
     """Return the dataclass field of a setting.
 
-    `is_runtime`: it may change while the node runs. `is_hidden`: it is for tests, and no help lists it.
+    `is_hidden`: it is for tests, and no help lists it.
     `is_secret`: `repr` leaves it out, so that no log shows it.
     """
     metadata = {
         "kind": kind,
         "help": help_text,
-        "is_runtime": is_runtime,
+        "scope": scope,
         "is_hidden": is_hidden,
     }
     return field(default=default, repr=not is_secret, metadata=metadata)

@@ -148,6 +148,18 @@ def _on_set(keyspace: Keyspace, args: list[bytes]) -> Reply:
     return OK
 
 
+def set_default_password(keyspace: Keyspace, digest: bytes | None) -> None:
+    """Replace the default user's passwords (redis CONFIG SET requirepass).
+
+    With an empty digest it needs no password. With None it follows each node's `requirepass` again.
+    """
+    user = _read_user(keyspace, DEFAULT_USER.name) or deepcopy(DEFAULT_USER)
+    user.uses_requirepass = digest is None
+    user.is_nopass = digest == b""
+    user.digests = [digest] if digest else []
+    _replace(keyspace, DEFAULT_USER.name, user)
+
+
 def _on_delete(keyspace: Keyspace, args: list[bytes]) -> Reply:
     return sum([_replace(keyspace, name, None) for name in args[1:]])
 

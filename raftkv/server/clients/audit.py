@@ -20,8 +20,12 @@ _READS: Final = frozenset(
     b" cluster|slaves config|get latency|doctor latency|graph latency|histogram latency|history"
     b" latency|latest module|list monitor slowlog|get slowlog|len".split()
 )
-#: Commands that are only logged with this first argument.
-_CHANGING_WORDS: Final = {b"acl|log": b"reset", b"raft|backup": b"begin"}
+#: Commands that are only logged with one of these first arguments.
+_CHANGING_WORDS: Final = {
+    b"acl|log": {b"reset"},
+    b"raft|backup": {b"begin"},
+    b"raft|config": {b"reset", b"local"},
+}
 _COMMAND_BYTES_MAX: Final = 512
 _REDACTED: Final = b"(redacted)"
 
@@ -54,8 +58,8 @@ class Audit:
 
     def on_command(self, session: Session, spec: CommandSpec, args: list[bytes]) -> None:
         """Log a command with the flag "admin" that was not refused, unless it only reads."""
-        word = _CHANGING_WORDS.get(spec.name)
-        if spec.name in _READS or (word and [arg.lower() for arg in args[2:3]] != [word]):
+        words = _CHANGING_WORDS.get(spec.name)
+        if spec.name in _READS or (words and words.isdisjoint(map(bytes.lower, args[2:3]))):
             return
         shown = bytearray(spec.name.upper().replace(b"|", b" "))
         for arg in _without_secrets(spec, args[1 + spec.name.count(b"|") :]):

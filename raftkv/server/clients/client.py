@@ -220,8 +220,8 @@ class Client:
 
     @property
     def is_changing_users(self) -> bool:
-        """True if the client only waits for the reply to a submitted ACL SETUSER or DELUSER."""
-        is_change = any("changes_users" in spec.traits for spec, _ in self._task.requests)
+        """True if the client only waits for the reply to a submitted change of users or settings."""
+        is_change = any(spec.traits & {"changes_users", "changes_config"} for spec, _ in self._task.requests)
         return is_change and self._task.is_writing
 
     @property

@@ -2,21 +2,34 @@
 
 Settings have Redis's parameter names. A setting that Redis does not have has its own name, with dashes. Redis
 parameters that raftkv can't change are shown with their fixed values; see also `tuning`.
+
+A setting's value comes from the last of these that has one:
+
+    start     the file, the environment and the flags, or else the default
+    cluster   the replicated state, where CONFIG SET stores the settings of the scope CLUSTER
+    node      a change on this node alone, until it stops or the cluster's value is written again
+
+`requirepass` is never stored. As in Redis, CONFIG SET makes it the password of the default user, whose row
+holds only a digest.
 """
 
 from __future__ import annotations
 
+import logging
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
 from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.config.settings import ConfigError
-from raftkv.engine.config.values import Choice, Flag, Integer, Kind, Password, Size
-from raftkv.server.config.settings import ServerConfig
+from raftkv.engine.config.values import Choice, Flag, Integer, Kind, Password, Scope, Size
+from raftkv.server.config.settings import EventClasses, ServerConfig
 from raftkv.server.config.sources import SETTINGS, Setting, read_toml, toml_value
 from raftkv.server.config.tuning import OLDER_NAMES, TUNING
+
+log = logging.getLogger(__name__)
 
 #: Parameters that clients and tools ask for, but that have a fixed value here (redis CONFIG GET). CONFIG SET
 #: refuses other values, unless the parameter is in `TUNING`. CONFIG GET shows the true value even then.
@@ -44,8 +57,13 @@ _BY_NAME: Mapping[str, Setting] = {
 HIDDEN_NAMES = frozenset(setting.redis_name for setting in SETTINGS if setting.is_hidden)
 #: No log may show the values of these.
 SECRET_NAMES = frozenset(setting.redis_name for setting in SETTINGS if isinstance(setting.kind, Password))
-#: This parameter is only checked here. Its value is part of the replicated state.
-EVENTS_SETTING = "notify-keyspace-events"
+_BY_KEY: Mapping[str, Setting] = {setting.key: setting for setting in SETTINGS}
+#: The settings that the replicated state can hold, by the names of their rows.
+_STORABLE: Mapping[str, Setting] = {
+    setting.redis_name: setting
+    for setting in SETTINGS
+    if setting.scope is Scope.CLUSTER and setting.redis_name not in SECRET_NAMES
+}
 _OUTPUT_LIMITS = "client-output-buffer-limit"
 _OUTPUT_LIMIT_KEYS = ("output_buffer_bytes_max", "output_buffer_soft_bytes_max", "output_buffer_soft_s")
 _REDIS_LOG_LEVELS: Mapping[str, str] = {
@@ -60,6 +78,10 @@ _REDIS_LOG_LEVELS: Mapping[str, str] = {
 
 class SettingRefused(Exception):
     """CONFIG SET failed and changed nothing. The text is the error reply, including its prefix."""
+
+    def __init__(self, text: str, reason: str = "") -> None:
+        super().__init__(text)
+        self.reason = reason
 
 
 class ServerSettings(RuntimeSettings):
@@ -78,49 +100,52 @@ class ServerSettings(RuntimeSettings):
         super().__init__(config)
         #: The configuration file, for CONFIG REWRITE. None if there is none.
         self.path = path
-        #: True once CONFIG SET has changed the password. Only then does CONFIG REWRITE write it, so that a
-        #: password from the environment never gets into the file.
-        self._was_password_set = False
+        self._start = config
+        #: The cluster's values as texts, by name. A newer release may have stored any name and text.
+        self.stored: Mapping[str, str] = {}
+        #: The names among them that this node does not use, each with the reason.
+        self.ignored: Mapping[str, str] = {}
+        #: The changes on this node alone, by key.
+        self._local: dict[str, object] = {}
         #: Loads the certificates for changed TLS settings before they are adopted. Raises ConfigError.
         self.prepare_tls: Callable[[ServerConfig], None] = lambda _config: None
         self._room_for_clients = room_for_clients
         #: The values of the parameters without an effect, by their current names.
         self._tuning = {name: default for name, (_, default) in TUNING.items()}
 
-    def set(self, *words: str) -> None:
-        """Change parameters atomically: name, value, name, value ... (redis CONFIG SET)."""
-        if changed := self.changed_by(*words):
-            self._was_password_set |= changed.requirepass != self.config.requirepass
-            self.adopt(changed)
+    # -- changes on this node ---------------------------------------------------------------
+
+    def set(self, *words: str, skips_cluster: bool = False) -> None:
+        """Change parameters on this node, atomically: name, value, name, value ... Raises SettingRefused.
+
+        With `skips_cluster`, the settings of the scope CLUSTER stay as they are.
+        """
+        changes = _changes_of(words)
+        if skips_cluster:
+            changes = {key: each for key, each in changes.items() if _BY_KEY[key].scope is not Scope.CLUSTER}
+        if changes:
+            config = self._checked(self.config, changes)
+            self._local |= changes
+            self.adopt(config)
         for given, value in zip(words[::2], words[1::2], strict=True):
             if name := _tuning_name(given):
                 self._tuning[name] = _tuning_value(given, value)
 
-    def changed_by(self, *words: str) -> ServerConfig | None:
-        """Return the settings that `set` would adopt. None if it names none of them.
+    def change_start(self, **changes: object) -> None:
+        """Continue as if the node had started with these values, by key."""
+        self._start = replace(self._start, **changes)  # type: ignore[arg-type]  # it checks them
+        self.load(self.stored)
 
-        Like Redis, this checks all names before any value. Raises SettingRefused.
-        """
-        pairs = list(zip(words[::2], words[1::2], strict=True))
-        seen: set[str] = set()
-        for given, _ in pairs:
-            _check_name(given)
-            if given.lower() in seen:
-                raise _refused(given, "duplicate parameter")
-            seen.add(given.lower())
-        changes: dict[str, object] = {}
-        for given, value in pairs:
-            changes.update(_change_of(given.lower(), value))
-        if not changes:
-            return None
-        if "requirepass" in changes and self.config.requirepass_file:
-            raise _refused("requirepass", f"it comes from {self.config.requirepass_file}; change that file")
+    def _checked(self, config: ServerConfig, changes: Mapping[str, object]) -> ServerConfig:
+        """Return changed settings, if this node can run with them. Raises SettingRefused."""
+        if "requirepass" in changes and config.requirepass_file:
+            raise _refused("requirepass", f"it comes from {config.requirepass_file}; change that file")
         try:
-            changed = replace(self.config, **changes)  # type: ignore[arg-type]  # read by their kinds
+            changed = replace(config, **changes)  # type: ignore[arg-type]  # read by their kinds
         except ConfigError as refusal:
             raise _refused(refusal.key or "?", refusal.reason) from None
         room = self._room_for_clients(changed.clients_max)
-        if changed.clients_max > max(room, self.config.clients_max):
+        if changed.clients_max > max(room, config.clients_max):
             reason = "The operating system is not able to handle the specified number of clients, try with"
             raise _refused("maxclients", f"{reason} {room}")
         if tls_keys := [key for key in changes if key.startswith("tls_")]:
@@ -130,21 +155,120 @@ class ServerSettings(RuntimeSettings):
                 raise _refused(tls_keys[0].replace("_", "-"), str(refusal)) from None
         return changed
 
+    # -- changes of the cluster -------------------------------------------------------------
+
+    def cluster_part(self, *words: str) -> dict[str, str]:
+        """Check all parameters of a CONFIG SET. Return the texts of those of the scope CLUSTER, by name.
+
+        Raises SettingRefused.
+        """
+        changes = _changes_of(words)
+        self._checked(self.config, changes)
+        settings = [_BY_KEY[key] for key in changes if _BY_KEY[key].scope is Scope.CLUSTER]
+        return {setting.redis_name: setting.kind.show(changes[setting.key]) for setting in settings}
+
+    def check_stored(self, before: Mapping[str, str], after: Mapping[str, str]) -> None:
+        """Raise SettingRefused if a change of the cluster's values leaves one that this node can't use."""
+        _, ignored_before = self._with_stored(before)
+        for name, reason in self._with_stored(after)[1].items():
+            if name not in ignored_before or after[name] != before[name]:
+                raise _refused(name, reason)
+
+    def config_with(self, stored: Mapping[str, str]) -> ServerConfig:
+        """Return the settings that `load` would adopt."""
+        return self._merged(stored, ())[0]
+
+    def load(self, stored: Mapping[str, str], written: Collection[str] = ()) -> None:
+        """Adopt the cluster's values. `written` names those that were just set or reset.
+
+        This never fails. A value that this node can't use is logged and left out.
+        """
+        config, ignored, self._local = self._merged(stored, written)
+        for name, text in stored.items():
+            if self.stored.get(name) != text or self.ignored.get(name) != ignored.get(name):
+                self._log_stored(name, text, ignored.get(name))
+        self.stored = stored
+        self.ignored = ignored
+        if config != self.config:
+            self.adopt(config)
+
+    def _merged(
+        self, stored: Mapping[str, str], written: Collection[str]
+    ) -> tuple[ServerConfig, dict[str, str], dict[str, object]]:
+        """Return the settings of all three sources, and the next values of `ignored` and `_local`."""
+        if self._start.ignore_cluster_settings:
+            config = self._start
+            ignored = dict.fromkeys(stored, "ignore_cluster_settings is set")
+        else:
+            config, ignored = self._with_stored(stored)
+        outdated = {
+            name for name in _STORABLE if name in written or stored.get(name) != self.stored.get(name)
+        }
+        local = {key: each for key, each in self._local.items() if _BY_KEY[key].redis_name not in outdated}
+        try:
+            config = replace(config, **local)  # type: ignore[arg-type]  # read by their kinds
+        except ConfigError:  # the cluster's values win over those that contradict them
+            local = {key: each for key, each in local.items() if _BY_KEY[key].scope is not Scope.CLUSTER}
+            config = replace(config, **local)  # type: ignore[arg-type]  # read by their kinds
+        return config, ignored, local
+
+    def _with_stored(self, stored: Mapping[str, str]) -> tuple[ServerConfig, dict[str, str]]:
+        """Return the settings of the start with the cluster's values, and why it has left some out."""
+        ignored = dict.fromkeys(stored.keys() - _STORABLE.keys(), "this release can't store such a setting")
+        values = {}
+        for name, setting in _STORABLE.items():
+            if name in stored:
+                try:
+                    values[setting.key] = setting.kind.parse(stored[name])
+                except ValueError as refusal:
+                    ignored[name] = f"it {refusal}"
+        with suppress(SettingRefused):
+            return self._checked(self._start, values), ignored
+        config = self._start
+        for key, value in values.items():
+            try:
+                config = self._checked(config, {key: value})
+            except SettingRefused as refused:
+                ignored[_BY_KEY[key].redis_name] = refused.reason
+        return config, ignored
+
+    def _log_stored(self, name: str, text: str, reason: str | None) -> None:
+        if reason is not None:
+            message = "the cluster's setting %s is ignored on this node: %s"
+            log.warning(message, name, reason, extra={"event": "setting_ignored"})
+            return
+        setting = _STORABLE[name]
+        own = getattr(self._start, setting.key)
+        if own == setting.default or setting.kind.show(own) == text:
+            log.info("the cluster's setting %s is %r", name, text, extra={"event": "setting"})
+        else:
+            message = "the cluster's setting %s is %r, which overrides %r in this node's configuration"
+            log.warning(message, name, text, setting.kind.show(own), extra={"event": "setting_differs"})
+
+    # -- CONFIG GET and REWRITE -------------------------------------------------------------
+
+    def source_of(self, setting: Setting) -> str:
+        """Return where a setting's value comes from: "node", "cluster", "start" or "default"."""
+        if setting.key in self._local:
+            return "node"
+        if setting.redis_name in self.stored and setting.redis_name not in self.ignored:
+            return "cluster"
+        return "default" if getattr(self._start, setting.key) == setting.default else "start"
+
     def rewritten(self, data: bytes, *, name: str) -> bytes:
         """Return a configuration file's bytes, updated to the current settings (redis CONFIG REWRITE).
 
-        Only runtime settings that differ from the file, or from their default if the file does not have them,
-        get a new line. Everything else stays, including comments. Raises ConfigError if that is impossible.
+        Only settings of the scope NODE get a new line, if they differ from the file, or from their default if
+        the file does not have them. Everything else stays, including comments. Raises ConfigError if that is
+        impossible.
         """
         table = read_toml(data, name=name)
         changes: dict[str, object] = {}
         for setting in SETTINGS:
             value = getattr(self.config, setting.key)
             written = setting.kind.check(table[setting.key]) if setting.key in table else setting.default
-            if setting.is_runtime and value != written:
+            if setting.scope is Scope.NODE and value != written:
                 changes[setting.key] = value
-        if not self._was_password_set:
-            changes.pop("requirepass", None)
         text = data.decode()
         for key, value in changes.items():
             text = _with_line(text, key, toml_value(value))
@@ -174,16 +298,52 @@ class ServerSettings(RuntimeSettings):
         return dict(sorted(shown.items()))
 
 
+def stored_names(given: str) -> list[str]:
+    """Return the names under which the cluster stores a parameter. Raises SettingRefused.
+
+    An unknown name is returned as it is, because a newer release may have stored it.
+    """
+    name = given.lower()
+    if name == _OUTPUT_LIMITS:
+        return [_BY_KEY[key].redis_name for key in _OUTPUT_LIMIT_KEYS]
+    setting = _BY_NAME.get(name)
+    if setting is not None and setting.scope is not Scope.CLUSTER:
+        raise SettingRefused(f"ERR '{given}' is a setting of each node, which the cluster does not store")
+    return [name if setting is None else setting.redis_name]
+
+
+def is_storable(name: str) -> bool:
+    return name in _STORABLE
+
+
+def _changes_of(words: tuple[str, ...]) -> dict[str, object]:
+    """Return the values for the names and texts of a CONFIG SET, by key.
+
+    Like Redis, this checks all names before any value. Raises SettingRefused.
+    """
+    pairs = list(zip(words[::2], words[1::2], strict=True))
+    seen: set[str] = set()
+    for given, _ in pairs:
+        _check_name(given)
+        if given.lower() in seen:
+            raise _refused(given, "duplicate parameter")
+        seen.add(given.lower())
+    changes: dict[str, object] = {}
+    for given, value in pairs:
+        changes.update(_change_of(given.lower(), value))
+    return changes
+
+
 def _check_name(given: str) -> None:
     """Raise SettingRefused if a parameter does not exist or can't change while the node runs."""
     name = given.lower()
-    if _tuning_name(name) or name in _FIXED or name in (_OUTPUT_LIMITS, EVENTS_SETTING):
+    if _tuning_name(name) or name in _FIXED or name == _OUTPUT_LIMITS:
         return
     setting = _BY_NAME.get(name)
     if setting is None:
         shown = given.partition("\0")[0]  # Redis prints it as a C string
         raise SettingRefused(f"ERR Unknown option or number of arguments for CONFIG SET - '{shown}'")
-    if not setting.is_runtime:
+    if setting.scope is Scope.START:
         raise _refused(given, "can't set immutable config")
 
 
@@ -198,9 +358,6 @@ def _change_of(name: str, value: str) -> dict[str, object]:
         return {}
     if name == _OUTPUT_LIMITS:
         return _output_limits(value)
-    if name == EVENTS_SETTING:
-        event_flags(value)
-        return {}
     if name == "loglevel":
         if value.lower() not in _REDIS_LOG_LEVELS:
             words = ", ".join(_REDIS_LOG_LEVELS)
@@ -228,17 +385,6 @@ def _tuning_value(given: str, value: str) -> str:
     return str(parsed) if isinstance(kind, Integer) else word
 
 
-def event_flags(value: str) -> str:
-    """Return a value of `notify-keyspace-events` as CONFIG GET shows it. Raises SettingRefused."""
-    if not re.fullmatch("[Ag$lshzxeKEtmdn]{0,1024}", value):
-        raise _refused(EVENTS_SETTING, "Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")
-    if "m" in value:
-        raise _refused(EVENTS_SETTING, "raftkv does not report key misses ('m')")
-    usual = "g$lshzxetd"
-    letters = value.replace("A", usual)
-    return "".join([each for each in usual + "nKE" if each in letters]).replace(usual, "A")
-
-
 def _with_line(text: str, key: str, literal: str) -> str:
     """Return a TOML text with a new value for a top-level key, in its old line or after all other keys."""
     table = re.search(r"^[ \t]*\[", text, re.MULTILINE)
@@ -259,7 +405,7 @@ def _with_line(text: str, key: str, literal: str) -> str:
 
 
 def _refused(name: str, reason: str) -> SettingRefused:
-    return SettingRefused(f"ERR CONFIG SET failed (possibly related to argument '{name}') - {reason}")
+    return SettingRefused(f"ERR CONFIG SET failed (possibly related to argument '{name}') - {reason}", reason)
 
 
 def _parsed(name: str, kind: Kind, value: str) -> object:
@@ -268,7 +414,11 @@ def _parsed(name: str, kind: Kind, value: str) -> object:
         return kind.parse(value)
     except ValueError:
         reason = f"argument must be {kind.allowed}"
-    if isinstance(kind, Size) and not value[:1].isdecimal():
+    if isinstance(kind, EventClasses) and kind.is_valid(value.replace("m", "")):
+        reason = "raftkv does not report key misses ('m')"
+    elif isinstance(kind, EventClasses):
+        reason = "Invalid event class character. Use 'Ag$lshzxeKEtmdn'."
+    elif isinstance(kind, Size) and not value[:1].isdecimal():
         reason = "argument must be a memory value"
     elif type(kind) is Integer and not value.removeprefix("-").isdecimal():
         reason = "argument couldn't be parsed into an integer"

@@ -55,4 +55,4 @@ class ServerSecrets(Secrets):
         has_new_password = contents.password != self._contents.password
         super()._exchange(contents)
         if self._settings is not None and has_new_password:
-            self._settings.adopt(self.with_password(self._settings.config))
+            self._settings.change_start(requirepass=contents.password)

@@ -6,6 +6,7 @@ environment variables and command-line flags are derived from the fields; see `s
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 
@@ -21,8 +22,10 @@ from raftkv.engine.config.values import (
     Choice,
     Flag,
     Integer,
+    Kind,
     ModuleLevels,
     Password,
+    Scope,
     Size,
     Text,
 )
@@ -39,6 +42,22 @@ _INT64_MAX = (1 << 63) - 1
 
 _SECONDS = Integer(0, (1 << 31) - 1)
 _ANY_PORT = Integer(0, 65535)
+
+
+class EventClasses(Kind):
+    """The letters that select keyspace notifications."""
+
+    def __init__(self) -> None:
+        super().__init__("letters of Ag$lshzxeKEtdn")
+
+    def is_valid(self, value: object) -> bool:
+        return isinstance(value, str) and re.fullmatch("[Ag$lshzxeKEtdn]{0,1024}", value) is not None
+
+    def check(self, raw: object) -> str:
+        """Return the letters as CONFIG GET shows them. Raises ValueError."""
+        usual = "g$lshzxetd"
+        letters = super().check(raw).replace("A", usual)
+        return "".join([each for each in usual + "nKE" if each in letters]).replace(usual, "A")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,9 +87,9 @@ class ServerConfig(EngineConfig):
         "",
         Text(may_be_empty=True),
         "more names under which browsers reach `http_port`, as HOST[:PORT], separated by commas",
-        is_runtime=True,
+        scope=Scope.NODE,
     )
-    http_metrics_open: bool = _setting(False, Flag(), "/metrics needs no login", is_runtime=True)
+    http_metrics_open: bool = _setting(False, Flag(), "/metrics needs no login", scope=Scope.NODE)
     #: The address that clients and other nodes use for this node. `__init__` replaces "" and 0 by the values
     #: in `members`, or else by `bind`, `port` and `peer_port`. Invariant: `members` has the same values.
     announce_host: str = _setting(
@@ -95,7 +114,7 @@ class ServerConfig(EngineConfig):
         "",
         Password(),
         "password for clients; a change applies to new connections",
-        is_runtime=True,
+        scope=Scope.CLUSTER,
         is_secret=True,
     )
     #: A running node keeps the file's password in `requirepass`.
@@ -105,6 +124,9 @@ class ServerConfig(EngineConfig):
     reset_default_user: bool = _setting(
         False, Flag(), "on this node, the default user has all rights and requirepass, whatever ACL has set"
     )
+    ignore_cluster_settings: bool = _setting(
+        False, Flag(), "this node uses its own settings, whatever CONFIG SET has stored for the cluster"
+    )
 
     # -- the process --
 
@@ -113,10 +135,10 @@ class ServerConfig(EngineConfig):
         "info",
         Choice(LOG_LEVELS),
         "lowest level that is logged",
-        is_runtime=True,
+        scope=Scope.NODE,
     )
-    log_levels: str = _setting("", ModuleLevels(), "exceptions to log_level", is_runtime=True)
-    log_format: str = _setting("text", Choice(("text", "json")), "format of log lines", is_runtime=True)
+    log_levels: str = _setting("", ModuleLevels(), "exceptions to log_level", scope=Scope.NODE)
+    log_format: str = _setting("text", Choice(("text", "json")), "format of log lines", scope=Scope.NODE)
 
     # -- clients --
 
@@ -124,55 +146,55 @@ class ServerConfig(EngineConfig):
         10_000,
         Integer(1, 1_000_000),
         "largest number of client connections",
-        is_runtime=True,
+        scope=Scope.CLUSTER,
     )
     hello_version: str = _setting(
         REDIS_VERSION,
         Choice((REDIS_VERSION, "7.4.0")),
         "Redis version that HELLO reports; the cache of redis-py needs 7.4.0, which adds no commands",
-        is_runtime=True,
+        scope=Scope.CLUSTER,
     )
     #: A client that waits for a reply is not idle.
     idle_timeout_s: int = _setting(
-        0, _SECONDS, "idle clients are closed after this time; 0: never", is_runtime=True
+        0, _SECONDS, "idle clients are closed after this time; 0: never", scope=Scope.CLUSTER
     )
     #: TCP sends three probes at intervals of a third of this time. Applies to new connections.
     tcp_keepalive_s: int = _setting(
         300,
         _SECONDS,
         "silence after which TCP checks whether a client still exists; 0: never",
-        is_runtime=True,
+        scope=Scope.CLUSTER,
     )
     #: Parsing a request, and hashing its keys, can't pause. With Redis's 1 GB and 512 MB, it took seconds.
     query_buffer_bytes_max: int = _setting(
         128 * _MB,
         Size(_MB, _TB),
         "requests of one client that were received and have not started",
-        is_runtime=True,
+        scope=Scope.CLUSTER,
     )
     clients_bytes_max: int = _setting(
         256 * _MB,
         Size(0, _TB),
         "buffered requests and replies of all clients, above which the largest are closed; 0 for no limit",
-        is_runtime=True,
+        scope=Scope.CLUSTER,
     )
     bulk_bytes_max: int = _setting(
         64 * _MB,
         Size(_MB, _TB),
         "largest key, value or argument; raise command_bytes_max and query_buffer_bytes_max with it",
-        is_runtime=True,
+        scope=Scope.CLUSTER,
     )
     output_buffer_bytes_max: int = _setting(
         256 * _MB,
         Size(0, _TB),
         "unread replies of a client, in bytes, above which it is disconnected; 0: no limit",
-        is_runtime=True,
+        scope=Scope.CLUSTER,
     )
     output_buffer_soft_bytes_max: int = _setting(
-        0, Size(0, _TB), "the same limit, but only after output_buffer_soft_s; 0: none", is_runtime=True
+        0, Size(0, _TB), "the same limit, but only after output_buffer_soft_s; 0: none", scope=Scope.CLUSTER
     )
     output_buffer_soft_s: int = _setting(
-        0, _SECONDS, "time that a client may exceed output_buffer_soft_bytes_max", is_runtime=True
+        0, _SECONDS, "time that a client may exceed output_buffer_soft_bytes_max", scope=Scope.CLUSTER
     )
 
     # -- commands --
@@ -182,7 +204,10 @@ class ServerConfig(EngineConfig):
         5000,
         Integer(0, 10 * _MINUTE_MS),
         "processor time after which a script is undone; at most two thirds of busy_ms_max; 0: that much",
-        is_runtime=True,
+        scope=Scope.CLUSTER,
+    )
+    notify_keyspace_events: str = _setting(
+        "", EventClasses(), "keyspace notifications to publish, in Redis's letters", scope=Scope.CLUSTER
     )
     command_modules: str = _setting(
         "", Text(may_be_empty=True), "Python files or modules that define more commands, separated by commas"
@@ -195,25 +220,25 @@ class ServerConfig(EngineConfig):
         10_000,
         Integer(-1, _INT64_MAX),
         "commands that take longer are kept in the slow log, in microseconds; -1: none",
-        is_runtime=True,
+        scope=Scope.CLUSTER,
     )
     slowlog_count_max: int = _setting(
         128,
         Integer(0, 10_000),  # SLOWLOG GET returns them in one step, and each can have 5 KB
         "number of commands in the slow log",
-        is_runtime=True,
+        scope=Scope.CLUSTER,
     )
     slow_request_ms: int = _setting(
         500,
         Integer(0, 3_600_000),
         "writes that take this long from submission to reply are logged, and kept in the slow log; 0: none",
-        is_runtime=True,
+        scope=Scope.CLUSTER,
     )
     latency_threshold_ms: int = _setting(
         0,
         Integer(0, _INT64_MAX),
         "events that take longer are recorded for LATENCY; 0: none",
-        is_runtime=True,
+        scope=Scope.CLUSTER,
     )
 
     # -- TLS for clients --
@@ -227,13 +252,13 @@ class ServerConfig(EngineConfig):
         "port that clients with TLS are redirected to; 0: tls_port",
     )
     tls_auth_clients: str = _setting(
-        "yes", Choice(("yes", "no", "optional")), "whether clients need a certificate", is_runtime=True
+        "yes", Choice(("yes", "no", "optional")), "whether clients need a certificate", scope=Scope.NODE
     )
     tls_auth_clients_user: str = _setting(
         "off",
         Choice(("off", "CN")),
         "CN: a client is logged in as the user that the common name of its certificate names",
-        is_runtime=True,
+        scope=Scope.NODE,
     )
     http_tls: bool = _setting(False, Flag(), "http_port uses TLS, without certificates of clients")
 
@@ -422,6 +447,6 @@ def _check_script_time(config: ServerConfig) -> None:
     if config.script_ms_max > config.work_ms_max:
         raise ConfigError(
             f"{config.script_ms_max} needs a busy-ms-max of at least {-(-config.script_ms_max * 3 // 2)},"
-            f" not {config.busy_ms_max}; set both on every node",
+            f" not {config.busy_ms_max}; set both at once",
             key="script_ms_max",
         )

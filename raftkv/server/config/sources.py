@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields
 
 from raftkv.engine.config.settings import ConfigError, EngineConfig
-from raftkv.engine.config.values import Kind, Password
+from raftkv.engine.config.values import Kind, Password, Scope
 from raftkv.server.config.settings import ServerConfig
 
 #: The environment variable of a setting is this prefix and the key in upper case.
@@ -67,8 +67,7 @@ class Setting:
     help: str
     #: The value if no source sets it.
     default: object
-    #: True if CONFIG SET can change it.
-    is_runtime: bool
+    scope: Scope
     #: True for test settings, which CONFIG GET and --help do not list.
     is_hidden: bool
 

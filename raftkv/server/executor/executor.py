@@ -48,7 +48,7 @@ from raftkv.server.command_table import (
 from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.executor.answers import pack_replies, unpack_replies
 from raftkv.server.executor.calls import error_of
-from raftkv.server.executor.notifications import SET_EVENTS, load_events
+from raftkv.server.executor.cluster_settings import load_events, load_settings, setting_writes
 from raftkv.server.executor.runner import Runner, error_at_limit
 from raftkv.server.executor.scripts import NO_HOOKS, NeedsEntry, NodeHooks, Scripts
 from raftkv.server.executor.transactions import EXEC, Transaction
@@ -97,7 +97,7 @@ class Executor:
         self._random = random
         self._timer_ns = timer_ns
         #: The commands that nodes submit: those of clients, and internal ones.
-        self.commands = CommandTable([*commands, _EXEC, SET_EVENTS, *USER_WRITES])
+        self.commands = CommandTable([*commands, _EXEC, *setting_writes(settings), *USER_WRITES])
         self.users = Users()
         self.counts = CallCounts()
         self.scripts = Scripts(settings, self.users, self.counts, hooks)
@@ -109,6 +109,7 @@ class Executor:
         self.on_events = hooks.on_events
         self.on_publication = hooks.on_publication
         self._open()
+        settings.watchers.append(self._on_settings_changed)
 
     def _open(self) -> None:
         store = self._store
@@ -125,10 +126,14 @@ class Executor:
         self._unstored: list[tuple[Layer, Changes]] = []
         #: True if one of them was not made on this node's newest state. Storing it drops its cached records.
         self._is_cache_stale = False
-        self._has_events = store.get(layout.EVENTS_ROW) is not None
         #: See `DigestSource`.
         self.digest_to_compare: PendingDigest | None = None
         self.users.load_all(self.keyspace)
+        load_settings(self._settings, self.keyspace)
+
+    def _on_settings_changed(self, _config: object) -> None:
+        if self._newest is not None:
+            load_events(self._settings, self._newest)
 
     def _make_keyspace(self, pending: WriteBatch, is_outdated: Callable[[bytes], bool] | None) -> Keyspace:
         applied = self._store.applied
@@ -155,7 +160,8 @@ class Executor:
 
     @property
     def is_observed(self) -> bool:
-        return bool(self.listeners.by_key or self.listeners.of_all_keys or self._has_events)
+        listeners = self.listeners
+        return bool(listeners.by_key or listeners.of_all_keys or self._settings.config.notify_keyspace_events)
 
     @property
     def has_passwords(self) -> bool:
@@ -172,7 +178,7 @@ class Executor:
     def _open_newest(self) -> Keyspace:
         if self._newest is None:
             self._newest = self._make_keyspace(self._overlay.pending, None)
-            load_events(self._newest)
+            load_events(self._settings, self._newest)
         return self._newest
 
     def begin_entry(self, index: int, time_ms: int, *, may_add: bool) -> None:
@@ -289,8 +295,9 @@ class Executor:
         if layout.DB_MAP in tables:
             keyspace.reload_database_map()
         if layout.USERS in tables:  # before the listeners, so that clients who lose rights hear nothing
-            self._has_events = self._store.get(layout.EVENTS_ROW) is not None
             self.users.load(keyspace, stored.puts)
+            if layout.CONFIG_VERSION_ROW in stored.puts:
+                load_settings(self._settings, keyspace, stored.puts)
         flushes_count = sum(first[0] == layout.KEYS for first, _ in stored.ranges)
         self.changes_count += tables.count(layout.KEYS) + (layout.DB_MAP in tables) + flushes_count
         self._notify(entries, stored, before_ms)

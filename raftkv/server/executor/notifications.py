@@ -11,12 +11,9 @@ from collections.abc import Iterator
 from itertools import takewhile
 from typing import Final
 
-from raftkv.server.command_table import CommandSpec
-from raftkv.server.commands.admin.config import SET_EVENTS_NAME
 from raftkv.server.keyspace.events import Events
 from raftkv.server.keyspace.keyspace import Keyspace
-from raftkv.server.keyspace.layout import CONFIG_VERSION_ROW, EVENTS_ROW, KEY_OFFSET, KEYS, unpack_value
-from raftkv.server.resp.replies import OK, Reply
+from raftkv.server.keyspace.layout import KEY_OFFSET, KEYS, unpack_value
 
 _NEW: Final = b"n:new"
 _DEL: Final = b"g:del"
@@ -46,26 +43,6 @@ EVENT_OF: Final = {
     for word in words.split()
     for command in word.split(b"=")[-1].split(b",")
 }
-
-
-def load_events(keyspace: Keyspace) -> None:
-    """Make the newest state follow `notify-keyspace-events`."""
-    flags = keyspace.rows.get(EVENTS_ROW) or b""
-    is_on = b"K" in flags or b"E" in flags
-    keyspace.events = Events(keyspace.rows, flags, keyspace.history.events) if is_on else None
-
-
-def on_set_events(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    keyspace.rows.put(EVENTS_ROW, args[1] or None)
-    keyspace.rows.put(CONFIG_VERSION_ROW, keyspace.version.to_bytes(8))
-    load_events(keyspace)
-    return OK
-
-
-#: What CONFIG SET submits to the leader. It is never part of a transaction, so it is never undone.
-SET_EVENTS: Final = CommandSpec(
-    name=SET_EVENTS_NAME, arity=2, flags=frozenset({"write"}), handler=on_set_events
-)
 
 
 def add_events(events: Events, keyspace: Keyspace, name: bytes, args: list[bytes]) -> None:

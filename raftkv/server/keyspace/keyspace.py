@@ -141,7 +141,7 @@ class Keyspace:
         self.lazy_free = LazyFreeQueue(pending)
         self.opened = OpenCollections()
         self.history = History(self.version)
-        #: None while keyspace notifications are off. `executor.notifications` sets it.
+        #: None while keyspace notifications are off. `executor.cluster_settings` sets it.
         self.events: Events | None = None
 
     @property

@@ -12,7 +12,7 @@ All numbers are big-endian, so rows are ordered by their fields:
     users     0a | 00 | name                                  ->  a user; see `acl.users`
               0a | 01 | ACL version 8                         ->  the name of its user
               0a | 02                                         ->  summary of the users
-    settings  0a | 03 | name                                  ->  value of a setting of the whole cluster
+    settings  0a | 03 | name                                  ->  text of a setting of the whole cluster
               0a | 04                                         ->  version 8 of the last change of table 0a
     lazy free 0b | db 1 | slot 2 | id 12                      ->  rows of a deleted collection; see `pages`
     last id   0c                                              ->  id 12
@@ -63,7 +63,7 @@ USERS_FIRST: Final = bytes((USERS, 0))
 ACL_VERSIONS_FIRST: Final = bytes((USERS, 1))
 USERS_SUMMARY_ROW: Final = bytes((USERS, 2))
 SETTINGS_FIRST: Final = bytes((USERS, 3))
-EVENTS_ROW: Final = SETTINGS_FIRST + b"notify-keyspace-events"
+SETTINGS_END: Final = bytes((USERS, 4))
 CONFIG_VERSION_ROW: Final = bytes((USERS, 4))
 LAZY_FREE_FIRST: Final = bytes((LAZY_FREE,))
 LAZY_FREE_END: Final = bytes((LAZY_FREE + 1,))

@@ -325,7 +325,6 @@ def test_every_parameter_of_redis_is_a_setting_or_tuning_or_refused(connect: Con
     names -= {setting.redis_name for setting in SETTINGS}
     names -= {
         "client-output-buffer-limit",
-        "notify-keyspace-events",
         "lua-time-limit",
         "busy-reply-threshold",
     }

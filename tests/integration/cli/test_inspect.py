@@ -19,7 +19,7 @@ from raftkv.engine.storage.directory import DataDir
 from raftkv.engine.storage.log.store import LogStore
 from raftkv.raft.membership import Membership, Staged
 from raftkv.raft.types import CLUSTER_VERSION, COMMAND, EMPTY, Entry, HardState
-from raftkv.server.executor.notifications import SET_EVENTS
+from raftkv.server.commands.admin.config import STORE_SETTINGS
 from raftkv.server.resp.replies import Error
 from tests.integration.cli.command import raftkv
 from tests.integration.offline.closed_node import (
@@ -179,7 +179,7 @@ def test_log_that_damage_cuts_off_is_not_shown_as_whole(tmp_path: Path, is_json:
 def test_every_kind_of_change_is_shown_in_words_and_as_json() -> None:
     replica, shown_changes = Replica(), set[str]()
     for args in (
-        [SET_EVENTS.name, b"KA"],
+        [STORE_SETTINGS, b"notify-keyspace-events", b"KA"],
         [b"SET", b"a\n\xff", bytes(1000)],
         [b"EXPIRE", b"a\n\xff", b"9"],
         [b"ZADD", b"small", b"1.5", b"a"],

@@ -254,9 +254,9 @@ def test_health_and_errors_from_the_start_to_the_loss_of_the_majority(tmp_path: 
 
 def test_write_that_is_not_synced_in_time_has_an_unknown_outcome(nodes: Cluster) -> None:
     leader = nodes.wait_for_leader()
-    leader.ask("CONFIG", "SET", "request-timeout-ms", 200, "debug-sync-delay-ms", 1500)
+    leader.ask("RAFT", "CONFIG", "LOCAL", "request-timeout-ms", 200, "debug-sync-delay-ms", 1500)
     lost = fetch(leader.http_port, "PUT", "/v1/keys/late", b"1")
-    leader.ask("CONFIG", "SET", "request-timeout-ms", 60_000, "debug-sync-delay-ms", 0)
+    leader.ask("RAFT", "CONFIG", "LOCAL", "request-timeout-ms", 60_000, "debug-sync-delay-ms", 0)
     assert (lost.status, lost.json["outcome"]) == (504, "unknown")
 
 

@@ -105,7 +105,7 @@ def more_than_maxclients(arena: Arena, source: random.Random) -> None:
     node = source.choice(arena.nodes)
     refusal = b"-ERR max number of clients reached\r\n"
     with node.connect() as wire:
-        assert wire.call("CONFIG", "SET", "maxclients", 30) == b"OK"
+        assert wire.call("RAFT", "CONFIG", "LOCAL", "maxclients", 30) == b"OK"
         crowd = [Bare(port) for port in in_turn(source, 200, [node.port, node.standalone_port])]
         refused: set[Bare] = set()
 
@@ -120,7 +120,7 @@ def more_than_maxclients(arena: Arena, source: random.Random) -> None:
         assert wire.call("PING") == b"PONG"
         for bare in crowd:
             bare.close()
-        assert wire.call("CONFIG", "SET", "maxclients", 10_000) == b"OK"
+        assert wire.call("RAFT", "CONFIG", "LOCAL", "maxclients", 10_000) == b"OK"
     wait_until(lambda: ask(node.port, "PING") == b"PONG", "room for clients")
 
 
@@ -199,7 +199,7 @@ def idle_clients(arena: Arena, source: random.Random) -> None:
     """redis timeout: silent connections are closed, also within a request."""
     node = source.choice(arena.nodes)
     with node.connect() as wire:
-        assert wire.call("CONFIG", "SET", "timeout", 1) == b"OK"
+        assert wire.call("RAFT", "CONFIG", "LOCAL", "timeout", 1) == b"OK"
         crowd = [Bare(port) for port in in_turn(source, 40, [node.port, node.standalone_port])]
         for bare in crowd:
             bare.say(good(source, 1)[: source.randrange(4)])
@@ -207,7 +207,7 @@ def idle_clients(arena: Arena, source: random.Random) -> None:
             bare.hear_to_the_end()
             bare.close()
     with node.connect() as wire:
-        assert wire.call("CONFIG", "SET", "timeout", 0) == b"OK"
+        assert wire.call("RAFT", "CONFIG", "LOCAL", "timeout", 0) == b"OK"
 
 
 def strangers(arena: Arena, source: random.Random) -> None:

@@ -176,7 +176,7 @@ class Node:
 
     def set(self, **changes: Any) -> None:
         """Change any settings, also those that are fixed in a real node."""
-        self.settings.adopt(replace(self.settings.config, **changes))
+        self.settings.change_start(**changes)
 
     def connect(self) -> Client:
         """Open a connection to the cluster port."""
@@ -279,7 +279,7 @@ class Cluster:
         some = next(iter(self.nodes.values()))
         member = replace(newcomer.member, node_id=node_id)
         config = replace(
-            some.settings.config,
+            some.settings._start,
             node_id=node_id,
             members=(member,),
             port=member.port,
@@ -297,7 +297,7 @@ class Cluster:
     ) -> Node:
         """Stop a node, and start it again with its log and flushed rows, and possibly with other settings."""
         old = self.nodes[node_id]
-        config = old.settings.config
+        config = old.settings._start
         own = Member(node_id, config.member.host, port) if port else config.member
         # Two members of a configuration can't have the same address.
         others = members or [

@@ -184,12 +184,12 @@ def test_config_rewrite_writes_the_file_the_node_was_started_with(tmp_path: Path
     node.settings.path = path
     assert "No such file" in node.ask("CONFIG REWRITE")[0].args[0]
     real = tmp_path / "real.toml"
-    real.write_text("# mine\nclients_max = 20\n")
+    real.write_text("# mine\ndisk_free_min = 20\n")
     real.chmod(0o600)
     path.symlink_to(real)
-    assert node.ask("CONFIG SET maxclients 30", "CONFIG REWRITE") == [b"OK", b"OK"]
-    assert real.read_text() == "# mine\nclients_max = 30\n"
+    assert node.ask("CONFIG SET disk-free-min 30 maxclients 30", "CONFIG REWRITE") == [b"OK", b"OK"]
+    assert real.read_text() == "# mine\ndisk_free_min = 30\n"
     assert (path.is_symlink(), real.stat().st_mode & 0o777) == (True, 0o600)
-    real.write_text("clients_max = = 3\n")
+    real.write_text("disk_free_min = = 3\n")
     assert "Rewriting config file: " in node.ask("CONFIG REWRITE")[0].args[0]
-    assert real.read_text() == "clients_max = = 3\n"
+    assert real.read_text() == "disk_free_min = = 3\n"

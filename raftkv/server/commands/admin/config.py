@@ -1,24 +1,34 @@
-"""CONFIG: shows and changes the settings of `config.runtime`, and resets the node's counters."""
+"""CONFIG and RAFT CONFIG: show and change the settings of `config.runtime`, and reset the node's counters.
+
+A change has two steps. The leader runs the write that `replicated_change` returns. Then the handler runs at
+the client's node, and does the rest.
+"""
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Iterator
+from typing import Final, TypeVar
 
+from raftkv.server.acl.rules import digest_of
 from raftkv.server.command_table import CommandSpec, decode_text
 from raftkv.server.commands.specs import container, row
-from raftkv.server.config.runtime import EVENTS_SETTING, HIDDEN_NAMES, SettingRefused, event_flags
+from raftkv.server.config.runtime import HIDDEN_NAMES, SECRET_NAMES, SettingRefused, stored_names
+from raftkv.server.config.sources import SETTINGS
 from raftkv.server.keyspace.databases import DATABASE_COUNT
 from raftkv.server.keyspace.glob import GLOB_BYTES_MAX, compile_glob
-from raftkv.server.keyspace.layout import EVENTS_ROW
-from raftkv.server.resp.replies import OK, SYNTAX_ERROR, Error, Reply, printable
-from raftkv.server.session.auth import default_user
+from raftkv.server.resp.replies import OK, SYNTAX_ERROR, CommandError, Error, Reply, printable
+from raftkv.server.session.auth import default_user, with_passwords
 from raftkv.server.session.session import ConfigNotWritten, Session
 
-SET_EVENTS_NAME: Final = b"\x00set-events"
+#: What the leader runs; see `executor.cluster_settings`. The first takes names and texts, the second names.
+STORE_SETTINGS: Final = b"\x00store-settings"
+RESET_SETTINGS: Final = b"\x00reset-settings"
+
 _PATTERNS_TOO_LONG = Error(f"ERR the patterns together are longer than {GLOB_BYTES_MAX} bytes")
 #: Bytes that make a word a pattern instead of a name.
 _GLOB_BYTES = b"*?[\\"
 
+_Value = TypeVar("_Value")
 
 #: Values for clients of the standalone listener.
 _STANDALONE: Final = {b"cluster-enabled": b"no", b"databases": b"%d" % DATABASE_COUNT}
@@ -26,49 +36,125 @@ _STANDALONE: Final = {b"cluster-enabled": b"no", b"databases": b"%d" % DATABASE_
 
 def on_get(session: Session, args: list[bytes]) -> Reply:
     """Return the parameters whose names match any of the glob patterns."""
-    values = {
-        name.encode(): value.encode("utf-8", "surrogateescape")
-        for name, value in session.node.settings.shown().items()
-    }
-    values[EVENTS_SETTING.encode()] = session.node.keyspace.rows.get(EVENTS_ROW) or b""
-    if session.is_standalone:
-        values |= _STANDALONE
-    words = [arg.lower() for arg in args[2:]]
+    return _matching(_all_values(session), args[2:])
+
+
+def _all_values(session: Session) -> dict[bytes, bytes]:
+    node = session.node
+    values = {name.encode(): _encoded(value) for name, value in node.settings.shown().items()}
+    values[b"requirepass"] = b"(hidden)" if with_passwords(node, default_user(node)).digests else b""
+    return values | _STANDALONE if session.is_standalone else values
+
+
+def _matching(values: dict[bytes, _Value], args: list[bytes]) -> dict[bytes, _Value]:
+    """Return the items that any of the names or patterns selects. Raises CommandError."""
+    words = [arg.lower() for arg in args]
     found = {word: values[word] for word in words if word in values}
     patterns = [word for word in words if any(byte in word for byte in _GLOB_BYTES)]
     if sum(map(len, patterns)) > GLOB_BYTES_MAX:
-        return _PATTERNS_TOO_LONG
-    for name in HIDDEN_NAMES:
-        values.pop(name.encode(), None)
+        raise CommandError(_PATTERNS_TOO_LONG)
+    listed = {name: value for name, value in values.items() if decode_text(name) not in HIDDEN_NAMES}
     for pattern in patterns:
         matches = compile_glob(pattern).fullmatch
-        found.update((name, value) for name, value in values.items() if matches(name))
+        found.update((name, value) for name, value in listed.items() if matches(name))
     return found
 
 
-def on_set(session: Session, args: list[bytes], *, only_checks: bool = False) -> Reply:
-    """Change all given parameters, or none if one is refused."""
-    words = [decode_text(word) for word in args[2:]]
-    if len(words) % 2:
-        return SYNTAX_ERROR
-    if "requirepass" in map(str.lower, words[::2]) and not default_user(session.node).uses_requirepass:
-        return Error("ERR the default user has its own passwords now: change them with ACL SETUSER default")
+def replicated_change(session: Session, args: list[bytes]) -> list[bytes] | None:
+    """Return the write that must succeed before the handler of CONFIG SET or RAFT CONFIG runs.
+
+    None if there is no such write, or if the handler is going to refuse the request.
+    """
     try:
-        settings = session.node.settings
-        (settings.changed_by if only_checks else settings.set)(*words)
+        if args[0].lower() == b"config":
+            texts = session.node.settings.cluster_part(*_pairs_in(args[2:]))
+            return [STORE_SETTINGS, *_words_to_store(texts)] if texts else None
+        if args[3:] and args[2].lower() == b"reset":
+            return [RESET_SETTINGS, *_names_to_reset(args[3:])]
+    except (CommandError, SettingRefused):
+        pass
+    return None
+
+
+def _words_to_store(texts: dict[str, str]) -> Iterator[bytes]:
+    for name, text in texts.items():
+        yield name.encode()
+        yield digest_of(_encoded(text)) if text and name in SECRET_NAMES else _encoded(text)
+
+
+def _names_to_reset(args: list[bytes]) -> list[bytes]:
+    return [_encoded(name) for arg in args for name in stored_names(decode_text(arg))]
+
+
+def _pairs_in(args: list[bytes]) -> list[str]:
+    if len(args) % 2:
+        raise CommandError(SYNTAX_ERROR)
+    return [decode_text(arg) for arg in args]
+
+
+def on_set(session: Session, args: list[bytes]) -> Reply:
+    """Change the parameters that belong to this node, or none if any parameter is refused."""
+    settings = session.node.settings
+    words = _pairs_in(args[2:])
+    try:
+        settings.cluster_part(*words)
+        settings.set(*words, skips_cluster=True)
     except SettingRefused as refused:
-        return Error(printable(str(refused).encode("utf-8", "surrogateescape"), 1024))
+        return error_for(refused)
     return OK
 
 
-def replicated_change(session: Session, args: list[bytes]) -> list[bytes] | None:
-    """Return the write that must succeed before `on_set` runs. None if no write is needed or allowed."""
-    names = [arg.lower() for arg in args[2::2]]
-    name = EVENTS_SETTING.encode()
-    if name not in names or on_set(session, args, only_checks=True) is not OK:
-        return None
-    flags = event_flags(decode_text(args[3 + 2 * names.index(name)]))
-    return [SET_EVENTS_NAME, flags.encode()]
+def on_raft_config(session: Session, args: list[bytes]) -> Reply:
+    """Show and change the settings with regard to their scope.
+
+    RAFT CONFIG [GET pattern ...]        ->  name, scope, value and source of each setting
+    RAFT CONFIG RESET name ...           ->  deletes the cluster's values, so that each node uses its own
+    RAFT CONFIG LOCAL name value ...     ->  like CONFIG SET, but on this node alone, so it needs no leader
+    """
+    word = args[2].lower() if args[3:] else b""
+    if len(args) == 2 or word == b"get":
+        return list(_matching(_described(session), args[3:] or [b"*"]).values())
+    try:
+        if word == b"reset":
+            _names_to_reset(args[3:])  # the leader has deleted them, unless they are refused here
+        elif word == b"local":
+            words = _pairs_in(args[3:])
+            if not SECRET_NAMES.isdisjoint(map(str.lower, words[::2])):
+                return Error("ERR the password is the same on all nodes: change it with CONFIG SET")
+            session.node.settings.set(*words)
+        else:
+            return SYNTAX_ERROR
+    except SettingRefused as refused:
+        return error_for(refused)
+    return OK
+
+
+def _described(session: Session) -> dict[bytes, dict[bytes, bytes]]:
+    """Describe each setting, and each stored value that this node ignores. They are sorted by name."""
+    settings = session.node.settings
+    values = _all_values(session)
+    described = {}
+    for setting in SETTINGS:
+        name = setting.redis_name
+        is_stored_password = name in SECRET_NAMES and not default_user(session.node).uses_requirepass
+        described[name] = {
+            b"name": name.encode(),
+            b"scope": setting.scope.encode(),
+            b"value": values[name.encode()],
+            b"source": b"cluster" if is_stored_password else settings.source_of(setting).encode(),
+        }
+    for name, reason in settings.ignored.items():
+        fields = described.setdefault(name, {b"name": _encoded(name), b"scope": b"cluster"})
+        fields[b"ignored"] = _encoded(reason)
+    return {_encoded(name): described[name] for name in sorted(described)}
+
+
+def error_for(refused: SettingRefused) -> Error:
+    return Error(printable(_encoded(str(refused)), 1024))
+
+
+def _encoded(text: str) -> bytes:
+    return text.encode("utf-8", "surrogateescape")
 
 
 def on_resetstat(session: Session, _args: list[bytes]) -> Reply:
@@ -81,14 +167,14 @@ def on_rewrite(session: Session, _args: list[bytes]) -> Reply:
     try:
         session.node.rewrite_config()
     except ConfigNotWritten as refused:
-        return Error("ERR " + printable(str(refused).encode("utf-8", "surrogateescape"), 1024))
+        return Error("ERR " + printable(_encoded(str(refused)), 1024))
     return OK
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
     container(
         "config",
-        row("config|get", -3, on_get, "admin noscript loading stale"),
+        row("config|get", -3, on_get, "admin noscript loading stale", traits=["reads_users"]),
         row("config|set", -4, on_set, "admin noscript loading stale", traits=["changes_config"]),
         row("config|resetstat", 2, on_resetstat, "admin noscript loading stale"),
         row("config|rewrite", 2, on_rewrite, "admin noscript loading stale"),

@@ -438,7 +438,11 @@ def test_the_slow_log_has_a_bounded_length() -> None:
 
 @pytest.mark.parametrize(
     "requests",
-    [["CONFIG SET timeout 0"] * 20, ["ACL SETUSER refused x"] * 20, ["MULTI"] + ["ACL SETUSER queued"] * 20],
+    [
+        ["RAFT CONFIG LOCAL timeout 0"] * 20,
+        ["ACL SETUSER refused x"] * 20,
+        ["MULTI"] + ["ACL SETUSER queued"] * 20,
+    ],
 )
 def test_any_pipeline_yields_to_the_tick_between_its_runs(requests: list[str]) -> None:
     """With 9000 clients connected, a pipeline of 64 CONFIG SETs took two seconds."""

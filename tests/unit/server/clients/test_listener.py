@@ -104,7 +104,7 @@ def test_a_shorter_wait_for_a_leader_holds_at_once() -> None:
     node = cluster[1]
     cluster.isolate(1)
     client = node.connect()
-    client.send("CONFIG SET leader-wait-ms 0", "SET a 1")
+    client.send("RAFT CONFIG LOCAL leader-wait-ms 0", "SET a 1")
     cluster.run(20)
     assert client.take().startswith(b"+OK\r\n-CLUSTERDOWN ")
 
@@ -119,7 +119,7 @@ def test_another_gather_window_holds_at_once() -> None:
     node.connect().send("SET a 2")
     node.cluster.run(30)
     assert node.core.last_index == first + 1
-    assert node.ask("CONFIG SET batch-wait-ms 0") == [b"OK"]
+    assert node.ask("RAFT CONFIG LOCAL batch-wait-ms 0") == [b"OK"]
     node.cluster.run(10)
     assert node.core.last_index == first + 2
 
@@ -209,11 +209,11 @@ def test_one_client_too_many_is_told_so() -> None:
     """redis maxclients: a lower limit closes no existing connection."""
     node = single_node(clients_max=2)
     first, _ = node.connect(), node.connect()
-    first.send("CONFIG SET maxclients 1")
+    first.ask("CONFIG SET maxclients 1")
     third = node.connect()
     assert third.take() == b"-ERR max number of clients reached\r\n"
     assert third.is_closed
-    first.send("CONFIG SET maxclients 3")
+    first.ask("CONFIG SET maxclients 3")
     fourth = node.connect()
     fourth.send("PING")
     assert fourth.take() == b"+PONG\r\n"

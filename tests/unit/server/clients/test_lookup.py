@@ -215,10 +215,12 @@ def test_a_password_set_later_is_asked_of_new_clients_only() -> None:
     node = single_node()
     former = node.connect()
     former.send("CONFIG SET requirepass x", "CONFIG GET requirepass")
+    node.cluster.settle()
     assert former.take() == b"+OK\r\n*2\r\n$11\r\nrequirepass\r\n$8\r\n(hidden)\r\n"
     newer = node.connect()
     newer.send("PING")
     former.send("PING", [b"CONFIG", b"SET", b"requirepass", b""])
+    node.cluster.settle()
     newer.send("PING", [b"ECHO", b"0" * 20000])
     assert newer.take() == NO_AUTH + b"+PONG\r\n$20000\r\n" + b"0" * 20000 + b"\r\n"
     assert former.take() == b"+PONG\r\n+OK\r\n"

@@ -312,14 +312,16 @@ def test_a_node_that_lacks_the_users_does_not_let_everybody_in() -> None:
 
 def test_requirepass_applies_until_a_rule_changes_the_passwords() -> None:
     node = single_node(requirepass="a")
-    ask(node.connect(), "AUTH a", "ACL SETUSER default -get", "CONFIG SET requirepass b")
+    ask(node.connect(), "AUTH a", "ACL SETUSER default -get")
+    node.set(requirepass="b")
     assert ask(node.connect(), "AUTH a", "AUTH b", "GET k", "ACL SETUSER default >c") == [
         "WRONGPASS",
         b"OK",
         "NOPERM",
         b"OK",
     ]
-    assert ask(node.connect(), "AUTH b", "AUTH c", "CONFIG SET requirepass d") == [b"OK", b"OK", "ERR"]
+    node.set(requirepass="d")
+    assert ask(node.connect(), "AUTH d", "AUTH b", "AUTH c") == ["WRONGPASS", b"OK", b"OK"]
 
 
 def test_protected_mode_limits_nopass_to_this_machine() -> None:

@@ -150,7 +150,7 @@ FILE = b"""# A node.
 node_id = 1
 log_level = "debug"  # while we look for it
 
-clients_max=20
+disk_stall_ms=20
 [[members]]
 id = 1
 host = "127.0.0.1"
@@ -167,35 +167,36 @@ def rewritten(data: bytes, **settings: str) -> str:
 
 
 def test_a_rewritten_file_says_what_holds_and_keeps_the_rest() -> None:
-    """redis CONFIG REWRITE: changed lines keep their place, new ones are appended, comments are kept."""
+    """redis CONFIG REWRITE: changed lines keep their place, new ones are appended, comments are kept.
+
+    Settings of the cluster, such as `timeout`, are not written.
+    """
     assert rewritten(FILE) == FILE.decode()
-    assert rewritten(FILE, loglevel="warning", maxclients="30", batch_wait_ms="2.5") == (
+    assert rewritten(FILE, loglevel="warning", disk_stall_ms="30", log_tail_bytes="2048", timeout="5") == (
         FILE.decode()
         .replace('"debug"  # while', '"warning"  # while')
-        .replace("clients_max=20\n", "clients_max=30\nbatch_wait_ms = 2.5\n")
+        .replace("disk_stall_ms=20\n", "disk_stall_ms=30\nlog_tail_bytes = 2048\n")
     )
-    assert rewritten(b"", maxclients="30") == "clients_max = 30\n"
-    assert rewritten(b"[[members]]\nid=1\nhost='a'\nport=7001\n", maxclients="30").startswith(
-        "clients_max = 30\n[[members]]\n"
+    assert rewritten(b"", disk_stall_ms="30") == "disk_stall_ms = 30\n"
+    assert rewritten(b"[[members]]\nid=1\nhost='a'\nport=7001\n", disk_stall_ms="30").startswith(
+        "disk_stall_ms = 30\n[[members]]\n"
     )
 
 
-#: Emoji, quotes, #, backslashes, line breaks, and an empty password.
-PASSWORDS = st.text(st.characters(exclude_categories=["Cs"]) | st.sampled_from("\"'#\\=[]\n\r\x7f\u2028😀"))
+#: Emoji, quotes, #, backslashes, and an empty text.
+TEXTS = st.text(st.characters(categories=["L", "N", "P", "S"]) | st.sampled_from("\"'#\\=[] 😀"))
 
 
-@given(PASSWORDS, PASSWORDS, st.booleans())
-def test_any_password_is_rewritten_exactly_and_nothing_is_left_of_the_old_one(
+@given(TEXTS, TEXTS, st.booleans())
+def test_any_text_is_rewritten_exactly_and_nothing_is_left_of_the_old_one(
     old: str, new: str, is_literal: bool
 ) -> None:
     """CONFIG REWRITE: the new value replaces the old one, and no other character changes."""
-    written = toml_value(old)
-    if is_literal and old.isprintable() and "'" not in old:
-        written = f"'{old}'"
-    text = "requirepass = %s\t# of clients\nport = 7001\n"
+    written = f"'{old}'" if is_literal and "'" not in old else toml_value(old)
+    text = "http_hosts = %s\t# of browsers\nport = 7001\n"
     expected = text % (written if new == old else toml_value(new))
-    assert rewritten((text % written).encode(), requirepass=new) == expected
-    assert config_from(read_toml(expected.encode(), name="x"), {}, {}).requirepass == new
+    assert rewritten((text % written).encode(), http_hosts=new) == expected
+    assert config_from(read_toml(expected.encode(), name="x"), {}, {}).http_hosts == new
 
 
 def test_a_password_that_cannot_be_taken_is_not_shown() -> None:
@@ -208,8 +209,8 @@ def test_a_password_that_cannot_be_taken_is_not_shown() -> None:
 
 
 def test_a_file_with_windows_line_ends_keeps_them() -> None:
-    assert rewritten(b"clients_max = 20\r\nport = 7001\r\n", maxclients="30") == (
-        "clients_max = 30\r\nport = 7001\r\n"
+    assert rewritten(b"disk_stall_ms = 20\r\nport = 7001\r\n", disk_stall_ms="30") == (
+        "disk_stall_ms = 30\r\nport = 7001\r\n"
     )
 
 
@@ -223,6 +224,6 @@ def test_a_size_with_a_unit_is_left_as_it_is_written() -> None:
 def test_a_file_that_can_not_be_changed_line_by_line_is_left_alone() -> None:
     """Nothing is written but what reads back as it was meant."""
     with pytest.raises(ConfigError, match="edit it by hand"):
-        rewritten(b"'clients_max' = 20\n", maxclients="30")
+        rewritten(b"'disk_stall_ms' = 20\n", disk_stall_ms="30")
     with pytest.raises(ConfigError, match="edit it by hand"):
-        rewritten(b'requirepass = """a#b"""\n', requirepass="new")
+        rewritten(b'http_hosts = """a#b"""\n', http_hosts="new")

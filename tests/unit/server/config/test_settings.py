@@ -40,6 +40,8 @@ OTHER_VALUES = {
     "cluster_secret_file": "cluster.secret",
     "requirepass": "a b=c",
     "reset_default_user": "true",
+    "ignore_cluster_settings": "true",
+    "notify_keyspace_events": "KE",
     "data_dir": "/var/lib/raftkv",
     "loop": "asyncio",
     "log_levels": "engine.transport=debug",

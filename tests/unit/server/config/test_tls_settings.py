@@ -75,10 +75,8 @@ def test_protected_mode_takes_certificates_for_a_password_if_every_port_needs_th
     assert ServerConfig(requirepass_file="password", **(closed | opening)).bind == "10.0.0.1"
 
 
-def test_rewrite_writes_a_password_only_if_config_set_has_changed_it() -> None:
+def test_rewrite_writes_no_password() -> None:
     """One from the environment or from requirepass_file stays out of the configuration file."""
     settings = ServerSettings(ServerConfig(requirepass="from elsewhere"))
     assert settings.rewritten(b"", name="node.toml") == b""
-    settings.set("requirepass", "new")
-    assert settings.rewritten(b"", name="node.toml") == b'requirepass = "new"\n'
-    assert "new" not in settings.shown().values()
+    assert "from elsewhere" not in settings.shown().values()

@@ -10,7 +10,8 @@ import pytest
 from raftkv.server.clients import pubsub
 from raftkv.server.command_table import WRITE
 from raftkv.server.commands import build_table
-from raftkv.server.executor.notifications import EVENT_OF, SET_EVENTS
+from raftkv.server.commands.admin.config import STORE_SETTINGS
+from raftkv.server.executor.notifications import EVENT_OF
 from raftkv.server.executor.runner import TOO_LARGE
 from tests.support.driven.cluster import Client, Node, single_node, three_nodes
 from tests.support.executor import Replica, transaction
@@ -126,7 +127,7 @@ def test_events_count_towards_the_limit_of_a_write() -> None:
     replica = Replica(command_bytes_max=10_000)
     increments = transaction(*[[b"INCR", b"a"]] * 100)
     assert replica.write(*increments) == list(range(1, 101))
-    replica.write(SET_EVENTS.name, b"E$")
+    replica.write(STORE_SETTINGS, b"notify-keyspace-events", b"E$")
     assert replica.write(*increments) is TOO_LARGE
 
 
@@ -134,7 +135,7 @@ def test_a_follower_reports_the_events_of_all_keys_in_order() -> None:
     leader, follower, sent = Replica(), Replica(), list[list[bytes]]()
     follower.executor.on_events = sent.extend
     words = [b"%d" % number for number in range(4000)]
-    leader.apply([SET_EVENTS.name, b"E$"], [b"MSET", *words])
+    leader.apply([STORE_SETTINGS, b"notify-keyspace-events", b"E$"], [b"MSET", *words])
     follower.follow(leader)
     assert [key for _, key in sent] == words[::2]
 

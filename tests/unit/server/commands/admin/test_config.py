@@ -40,12 +40,12 @@ def test_set_changes_all_or_nothing() -> None:
     """redis CONFIG SET."""
     node = FakeNode()
     session = open_session(node)
-    assert ask(session, "CONFIG", "SET", "maxclients", "50", "loglevel", "debug") is OK
-    assert (node.settings.config.clients_max, node.settings.config.log_level) == (50, "debug")
-    refused = ask(session, "CONFIG", "SET", "maxclients", "60", "nosuch", "1")
+    assert ask(session, "CONFIG", "SET", "disk-stall-ms", "50", "loglevel", "debug") is OK
+    assert (node.settings.config.disk_stall_ms, node.settings.config.log_level) == (50, "debug")
+    refused = ask(session, "CONFIG", "SET", "disk-stall-ms", "60", "nosuch", "1")
     assert refused == Error("ERR Unknown option or number of arguments for CONFIG SET - 'nosuch'")
-    assert node.settings.config.clients_max == 50
-    assert ask(session, "CONFIG", "SET", "maxclients", "60", "loglevel") is SYNTAX_ERROR
+    assert node.settings.config.disk_stall_ms == 50
+    assert ask(session, "CONFIG", "SET", "disk-stall-ms", "60", "loglevel") is SYNTAX_ERROR
 
 
 def test_resetstat_and_rewrite_are_the_nodes_to_do() -> None:

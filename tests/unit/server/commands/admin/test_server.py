@@ -343,7 +343,7 @@ def test_waitaof_on_the_standalone_port_of_a_follower_counts_a_majority() -> Non
 def test_hello_version_changes_only_the_reply_of_hello() -> None:
     """Libraries that choose their commands by INFO must not try those of Redis 7.4."""
     session = open_session()
-    ask(session, "CONFIG", "SET", "hello-version", "7.4.0")
+    ask(session, "RAFT", "CONFIG", "LOCAL", "hello-version", "7.4.0")
     assert "b'version': b'7.4.0'" in repr(ask(session, "HELLO"))
     assert "redis_version:7.2.4" in repr(ask(session, "INFO", "server"))
 
