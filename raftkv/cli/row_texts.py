@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from raftkv.engine.group.batch import Changes, Payload
 from raftkv.server.keyspace import layout
-from raftkv.server.keyspace.pages import LARGE, unpack
+from raftkv.server.keyspace.pages import LARGE, body_of, unpack
 
 #: Number of characters that a line shows of a value.
 _VALUE_CHARS_MAX: Final = 120
@@ -24,6 +24,7 @@ _TABLE_NAMES: Final = {
     layout.DB_MAP: "databases",
     layout.SCRIPTS: "scripts",
     layout.FUNCTIONS: "functions",
+    layout.FIELDS: "expiries of fields",
     layout.USERS: "users and settings",
     layout.LAZY_FREE: "lazy free queue",
     layout.LAST_ID: "last id",
@@ -79,7 +80,7 @@ def _describe_row_key(row_key: bytes) -> Description:
     description: Description = {"table": _TABLE_NAMES[table]}
     if table == layout.KEYS:
         return description | {"db": row_key[1], "key": _plain(layout.key_of(row_key))}
-    if table == layout.EXPIRES:
+    if table in (layout.EXPIRES, layout.FIELDS):
         expires_ms, physical_db, key = layout.expiry_of(row_key)
         return description | {"db": physical_db, "key": _plain(key), "expires": time_text(expires_ms)}
     if table == layout.COUNTS:
@@ -97,10 +98,10 @@ def _describe_row(row_key: bytes, row: bytes) -> Description:
             return _describe_head(row) | {"value": _plain(value)}
         if row[0] in (layout.STREAM, layout.LONG_STRING) or value[0] & LARGE:
             return _describe_head(row) | {"bytes": len(value)}
-        return _describe_head(row) | {"value": _plain(unpack(value[1:]))}
+        return _describe_head(row) | {"value": _plain(unpack(body_of(value)))}
     if table == layout.COUNTS:
-        return dict(zip(("keys", "expiring"), layout.unpack_counts(row), strict=True))
-    if table == layout.EXPIRES:
+        return dict(zip(("keys", "expiring", "expiring_hashes"), layout.unpack_counts(row), strict=True))
+    if table in (layout.EXPIRES, layout.FIELDS):
         return {}
     if row_key.startswith(layout.SETTINGS_FIRST):
         return {"value": _plain(row)}

@@ -322,6 +322,7 @@ class Server:
             keyspace_hits=max(0, executor.lookups.count - missed_count),
             keyspace_misses=missed_count,
             expired_keys=executor.expired_count,
+            expired_subkeys=executor.expired_fields_count,
             prefetched_rows=self.loader.loaded_count,
             dropped_messages=self.pubsub.dropped_count,
             errors=clients.context.errors.copy(),

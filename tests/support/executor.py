@@ -24,10 +24,12 @@ from raftkv.server.keyspace.layout import (
     DB_MAP,
     ELEMENTS,
     EXPIRES,
+    FIELDS,
     FUNCTIONS,
     KEYS,
     LAZY_FREE,
     STRING,
+    VALUE_OFFSET,
     counts_row,
     elements_first,
     expires_row,
@@ -37,6 +39,7 @@ from raftkv.server.keyspace.layout import (
     pack_value,
     unpack_value,
 )
+from raftkv.server.keyspace.pages import first_expiry_of
 from raftkv.server.resp.replies import Reply
 from tests.support.memory_rows import MemoryRows
 
@@ -157,12 +160,15 @@ def check_rows(replica: Replica) -> None:
         db = row_key[1]
         assert row_key == key_row(db, key_of(row_key)), "a key's row stands where nobody looks for it"
         expires_ms = unpack_value(value)[1]
-        count = counts.setdefault(db, [0, 0])
+        count = counts.setdefault(db, [0, 0, 0])
         count[0] += 1
         if expires_ms:
             count[1] += 1
             expected[expires_row(expires_ms, row_key)] = b""
-    actual = {row_key: value for row_key, value in rows.items() if row_key[0] == EXPIRES}
+        if first_ms := first_expiry_of(value[0], value[VALUE_OFFSET:]):
+            count[2] += 1
+            expected[expires_row(first_ms, row_key, FIELDS)] = b""
+    actual = {row_key: value for row_key, value in rows.items() if row_key[0] in (EXPIRES, FIELDS)}
     assert actual == expected
     stored = {row_key: value for row_key, value in rows.items() if row_key[0] == COUNTS}
     assert stored == {counts_row(db): pack_counts(*count) for db, count in counts.items()}

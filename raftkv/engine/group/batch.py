@@ -82,6 +82,8 @@ class Changes(Struct, array_like=True):
     has_cleared: bool = False
     #: Only for a `StateMachine` of the library, which has no rows, and runs on every replica.
     commands: Sequence[bytes] = ()
+    #: Like `expired_count`, for parts of items, such as the fields of a hash.
+    expired_parts_count: int = 0
 
 
 class Payload(Struct, array_like=True):

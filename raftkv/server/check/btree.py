@@ -11,9 +11,12 @@ import msgspec
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.pages import (
     CHUNK_BYTES,
+    EXPIRING,
     Head,
     Node,
+    body_of,
     children_of,
+    first_expiry_of,
     head_of,
     pack,
     page_row,
@@ -22,11 +25,11 @@ from raftkv.server.keyspace.pages import (
     unpack_node,
 )
 from raftkv.server.types.btree import BY_BYTES, BY_HASH, BY_POSITION, Order, Page, hash_of
-from raftkv.server.types.collections import entry_of
+from raftkv.server.types.collections import entry_of, expiry_entry, field_expiries
 from raftkv.server.types.streams import ID_BYTES, Delivery, StreamCounters
 
 #: What rows of the wrong form raise.
-_MALFORMED = (msgspec.DecodeError, ValueError, TypeError, IndexError)
+_MALFORMED = (msgspec.DecodeError, ValueError, TypeError, IndexError, OverflowError, AttributeError)
 #: Length of a number above 127 in MessagePack, by its first byte.
 _TAG_BYTES = {0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9}
 
@@ -43,13 +46,14 @@ class TreeCheck:
         self._first = b""
 
     def check_value(self, row_key: bytes, row: bytes) -> str:
-        """Check the counts, order and size of a key's collection, and that a sorted set's trees agree."""
+        """Check the counts, order and size of a key's collection, and that its two trees agree."""
         kind = row[0]
         value = row[layout.VALUE_OFFSET :]
         self._first = layout.elements_first(row_key[1])
         try:
-            head = head_of(kind, value) or Head(roots=[value[1:]])
+            head = head_of(kind, value) or Head(roots=[body_of(value)])
             self._size_bytes = checksum = 0
+            first_times = []
             if kind == layout.LONG_STRING:
                 self._check_chunks(head)
                 return ""
@@ -59,6 +63,12 @@ class TreeCheck:
             for page in self._pages(head, head.roots[0], BY_POSITION if kind == layout.LIST else BY_HASH):
                 if kind == layout.SORTED_SET and head.prefix:
                     checksum += sum(map(hash, map(entry_of, page.values(), page)))
+                elif kind == layout.HASH and (expiries := field_expiries(page)):
+                    first_times.append(min(expiries.values()))
+                    if head.prefix:
+                        checksum += sum(map(hash, map(expiry_entry, expiries.values(), expiries)))
+            _require(min(first_times, default=0) == first_expiry_of(kind, value), "its first expiry is wrong")
+            _require(bool(first_times) == bool(value[0] & EXPIRING), "its flag for expiring fields is wrong")
             for root in head.roots[1:]:
                 checksum -= sum(hash(entry) for page in self._pages(head, root, BY_BYTES) for entry in page)
             _require(checksum == 0, "its members and their order differ")

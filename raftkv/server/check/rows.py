@@ -31,13 +31,14 @@ from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.databases import DATABASE_COUNT
 from raftkv.server.keyspace.functions import library_fault
 from raftkv.server.keyspace.layout import TYPE_NAMES
+from raftkv.server.keyspace.pages import first_expiry_of
 from raftkv.server.keyspace.scripts import script_fault
 
 #: After so many rows, the rows that must belong to them are looked up in one call.
 _LOOKUPS_PER_TURN: Final = 1000
 _KEYS_VALUE_BYTES: Final = layout.VALUE_OFFSET
 _EXPIRES_KEY_BYTES_MIN: Final = 16
-_COUNTS_VALUE_BYTES: Final = 16
+_COUNTS_VALUE_BYTES: Final = 24
 _TIME_MS_MAX: Final = (1 << 63) - 1
 
 
@@ -66,7 +67,8 @@ class _StateCheck:
         #: Number of keys by physical database.
         self.keys: Counter[int] = Counter()
         self._expiring: Counter[int] = Counter()
-        self._counts: dict[int, tuple[int, int]] = {}
+        self._expiring_hashes: Counter[int] = Counter()
+        self._counts: dict[int, tuple[int, int, int]] = {}
         #: Database number -> physical database.
         self._database_map = {database_number: database_number for database_number in range(DATABASE_COUNT)}
         #: Rows to look up: (key, function that gets the row and returns a description of the problem, or "").
@@ -78,6 +80,7 @@ class _StateCheck:
             layout.ELEMENTS: self._check_element,
             layout.LAZY_FREE: self._trees.check_lazy_free,
             layout.EXPIRES: self._check_expiry,
+            layout.FIELDS: self._check_expiry,
             layout.COUNTS: self._check_counts,
             layout.USERS: _check_user,
             layout.DB_MAP: self._check_db_map,
@@ -117,15 +120,10 @@ class _StateCheck:
         if expires_ms:
             self._expiring[row_key[1]] += 1
             if expires_ms <= _TIME_MS_MAX:
-                expires_row = layout.expires_row(expires_ms, row_key)
-                self._expected.append(
-                    (
-                        expires_row,
-                        lambda found: (
-                            "" if found is not None else f"the key {_shown(row_key)} has no expiry row"
-                        ),
-                    )
-                )
+                self._expect_expiry(layout.EXPIRES, expires_ms, row_key)
+        if first_ms := _expiry_in(layout.FIELDS, row):
+            self._expiring_hashes[row_key[1]] += 1
+            self._expect_expiry(layout.FIELDS, first_ms, row_key)
         if kind not in TYPE_NAMES:
             return f"its type {kind} is unknown"
         if expires_ms > _TIME_MS_MAX:
@@ -133,6 +131,12 @@ class _StateCheck:
         if version > self._version_max:
             return f"its version {version} is above the state's, {self._version_max}"
         return "" if kind == layout.STRING else self._trees.check_value(row_key, row)
+
+    def _expect_expiry(self, table: int, expires_ms: int, row_key: bytes) -> None:
+        def fault_of(found: bytes | None) -> str:
+            return "" if found is not None else f"the key {_shown(row_key)} has no expiry row"
+
+        self._expected.append((layout.expires_row(expires_ms, row_key, table), fault_of))
 
     def _check_element(self, _row_key: bytes, _row: bytes) -> str:
         self._elements_count += 1
@@ -148,13 +152,13 @@ class _StateCheck:
         def fault_of(found: bytes | None) -> str:
             if found is None or len(found) < _KEYS_VALUE_BYTES:
                 return f"the expiry {_shown(row_key)} has no key"
-            key_expires_ms = layout.unpack_value(found)[1]
+            key_expires_ms = _expiry_in(row_key[0], found)
             return (
                 "" if key_expires_ms == expires_ms else f"the expiry {_shown(row_key)} differs from its key's"
             )
 
         key_row = layout.key_row(physical_db, key)
-        if layout.expires_row(expires_ms, key_row) != row_key:
+        if layout.expires_row(expires_ms, key_row, row_key[0]) != row_key:
             return "its slot or hash does not match its key"
         self._expected.append((key_row, fault_of))
         return ""
@@ -188,12 +192,26 @@ class _StateCheck:
     def _compare_counts(self) -> None:
         for physical_db in sorted({*self.keys, *self._expiring, *self._counts}):
             found = self.keys[physical_db], self._expiring[physical_db]
-            told = self._counts.get(physical_db, (0, 0))
-            if found != told:
+            told = self._counts.get(physical_db, (0, 0, 0))
+            if (hashes_count := self._expiring_hashes[physical_db]) != told[2]:
+                self._add(
+                    f"physical database {physical_db} has {hashes_count} hashes whose fields expire,"
+                    f" but its counter is {told[2]}"
+                )
+            if found != told[:2]:
                 self._add(
                     f"physical database {physical_db} has {found[0]} keys, {found[1]} of which expire,"
                     f" but its counters are {told[0]} and {told[1]}"
                 )
+
+
+def _expiry_in(table: int, row: bytes) -> int:
+    """Return the time at which a `keys` row must be listed in the table `expires` or `fields`, or 0."""
+    kind, expires_ms, _ = layout.unpack_value(row)
+    value = row[layout.VALUE_OFFSET : layout.VALUE_OFFSET + 9]
+    if table == layout.EXPIRES:
+        return expires_ms
+    return first_expiry_of(kind, value) if value else 0
 
 
 def _shown(row_key: bytes) -> str:

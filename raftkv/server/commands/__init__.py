@@ -34,6 +34,7 @@ def build_table() -> CommandTable:
         expiry,
         functions,
         geo,
+        hash_expiry,
         hashes,
         hyperloglog,
         keys,
@@ -53,7 +54,7 @@ def build_table() -> CommandTable:
     families = (
         *(strings, lcs, bitmaps, hyperloglog),
         *(keys, expiry, scan, dump),
-        *(hashes, lists, sets, sorted_sets, geo, sort, blocking),
+        *(hashes, hash_expiry, lists, sets, sorted_sets, geo, sort, blocking),
         *(streams, stream_groups, stream_info),
         *(scripting, functions),
         *(connection, client, pubsub, acl),

@@ -51,7 +51,7 @@ class ServerCallbacks(GroupCallbacks):
         self.long_reads = LongReads(group.clock, executor.stored_bytes)
         self._runner = ReadRunner(group, executor, self.long_reads, monitors)
         self._write_times = WriteTimes(settings, monitors, group.clock)
-        #: Numbers of applied commands and of expired keys at the last `take_sole_writer`.
+        #: Numbers of applied commands and of expired keys and fields at the last `take_sole_writer`.
         self._taken_counts = 0, 0
 
     # -- writes -----------------------------------------------------------------------------
@@ -104,7 +104,8 @@ class ServerCallbacks(GroupCallbacks):
         if applier.is_stalled:  # the next store includes earlier changes
             return 0
         commands_count, expired_count = self._taken_counts
-        self._taken_counts = applier.commands_count, self._executor.expired_count
+        executor = self._executor
+        self._taken_counts = applier.commands_count, executor.expired_count + executor.expired_fields_count
         client_ids: set[int] = set()
         for result in applier.results:
             batch = result.batch

@@ -61,6 +61,7 @@ from raftkv.server.keyspace.watch import KeyListeners, changed_keys
 from raftkv.server.resp.replies import CommandError, Reply
 from raftkv.server.session.session import Session, split_context
 from raftkv.server.stats import CallCounts
+from raftkv.server.types.collections import Hash
 
 log = logging.getLogger(__name__)
 
@@ -106,6 +107,7 @@ class Executor:
         #: Number of changed keys since this node started. A key counts once per write to the store.
         self.changes_count = 0
         self.expired_count = 0
+        self.expired_fields_count = 0
         self.on_events = hooks.on_events
         self.on_publication = hooks.on_publication
         self._open()
@@ -201,10 +203,12 @@ class Executor:
 
     def has_due(self, time_ms: int) -> bool:
         keyspace = self._open_newest()
-        return keyspace.lazy_free.has_any() or bool(keyspace.due_keys(time_ms, 1))
+        return keyspace.lazy_free.has_any() or bool(
+            keyspace.due_keys(time_ms, 1) or keyspace.due_hashes(time_ms, 1)
+        )
 
     def remove_due(self, count_max: int) -> None:
-        """Remove up to `count_max` expired keys, and about as many pages of deleted collections."""
+        """Remove up to `count_max` expired keys, and about as many expired fields and unused pages."""
         keyspace = self._open_newest()
         keyspace.is_writing = True
         keyspace.deadline_ns = NO_DEADLINE
@@ -216,6 +220,7 @@ class Executor:
                 keyspace.find(key)
                 if keyspace.rows.size_bytes >= FULL_ENTRY_BYTES:
                     return
+        _remove_due_fields(keyspace, count_max)
         keyspace.lazy_free.clear(count_max)
 
     def end_entry(self, entry_id: EntryId, *, has_backlog: bool = False) -> tuple[Changes, int]:
@@ -229,6 +234,7 @@ class Executor:
             events=list(history.events),
             set_and_removed=list(history.set_and_removed),
             expired_count=history.expired_count,
+            expired_parts_count=history.expired_fields_count,
             has_cleared=history.has_flush,
         )
         return changes, size_bytes
@@ -309,6 +315,7 @@ class Executor:
         listeners = self.listeners
         for layer, changes in entries:
             self.expired_count += changes.expired_count
+            self.expired_fields_count += changes.expired_parts_count
             if listeners.by_key:
                 listeners.notify(keyspace, layer, changes.set_and_removed)
         if listeners.of_all_keys and any(changes.has_cleared for _, changes in entries):
@@ -405,6 +412,16 @@ class Executor:
     def digest(self) -> Sliced:
         """Return a read of [hex digest of all stored rows, their index]."""
         return Sliced(_reply_with(_digest_of(self.keyspace.rows, self.keyspace.index)))
+
+
+def _remove_due_fields(keyspace: Keyspace, count: int) -> None:
+    """Remove about `count` due fields. A small hash counts as one, and so does a hash that is deleted."""
+    for db, keys in keyspace.due_hashes(keyspace.now_ms, count).items():
+        keyspace.db = db
+        for key in keys:
+            count -= Hash(keyspace, key).remove_due(count)
+            if count <= 0 or keyspace.rows.size_bytes >= FULL_ENTRY_BYTES:
+                return
 
 
 def _digest_of(layer: Layer, index: int) -> PendingDigest:

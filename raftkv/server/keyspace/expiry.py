@@ -1,4 +1,4 @@
-"""Keeps the `expires` rows, which list keys by their expiry time, and finds the keys that are due."""
+"""Keeps the `expires` and `fields` rows, which list keys by a time, and finds the keys that are due."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from typing import Final
 
 from raftkv.engine.storage.overlay import WriteBatch
 from raftkv.server.keyspace import layout
-from raftkv.server.keyspace.cache import Record
 
 #: Limit for the total length of the keys that `Expiries.due` returns. The last key may exceed it.
 DUE_BYTES_MAX: Final = 256 << 10
@@ -23,20 +22,20 @@ _NEVER: Final = b"\xff" * 8
 
 
 class Expiries:
-    """The `expires` rows of all databases."""
+    """The rows of all databases in one of the two tables."""
 
-    def __init__(self, pending: WriteBatch) -> None:
+    def __init__(self, pending: WriteBatch, table: int) -> None:
         self._rows = pending
+        self._table = table
         #: Invariant: no row comes before this in `_due_order`.
         self._first = b""
 
-    def move(self, record: Record, expires_ms: int) -> None:
-        """Move a key's row to its new expiry, where 0 means never. The caller changes the record."""
-        row_key = record.row_key
-        if record.expires_ms:
-            self._rows.put(layout.expires_row(record.expires_ms, row_key), None)
+    def move(self, row_key: bytes, before_ms: int, expires_ms: int) -> None:
+        """Move the row that belongs to a `keys` row from one time to another, where 0 means never."""
+        if before_ms:
+            self._rows.put(layout.expires_row(before_ms, row_key, self._table), None)
         if expires_ms:
-            expires_key = layout.expires_row(expires_ms, row_key)
+            expires_key = layout.expires_row(expires_ms, row_key, self._table)
             self._rows.put(expires_key, b"")
             if (order := expires_key[2:]) < self._first:
                 self._first = order
@@ -44,7 +43,7 @@ class Expiries:
     def due(self, physical_dbs: Iterable[int], time_ms: int, count_max: int) -> dict[int, list[bytes]]:
         """Return up to `count_max` keys that are due, by physical database.
 
-        `physical_dbs` are all that have expiring keys.
+        `physical_dbs` are all that have rows in this table.
 
         Rows are only read once `_first` is due, and only from there on: before it lie the tombstones of
         removed rows, which RocksDB visits one by one.
@@ -52,7 +51,7 @@ class Expiries:
         due: dict[int, list[bytes]] = {}
         if time_ms.to_bytes(8, "big") < self._first[:8]:
             return due
-        ranges = [layout.db_range(layout.EXPIRES, physical_db) for physical_db in physical_dbs]
+        ranges = [layout.db_range(self._table, physical_db) for physical_db in physical_dbs]
         scans = [map(_ROW_KEY, self._rows.scan(first + self._first, end)) for first, end in ranges]
         earliest = _NEVER
         size_bytes = 0

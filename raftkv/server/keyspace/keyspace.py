@@ -26,9 +26,9 @@ from raftkv.server.keyspace.databases import DATABASE_COUNT, DatabaseMap
 from raftkv.server.keyspace.errors import ReadsDueKey, StringTooLong, TooSlow, WrongType
 from raftkv.server.keyspace.events import Event, Events
 from raftkv.server.keyspace.expiry import Expiries
-from raftkv.server.keyspace.layout import ABSENT, LONG_STRING, STRING, VALUE_OFFSET, Found, KeyCount
+from raftkv.server.keyspace.layout import ABSENT, HASH, LONG_STRING, STRING, VALUE_OFFSET, Found, KeyCount
 from raftkv.server.keyspace.opened import OpenCollections
-from raftkv.server.keyspace.pages import LazyFreeQueue, chunks_of, head_of, new_id
+from raftkv.server.keyspace.pages import EXPIRING, LazyFreeQueue, chunks_of, first_expiry_of, head_of, new_id
 from raftkv.server.keyspace.scan import KeyScans
 
 #: Work of reading one row, in bytes of a large value that take the same time.
@@ -75,12 +75,14 @@ class History:
         #: The rows of keys that it has set, and then deleted or flushed.
         self.set_and_removed: set[bytes] = set()
         self.expired_count = 0
+        self.expired_fields_count = 0
         self.has_flush = False
 
     def begin_entry(self) -> None:
         self.events.clear()
         self.set_and_removed.clear()
         self.expired_count = 0
+        self.expired_fields_count = 0
         self.has_flush = False
 
 
@@ -92,7 +94,8 @@ class Keyspace:
 
     # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
     __slots__ = (
-        "_counts", "_db", "_elements_first", "_expiries", "_is_outdated", "_lasting_string", "_physical_db",
+        "_counts", "_db", "_elements_first", "_expiries", "_field_expiries", "_is_outdated",
+        "_lasting_string", "_physical_db",
         "_shards", "_version_offset", "cache", "check_script_time", "clock_ms", "database_map", "db_cache",
         "deadline_ns", "events", "history", "index", "is_writing", "lazy_free", "lookups", "now_ms",
         "opened", "page_view", "random", "rows", "string_bytes_max", "timer_ns", "version", "work",
@@ -135,7 +138,8 @@ class Keyspace:
         self._counts: dict[int, KeyCount] = {}
         self.database_map = DatabaseMap(pending)
         self.db = 0
-        self._expiries = Expiries(pending)
+        self._expiries = Expiries(pending, layout.EXPIRES)
+        self._field_expiries = Expiries(pending, layout.FIELDS)
         #: During a step of a long read: looks up pages as they were when the read began.
         self.page_view: Callable[[bytes], bytes | None] | None = None
         self.lazy_free = LazyFreeQueue(pending)
@@ -358,6 +362,16 @@ class Keyspace:
         self.delete(key)
         self.lazy_free.make_room(size_bytes)
 
+    def note_expired_fields(self, key: bytes, count: int) -> None:
+        """Count and report due fields that were removed from a hash. Raises TooLarge."""
+        self.history.expired_fields_count += count
+        self.notify(b"h:hexpired", key)
+
+    def notify(self, event: bytes, key: bytes) -> None:
+        """Report an event that `executor.notifications` can't derive from the rows. Raises TooLarge."""
+        if self.events:
+            self.events.add(event, self._db, key)
+
     def new_prefix(self, key: bytes) -> bytes:
         """Return the beginning of the page keys for a collection that has become large."""
         return layout.pages_prefix(key, new_id(self.rows, self.version))
@@ -461,6 +475,14 @@ class Keyspace:
         due = self._expiries.due(physical_dbs, time_ms, count_max)
         return {self.database_map.database_at(physical_db): keys for physical_db, keys in due.items()}
 
+    def due_hashes(self, time_ms: int, count_max: int) -> dict[int, list[bytes]]:
+        """Like `due_keys`, for the keys of hashes with a field that is due."""
+        physical_dbs = (
+            physical_db for physical_db, count in self._counts_by_physical_db() if count.expiring_hashes
+        )
+        due = self._field_expiries.due(physical_dbs, time_ms, count_max)
+        return {self.database_map.database_at(physical_db): keys for physical_db, keys in due.items()}
+
     # -- whole databases --------------------------------------------------------------------
 
     def swap(self, first_db: int, second_db: int) -> None:
@@ -469,7 +491,7 @@ class Keyspace:
         self.db = self._db
 
     def flush_db(self) -> None:
-        tables = (layout.KEYS, layout.ELEMENTS, layout.EXPIRES, layout.LAZY_FREE)
+        tables = (layout.KEYS, layout.ELEMENTS, layout.EXPIRES, layout.FIELDS, layout.LAZY_FREE)
         self._flush([layout.db_range(table, self._physical_db) for table in tables])
         self.rows.put(layout.counts_row(self._physical_db), None)
         self._note_flush(self._db)
@@ -569,7 +591,7 @@ class Keyspace:
     ) -> None:
         """Set the content of a key whose record was just found. This does not delete the old pages.
 
-        This and `_remove` keep the index of expiries, the counts and the cache in line with the key's row.
+        This and `_remove` keep the indexes of expiries, the counts and the cache in line with the key's row.
         """
         row = layout.pack_head(kind, expires_ms, self.version) + value
         if is_edit:
@@ -581,11 +603,13 @@ class Keyspace:
         if expires_ms != old_expires_ms:
             if 0 < old_expires_ms <= self.now_ms:  # overwriting an expired key counts as a removal
                 self._note_removal(record)
-            self._expiries.move(record, expires_ms)
+            self._expiries.move(record.row_key, old_expires_ms, expires_ms)
             if not (expires_ms and old_expires_ms):
                 self._count(is_new, 1 if expires_ms else -1)
         elif is_new:
             self._count(1, 0)
+        if (kind == HASH and value[0] & EXPIRING) or (record.kind == HASH and record.value[0] & EXPIRING):
+            self._move_first_expiry(record, first_expiry_of(kind, value))
         if self.events:
             self.events.on_change(self._db, record, self.now_ms)
         grown_bytes = len(value) - len(record.value)
@@ -602,7 +626,9 @@ class Keyspace:
         if not keeps_pages:
             self._drop_pages(record)
         if record.expires_ms:
-            self._expiries.move(record, 0)
+            self._expiries.move(record.row_key, record.expires_ms, 0)
+        if record.kind == HASH:
+            self._move_first_expiry(record, 0)
         self._note_removal(record)
         if record.version == self.version:
             self.history.set_and_removed.add(record.row_key)
@@ -616,17 +642,28 @@ class Keyspace:
         record.value = b""
         self.db_cache.resize(key, -size_bytes)
 
+    def _move_first_expiry(self, record: Record, after_ms: int) -> None:
+        """Move a key's `fields` row to the earliest expiry in its new value, where 0 means none."""
+        before_ms = first_expiry_of(record.kind, record.value)
+        if after_ms != before_ms:
+            self._field_expiries.move(record.row_key, before_ms, after_ms)
+            if not (after_ms and before_ms):
+                self._count(0, 0, 1 if after_ms else -1)
+
     def _note_removal(self, record: Record) -> None:
         self.history.removals[layout.hash_part_of(record.row_key)] = self.version
 
-    def _count(self, keys: int, expiring: int) -> None:
+    def _count(self, keys: int, expiring: int, expiring_hashes: int = 0) -> None:
         counts = self._counts.get(self._physical_db)
         if counts is None:
             counts = self._counts[self._physical_db] = self.counts()
         counts.keys += keys
         counts.expiring += expiring
+        counts.expiring_hashes += expiring_hashes
         # An emptied database has the same rows as one that never had keys.
-        row = layout.pack_counts(counts.keys, counts.expiring) if counts.keys else None
+        row = (
+            layout.pack_counts(counts.keys, counts.expiring, counts.expiring_hashes) if counts.keys else None
+        )
         self.rows.put(layout.counts_row(self._physical_db), row)
 
 

@@ -5,10 +5,11 @@ All numbers are big-endian, so rows are ordered by their fields:
     keys      01 | db 1 | slot 2 | crc32 of the key 4 | key   ->  type 1 | expires_ms 8 | version 8 | value
     elements  02 | db 1 | slot 2 | id 12 | number 8           ->  page or node of a large collection
     expires   03 | db 1 | expires_ms 8 | slot 2 | crc32 4 | key  ->  (empty)
-    counts    04 | db 1                                       ->  keys 8 | keys with an expiry 8
+    counts    04 | db 1                                       ->  keys 8 | with an expiry 8 | in table 08 8
     db map    05 | database 1                                 ->  db 1
     scripts   06 | kind 1 | digest or slot                    ->  Lua scripts; see `scripts`
     functions 07 | kind 1 | name                              ->  Lua library or function; see `functions`
+    fields    08 | db 1 | expires_ms 8 | slot 2 | crc32 4 | key  ->  (empty)
     users     0a | 00 | name                                  ->  a user; see `acl.users`
               0a | 01 | ACL version 8                         ->  the name of its user
               0a | 02                                         ->  summary of the users
@@ -17,8 +18,8 @@ All numbers are big-endian, so rows are ordered by their fields:
     lazy free 0b | db 1 | slot 2 | id 12                      ->  rows of a deleted collection; see `pages`
     last id   0c                                              ->  id 12
 
-Table 08 is reserved for the expiry of hash fields, and table 09 for the owners of slots. A renamed collection
-keeps its `elements` rows, with the slot of its first key.
+Table 09 is reserved for the owners of slots. A renamed collection keeps its `elements` rows, with the slot of
+its first key.
 
 `db` is the physical database, which equals the client's database unless that has a `db map` row. So SWAPDB
 moves no keys. No value names a physical database, so rows can be copied to another one. Table 00 belongs to
@@ -30,8 +31,9 @@ the store, except for two rows of the replicated state that FLUSHALL must not de
 A key's version is the index of the log entry that last set it, plus the version offset. The offset is always
 0 now. A group that takes over slots of another group will raise it above all versions that come with them.
 
-Invariants: a key with an expiry has exactly one `expires` row, `counts` equals the number of rows, and no two
-databases share a physical database.
+Invariants: a key with an expiry has exactly one `expires` row. A hash whose fields expire has exactly one
+`fields` row, with the earliest of their times. `counts` equals the number of rows. No two databases share a
+physical database.
 """
 
 from __future__ import annotations
@@ -50,6 +52,7 @@ COUNTS: Final = 0x04
 DB_MAP: Final = 0x05
 SCRIPTS: Final = 0x06
 FUNCTIONS: Final = 0x07
+FIELDS: Final = 0x08
 USERS: Final = 0x0A
 LAZY_FREE: Final = 0x0B
 LAST_ID: Final = 0x0C
@@ -73,7 +76,12 @@ LAST_ID_ROW: Final = bytes((LAST_ID,))
 DATA_FIRST: Final = bytes((KEYS,))
 DATA_END: Final = bytes((LAST_ID + 1,))
 #: What FLUSHALL deletes. The few `db map` rows are deleted one by one, so listeners learn which there were.
-FLUSHED: Final = ((DATA_FIRST, DB_MAP_FIRST), (DB_MAP_FIRST, SCRIPTS_FIRST), (LAZY_FREE_FIRST, DATA_END))
+FLUSHED: Final = (
+    (DATA_FIRST, DB_MAP_FIRST),
+    (DB_MAP_FIRST, SCRIPTS_FIRST),
+    (bytes((FIELDS,)), bytes((FIELDS + 1,))),
+    (LAZY_FREE_FIRST, DATA_END),
+)
 
 #: Type bytes. ABSENT is never stored: it stands for a missing row. All above STRING may have pages.
 ABSENT: Final = 0
@@ -100,7 +108,7 @@ _KEY_VALUE: Final = struct.Struct(">BQQ")
 _EXPIRES_PREFIX: Final = struct.Struct(">BBQ")
 #: Offset of the key in the row key of an `expires` row.
 _EXPIRES_KEY_OFFSET: Final = _EXPIRES_PREFIX.size + KEY_OFFSET - 2
-_COUNTS_VALUE: Final = struct.Struct(">QQ")
+_COUNTS_VALUE: Final = struct.Struct(">QQQ")
 
 #: Returns what precedes the value in a `keys` row, given the type, expiry and version.
 pack_head: Final = _KEY_VALUE.pack
@@ -143,7 +151,7 @@ def slot_range(db: int, slot: int) -> tuple[bytes, bytes]:
 
 
 def db_range(table: int, db: int) -> tuple[bytes, bytes]:
-    """Return the range [first, end) of a database's rows in `keys`, `elements`, `expires` or `lazy free`."""
+    """Return the range [first, end) of a database's rows in a table whose row keys begin with `db`."""
     first = bytes((table, db))
     return first, next_prefix(first)
 
@@ -154,13 +162,13 @@ def next_prefix(prefix: bytes) -> bytes:
     return kept[:-1] + bytes((kept[-1] + 1,))
 
 
-def expires_row(expires_ms: int, row_key: bytes) -> bytes:
-    """Return the row key of the `expires` row that belongs to a `keys` row."""
-    return _EXPIRES_PREFIX.pack(EXPIRES, row_key[1], expires_ms) + row_key[2:]
+def expires_row(expires_ms: int, row_key: bytes, table: int = EXPIRES) -> bytes:
+    """Return the row key of the `expires` or `fields` row that belongs to a `keys` row."""
+    return _EXPIRES_PREFIX.pack(table, row_key[1], expires_ms) + row_key[2:]
 
 
 def expiry_of(expires_row_key: bytes) -> tuple[int, int, bytes]:
-    """Return the expiry time, physical database and key in the row key of an `expires` row."""
+    """Return the expiry time, physical database and key in the row key of an `expires` or `fields` row."""
     _, db, expires_ms = _EXPIRES_PREFIX.unpack_from(expires_row_key)
     return expires_ms, db, expires_row_key[_EXPIRES_KEY_OFFSET:]
 
@@ -184,13 +192,13 @@ def counts_row(db: int) -> bytes:
     return bytes((COUNTS, db))
 
 
-def pack_counts(keys: int, expiring: int) -> bytes:
-    return _COUNTS_VALUE.pack(keys, expiring)
+def pack_counts(keys: int, expiring: int, expiring_hashes: int = 0) -> bytes:
+    return _COUNTS_VALUE.pack(keys, expiring, expiring_hashes)
 
 
-def unpack_counts(row: bytes | None) -> tuple[int, int]:
-    """Return the number of keys and the number of keys with an expiry."""
-    return (0, 0) if row is None else _COUNTS_VALUE.unpack(row)
+def unpack_counts(row: bytes | None) -> tuple[int, int, int]:
+    """Return the fields of a `KeyCount`."""
+    return (0, 0, 0) if row is None else _COUNTS_VALUE.unpack(row)
 
 
 def unpack_version_offset(row: bytes | None) -> int:
@@ -208,6 +216,8 @@ class KeyCount:
 
     keys: int
     expiring: int
+    #: Hashes with at least one field that expires.
+    expiring_hashes: int = 0
 
 
 #: What a long read takes from a `keys` row: the key or its value, its type, and the size of the row.

@@ -15,6 +15,10 @@ its key. A large one is a B+ tree (see `types.btree`), whose pages and nodes are
                  array of score 8 | member        bytes; only large sorted sets store this second tree
     stream       see `streams`
     long string  see `ChunksHead`
+
+In a hash, a field that expires maps to the array [value, expires_ms]. A hash with such a field has EXPIRING
+set in its first byte, which is followed by the earliest of these times in 8 bytes. If it is large, it has a
+second tree, ordered by bytes. Its pages are arrays of expires_ms 8 | digest of the field 16.
 """
 
 from __future__ import annotations
@@ -27,12 +31,23 @@ import msgspec
 from raftkv.engine.storage.overlay import WriteBatch
 from raftkv.server.keyspace import layout
 
-#: Bit in the first byte of a collection's value.
+#: Bits in the first byte of a collection's value. If that is below EXPIRING, a plain page follows it.
 LARGE: Final = 0x80
+EXPIRING: Final = 0x40
+ENCODING_BITS: Final = 0x3F
 
-#: How Redis 7.2 would store a collection (redis OBJECT ENCODING). This does not affect the pages.
-ENCODINGS: Final = (b"listpack", b"hashtable", b"intset", b"quicklist", b"skiplist", b"stream", b"raw")
-LISTPACK, HASHTABLE, INTSET, QUICKLIST, SKIPLIST, STREAM_ENCODING, RAW = range(7)
+#: How Redis would store a collection (redis OBJECT ENCODING). This does not affect the pages.
+ENCODINGS: Final = (
+    b"listpack",
+    b"hashtable",
+    b"intset",
+    b"quicklist",
+    b"skiplist",
+    b"stream",
+    b"raw",
+    b"listpackex",
+)
+LISTPACK, HASHTABLE, INTSET, QUICKLIST, SKIPLIST, STREAM_ENCODING, RAW, LISTPACK_EX = range(8)
 
 CHUNK_BYTES: Final = 4096
 EMPTY_CHUNK: Final = bytes(CHUNK_BYTES)
@@ -126,7 +141,17 @@ def head_of(kind: int, value: bytes) -> Head | None:
     """Return the head in a key's value, or None if that is not a large collection or a long string."""
     if not has_pages(kind, value):
         return None
-    return chunks_of(value) if kind == layout.LONG_STRING else _unpack_head(value[1:])
+    return chunks_of(value) if kind == layout.LONG_STRING else _unpack_head(body_of(value))
+
+
+def body_of(value: bytes) -> bytes:
+    """Return the encoded page or head in the value of a collection."""
+    return value[9:] if value[0] & EXPIRING else value[1:]
+
+
+def first_expiry_of(kind: int, value: bytes) -> int:
+    """Return the earliest expiry of a field in a key's value. 0 unless it is a hash whose fields expire."""
+    return int.from_bytes(value[1:9]) if kind == layout.HASH and value[0] & EXPIRING else 0
 
 
 def has_pages(kind: int, value: bytes) -> bool:

@@ -14,6 +14,7 @@ from raftkv.engine.storage.overlay import Layer
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.databases import DATABASE_COUNT
 from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.keyspace.pages import first_expiry_of
 
 #: Gets the database, the key, and False if the key was only deleted. It may have been missing before.
 KeyListener = Callable[[int, bytes, bool], None]
@@ -101,8 +102,8 @@ class KeyListeners:
 def changed_keys(keyspace: Keyspace, changes: Layer, before_ms: int) -> tuple[set[bytes] | None, bool]:
     """Return the keys that a commit has changed, given the log time before it. None stands for all.
 
-    That includes keys that have expired. Reads miss them already, although a later entry removes their rows.
-    The second result is True if there are such keys.
+    That includes keys that have expired, and hashes whose first field has. Reads miss them already, although
+    a later entry removes them. The second result is True if there are such keys.
     """
     keys = set()
     now_ms = keyspace.now_ms
@@ -113,8 +114,10 @@ def changed_keys(keyspace: Keyspace, changes: Layer, before_ms: int) -> tuple[se
             return None, False
     expired_count = expired_bytes = 0
     counts = keyspace.counts_by_db() if now_ms > before_ms else {}
-    for db in (db for db, count in counts.items() if count.expiring):
-        start = layout.db_range(layout.EXPIRES, keyspace.database_map.of(db))[0]
+    tables = [(layout.EXPIRES, db) for db, count in counts.items() if count.expiring]
+    tables += [(layout.FIELDS, db) for db, count in counts.items() if count.expiring_hashes]
+    for table, db in tables:
+        start = layout.db_range(table, keyspace.database_map.of(db))[0]
         first, end = (start + (time_ms + 1).to_bytes(8, "big") for time_ms in (before_ms, now_ms))
         for row_key, _ in keyspace.rows.scan(first, end):
             keys.add(layout.expiry_of(row_key)[2])
@@ -133,12 +136,18 @@ class Guard(Struct, array_like=True):
     key: bytes
     #: 0 if the key does not exist.
     version: int
+    #: The log time if it is a hash with due fields, else 0. Fields expire before the version shows it.
+    due_at_ms: int = 0
 
 
 def guard_of(keyspace: Keyspace, key: bytes) -> Guard:
     """Return the current state of a key of the selected database. Raises ReadsDueKey."""
-    record = keyspace.peek(key)
-    return Guard(keyspace.db, keyspace.database_map.of(keyspace.db), key, record.version if record else 0)
+    guard = Guard(keyspace.db, keyspace.database_map.of(keyspace.db), key, 0)
+    if record := keyspace.peek(key):
+        guard.version = record.version
+        if 0 < first_expiry_of(record.kind, record.value) <= keyspace.now_ms:
+            guard.due_at_ms = keyspace.now_ms
+    return guard
 
 
 def may_have_changed(keyspace: Keyspace, guard: Guard, since_version: int) -> bool:

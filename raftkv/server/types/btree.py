@@ -72,6 +72,11 @@ def hash_of(element: bytes) -> int:
     return _read_number(blake2b(element).digest())[0] >> 12
 
 
+def order_of_digest(digest: bytes) -> int:
+    """Return `hash_of` an element, given the beginning of its BLAKE2b digest."""
+    return _read_number(digest)[0] >> 12
+
+
 class TreeRows:
     """The pages and nodes of one large collection, with the changes of the current command."""
 

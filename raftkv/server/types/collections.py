@@ -15,6 +15,7 @@ from __future__ import annotations
 import struct
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
+from hashlib import blake2b
 from itertools import chain, islice, repeat
 from operator import itemgetter
 from typing import Any, ClassVar, Final, Generic, Self, TypeVar
@@ -22,18 +23,23 @@ from typing import Any, ClassVar, Final, Generic, Self, TypeVar
 from raftkv.engine.storage.overlay import ROW_BYTES
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.cache import Record
-from raftkv.server.keyspace.errors import WrongType
+from raftkv.server.keyspace.errors import ReadsDueKey, WrongType
 from raftkv.server.keyspace.keyspace import KEEP_EXPIRY, ROW_WORK, Keyspace
 from raftkv.server.keyspace.pages import (
+    ENCODING_BITS,
+    EXPIRING,
     HASHTABLE,
     INTSET,
     LARGE,
     LISTPACK,
+    LISTPACK_EX,
     QUICKLIST,
     SKIPLIST,
     Head,
     Node,
+    body_of,
     children_of,
+    first_expiry_of,
     head_of,
     pack,
     page_row,
@@ -51,6 +57,7 @@ from raftkv.server.types.btree import (
     Tree,
     TreeRows,
     hash_of,
+    order_of_digest,
 )
 from raftkv.server.types.page_edits import pop_member, put_element, remove_scored, toggle_entry
 
@@ -63,6 +70,8 @@ _INTSET_MEMBERS_MAX: Final = 512
 
 #: Fewer elements than this are not worth a `Tree.patch`.
 _PATCHED_MIN: Final = 4
+#: `Keyspace.work` after which `Hash.remove_due` stops, because values may be long.
+_REMOVAL_WORK_MAX: Final = 4 << 20
 
 _V = TypeVar("_V")
 #: For each element its hash, and the argument of `put_element`.
@@ -72,7 +81,7 @@ _Changes = list[tuple[int, tuple[bytes, Any, bool]]]
 class Collection:
     """The value of one key, opened for one command or script."""
 
-    __slots__ = ("_encoding", "_is_unwritten", "_key", "_keyspace", "tree")
+    __slots__ = ("_encoding", "_is_unwritten", "_key", "_keyspace", "_value", "tree")
 
     KIND: ClassVar[int]
     _ORDER: ClassVar[Order] = BY_HASH
@@ -93,13 +102,13 @@ class Collection:
         record = keyspace.find(key) if value is None else None
         if record is not None and record.kind != self.KIND:
             raise WrongType
-        value = (value or self._EMPTY) if record is None else record.value
+        value = self._value = (value or self._EMPTY) if record is None else record.value
         keyspace.work += ROW_WORK + len(value)
-        self._encoding = value[0] & ~LARGE
+        self._encoding = value[0] & ENCODING_BITS
         if value[0] & LARGE and (head := head_of(self.KIND, value)):
             self.tree = Tree(keyspace, self._ORDER, head.roots[0], TreeRows(keyspace, head))
         else:
-            self.tree = Tree(keyspace, self._ORDER, value[1:], None)
+            self.tree = Tree(keyspace, self._ORDER, body_of(value), None)
 
     @classmethod
     def open(cls, keyspace: Keyspace, key: bytes, *, flushes: bool = True) -> Self:
@@ -153,13 +162,17 @@ class Collection:
         if tree.rows is not None:
             tree.rows.save(self._key)
         if tree.root is None or tree.rows is None:
-            value = b"%c%b" % (self._encoding, tree.row)
+            value = self._header(0) + tree.row
         else:
             tree.rows.head.roots = self._roots(tree.root)
-            value = b"%c%b" % (self._encoding | LARGE, pack(tree.rows.head))
+            value = self._header(LARGE) + pack(tree.rows.head)
         keyspace.set_collection(self._key, self.KIND, value, KEEP_EXPIRY)  # its old pages are deleted already
         if not tree.count:
             keyspace.delete(self._key)
+
+    def _header(self, flags: int) -> bytes:
+        """Return the part of the value that precedes the page or head."""
+        return b"%c" % (self._encoding | flags)
 
     def _roots(self, root: Node) -> list[Node | bytes]:
         return [root]
@@ -256,14 +269,14 @@ class NamedElements(Collection, Generic[_V]):
 
     def pages(self) -> Iterator[dict[bytes, _V]]:
         """Return all elements, page by page. A collection that was never large has Redis's order."""
-        return self.tree.slices(0, len(self))
+        return self.tree.slices(0, self.tree.count)
 
     def scan(self, cursor: int) -> tuple[dict[bytes, _V], int]:
         """Return the elements of one page from `cursor` on, and the next cursor, which is 0 at the end.
 
         A cursor is a hash. So it stays valid when pages are cut or joined, and on every node.
         """
-        if self.tree.root is None or self._encoding in (LISTPACK, INTSET):  # Redis ignores the cursor too
+        if self.tree.root is None or self._encoding in (LISTPACK, LISTPACK_EX, INTSET):  # as in Redis
             return dict(chain.from_iterable(page.items() for page in self.pages())), 0
         found = {name: value for name, value in self.tree.seek(cursor).items() if hash_of(name) >= cursor}
         return found, self.tree.next_separator() or 0
@@ -291,17 +304,254 @@ def _by_hash(names: Sequence[bytes], arguments: Iterable[_V]) -> list[tuple[int,
     return sorted(zip([hash_of(name) for name in names], arguments, strict=True), key=itemgetter(0))
 
 
-class Hash(NamedElements[bytes]):
-    """Fields with values."""
+def _toggle(entries: Tree, toggled: list[bytes]) -> None:
+    """Remove each of these sorted entries from a second tree if it is there, and add it otherwise."""
+    for entry in toggled:
+        page = entries.seek(entry)
+        position = bisect_left(page, entry)
+        if position < len(page) and page[position] == entry:
+            del page[position]
+            entries.changed(-1)
+        else:
+            page.insert(position, entry)
+            entries.changed(1)
+    entries.flush()
 
-    __slots__ = ()
+
+def _delete_pages(entries: Tree | None) -> None:
+    """Delete the rows of the second tree of a collection that has become small."""
+    while entries is not None and entries.root is not None:
+        entries.remove_some(0, entries.count)
+        entries.flush()
+
+
+def expiry_entry(expires_ms: int, name: bytes) -> bytes:
+    """Return a field's entry in the second tree of a hash.
+
+    It has a digest instead of the name, which may be very long. That begins with the bits of `hash_of`, so it
+    leads to the field's page, and fields that expire at once are removed page by page.
+    """
+    return expires_ms.to_bytes(8) + blake2b(name).digest()[:16]
+
+
+def field_expiries(page: dict[bytes, Any]) -> dict[bytes, int]:
+    """Return the expiry of each field that has one in the page of a hash."""
+    return {name: stored[1] for name, stored in page.items() if type(stored) is list}
+
+
+class Hash(NamedElements[bytes]):
+    """Fields with values, which may expire; see `keyspace.pages` for their stored form.
+
+    A field is due if it had expired when the hash was opened. It stays in its page until `remove_due` or a
+    write to it, but all methods except `at` treat it as missing. So no command has to wait for the removal,
+    however many fields expire at once. The key exists until its last field is removed, as in Redis.
+    """
+
+    __slots__ = ("_entries", "_expired_count", "_now_ms", "_toggled", "due_count", "first_expiry_ms")
     KIND = layout.HASH
 
+    def __init__(
+        self, keyspace: Keyspace, key: bytes, *, value: bytes | None = None, now_ms: int | None = None
+    ) -> None:
+        """A long read passes the log time at which it began as `now_ms`. That never raises ReadsDueKey."""
+        Collection.__init__(self, keyspace, key, value=value)
+        #: No field expires earlier, and 0 means that none expires. It is exact after `flush`.
+        self.first_expiry_ms = first_expiry_of(layout.HASH, self._value)
+        self.due_count = 0
+        self._now_ms = keyspace.now_ms if now_ms is None else now_ms
+        #: Number of due fields that were removed since the last `save`.
+        self._expired_count = 0
+        #: The second tree, and the changes that it gets in `flush`, as in a `SortedSet`.
+        self._entries: Tree | None = None
+        self._toggled: list[bytes] = []
+        if not self.first_expiry_ms:
+            return
+        if (rows := self.tree.rows) is not None:
+            self._entries = Tree(keyspace, BY_BYTES, rows.head.roots[1], rows)
+        self.due_count = self._count_due(self._now_ms)
+        is_clock_ahead = now_ms is None and keyspace.clock_ms > keyspace.now_ms
+        if is_clock_ahead and self._count_due(keyspace.clock_ms) > self.due_count:
+            raise ReadsDueKey
+
+    def _count_due(self, time_ms: int) -> int:
+        if time_ms < self.first_expiry_ms:
+            return 0
+        if self._entries is None:
+            return sum([expires_ms <= time_ms for expires_ms in field_expiries(self.tree.page).values()])
+        end = (time_ms + 1).to_bytes(8)
+        return bisect_left(self._entries.seek(end), end) + self._entries.first_rank()
+
+    def __len__(self) -> int:
+        return self.tree.count - self.due_count
+
+    def _is_due(self, stored: Any) -> bool:
+        return type(stored) is list and stored[1] <= self._now_ms
+
+    def _stored(self, name: bytes) -> Any:
+        """Make a field's page the current one. Return what it has for the field, or None."""
+        return NamedElements.get(self, name)
+
+    def get(self, name: bytes) -> bytes | None:
+        if not self.first_expiry_ms:
+            return NamedElements.get(self, name)
+        return self.get_with_expiry(name)[0]
+
+    def get_with_expiry(self, name: bytes) -> tuple[bytes | None, int]:
+        """Return a field's value, or None if it is missing, and its expiry, where 0 means never."""
+        stored = self._stored(name)
+        if type(stored) is not list:
+            return stored, 0
+        return (None, 0) if self._is_due(stored) else (stored[0], stored[1])
+
     def replace(self, name: bytes, before: bytes | None, value: bytes) -> None:
+        """Like HSET, this removes the field's expiry."""
+        if self.first_expiry_ms:
+            self._forget_expiry(name, stored := self._stored(name))
+            before = stored  # a due field is not new to its page
         NamedElements.replace(self, name, before, value)
         is_long = len(name) > LISTPACK_ELEMENT_BYTES_MAX or len(value) > LISTPACK_ELEMENT_BYTES_MAX
         if is_long or self.tree.count > _LISTPACK_FIELDS_MAX:
             self._encoding = HASHTABLE
+
+    def set_with_expiry(self, name: bytes, value: bytes, expires_ms: int) -> None:
+        """Set a field's value and its expiry, which must be in the future, or 0 for never."""
+        self.set(name, value)
+        if not expires_ms:
+            return
+        assert expires_ms > self._now_ms, "the field would be due"
+        tree = self.tree
+        if not self.first_expiry_ms and tree.rows is not None:
+            self._entries = Tree(self._keyspace, BY_BYTES, pack([]), tree.rows)
+        if self._entries is not None:
+            self._toggled.append(expiry_entry(expires_ms, name))
+        self.first_expiry_ms = min(expires_ms, self.first_expiry_ms or expires_ms)
+        if self._encoding == LISTPACK:
+            self._encoding = LISTPACK_EX
+        self._stored(name)  # `set` may have cut the page
+        tree.page[name] = [value, expires_ms]
+        tree.changed(0)
+
+    def remove(self, name: bytes) -> bytes | None:
+        if (value := self.get(name)) is not None:
+            self._remove_stored(name)
+        return value
+
+    def _remove_stored(self, name: bytes) -> None:
+        """Remove a field of the current page."""
+        self._forget_expiry(name, self.tree.page.pop(name))
+        self.tree.changed(-1)
+
+    def _forget_expiry(self, name: bytes, stored: Any) -> None:
+        """Account for what a page had for a field that is overwritten or removed."""
+        if type(stored) is list and self._entries is not None:
+            self._toggled.append(expiry_entry(stored[1], name))
+        if self._is_due(stored):
+            self.due_count -= 1
+            self._expired_count += 1
+
+    def remove_due(self, count_max: int) -> int:
+        """Remove about `count_max` due fields and save the hash. Return the work, counted in fields."""
+        if not self.due_count:  # the key itself has expired
+            return 1
+        removed_count = 1
+        if len(self) and self._entries is None:
+            self._remove_due_of(self.tree.page)
+        elif len(self) and self._entries is not None:
+            work_end = self._keyspace.work + _REMOVAL_WORK_MAX
+            for entry in list(chain.from_iterable(self._entries.slices(0, min(count_max, self.due_count)))):
+                self._remove_due_of(self.tree.seek(order_of_digest(entry[8:])))
+                if self._expired_count >= count_max or self._keyspace.work > work_end:
+                    break
+            removed_count = self._expired_count
+        self.save()
+        if not len(self):
+            self._keyspace.notify(b"g:del", self._key)
+        return removed_count
+
+    def _remove_due_of(self, page: dict[bytes, Any]) -> None:
+        for name in [name for name, stored in page.items() if self._is_due(stored)]:
+            self._stored(name)
+            self._remove_stored(name)
+
+    def put_all(self, names: Sequence[bytes], values: Sequence[bytes | None]) -> list[bytes | None]:
+        if not self.first_expiry_ms:
+            return NamedElements.put_all(self, names, values)
+        found: list[bytes | None] = [None] * len(names)
+        for position in by_page(names):
+            name = names[position]
+            found[position] = before = self.get(name)
+            if (value := values[position]) is None:
+                self.remove(name)
+            else:
+                self.replace(name, before, value)
+        return found
+
+    def pages(self) -> Iterator[dict[bytes, bytes]]:
+        return map(self._values_of, super().pages()) if self.first_expiry_ms else super().pages()
+
+    def pages_with_expiries(self) -> Iterator[list[tuple[bytes, bytes, int]]]:
+        """Like `pages`, but yield each field's name, value and expiry, where 0 means never."""
+        for page in super().pages():
+            expiries = field_expiries(page)
+            yield [(name, value, expiries.get(name, 0)) for name, value in self._values_of(page).items()]
+
+    def scan(self, cursor: int) -> tuple[dict[bytes, bytes], int]:
+        page, cursor = super().scan(cursor)
+        return self._values_of(page) if self.first_expiry_ms else page, cursor
+
+    def at(self, rank: int) -> tuple[bytes, Any]:
+        """Ranks count the due fields too. Their value is None."""
+        name, stored = super().at(rank)
+        return name, self._values_of({name: stored}).get(name)
+
+    def _values_of(self, page: dict[bytes, Any]) -> dict[bytes, bytes]:
+        return {
+            name: stored[0] if type(stored) is list else stored
+            for name, stored in page.items()
+            if not self._is_due(stored)
+        }
+
+    def save(self) -> None:
+        has_only_due_fields = 0 < self.due_count == self.tree.count
+        if expired_count := self._expired_count + (self.due_count if has_only_due_fields else 0):
+            self._keyspace.note_expired_fields(self._key, expired_count)
+            self._expired_count = 0
+        if has_only_due_fields:
+            self._keyspace.delete(self._key)  # its pages are freed lazily
+        else:
+            Collection.save(self)
+
+    def flush(self) -> None:
+        tree = self.tree
+        tree.flush()
+        if not self.first_expiry_ms:
+            return
+        entries = self._entries
+        toggled = self._toggled
+        self._entries = None
+        self._toggled = []
+        if tree.root is None:
+            _delete_pages(entries)
+            self.first_expiry_ms = min(field_expiries(tree.page).values(), default=0)
+            return
+        if entries is None:  # it has become large
+            entries = Tree(self._keyspace, BY_BYTES, pack([]), tree.rows)
+            for expiries in map(field_expiries, super().pages()):
+                toggled += map(expiry_entry, expiries.values(), expiries)
+        _toggle(entries, sorted(toggled))
+        self.first_expiry_ms = 0
+        if entries.count:
+            self._entries = entries
+            first_page, _ = entries.at(0)
+            self.first_expiry_ms = int.from_bytes(first_page[0][:8])
+
+    def _header(self, flags: int) -> bytes:
+        if not self.first_expiry_ms:
+            return b"%c" % (self._encoding | flags)
+        return b"%c%b" % (self._encoding | flags | EXPIRING, self.first_expiry_ms.to_bytes(8))
+
+    def _roots(self, root: Node) -> list[Node | bytes]:
+        return [root] if self._entries is None else [root, self._entries.root or self._entries.row]
 
 
 class Set(NamedElements[bool]):
@@ -458,9 +708,7 @@ class SortedSet(NamedElements[float]):
         self._toggled = []
         if tree.root is None:
             self._entries = None
-            while entries is not None and entries.root is not None:  # it has become small
-                entries.remove_some(0, entries.count)
-                entries.flush()
+            _delete_pages(entries)
             return
         if entries is None:  # it has become large
             entries = self._entries = Tree(self._keyspace, BY_BYTES, pack([]), tree.rows)
@@ -469,17 +717,8 @@ class SortedSet(NamedElements[float]):
         toggled.sort()
         if entries.root is not None and self.suits_patch(len(toggled)):
             entries.patch(toggle_entry, zip(toggled, toggled, strict=True))
-            return
-        for entry in toggled:
-            page = entries.seek(entry)
-            position = bisect_left(page, entry)
-            if position < len(page) and page[position] == entry:
-                del page[position]
-                entries.changed(-1)
-            else:
-                page.insert(position, entry)
-                entries.changed(1)
-        entries.flush()
+        else:
+            _toggle(entries, toggled)
 
     def _roots(self, root: Node) -> list[Node | bytes]:
         assert self._entries is not None, "a large sorted set was not flushed"
@@ -617,4 +856,4 @@ def copy_pages(keyspace: Keyspace, source: Record, new_key: bytes, *, to_db: int
         keyspace.make_way(new_key, head.size_bytes)
         copied.save(new_key)
         head.prefix = copied.head.prefix
-        keyspace.set_collection(new_key, kind, value[:1] + pack(head), expires_ms)
+        keyspace.set_collection(new_key, kind, value.removesuffix(body_of(value)) + pack(head), expires_ms)

@@ -14,7 +14,7 @@ from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.cache import Record
 from raftkv.server.keyspace.errors import WrongType
 from raftkv.server.keyspace.keyspace import Keyspace
-from raftkv.server.keyspace.pages import INTSET, LARGE, LISTPACK, pack, unpack
+from raftkv.server.keyspace.pages import EXPIRING, INTSET, LARGE, LISTPACK, pack, unpack
 from raftkv.server.resp.integers import parse_integer
 from raftkv.server.types import btree
 from raftkv.server.types.collections import (
@@ -54,12 +54,12 @@ def _should_open(keyspace: Keyspace, key: bytes) -> bool:
 
 
 def small_page(kind: type[Collection], keyspace: Keyspace, key: bytes) -> btree.Page | None:
-    """Return the only page of a small collection. None if it is large or missing."""
+    """Return the only page of a small collection. None if it is large or missing, or has expiries."""
     record = find_collection(kind, keyspace, key)
     if record is None:
         keyspace.lookups.missed_count -= not keyspace.is_writing  # the caller looks it up again
         return None
-    return None if record.value[0] & LARGE else unpack(record.value[1:])
+    return None if record.value[0] >= EXPIRING else unpack(record.value[1:])
 
 
 def get_element(kind: type[NamedElements[Any]], keyspace: Keyspace, key: bytes, name: bytes) -> Any:
@@ -68,7 +68,7 @@ def get_element(kind: type[NamedElements[Any]], keyspace: Keyspace, key: bytes, 
         return kind.open(keyspace, key, flushes=False).get(name)
     if (record := find_collection(kind, keyspace, key)) is None:
         return None
-    if record.value[0] & LARGE:
+    if record.value[0] >= EXPIRING:
         return kind(keyspace, key, value=record.value).get(name)
     return unpack(record.value[1:]).get(name)
 
@@ -96,7 +96,7 @@ def set_element(
         )
         return None
     encoding = record.value[0] if record else LARGE
-    keeps_encoding = is_short and encoding < LARGE and (is_integer or encoding != INTSET)
+    keeps_encoding = is_short and encoding < EXPIRING and (is_integer or encoding != INTSET)
     if record and keeps_encoding:
         page = unpack(record.value[1:])
         before = page.get(name)

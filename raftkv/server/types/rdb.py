@@ -25,6 +25,7 @@ from raftkv.server.resp.replies import HELD_ITEM_BYTES, REPLY_BYTES_MAX, REPLY_T
 REDIS_6: Final = 9
 REDIS_7_0: Final = 10
 REDIS_7_2: Final = 11
+REDIS_7_4: Final = 12
 #: Valkey counts from here on. Its types from 22 on differ from those of Redis with the same number.
 VALKEY_9: Final = 80
 

@@ -9,6 +9,9 @@ raft|info raft|members raft|add raft|remove raft|promote raft|replace raft|trans
 raft|clock raft|config
 raft|digest raft|backup raft|help
 """
+_FIELD_EXPIRY: Final = """
+hexpire hpexpire hexpireat hpexpireat hexpiretime hpexpiretime httl hpttl hpersist hgetex hsetex
+"""
 
 #: Commands that Redis 7.2 doesn't know.
 NEW_COMMANDS: Final = {
@@ -16,6 +19,7 @@ NEW_COMMANDS: Final = {
     **dict.fromkeys(_OWN_COMMANDS.split(), "raftkv's own"),
     "sentinel": "only a Sentinel has it",
     **dict.fromkeys(("delex", "hgetdel", "msetex", "xackdel", "xdelex"), "came with Redis 8"),
+    **dict.fromkeys(_FIELD_EXPIRY.split(), "came with Redis 7.4 or 8.0"),
     "delifeq": "came with Valkey 9",
 }
 #: The `since` of arguments that Redis 7.2 doesn't know.

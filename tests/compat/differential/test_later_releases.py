@@ -182,8 +182,6 @@ def test_a_stream_of_redis_8_keeps_its_groups_and_loses_its_producers(ports: dic
 @pytest.mark.parametrize(
     ("program", "writes", "lacking"),
     [
-        (REDIS, "HSET k a b; HEXPIRE k 9000 FIELDS 1 a", "a hash whose fields expire"),
-        (VALKEY, "HSET k a b; HEXPIRE k 9000 FIELDS 1 a", "a hash whose fields expire"),
         (REDIS, "ARSET k 0 a", "an array"),
         (REDIS, "VADD k VALUES 2 1 1 a", "the value of a module"),
         (

@@ -110,7 +110,7 @@ def test_log_shows_a_range_with_its_rows(whole: Path, tmp_path: Path) -> None:
     assert [line[:9] for line in lines[::3]] == ["90 term 2", "91 term 2"]
     assert lines[1:3] == [
         f"    put    keys: db 1, key 'key:88', type string, value '{('value 88' * 15)[:119]}...",
-        "    put    counts: db 1, keys 30, expiring 17",
+        "    put    counts: db 1, keys 30, expiring 17, expiring_hashes 0",
     ]
     assert len(lines) == 6
 

@@ -202,6 +202,7 @@ def _stats(report: InfoReport) -> Fields:
     yield "instantaneous_input_kbps", f"{rates.input_bytes / 1024:.2f}"
     yield "instantaneous_output_kbps", f"{rates.output_bytes / 1024:.2f}"
     yield "rejected_connections", counters.rejected_connections
+    yield "expired_subkeys", counters.expired_subkeys
     yield "expired_keys", counters.expired_keys
     yield "evicted_keys", 0
     yield "evicted_scripts", scripts_info(report.node.keyspace.rows).evicted_count
@@ -307,7 +308,8 @@ def _cluster(report: InfoReport) -> Fields:
 def _keyspace(report: InfoReport) -> Fields:
     for db, count in sorted(report.node.keyspace.counts_by_db().items()):
         if count.keys:
-            yield f"db{db}", f"keys={count.keys},expires={count.expiring},avg_ttl=0"
+            expiring = f"expires={count.expiring},avg_ttl=0,subexpiry={count.expiring_hashes}"
+            yield f"db{db}", f"keys={count.keys},{expiring}"
 
 
 def _raft(report: InfoReport) -> Fields:

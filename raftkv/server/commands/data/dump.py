@@ -18,7 +18,7 @@ from raftkv.server.commands.data.steps import Steps, read_command, refusal, writ
 from raftkv.server.commands.data.stream_groups import NAME_BYTES_MAX
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.keyspace import Keyspace
-from raftkv.server.keyspace.pages import pack, unpack
+from raftkv.server.keyspace.pages import first_expiry_of, pack, unpack
 from raftkv.server.resp.integers import INT64_MAX, INT64_MIN
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, CommandError, Error, Reply
 from raftkv.server.types.collections import Collection, Hash, List, NamedElements, Set, SortedSet, by_page
@@ -27,6 +27,7 @@ from raftkv.server.types.rdb import (
     REDIS_6,
     REDIS_7_0,
     REDIS_7_2,
+    REDIS_7_4,
     VALKEY_9,
     Packing,
     PayloadReader,
@@ -50,15 +51,18 @@ _STREAM_7_2 = 21
 _STREAM_8_6 = 26
 _STREAM_8_8 = 27
 _STREAMS: Final = (_STREAM_6, _STREAM_7_0, _STREAM_7_2, _STREAM_8_6, _STREAM_8_8)
+#: Hashes whose fields expire. The release candidates of Redis 7.4 wrote the first two.
+_TIMED_HASH_RC = 22
+_TIMED_LISTPACK_RC = 23
+_TIMED_HASH = 24
+_TIMED_LISTPACK = 25
+_TIMED_OF_REDIS: Final = (_TIMED_HASH_RC, _TIMED_LISTPACK_RC, _TIMED_HASH, _TIMED_LISTPACK)
+_TIMED_OF_VALKEY: Final = (22,)
 #: Redis and Valkey agree on the types up to this one.
 _LAST_COMMON: Final = _STREAM_7_2
 #: What the types that raftkv lacks hold, for the error message.
-_EXPIRING_FIELDS: Final = "a hash whose fields expire"
 _LACKING_OF_BOTH: Final = dict.fromkeys((6, 7), "the value of a module")
-_LACKING_OF_REDIS: Final = (
-    _LACKING_OF_BOTH | dict.fromkeys(range(22, 26), _EXPIRING_FIELDS) | {28: "an array"}
-)
-_LACKING_OF_VALKEY: Final = _LACKING_OF_BOTH | {22: _EXPIRING_FIELDS}
+_LACKING_OF_REDIS: Final = _LACKING_OF_BOTH | {28: "an array"}
 #: These types have a count, followed by that many elements or packed lists.
 _COUNTED: Final[dict[int, type[Collection]]] = {
     _LIST: List,
@@ -102,6 +106,11 @@ def on_dump(keyspace: Keyspace, args: list[bytes]) -> Steps:
         return None
     if record.kind == layout.STREAM:
         version = yield from _dump_stream(keyspace, out, Stream(keyspace, key))
+    elif first_expiry_of(record.kind, record.value):
+        if not (fields := Hash(keyspace, key)):  # all are due
+            return None
+        yield from _dump_timed_hash(out, fields)
+        version = REDIS_7_4
     elif code := _DUMPED.get(record.kind):
         source = _COUNTED[code](keyspace, key)
         out.lengths(code, len(source))  # a type byte has the same form as a short length
@@ -117,6 +126,20 @@ def on_dump(keyspace: Keyspace, args: list[bytes]) -> Steps:
         out.lengths(_STRING)
         out.string(keyspace.get_string(key) or b"")
     return (yield from out.finish(version))
+
+
+def _dump_timed_hash(out: PayloadWriter, fields: Hash) -> Iterator[None]:
+    """Write a hash whose fields expire. Each time counts from 1 at the earliest one, and 0 means never."""
+    first_ms = fields.first_expiry_ms
+    out.lengths(_TIMED_HASH)
+    out.put(_TIME.pack(first_ms))
+    out.lengths(len(fields))
+    for page in fields.pages_with_expiries():
+        for name, value, expires_ms in page:
+            out.lengths(expires_ms and expires_ms - first_ms + 1)
+            out.string(name)
+            out.string(value)
+        yield
 
 
 def _dump_stream(keyspace: Keyspace, out: PayloadWriter, stream: Stream) -> Generator[None, None, int]:
@@ -198,11 +221,15 @@ def on_restore(keyspace: Keyspace, args: list[bytes]) -> Reply:
         value = Stream(keyspace, key, value=b"")
         _read_stream(reader, code, value)
         size_bytes = value.new_bytes()
+    elif code in _TIMED_OF_REDIS:
+        value = Hash(keyspace, key, value=b"")
+        _fill_timed_hash(keyspace, value, list(_read_timed_fields(reader, code)))
+        size_bytes = value.size_bytes()
     else:
         value = _read_collection(reader, code, keyspace, key)
         size_bytes = value.size_bytes()
     require(not reader.has_more)
-    if 0 < expires_ms <= keyspace.now_ms:
+    if 0 < expires_ms <= keyspace.now_ms or (isinstance(value, Hash) and not value):
         keyspace.delete(key)
         return OK
     if isinstance(value, bytes):
@@ -240,9 +267,9 @@ def _read_type(reader: PayloadReader) -> int:
     """Read the type byte. Refuse by name a type that is valid in Redis or Valkey, and that raftkv lacks."""
     code = reader.integer(1)
     is_valkey = reader.version >= VALKEY_9
-    if lacking := (_LACKING_OF_VALKEY if is_valkey else _LACKING_OF_REDIS).get(code):
+    if lacking := (_LACKING_OF_BOTH if is_valkey else _LACKING_OF_REDIS).get(code):
         raise _cannot_restore(lacking)
-    if code > _LAST_COMMON and (is_valkey or code not in _STREAMS):
+    if code > _LAST_COMMON and code not in (_TIMED_OF_VALKEY if is_valkey else _TIMED_OF_REDIS + _STREAMS):
         raise _cannot_restore(f"the type {code} of RDB version {reader.version}")
     return code
 
@@ -298,6 +325,37 @@ def _fill_table(target: NamedElements[Any], items: list[Any]) -> None:
                 raise CommandError(MEMBER_TOO_LONG)
         is_new = target.set(name, value)
         require(is_new)
+
+
+def _read_timed_fields(reader: PayloadReader, code: int) -> Iterator[tuple[bytes, bytes, int]]:
+    """Yield the name, value and expiry of each field of a hash, where 0 means never."""
+    first_ms = reader.integer(8) if code in (_TIMED_HASH, _TIMED_LISTPACK) else 1
+    if code in (_TIMED_LISTPACK_RC, _TIMED_LISTPACK):
+        items = reader.items(RdbBytes.listpack)
+        require(len(items) % 3 == 0)
+        times = (integer_of(text, BAD_FORMAT) for text in items[2::3])
+        yield from zip(items[::3], items[1::3], times, strict=True)
+        return
+    for _ in range(reader.length()):
+        if reader.version >= VALKEY_9:
+            name = reader.string()
+            value = reader.string()
+            expires_ms = reader.integer(8, signed=True)
+            yield name, value, 0 if expires_ms == -1 else expires_ms
+        else:
+            offset_ms = reader.length()
+            yield reader.string(), reader.string(), offset_ms and first_ms + offset_ms - 1
+
+
+def _fill_timed_hash(keyspace: Keyspace, target: Hash, fields: list[tuple[bytes, bytes, int]]) -> None:
+    """Add the result of `_read_timed_fields` to a hash, except for expired fields. Refuse duplicates."""
+    names = [name for name, _, _ in fields]
+    require(0 < len(names) == len(set(names)))
+    for position in by_page(names):
+        name, value, expires_ms = fields[position]
+        require(0 <= expires_ms <= INT64_MAX)
+        if not 0 < expires_ms <= keyspace.now_ms:
+            target.set_with_expiry(name, value, expires_ms)
 
 
 def _read_stream(reader: PayloadReader, code: int, stream: Stream) -> None:

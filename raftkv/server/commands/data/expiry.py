@@ -52,7 +52,7 @@ def on_expire(unit: ExpiryUnit, keyspace: Keyspace, args: list[bytes]) -> Reply:
     options = _read_conditions(args[3:]) if len(args) > 3 else None
     expires_ms = read_expiry(args[2], unit, keyspace.now_ms, args[0], least=INT64_MIN)
     record = keyspace.find(args[1])
-    if record is None or (options and not _may_change(options, record.expires_ms, expires_ms)):
+    if record is None or (options and not may_change(options, record.expires_ms, expires_ms)):
         return 0
     if expires_ms <= keyspace.now_ms:
         keyspace.delete(args[1])
@@ -73,7 +73,7 @@ def _read_conditions(words: list[bytes]) -> frozenset[bytes]:
     return options
 
 
-def _may_change(options: frozenset[bytes], before_ms: int, after_ms: int) -> bool:
+def may_change(options: frozenset[bytes], before_ms: int, after_ms: int) -> bool:
     """True if the conditions allow the change. A key without expiry (0) outlives all others."""
     return not (
         (b"nx" in options and before_ms)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import partial
 from itertools import chain
 from typing import Any, Final
@@ -18,6 +18,7 @@ from raftkv.server.commands.data.steps import (
     Steps,
     read_command,
     read_pages,
+    refusal,
     write_command,
     wrong_arity,
 )
@@ -25,6 +26,7 @@ from raftkv.server.commands.data.strings import NOT_FINITE
 from raftkv.server.commands.specs import RO_KEY, RW_ACCESS_UPDATE_KEY, RW_UPDATE_KEY
 from raftkv.server.keyspace.glob import compile_glob, matching_work
 from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.keyspace.pages import first_expiry_of
 from raftkv.server.resp.integers import INT64_MAX, INT64_MIN
 from raftkv.server.resp.replies import (
     NOT_A_FLOAT,
@@ -51,6 +53,8 @@ from raftkv.server.types.long_double import (
 
 #: With more arguments, even a look into a small collection is a long read.
 _NAMES_AT_ONCE_MAX: Final = 1024
+#: Typical number of fields in a page.
+_PAGE_COUNT: Final = 32
 
 #: Redis's text for a number that can't be negated.
 NOT_SYMMETRIC: Final = Error(f"ERR value is out of range, value must between {-INT64_MAX} and {INT64_MAX}")
@@ -114,7 +118,7 @@ def on_scan(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes
             if matches(name):
                 found.add([name, value if kind is Hash else format_double(value)] if has_values else [name])
             yield
-        options.count -= len(page)
+        options.count -= len(page) or 1  # all fields of a page may be due
         if not cursor or options.count <= 0:
             return [b"%d" % cursor, found.items]
 
@@ -125,6 +129,8 @@ def on_random(
     """redis HRANDFIELD, SRANDMEMBER, ZRANDMEMBER. `option` adds the values."""
     if len(args) == 2:
         table = kind(keyspace, args[1])
+        if isinstance(table, Hash) and table.due_count and table:
+            return (yield from _draw_among_due(keyspace, table, 1, with_values=False))[0]
         return table.at(keyspace.random.randrange(len(table)))[0] if table else None
     with_values = len(args) > 3
     if with_values and option is None:
@@ -141,12 +147,38 @@ def on_random(
         pages: Iterable[list[Any]] = map(flat if with_values else list, table.pages())
     elif abs(count) * ITEM_BYTES > REPLY_BYTES_MAX:
         return REPLY_TOO_LONG
+    elif isinstance(table, Hash) and table.due_count:
+        pages = [(yield from _draw_among_due(keyspace, table, count, with_values=with_values))]
     else:
         keyspace.rows.check_room(abs(count) * ITEM_BYTES)
         ranks = drawn_ranks(keyspace.random.randrange, len(table), count)
         pages = (list(table.at(rank)[: 1 + with_values]) for rank in ranks)
     items = yield from ReplyBuilder(keyspace).add_pages(pages)
     return Pairs(items) if with_values else items
+
+
+def _draw_among_due(
+    keyspace: Keyspace, fields: Hash, count: int, *, with_values: bool
+) -> Generator[None, None, list[bytes]]:
+    """Return the items of HRANDFIELD for a hash with due fields, whose other fields have no ranks."""
+    keyspace.rows.check_room(abs(count) * ITEM_BYTES)
+    draw = keyspace.random.randrange
+    found = ReplyBuilder(keyspace)
+    width = 1 + with_values
+    stored_count = fields.tree.count
+    if abs(count) * _PAGE_COUNT < len(fields):  # drawing again after a due field reads fewer pages
+        ranks = drawn_ranks(draw, stored_count, stored_count if count > 0 else INT64_MIN)
+        while len(found.items) < abs(count) * width:
+            name, value = fields.at(next(ranks))
+            if value is not None:
+                found.add([name, value][:width])
+            yield
+        return found.items
+    pairs = yield from ReplyBuilder(keyspace).add_pages(map(flat if with_values else list, fields.pages()))
+    for rank in drawn_ranks(draw, len(fields), count):
+        found.add(pairs[rank * width : (rank + 1) * width])
+        yield
+    return found.items
 
 
 def drawn_ranks(draw: Callable[[int], int], end: int, count: int) -> Iterator[int]:
@@ -197,7 +229,7 @@ def on_hincrby(keyspace: Keyspace, args: list[bytes]) -> Reply:
         number += integer_of(value, Error("ERR hash value is not an integer"))
     if not INT64_MIN <= number <= INT64_MAX:
         return OVERFLOW
-    set_element(Hash, keyspace, args[1], args[2], b"%d" % number)
+    _set_keeping_expiry(keyspace, args[1], args[2], b"%d" % number)
     return number
 
 
@@ -214,22 +246,39 @@ def on_hincrbyfloat(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if (after := add(before, number)) is None:
         return NOT_FINITE
     text = format_long_double(after)
-    set_element(Hash, keyspace, args[1], args[2], text)
+    _set_keeping_expiry(keyspace, args[1], args[2], text)
     return text
+
+
+def _set_keeping_expiry(keyspace: Keyspace, key: bytes, name: bytes, value: bytes) -> None:
+    # The record of a hash that a script has open is outdated. But that can only have lost expiries.
+    record = keyspace.record_of(key)
+    if not first_expiry_of(record.kind, record.value):
+        set_element(Hash, keyspace, key, name, value)
+        return
+    fields = Hash.open(keyspace, key, flushes=False)
+    fields.set_with_expiry(name, value, fields.get_with_expiry(name)[1])
+    fields.save()
+
+
+def read_field_names(args: list[bytes]) -> list[bytes]:
+    """Return the names in a request of the form `command key FIELDS count name ...`."""
+    if args[2].lower() != b"fields":
+        raise refusal("Mandatory argument FIELDS is missing or not at the right position")
+    count = integer_of(args[3], Error("ERR Number of fields must be a positive integer"), least=1)
+    if count != len(args) - 4:
+        raise refusal("The `numfields` parameter must match the number of arguments")
+    return args[4:]
 
 
 def on_hgetdel(keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis HGETDEL, of 8.0."""
     fields = Hash(keyspace, args[1])
-    if args[2].lower() != b"fields":
-        return Error("ERR Mandatory argument FIELDS is missing or not at the right position")
-    count = integer_of(args[3], Error("ERR Number of fields must be a positive integer"), least=1)
-    if count != len(args) - 4:
-        return Error("ERR The `numfields` parameter must match the number of arguments")
+    names = read_field_names(args)
     values = ReplyBuilder(keyspace)
-    for name in args[4:]:
+    for name in names:
         values.add([fields.remove(name)])
-    if values.items.count(None) < count:
+    if values.items.count(None) < len(names):
         fields.save()
     return values.items
 

@@ -14,7 +14,7 @@ from raftkv.server.commands.specs import RO_KEY, RW_ACCESS_UPDATE_KEY, container
 from raftkv.server.keyspace.databases import DATABASE_COUNT
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.layout import ABSENT, STRING, TYPE_NAMES, Found
-from raftkv.server.keyspace.pages import ENCODINGS, LARGE, head_of
+from raftkv.server.keyspace.pages import ENCODING_BITS, ENCODINGS, head_of
 from raftkv.server.resp.integers import parse_integer
 from raftkv.server.resp.replies import NO_SUCH_KEY, OK, SYNTAX_ERROR, CommandError, Error, Reply, Simple
 from raftkv.server.types.collections import copy_pages
@@ -161,7 +161,9 @@ def on_encoding(keyspace: Keyspace, args: list[bytes]) -> Reply:
     record = keyspace.peek(args[2])
     if record is None:
         return None
-    return encoding_of_string(record.value) if record.kind == STRING else ENCODINGS[record.value[0] & ~LARGE]
+    if record.kind == STRING:
+        return encoding_of_string(record.value)
+    return ENCODINGS[record.value[0] & ENCODING_BITS]
 
 
 def encoding_of_string(value: bytes) -> bytes:

@@ -88,6 +88,7 @@ class _PatternReader:
         self._keyspace = keyspace
         #: `find_many` fixes its view now, but takes keys lazily. `get` puts each key here just before.
         self._wanted: list[bytes] = []
+        self._began_ms = keyspace.now_ms
         needs_view = not keyspace.is_writing and (options.gets or b"*" in options.by)
         self._viewed = keyspace.find_many(iter(self._wanted.pop, None)) if needs_view else iter(())
 
@@ -110,7 +111,8 @@ class _PatternReader:
             value, kind, _ = next(self._viewed)
         keyspace.work += len(value)
         if name:
-            return Hash(keyspace, key, value=value).get(name) if kind == HASH else None
+            now_ms = None if keyspace.page_view is None else self._began_ms
+            return Hash(keyspace, key, value=value, now_ms=now_ms).get(name) if kind == HASH else None
         return value if kind == STRING else None
 
 

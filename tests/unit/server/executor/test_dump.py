@@ -109,8 +109,6 @@ def test_hostile_payloads_are_refused() -> None:
     ("code", "version", "content"),
     [
         (7, 11, "the value of a module"),
-        (23, 12, "a hash whose fields expire"),
-        (22, 80, "a hash whose fields expire"),
         (23, 81, "the type 23 of RDB version 81"),
         (27, 81, "the type 27 of RDB version 81"),
         (29, 15, "the type 29 of RDB version 15"),

@@ -11,6 +11,7 @@ from raftkv.server.clients import pubsub
 from raftkv.server.command_table import WRITE
 from raftkv.server.commands import build_table
 from raftkv.server.commands.admin.config import STORE_SETTINGS
+from raftkv.server.commands.data import hash_expiry
 from raftkv.server.executor.notifications import EVENT_OF
 from raftkv.server.executor.runner import TOO_LARGE
 from tests.support.driven.cluster import Client, Node, single_node, three_nodes
@@ -33,6 +34,7 @@ def heard(client: Client) -> list[bytes]:
 def test_every_write_has_an_event_or_is_known_to_have_none() -> None:
     specs = [each for spec in build_table() for each in (spec, *spec.subcommands.values())]
     writes = {spec.name for spec in specs if spec.route is WRITE}
+    writes -= {spec.name for spec in hash_expiry.COMMANDS}  # they name their own events
     assert writes ^ EVENT_OF.keys() == {b"flushall", b"flushdb", b"swapdb", b"xack"}
 
 

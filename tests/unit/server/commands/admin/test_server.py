@@ -70,7 +70,7 @@ def test_sections_are_shown_once_in_their_order() -> None:
     assert titles(info(node_status(), "raft", "nosuch", "SERVER", "raft")) == ["Server", "Raft"]
     assert info(node_status(), "nosuch") == ""
     assert info(node_status(), "cluster", "keyspace") == (
-        "# Cluster\r\ncluster_enabled:1\r\n\r\n# Keyspace\r\ndb0:keys=2,expires=1,avg_ttl=0\r\n"
+        "# Cluster\r\ncluster_enabled:1\r\n\r\n# Keyspace\r\ndb0:keys=2,expires=1,avg_ttl=0,subexpiry=0\r\n"
     )
 
 
