@@ -21,7 +21,8 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from functools import partial
 from itertools import islice
@@ -247,7 +248,10 @@ Trait = Literal[
     "lists_keys",  # shows keys although it is LOCAL, so a starting node guards it like "admin"
     "needs_master",  # names the master on a Sentinel port, so it waits for the end of an election
     "declares_writes",  # runs a script that may declare that it does not write
+    "wraps",  # ONCE: its last arguments are a write; see `CommandSpec.wrapped`
 ]
+#: Position of the name of the command that ONCE wraps.
+WRAPPED_AT: Final = 3
 #: LOCAL commands with one of these are compound.
 _COMPOUND_TRAITS: Final[frozenset[Trait]] = frozenset(
     {"begins_multi", "watches", "runs_queued", "changes_users", "changes_config"}
@@ -286,6 +290,9 @@ class CommandSpec:
     bulk_extra_args: int = 0
     #: Only for a write with `keys.store_from`: a read that runs instead if the request has no STORE.
     read_form: CommandSpec | None = None
+    #: Only for ONCE: the row of the command that it runs. The table derives a row of ONCE for each command,
+    #: so the keys, the rights and the slot of a request include those of the wrapped one.
+    wrapped: CommandSpec | None = None
     #: Only for READ: True if equal requests get equal replies from one state, and these can be long.
     shares_replies: bool = False
     #: True if the arguments may hold a password. The slow log hides them (redis redactClientCommandArgument).
@@ -327,7 +334,11 @@ class CommandSpec:
         object.__setattr__(self, "args_min", abs(self.arity))
         object.__setattr__(self, "args_max", self.arity if self.arity > 0 else sys.maxsize)
         has_one_key = 0 < self.keys.first == self.keys.last and not (
-            self.cluster_refusal or self.keys.count_at or self.keys.store_from or "pubsub" in self.flags
+            self.cluster_refusal
+            or self.keys.count_at
+            or self.keys.store_from
+            or "pubsub" in self.flags
+            or "wraps" in self.traits
         )
         object.__setattr__(self, "has_one_key", has_one_key)
         assert self.name == self.name.lower(), f"{self.name!r} is not in lower case"
@@ -350,6 +361,11 @@ class CommandSpec:
     def adds_data(self) -> bool:
         """True if the command is refused while disk space is short, as Redis refuses it at `maxmemory`."""
         return "denyoom" in self.flags
+
+    @property
+    def is_plain(self) -> bool:
+        """True if the first word of a request is enough to find its row."""
+        return not self.subcommands and "wraps" not in self.traits
 
     def accepts(self, args_count: int) -> bool:
         """True if a request of that many arguments, name included, has the right arity."""
@@ -408,7 +424,7 @@ class CommandTable:
     Invariant: `_spellings` contains every name in lower case, and at most `SPELLINGS_MAX` others.
     """
 
-    __slots__ = ("_commands", "_plain", "_spellings", "known")
+    __slots__ = ("_commands", "_plain", "_spellings", "_wrapping", "known")
 
     def __init__(self, commands: Iterable[CommandSpec]) -> None:
         #: All rows by name.
@@ -417,10 +433,12 @@ class CommandTable:
             assert spec.name not in self._commands, f"two rows of the command table are called {spec.name!r}"
             self._commands[spec.name] = spec
         self._spellings: dict[bytes, CommandSpec] = {}
-        #: The entries of `_spellings` without subcommands.
+        #: The entries of `_spellings` that are plain.
         self._plain: dict[bytes, CommandSpec] = {}
-        #: Returns a command without subcommands by a known spelling. None means: use `resolve`. This is the
-        #: dict's own `get`, which takes a third of the time of `resolve`.
+        #: The rows of ONCE, by the row that they wrap.
+        self._wrapping: dict[CommandSpec, CommandSpec] = {}
+        #: Returns a plain command by a known spelling. None means: use `resolve`. This is the dict's own
+        #: `get`, which takes a third of the time of `resolve`.
         self.known: Callable[[bytes], CommandSpec | None] = self._plain.get
         self.exchange({})
 
@@ -429,7 +447,8 @@ class CommandTable:
         self._commands.update({name: spec for name, spec in rows.items() if name in self._commands})
         self._spellings = dict(self._commands)
         self._plain.clear()  # it must stay the same dict, because callers keep `known`
-        self._plain.update({name: spec for name, spec in self._commands.items() if not spec.subcommands})
+        self._plain.update({name: spec for name, spec in self._commands.items() if spec.is_plain})
+        self._wrapping.clear()
 
     def __iter__(self) -> Iterator[CommandSpec]:
         return iter(self._commands.values())
@@ -444,7 +463,7 @@ class CommandTable:
             spec = self._commands.get(name.lower())
             if spec is not None and len(self._spellings) < SPELLINGS_MAX + len(self._commands):
                 self._spellings[name] = spec
-                if not spec.subcommands:
+                if spec.is_plain:
                     self._plain[name] = spec
         return spec
 
@@ -461,13 +480,33 @@ class CommandTable:
                 raise CommandError(_unknown_subcommand(container.name, args[1]))
         if not spec.args_min <= args_count <= spec.args_max:
             raise CommandError(Error(f"ERR wrong number of arguments for '{spec.name.decode()}' command"))
-        return spec
+        return self._wrap(spec, args[WRAPPED_AT:]) if "wraps" in spec.traits else spec
+
+    def _wrap(self, once: CommandSpec, command: list[bytes]) -> CommandSpec:
+        """Return the row of ONCE with this command. Raises CommandError."""
+        is_nested = self.lookup(command[0]) is once  # checked first, so that the recursion ends
+        wrapped = once if is_nested else self.resolve(command)
+        if is_nested or not wrapped.may_write:
+            name = wrapped.name.decode()
+            raise CommandError(Error(f"ERR ONCE needs a command or script that writes data, not '{name}'"))
+        if wrapped not in self._wrapping:
+            refusal = wrapped.cluster_refusal
+            self._wrapping[wrapped] = replace(
+                once,
+                wrapped=wrapped,
+                keys=replace(once.keys, has_patterns=wrapped.keys.has_patterns),
+                cluster_refusal=refusal and (lambda args: refusal(args[WRAPPED_AT:])),
+            )
+        return self._wrapping[wrapped]
 
     def find(self, words: list[bytes]) -> CommandSpec | None:
         """Return the command or subcommand that `words` begin with, or None (redis COMMAND GETKEYS)."""
         spec = self.lookup(words[0])
         if spec is not None and spec.subcommands and len(words) > 1:
             return spec.subcommands.get(words[1].lower())
+        if spec is not None and "wraps" in spec.traits:
+            with suppress(CommandError):
+                return self.resolve(words)
         return spec
 
     def find_exactly(self, name: bytes) -> CommandSpec | None:
@@ -489,6 +528,8 @@ def keys_of(spec: CommandSpec, args: list[bytes]) -> list[bytes]:
         return args[1 : 1 + first] + behind[: count : keys.counted_step] if 0 < count <= len(behind) else []
     if first == 0:
         return _stream_keys(args) if keys.streams_from else []
+    if spec.wrapped is not None:
+        return [args[first], *keys_of(spec.wrapped, args[WRAPPED_AT:])]
     if keys.last == first:
         return [args[first], *_stored_key(args, keys.store_from)] if keys.store_from else [args[first]]
     end = keys.last + 1 if keys.last > 0 else len(args) + keys.last + 1

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct, field
 
-from raftkv.server.command_table import CommandSpec, decode_text, key_getter, keys_of
+from raftkv.server.command_table import WRAPPED_AT, CommandSpec, decode_text, key_getter, keys_of
 from raftkv.server.keyspace.glob import compile_glob, glob_expression
 from raftkv.server.resp.replies import Error, printable
 
@@ -136,6 +136,8 @@ def _key_uses(spec: CommandSpec, args: list[bytes]) -> list[_KeyUse]:
     """Return the first key and the other keys, each with their flags."""
     if "not_key" in spec.keys.flags or not (keys := keys_of(spec, args)):
         return []
+    if spec.wrapped is not None:  # the wrapped command is checked on its own
+        return [(spec.keys.flags, keys[:1])]
     flags = spec.keys.flags_of(args) if spec.keys.flags_of else spec.keys.flags
     return [(flags, keys[:1]), (spec.keys.second_flags or flags, keys[1:])]
 
@@ -266,7 +268,10 @@ class User(Struct, array_like=True, dict=True):
         uses = _key_uses(spec, args)
         for permit in self.permits:
             if (denial := permit.denial(spec, args, uses)) is None:
-                if permit.allows_command(spec, []) and not spec.keys.has_patterns:
+                if spec.wrapped is not None:
+                    return self.denial(spec.wrapped, args[WRAPPED_AT:])
+                depends_on_more = spec.keys.has_patterns or "wraps" in spec.traits
+                if permit.allows_command(spec, []) and not depends_on_more:
                     self._remember(permit, spec)
                 return None
             denials.append(denial)
@@ -315,6 +320,8 @@ class User(Struct, array_like=True, dict=True):
 
     def sort_refusal(self, spec: CommandSpec, args: list[bytes]) -> Error | None:
         """Return an error if SORT reads other keys with BY or GET, and the user may not read all keys."""
+        if spec.wrapped is not None:
+            return self.sort_refusal(spec.wrapped, args[WRAPPED_AT:])
         if not (spec.keys.has_patterns and spec.cluster_refusal and (refusal := spec.cluster_refusal(args))):
             return None
         uses = _key_uses(spec, args)

@@ -42,7 +42,8 @@ def first_slot_of(spec: CommandSpec, args: list[bytes]) -> int:
 def cluster_refusal(spec: CommandSpec, args: list[bytes]) -> Error | None:
     """Return the error if a node of a Redis Cluster refuses the request, else None."""
     places = spec.keys
-    if places.first != places.last or places.count_at or places.streams_from or places.store_from:
+    has_more_keys = places.count_at or places.streams_from or places.store_from or spec.wrapped
+    if places.first != places.last or has_more_keys:
         # Many keys in one request mostly share a hash tag. Comparing tags takes a quarter of the time.
         tags = (tag for tag, _ in groupby(map(hash_tag_of, keys_of(spec, args))))
         if any(slot != other for slot, other in pairwise(map(slot_of, tags))):

@@ -40,6 +40,7 @@ def build_table() -> CommandTable:
         keys,
         lcs,
         lists,
+        once,
         scan,
         scripting,
         sets,
@@ -56,7 +57,7 @@ def build_table() -> CommandTable:
         *(keys, expiry, scan, dump),
         *(hashes, hash_expiry, lists, sets, sorted_sets, geo, sort, blocking),
         *(streams, stream_groups, stream_info),
-        *(scripting, functions),
+        *(scripting, functions, once),
         *(connection, client, pubsub, acl),
         *(config, command, server, cluster, raft, latency, memory, unsupported),
     )

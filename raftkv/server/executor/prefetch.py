@@ -23,7 +23,7 @@ from raftkv.engine.storage.loader import Loader, Search
 from raftkv.engine.storage.overlay import LimitExceeded, WriteBatch
 from raftkv.engine.storage.row_store import RowStore
 from raftkv.engine.storage.splices import SPLICED_PAGE_BYTES_MIN
-from raftkv.server.command_table import READ, WRITE, CommandSpec, CommandTable, keys_of
+from raftkv.server.command_table import READ, WRAPPED_AT, WRITE, CommandSpec, CommandTable, keys_of
 from raftkv.server.executor.calls import run_call
 from raftkv.server.executor.executor import Executor
 from raftkv.server.executor.transactions import EXEC, decode_transaction
@@ -131,6 +131,12 @@ class Prefetcher:
     def _for_command(self, db: int, args: list[bytes]) -> Iterator[Search]:
         spec = self._commands.find(args)
         if spec is None or not spec.accepts(len(args)):
+            return
+        if spec.wrapped is not None:
+            yield self._search(db, args[1], is_write=True, rehearse=None)
+            spec = spec.wrapped
+            args = args[WRAPPED_AT:]
+        elif "wraps" in spec.traits:  # it will be refused
             return
         rehearse = partial(self._rehearse, db, spec, args) if spec.route in (READ, WRITE) else None
         for position, key in enumerate(keys_of(spec, args)):

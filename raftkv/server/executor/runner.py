@@ -8,24 +8,28 @@ from __future__ import annotations
 
 import logging
 import sys
-from typing import Final
+from typing import Any, Final
 
 from raftkv.engine.group.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS, SubBatch
 from raftkv.engine.storage.overlay import LimitExceeded, TooLarge
 from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.server.acl.users import RIGHTS_CHANGED
 from raftkv.server.command_table import SCRIPT, WRITE, CommandSpec, CommandTable
+from raftkv.server.commands.data.once import Once
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.executor.calls import run_call
 from raftkv.server.executor.scripts import ScriptRunner, Scripts
 from raftkv.server.executor.transactions import EXEC, Transaction, decode_transaction
 from raftkv.server.keyspace.errors import StringTooLong, WrongType
 from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.keyspace.layout import SCRIPTS_FIRST
 from raftkv.server.resp.replies import (
     NO_SPACE,
     OK,
     REPLY_BYTES_MAX,
+    RESP2,
     CommandError,
+    Encoded,
     Error,
     Reply,
     held_bytes_of,
@@ -62,6 +66,8 @@ class Runner:
         self._users = scripts.users
         self._bytes_max = config.command_bytes_max
         self._may_add = may_add
+        #: The version of RESP of the client whose commands are running.
+        self._protocol = RESP2
         self.scripts = ScriptRunner(scripts, commands, keyspace, may_add=may_add)
         now_ns = keyspace.timer_ns()
         self._full_ns = now_ns + FULL_ENTRY_NS
@@ -79,7 +85,7 @@ class Runner:
         """Run the first commands until the entry is full, at least one. Return the replies."""
         keyspace = self._keyspace
         commands = sub_batch.commands
-        db, is_standalone, _, acl_version = split_context(sub_batch.context)
+        db, is_standalone, self._protocol, acl_version = split_context(sub_batch.context)
         if (user := self._users.find(keyspace, acl_version)) is None:
             return [RIGHTS_CHANGED] * len(commands)
         self.scripts.user = user
@@ -130,12 +136,41 @@ class Runner:
         if not self._may_add and spec.adds_data:
             return NO_SPACE
         keyspace = self._keyspace
+        if spec.wrapped is not None:
+            return self._run_once(spec, args)
         reply = self.scripts.run(spec, args) if spec.route is SCRIPT else run_call(keyspace, spec, args)
         if reply is not OK and type(reply) is not int:
             keyspace.rows.hold(size_bytes := held_bytes_of(reply))
             if size_bytes > REPLY_BYTES_MAX and type(reply) is not bytes:  # it could not be encoded
                 raise TooLarge
         return reply
+
+    def _run_once(self, spec: CommandSpec, args: list[bytes]) -> Reply:
+        """Run ONCE, whose handler may call back to run the wrapped command."""
+        keyspace = self._keyspace
+        db = keyspace.db
+
+        def run(wrapped: CommandSpec, command: list[bytes]) -> tuple[Reply, bool]:
+            published_count = len(self.scripts.publications)
+            savepoint = keyspace.begin()
+            try:
+                reply = self._run_call(wrapped, command)
+                has_written = any(not row_key.startswith(SCRIPTS_FIRST) for row_key in keyspace.rows.undo)
+            finally:
+                keyspace.end(savepoint)
+            keyspace.db = db  # a script may have selected another one
+            keyspace.is_writing = True
+            return reply, has_written or len(self.scripts.publications) > published_count
+
+        assert spec.wrapped is not None
+        keyspace.is_writing = True
+        try:
+            reply: Any = spec.handler(Once(keyspace, spec.wrapped, self._protocol, run), args)
+        except CommandError as refused:
+            return refused.reply
+        if type(reply) is Encoded:
+            keyspace.rows.hold(len(reply.data))
+        return reply  # type: ignore[no-any-return]  # it is no `Awaited`
 
     def _run_transaction(self, transaction: Transaction) -> Reply:
         """Raises CommandError, before anything has run, if this release lacks one of the commands."""

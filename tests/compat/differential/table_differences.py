@@ -15,6 +15,7 @@ hexpire hpexpire hexpireat hpexpireat hexpiretime hpexpiretime httl hpttl hpersi
 
 #: Commands that Redis 7.2 doesn't know.
 NEW_COMMANDS: Final = {
+    "once": "raftkv's own",
     "raft": "raftkv's own",
     **dict.fromkeys(_OWN_COMMANDS.split(), "raftkv's own"),
     "sentinel": "only a Sentinel has it",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
-from raftkv.server.command_table import CommandSpec, KeySpec, keys_of
+from raftkv.server.command_table import WRAPPED_AT, CommandSpec, KeySpec, keys_of
 from raftkv.server.commands.python import PythonSpec
 from raftkv.server.commands.specs import Argument, container, docs_of, row
 from raftkv.server.keyspace.glob import compile_glob
@@ -51,8 +51,15 @@ def on_getkeys(session: Session, args: list[bytes]) -> Reply:
 
 def on_getkeysandflags(session: Session, args: list[bytes]) -> Reply:
     """Return the keys of the given request, each with flags that tell how it is used."""
-    spec, keys = _keys_in(session, args[2:])
-    flags = spec.keys.flags if spec.keys.flags_of is None else spec.keys.flags_of(args[2:])
+    spec, _ = _keys_in(session, args[2:])
+    return _keys_and_flags(spec, args[2:])
+
+
+def _keys_and_flags(spec: CommandSpec, request: list[bytes]) -> list[Reply]:
+    if spec.wrapped is not None:
+        return [[request[1], _words(spec.keys.flags)], *_keys_and_flags(spec.wrapped, request[WRAPPED_AT:])]
+    keys = keys_of(spec, request)
+    flags = spec.keys.flags if spec.keys.flags_of is None else spec.keys.flags_of(request)
     first_words = _words(flags)
     other_words = _words(spec.keys.second_flags or flags)
     return [[key, other_words if place else first_words] for place, key in enumerate(keys)]
