@@ -73,6 +73,36 @@ _NOT_VALID: Final = Error("WRONGTYPE Key is not a valid HyperLogLog string value
 _CORRUPT: Final = Error("INVALIDOBJ Corrupted HLL object detected")
 
 
+def _unpack_ranks(data: bytes | bytearray) -> tuple[bytes, int]:
+    """Return one byte for each register, and the number of matches of `_SOME_RUNS` that this has taken.
+
+    If the value is corrupt, the result has another length.
+    """
+    if not data[4]:
+        return b64encode(data[_HEADER_BYTES:][::-1]).translate(_FROM_BASE64)[::-1], 0
+    ranks = bytearray()
+    end = 0
+    matches_count = 0
+    for runs in islice(_SOME_RUNS.finditer(data, _HEADER_BYTES), _MATCHES_MAX):
+        if runs[1]:
+            ranks += bytes(int.from_bytes(runs[1]) - _LONG_RUN_BASE)
+        else:
+            ranks += b"".join([_EXPANDED[code] for code in runs[0]])
+        end = runs.end()
+        matches_count += 1
+        if len(ranks) > _REGISTERS:
+            break
+    return bytes(ranks) if end == len(data) else b"", matches_count
+
+
+def have_same_registers(first: bytes, second: bytes) -> bool:
+    """True if two strings are the same HyperLogLog. Their encodings and cached estimates may differ."""
+    if not all(value.startswith((b"HYLL\0", b"HYLL\1")) for value in (first, second)):
+        return False
+    ranks, _ = _unpack_ranks(first)
+    return len(ranks) == _REGISTERS and ranks == _unpack_ranks(second)[0]
+
+
 class _Sketch:
     """A HyperLogLog in its stored form. Methods raise CommandError if they find it corrupt."""
 
@@ -97,22 +127,11 @@ class _Sketch:
 
     def ranks(self) -> bytes:
         """Return one byte for each register."""
-        if self.is_dense:
-            return b64encode(self.data[_HEADER_BYTES:][::-1]).translate(_FROM_BASE64)[::-1]
-        ranks = bytearray()
-        end = 0
-        for runs in islice(_SOME_RUNS.finditer(self.data, _HEADER_BYTES), _MATCHES_MAX):
-            if runs[1]:
-                ranks += bytes(self._run_at(runs.start())[0])
-            else:
-                ranks += b"".join([_EXPANDED[code] for code in runs[0]])
-            end = runs.end()
-            self._keyspace.work += _MATCH_WORK
-            if len(ranks) > _REGISTERS:
-                break
-        if len(ranks) != _REGISTERS or end != len(self.data):
+        ranks, matches_count = _unpack_ranks(self.data)
+        self._keyspace.work += _MATCH_WORK * matches_count
+        if len(ranks) != _REGISTERS:
             raise CommandError(_CORRUPT)
-        return bytes(ranks)
+        return ranks
 
     def set_dense(self, ranks: bytes) -> None:
         self.data[4] = 0

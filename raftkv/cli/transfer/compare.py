@@ -1,0 +1,285 @@
+"""`raftkv compare`: finds out whether a Redis, Valkey or Redis Cluster holds the same data as raftkv.
+
+It only reads. For each database, it scans raftkv and compares each key with the source. Then it scans the
+source for keys that raftkv lacks. `differences` compares one key.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+from collections import defaultdict
+from collections.abc import AsyncIterator, Iterator, Sequence
+from typing import Any, Final
+
+import hiredis
+
+from raftkv.cli.client import Address, CliFailure, NodeClient
+from raftkv.cli.inspect import progress_bar
+from raftkv.cli.transfer.differences import (
+    PAGE_BYTES,
+    SOURCE,
+    TARGET,
+    Check,
+    KeyCheck,
+    NotThere,
+    Request,
+    SourceState,
+    as_map,
+    only_in,
+    quoted,
+)
+from raftkv.cli.transfer.source import ANSWER_SECONDS_MAX, Source, SourceClient, info_fields, masters_of
+from raftkv.engine.offline.findings import OnProgress
+from raftkv.server.keyspace.slots import SLOT_COUNT, slot_of
+
+#: Keys that are scanned, and then compared, together.
+_BATCH_COUNT: Final = 1000
+#: Size of the values that are read from one server at a time.
+_BATCH_BYTES: Final = 8 * PAGE_BYTES
+_SHOWN_COUNT_MAX: Final = 100
+#: These errors tell something about a key. All others end the comparison.
+_ERRORS_OF_KEYS: Final = ("WRONGTYPE", "NOGROUP", "ERR no such key", "Existing key has wrong Redis type")
+
+
+def run_compare(source: Source, node: Address, *, password: str, user: str) -> bool:
+    """Print the differences and a verdict. Return True if there are none. Raises CliFailure."""
+    target = _Server(NodeClient(node, password=password, user=user, encoding=None), str(node))
+    with progress_bar() as on_progress:
+        comparison = _Comparison(target, on_progress)
+        asyncio.run(comparison.run(source))
+    for line in comparison.shown:
+        sys.stdout.write(f"{line}\n")
+    count = comparison.differences_count
+    if count > len(comparison.shown):
+        sys.stdout.write(f"... and {count - len(comparison.shown)} more\n")
+    verdict = _counted(count, "difference") if count else "no difference"
+    sys.stdout.write(f"{verdict} between {source} and {node} in {_counted(comparison.keys_count, 'key')}\n")
+    return not count
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"{count} {noun}{'s' * (count != 1)}"
+
+
+class _Server:
+    """A connection to one of the servers. All methods raise CliFailure."""
+
+    def __init__(self, client: NodeClient, name: str) -> None:
+        self.client = client
+        self.name = name
+
+    async def ask(self, requests: Sequence[Request]) -> list[Any]:
+        """Return the replies to a pipeline, including errors."""
+        if not requests:
+            return []
+        packed = map(hiredis.pack_command, requests)  # type: ignore[arg-type]  # the stub allows one item
+        return await self.client.ask(*packed, seconds_max=ANSWER_SECONDS_MAX)
+
+    async def call_all(self, requests: Sequence[Request]) -> list[Any]:
+        """Return the replies to a pipeline, none of which may be an error."""
+        replies = await self.ask(requests)
+        for request, reply in zip(requests, replies, strict=True):
+            if type(reply) is hiredis.ReplyError:
+                raise self.failure(request, reply)
+        return replies
+
+    async def call(self, *request: bytes | int) -> Any:
+        return (await self.call_all([request]))[0]
+
+    def failure(self, request: Request, error: Exception) -> CliFailure:
+        return CliFailure(f"{self.name} answers {str(request[0])[2:-1]} with: {error}")
+
+    async def expiries(self, keys: list[bytes]) -> list[int]:
+        return await self.call_all([(b"PEXPIRETIME", key) for key in keys])
+
+    async def counts_by_db(self) -> dict[int, int]:
+        """Return the number of keys in each database that has any."""
+        await self.call(b"DBSIZE")  # unlike INFO, this waits until a follower of raftkv is up to date
+        fields = info_fields(await self.call(b"INFO", b"keyspace"))
+        return {int(db[2:]): int(text.split(",")[0].removeprefix("keys=")) for db, text in fields.items()}
+
+    async def scan(self) -> AsyncIterator[list[bytes]]:
+        cursor = b"0"
+        while True:
+            cursor, keys = await self.call(b"SCAN", cursor, b"COUNT", _BATCH_COUNT)
+            yield keys
+            if cursor == b"0":
+                return
+
+    async def libraries(self) -> dict[bytes, bytes]:
+        """Return the code of each library of functions."""
+        found = map(as_map, await self.call(b"FUNCTION", b"LIST", b"WITHCODE"))
+        return {library[b"library_name"]: library[b"library_code"] for library in found}
+
+
+class _Master(_Server):
+    """The source, or one master of a Redis Cluster."""
+
+    def __init__(self, source: Source) -> None:
+        super().__init__(SourceClient(source), str(source))
+        self.slots = source.slots or (range(SLOT_COUNT),)
+        self.state = SourceState()
+
+    async def probe(self) -> None:
+        """Find out which commands the server has."""
+        of_keys, of_fields = await self.call(b"COMMAND", b"INFO", b"pexpiretime", b"hpexpiretime")
+        if of_keys is None:
+            raise CliFailure(f"{self.name} lacks PEXPIRETIME; comparing needs Redis 7.0 or later")
+        self.state.has_field_expiry = of_fields is not None
+
+    async def ask(self, requests: Sequence[Request]) -> list[Any]:
+        """Also read the server's clock after the requests."""
+        *replies, time = await super().ask([*requests, (b"TIME",)])
+        if type(time) is hiredis.ReplyError:
+            raise self.failure((b"TIME",), time)
+        self.state.now_ms = int(time[0]) * 1000 + int(time[1]) // 1000
+        return replies
+
+
+class _Comparison:
+    """One run of the comparison, and its results."""
+
+    def __init__(self, target: _Server, on_progress: OnProgress) -> None:
+        self._target = target
+        self._on_progress = on_progress
+        self._db = 0
+        self.keys_count = 0
+        self.differences_count = 0
+        #: The first differences.
+        self.shown: list[str] = []
+
+    async def run(self, source: Source) -> None:
+        target = self._target
+        masters = [_Master(each) for each in await masters_of(source)]
+        if sum(len(slots) for master in masters for slots in master.slots) != SLOT_COUNT:
+            raise CliFailure(f"{source} is part of a Redis Cluster in which some slots have no master")
+        with contextlib.ExitStack() as stack:
+            for server in (target, *masters):
+                stack.callback(server.client.close)
+            for master in masters:
+                await master.probe()
+            await target.ask([(b"READONLY",)])  # so that a follower answers on its cluster port
+            await self._compare_functions(masters)
+            counts = {server: await server.counts_by_db() for server in (target, *masters)}
+            for db in sorted(set().union(*counts.values())):
+                await self._compare_db(db, masters, {server: counts[server].get(db, 0) for server in counts})
+
+    def _report(self, difference: str) -> None:
+        self.differences_count += 1
+        if len(self.shown) < _SHOWN_COUNT_MAX:
+            self.shown.append(difference)
+
+    async def _compare_functions(self, masters: list[_Master]) -> None:
+        ours = await self._target.libraries()
+        theirs = {library for master in masters for library in (await master.libraries()).items()}
+        for name, code in sorted(theirs):
+            if code != ours.get(name):
+                difference = "has other code" if name in ours else only_in(SOURCE)
+                self._report(f"library {quoted(name)} {difference}")
+        for name in sorted(ours.keys() - dict(theirs).keys()):
+            self._report(f"library {quoted(name)} {only_in(TARGET)}")
+
+    async def _compare_db(self, db: int, masters: list[_Master], counts: dict[_Server, int]) -> None:
+        target = self._target
+        self._db = db
+        for server in counts if db else ():
+            (reply,) = await server.ask([(b"SELECT", db)])
+            if type(reply) is not hiredis.ReplyError:
+                continue
+            if server is target and "cluster mode" in str(reply):
+                raise CliFailure(
+                    f"database {db} has keys, so name a standalone port instead of {target.name}"
+                )
+            if counts[server]:
+                raise server.failure((b"SELECT",), reply)
+            self._report(f"database {db} {only_in(SOURCE if server is target else TARGET)}")
+            return
+
+        master_of = {slot: master for master in masters for slots in master.slots for slot in slots}
+        done_count = 0
+        async for keys in target.scan():
+            by_master: defaultdict[_Master, list[bytes]] = defaultdict(list)
+            for key in keys:
+                by_master[master_of[slot_of(key)]].append(key)
+            for master, its_keys in by_master.items():
+                await self._compare_keys(master, its_keys, are_gone_in_target=False)
+            done_count += len(keys)
+            self._on_progress(f"database {db}: comparing", done_count, counts[target])
+
+        done_count = 0
+        for master in masters:
+            async for keys in master.scan():
+                await self._compare_keys(master, keys, are_gone_in_target=True)
+                done_count += len(keys)
+                total_count = sum(counts.values()) - counts[target]
+                self._on_progress(f"database {db}: looking for missing keys", done_count, total_count)
+
+    async def _compare_keys(self, master: _Master, keys: list[bytes], *, are_gone_in_target: bool) -> None:
+        """Compare those of the keys that raftkv has, or those that it lacks."""
+        state = master.state
+        target_times = zip(keys, await self._target.expiries(keys), strict=True)
+        chosen = {key: ms for key, ms in target_times if state.is_gone(ms) == are_gone_in_target}
+        keys = list(chosen)
+        self.keys_count += len(keys)
+        kinds = await master.call_all([(b"TYPE", key) for key in keys])
+        source_times = await master.expiries(keys)
+        sizes = await master.ask([(b"MEMORY", b"USAGE", key) for key in keys])  # some providers forbid it
+        checks = [
+            KeyCheck(state, key, kind, size if type(size) is int else 0, source_ms, chosen[key])
+            for key, kind, size, source_ms in zip(keys, kinds, sizes, source_times, strict=True)
+        ]
+        # raftkv answers a run of the same command faster than a mix.
+        checks.sort(key=lambda check: check.kind)
+        for batch in _within_memory(checks):
+            await self._run_checks(master, batch)
+
+    async def _run_checks(self, master: _Master, checks: list[KeyCheck]) -> None:
+        """Run checks side by side. In each round, one pipeline for each server has the requests of all."""
+        servers = master, self._target
+        #: Each check that has not ended, with its key and the replies to its last requests.
+        running: list[tuple[bytes, Check, Any]] = [(check.key, check.run(), None) for check in checks]
+        while running:
+            waiting = []
+            for key, check, replies in running:
+                try:
+                    asked = check.throw(NotThere()) if replies is NotThere else check.send(replies)
+                except StopIteration as end:
+                    if end.value:
+                        self._report(f"database {self._db}: {quoted(key)} {end.value}")
+                else:
+                    waiting.append((key, check, asked))
+            pipelines = [[asked[side] for _, _, asked in waiting if asked[side]] for side in (SOURCE, TARGET)]
+            source_replies, target_replies = map(iter, await _together(servers, pipelines))
+            running = []
+            for key, check, asked in waiting:
+                replies = asked[SOURCE] and next(source_replies), asked[TARGET] and next(target_replies)
+                is_there = NotThere not in replies
+                running.append((key, check, replies if is_there else NotThere))
+
+
+async def _together(servers: Sequence[_Server], pipelines: list[list[Request]]) -> list[list[Any]]:
+    """Send each server its pipeline at the same time. An error about a key is replaced with NotThere."""
+    found = await asyncio.gather(*(each.ask(asked) for each, asked in zip(servers, pipelines, strict=True)))
+    for server, requests, replies in zip(servers, pipelines, found, strict=True):
+        for pos, reply in enumerate(replies):
+            if type(reply) is hiredis.ReplyError:
+                if not str(reply).startswith(_ERRORS_OF_KEYS):
+                    raise server.failure(requests[pos], reply)
+                replies[pos] = NotThere
+    return found
+
+
+def _within_memory(checks: list[KeyCheck]) -> Iterator[list[KeyCheck]]:
+    """Split checks into batches that read about `_BATCH_BYTES` at a time."""
+    batch: list[KeyCheck] = []
+    size_bytes = 0
+    for check in checks:
+        batch.append(check)
+        size_bytes += min(check.size_bytes, PAGE_BYTES)
+        if size_bytes >= _BATCH_BYTES:
+            yield batch
+            batch = []
+            size_bytes = 0
+    yield batch

@@ -1,0 +1,1 @@
+"""Tests of the commands that move data from and to Redis."""
