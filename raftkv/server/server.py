@@ -44,6 +44,7 @@ from raftkv.server.executor.callbacks import ServerCallbacks
 from raftkv.server.executor.executor import Executor
 from raftkv.server.executor.prefetch import Prefetcher
 from raftkv.server.executor.scripts import NodeHooks
+from raftkv.server.export.exports import Exports
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.monitoring.observer import Observer
 from raftkv.server.resp.replies import Reply
@@ -135,6 +136,7 @@ class Server:
             node=self,
             address_book=self.engine.address_book,
             pubsub=self.pubsub,
+            exports=Exports(resources.disks, resources.snapshots.outgoing),
             client_ports=self.engine.links.client_ports,
         )
         self.clients = Clients(context)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 
@@ -109,10 +110,19 @@ def test_cli_is_used_by_hand(listener: Listener) -> None:
     assert lines[-3:] == ["hi"] * 3
 
 
-def test_cli_is_told_why_there_is_no_dump(listener: Listener) -> None:
-    """redis-cli --rdb requests a replication stream."""
-    refused = complaint_of("redis-cli", "-p", listener.port, "--rdb", "/dev/null")
-    assert "SYNC is not supported: raftkv does not replicate to Redis" in refused
+def test_cli_fetches_an_rdb_file(listener: Listener, tmp_path: Path) -> None:
+    """redis-cli --rdb."""
+    value = f"dumped at {listener.port}"
+    run("redis-cli", "-p", listener.port, "SET", "dumped", value)
+    run("redis-cli", "-p", listener.port, "--rdb", tmp_path.joinpath("dump.rdb").as_posix())
+    content = (tmp_path / "dump.rdb").read_bytes()
+    assert content.startswith(b"REDIS0011")
+    assert value.encode() in content
+
+
+def test_cli_is_told_why_there_is_no_replication_stream(listener: Listener) -> None:
+    """redis-cli --replica."""
+    assert "raftkv does not replicate to Redis" in complaint_of("redis-cli", "-p", listener.port, "--replica")
 
 
 @pytest.mark.parametrize("node_id", [1, 2, 3])

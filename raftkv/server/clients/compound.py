@@ -1,8 +1,8 @@
 """Starts the compound commands: those for which the route in the command table does not say enough.
 
 Their arguments or the client's state decide whether they are a read, a write, or a `Task` of several steps.
-They are scripts, blocking commands, commands with the option STORE, MULTI, WATCH and EXEC, and the LOCAL
-commands that change replicated data.
+They are scripts, blocking commands, commands with the option STORE, MULTI, WATCH and EXEC, SYNC, and the
+LOCAL commands that change replicated data.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from raftkv.server.clients.multi import Multi
 from raftkv.server.clients.reply_queue import ReplyQueue
 from raftkv.server.clients.requests import cluster_refusal, size_of
 from raftkv.server.clients.router import Router
+from raftkv.server.clients.sync import send_rdb
 from raftkv.server.clients.tasks import Task, Work
 from raftkv.server.clients.waiting import FOR_REPLIES, Started
 from raftkv.server.command_table import (
@@ -59,6 +60,8 @@ class CompoundCommands:
             return self._start_task(spec, args, self._change_users(spec, args))
         if "changes_config" in spec.traits:
             return self._start_task(spec, args, self._task.run_local(spec, args))
+        if "sends_rdb" in spec.traits:
+            return self._start_task(spec, args, send_rdb(self._task, spec, args))
         if "watches" in spec.traits and queued is None:
             return self._start_task(spec, args, self._multi.watch(args[1:]))
         if "runs_queued" in spec.traits and queued is not None:
@@ -75,8 +78,9 @@ class CompoundCommands:
     ) -> Started:
         if self._replies.pending:
             return 0, FOR_REPLIES
-        is_counted_by_run_local = "changes_users" in spec.traits or "changes_config" in spec.traits
-        if not is_counted_by_run_local:
+        if spec.traits.isdisjoint(
+            ("changes_users", "changes_config", "sends_rdb")
+        ):  # `run_local` counts those
             self._context.calls[spec.name] += 1
         self._replies.encode_answers()  # HELLO in a transaction changes the protocol of later replies
         queued = self._session.queued

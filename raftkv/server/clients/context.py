@@ -29,6 +29,7 @@ from raftkv.server.command_table import Awaited, CommandSpec, CommandTable, Late
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.executor.callbacks import ServerCallbacks
 from raftkv.server.executor.executor import Executor
+from raftkv.server.export.exports import Exports
 from raftkv.server.resp.parser import Limits
 from raftkv.server.resp.replies import NO_CLUSTER, CommandError, Error, Reply, moved
 from raftkv.server.session.session import NodeView, Session
@@ -77,6 +78,7 @@ class ServerContext:
         "counts",
         "errors",
         "executor",
+        "exports",
         "group",
         "input_bytes",
         "is_unavailable",
@@ -106,6 +108,7 @@ class ServerContext:
         node: NodeView,
         address_book: AddressBook,
         pubsub: PubSub,
+        exports: Exports,
         client_ports: Mapping[int, ClientPorts],
     ) -> None:
         """`client_ports` has the nodes' current optional ports for clients, by node id."""
@@ -117,6 +120,7 @@ class ServerContext:
         self.clock = clock
         self.node = node
         self.pubsub = pubsub
+        self.exports = exports
         self._address_book = address_book
         self.audit = Audit(clock.now_ns)
         self._client_ports = client_ports

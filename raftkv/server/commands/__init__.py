@@ -24,6 +24,7 @@ def build_table() -> CommandTable:
         memory,
         raft,
         server,
+        sync,
         unsupported,
     )
     from raftkv.server.commands.connection import client, connection, pubsub
@@ -59,6 +60,6 @@ def build_table() -> CommandTable:
         *(streams, stream_groups, stream_info),
         *(scripting, functions, once),
         *(connection, client, pubsub, acl),
-        *(config, command, server, cluster, raft, latency, memory, unsupported),
+        *(config, command, server, cluster, raft, latency, memory, sync, unsupported),
     )
     return CommandTable(spec for family in families for spec in family.COMMANDS)

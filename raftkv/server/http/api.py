@@ -41,7 +41,7 @@ HEADERS: Final = {
 #: These change the state of a connection, which ends with the request, or they wait for other clients.
 _NEED_CONNECTION: Final = frozenset(
     b"auth hello select quit reset monitor multi exec discard watch unwatch wait waitaof"
-    b" subscribe psubscribe ssubscribe unsubscribe punsubscribe sunsubscribe raft|backup"
+    b" subscribe psubscribe ssubscribe unsubscribe punsubscribe sunsubscribe raft|backup replconf sync"
     b" client|reply client|tracking client|caching client|setname client|setinfo".split()
 )
 

@@ -292,6 +292,8 @@ class Session:
     tracker: Tracker | None = None
     #: True after MONITOR.
     is_monitor: bool = False
+    #: What SYNC sends, as chosen with REPLCONF; see `export.child`. "" if nothing was chosen.
+    rdb_form: str = ""
     #: True if no replies are sent (redis CLIENT REPLY OFF).
     is_silent: bool = False
     #: The mode that CLIENT REPLY has just requested. See `take_reply_change`.

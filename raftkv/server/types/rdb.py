@@ -50,14 +50,23 @@ def require(condition: object) -> None:
         raise CommandError(BAD_FORMAT)
 
 
-def _checksum(keyspace: Keyspace, data: bytes | bytearray, end: int) -> Generator[None, None, bytes]:
-    crc = 0
-    for first in range(0, end, _CHECKED_AT_ONCE):
-        piece = data[first : min(end, first + _CHECKED_AT_ONCE)].translate(_MIRRORED)
+def checksum_of(data: bytes | bytearray, before: bytes = bytes(8)) -> bytes:
+    """Return the checksum of some bytes. If others precede them, `before` is the checksum of those."""
+    crc = int.from_bytes(before.translate(_MIRRORED))
+    for first in range(0, len(data), _CHECKED_AT_ONCE):
+        piece = data[first : first + _CHECKED_AT_ONCE].translate(_MIRRORED)
         crc = _remainder(crc << 8 * len(piece) ^ int.from_bytes(piece) << 64)
+    return crc.to_bytes(8).translate(_MIRRORED)
+
+
+def _checksum(keyspace: Keyspace, data: bytes | bytearray, end: int) -> Generator[None, None, bytes]:
+    checksum = bytes(8)
+    for first in range(0, end, _CHECKED_AT_ONCE):
+        piece = data[first : min(end, first + _CHECKED_AT_ONCE)]
+        checksum = checksum_of(piece, checksum)
         keyspace.work += 4 * len(piece)
         yield
-    return crc.to_bytes(8).translate(_MIRRORED)
+    return checksum
 
 
 def _remainder(bits: int) -> int:
@@ -247,9 +256,15 @@ def _decompress(data: bytes, size_bytes: int) -> Generator[None, None, bytes]:
 class PayloadWriter:
     """Builds a payload, without compression."""
 
-    def __init__(self, keyspace: Keyspace) -> None:
+    def __init__(self, keyspace: Keyspace, *, is_for_valkey: bool = False) -> None:
         self._keyspace = keyspace
+        #: Decides the format of values that Redis and Valkey store in different ways.
+        self.is_for_valkey = is_for_valkey
         self.data = bytearray()
+
+    def begin_value(self, code: int) -> None:
+        """Append the type byte of a value. In a file, the key follows it."""
+        self.put(code.to_bytes(1))
 
     def put(self, data: bytes | bytearray) -> None:
         if len(self.data) + len(data) > REPLY_BYTES_MAX:

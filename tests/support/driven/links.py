@@ -143,6 +143,7 @@ class Copies:
 
     def __init__(self, node: Node) -> None:
         self._node = node
+        self.outgoing = node.loop.start_worker("snapshot-out")
         #: By node id: the transfers that INFO reports.
         self.transfers: dict[int, TransferStatus] = {}
         #: True while transfers have to wait.

@@ -53,11 +53,10 @@ class Snapshot:
             remove_tree(self._path)
 
 
-def make_snapshot(kv_store: KvStore, snapshots_path: Path) -> Snapshot:
-    """Make a snapshot of the current state in a new directory below `snapshots_path`.
+def make_checkpoint(kv_store: KvStore, snapshots_path: Path) -> Path:
+    """Make a checkpoint of the current state in a new directory below `snapshots_path`, and return that.
 
-    Call this on one thread at a time. At least one entry must be applied, and the store must stay open. Reads
-    all files to compute their digests. Raises StorageFailure.
+    Call this on one thread at a time. The store must stay open. Raises StorageFailure.
     """
     with disk_failures(f"making a snapshot in {snapshots_path}"):
         snapshots_path.mkdir(exist_ok=True)
@@ -66,6 +65,16 @@ def make_snapshot(kv_store: KvStore, snapshots_path: Path) -> Snapshot:
     path = snapshots_path / str(max(numbers, default=0) + 1)  # RocksDB makes it
     try:
         kv_store.checkpoint(path)
+    except BaseException:
+        shutil.rmtree(path, ignore_errors=True)
+        raise
+    return path
+
+
+def make_snapshot(kv_store: KvStore, snapshots_path: Path) -> Snapshot:
+    """Like `make_checkpoint`, and read all files to compute their digests. An entry must be applied."""
+    path = make_checkpoint(kv_store, snapshots_path)
+    try:
         # Read the copy's own index: the store has applied more entries since.
         applied = read_applied(path)
         assert applied.index > 0, "there is nothing to make a snapshot of"

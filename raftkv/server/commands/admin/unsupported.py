@@ -15,11 +15,11 @@ from raftkv.server.session.session import Session
 
 _REPLICATION = (
     "every node follows the elected leader by itself. Add a node with RAFT ADD, and make a node the leader "
-    "with CLUSTER FAILOVER"
+    "with CLUSTER FAILOVER. To follow a Redis, run `raftkv import --follow`"
 )
-_STREAM = (
-    "raftkv does not replicate to Redis. Add another raftkv node with RAFT ADD, or copy the data with a "
-    "client that reads all keys with SCAN"
+NO_STREAM = (
+    "raftkv does not replicate to Redis. Copy the data with `raftkv export`, or add another raftkv node with "
+    "RAFT ADD"
 )
 _FAILOVER = "send CLUSTER FAILOVER to the node that should become the leader"
 _MIGRATE = (
@@ -78,9 +78,7 @@ _OF_CLUSTER = "admin stale no_async_loading"
 COMMANDS: tuple[CommandSpec, ...] = (
     _refused("replicaof", 3, _REPLICATION, "admin noscript stale no_async_loading"),
     _refused("slaveof", 3, _REPLICATION, "admin noscript stale no_async_loading"),
-    _refused("sync", 1, _STREAM, "admin noscript no_async_loading no_multi"),
-    _refused("psync", -3, _STREAM, "admin noscript no_async_loading no_multi"),
-    _refused("replconf", -1, _STREAM, "admin noscript loading stale allow_busy"),
+    _refused("psync", -3, NO_STREAM, "admin noscript no_async_loading no_multi"),
     _refused("failover", -1, _FAILOVER, "admin noscript stale"),
     row("sentinel", -1, on_sentinel, "noscript loading stale"),
     flagged_local(replace(_MIGRATE_ROW, has_secrets=True), "write"),

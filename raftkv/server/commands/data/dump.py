@@ -21,6 +21,7 @@ from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.pages import first_expiry_of, pack, unpack
 from raftkv.server.resp.integers import INT64_MAX, INT64_MIN
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, CommandError, Error, Reply
+from raftkv.server.types.chunked_strings import StringValue
 from raftkv.server.types.collections import Collection, Hash, List, NamedElements, Set, SortedSet, by_page
 from raftkv.server.types.rdb import (
     BAD_FORMAT,
@@ -93,27 +94,51 @@ _UINT64_MAX: Final = (1 << 64) - 1
 _SCORE_TEXT_MAX: Final = 127
 #: Work of finding the pending entries of a group or consumer.
 _OWNER_WORK: Final = 1024
+#: A string in chunks is written in pieces of this size.
+_PIECE_BYTES: Final = 256 << 10
 _SCORE: Final = struct.Struct("<d")
 _TIME: Final = struct.Struct("<q")
 
 
 def on_dump(keyspace: Keyspace, args: list[bytes]) -> Steps:
     """redis DUMP. The payload has a low version, so that older releases of Redis accept it."""
-    key = args[1]
     out = PayloadWriter(keyspace)
-    version = REDIS_6
-    if (record := keyspace.find(key)) is None:
+    if (record := keyspace.find(args[1])) is None:
         return None
-    if record.kind == layout.STREAM:
-        version = yield from _dump_stream(keyspace, out, Stream(keyspace, key))
-    elif first_expiry_of(record.kind, record.value):
-        if not (fields := Hash(keyspace, key)):  # all are due
+    version = yield from dump_value(keyspace, out, args[1], record.kind, record.value)
+    return None if version is None else (yield from out.finish(version))
+
+
+def dump_value(
+    keyspace: Keyspace, out: PayloadWriter, key: bytes, kind: int, value: bytes
+) -> Generator[None, None, int | None]:
+    """Write the type and content of an existing key, for a payload or an RDB file.
+
+    `kind` and `value` are those of its record. Return the lowest RDB version that has this format, or None
+    if nothing was written because all fields of a hash are due.
+    """
+    if kind == layout.STRING:
+        out.begin_value(_STRING)
+        out.string(value)
+    elif kind == layout.LONG_STRING:
+        text = StringValue(keyspace, key)
+        out.begin_value(_STRING)
+        out.lengths(text.length)
+        for first in range(0, text.length, _PIECE_BYTES):
+            out.put(text.read(first, first + _PIECE_BYTES))
+            yield
+    elif kind == layout.STREAM:
+        return (yield from _dump_stream(keyspace, out, Stream(keyspace, key)))
+    elif first_expiry_of(kind, value):
+        if not (fields := Hash(keyspace, key)):
             return None
-        yield from _dump_timed_hash(out, fields)
-        version = REDIS_7_4
-    elif code := _DUMPED.get(record.kind):
-        source = _COUNTED[code](keyspace, key)
-        out.lengths(code, len(source))  # a type byte has the same form as a short length
+        yield from _dump_valkey_hash(out, fields) if out.is_for_valkey else _dump_timed_hash(out, fields)
+        return VALKEY_9 if out.is_for_valkey else REDIS_7_4
+    else:
+        code = _DUMPED[kind]
+        source = _COUNTED[code](keyspace, key, value=value)
+        out.begin_value(code)
+        out.lengths(len(source))
         for page in source.tree.slices(0, len(source)):
             for name in page:
                 out.string(name)
@@ -122,16 +147,13 @@ def on_dump(keyspace: Keyspace, args: list[bytes]) -> Steps:
                 elif code == _SORTED_SET:
                     out.put(_SCORE.pack(page[name]))
             yield
-    else:
-        out.lengths(_STRING)
-        out.string(keyspace.get_string(key) or b"")
-    return (yield from out.finish(version))
+    return REDIS_6
 
 
 def _dump_timed_hash(out: PayloadWriter, fields: Hash) -> Iterator[None]:
     """Write a hash whose fields expire. Each time counts from 1 at the earliest one, and 0 means never."""
     first_ms = fields.first_expiry_ms
-    out.lengths(_TIMED_HASH)
+    out.begin_value(_TIMED_HASH)
     out.put(_TIME.pack(first_ms))
     out.lengths(len(fields))
     for page in fields.pages_with_expiries():
@@ -142,19 +164,33 @@ def _dump_timed_hash(out: PayloadWriter, fields: Hash) -> Iterator[None]:
         yield
 
 
+def _dump_valkey_hash(out: PayloadWriter, fields: Hash) -> Iterator[None]:
+    """Write a hash whose fields expire in Valkey's format, in which -1 means never."""
+    out.begin_value(_TIMED_OF_VALKEY[0])
+    out.lengths(len(fields))
+    for page in fields.pages_with_expiries():
+        for name, value, expires_ms in page:
+            out.string(name)
+            out.string(value)
+            out.put(_TIME.pack(expires_ms or -1))
+        yield
+
+
 def _dump_stream(keyspace: Keyspace, out: PayloadWriter, stream: Stream) -> Generator[None, None, int]:
     """Write a stream, and return its RDB version. The formats of 7.0 and 7.2 differ only in consumers."""
     groups_count = len(stream.names.tagged(GROUPS_TAG))
     counters = stream.counters
-    pages_count = 0
     has_consumers = stream.names.tree.count > groups_count
-    # Each page becomes a listpack. Their number is not known yet, so four bytes are reserved for it.
-    out.lengths(_STREAM_7_2 if has_consumers else _STREAM_7_0, 0xFFFF_FFFF)
+    # Each page becomes a listpack. Their number comes first, and a file can't be changed afterwards.
+    pages_count = 0
+    for _ in stream.tree.slices(0, len(stream)):
+        pages_count += 1
+        yield
+    out.begin_value(_STREAM_7_2 if has_consumers else _STREAM_7_0)
+    out.lengths(pages_count)
     for page in stream.tree.slices(0, len(stream)):
         out.string(page[0][:ID_BYTES])
         yield from out.listpack(_items_of(page))
-        pages_count += 1
-    out.data[2:6] = pages_count.to_bytes(4)
     ids = map(ID.unpack, (counters.last_id, stream.first_id, counters.deleted_id))
     out.lengths(len(stream), *chain(*ids), counters.added_count, groups_count)
     for group in stream.groups():

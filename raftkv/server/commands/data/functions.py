@@ -186,10 +186,15 @@ def on_stats(host: FunctionHost, _args: list[bytes]) -> Reply:
 
 def on_dump(host: FunctionHost, _args: list[bytes]) -> Reply:
     out = PayloadWriter(host.keyspace)
-    for library in all_libraries(host.keyspace.rows):
+    dump_libraries(host.keyspace, out)
+    return Sliced(out.finish(REDIS_7_0)).run()
+
+
+def dump_libraries(keyspace: Keyspace, out: PayloadWriter) -> None:
+    """Write all libraries, for a payload or an RDB file."""
+    for library in all_libraries(keyspace.rows):
         out.put(_LIBRARY_MARK)
         out.string(library.code)
-    return Sliced(out.finish(REDIS_7_0)).run()
 
 
 def _unpack_libraries(host: FunctionHost, payload: bytes) -> list[Library]:
