@@ -6,6 +6,9 @@ BIN := $(VENV)/bin
 # The applications have their own environment, because some of them need an older redis-py.
 APPS := $(VENV)/apps
 
+# The source distribution of the installed redis-py, for its tests of the JSON commands.
+REDIS_PY := $(VENV)/redis-py
+
 # make soak SEED=7 SECONDS=3600
 SEED ?= $(shell date +%s)
 SECONDS ?= 600
@@ -70,10 +73,11 @@ coverage: $(VENV)/.installed-dev
 docs: $(VENV)/.installed-docs
 	$(BIN)/zensical build --clean --strict
 
-# The second run uses the newest redis-py.
-test-apps: $(VENV)/.installed-dev $(APPS)/.installed tests/compat/apps/node_modules/.installed
-	$(APPS)/bin/python $(PYTEST) tests/compat/apps
+# The later runs use the newest redis-py.
+test-apps: $(VENV)/.installed-dev $(APPS)/.installed tests/compat/apps/node_modules/.installed $(REDIS_PY)/.unpacked
+	$(APPS)/bin/python $(PYTEST) tests/compat/apps --ignore tests/compat/apps/test_redis_py_json.py
 	$(BIN)/python -m pytest tests/compat/apps/test_redis_py.py -k cache
+	$(BIN)/python -m pytest tests/compat/apps/test_redis_py_json.py
 
 apps-pauses: $(APPS)/.installed tests/compat/apps/node_modules/.installed
 	$(APPS)/bin/python -m tests.compat.apps.failover
@@ -148,6 +152,13 @@ $(APPS)/.installed: $(VENV)/.made pyproject.toml $(APPS_LOCK)
 	$(PYTHON) -m venv $(APPS)
 	$(INSTALL_APPS) --editable '.[apps]'
 	$(INSTALL_APPS) --no-deps arq==0.28.0
+	@touch $@
+
+$(REDIS_PY)/.unpacked: $(VENV)/.installed-dev
+	rm -rf $(REDIS_PY)
+	$(BIN)/python -m pip download --quiet --disable-pip-version-check --no-deps --no-binary redis --dest $(REDIS_PY) \
+		redis==$$($(BIN)/python -c 'import redis; print(redis.__version__)')
+	tar --extract --strip-components 1 --directory $(REDIS_PY) --file $(REDIS_PY)/redis-*.tar.gz
 	@touch $@
 
 tests/compat/apps/node_modules/.installed: tests/compat/apps/package.json

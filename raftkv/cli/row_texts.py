@@ -96,6 +96,8 @@ def _describe_row(row_key: bytes, row: bytes) -> Description:
         value = row[layout.VALUE_OFFSET :]
         if row[0] == layout.STRING:
             return _describe_head(row) | {"value": _plain(value)}
+        if row[0] == layout.JSON:
+            return _describe_head(row) | {"value": _plain(value[1:])}
         if row[0] in (layout.STREAM, layout.LONG_STRING) or value[0] & LARGE:
             return _describe_head(row) | {"bytes": len(value)}
         return _describe_head(row) | {"value": _plain(unpack(body_of(value)))}

@@ -16,7 +16,7 @@ from raftkv.server.resp.replies import CommandError, Error, printable
 
 CATEGORIES: Final = tuple(
     b"keyspace read write set sortedset list hash string bitmap hyperloglog geo stream pubsub admin fast slow"
-    b" blocking dangerous connection transaction scripting".split()
+    b" blocking dangerous connection transaction scripting json".split()
 )
 
 #: Limits of one user and of one ACL SETUSER.

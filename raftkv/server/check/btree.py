@@ -24,6 +24,7 @@ from raftkv.server.keyspace.pages import (
     unpack,
     unpack_node,
 )
+from raftkv.server.types import documents
 from raftkv.server.types.btree import BY_BYTES, BY_HASH, BY_POSITION, Order, Page, hash_of
 from raftkv.server.types.collections import entry_of, expiry_entry, field_expiries
 from raftkv.server.types.streams import ID_BYTES, Delivery, StreamCounters
@@ -49,6 +50,8 @@ class TreeCheck:
         """Check the counts, order and size of a key's collection, and that its two trees agree."""
         kind = row[0]
         value = row[layout.VALUE_OFFSET :]
+        if kind == layout.JSON:
+            return documents.fault_of(value)
         self._first = layout.elements_first(row_key[1])
         try:
             head = head_of(kind, value) or Head(roots=[body_of(value)])

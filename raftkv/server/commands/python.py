@@ -21,6 +21,7 @@ from raftkv.server.lua.values import one_line
 from raftkv.server.resp.replies import (
     NULL_ARRAY,
     OK,
+    ByProtocol,
     Error,
     PairedMap,
     Pairs,
@@ -124,6 +125,8 @@ def _value_of(reply: Reply) -> Any:
             raise ResponseError(reply.text)
         case Simple() | Verbatim():
             return reply.text
+        case ByProtocol():
+            return _value_of(reply.resp3)
         case list(items) | tuple(items) | ReplySet(items):
             return [*map(_value_of, items)]
         case dict():

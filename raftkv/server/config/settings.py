@@ -34,6 +34,9 @@ from raftkv.engine.status import ClientPorts
 
 #: The Redis version whose replies raftkv gives. Clients read it to know which commands they can use.
 REDIS_VERSION = "7.2.4"
+#: The JSON commands are built in. They are reported as a module, because clients look for one.
+JSON_MODULE = "ReJSON"
+JSON_MODULE_VERSION = 20800
 
 _MINUTE_MS = 60_000
 _MB = 1 << 20

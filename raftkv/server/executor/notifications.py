@@ -35,6 +35,9 @@ _BY_CLASS: Final = {
         georadiusstore=georadius,georadiusbymember geosearchstore""",
     b"t": b"""xadd xtrim xdel=xdel,xdelex,xackdel xsetid xgroup|create xgroup|setid xgroup|destroy
         xgroup|delconsumer xgroup|createconsumer=xgroup|createconsumer,xreadgroup,xclaim,xautoclaim""",
+    b"d": b"""json.set json.mset json.merge json.del=json.del,json.forget json.clear json.toggle
+        json.numincrby json.nummultby json.strappend json.arrappend json.arrinsert
+        json.arrpop json.arrtrim""",
 }
 #: The usual event of each command. `_events_of` has the exceptions.
 EVENT_OF: Final = {
@@ -86,6 +89,8 @@ def _events_of(
         planned[0] = b"s:srem", source
     elif name in (b"mset", b"msetnx"):  # keys may repeat
         planned = [(event, (own_db, key)) for key in args[1::2]]
+    elif name == b"json.mset":
+        planned = [(event, (own_db, key)) for key in args[1::3] if (own_db, key) in changes]
     elif name == b"msetex":  # unlike SET, it reports the expiry first
         end = 2 + 2 * int(args[1])
         has_expiry = any(word.lower() in (b"ex", b"px", b"exat", b"pxat") for word in args[end:])
@@ -107,7 +112,8 @@ def _events_of(
         if row is None:
             if event[0] not in b"g$" and not event.endswith(b"store"):  # the last element was removed
                 yield event, db, key
-            yield _DEL, db, key
+            if event != b"d:json.del":
+                yield _DEL, db, key
             continue
         if not existed or event in (b"g:copy_to", b"g:restore"):  # Redis deletes their target first
             changes[db, key] = True, row

@@ -93,6 +93,8 @@ SORTED_SET: Final = 5
 STREAM: Final = 6
 #: A string in chunks. To clients it is a string like any other.
 LONG_STRING: Final = 7
+#: A JSON document. It never has pages.
+JSON: Final = 8
 
 #: The string in which ONCE keeps a reply begins with these bytes.
 ONCE_MARK: Final = b"\xffonce\x01"
@@ -233,4 +235,5 @@ TYPE_NAMES: Final = {
     SET: "set",
     SORTED_SET: "zset",
     STREAM: "stream",
+    JSON: "ReJSON-RL",
 }

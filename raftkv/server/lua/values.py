@@ -9,6 +9,7 @@ from raftkv.server.resp.replies import (
     NULL_ARRAY,
     OK,
     RESP3,
+    ByProtocol,
     Error,
     PairedMap,
     Pairs,
@@ -43,7 +44,7 @@ def pieces_of(reply: Any, protocol: int) -> Iterator[Piece]:
         yield (b"double", float(reply)) if is_resp3 else (b"value", format_double(reply))
     elif kind is Simple or kind is Error:
         yield b"ok" if kind is Simple else b"err", reply.text.encode("utf-8", "surrogateescape")
-    elif kind is PairedMap:
+    elif kind is PairedMap or kind is ByProtocol:
         yield from pieces_of(reply.for_protocol(protocol), protocol)
     elif kind is Verbatim:
         yield b"verbatim" if is_resp3 else b"value", reply.text

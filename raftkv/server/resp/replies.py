@@ -7,7 +7,7 @@ A reply is a plain Python value where possible:
     None    null                   ReplySet     set (RESP2: array)
     bool    boolean (RESP2: 1, 0)  float        double (RESP2: bulk string)
     Simple  simple string          Error        error
-    Verbatim, NULL_ARRAY, ReplyMap, PairedMap, Pairs: see there
+    Verbatim, NULL_ARRAY, ReplyMap, PairedMap, Pairs, ByProtocol: see there
 
 For example:
 
@@ -102,6 +102,17 @@ class Pairs:
 
 
 @dataclass(slots=True)
+class ByProtocol:
+    """A reply whose content differs between the protocols."""
+
+    resp2: Reply
+    resp3: Reply
+
+    def for_protocol(self, protocol: int) -> Reply:
+        return self.resp3 if protocol == RESP3 else self.resp2
+
+
+@dataclass(slots=True)
 class Encoded:
     """A reply that is already encoded."""
 
@@ -139,6 +150,7 @@ Reply = (
     | ReplyMap
     | PairedMap
     | Pairs
+    | ByProtocol
     | Encoded
     | NullArray
     | None
@@ -221,7 +233,7 @@ _LINE_BREAKS_TO_SPACES: Final = bytes.maketrans(b"\r\n", b"  ")
 _SHORT: Final = {int, type(None)}
 #: Types of replies that consist of other replies.
 SEQUENCES: Final = (list, tuple, dict, ReplySet, ReplyMap, PairedMap, Pairs)
-_CONTAINERS: Final = (*SEQUENCES, Verbatim, Encoded)
+_CONTAINERS: Final = (*SEQUENCES, Verbatim, Encoded, ByProtocol)
 
 _OK_BYTES: Final = b"+OK\r\n"
 _NULL_BYTES: Final = (b"", b"", b"$-1\r\n", b"_\r\n")
@@ -252,6 +264,8 @@ def held_bytes_of(reply: Reply) -> int:
         return len(reply)
     if type(reply) is Encoded:
         return len(reply.data)
+    if type(reply) is ByProtocol:
+        return held_bytes_of(reply.resp2) + held_bytes_of(reply.resp3)
     if type(reply) not in SEQUENCES:
         return len(reply.text) if isinstance(reply, Error | Simple | Verbatim) else 0
     items = list(_header_and_items(reply, RESP2)[1])
@@ -411,6 +425,8 @@ def _append_reply(pieces: list[bytes], reply: Reply, protocol: int) -> None:
             pieces.append(b"$%d\r\n%b\r\n" % (len(reply.text), reply.text))
         case Encoded():
             pieces.append(reply.data)
+        case ByProtocol():
+            _append_reply(pieces, reply.for_protocol(protocol), protocol)
         case _:
             raise AssertionError(f"a handler returned {type(reply).__name__}, which is not a reply")
 

@@ -43,7 +43,7 @@ def test_walrus(trial: Trial) -> None:
 
 
 def test_redis_om_hashes(trial: Trial) -> None:
-    """Queries and JSON models need Redis modules."""
+    """Queries need the search module."""
 
     class Customer(redis_om.HashModel, index=True):
         number: int
@@ -62,3 +62,32 @@ def test_redis_om_hashes(trial: Trial) -> None:
     keys = list(Customer.all_pks())
     trial.check_once(Customer.get(key).number for key in keys)
     assert sum(map(Customer.delete, keys)) == len(keys)
+
+
+def test_redis_om_json(trial: Trial) -> None:
+    """A model with an embedded one. Queries need the search module."""
+
+    class Address(redis_om.EmbeddedJsonModel):
+        city: str
+
+    class Client(redis_om.JsonModel, index=True):
+        number: int
+        tags: list[str]
+        address: Address
+
+        class Meta:
+            database = redis_om.get_redis_connection(url=trial.url)
+
+    def step(number: int) -> None:
+        client = Client(number=number, tags=["new"], address=Address(city="Köln")).save()
+        client.expire(3600)
+        client.update(tags=["new", "paid"], address__city="Zürich")
+        found = Client.get(client.pk)
+        assert (found.number, found.tags, found.address.city) == (number, ["new", "paid"], "Zürich")
+        assert 0 < Client.db().ttl(client.key()) <= 3600
+
+    trial.run(step)
+    keys = list(Client.all_pks())
+    trial.check_once(Client.get(key).number for key in keys)
+    assert sum(map(Client.delete, keys)) == len(keys)
+    assert list(Client.all_pks()) == []

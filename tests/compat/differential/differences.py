@@ -211,7 +211,15 @@ FROM_7_0: Final[tuple[Difference, ...]] = (
     ),
 )
 
+
+def _lists_json(exchange: Exchange) -> bool:
+    ours = exchange.ours.items or ()
+    has_only_json = len(ours) == 1 and "ReJSON" in str(ours[0])
+    return exchange.name == "module|list" and exchange.theirs.items == () and has_only_json
+
+
 DIFFERENCES: Final[tuple[Difference, ...]] = (
+    Difference("the JSON commands are built in, and listed as a module", _lists_json, "MODULE LIST"),
     Difference(
         "HELP is written from raftkv's own table: it names what there is, in its own words",
         _is_help,

@@ -13,11 +13,17 @@ _FIELD_EXPIRY: Final = """
 hexpire hpexpire hexpireat hpexpireat hexpiretime hpexpiretime httl hpttl hpersist hgetex hsetex
 """
 
+_JSON_COMMANDS: Final = """
+arrappend arrindex arrinsert arrlen arrpop arrtrim clear debug debug|help debug|memory del forget get merge
+mget mset numincrby nummultby objkeys objlen resp set strappend strlen toggle type
+"""
+
 #: Commands that Redis 7.2 doesn't know.
 NEW_COMMANDS: Final = {
     "once": "raftkv's own",
     "raft": "raftkv's own",
     **dict.fromkeys(_OWN_COMMANDS.split(), "raftkv's own"),
+    **{f"json.{name}": "of the module RedisJSON" for name in _JSON_COMMANDS.split()},
     "sentinel": "only a Sentinel has it",
     **dict.fromkeys(("delex", "hgetdel", "msetex", "xackdel", "xdelex"), "came with Redis 8"),
     **dict.fromkeys(_FIELD_EXPIRY.split(), "came with Redis 7.4 or 8.0"),

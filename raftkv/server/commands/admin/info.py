@@ -17,7 +17,7 @@ from raftkv.engine.config.addresses import join_address
 from raftkv.engine.status import STRANGER, VOTER, MemberStatus, NodeStatus
 from raftkv.raft.types import NOBODY
 from raftkv.server.commands.admin.cluster import role_name
-from raftkv.server.config.settings import REDIS_VERSION
+from raftkv.server.config.settings import JSON_MODULE, JSON_MODULE_VERSION, REDIS_VERSION
 from raftkv.server.keyspace.scripts import scripts_info
 from raftkv.server.session.session import NodeView, Session
 from raftkv.server.session.subscriptions import CHANNEL, PATTERN, SHARD
@@ -272,7 +272,10 @@ def _cpu(report: InfoReport) -> Fields:
 
 
 def _modules(_report: InfoReport) -> Fields:
-    yield from ()
+    yield (
+        "module",
+        f"name={JSON_MODULE},ver={JSON_MODULE_VERSION},api=1,filters=0,usedby=[],using=[],options=[]",
+    )
 
 
 def _commandstats(report: InfoReport) -> Fields:

@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from raftkv.server.command_table import NO_KEYS, CommandSpec, KeySpec
 from raftkv.server.commands.specs import container, flagged_local, row
+from raftkv.server.config.settings import JSON_MODULE, JSON_MODULE_VERSION
 from raftkv.server.resp.replies import Error, Reply
 from raftkv.server.session.session import Session
 
@@ -46,6 +47,10 @@ _REPLICATE = (
     "every node follows the elected leader by itself. Add nodes with RAFT ADD, or without a vote with "
     "RAFT ADD LEARNER. CLUSTER FAILOVER makes this node the leader"
 )
+
+
+def _on_module_list(_session: Session, _args: list[bytes]) -> Reply:
+    return [{b"name": JSON_MODULE.encode(), b"ver": JSON_MODULE_VERSION, b"path": b"", b"args": []}]
 
 
 def _refused(
@@ -87,7 +92,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
     _refused("pfselftest", 1, _HYPERLOGLOG, "admin", "hyperloglog"),
     container(
         "module",
-        row("module|list", 2, lambda _session, _args: [], "admin noscript"),
+        row("module|list", 2, _on_module_list, "admin noscript"),
         _refused("module|load", -3, _MODULES, _OF_MODULES),
         _refused("module|loadex", -3, _MODULES, _OF_MODULES),
         _refused("module|unload", 3, _MODULES, _OF_MODULES),

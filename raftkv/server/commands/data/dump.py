@@ -21,6 +21,7 @@ from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.pages import first_expiry_of, pack, unpack
 from raftkv.server.resp.integers import INT64_MAX, INT64_MIN
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, CommandError, Error, Reply
+from raftkv.server.types import documents, rdb_json
 from raftkv.server.types.chunked_strings import StringValue
 from raftkv.server.types.collections import Collection, Hash, List, NamedElements, Set, SortedSet, by_page
 from raftkv.server.types.rdb import (
@@ -62,7 +63,7 @@ _TIMED_OF_VALKEY: Final = (22,)
 #: Redis and Valkey agree on the types up to this one.
 _LAST_COMMON: Final = _STREAM_7_2
 #: What the types that raftkv lacks hold, for the error message.
-_LACKING_OF_BOTH: Final = dict.fromkeys((6, 7), "the value of a module")
+_LACKING_OF_BOTH: Final = {6: "the value of a module"}
 _LACKING_OF_REDIS: Final = _LACKING_OF_BOTH | {28: "an array"}
 #: These types have a count, followed by that many elements or packed lists.
 _COUNTED: Final[dict[int, type[Collection]]] = {
@@ -134,6 +135,8 @@ def dump_value(
             return None
         yield from _dump_valkey_hash(out, fields) if out.is_for_valkey else _dump_timed_hash(out, fields)
         return VALKEY_9 if out.is_for_valkey else REDIS_7_4
+    elif kind == layout.JSON:
+        rdb_json.write_text(out, documents.text_in(value))
     else:
         code = _DUMPED[kind]
         source = _COUNTED[code](keyspace, key, value=value)
@@ -249,9 +252,12 @@ def on_restore(keyspace: Keyspace, args: list[bytes]) -> Reply:
         expires_ms += keyspace.now_ms
     if expires_ms > INT64_MAX:
         return Error("ERR invalid expire time in 'restore' command")
-    value: bytes | Collection
+    value: bytes | Collection | documents.Document
     if (code := _read_type(reader)) == _STRING:
         value = reader.string()
+        size_bytes = 0
+    elif code == rdb_json.MODULE_VALUE:
+        value = documents.Document(keyspace, key, documents.parse(keyspace, rdb_json.read_text(reader)))
         size_bytes = 0
     elif code in _STREAMS:
         value = Stream(keyspace, key, value=b"")

@@ -20,7 +20,7 @@ from raftkv.server.resp.replies import SYNTAX_ERROR, CommandError, Error, Reply
 _ALL_KINDS: Final = frozenset(TYPE_NAMES)
 _NO_KINDS: Final[frozenset[int]] = frozenset()
 _KINDS_BY_NAME: Final = {
-    name.encode(): frozenset(kind for kind in TYPE_NAMES if TYPE_NAMES[kind] == name)
+    name.lower().encode(): frozenset(kind for kind in TYPE_NAMES if TYPE_NAMES[kind] == name)
     for name in TYPE_NAMES.values()
 }
 

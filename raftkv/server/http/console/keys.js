@@ -1,7 +1,7 @@
 // Searches for keys, and shows the beginning of a value. It only sends commands that read.
 import { ask, byId, escaped, make, row, showBytes } from "./shared.js";
 
-const KEYS_PER_PAGE = 100, SCANS_PER_PAGE = 100, ITEMS_MAX = 100, CHARS_MAX = 4096;
+const KEYS_PER_PAGE = 100, SCANS_PER_PAGE = 100, ITEMS_MAX = 100, CHARS_MAX = 4096, JSON_BYTES_MAX = 4 << 20;
 
 const pairs = (items) => items.flatMap((item, place) => (place % 2 ? [] : [[item, items[place + 1]]]));
 
@@ -16,6 +16,8 @@ const TYPES = {
   stream: ["XLEN", "record", async (run, key) =>
     (await run("XRANGE", key, "-", "+", "COUNT", ITEMS_MAX)).map(([id, fields]) =>
       [id, pairs(fields).map((pair) => pair.map(asText).join(": ")).join("\n")])],
+  "ReJSON-RL": ["JSON.DEBUG MEMORY", "", async (run, key) =>
+    [[await run("JSON.DEBUG", "MEMORY", key) > JSON_BYTES_MAX ? "(too large to load)" : await run("JSON.GET", key)]]],
 };
 
 /** Return a string of the API for display. Control characters and bytes that are no UTF-8 become \xNN. */
@@ -42,7 +44,7 @@ async function showKey(button, run, key) {
     const type = await run("TYPE", key);
     if (type === "none") throw new Error("The key does not exist any more.");
     const [sizeCommand, element, read] = TYPES[type];
-    const [size, ttl, all] = await Promise.all([run(sizeCommand, key), run("PTTL", key), read(run, key)]);
+    const [size, ttl, all] = await Promise.all([run(...sizeCommand.split(" "), key), run("PTTL", key), read(run, key)]);
     const rows = all.slice(0, ITEMS_MAX);
     let amount = element ? `${size.toLocaleString("en")} ${element}${size === 1 ? "" : "s"}` : showBytes(size);
     if (size > (element ? rows.length : CHARS_MAX)) amount += `, ${element ? rows.length : showBytes(CHARS_MAX)} shown`;

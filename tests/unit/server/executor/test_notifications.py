@@ -57,6 +57,17 @@ def test_options_choose_the_event(request_text: str, expected: str) -> None:
     assert heard(client) == expected.encode().split()
 
 
+def test_json_commands_report_their_names_in_the_class_of_modules() -> None:
+    """As in RedisJSON, a deleted document reports no `del`, and a command without a match reports nothing."""
+    node = single_node()
+    client = subscribed(node, "Kdgn")
+    node.ask("JSON.SET a $ [1]", "JSON.MSET a $[0] 2 a $[0] [3]", "JSON.TOGGLE a $", "JSON.ARRPOP a $[0]")
+    node.ask("JSON.ARRPOP a $[0]", "JSON.FORGET a")
+    assert heard(client) == b"new json.set json.mset json.mset json.arrpop json.del".split()
+    node.ask(f"{SET} KA", "JSON.MERGE a $ 1", f"{SET} Kg$", "JSON.DEL a")
+    assert heard(client) == [b"json.merge"]
+
+
 def test_the_setting_of_a_follower_reaches_all_nodes_and_lasts_until_it_is_emptied() -> None:
     cluster = three_nodes()
     assert cluster[2].ask("MULTI", f"{SET} K$ timeout 7", "EXEC")[-1] == [b"OK"]

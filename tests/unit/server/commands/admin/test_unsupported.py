@@ -57,6 +57,8 @@ def test_arity_is_still_looked_at(line: str, name: str) -> None:
     assert ask(open_session(), *line.split()) == Error(f"ERR wrong number of arguments for '{name}' command")
 
 
-def test_there_are_no_modules() -> None:
+def test_only_json_is_listed_as_a_module() -> None:
     """redis MODULE LIST."""
-    assert ask(open_session(), "MODULE", "LIST") == []
+    assert ask(open_session(), "MODULE", "LIST") == [
+        {b"name": b"ReJSON", b"ver": 20800, b"path": b"", b"args": []}
+    ]

@@ -1,0 +1,44 @@
+"""Runs redis-py's own tests of the JSON commands, from the sources that `make test-apps` fetches."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+
+from tests.support.cluster import Cluster
+
+SOURCES = Path(sys.prefix) / "redis-py"
+#: These skip themselves on every server, because they ask for version 99.99.99 of the module.
+NEVER_RUN = {"test_clear", "test_toggle"}
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_json_tests_of_redis_py_pass(cluster: Cluster, tmp_path: Path, protocol: int) -> None:
+    """They talk to a follower, so the replies to their writes travel in the log. raftkv refuses FPHA."""
+    follower = next(node for node in cluster.nodes if node is not cluster.leader())
+    url = f"redis://127.0.0.1:{follower.standalone_port}/0"
+    report = tmp_path / "report.xml"
+    options = [
+        f"--redis-url={url}",
+        f"--redis-mod-url={url}",
+        f"--protocol={protocol}",
+        f"--junitxml={report}",
+    ]
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "tests/test_json.py",
+        "tests/test_asyncio/test_json.py",
+        *options,
+    ]
+    done = subprocess.run(command, cwd=SOURCES, capture_output=True, text=True, timeout=600, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    cases = list(ElementTree.parse(report).iter("testcase"))
+    skipped = {case.attrib["name"] for case in cases if case.find("skipped") is not None}
+    assert {name for name in skipped if "fpha" not in name} == NEVER_RUN
+    assert len(cases) > 100
