@@ -96,7 +96,9 @@ class KeySpec:
 
 NO_KEYS: Final = KeySpec()
 #: The options that may precede STREAMS, each with its number of words.
-STREAM_OPTION_WORDS: Final = MappingProxyType({b"noack": 1, b"block": 2, b"count": 2, b"group": 3})
+STREAM_OPTION_WORDS: Final = MappingProxyType(
+    {b"noack": 1, b"block": 2, b"count": 2, b"claim": 2, b"group": 3}
+)
 
 
 #: A step of a long read ends after this many rows, or once their size exceeds `_BYTES_PER_STEP`.
@@ -260,7 +262,9 @@ _COMPOUND_TRAITS: Final[frozenset[Trait]] = frozenset(
 #: The group "cluster" of Redis's commands.
 _OF_CLUSTER: Final = frozenset({b"cluster", b"asking", b"readonly", b"readwrite"})
 #: These only read, though Redis does not flag them so.
-_READ_SCRIPTS: Final = frozenset({b"script|exists", b"function|list", b"function|stats", b"function|dump"})
+_READ_SCRIPTS: Final = frozenset(
+    {b"script|exists", b"script|show", b"function|list", b"function|stats", b"function|dump"}
+)
 _NO_SUBCOMMANDS: Final[Mapping[bytes, CommandSpec]] = MappingProxyType({})
 
 

@@ -91,7 +91,7 @@ class TreeCheck:
     def _check_stream(self, head: Head) -> None:
         """Check the trees of a stream, its last id, and that each pending entry has its consumer."""
         *roots, counters = head.roots
-        entries, names, pending, owned = (
+        entries, names, pending, owned, *optional = (
             chain.from_iterable(() if root == pack([]) else self._pages(head, root, BY_BYTES))
             for root in roots
         )
@@ -106,6 +106,8 @@ class TreeCheck:
             owner_tag = Delivery(*unpack(untagged[ID_BYTES:])).consumer_tag
             checksum -= hash(owner_tag + untagged[:ID_BYTES] + pack([]))
         _require(checksum == 0, "its groups and their consumers have different pending entries")
+        counts = [sum(1 for _ in tree) for tree in optional]
+        _require(sum(counts[1:]) % 3 == 0, "a message of a producer is incomplete")
         _require(self._size_bytes == head.size_bytes, "its size is wrong")
 
     def check_lazy_free(self, row_key: bytes, row: bytes) -> str:

@@ -101,8 +101,11 @@ class BlockedKeys:
         if client.turn is not None:
             client.turn.turns_count -= 1
             client.turn = None
-            for name in client.names:
-                self._check(name)
+            self.check_keys(client)
+
+    def check_keys(self, client: BlockedClient) -> None:
+        for name in client.names:
+            self._check(name)
 
     def remove(self, client: BlockedClient) -> None:
         self.end_turn(client)

@@ -54,13 +54,15 @@ def read_or_wait(task: Task, spec: CommandSpec, args: list[bytes], read: StreamR
     kinds: list[Wanted] = []
 
     def fix_ids(keyspace: Keyspace) -> None:
-        """Replace each `$` by the stream's last id, so that later attempts return what was added since."""
+        """Replace each `$` and `+` by an id, so that later attempts return what was added since."""
         ids = [entry_id for _, entry_id in open_streams(keyspace, read)]
         args[-len(ids) :] = map(format_id, ids)
         kinds[:] = map(EntriesBehind, ids)
 
     if spec.may_write:
-        kinds += [EntriesForGroup(read.names[0])] * len(read.keys)
+        kinds += [EntriesForGroup(read.names[0], read.idle_ms_min, task.context.group.now_ms)] * len(
+            read.keys
+        )
         attempt = partial(_try_write, task, args)  # it adds a deadline
         yield from task.wait_for_leader()
         task.redirect(read.keys[0], is_write=True)
@@ -72,7 +74,9 @@ def read_or_wait(task: Task, spec: CommandSpec, args: list[bytes], read: StreamR
         return reply
     wanted = list(zip(read.keys, kinds, strict=True))
     rest = args[: -2 * len(kinds)]
-    return (yield from _wait(task, wanted, rest, read.timeout_ms or 0, attempt, is_write=spec.may_write))
+    polls = read.idle_ms_min is not None
+    timeout_ms = read.timeout_ms or 0
+    return (yield from _wait(task, wanted, rest, timeout_ms, attempt, is_write=spec.may_write, polls=polls))
 
 
 def _wait(
@@ -83,8 +87,12 @@ def _wait(
     attempt: Callable[[], Work],
     *,
     is_write: bool = True,
+    polls: bool = False,
 ) -> Work:
-    """Wait in the queues of the keys, and call `attempt` whenever `BlockedKeys` gives the client a turn."""
+    """Wait in the queues of the keys, and call `attempt` whenever `BlockedKeys` gives the client a turn.
+
+    With `polls`, the keys are also checked at each tick, because time alone can make an entry idle.
+    """
     context = task.context
     session = task.session
     keys = [key for key, _ in wanted]
@@ -103,7 +111,8 @@ def _wait(
             task.resume()
 
     context.blocked_keys.add(client)
-    context.awaited.add(session.client_id, Awaited(None, lambda: NULL_ARRAY, timeout_ms), end_wait)
+    poll = partial(context.blocked_keys.check_keys, client) if polls else None
+    context.awaited.add(session.client_id, Awaited(poll, lambda: NULL_ARRAY, timeout_ms), end_wait)
     if not session.is_standalone and (is_write or not session.is_readonly):
         context.blocked_keys.redirectable.add(session.client_id)
     try:
@@ -123,7 +132,7 @@ def _wait(
             reply = yield from attempt()
             if is_last or not (reply is NULL_ARRAY or reply in _TEMPORARY):
                 return reply
-            if reply is not NULL_ARRAY:
+            if polls or reply is not NULL_ARRAY:  # the leader's clock may be behind this node's
                 yield from task.wait_for_tick()  # or refusal and retry would alternate without a pause
             context.blocked_keys.end_turn(client)
     finally:

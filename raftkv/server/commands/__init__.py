@@ -38,6 +38,7 @@ def build_table() -> CommandTable:
         hash_expiry,
         hashes,
         hyperloglog,
+        increx,
         json,
         keys,
         lcs,
@@ -55,7 +56,7 @@ def build_table() -> CommandTable:
     )
 
     families = (
-        *(strings, lcs, bitmaps, hyperloglog),
+        *(strings, increx, lcs, bitmaps, hyperloglog),
         *(keys, expiry, scan, dump),
         *(hashes, hash_expiry, lists, sets, sorted_sets, geo, sort, blocking),
         *(streams, stream_groups, stream_info, json),

@@ -55,6 +55,7 @@ def run_call(keyspace: Keyspace, spec: CommandSpec, args: list[bytes]) -> Reply:
         else:
             events.existed.clear()
             events.noted.clear()
+            events.unreported.clear()
             reply = spec.handler(keyspace, args)
             add_events(events, keyspace, spec.name, args)
     except Exception as failure:  # noqa: BLE001 - `error_of` raises what must not be answered

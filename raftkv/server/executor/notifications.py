@@ -25,7 +25,7 @@ _BY_CLASS: Final = {
     b"g": b"""del=del,unlink,getdel,delex,delifeq expire=expire,pexpire,expireat,pexpireat,getex persist
         copy_to=copy rename=rename,renamenx move restore=restore,restore-asking""",
     b"$": b"""set=set,setnx,setex,psetex,getset,mset,msetnx,msetex,bitop append setrange incrbyfloat
-        incrby=incr,decr,incrby,decrby setbit=setbit,bitfield pfadd=pfadd,pfmerge""",
+        incrby=incr,decr,incrby,decrby,increx setbit=setbit,bitfield pfadd=pfadd,pfmerge""",
     b"h": b"hset=hset,hmset,hsetnx hdel=hdel,hgetdel hincrby hincrbyfloat",
     b"l": b"""lpush=lpush,lpushx rpush=rpush,rpushx lpop=lpop,blpop,lmpop,blmpop rpop=rpop,brpop lset linsert
         ltrim lrem sortstore=sort lmove=lmove,blmove,rpoplpush,brpoplpush""",
@@ -58,7 +58,7 @@ def add_events(events: Events, keyspace: Keyspace, name: bytes, args: list[bytes
         # Removing the row of an expired key is no change.
         if row_key[0] == KEYS and ((existed := events.existed.get(row_key, True)) or row):
             changes[keyspace.database_map.database_at(row_key[1]), row_key[KEY_OFFSET:]] = existed, row
-    if changes:
+    if changes and args[1] not in events.unreported:
         for event in _events_of(name, args, keyspace.db, changes, events.noted):
             events.add(*event)
 
@@ -103,6 +103,11 @@ def _events_of(
         planned = [(b"z:zincr", source)]
     elif name == b"getex" and args[-1].lower() == b"persist":
         planned = [(b"g:persist", source)]
+    elif name == b"increx":
+        words = set(map(bytes.lower, args[2:]))
+        planned = [(b"$:incrbyfloat" if b"byfloat" in words else event, source)]
+        if noted and changes[source][1]:
+            planned.append((b"g:persist" if b"persist" in words else b"g:expire", source))
     elif name == b"xadd" and noted:
         planned.append((b"t:xtrim", source))
     elif name in (b"xreadgroup", b"xclaim", b"xautoclaim", b"xdelex", b"xackdel"):
@@ -128,7 +133,7 @@ def _sets_expiry(name: bytes, args: list[bytes]) -> bool:
     if name != b"set":
         return name != b"msetex"
     for word in (words := map(bytes.lower, args[3:])):
-        if word in (b"ifeq", b"ifne"):
+        if word in (b"ifeq", b"ifne", b"ifdeq", b"ifdne"):
             next(words)
         elif word == b"keepttl":
             return False

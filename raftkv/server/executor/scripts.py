@@ -220,6 +220,9 @@ class ScriptRunner:
     def has(self, sha: bytes) -> bool:
         return sha in self._known or script_text(self._keyspace.rows, sha) is not None
 
+    def text_of(self, sha: bytes) -> bytes | None:
+        return script_text(self._keyspace.rows, sha)
+
     def load(self, text: bytes, *, may_evict: bool) -> bytes:
         script = self._engine.compile(text)
         if not self.has(script.sha) or (not may_evict and is_evictable(self._keyspace.rows, script.sha)):

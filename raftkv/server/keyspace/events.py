@@ -40,7 +40,10 @@ class Events:
         #: By row key: True if the key existed before this command. Overwritten strings may be left out.
         self.existed: dict[bytes, bool] = {}
         #: The streams from which this command has removed entries, or that it has given a new consumer.
+        #: Also the key whose expiry INCREX has set or removed.
         self.noted: set[bytes] = set()
+        #: The keys whose rows this command has changed only for its own statistics.
+        self.unreported: set[bytes] = set()
 
     def on_change(self, db: int, record: Record, now_ms: int) -> None:
         """Note the old state of a key whose row has just changed. Raises TooLarge."""

@@ -55,7 +55,9 @@ class KeyScans:
         """
         return keys_and_types(self.pending.scan(*layout.db_range(layout.KEYS, self.physical_db)), self.now_ms)
 
-    def scan(self, cursor: int, count: int) -> tuple[Iterator[Found], ScanCursor]:
+    def scan(
+        self, cursor: int, count: int, *, stays_in_slot: bool = False
+    ) -> tuple[Iterator[Found], ScanCursor]:
         """Return a page of at least `count` keys from `cursor` on, as of this call, and the next cursor.
 
         Keys of the same hash are always on the same page. The keys come with their types, ABSENT if expired.
@@ -66,6 +68,8 @@ class KeyScans:
         key_hash = cursor & 0xFFFFFFFF
         # A client can send a cursor that it did not get from us, with a slot that does not exist.
         first = layout.keys_from(self.physical_db, slot, key_hash) if slot < SLOT_COUNT else end
+        if stays_in_slot:
+            _, end = layout.slot_range(self.physical_db, slot)
         position = ScanCursor()
         return keys_and_types(page_of(self.pending.scan(first, end), count, position), self.now_ms), position
 
@@ -88,9 +92,11 @@ class KeyScans:
         parts = (start, slot_end), (slot_first, start), (slot_end, end), (first, slot_first)
         return keys_and_types(chain.from_iterable([self.pending.scan(*part) for part in parts]), self.now_ms)
 
-    def keys_in_slot(self, slot: int) -> Iterator[Found]:
-        """Return a slot's keys in this database and their types, ABSENT for expired ones, as of this call."""
-        return keys_and_types(self.pending.scan(*layout.slot_range(self.physical_db, slot)), self.now_ms)
+    def keys_in_slots(self, slots: range) -> Iterator[Found]:
+        """Return the keys of consecutive slots and their types, ABSENT for expired ones, as of this call."""
+        first, _ = layout.slot_range(self.physical_db, slots[0])
+        _, end = layout.slot_range(self.physical_db, slots[-1])
+        return keys_and_types(self.pending.scan(first, end), self.now_ms)
 
 
 class ScanCursor:

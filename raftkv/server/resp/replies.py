@@ -125,6 +125,15 @@ class FixedDouble(float):
     __slots__ = ()
 
 
+class LongDoubleText(float):
+    """A double that is written as the given text, which may have more digits than a float holds."""
+
+    __slots__ = ("text",)
+
+    def __init__(self, text: bytes) -> None:
+        self.text = text
+
+
 class NullArray(Enum):
     """The type of `NULL_ARRAY`."""
 
@@ -466,11 +475,13 @@ def _text_bytes(text: str) -> bytes:
 
 def _double_bytes(number: float, protocol: int) -> bytes:
     text = format_double(number)
-    return b",%b\r\n" % text if protocol == RESP3 else _SMALL_HEADERS[len(text)] + text + b"\r\n"
+    return b",%b\r\n" % text if protocol == RESP3 else b"$%d\r\n%b\r\n" % (len(text), text)
 
 
 def format_double(number: float) -> bytes:
     """Return the shortest text that parses as `number`, in the format of Redis 7.2 (redis d2string)."""
+    if type(number) is LongDoubleText:
+        return number.text
     if type(number) is FixedDouble:
         return (b"%.17f" % number).rstrip(b"0").rstrip(b".")
     if number.is_integer() and -_INTEGER_MAX <= number <= _INTEGER_MAX:

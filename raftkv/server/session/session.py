@@ -269,6 +269,8 @@ class Session:
     name: bytes = b""
     lib_name: bytes = b""
     lib_ver: bytes = b""
+    #: True after CLIENT CAPA redirect.
+    follows_redirects: bool = False
     #: True if the client gave the password or did not need one.
     is_authenticated: bool = True
     user: User = field(default_factory=lambda: DEFAULT_USER)

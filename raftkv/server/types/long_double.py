@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 from decimal import Decimal
+from fractions import Fraction
 from typing import Final
 
 #: Texts of this length and above are not numbers (redis MAX_LONG_DOUBLE_CHARS).
@@ -43,9 +44,16 @@ class LongDouble:
     mantissa: int
     exponent: int
 
+    def negated(self) -> LongDouble:
+        return LongDouble(-self.mantissa, self.exponent)
+
+    def exact(self) -> Fraction:
+        return self.mantissa * Fraction(2) ** self.exponent
+
 
 ZERO: Final = LongDouble(0, 0)
-#: Infinity of either sign. Commands always refuse it.
+LARGEST: Final = LongDouble((1 << _MANTISSA_BITS) - 1, _EXPONENT_END - _MANTISSA_BITS)
+#: Infinity of either sign. No command stores it.
 INFINITE: Final = LongDouble(0, _EXPONENT_END)
 
 

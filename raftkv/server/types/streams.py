@@ -1,7 +1,7 @@
 """Streams and their consumer groups, as command handlers see them.
 
 A stream always has a `Head`, so it is copied and deleted like a large collection. The head's `roots` are four
-trees, followed by the `StreamCounters`. Each tree sorts bytes: a key followed by a MessagePack array.
+to six trees, followed by the `StreamCounters`. Each tree sorts bytes: a key followed by a MessagePack array.
 
     tree      key                        array
     -------   ------------------------   -----------------
@@ -10,6 +10,10 @@ trees, followed by the `StreamCounters`. Each tree sorts bytes: a key followed b
               group's tag | name         Consumer
     pending   group's tag | id           Delivery
     owned     consumer's tag | id        empty
+    by_time   group's tag | time_key     empty
+    messages  see `producers`
+
+The last two get their roots when they are first used.
 
 An id has 16 bytes: milliseconds and sequence number. A tag is a serial number in MessagePack. A consumer's
 tag begins with its group's tag, so a group is one range in each tree.
@@ -44,15 +48,26 @@ MAX_ID: Final = b"\xff" * ID_BYTES
 BEHIND: Final = b"\xff"
 #: The tag under which the groups are listed.
 GROUPS_TAG: Final = pack(0)
+#: The `time_ms` of a pending entry that XNACK has released.
+RELEASED: Final = -1
+#: Sorts deliveries: their time, counted from RELEASED, and their serial number.
+_TIME_KEY: Final = struct.Struct(">QQ")
 
 
-class StreamCounters(Struct, array_like=True, gc=False):
+class StreamCounters(Struct, array_like=True, omit_defaults=True, gc=False):
     #: The highest id so far, even if its entry was deleted. New entries get higher ids.
     last_id: bytes = ZERO_ID
     #: The highest id that XDEL has deleted. Trimming does not count.
     deleted_id: bytes = ZERO_ID
     added_count: int = 0
     tags_count: int = 0
+    serials_count: int = 0
+    #: For XADD IDMP: how long messages are remembered, and how many for each producer.
+    message_duration_s: int = 100
+    messages_max: int = 100
+    #: Number of messages that were ever remembered, and of retries that were detected.
+    messages_count: int = 0
+    duplicates_count: int = 0
 
 
 class ConsumerGroup(Struct, array_like=True, gc=False):
@@ -62,6 +77,13 @@ class ConsumerGroup(Struct, array_like=True, gc=False):
     last_id: bytes
     #: Number of entries that were ever added up to `last_id`. None if that is not known.
     read_count: int | None
+    #: True if `by_time` has its pending entries. Only groups that use XREADGROUP CLAIM pay for that tree.
+    is_sorted_by_time: bool = False
+
+    @property
+    def nobody(self) -> Consumer:
+        """The owner of the released entries. It is not among the group's consumers."""
+        return Consumer(b"", self.tag + pack(0), 0)
 
 
 class Consumer(Struct, array_like=True, gc=False):
@@ -79,10 +101,18 @@ class Delivery(Struct, array_like=True, gc=False):
     consumer_tag: bytes
     time_ms: int
     count: int
+    #: Orders the deliveries of one millisecond. `Stream.deliver` sets it.
+    serial: int = 0
 
     def idle_ms(self, now_ms: int) -> int:
-        """Return the time since the delivery. A restored delivery may lie in the future."""
-        return max(0, now_ms - self.time_ms)
+        """Return the time since the delivery, which is unlimited for a released entry.
+
+        A restored delivery may lie in the future.
+        """
+        return INT64_MAX if self.time_ms == RELEASED else max(0, now_ms - self.time_ms)
+
+    def time_key(self, entry_id: bytes) -> bytes:
+        return _TIME_KEY.pack(self.time_ms - RELEASED, self.serial) + entry_id
 
 
 class OrderedMap:
@@ -147,7 +177,7 @@ class OrderedMap:
             tree.remove_some(ranks.start, ranks.start + tree.count - kept_count)
 
 
-def _name_key(tag: bytes, name: bytes) -> bytes:
+def name_key(tag: bytes, name: bytes) -> bytes:
     """Return a key that sorts like the name. Two zero bytes end it, so those in the name are escaped."""
     return b"%b%b\0\0" % (tag, name.replace(b"\0", b"\0\1"))
 
@@ -172,7 +202,10 @@ class Stream(List):
         self._trees = {0: self.tree}
 
     def _open(self, position: int) -> OrderedMap:
-        self._trees[position] = Tree(self._keyspace, BY_BYTES, self._rows.head.roots[position], self._rows)
+        roots = self._rows.head.roots
+        while position >= len(roots) - 1:
+            roots.insert(-1, pack([]))
+        self._trees[position] = Tree(self._keyspace, BY_BYTES, roots[position], self._rows)
         return OrderedMap(self._trees[position])
 
     @cached_property
@@ -186,6 +219,14 @@ class Stream(List):
     @cached_property
     def owned(self) -> OrderedMap:
         return self._open(3)
+
+    @cached_property
+    def by_time(self) -> OrderedMap:
+        return self._open(4)
+
+    @cached_property
+    def messages(self) -> OrderedMap:
+        return self._open(5)
 
     def new_bytes(self) -> int:
         """Return the size of a stream that this command has built. `size_bytes` may omit the groups."""
@@ -241,7 +282,7 @@ class Stream(List):
         return copy
 
     def _other_maps(self) -> tuple[OrderedMap, ...]:
-        return self.names, self.pending, self.owned
+        return self.names, self.pending, self.owned, self.by_time, self.messages
 
     def behind(self, entry_id: bytes) -> range:
         """Return the ranks of the entries with a higher id."""
@@ -260,12 +301,16 @@ class Stream(List):
         self.counters.tags_count += 1
         return pack(self.counters.tags_count)
 
+    def new_serial(self) -> int:
+        self.counters.serials_count += 1
+        return self.counters.serials_count
+
     def group(self, name: bytes) -> ConsumerGroup | None:
-        found = self.names.get(_name_key(GROUPS_TAG, name))
+        found = self.names.get(name_key(GROUPS_TAG, name))
         return ConsumerGroup(*unpack(found)) if found else None
 
     def consumer(self, group: ConsumerGroup, name: bytes) -> Consumer | None:
-        found = self.names.get(_name_key(group.tag, name))
+        found = self.names.get(name_key(group.tag, name))
         return Consumer(*unpack(found)) if found else None
 
     @property
@@ -284,19 +329,19 @@ class Stream(List):
 
     def put_group(self, group: ConsumerGroup, consumer: Consumer | None = None) -> None:
         """Add or update a group, and one of its consumers."""
-        self.names.put(_name_key(GROUPS_TAG, group.name), group)
+        self.names.put(name_key(GROUPS_TAG, group.name), group)
         if consumer is not None:
-            self.names.put(_name_key(group.tag, consumer.name), consumer)
+            self.names.put(name_key(group.tag, consumer.name), consumer)
 
     def remove_group(self, group: ConsumerGroup) -> None:
-        self.names.remove(_name_key(GROUPS_TAG, group.name))
-        for each in self._other_maps():
+        self.names.remove(name_key(GROUPS_TAG, group.name))
+        for each in (self.names, self.pending, self.owned, self.by_time):
             each.remove_ranks(each.tagged(group.tag))
 
     def remove_consumer(self, group: ConsumerGroup, consumer: Consumer) -> None:
-        self.names.remove(_name_key(group.tag, consumer.name))
+        self.names.remove(name_key(group.tag, consumer.name))
         for entry_id in self.pending_ids(consumer):
-            self.pending.remove(group.tag + entry_id)
+            self._remove_pending(group, entry_id)
         self.owned.remove_ranks(self.owned.tagged(consumer.tag))
 
     # -- pending entries --------------------------------------------------------------------
@@ -332,17 +377,66 @@ class Stream(List):
     def deliver(self, group: ConsumerGroup, entry_id: bytes, delivery: Delivery) -> None:
         """Make an entry pending. It may have belonged to another consumer."""
         before = self.delivery(group, entry_id)
+        delivery.serial = self.new_serial()
         self.pending.put(group.tag + entry_id, delivery)
+        if group.is_sorted_by_time:
+            if before is not None:
+                self.by_time.remove(group.tag + before.time_key(entry_id))
+            self.by_time.put(group.tag + delivery.time_key(entry_id))
         if before is None or before.consumer_tag != delivery.consumer_tag:
             if before is not None:
                 self.owned.remove(before.consumer_tag + entry_id)
             self.owned.put(delivery.consumer_tag + entry_id)
 
+    def release(self, group: ConsumerGroup, entry_id: bytes, count: int) -> None:
+        """Make an entry pending without a consumer, so that any consumer can claim it at once."""
+        self.deliver(group, entry_id, Delivery(b"", group.nobody.tag, RELEASED, count))
+
     def acknowledge(self, group: ConsumerGroup, entry_id: bytes) -> bool:
         """Forget a delivery. Return True if there was one."""
-        if found := self.pending.remove(group.tag + entry_id):
-            self.owned.remove(Delivery(*unpack(found)).consumer_tag + entry_id)
-        return found is not None
+        if delivery := self._remove_pending(group, entry_id):
+            self.owned.remove(delivery.consumer_tag + entry_id)
+        return delivery is not None
+
+    def _remove_pending(self, group: ConsumerGroup, entry_id: bytes) -> Delivery | None:
+        """Remove a delivery from the trees of its group, and return it."""
+        if (found := self.pending.remove(group.tag + entry_id)) is None:
+            return None
+        delivery = Delivery(*unpack(found))
+        if group.is_sorted_by_time:
+            self.by_time.remove(group.tag + delivery.time_key(entry_id))
+        return delivery
+
+    def sort_by_time(self, group: ConsumerGroup) -> None:
+        """Fill `by_time` for a group, unless that was done before. The caller stores the group."""
+        if not group.is_sorted_by_time:
+            group.is_sorted_by_time = True
+            for entry_id, delivery in self.deliveries(group, self.pending_ids(group)):
+                self.by_time.put(group.tag + delivery.time_key(entry_id))
+
+    def delivered_until(self, group: ConsumerGroup, time_ms: int) -> range:
+        """Return the ranks in `by_time` of the released entries, and of those delivered up to a time."""
+        if time_ms < 0:
+            return range(0)
+        end = group.tag + _TIME_KEY.pack(time_ms + 1 - RELEASED, 0)
+        return range(self.by_time.rank_of(group.tag), self.by_time.rank_of(end))
+
+    def idle_ids(self, group: ConsumerGroup, time_ms: int, count: int) -> list[bytes]:
+        """Return the first `count` ids of `delivered_until` whose entries still exist.
+
+        Deleted entries stay pending, as in Redis. But they leave `by_time`, so they are skipped only once.
+        """
+        ranks = self.delivered_until(group, time_ms)
+        ids: list[bytes] = []
+        for _ in ranks:
+            if len(ids) == count:
+                break
+            key = self.by_time.at(ranks.start + len(ids))[:-1]  # without the empty array
+            if key[-ID_BYTES:] in self.entries:
+                ids.append(key[-ID_BYTES:])
+            else:
+                self.by_time.remove(key)
+        return ids
 
     def forget_deliveries(self, ids: Iterable[bytes]) -> bool:
         """Acknowledge entries in all groups. Return True if any was pending."""

@@ -180,7 +180,7 @@ def _kill_filter(values: Values) -> list[bytes]:
         ("ADDR", (*_NO_ADDRESSES, values.text())),
         ("LADDR", (*_NO_ADDRESSES, values.text())),
         ("SKIPME", (b"yes", b"NO", b"x", b"")),
-        ("MAXAGE", (b"x",)),
+        ("NOSUCH", (b"x",)),
     )
     name, words = values.random.choice(choices)
     return [values.word(name), values.random.choice(words)]

@@ -27,10 +27,12 @@ NEW_COMMANDS: Final = {
     "sentinel": "only a Sentinel has it",
     **dict.fromkeys(("delex", "hgetdel", "msetex", "xackdel", "xdelex"), "came with Redis 8"),
     **dict.fromkeys(_FIELD_EXPIRY.split(), "came with Redis 7.4 or 8.0"),
-    "delifeq": "came with Valkey 9",
+    **dict.fromkeys(("digest", "increx", "xcfgset", "xidmprecord", "xnack"), "came with Redis 8"),
+    **dict.fromkeys(("client|capa", "cluster|slot-stats", "script|show"), "came with Valkey 8"),
+    **dict.fromkeys(("clusterscan", "delifeq"), "came with Valkey 9"),
 }
 #: The `since` of arguments that Redis 7.2 doesn't know.
-LATER_VERSIONS: Final = frozenset({"7.4.0", "8.0.0", "8.2.0", "8.4.0", "8.8.0"})
+LATER_VERSIONS: Final = frozenset({"7.4.0", "8.0.0", "8.1.0", "8.2.0", "8.4.0", "8.6.0", "8.8.0", "9.0.0"})
 #: Further commands that Redis 7.0 doesn't know.
 NEW_IN_7_2: Final = frozenset({"client|no-touch", "client|setinfo", "cluster|myshardid", "waitaof"})
 

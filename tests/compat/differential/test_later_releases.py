@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import os
+from bisect import bisect
 from collections.abc import Iterator
 from random import Random
 from typing import Any, Final
 
 import pytest
 
+from raftkv.server.check.btree import TreeCheck
+from raftkv.server.keyspace.layout import KEYS, STRING
 from tests.compat.differential.test_dump import content
 from tests.compat.differential.twins import Twins
 from tests.support.driven.cluster import single_node, three_nodes
@@ -23,6 +26,12 @@ VALKEY: Final = "valkey-server"
 pytestmark = pytest.mark.needs_tool(REDIS, VALKEY)
 
 _POLICY: Final = "[KEEPREF|DELREF|ACKED|ACKED]"
+#: The digests of "a" and "b".
+_DIGESTS: Final = "e6c632b61e964e1f|575A0B1C44D8843F"
+_EXTREMES: Final = "9223372036854775807|-9223372036854775808"
+_EXPIRY: Final = "[EXAT 1|9000000000|9000000001|9000000002] [ENX]"
+#: The ids are in the future, so that `*` gives both servers the same id, and no message expires.
+_FUTURE: Final = "9000000000000-1|9000000000000-2|9000000000000-3"
 #: By family: its reference, commands that prepare and show the data, and the commands under test. See
 #: `random_commands.TEMPLATES`. Only the latter are also sent with invalid arguments.
 _FAMILIES: Final = {
@@ -34,8 +43,16 @@ _FAMILIES: Final = {
     ),
     "comparisons": (
         REDIS,
-        "SET key a|b; GET key; DELEX key [IFEQ|IFNE a|b]",  # its errors name IFDEQ, which raftkv lacks
-        "SET key a|b IFEQ|IFNE a|b [GET]",
+        f"SET key a|b; GET key; SADD {{c}}other a; SETBIT key 900000 1; SET key a IFDEQ|IFDNE {_DIGESTS} GET",
+        f"""SET key a|b IFEQ|IFNE a|b [GET]; DELEX key [IFEQ|IFNE a|b]; DIGEST key;
+        SET key a|b IFDEQ|IFDNE {_DIGESTS} [KEEPTTL]; DELEX key IFDEQ|IFDNE {_DIGESTS}""",
+    ),
+    "counters": (
+        REDIS,
+        f"SET key rank|{_EXTREMES}; DEL key; GET key; EXPIRETIME key; SADD {{c}}other a",
+        f"""INCREX key [BYINT rank|{_EXTREMES}] [LBOUND rank] [UBOUND rank] [SATURATE] {_EXPIRY};
+        INCREX key BYINT rank|{_EXTREMES} [SATURATE] [PERSIST];
+        INCREX key BYFLOAT score|0.1|1e4932 [LBOUND score] [UBOUND score] [SATURATE] {_EXPIRY}""",
     ),
     "bits": (
         REDIS,
@@ -63,6 +80,23 @@ _FAMILIES: Final = {
         XACKDEL key group IDS 1 id {_POLICY}; XTRIM key MAXLEN count {_POLICY}; XTRIM key MINID id {_POLICY};
         XADD key {_POLICY} MAXLEN count new a b""",
     ),
+    "claims": (
+        REDIS,
+        """XADD key new name value; XADD key new a b; XADD key new a b; XGROUP CREATE key group 0;
+        XREADGROUP GROUP group consumer COUNT count STREAMS key >; XACK key group id; XPENDING key group;
+        XPENDING key group [IDLE 5000000] - + 100 [consumer]; XGROUP DELCONSUMER key group consumer;
+        XCLAIM key group consumer idle <id> [IDLE 9000000] [JUSTID]; XREAD [COUNT 2] STREAMS key key + +|0;
+        XAUTOCLAIM key group consumer idle - COUNT 2; XTRIM key MAXLEN 9 [DELREF]; XDEL key id""",
+        """XNACK key group SILENT|FAIL|FATAL IDS 3 id id id [RETRYCOUNT count] [FORCE];
+        XREADGROUP GROUP group consumer [COUNT count] CLAIM idle [NOACK] STREAMS key >|>|>|0""",
+    ),
+    "producers": (
+        REDIS,
+        f"""XADD key {_FUTURE} a b; XTRIM key MAXLEN 5; XINFO STREAM key; COPY key key REPLACE;
+        XADD key NOMKSTREAM IDMP a|b a|b|c|d * a b; XADD key NOMKSTREAM IDMPAUTO a|b * a|b a|b [a a|b]""",
+        f"""XIDMPRECORD key a|b a|b|c|d {_FUTURE};
+        XCFGSET key [IDMP-DURATION 100|900] [IDMP-MAXSIZE 2|3|3|3]""",
+    ),
     "valkey": (
         VALKEY,
         "SET key a|b; GET key; ZADD {c}other <rank name>",
@@ -80,10 +114,30 @@ def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, int]]:
         yield {REDIS: redis, VALKEY: valkey}
 
 
+#: raftkv leaves out these fields of XINFO STREAM.
+_UNUSED_PRODUCERS: Final = dict.fromkeys((b"idmp-duration", b"idmp-maxsize"), 100) | dict.fromkeys(
+    (b"pids-tracked", b"iids-tracked", b"iids-added", b"iids-duplicates"), 0
+)
+
+
+def without_idle_times(reply: Any) -> Any:
+    """Replace each idle time by its class: released, fresh, hours, or decades."""
+    if not isinstance(reply, list):
+        return reply
+    if [type(item) for item in reply[2:]] == [int, int]:
+        return [*reply[:2], bisect((0, 5_000_000, 10**12), reply[2]), reply[3]]
+    return list(map(without_idle_times, reply))
+
+
 def comparable(args: list[bytes], reply: Any) -> str:
     """Return a reply as text. The elements of a scan come in any order."""
     if args[0].endswith(b"SCAN") and isinstance(reply, list):
         reply = [reply[0], sorted(reply[1])]
+    elif args[0] in (b"XPENDING", b"XREADGROUP"):
+        reply = without_idle_times(reply)
+    elif args[:2] == [b"XINFO", b"STREAM"] and isinstance(reply, list):
+        fields = _UNUSED_PRODUCERS | dict(zip(reply[::2], reply[1::2], strict=True))
+        reply = sorted(item for item in fields.items() if not item[0].startswith(b"radix"))
     return repr(reply)
 
 
@@ -95,7 +149,7 @@ def test_random_commands_have_the_replies_and_events_of_their_reference(
     use_tiny_pages(monkeypatch)
     program, usual, tested = _FAMILIES[family]
     random = Random(f"{family} {seed}")
-    commands = RandomStreamCommands(random, 30) if family == "streams" else RandomCommands(random, "hash", 60)
+    commands = RandomStreamCommands(random, 30) if "XADD" in usual else RandomCommands(random, "hash", 60)
     cluster = three_nodes()
     twins = Twins(cluster[1], ports[program])
     subscribers = Twins(cluster[1], ports[program])
@@ -121,6 +175,9 @@ def test_random_commands_have_the_replies_and_events_of_their_reference(
             )
     cluster.run(500)  # until all nodes have cleared the pages of deleted keys
     assert_same_rows(cluster)
+    rows = cluster[1].rows.rows
+    collections = [(row_key, row) for row_key, row in rows.items() if row_key[0] == KEYS and row[0] > STRING]
+    assert [fault for each in collections if (fault := TreeCheck(rows.get).check_value(*each))] == []
 
 
 @pytest.mark.parametrize(
@@ -165,30 +222,11 @@ def test_values_survive_the_way_from_a_later_release_and_back(ports: dict[str, i
             assert content(wire.call, key) == expected
 
 
-def test_a_stream_of_redis_8_keeps_its_groups_and_loses_its_producers(ports: dict[str, int]) -> None:
-    twins = Twins(single_node(), ports[REDIS])
-    with twins.theirs as wire:
-        wire.call("FLUSHALL")
-        for producer, message in ("a1", "a2", "b1"):
-            wire.call("XADD", "s", "IDMP", producer, message, "*", "field", message)
-        for group in "gh":
-            wire.call("XGROUP", "CREATE", "s", group, 0)
-            wire.call("XREADGROUP", "GROUP", group, "c", "COUNT", 2, "STREAMS", "s", ">")
-        assert twins.ours.ask([b"RESTORE", b"s", b"0", wire.call("DUMP", "s")]) == [b"OK"]
-        for request in ("XRANGE s - +", "XINFO GROUPS s", "XPENDING s g", "XPENDING s h"):
-            twins.agree(request)
-
-
 @pytest.mark.parametrize(
     ("program", "writes", "lacking"),
     [
         (REDIS, "ARSET k 0 a", "an array"),
         (REDIS, "VADD k VALUES 2 1 1 a", "the value of a module"),
-        (
-            REDIS,
-            "XADD k 1 a b; XGROUP CREATE k g 0; XREADGROUP GROUP g c STREAMS k >; XNACK k g FAIL IDS 1 1",
-            "a stream with entries that XNACK has released",
-        ),
     ],
 )
 def test_restore_names_what_it_lacks(ports: dict[str, int], program: str, writes: str, lacking: str) -> None:

@@ -13,6 +13,7 @@ MEET, FORGET and FAILOVER request changes of the Raft group. `unsupported` lists
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 
 from raftkv.engine.status import MemberStatus, NodeStatus
@@ -21,7 +22,7 @@ from raftkv.server.command_table import Awaited, CommandSpec, Sliced, check_coun
 from raftkv.server.commands.admin.membership import admit, awaited, check_leader
 from raftkv.server.commands.admin.unsupported import CLUSTER_ROWS
 from raftkv.server.commands.data.keys import count_present
-from raftkv.server.commands.data.scan import present_keys
+from raftkv.server.commands.data.scan import present_keys, read_slot
 from raftkv.server.commands.specs import container, row
 from raftkv.server.keyspace.layout import Found
 from raftkv.server.keyspace.slots import SLOT_COUNT, slot_of
@@ -105,6 +106,7 @@ def on_failover(session: Session, args: list[bytes]) -> Reply:
 #: Redis's texts.
 _INVALID_SLOT = Error("ERR Invalid slot")
 _INVALID_SLOT_OR_COUNT = Error("ERR Invalid slot or number of keys")
+_INVALID_LIMIT = Error(f"ERR Limit has to lie in between 1 and {SLOT_COUNT} (maximum number of slots).")
 _NOT_A_MASTER = Error("ERR The specified node is not a master")
 
 
@@ -229,7 +231,9 @@ def on_myshardid(session: Session, _args: list[bytes]) -> Reply:
 
 def on_countkeysinslot(session: Session, args: list[bytes]) -> Reply | Sliced:
     slot = integer_of(args[2])
-    return count_present(_keys_in(session, slot)) if 0 <= slot < SLOT_COUNT else _INVALID_SLOT
+    return (
+        count_present(_keys_in(session, range(slot, slot + 1))) if 0 <= slot < SLOT_COUNT else _INVALID_SLOT
+    )
 
 
 def on_getkeysinslot(session: Session, args: list[bytes]) -> Reply | Sliced:
@@ -237,14 +241,61 @@ def on_getkeysinslot(session: Session, args: list[bytes]) -> Reply | Sliced:
     count_max = integer_of(args[3])
     if not 0 <= slot < SLOT_COUNT or count_max < 0:
         return _INVALID_SLOT_OR_COUNT
-    found = _keys_in(session, slot)
+    found = _keys_in(session, range(slot, slot + 1))
     return in_slices(found, present_keys, count_max=count_max)
 
 
-def _keys_in(session: Session, slot: int) -> Iterator[Found]:
+def on_slot_stats(session: Session, args: list[bytes]) -> Reply | Sliced:
+    """Count the keys of some slots, or of the fullest or emptiest ones. This reads all keys of the slots."""
+    if args[2].lower() == b"slotsrange" and len(args) == 5:
+        first, last = map(read_slot, args[3:])
+        if first > last:
+            return Error(f"ERR Start slot number {first} is greater than end slot number {last}")
+        slots = range(first, last + 1)
+        sign, slots_max = 0, SLOT_COUNT
+    else:
+        if args[2].lower() != b"orderby":
+            check_count(args, 3)  # always raises: Redis uses this error for unknown options
+        slots = range(SLOT_COUNT)
+        sign, slots_max = _read_order(args[3:])
+    counts: Counter[int] = Counter()
+
+    def count(found: list[Found]) -> list[Found]:
+        counts.update(map(slot_of, present_keys(found)))
+        return []
+
+    def report(_taken: list[Found]) -> Reply:
+        chosen = sorted(slots, key=lambda slot: sign * counts[slot])[:slots_max]
+        return [[slot, {b"key-count": counts[slot]}] for slot in chosen]
+
+    return in_slices(_keys_in(session, slots), count, report)
+
+
+def _read_order(words: list[bytes]) -> tuple[int, int]:
+    """Parse what follows ORDERBY. Return 1 for ASC or -1 for DESC, and the number of slots to report."""
+    if words[0].lower() != b"key-count":
+        raise CommandError(Error("ERR Unrecognized sort metric for ORDERBY."))
+    given: dict[bytes, int] = {}
+    rest = iter(words[1:])
+    for word in map(bytes.lower, rest):
+        if word in (b"asc", b"desc"):
+            name, number = b"sign", 1 if word == b"asc" else -1
+        elif word != b"limit" or (text := next(rest, None)) is None:
+            raise CommandError(SYNTAX_ERROR)
+        else:
+            name, number = word, integer_of(text, _INVALID_LIMIT, least=1)
+            if number > SLOT_COUNT:
+                raise CommandError(_INVALID_LIMIT)
+        if name in given:
+            raise CommandError(Error("ERR Multiple filters of the same type are disallowed."))
+        given[name] = number
+    return given.get(b"sign", -1), given.get(b"limit", SLOT_COUNT)
+
+
+def _keys_in(session: Session, slots: range) -> Iterator[Found]:
     keyspace = session.node.keyspace
     keyspace.db = 0  # the only database of a Redis cluster (redis cluster spec)
-    return keyspace.scans().keys_in_slot(slot)
+    return keyspace.scans().keys_in_slots(slots)
 
 
 def on_replicas(session: Session, args: list[bytes]) -> Reply:
@@ -312,6 +363,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         row("cluster|keyslot", 3, lambda _, args: slot_of(args[2]), "stale"),
         row("cluster|countkeysinslot", 3, on_countkeysinslot, "stale"),
         row("cluster|getkeysinslot", 4, on_getkeysinslot, "stale", traits=["lists_keys"]),
+        row("cluster|slot-stats", -4, on_slot_stats, "loading stale"),
         row("cluster|replicas", 3, on_replicas, "admin stale"),
         row("cluster|slaves", 3, on_replicas, "admin stale"),
         row("cluster|links", 2, on_links, "stale"),

@@ -5,13 +5,16 @@ Handlers change the client's own Session, or ask the node to act on other connec
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Callable
+from typing import Final
 
 from raftkv.server.acl.permissions import Denial
 from raftkv.server.command_table import CommandSpec, check_count, decode_text, integer_of
 from raftkv.server.commands.connection.tracking import CACHING_ROWS, on_getredir
+from raftkv.server.commands.data.steps import refusal
 from raftkv.server.commands.specs import container, row
-from raftkv.server.resp.integers import INT64_MAX
+from raftkv.server.keyspace.databases import DATABASE_COUNT
+from raftkv.server.resp.integers import INT64_MAX, parse_integer
 from raftkv.server.resp.replies import (
     OK,
     REPLY_BYTES_MAX,
@@ -28,7 +31,7 @@ from raftkv.server.session.session import ReplyMode, Session
 from raftkv.server.session.subscriptions import CHANNEL, PATTERN, SHARD
 
 #: Redis's types of clients (redis getClientTypeByName). Only the first two exist here.
-_CLIENT_TYPES = (b"normal", b"pubsub", b"master", b"replica", b"slave")
+_CLIENT_TYPES = (b"normal", b"pubsub", b"master", b"primary", b"replica", b"slave")
 
 _NO_SUCH_CLIENT = Error("ERR No such client")
 _BAD_CLIENT_ID = Error("ERR client-id should be greater than 0")
@@ -79,21 +82,27 @@ def on_setinfo(session: Session, args: list[bytes]) -> Reply:
     return OK
 
 
+def on_capa(session: Session, args: list[bytes]) -> Reply:
+    """valkey CLIENT CAPA. Followers forward writes and never redirect, so only a filter uses this."""
+    session.follows_redirects |= b"redirect" in map(bytes.lower, args[2:])
+    return OK
+
+
 def on_list(session: Session, args: list[bytes]) -> Reply:
-    """Describe all connections, or those of a type or with given ids, one per line."""
+    """Describe all connections, or those that match all filters, one per line."""
     now_ms = session.node.now_us() // 1000
     options = args[2:]
-    if not options:
-        chosen = list(session.node.sessions())
-    elif options[0].lower() == b"type" and len(options) == 2:
-        chosen = _Filter(client_type=_read_type(options[1]), spares_asking=False).chosen(session)
-    elif options[0].lower() == b"id" and len(options) > 1:
+    if (
+        len(options) > 1
+        and options[0].lower() == b"id"
+        and _FILTERS.isdisjoint(map(bytes.lower, options[1:]))
+    ):
         client_ids = [integer_of(option, Error("ERR Invalid client ID")) for option in options[1:]]
         by_id = {other.client_id: other for other in session.node.sessions()}
         # In the order of the request, including repetitions.
         chosen = [by_id[client_id] for client_id in client_ids if client_id in by_id]
     else:
-        return SYNTAX_ERROR
+        chosen = _select(session, options, kills=False)
     lines = {other: describe(other, now_ms) + b"\n" for other in set(chosen)}
     if sum([len(lines[other]) for other in chosen]) > REPLY_BYTES_MAX:
         return REPLY_TOO_LONG
@@ -152,39 +161,105 @@ def _flags_of(session: Session) -> str:
     return "".join([flag for flag, is_set in flags if is_set]) or "N"
 
 
-@dataclass(slots=True)
-class _Filter:
-    """Selects the connections that CLIENT KILL closes: those that meet all conditions."""
+#: True for the connections that a filter selects.
+_Condition = Callable[[Session], bool]
+#: The filters that compare a text, each with the function that returns a connection's. None matches nothing.
+_TEXT_FILTERS: Final[dict[bytes, Callable[[Session], bytes | None]]] = {
+    b"addr": lambda other: other.connection.address.encode(),
+    b"laddr": lambda other: other.connection.local_address.encode(),
+    b"ip": lambda other: other.connection.address.rpartition(":")[0].strip("[]").encode() or None,
+    b"name": lambda other: other.name or None,
+    b"lib-name": lambda other: other.lib_name or None,
+    b"lib-ver": lambda other: other.lib_ver or None,
+}
+#: The filters that compare letters, each with the letters that Valkey knows.
+_LETTER_FILTERS: Final[dict[bytes, tuple[Callable[[Session], str], bytes]]] = {
+    b"flags": (_flags_of, b"AbBcdeEiIMNOPrRStTuUx"),
+    b"capa": (lambda other: "r" * other.follows_redirects, b"r"),
+}
+_NEGATABLE: Final = (b"id", b"type", b"user", b"db", *_TEXT_FILTERS, *_LETTER_FILTERS)
+_FILTERS: Final = frozenset(
+    {b"skipme", b"maxage", b"idle", *_NEGATABLE, *(b"not-" + name for name in _NEGATABLE)}
+)
 
-    client_id: int | None = None
-    address: str | None = None
-    local_address: str | None = None
-    client_type: bytes | None = None
-    user_name: bytes | None = None
-    spares_asking: bool = True
 
-    def chosen(self, asking: Session) -> list[Session]:
-        """Return the selected sessions. Without `spares_asking`, the asking one may be among them."""
-        return [
-            other
-            for other in asking.node.sessions()
-            if self.client_id in (None, other.client_id)
-            and self.client_type in (None, b"pubsub" if other.is_subscribed else b"normal")
-            and self.user_name in (None, other.user.name)
-            and self.address in (None, other.connection.address)
-            and self.local_address in (None, other.connection.local_address)
-            and not (other is asking and self.spares_asking)
-        ]
+def _select(session: Session, words: list[bytes], *, kills: bool) -> list[Session]:
+    """Return the connections that meet all filters of CLIENT KILL or CLIENT LIST.
+
+    Of a repeated filter the last one counts, as in Redis. Only ids add up, as in Valkey, unless that would
+    close more connections than Redis does.
+    """
+    conditions: dict[bytes, _Condition] = {}
+    ids: dict[bytes, set[int]] = {}
+    skips_me = kills
+    position = 0
+    while position + 1 < len(words):
+        name = words[position].lower()
+        value = words[position + 1]
+        position += 2
+        if name in (b"id", b"not-id"):
+            if name not in ids or (kills and name == b"id"):
+                ids[name] = set()
+            ids[name].add(integer_of(value, _BAD_CLIENT_ID, least=1))
+            while position < len(words) and parse_integer(words[position]) is not None:
+                ids[name].add(integer_of(words[position], _BAD_CLIENT_ID, least=1))
+                position += 1
+        elif name == b"skipme" and value.lower() in (b"yes", b"no"):
+            skips_me = value.lower() == b"yes"
+        else:
+            conditions[name] = _read_condition(session, name, value)
+    if position < len(words):
+        raise CommandError(SYNTAX_ERROR)
+    return [
+        other
+        for other in session.node.sessions()
+        if (b"id" not in ids or other.client_id in ids[b"id"])
+        and other.client_id not in ids.get(b"not-id", ())
+        and all(holds(other) != name.startswith(b"not-") for name, holds in conditions.items())
+        and not (other is session and skips_me)
+    ]
+
+
+def _read_condition(session: Session, name: bytes, value: bytes) -> _Condition:
+    """Parse one filter. The caller applies the `not-` of its name."""
+    kind = name.removeprefix(b"not-")
+    shown = printable(name).upper()
+    if text_of := _TEXT_FILTERS.get(kind):
+        return lambda other: text_of(other) == value
+    if kind in _LETTER_FILTERS:
+        letters_of, known = _LETTER_FILTERS[kind]
+        if value.translate(None, known):
+            which = "provided" if name == kind else shown
+            raise refusal(f"Unknown {kind.decode()} found in the {which} filter: {printable(value)}")
+        wanted = set(value.decode())
+        return lambda other: wanted.issubset(letters_of(other))
+    if kind == b"type":
+        client_type = _read_type(value)
+        return lambda other: client_type == (b"pubsub" if other.is_subscribed else b"normal")
+    if kind == b"user":
+        if find_user(session.node, value) is None:
+            raise refusal(f"No such user '{printable(value)}'")
+        return lambda other: other.user.name == value
+    if kind == b"db":
+        db = integer_of(value, Error(f"ERR {shown} is not an integer or out of range"))
+        if not 0 <= db < DATABASE_COUNT:
+            raise refusal(f"{shown} number should be between 0 and {DATABASE_COUNT - 1}")
+        return lambda other: other.db == db
+    if name not in (b"maxage", b"idle"):
+        raise CommandError(SYNTAX_ERROR)
+    seconds = integer_of(value, Error(f"ERR {name.decode()} is not an integer or out of range"))
+    if seconds < 1:
+        raise refusal(f"{name.decode()} should be greater than 0")
+    latest_ms = session.node.now_us() // 1000 - 1000 * seconds
+    if name == b"maxage":
+        return lambda other: other.connection.created_ms <= latest_ms
+    return lambda other: max(other.connection.created_ms, other.connection.active_ms) <= latest_ms
 
 
 def on_kill(session: Session, args: list[bytes]) -> Reply:
     """Close the connection with an address, or those that match all filters (redis CLIENT KILL)."""
     is_old_form = len(args) == 3
-    if is_old_form:
-        found = _Filter(address=decode_text(args[2]), spares_asking=False)
-    else:
-        found = _read_filter(session, args[2:])
-    chosen = found.chosen(session)
+    chosen = _select(session, [b"addr", args[2], b"skipme", b"no"] if is_old_form else args[2:], kills=True)
     for other in chosen:
         if other is session:
             session.is_closing = True
@@ -193,31 +268,6 @@ def on_kill(session: Session, args: list[bytes]) -> Reply:
     if is_old_form:
         return OK if chosen else _NO_SUCH_CLIENT
     return len(chosen)
-
-
-def _read_filter(session: Session, words: list[bytes]) -> _Filter:
-    found = _Filter()
-    for name, value in zip(words[::2], words[1::2], strict=False):
-        match name.lower():
-            case b"id":
-                found.client_id = integer_of(value, _BAD_CLIENT_ID, least=1)
-            case b"type":
-                found.client_type = _read_type(value)
-            case b"addr":
-                found.address = decode_text(value)
-            case b"laddr":
-                found.local_address = decode_text(value)
-            case b"user":
-                found.user_name = value
-                if find_user(session.node, value) is None:
-                    raise CommandError(Error(f"ERR No such user '{printable(value)}'"))
-            case b"skipme" if value.lower() in (b"yes", b"no"):
-                found.spares_asking = value.lower() == b"yes"
-            case _:
-                raise CommandError(SYNTAX_ERROR)
-    if len(words) % 2:
-        raise CommandError(SYNTAX_ERROR)
-    return found
 
 
 def _read_type(client_type: bytes) -> bytes:
@@ -302,6 +352,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         row("client|setname", 3, on_setname, "noscript loading stale", "connection"),
         row("client|getname", 2, on_getname, "noscript loading stale", "connection"),
         row("client|setinfo", 4, on_setinfo, "noscript loading stale", "connection"),
+        row("client|capa", -3, on_capa, "noscript loading stale allow_busy", "connection"),
         row("client|list", -2, on_list, "admin noscript loading stale", "connection"),
         row("client|info", 2, on_info, "noscript loading stale", "connection"),
         row("client|kill", -3, on_kill, "admin noscript loading stale", "connection"),

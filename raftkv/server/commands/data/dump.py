@@ -15,7 +15,7 @@ from typing import Any, Final
 from raftkv.server.command_table import CommandSpec, KeySpec, integer_of
 from raftkv.server.commands.data.sorted_sets import MEMBER_BYTES_MAX, MEMBER_TOO_LONG, read_score
 from raftkv.server.commands.data.steps import Steps, read_command, refusal, write_command
-from raftkv.server.commands.data.stream_groups import NAME_BYTES_MAX
+from raftkv.server.commands.data.streams import MESSAGE_DURATION_S_MAX, MESSAGES_MAX, NAME_BYTES_MAX
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.pages import first_expiry_of, pack, unpack
@@ -24,6 +24,7 @@ from raftkv.server.resp.replies import OK, SYNTAX_ERROR, CommandError, Error, Re
 from raftkv.server.types import documents, rdb_json
 from raftkv.server.types.chunked_strings import StringValue
 from raftkv.server.types.collections import Collection, Hash, List, NamedElements, Set, SortedSet, by_page
+from raftkv.server.types.producers import Producers
 from raftkv.server.types.rdb import (
     BAD_FORMAT,
     REDIS_6,
@@ -180,10 +181,14 @@ def _dump_valkey_hash(out: PayloadWriter, fields: Hash) -> Iterator[None]:
 
 
 def _dump_stream(keyspace: Keyspace, out: PayloadWriter, stream: Stream) -> Generator[None, None, int]:
-    """Write a stream, and return its RDB version. The formats of 7.0 and 7.2 differ only in consumers."""
+    """Write a stream, and return its RDB version. The formats of 7.0 and 7.2 differ only in consumers.
+
+    They have no place for the messages of producers, and each pending entry needs a consumer. So released
+    entries belong to a consumer without a name, and were delivered at the time 0.
+    """
     groups_count = len(stream.names.tagged(GROUPS_TAG))
     counters = stream.counters
-    has_consumers = stream.names.tree.count > groups_count
+    has_consumers = stream.names.tree.count > groups_count or bool(stream.pending.tree.count)
     # Each page becomes a listpack. Their number comes first, and a file can't be changed afterwards.
     pages_count = 0
     for _ in stream.tree.slices(0, len(stream)):
@@ -202,16 +207,18 @@ def _dump_stream(keyspace: Keyspace, out: PayloadWriter, stream: Stream) -> Gene
         read_count = -1 if group.read_count is None else group.read_count
         out.lengths(*ID.unpack(group.last_id), read_count & _UINT64_MAX, stream.pending_count(group))
         for entry_id, delivery in stream.deliveries(group, stream.pending_ids(group)):
-            out.put(entry_id + _TIME.pack(delivery.time_ms))
+            out.put(entry_id + _TIME.pack(max(0, delivery.time_ms)))
             out.lengths(delivery.count)
             yield
-        out.lengths(len(stream.names.tagged(group.tag)))
-        for consumer in stream.consumers(group):
+        needs_nobody = bool(stream.pending_count(group.nobody)) and stream.consumer(group, b"") is None
+        out.lengths(len(stream.names.tagged(group.tag)) + needs_nobody)
+        for consumer in chain([group.nobody] * needs_nobody, stream.consumers(group)):
             keyspace.work += _OWNER_WORK
             out.string(consumer.name)
             out.put(_TIME.pack(consumer.seen_ms) + _TIME.pack(consumer.active_ms))
-            out.lengths(stream.pending_count(consumer))
-            for entry_id in stream.pending_ids(consumer):
+            owners = [consumer] if consumer.name or consumer == group.nobody else [consumer, group.nobody]
+            out.lengths(sum(map(stream.pending_count, owners)))
+            for entry_id in chain(*map(stream.pending_ids, owners)):
                 out.put(entry_id)
                 yield
             yield
@@ -418,20 +425,27 @@ def _read_stream(reader: PayloadReader, code: int, stream: Stream) -> None:
     for _ in range(reader.length()):
         _read_group(reader, code, stream)
     if code >= _STREAM_8_6:
-        _skip_producers(reader)
+        _read_producers(reader, stream)
 
 
-def _skip_producers(reader: PayloadReader) -> None:
-    """Skip what Redis remembers for the option IDMP of XADD, which raftkv lacks."""
-    reader.length()  # how long it remembers an id
-    reader.length()  # and how many
+def _read_producers(reader: PayloadReader, stream: Stream) -> None:
+    """Read what the stream remembers for the option IDMP of XADD."""
+    counters = stream.counters
+    counters.message_duration_s = reader.length()
+    counters.messages_max = reader.length()
+    require(
+        0 < counters.message_duration_s <= MESSAGE_DURATION_S_MAX
+        and 0 < counters.messages_max <= MESSAGES_MAX
+    )
     for _ in range(reader.length()):
-        reader.string()  # the producer
+        producer = reader.string()
         for _ in range(reader.length()):
-            reader.string()  # the id that it has chosen
-            _read_id(reader)
-    reader.length()  # the number of added entries
-    reader.length()  # and of duplicates
+            message = reader.string()
+            require(max(len(producer), len(message)) <= NAME_BYTES_MAX)
+            reader.count_item(3 * (len(producer) + len(message)))
+            Producers(stream, now_ms=0).add(producer, message, _read_id(reader))
+    counters.messages_count = min(reader.length(), INT64_MAX)
+    counters.duplicates_count = min(reader.length(), INT64_MAX)
 
 
 def _read_id(reader: PayloadReader) -> bytes:
@@ -464,7 +478,7 @@ def _read_entries(reader: PayloadReader, base_id: bytes, stream: Stream) -> None
 
 
 def _read_group(reader: PayloadReader, code: int, stream: Stream) -> None:
-    """Add a group. Each of its pending entries must belong to exactly one consumer."""
+    """Add a group. Each of its pending entries must belong to exactly one consumer, or be released."""
     group = ConsumerGroup(reader.string(), stream.new_tag(), _read_id(reader), None)
     require(len(group.name) <= NAME_BYTES_MAX and stream.group(group.name) is None)
     if code == _STREAM_6:
@@ -486,15 +500,28 @@ def _read_group(reader: PayloadReader, code: int, stream: Stream) -> None:
         active_ms = reader.integer(8, signed=True) if code >= _STREAM_7_2 else seen_ms
         require(len(name) <= NAME_BYTES_MAX and stream.consumer(group, name) is None)
         require(seen_ms >= 0 and active_ms >= -1)
+        if not (name or seen_ms):  # no real consumer was seen at the time 0; see `_dump_stream`
+            _read_released(reader, stream, group, unowned)
+            continue
         consumer = Consumer(name, group.tag + stream.new_tag(), seen_ms, active_ms)
         stream.put_group(group, consumer)
         for _ in range(reader.length()):
             require((entry_id := reader.take(ID_BYTES)) in unowned)
             reader.count_item(len(name))
             stream.deliver(group, entry_id, Delivery(name, consumer.tag, *unowned.pop(entry_id)))
-    if code >= _STREAM_8_8 and reader.length():
-        raise _cannot_restore("a stream with entries that XNACK has released")
+    if code >= _STREAM_8_8:
+        _read_released(reader, stream, group, unowned)
     require(not unowned)
+
+
+def _read_released(
+    reader: PayloadReader, stream: Stream, group: ConsumerGroup, unowned: dict[bytes, tuple[int, int]]
+) -> None:
+    """Read the ids of the entries that XNACK has released, and take them out of `unowned`."""
+    for _ in range(reader.length()):
+        require((entry_id := reader.take(ID_BYTES)) in unowned)
+        reader.count_item()
+        stream.release(group, entry_id, unowned.pop(entry_id)[1])
 
 
 def _restoring(name: str, flags: str) -> CommandSpec:

@@ -1,19 +1,29 @@
-"""Commands that search for keys: KEYS, SCAN and RANDOMKEY.
+"""Commands that search for keys: KEYS, SCAN, CLUSTERSCAN and RANDOMKEY.
 
 Keys are returned in the order of their rows: by slot, then by hash.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from raftkv.server.command_table import ROWS_PER_STEP, CommandSpec, Sliced, in_slices, integer_of, try_at_once
+from raftkv.server.command_table import (
+    ROWS_PER_STEP,
+    CommandSpec,
+    KeySpec,
+    Sliced,
+    in_slices,
+    integer_of,
+    try_at_once,
+)
 from raftkv.server.commands.specs import row
 from raftkv.server.keyspace.glob import compile_glob, matching_work
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.layout import ABSENT, TYPE_NAMES, Found
+from raftkv.server.keyspace.slots import SLOT_COUNT, slot_of
 from raftkv.server.resp.replies import SYNTAX_ERROR, CommandError, Error, Reply
 
 #: Types that the option TYPE of SCAN selects. Expired keys are ABSENT, which is none of them.
@@ -34,6 +44,11 @@ _INVALID_CURSOR: Final = Error("ERR invalid cursor")
 
 _CURSOR_END: Final = 1 << 64
 _CURSOR_DIGITS_MAX: Final = 20
+#: A cursor of CLUSTERSCAN has three parts: one that only Valkey uses, a hash tag by which clients choose the
+#: node, and a cursor of SCAN. Every node has all slots, so the tag is always that of slot 0.
+_CLUSTER_CURSOR: Final = re.compile(rb"[^-]*-[^-]*-(\d{1,20})")
+_CLUSTER_CURSOR_FORMAT: Final = b"0-{06S}-%d"
+_INVALID_SLOT: Final = Error("ERR Invalid or out of range slot")
 
 
 def on_keys(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
@@ -52,6 +67,31 @@ def on_scan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     return page() if options.count >= ROWS_PER_STEP else try_at_once(page)
 
 
+def on_clusterscan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
+    """valkey CLUSTERSCAN. It is SCAN with another form of cursor, and can be limited to a slot."""
+    options = read_scan_options(args, 2, count=_SCAN_COUNT)
+    if args[1] == b"0":
+        cursor = (options.slot or 0) << 32
+    elif parts := _CLUSTER_CURSOR.fullmatch(args[1]):
+        cursor = int(parts[1]) or slot_of(args[1]) << 32
+    else:
+        return Error("ERR Invalid cursor")
+    if options.slot not in (None, cursor >> 32):
+        return Error("ERR Cursor slot mismatch with SLOT argument")
+    found, after = keyspace.scans().scan(cursor, options.count, stays_in_slot=options.slot is not None)
+
+    def reply_of(keys: list[bytes]) -> Reply:
+        return [_CLUSTER_CURSOR_FORMAT % after.next if after.next else b"0", keys]
+
+    return _search(found, options.pattern, options.kinds, reply_of)
+
+
+def read_slot(text: bytes) -> int:
+    if (slot := integer_of(text, _INVALID_SLOT, least=0)) >= SLOT_COUNT:
+        raise CommandError(_INVALID_SLOT)
+    return slot
+
+
 @dataclass(slots=True)
 class ScanOptions:
     #: Number of rows to read.
@@ -60,6 +100,8 @@ class ScanOptions:
     kinds: frozenset[int] = _ALL_KINDS
     #: False with NOVALUES or NOSCORES.
     has_values: bool = True
+    #: The option SLOT of CLUSTERSCAN.
+    slot: int | None = None
 
 
 def read_scan_options(args: list[bytes], first: int, *, count: int = 10) -> ScanOptions:
@@ -74,8 +116,12 @@ def read_scan_options(args: list[bytes], first: int, *, count: int = 10) -> Scan
             raise CommandError(SYNTAX_ERROR)
         elif word == b"match":
             options.pattern = value
-        elif word == b"type" and command == b"scan":
+        elif word == b"type" and command in (b"scan", b"clusterscan"):
             options.kinds = _KINDS_BY_NAME.get(value.lower(), _NO_KINDS)
+        elif word == b"slot" and command == b"clusterscan":
+            if options.slot is not None:
+                raise CommandError(Error("ERR SLOT option can only be specified once"))
+            options.slot = read_slot(value)
         elif word == b"count":
             options.count = integer_of(value)
         else:
@@ -138,5 +184,6 @@ def present_keys(found: list[Found]) -> list[bytes]:
 COMMANDS: tuple[CommandSpec, ...] = (
     row("keys", 2, on_keys, "readonly", "keyspace dangerous"),
     row("scan", -2, on_scan, "readonly", "keyspace"),
+    row("clusterscan", -2, on_clusterscan, "readonly", "keyspace", keys=KeySpec(1, 1, 1, ("not_key",))),
     row("randomkey", 1, on_randomkey, "readonly", "keyspace"),
 )

@@ -23,6 +23,9 @@ class ScriptHost(Protocol):
     def has(self, sha: bytes) -> bool:
         """True if a script with this digest, in lower case, is stored."""
 
+    def text_of(self, sha: bytes) -> bytes | None:
+        """Return the stored script with this digest, in lower case, or None."""
+
     def load(self, text: bytes, *, may_evict: bool) -> bytes:
         """Compile and store a script. Return its digest. `may_evict` is True for the text of an EVAL."""
 
@@ -49,6 +52,12 @@ def on_eval(is_text: bool, is_readonly: bool, host: ScriptHost, args: list[bytes
 def on_exists(host: ScriptHost, args: list[bytes]) -> Reply:
     found = {sha: int(host.has(sha.lower())) for sha in set(args[2:])}
     return [found[sha] for sha in args[2:]]
+
+
+def on_show(host: ScriptHost, args: list[bytes]) -> Reply:
+    """valkey SCRIPT SHOW"""
+    text = host.text_of(args[2].lower())
+    return Error("NOSCRIPT No matching script.") if text is None else text
 
 
 def on_flush(host: ScriptHost, args: list[bytes]) -> Reply:
@@ -94,6 +103,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "script",
         script_command("script|load", 3, lambda host, args: host.load(args[2], may_evict=False), "stale"),
         script_command("script|exists", -3, on_exists, ""),
+        script_command("script|show", 3, on_show, "stale"),
         script_command("script|flush", -2, on_flush, ""),
         row(
             "script|debug",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Final
@@ -19,9 +20,11 @@ from raftkv.server.commands.data.streams import (
     ACKED,
     DELETED,
     DELREF,
+    NAME_BYTES_MAX,
     NOT_FOUND,
     REFERENCED,
     EntryReplies,
+    add_to_id,
     format_id,
     parse_id,
     read_bound,
@@ -54,8 +57,6 @@ from raftkv.server.types.streams import (
     Stream,
 )
 
-#: Length of the name of a group or consumer. Each pending entry stores the name of its consumer.
-NAME_BYTES_MAX: Final = 1024
 #: Memory of an open stream with a few pages. XREAD and XREADGROUP have all of theirs open at once.
 _OPEN_STREAM_BYTES: Final = 16 << 10
 #: Pending entries that XAUTOCLAIM looks at for each one that it may claim.
@@ -74,6 +75,7 @@ _LAST_IN_GROUP: Final = (
     "specifying a proper ID, or use the > ID to get new messages. The $ ID would just return an empty result "
     "set."
 )
+_IDLE_NOT_AN_INTEGER: Final = Error("ERR min-idle-time is not an integer or out of range")
 _NEW_WITHOUT_GROUP: Final = (
     "The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option."
 )
@@ -137,6 +139,8 @@ class StreamRead:
     #: The names of the group and the consumer. Empty for XREAD.
     names: list[bytes] = field(default_factory=list)
     needs_ack: bool = True
+    #: With CLAIM: pending entries that have been idle this long come before new ones.
+    idle_ms_min: int | None = None
 
 
 def parse_stream_read(args: list[bytes]) -> StreamRead:
@@ -167,13 +171,18 @@ def parse_stream_read(args: list[bytes]) -> StreamRead:
                 raise refusal("timeout is negative" if read.timeout_ms < 0 else "timeout is out of range")
         elif word == b"count" and left_count:
             read.count = max(0, integer_of(args[position + 1])) or INT64_MAX
+        elif word == b"claim" and left_count:
+            if is_of_group:
+                read.idle_ms_min = integer_of(args[position + 1], _IDLE_NOT_AN_INTEGER)
+                if read.idle_ms_min < 0:
+                    raise refusal("min-idle-time must be a positive integer")
         elif word == b"group" and left_count >= 2:
             read.names = args[position + 1 : position + 3]
         elif word == b"noack":
             read.needs_ack = False
         else:
             break
-        if word in (b"group", b"noack") and not is_of_group:
+        if word in (b"group", b"noack", b"claim") and not is_of_group:
             name = word.upper().decode()
             raise refusal(f"The {name} option is only supported by XREADGROUP. You called XREAD instead.")
         position += STREAM_OPTION_WORDS[word]
@@ -198,14 +207,23 @@ class EntriesForGroup:
     """What a blocked XREADGROUP waits for. If the group is gone, all its clients wake up to get the error."""
 
     name: bytes
+    idle_ms_min: int | None
+    #: Returns the leader's time. The time of the stored state stands still while nothing is written.
+    now_ms: Callable[[], int]
 
     def available(self, keyspace: Keyspace, key: bytes) -> int:
         try:
             stream = Stream(keyspace, key)
         except WrongType:
             return sys.maxsize
-        group = stream.group(self.name)
-        return sys.maxsize if group is None else len(stream.behind(group.last_id))
+        if (group := stream.group(self.name)) is None:
+            return sys.maxsize
+        count = len(stream.behind(group.last_id))
+        if self.idle_ms_min is None:
+            return count
+        if not group.is_sorted_by_time:  # the group has been replaced; one attempt sorts it
+            return count + 1
+        return count + len(stream.delivered_until(group, self.now_ms() - self.idle_ms_min))
 
 
 def open_streams(keyspace: Keyspace, read: StreamRead) -> list[tuple[Stream, bytes]]:
@@ -216,7 +234,11 @@ def open_streams(keyspace: Keyspace, read: StreamRead) -> list[tuple[Stream, byt
         stream = Stream(keyspace, key)
         if text == b">":
             raise refusal(_NEW_WITHOUT_GROUP)
-        opened.append((stream, stream.counters.last_id if text == b"$" else read_id(text)))
+        if text == b"+" and stream:  # the last entry
+            last_id = add_to_id(stream.entries.at(len(stream) - 1)[:ID_BYTES], -1)
+        else:
+            last_id = stream.counters.last_id if text in (b"$", b"+") else read_id(text)
+        opened.append((stream, last_id))
     return opened
 
 
@@ -258,16 +280,31 @@ def on_xreadgroup(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def _deliver_new(update: _ConsumerUpdate, read: StreamRead, replies: EntryReplies) -> list[Any]:
-    """Return the entries that the group has not read yet, and advance it."""
+    """Return the entries that CLAIM selects, then those that the group has not read yet, and advance it."""
     stream = update.stream
-    found = []
-    for entry in stream.entries.elements(stream.behind(update.group.last_id)[: read.count]):
+    claims = read.idle_ms_min is not None
+    found = [] if read.idle_ms_min is None else _claim_idle(update, read.idle_ms_min, read.count, replies)
+    for entry in stream.entries.elements(stream.behind(update.group.last_id)[: read.count - len(found)]):
         if replies.is_full:
             break
-        found.append(replies.of(entry))
+        found.append([*replies.of(entry), 0, 0] if claims else replies.of(entry))
         stream.advance(update.group, entry[:ID_BYTES])
         if read.needs_ack:
             update.take(entry[:ID_BYTES], update.now_ms, 1)
+    return found
+
+
+def _claim_idle(update: _ConsumerUpdate, idle_ms_min: int, count: int, replies: EntryReplies) -> list[Any]:
+    """Take over the longest idle entries. Return them with their idle times and earlier deliveries."""
+    stream = update.stream
+    stream.sort_by_time(update.group)
+    ids = stream.idle_ids(update.group, update.now_ms - idle_ms_min, count)
+    found = []
+    for entry_id, before in stream.deliveries(update.group, iter(ids)):
+        if replies.is_full:
+            break
+        found.append([*replies.of_id(stream, entry_id), update.now_ms - max(0, before.time_ms), before.count])
+        update.take(entry_id, update.now_ms, before.count + 1)
     return found
 
 
@@ -321,6 +358,41 @@ def on_xackdel(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if replies.count(NOT_FOUND) < len(replies):
         stream.save()
     return replies
+
+
+def on_xnack(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis XNACK, of 8.8. The mode decides what happens to the number of deliveries."""
+    stream = Stream(keyspace, args[1])
+    group = find_group(stream, args[1], args[2])
+    if (mode := args[3].lower()) not in (b"silent", b"fail", b"fatal"):
+        raise refusal("mode must be SILENT, FAIL, or FATAL")
+    texts = None
+    is_forced = False
+    given_count = INT64_MAX if mode == b"fatal" else None
+    for word in (rest := iter(args[4:])):
+        name = word.lower()
+        if name == b"force":
+            is_forced = True
+        elif name not in (b"ids", b"retrycount") or (text := next(rest, None)) is None:
+            raise refusal(f"Unrecognized XNACK option '{printable(word, NAME_BYTES_MAX)}'")
+        elif name == b"ids":
+            ids_count = integer_of(text, Error("ERR numids must be a positive integer"), least=1)
+            if len(texts := list(islice(rest, ids_count))) < ids_count:
+                raise refusal("number of IDs doesn't match numids")
+        elif (given_count := integer_of(text)) < 0:
+            raise refusal("Invalid RETRYCOUNT value, must be >= 0")
+    if texts is None:
+        raise refusal("syntax error, expected IDS keyword")
+    released_count = 0
+    for entry_id in list(map(read_id, texts)):
+        before = stream.delivery(group, entry_id)
+        if before or (is_forced and entry_id in stream.entries):
+            count = max(0, before.count - (mode == b"silent")) if before else 0
+            stream.release(group, entry_id, count if given_count is None else given_count)
+            released_count += 1
+    if released_count:
+        stream.save()
+    return released_count
 
 
 def on_xclaim(keyspace: Keyspace, args: list[bytes]) -> Reply:
@@ -508,6 +580,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
     stream_write("xclaim", -6, on_xclaim, "fast", RW_UPDATE_KEY),
     stream_write("xautoclaim", -6, on_xautoclaim, "fast", DELETE_KEY),
     stream_write("xack", -4, on_xack, "fast", RW_UPDATE_KEY),
+    stream_write("xnack", -7, on_xnack, "fast", RW_UPDATE_KEY),
     stream_write("xackdel", -6, on_xackdel, "fast", KeySpec(1, 1, 1, ("RW", "update", "delete"))),
     _XGROUP,
 )

@@ -1,4 +1,8 @@
-"""XINFO and XPENDING, which describe streams and their groups. Idle times use the clock of this node."""
+"""XINFO and XPENDING, which describe streams and their groups. Idle times use the clock of this node.
+
+XINFO STREAM has the fields for XADD IDMP and XNACK only if the stream uses these. Clients that were written
+for Redis 7, such as go-redis, fail on fields that they do not know.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,8 @@ from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.resp.integers import INT64_MAX
 from raftkv.server.resp.replies import NO_SUCH_KEY, NULL_ARRAY, SYNTAX_ERROR, CommandError
 from raftkv.server.types.btree import PAGE_BYTES_MAX
-from raftkv.server.types.streams import GROUPS_TAG, Consumer, ConsumerGroup, Stream
+from raftkv.server.types.producers import Producers
+from raftkv.server.types.streams import GROUPS_TAG, RELEASED, Consumer, ConsumerGroup, Stream, StreamCounters
 
 #: The default COUNT of XINFO STREAM FULL.
 _FULL_COUNT: Final = 10
@@ -76,8 +81,9 @@ def on_xpending(keyspace: Keyspace, args: list[bytes]) -> Steps:
             if len(found) >= count:
                 break
             if (idle_ms := delivery.idle_ms(now_ms)) >= idle_ms_min:
+                shown_ms = -1 if delivery.time_ms == RELEASED else idle_ms
                 found.append(
-                    report.array(format_id(entry_id), delivery.consumer_name, idle_ms, delivery.count)
+                    report.array(format_id(entry_id), delivery.consumer_name, shown_ms, delivery.count)
                 )
             yield
     return found
@@ -142,6 +148,7 @@ def on_stream(keyspace: Keyspace, args: list[bytes]) -> Steps:
         entries_added=counters.added_count,
         recorded_first_entry_id=format_id(stream.first_id),
     )
+    common |= yield from _describe_producers(keyspace, report)
     if len(args) == 3:
         first, last = (
             replies.of(stream.entries.at(rank)) if stream else None for rank in (0, len(stream) - 1)
@@ -167,6 +174,31 @@ def on_stream(keyspace: Keyspace, args: list[bytes]) -> Steps:
     return common | report.map(entries=entries, groups=groups)
 
 
+def _describe_producers(keyspace: Keyspace, report: _Report) -> Generator[None, None, dict[bytes, Any]]:
+    counters = report.stream.counters
+    usual = StreamCounters()
+    has_usual_limits = (
+        counters.message_duration_s == usual.message_duration_s
+        and counters.messages_max == usual.messages_max
+    )
+    if has_usual_limits and not counters.messages_count:
+        return {}
+    producers = Producers(report.stream, keyspace.clock_ms)
+    producers_count = 0
+    for is_active in producers.are_active():
+        producers_count += is_active
+        keyspace.work += _COUNTING_WORK
+        yield
+    return report.map(
+        idmp_duration=counters.message_duration_s,
+        idmp_maxsize=counters.messages_max,
+        pids_tracked=producers_count,
+        iids_tracked=producers.messages_count(),
+        iids_added=counters.messages_count,
+        iids_duplicates=counters.duplicates_count,
+    )
+
+
 def _list_pending(
     report: _Report, group: ConsumerGroup, owner: ConsumerGroup | Consumer, count: int
 ) -> Generator[None, None, dict[str, Any]]:
@@ -174,10 +206,13 @@ def _list_pending(
     found = []
     for entry_id, delivery in stream.deliveries(group, islice(stream.pending_ids(owner), count)):
         names = [delivery.consumer_name] if owner is group else []
-        found.append(report.array(format_id(entry_id), *names, delivery.time_ms, delivery.count))
+        found.append(report.array(format_id(entry_id), *names, max(0, delivery.time_ms), delivery.count))
         yield
     yield  # there may be many owners without pending entries
-    return {"pel_count": stream.pending_count(owner), "pending": found}
+    fields: dict[str, Any] = {"pel_count": stream.pending_count(owner)}
+    if owner is group and (released_count := stream.pending_count(group.nobody)):
+        fields["nacked_count"] = released_count
+    return fields | {"pending": found}
 
 
 def _read(name: str, arity: int, handler: ReadHandler, keys: KeySpec) -> CommandSpec:

@@ -9,6 +9,8 @@ from functools import partial
 from itertools import groupby, islice
 from typing import Any, Final
 
+from xxhash import xxh3_128_intdigest
+
 from raftkv.server.command_table import CommandSpec, Handler, KeySpec, integer_of
 from raftkv.server.commands.data.hashes import on_count
 from raftkv.server.commands.data.steps import (
@@ -26,7 +28,15 @@ from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.pages import pack, unpack
 from raftkv.server.resp.integers import INT64_MAX
 from raftkv.server.resp.replies import NO_SUCH_KEY, NULL_ARRAY, OK, SYNTAX_ERROR, CommandError, Error, Reply
+from raftkv.server.types.producers import Producers
 from raftkv.server.types.streams import BEHIND, ID, ID_BYTES, MAX_ID, ZERO_ID, Stream
+
+#: Length of the name of a group, consumer, producer or message. Names are keys in the stream's trees, and
+#: each pending entry stores the name of its consumer.
+NAME_BYTES_MAX: Final = 1024
+#: The highest values of the options of XCFGSET.
+MESSAGE_DURATION_S_MAX: Final = 86_400
+MESSAGES_MAX: Final = 10_000
 
 _PART_MAX: Final = (1 << 64) - 1
 _ID_TEXT: Final = re.compile(rb"\s*\+?(\d+)(?:-\s*\+?(\d+))?")
@@ -85,7 +95,11 @@ def read_bound(text: bytes, *, is_end: bool = False) -> bytes:
         return entry_id
     if entry_id == (ZERO_ID if is_end else MAX_ID):
         raise refusal(f"invalid {'end' if is_end else 'start'} ID for the interval")
-    return (int.from_bytes(entry_id) + (-1 if is_end else 1)).to_bytes(ID_BYTES)
+    return add_to_id(entry_id, -1 if is_end else 1)
+
+
+def add_to_id(entry_id: bytes, step: int) -> bytes:
+    return (int.from_bytes(entry_id) + step).to_bytes(ID_BYTES)
 
 
 def format_id(entry: bytes) -> bytes:
@@ -140,6 +154,9 @@ class _AddOptions:
     creates: bool = True
     #: One of `_POLICIES`, or None if none was given.
     policy: bytes | None = None
+    #: The names after IDMP or IDMPAUTO. They are empty if they were not given.
+    producer: bytes = b""
+    message: bytes = b""
     #: Position of the first argument that is not an option.
     end: int = 2
     #: The lowest and highest id that the new entry may get. They differ for `ms-*`. None for `*`.
@@ -171,9 +188,20 @@ def _read_options(args: Sequence[bytes], *, adds: bool) -> _AddOptions:
         elif word == b"nomkstream":
             options.creates = False
             position += 1
+        elif (word == b"idmpauto" and values) or (word == b"idmp" and len(values) == 2):
+            if options.producer:
+                raise refusal("syntax error, IDMP/IDMPAUTO specified multiple times")
+            requires = f"syntax error, {word.upper().decode()} requires a non-empty"
+            options.producer = _read_producer_name(values[0], f"{requires} producer ID")
+            position += 2
+            if word == b"idmp":
+                options.message = _read_producer_name(values[1], f"{requires} idempotent ID")
+                position += 1
         else:
             ms, _, seq = word.partition(b"-")
             options.ids = (read_id(ms), read_id(ms, _PART_MAX)) if seq == b"*" else (read_id(word),) * 2
+            if options.producer and seq == b"*":
+                raise refusal("syntax error, IDMP/IDMPAUTO can be used only with auto-generated IDs")
             break
     if options.threshold is None and options.limit:
         raise refusal("syntax error, LIMIT cannot be used without specifying a trimming strategy")
@@ -189,6 +217,14 @@ def _read_amount(text: bytes, name: str) -> int:
     if (amount := integer_of(text)) < 0:
         raise refusal(f"The {name} argument must be >= 0.")
     return amount
+
+
+def _read_producer_name(name: bytes, if_empty: str) -> bytes:
+    if not name:
+        raise refusal(if_empty)
+    if len(name) > NAME_BYTES_MAX:
+        raise refusal(f"a producer ID or idempotent ID has at most {NAME_BYTES_MAX} bytes")
+    return name
 
 
 def _read_xadd(args: Sequence[bytes]) -> _AddOptions:
@@ -209,7 +245,7 @@ def _next_id(stream: Stream, options: _AddOptions, now_ms: int) -> bytes:
         raise refusal("The stream has exhausted the last possible ID, unable to add more items")
     if last_id >= high:
         raise refusal("The ID specified in XADD is equal or smaller than the target stream top item")
-    return max(low, (int.from_bytes(last_id) + 1).to_bytes(ID_BYTES))
+    return max(low, add_to_id(last_id, 1))
 
 
 def _trim(stream: Stream, options: _AddOptions) -> Stream:
@@ -233,18 +269,51 @@ def _trim(stream: Stream, options: _AddOptions) -> Stream:
 
 
 def on_xadd(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis XADD. Unlike Redis, it lets every client combine IDMP with a complete id.
+
+    That is how Redis sends a new message to its replicas, so such a request is never taken for a retry.
+    """
     options = _read_xadd(args)
     stream = Stream.open(keyspace, args[1])
     if not (stream.exists or options.creates):
         return None
     entry_id = _next_id(stream, options, keyspace.now_ms)
-    stream.append([entry_id + pack(args[options.end + 1 :])])
+    pairs = args[options.end + 1 :]
+    if options.producer:
+        producers = Producers(stream, keyspace.now_ms)
+        message = options.message or _digest_of(pairs)
+        if options.ids is None and (known_id := producers.entry_of(options.producer, message)):
+            stream.counters.duplicates_count += 1
+            stream.save()
+            if keyspace.events:
+                keyspace.events.unreported.add(args[1])
+            return format_id(known_id)
+        producers.add(options.producer, message, entry_id)
+        stream.counters.messages_count += 1
+    stream.append([entry_id + pack(pairs)])
     count = len(stream)
     stream = _trim(stream, options)
     if len(stream) < count:
         stream.note_event()
     stream.save()
     return format_id(entry_id)
+
+
+def _digest_of(pairs: list[bytes]) -> bytes:
+    """Return the name that IDMPAUTO gives a message. The order of the fields does not matter.
+
+    It equals that of Redis, so that a retry is also detected in a stream that was copied from there.
+    """
+    low_sum = high_sum = mixed = 0
+    for name, value in zip(pairs[::2], pairs[1::2], strict=True):
+        digest = xxh3_128_intdigest(name + len(name).to_bytes(8, "little") + value)
+        low_sum += digest & _PART_MAX
+        high_sum += digest >> 64
+        mixed ^= digest
+    halves = ((low_sum, mixed >> 64), (high_sum, mixed & _PART_MAX))
+    return b"".join(
+        [((total ^ (bits << 1 | bits >> 63)) & _PART_MAX).to_bytes(8, "little") for total, bits in halves]
+    )
 
 
 def on_many_xadds(keyspace: Keyspace, *columns: Sequence[bytes]) -> list[Reply] | None:
@@ -263,7 +332,7 @@ def on_many_xadds(keyspace: Keyspace, *columns: Sequence[bytes]) -> list[Reply] 
         ms, first_seq = ID.unpack(_next_id(stream, options, keyspace.now_ms))
         seqs = range(first_seq, first_seq + len(list(alike)))
         has_star = options.end == end and options.ids is None
-        if not has_star or seqs[-1] > _PART_MAX or not (stream.exists or options.creates):
+        if not has_star or options.producer or seqs[-1] > _PART_MAX or not (stream.exists or options.creates):
             return None
         entries = [ID.pack(ms, seq) + array for seq, array in zip(seqs, arrays, strict=False)]
         if options.threshold is None:
@@ -374,6 +443,56 @@ def on_xsetid(keyspace: Keyspace, args: list[bytes]) -> Reply:
     return OK
 
 
+def on_xcfgset(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis XCFGSET, of 8.6. After a change, the stream has forgotten all messages."""
+    stream = Stream(keyspace, args[1])
+    if not stream.exists:
+        return NO_SUCH_KEY
+    limits = {
+        b"idmp-duration": (MESSAGE_DURATION_S_MAX, "seconds"),
+        b"idmp-maxsize": (MESSAGES_MAX, "entries"),
+    }
+    given: dict[bytes, int] = {}
+    for word, text in _option_pairs(args[2:], *limits):
+        name = word.upper().decode()
+        highest, unit = limits[word]
+        if word in given:
+            raise refusal(f"{name} specified multiple times")
+        given[word] = integer_of(text)
+        if not 1 <= given[word] <= highest:
+            raise refusal(f"{name} must be between 1 and {highest} {unit}")
+    if not given:
+        raise refusal("At least one parameter must be specified")
+    counters = stream.counters
+    before = counters.message_duration_s, counters.messages_max
+    counters.message_duration_s = given.get(b"idmp-duration", counters.message_duration_s)
+    counters.messages_max = given.get(b"idmp-maxsize", counters.messages_max)
+    if (counters.message_duration_s, counters.messages_max) != before:
+        Producers(stream, keyspace.now_ms).clear()
+        stream.save()
+    return OK
+
+
+def on_xidmprecord(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis XIDMPRECORD, of 8.6. It remembers a message for an entry that exists."""
+    entry_id = read_id(args[4])
+    producer = _read_producer_name(args[2], "producer ID must be non-empty")
+    message = _read_producer_name(args[3], "idempotent ID must be non-empty")
+    stream = Stream(keyspace, args[1])
+    if not stream.exists:
+        return NO_SUCH_KEY
+    if entry_id not in stream.entries:
+        raise refusal("No such message in stream")
+    producers = Producers(stream, keyspace.now_ms)
+    if (known_id := producers.entry_of(producer, message)) is None:
+        producers.add(producer, message, entry_id)
+        stream.counters.messages_count += 1
+        stream.save()
+    elif known_id != entry_id:
+        raise refusal("IID already exists for this producer with a different stream ID")
+    return OK
+
+
 def _option_pairs(words: list[bytes], *names: bytes) -> Iterable[tuple[bytes, bytes]]:
     """Yield each option's name in lower case, and its value. Refuse other names."""
     for position in range(0, len(words), 2):
@@ -425,6 +544,8 @@ COMMANDS: tuple[CommandSpec, ...] = (
     stream_write("xdel", -3, on_xdel, "fast", DELETE_KEY),
     stream_write("xdelex", -5, on_xdelex, "fast", DELETE_KEY),
     stream_write("xsetid", -3, on_xsetid, "denyoom fast", RW_UPDATE_KEY),
+    stream_write("xcfgset", -2, on_xcfgset, "fast", RW_UPDATE_KEY),
+    stream_write("xidmprecord", 5, on_xidmprecord, "denyoom fast", RW_UPDATE_KEY),
     read_command("stream", "xlen", 2, partial(on_count, Stream), "fast", RO_KEY),
     read_command("stream", "xrange", -4, on_xrange),
     read_command("stream", "xrevrange", -4, partial(on_xrange, backwards=True)),

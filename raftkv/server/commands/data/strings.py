@@ -11,11 +11,12 @@ from functools import partial
 from operator import length_hint
 from typing import Final
 
+from xxhash import xxh3_64_hexdigest
+
 from raftkv.server.command_table import CommandSpec, Handler, KeySpec, Sliced, in_slices, integer_of
 from raftkv.server.commands.data.expiry import ExpiryUnit, on_persist, read_expiry
 from raftkv.server.commands.data.steps import refusal, wrong_arity
 from raftkv.server.commands.specs import RO_ACCESS_KEY, RO_KEY, RW_ACCESS_UPDATE_KEY, RW_UPDATE_KEY, row
-from raftkv.server.keyspace.errors import WrongType
 from raftkv.server.keyspace.keyspace import KEEP_EXPIRY, Keyspace
 from raftkv.server.keyspace.layout import LONG_STRING, STRING
 from raftkv.server.resp.integers import INT64_MAX, INT64_MIN, parse_integer
@@ -78,7 +79,7 @@ def on_set(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if len(args) == 3:
         keyspace.set_string(args[1], args[2])
         return OK
-    if len(args) == 5 and (unit := _EXPIRY_WORDS.get(args[3].lower())):
+    if len(args) == 5 and (unit := EXPIRY_WORDS.get(args[3].lower())):
         keyspace.set_string(args[1], args[2], read_expiry(args[4], unit, keyspace.now_ms, b"set"))
         return OK
     options = _read_options(args, first=3, conflicts=_SET_CONFLICTS, compares=True)
@@ -92,8 +93,7 @@ def on_set(keyspace: Keyspace, args: list[bytes]) -> Reply:
     exists = keyspace.find(key) is not None
     if (b"nx" in words and exists) or (b"xx" in words and not exists):
         return before
-    compared = options.compared
-    if compared is not None and (keyspace.get_string(key, len(compared)) == compared) != (b"ifeq" in words):
+    if options.compared is not None and not _holds(keyspace, key, *options.compared):
         return before
     keyspace.set_string(key, args[2], expires_ms)
     return before if b"get" in words else OK
@@ -107,8 +107,8 @@ class _Options:
     unit: ExpiryUnit | None = None
     #: The expiry as the client wrote it. Redis checks it after the other options.
     number: bytes = b""
-    #: The value of IFEQ or IFNE.
-    compared: bytes | None = None
+    #: One of `_COMPARISONS`, and its value.
+    compared: tuple[bytes, bytes] | None = None
 
 
 def _read_options(
@@ -121,10 +121,10 @@ def _read_options(
     while position < len(args):
         word = args[position].lower()
         position += 1
-        unit = _EXPIRY_WORDS.get(word)
+        unit = EXPIRY_WORDS.get(word)
         if word in _COMPARISONS and compares and position < len(args):
             words.add(word)
-            options.compared = args[position]
+            options.compared = word, args[position]
             position += 1
         elif unit is None:
             conflict = conflicts.get(word)
@@ -144,7 +144,7 @@ def _read_options(
     return options
 
 
-_EXPIRY_WORDS: Final = {
+EXPIRY_WORDS: Final = {
     b"ex": ExpiryUnit.SECONDS,
     b"px": ExpiryUnit.MILLISECONDS,
     b"exat": ExpiryUnit.SECONDS_AT,
@@ -152,10 +152,31 @@ _EXPIRY_WORDS: Final = {
 }
 #: Options that cannot be combined with an expiry.
 _LASTING_WORDS: Final = frozenset({b"keepttl", b"persist"})
-_COMPARISONS: Final = frozenset({b"ifeq", b"ifne"})
+_COMPARISONS: Final = frozenset({b"ifeq", b"ifne", b"ifdeq", b"ifdne"})
+_DIGEST_DIGITS: Final = 16
 _SET_CONFLICTS: Final = {b"nx": b"xx", b"xx": b"nx", b"get": b"", b"keepttl": b""}
 _MSETEX_CONFLICTS: Final = {b"nx": b"xx", b"xx": b"nx", b"keepttl": b""}
 _GETEX_CONFLICTS: Final = {b"persist": b""}
+
+
+def _holds(keyspace: Keyspace, key: bytes, comparison: bytes, given: bytes) -> bool:
+    """True if a key meets one of `_COMPARISONS`. A missing key differs from everything. Raises WrongType."""
+    if comparison in (b"ifeq", b"ifne"):
+        return (keyspace.get_string(key, len(given)) == given) == (comparison == b"ifeq")
+    digest = _digest_of(keyspace, key)
+    if digest is not None and len(given) != _DIGEST_DIGITS:
+        raise refusal(f"must be exactly {_DIGEST_DIGITS} hexadecimal characters")
+    return (digest == given.lower()) == (comparison == b"ifdeq")
+
+
+def _digest_of(keyspace: Keyspace, key: bytes) -> bytes | None:
+    value = keyspace.get_string(key)
+    return None if value is None else xxh3_64_hexdigest(value).encode()
+
+
+def on_digest(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis DIGEST, of 8.4."""
+    return _digest_of(keyspace, args[1])
 
 
 def on_setnx(keyspace: Keyspace, args: list[bytes]) -> Reply:
@@ -189,14 +210,12 @@ def on_delex(keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis DELEX, of 8.4. It checks the condition only if the key exists."""
     if len(args) not in (2, 4):
         return wrong_arity(args)
-    if len(args) == 4 and keyspace.find(args[1]) is not None:
-        try:
-            is_equal = keyspace.get_string(args[1], len(args[3])) == args[3]
-        except WrongType:
+    if len(args) == 4 and (record := keyspace.find(args[1])) is not None:
+        if record.kind not in (STRING, LONG_STRING):
             return Error("ERR Key should be of string type if conditions are specified")
         if (word := args[2].lower()) not in _COMPARISONS:
-            return Error("ERR Invalid condition. Use IFEQ or IFNE")
-        if is_equal != (word == b"ifeq"):
+            return Error("ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE")
+        if not _holds(keyspace, args[1], word, args[3]):
             return 0
     return int(keyspace.delete(args[1]))
 
@@ -276,7 +295,7 @@ _MANY_SET: Final = KeySpec(1, -1, 2, ("OW", "update"))
 
 
 def _key_flags_of_set(args: list[bytes]) -> tuple[str, ...]:
-    """Return the key's flags. It is only read with GET, IFEQ or IFNE (redis setGetKeys)."""
+    """Return the key's flags. It is only read with GET or a comparison (redis setGetKeys)."""
     words = set(map(bytes.lower, args[3:]))
     if b"get" in words or words & _COMPARISONS:
         return "RW", "access", "update"
@@ -324,7 +343,7 @@ def on_setrange(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 #: A text above this length is never a valid number.
-_NUMBER_BYTES_MAX: Final = 8192
+NUMBER_BYTES_MAX: Final = 8192
 _DECREMENT_OVERFLOW: Final = Error("ERR decrement would overflow")
 NOT_FINITE: Final = Error("ERR increment would produce NaN or Infinity")
 
@@ -347,7 +366,7 @@ def on_decrby(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def _add(keyspace: Keyspace, key: bytes, number: int) -> Reply:
-    value = keyspace.get_string(key, _NUMBER_BYTES_MAX)
+    value = keyspace.get_string(key, NUMBER_BYTES_MAX)
     before = 0 if value is None else parse_integer(value)
     if before is None:
         return NOT_AN_INTEGER
@@ -360,7 +379,7 @@ def _add(keyspace: Keyspace, key: bytes, number: int) -> Reply:
 
 def on_incrbyfloat(keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis INCRBYFLOAT. On every CPU, the digits are those of Redis on x86-64."""
-    value = keyspace.get_string(args[1], _NUMBER_BYTES_MAX)
+    value = keyspace.get_string(args[1], NUMBER_BYTES_MAX)
     before = ZERO if value is None else parse_long_double(value)
     number = parse_long_double(args[2])
     if before is None or number is None:
@@ -418,6 +437,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
     ),
     row("delifeq", 3, on_delifeq, "write fast", "string", keys=KeySpec(1, 1, 1, ("RM", "delete"))),
     row("getex", -2, on_getex, "write fast", "string", keys=RW_ACCESS_UPDATE_KEY),
+    row("digest", 2, on_digest, "readonly fast", "string", keys=RO_ACCESS_KEY),
     row("mget", -2, on_mget, "readonly fast", "string", keys=KeySpec(1, -1, 1, ("RO", "access"))),
     row("mset", -3, on_mset, "write denyoom", "string", keys=_MANY_SET),
     row("msetnx", -3, on_msetnx, "write denyoom", "string", keys=KeySpec(1, -1, 2, ("OW", "insert"))),

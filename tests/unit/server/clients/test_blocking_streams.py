@@ -127,3 +127,43 @@ def test_the_cluster_port_finds_the_keys_behind_streams() -> None:
     cluster[1].ask("XADD s 1 f v")
     cluster.run(20)
     assert reader.replies() == [entries(1)]
+
+
+@pytest.mark.parametrize("node_id", [1, 2])
+def test_a_consumer_with_claim_wakes_when_an_entry_is_idle_or_released(node_id: int) -> None:
+    cluster = three_nodes()
+    request = "XREADGROUP GROUP g other COUNT 1 BLOCK 0 CLAIM 500 STREAMS s >"
+    cluster[1].ask(
+        CREATE, "XADD s 1 f v", "XADD s 2 f v", "XADD s 3 f v", "XREADGROUP GROUP g c STREAMS s >", "XDEL s 1"
+    )
+    first, second = (blocked(cluster[node_id], request) for _ in range(2))
+    cluster[1].ask("XNACK s g FAIL IDS 1 3")
+    cluster.run(100)
+    (((_, (released,)),),) = first.replies()
+    assert (released[0], second.replies()) == (b"3-0", [])
+    cluster[1].ask("XACK s g 3")
+    index = cluster[1].executor.applied.index
+    cluster.run(200)
+    assert (cluster[1].executor.applied.index, second.replies()) == (index, [])
+    cluster.run(400)
+    (((_, ((entry_id, _, idle_ms, count),)),),) = second.replies()
+    assert (entry_id, count) == (b"2-0", 1)
+    assert idle_ms >= 500
+
+
+def test_a_deleted_pending_entry_does_not_keep_a_consumer_with_claim_busy() -> None:
+    node = single_node()
+    node.ask(CREATE, "XADD s 1 f v", "XREADGROUP GROUP g c STREAMS s >", "XDEL s 1")
+    client = blocked(node, "XREADGROUP GROUP g other BLOCK 0 CLAIM 100 STREAMS s >")
+    node.cluster.run(300)
+    index = node.executor.applied.index
+    node.cluster.run(300)
+    assert (node.executor.applied.index, client.replies()) == (index, [])
+
+
+def test_a_reader_of_the_last_entry_waits_only_if_there_is_none() -> None:
+    node = single_node()
+    client = blocked(node, "XREAD BLOCK 0 STREAMS s +")
+    node.ask("XADD s 1 f v")
+    assert client.replies() == [entries(1)]
+    assert node.ask("XADD s 2 f v", "XADD s 3 f v", "XDEL s 3", "XREAD BLOCK 0 STREAMS s +")[-1] == entries(2)

@@ -192,7 +192,9 @@ class FakeNode:
             rows={},
             counts_by_db=lambda: {0: KeyCount(keys, expiring=1 if keys else 0)},
             scans=lambda: SimpleNamespace(
-                keys_in_slot=lambda slot: iter([(key, STRING, 0) for key in self.keys_by_slot.get(slot, [])])
+                keys_in_slots=lambda slots: iter(
+                    [(key, STRING, 0) for slot in slots for key in self.keys_by_slot.get(slot, [])]
+                )
             ),
         )
 

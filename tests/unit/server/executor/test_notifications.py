@@ -35,7 +35,8 @@ def test_every_write_has_an_event_or_is_known_to_have_none() -> None:
     specs = [each for spec in build_table() for each in (spec, *spec.subcommands.values())]
     writes = {spec.name for spec in specs if spec.route is WRITE}
     writes -= {spec.name for spec in hash_expiry.COMMANDS}  # they name their own events
-    assert writes ^ EVENT_OF.keys() == {b"flushall", b"flushdb", b"once", b"swapdb", b"xack"}
+    of_streams = {b"xack", b"xcfgset", b"xidmprecord", b"xnack"}
+    assert writes ^ EVENT_OF.keys() == {b"flushall", b"flushdb", b"once", b"swapdb", *of_streams}
 
 
 @pytest.mark.parametrize(

@@ -65,7 +65,7 @@ def test_kill_of_an_address_is_the_old_form() -> None:
         ("KILL TYPE foo", Error("ERR Unknown client type 'foo'")),
         ("KILL USER foo", Error("ERR No such user 'foo'")),
         ("KILL SKIPME foo", SYNTAX_ERROR),
-        ("KILL MAXAGE 5", SYNTAX_ERROR),
+        ("KILL NOSUCH 5", SYNTAX_ERROR),
         ("PAUSE x", Error("ERR timeout is not an integer or out of range")),
         ("PAUSE -1", Error("ERR timeout is negative")),
         (f"PAUSE {(1 << 63) - 1}", Error("ERR timeout is out of range")),

@@ -27,7 +27,7 @@ CASES: list[tuple[str, Reply, Reply]] = [
     ("DELEX k ifne b", 1, None),
     ("DELEX new IFNE b", 0, None),
     ("DELEX k IFEQ", Error("ERR wrong number of arguments for 'delex' command"), b"a"),
-    ("DELEX k IF a", Error("ERR Invalid condition. Use IFEQ or IFNE"), b"a"),
+    ("DELEX k IF a", Error("ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE"), b"a"),
     ("DELEX list IFEQ a", Error("ERR Key should be of string type if conditions are specified"), WRONG_TYPE),
 ]
 
