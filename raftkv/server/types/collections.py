@@ -108,7 +108,9 @@ class Collection:
         if value[0] & LARGE and (head := head_of(self.KIND, value)):
             self.tree = Tree(keyspace, self._ORDER, head.roots[0], TreeRows(keyspace, head))
         else:
-            self.tree = Tree(keyspace, self._ORDER, body_of(value), None)
+            self.tree = Tree(
+                keyspace, self._ORDER, value[1:] if value[0] < EXPIRING else body_of(value), None
+            )
 
     @classmethod
     def open(cls, keyspace: Keyspace, key: bytes, *, flushes: bool = True) -> Self:
@@ -356,7 +358,7 @@ class Hash(NamedElements[bytes]):
         """A long read passes the log time at which it began as `now_ms`. That never raises ReadsDueKey."""
         Collection.__init__(self, keyspace, key, value=value)
         #: No field expires earlier, and 0 means that none expires. It is exact after `flush`.
-        self.first_expiry_ms = first_expiry_of(layout.HASH, self._value)
+        self.first_expiry_ms = 0
         self.due_count = 0
         self._now_ms = keyspace.now_ms if now_ms is None else now_ms
         #: Number of due fields that were removed since the last `save`.
@@ -364,8 +366,9 @@ class Hash(NamedElements[bytes]):
         #: The second tree, and the changes that it gets in `flush`, as in a `SortedSet`.
         self._entries: Tree | None = None
         self._toggled: list[bytes] = []
-        if not self.first_expiry_ms:
+        if not self._value[0] & EXPIRING:
             return
+        self.first_expiry_ms = first_expiry_of(layout.HASH, self._value)
         if (rows := self.tree.rows) is not None:
             self._entries = Tree(keyspace, BY_BYTES, rows.head.roots[1], rows)
         self.due_count = self._count_due(self._now_ms)
@@ -392,9 +395,11 @@ class Hash(NamedElements[bytes]):
         return NamedElements.get(self, name)
 
     def get(self, name: bytes) -> bytes | None:
-        if not self.first_expiry_ms:
-            return NamedElements.get(self, name)
-        return self.get_with_expiry(name)[0]
+        if self.first_expiry_ms:
+            return self.get_with_expiry(name)[0]
+        tree = self.tree  # `_stored` without a call
+        page: dict[bytes, bytes] = tree.page if tree.root is None else tree.seek(hash_of(name))
+        return page.get(name)
 
     def get_with_expiry(self, name: bytes) -> tuple[bytes | None, int]:
         """Return a field's value, or None if it is missing, and its expiry, where 0 means never."""
@@ -406,40 +411,43 @@ class Hash(NamedElements[bytes]):
     def replace(self, name: bytes, before: bytes | None, value: bytes) -> None:
         """Like HSET, this removes the field's expiry."""
         if self.first_expiry_ms:
-            self._forget_expiry(name, stored := self._stored(name))
-            before = stored  # a due field is not new to its page
-        NamedElements.replace(self, name, before, value)
+            self.set_with_expiry(name, value, 0)
+        else:
+            self._put(name, value, value, before is None)
+
+    def set_with_expiry(self, name: bytes, value: bytes, expires_ms: int) -> None:
+        """Set a field's value and its expiry, which must be in the future, or 0 for never."""
+        assert not 0 < expires_ms <= self._now_ms, "the field would be due"
+        before = self._stored(name)
+        self._forget_expiry(name, before)
+        if expires_ms:
+            if not self.first_expiry_ms and self.tree.rows is not None:
+                self._entries = Tree(self._keyspace, BY_BYTES, pack([]), self.tree.rows)
+            if self._entries is not None:
+                self._toggled.append(expiry_entry(expires_ms, name))
+            self.first_expiry_ms = min(expires_ms, self.first_expiry_ms or expires_ms)
+            if self._encoding == LISTPACK:
+                self._encoding = LISTPACK_EX
+        self._put(name, value, [value, expires_ms] if expires_ms else value, before is None)
+
+    def _put(self, name: bytes, value: bytes, stored: Any, is_new: bool) -> None:
+        """Put the stored form of a field into the current page."""
+        self.tree.page[name] = stored
+        self.tree.changed(is_new)
         is_long = len(name) > LISTPACK_ELEMENT_BYTES_MAX or len(value) > LISTPACK_ELEMENT_BYTES_MAX
         if is_long or self.tree.count > _LISTPACK_FIELDS_MAX:
             self._encoding = HASHTABLE
 
-    def set_with_expiry(self, name: bytes, value: bytes, expires_ms: int) -> None:
-        """Set a field's value and its expiry, which must be in the future, or 0 for never."""
-        self.set(name, value)
-        if not expires_ms:
-            return
-        assert expires_ms > self._now_ms, "the field would be due"
-        tree = self.tree
-        if not self.first_expiry_ms and tree.rows is not None:
-            self._entries = Tree(self._keyspace, BY_BYTES, pack([]), tree.rows)
-        if self._entries is not None:
-            self._toggled.append(expiry_entry(expires_ms, name))
-        self.first_expiry_ms = min(expires_ms, self.first_expiry_ms or expires_ms)
-        if self._encoding == LISTPACK:
-            self._encoding = LISTPACK_EX
-        self._stored(name)  # `set` may have cut the page
-        tree.page[name] = [value, expires_ms]
-        tree.changed(0)
-
     def remove(self, name: bytes) -> bytes | None:
         if (value := self.get(name)) is not None:
-            self._remove_stored(name)
+            self._remove_from_page([name])
         return value
 
-    def _remove_stored(self, name: bytes) -> None:
-        """Remove a field of the current page."""
-        self._forget_expiry(name, self.tree.page.pop(name))
-        self.tree.changed(-1)
+    def _remove_from_page(self, names: list[bytes]) -> None:
+        """Remove fields of the current page."""
+        for name in names:
+            self._forget_expiry(name, self.tree.page.pop(name))
+        self.tree.changed(-len(names))
 
     def _forget_expiry(self, name: bytes, stored: Any) -> None:
         """Account for what a page had for a field that is overwritten or removed."""
@@ -450,28 +458,29 @@ class Hash(NamedElements[bytes]):
             self._expired_count += 1
 
     def remove_due(self, count_max: int) -> int:
-        """Remove about `count_max` due fields and save the hash. Return the work, counted in fields."""
+        """Remove about `count_max` due fields and save the hash. Return how many that counts as."""
         if not self.due_count:  # the key itself has expired
             return 1
-        removed_count = 1
-        if len(self) and self._entries is None:
-            self._remove_due_of(self.tree.page)
-        elif len(self) and self._entries is not None:
-            work_end = self._keyspace.work + _REMOVAL_WORK_MAX
-            for entry in list(chain.from_iterable(self._entries.slices(0, min(count_max, self.due_count)))):
-                self._remove_due_of(self.tree.seek(order_of_digest(entry[8:])))
-                if self._expired_count >= count_max or self._keyspace.work > work_end:
-                    break
-            removed_count = self._expired_count
-        self.save()
-        if not len(self):
+        if not self:
+            self.save()
             self._keyspace.notify(b"g:del", self._key)
+            return 1
+        if self._entries is None:
+            self._remove_due_of(self.tree.page)
+            self.save()
+            return 1
+        work_end = self._keyspace.work + _REMOVAL_WORK_MAX
+        for entry in chain.from_iterable(self._entries.slices(0, self.due_count)):
+            self._remove_due_of(self.tree.seek(order_of_digest(entry[8:])))
+            if self._expired_count >= count_max or self._keyspace.work > work_end:
+                break
+        removed_count = self._expired_count
+        self.save()
         return removed_count
 
     def _remove_due_of(self, page: dict[bytes, Any]) -> None:
-        for name in [name for name, stored in page.items() if self._is_due(stored)]:
-            self._stored(name)
-            self._remove_stored(name)
+        if names := [name for name, expires_ms in field_expiries(page).items() if expires_ms <= self._now_ms]:
+            self._remove_from_page(names)
 
     def put_all(self, names: Sequence[bytes], values: Sequence[bytes | None]) -> list[bytes | None]:
         if not self.first_expiry_ms:
@@ -508,18 +517,18 @@ class Hash(NamedElements[bytes]):
         return {
             name: stored[0] if type(stored) is list else stored
             for name, stored in page.items()
-            if not self._is_due(stored)
+            if type(stored) is not list or stored[1] > self._now_ms  # `_is_due` without a call
         }
 
     def save(self) -> None:
-        has_only_due_fields = 0 < self.due_count == self.tree.count
-        if expired_count := self._expired_count + (self.due_count if has_only_due_fields else 0):
-            self._keyspace.note_expired_fields(self._key, expired_count)
-            self._expired_count = 0
-        if has_only_due_fields:
+        if self.due_count and not self:
+            self._keyspace.note_expired_fields(self._key, self._expired_count + self.due_count)
             self._keyspace.delete(self._key)  # its pages are freed lazily
-        else:
-            Collection.save(self)
+            return
+        if self._expired_count:
+            self._keyspace.note_expired_fields(self._key, self._expired_count)
+            self._expired_count = 0
+        Collection.save(self)
 
     def flush(self) -> None:
         tree = self.tree

@@ -74,10 +74,17 @@ def get_element(kind: type[NamedElements[Any]], keyspace: Keyspace, key: bytes, 
 
 
 def set_element(
-    kind: type[NamedElements[Any]], keyspace: Keyspace, key: bytes, name: bytes, value: Any
+    kind: type[NamedElements[Any]],
+    keyspace: Keyspace,
+    key: bytes,
+    name: bytes,
+    value: Any,
+    keeps_expiry: bool = False,
 ) -> Any:
     """Set the value of a field or member. Return its old value, or None if it is new."""
     if keyspace.opened.may_open and _should_open(keyspace, key):
+        if keeps_expiry:
+            return _update_field(Hash.open(keyspace, key, flushes=False), name, value)
         table = kind.open(keyspace, key, flushes=False)
         before = table.get(name)
         if before != value or kind is Hash:
@@ -103,7 +110,20 @@ def set_element(
         page[name] = value
         if (before == value and not is_hash) or _maybe_put_page(keyspace, key, record, page):
             return before
+    if keeps_expiry:
+        return _update_field(Hash(keyspace, key), name, value)
     return _set_all(kind(keyspace, key), [name], [value])[0]
+
+
+def _update_field(fields: Hash, name: bytes, value: bytes) -> bytes | None:
+    """Set a field's value and keep its expiry. Return its old value."""
+    if fields.first_expiry_ms:
+        before, expires_ms = fields.get_with_expiry(name)
+        fields.set_with_expiry(name, value, expires_ms)
+    else:
+        fields.replace(name, before := fields.get(name), value)
+    fields.save()
+    return before
 
 
 def set_elements(

@@ -26,7 +26,6 @@ from raftkv.server.commands.data.strings import NOT_FINITE
 from raftkv.server.commands.specs import RO_KEY, RW_ACCESS_UPDATE_KEY, RW_UPDATE_KEY
 from raftkv.server.keyspace.glob import compile_glob, matching_work
 from raftkv.server.keyspace.keyspace import Keyspace
-from raftkv.server.keyspace.pages import first_expiry_of
 from raftkv.server.resp.integers import INT64_MAX, INT64_MIN
 from raftkv.server.resp.replies import (
     NOT_A_FLOAT,
@@ -229,7 +228,7 @@ def on_hincrby(keyspace: Keyspace, args: list[bytes]) -> Reply:
         number += integer_of(value, Error("ERR hash value is not an integer"))
     if not INT64_MIN <= number <= INT64_MAX:
         return OVERFLOW
-    _set_keeping_expiry(keyspace, args[1], args[2], b"%d" % number)
+    set_element(Hash, keyspace, args[1], args[2], b"%d" % number, keeps_expiry=True)
     return number
 
 
@@ -246,19 +245,8 @@ def on_hincrbyfloat(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if (after := add(before, number)) is None:
         return NOT_FINITE
     text = format_long_double(after)
-    _set_keeping_expiry(keyspace, args[1], args[2], text)
+    set_element(Hash, keyspace, args[1], args[2], text, keeps_expiry=True)
     return text
-
-
-def _set_keeping_expiry(keyspace: Keyspace, key: bytes, name: bytes, value: bytes) -> None:
-    # The record of a hash that a script has open is outdated. But that can only have lost expiries.
-    record = keyspace.record_of(key)
-    if not first_expiry_of(record.kind, record.value):
-        set_element(Hash, keyspace, key, name, value)
-        return
-    fields = Hash.open(keyspace, key, flushes=False)
-    fields.set_with_expiry(name, value, fields.get_with_expiry(name)[1])
-    fields.save()
 
 
 def read_field_names(args: list[bytes]) -> list[bytes]:
