@@ -32,6 +32,7 @@ from tests.integration.offline.closed_node import (
     fingerprint,
     make_closed_node,
 )
+from tests.support.executor import Replica
 
 KEYS = LogKeys(0)
 SEED = 20
@@ -307,6 +308,27 @@ def test_expiry_without_its_key_and_key_without_its_expiry_are_found(copy: Path)
     texts = [text for _, text in found_in(copy)]
     assert any("has no expiry row" in text for text in texts)
     assert any("differs from its key's" in text for text in texts)
+
+
+def test_faults_of_a_hash_whose_fields_expire_are_found(copy: Path) -> None:
+    replica = Replica()
+    pairs = [b"%d" % (number // 2) for number in range(600)]
+    replica.write(b"HSETEX", b"h", b"PXAT", b"50", b"FIELDS", b"300", *pairs, db=9)
+    rows = dict(replica.all_rows())
+    key_row = layout.key_row(9, b"h")
+
+    def texts_with(changes: dict[bytes, bytes | None]) -> str:
+        change_state(copy, rows | changes)
+        return " ".join(text for _, text in found_in(copy))
+
+    assert texts_with({}) == ""
+    assert "has no expiry row" in texts_with({layout.expires_row(50, key_row, layout.FIELDS): None})
+    assert "but its counter is 0" in texts_with({layout.counts_row(9): layout.pack_counts(1, 0, 0)})
+    later = texts_with({key_row: rows[key_row].replace((50).to_bytes(8), (51).to_bytes(8), 1)})
+    assert "its first expiry is wrong" in later
+    assert "differs from its key's" in later
+    page_key, page = next(row for row in rows.items() if row[0][0] == layout.ELEMENTS and b"\x92" in row[1])
+    assert "and their order differ" in texts_with({page_key: page[:-1] + b"\x33"})
 
 
 @pytest.mark.parametrize(

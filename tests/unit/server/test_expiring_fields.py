@@ -1,0 +1,132 @@
+"""The expiry of hash fields on whole nodes. Each scenario passes, and fails once its rule is broken."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from pytest import MonkeyPatch  # noqa: PT013 - it is in most signatures
+
+from raftkv.engine.group.group import Group
+from raftkv.server.executor.executor import Executor
+from raftkv.server.keyspace import watch
+from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.types.collections import Hash
+from tests.support.driven.cluster import Node, single_node, three_nodes
+from tests.unit.server.clients.test_push import OK, A, tracker
+from tests.unit.server.test_newest_state import LARGE_HASH, after, assert_equal_rows, lose
+
+
+def remove_nothing(monkeypatch: MonkeyPatch, node: Node) -> None:
+    """Have a node leave due fields where they are, as if many others were due first."""
+    monkeypatch.setattr(node.executor, "remove_due", lambda _count: None)
+
+
+def fields_that_a_lost_entry_has_removed_expire_again(monkeypatch: MonkeyPatch) -> None:
+    cluster = three_nodes()
+    for other in cluster[2], cluster[3]:
+        monkeypatch.setattr(other.executor, "has_due", lambda _ms: False)
+    cluster[1].ask(LARGE_HASH, "HPEXPIRE h 100 FIELDS 2 field1 field2", "HEXPIRE h 1000 FIELDS 1 field3")
+    cluster.isolate(1)
+    cluster.run_until(lambda: cluster[1].core.last_index > cluster[1].core.commit_index)
+    assert not cluster[1].executor.has_due(cluster[1].group.now_ms())
+    lose(cluster)
+    cluster.heal()
+    cluster.run(200)
+    cluster.elect(1)
+    assert_equal_rows(cluster)
+    assert [node.executor.expired_fields_count for node in cluster.nodes.values()] == [2, 2, 2]
+
+
+def keep_the_scan_position(monkeypatch: MonkeyPatch) -> None:
+    first_ones: dict[Executor, Any] = {}
+
+    def keep(self: Executor, newest: Keyspace) -> None:
+        newest._field_expiries = first_ones.setdefault(self, newest._field_expiries)
+
+    after(monkeypatch, Executor, "_open_newest", keep)
+
+
+def no_read_misses_a_field_that_the_next_leader_still_has(monkeypatch: MonkeyPatch) -> None:
+    cluster = three_nodes()
+    cluster[1].ask("HSET h a 1 b 2", "HEXPIRE h 60 FIELDS 1 a")
+    cluster.run(50)
+    cluster.isolate(1)
+    now_ms = Group.now_ms
+    monkeypatch.setattr(Group, "now_ms", lambda self: now_ms(self) + 60_000 * (self is cluster[1].group))
+    reader = cluster[1].connect()
+    reader.send("HEXISTS h a")
+    lose(cluster)
+    assert cluster[2].connect_standalone().ask("HINCRBY h a 1") == [2]
+    assert 0 not in reader.replies()
+
+
+def expire_by_the_readers_clock(monkeypatch: MonkeyPatch) -> None:
+    begin = Hash.__init__
+
+    def begin_later(self: Hash, keyspace: Keyspace, key: bytes, **options: Any) -> None:
+        begin(self, keyspace, key, **options, now_ms=keyspace.clock_ms)
+
+    monkeypatch.setattr(Hash, "__init__", begin_later)
+
+
+def exec_fails_if_a_field_has_expired_and_is_not_removed_yet(monkeypatch: MonkeyPatch) -> None:
+    node = single_node()
+    remove_nothing(monkeypatch, node)
+    node.ask("HSETEX h PX 50 FIELDS 1 a 1", "HSETEX h PX 150 FIELDS 1 b 1")
+    client = node.connect()
+    for _ in "ab":
+        client.ask("WATCH h")
+        node.cluster.run(100)
+        assert client.ask("MULTI", "HSET h c 1", "EXEC")[-1] is None
+
+
+def watch_only_the_version(monkeypatch: MonkeyPatch) -> None:
+    monkeypatch.setattr(watch, "first_expiry_of", lambda _kind, _value: 0)
+
+
+Step = Callable[[MonkeyPatch], None]
+
+SCENARIOS: list[tuple[Step, Step]] = [
+    (fields_that_a_lost_entry_has_removed_expire_again, keep_the_scan_position),
+    (no_read_misses_a_field_that_the_next_leader_still_has, expire_by_the_readers_clock),
+    (exec_fails_if_a_field_has_expired_and_is_not_removed_yet, watch_only_the_version),
+]
+
+
+@pytest.mark.parametrize(("scenario", "break_rule"), SCENARIOS)
+def test_a_scenario_passes_and_catches_its_broken_rule(scenario: Step, break_rule: Step) -> None:
+    with MonkeyPatch.context() as monkeypatch:
+        scenario(monkeypatch)
+    with MonkeyPatch.context() as monkeypatch:
+        break_rule(monkeypatch)
+        with pytest.raises(AssertionError):
+            scenario(monkeypatch)
+
+
+def test_a_hash_is_invalidated_before_its_expired_field_is_removed(monkeypatch: MonkeyPatch) -> None:
+    node = single_node()
+    remove_nothing(monkeypatch, node)
+    client = tracker(node)
+    client.ask("HSETEX a PX 50 FIELDS 1 f 1", "HGET a f")
+    node.cluster.run(50)
+    assert client.ask("SET b 1", "HGET a f") == [A, OK, None]
+
+
+def test_a_write_to_a_due_field_reports_its_expiry_first(monkeypatch: MonkeyPatch) -> None:
+    node = single_node()
+    remove_nothing(monkeypatch, node)
+    node.ask("CONFIG SET notify-keyspace-events Kgh", "HSETEX h PX 10 FIELDS 2 a 1 b 2")
+    subscriber = node.connect()
+    subscriber.ask("SUBSCRIBE __keyspace@0__:h")
+    node.cluster.run(20)
+    assert node.ask("HDEL h a", "HINCRBY h a 5", "HTTL h FIELDS 1 a", "HDEL h a", "EXISTS h") == [
+        0,
+        5,
+        [-1],
+        1,
+        0,
+    ]
+    assert [message[2] for message in subscriber.replies()] == b"hexpired hincrby hexpired hdel del".split()
+    assert b"expired_subkeys:2\r\n" in node.ask("INFO stats")[0]
