@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 import redis
 import redis.asyncio
+from redis.cache import CacheConfig
 
 from tests.support.cluster import Cluster
 
@@ -180,6 +181,23 @@ def test_redis_py_looks_around_at_a_standalone_listener(shared: Cluster, node_id
         assert client.flushdb() is True
         client.select(6)
         assert client.flushdb() is True
+
+
+@pytest.mark.parametrize("node_id", _NODE_IDS)
+def test_the_client_side_cache_works_without_a_setting(shared: Cluster, node_id: int) -> None:
+    port = shared.node(node_id).standalone_port
+    key = f"cached:{node_id}"
+    with (
+        redis.Redis(port=port) as writer,
+        redis.Redis(port=port, protocol=3, cache_config=CacheConfig()) as reader,
+    ):
+        writer.hset(key, mapping={"a": 1, "b": 2})
+        writer.config_resetstat()
+        assert {reader.hget(key, "a") for _ in range(10)} == {b"1"}
+        assert writer.info("commandstats")["cmdstat_hget"]["calls"] == 1
+        assert writer.hpexpire(key, 50, "a") == [1]
+        shared.wait_for(lambda: reader.hget(key, "a") is None or None, "the invalidation")
+        writer.delete(key)
 
 
 def test_subscribers_of_all_nodes_get_the_messages_in_order(shared: Cluster) -> None:

@@ -49,8 +49,6 @@ SETTINGS = {
     "RAFTKV_LEADER_WAIT_MS": "60000",
     "RAFTKV_REQUEST_TIMEOUT_MS": "60000",
     "RAFTKV_DISK_STALL_MS": "0",
-    # The example of redis-py's cache asks for this.
-    "RAFTKV_HELLO_VERSION": "7.4.0",
 }
 #: Commands that create the files which a page expects its reader to have.
 PREPARATIONS = {

@@ -33,7 +33,7 @@ from raftkv.engine.config.values import setting_field as _setting
 from raftkv.engine.status import ClientPorts
 
 #: The Redis version whose replies raftkv gives. Clients read it to know which commands they can use.
-REDIS_VERSION = "7.2.4"
+REDIS_VERSION = "7.4.0"
 #: The JSON commands are built in. They are reported as a module, because clients look for one.
 JSON_MODULE = "ReJSON"
 JSON_MODULE_VERSION = 20800
@@ -149,12 +149,6 @@ class ServerConfig(EngineConfig):
         10_000,
         Integer(1, 1_000_000),
         "largest number of client connections",
-        scope=Scope.CLUSTER,
-    )
-    hello_version: str = _setting(
-        REDIS_VERSION,
-        Choice((REDIS_VERSION, "7.4.0")),
-        "Redis version that HELLO reports; the cache of redis-py needs 7.4.0, which adds no commands",
         scope=Scope.CLUSTER,
     )
     #: A client that waits for a reply is not idle.

@@ -110,10 +110,6 @@ def test_subscriber_gets_messages_once_and_in_order(trial: Trial) -> None:
 @on_both_ports
 def test_cache_follows_the_writes_of_another_client(trial: Trial) -> None:
     """A lost invalidation would keep the old value in the cache. Each thread has its own cache."""
-    for node in trial.cluster.nodes:
-        with Redis(port=node.port) as admin:
-            admin.config_set("hello-version", "7.4.0")
-            admin.config_rewrite()
     writer = connect(trial)
     readers = defaultdict(lambda: connect(trial, protocol=3, cache_config=CacheConfig()))
 

@@ -10,6 +10,7 @@ from raftkv.server.command_table import CommandSpec, KeySpec, integer_of
 from raftkv.server.commands.connection.client import check_name, note_denial
 from raftkv.server.commands.data.keys import read_database
 from raftkv.server.commands.specs import row
+from raftkv.server.config.settings import REDIS_VERSION
 from raftkv.server.resp.replies import (
     OK,
     PONG,
@@ -94,7 +95,7 @@ def on_hello(session: Session, args: list[bytes]) -> Reply:
 def _hello_reply(session: Session) -> Reply:
     fields: dict[bytes, Reply] = {
         b"server": b"redis",
-        b"version": session.node.settings.config.hello_version.encode(),
+        b"version": REDIS_VERSION.encode(),
         b"proto": session.protocol,
         b"id": session.client_id,
     }

@@ -57,7 +57,6 @@ OTHER_VALUES = {
     "batch_wait_ms": "0.5",
     "command_bytes_max": "33554432",
     "clients_max": "100",
-    "hello_version": "7.4.0",
     "idle_timeout_s": "60",
     "tcp_keepalive_s": "0",
     "query_buffer_bytes_max": "536870912",

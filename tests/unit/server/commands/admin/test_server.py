@@ -77,7 +77,7 @@ def test_sections_are_shown_once_in_their_order() -> None:
 def test_server_section_names_the_process() -> None:
     """redis INFO server; `raftkv status` reads process_id."""
     server = fields(node_status(), "server")
-    assert server["redis_version"] == "7.2.4"
+    assert server["redis_version"] == "7.4.0"
     assert server["redis_mode"] == "cluster"
     assert (server["process_id"], server["tcp_port"]) == ("4242", "7001")
     assert (server["uptime_in_seconds"], server["uptime_in_days"]) == ("90000", "1")
@@ -340,19 +340,11 @@ def test_waitaof_on_the_standalone_port_of_a_follower_counts_a_majority() -> Non
     assert (waiting.at_last(), waiting.needs) == ([0, 1], None)
 
 
-def test_hello_version_changes_only_the_reply_of_hello() -> None:
-    """Libraries that choose their commands by INFO must not try those of Redis 7.4."""
-    session = open_session()
-    ask(session, "RAFT", "CONFIG", "LOCAL", "hello-version", "7.4.0")
-    assert "b'version': b'7.4.0'" in repr(ask(session, "HELLO"))
-    assert "redis_version:7.2.4" in repr(ask(session, "INFO", "server"))
-
-
 def test_lolwut_draws_the_same_for_the_same_words() -> None:
     """redis LOLWUT: the output contains the version."""
     drawn = ask(open_session(), "LOLWUT", "VERSION", "5")
     assert isinstance(drawn, Verbatim)
-    assert b"Redis ver. 7.2.4\n" in drawn.text
+    assert b"Redis ver. 7.4.0\n" in drawn.text
     assert ask(open_session(), "LOLWUT", "version", "5", "9") == drawn
     assert ask(open_session(), "LOLWUT") != drawn
     assert ask(open_session(), "LOLWUT", "VERSION", "x") == NOT_AN_INTEGER

@@ -25,7 +25,7 @@ def test_hello_agrees_on_a_protocol() -> None:
     session = open_session()
     greeting = {
         b"server": b"redis",
-        b"version": b"7.2.4",
+        b"version": b"7.4.0",
         b"proto": 2,
         b"id": 1,
         b"mode": b"cluster",
