@@ -35,7 +35,7 @@ from raftkv.raft.types import ProtocolError
 OnBytes = Callable[[int, int], None]
 
 #: Development builds before release 0.1.0 wrote the lower formats.
-_FORMAT: Final = 3
+_FORMAT: Final = 4
 _INFO: Final = "BACKUP"
 _MANIFEST: Final = "manifest"
 _FILES: Final = "files"

@@ -11,7 +11,7 @@ from tests.integration.cli.command import raftkv
 from tests.integration.offline.closed_node import fingerprint, make_closed_node
 
 NODE = "--node-id 1 --members 1=127.0.0.1:7001"
-NEWEST_FORMAT = "raftkv 5, level 1, needs raftkv 0.1.0\n"
+NEWEST_FORMAT = "raftkv 6, level 1, needs raftkv 0.1.0\n"
 
 
 @pytest.mark.parametrize(
@@ -39,7 +39,7 @@ def test_a_data_directory_is_refused(tmp_path: Path, command: str, content: str)
     assert fingerprint(tmp_path) == before
 
 
-@pytest.mark.parametrize("number", [1, 2])
+@pytest.mark.parametrize("number", [1, 2, 3])
 def test_a_backup_is_refused_before_a_directory_is_made(tmp_path: Path, number: int) -> None:
     fields = {"format": number, "cluster_id": "ab" * 16, "node_id": 1, "made_ms": 0, "version": "0.1.0"}
     (tmp_path / "backup").mkdir()
