@@ -122,6 +122,7 @@ class NodeAnswer:
     #: As in `ClusterStatus`.
     addresses: Mapping[str, list[str]]
     sentinel_name: str | None
+    import_source: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,6 +149,8 @@ class ClusterStatus:
     sentinel_name: str | None = None
     #: From the leader: how far the cluster's time is ahead of the clocks of the majority.
     time_lead_ms: int = 0
+    #: What `raftkv import` reads, according to the node with the highest term. None without an import.
+    import_source: str | None = None
 
     @property
     def verdict(self) -> str:
@@ -160,6 +163,8 @@ class ClusterStatus:
             answering += f"; {name_nodes(lost)} lost acknowledged writes and must be replaced"
         if self.time_lead_ms > SKEW_MS_MAX:
             answering += f"; the cluster's time is {self.time_lead_ms / 1000:.0f} s ahead of the clocks"
+        if self.import_source is not None:
+            answering += f"; clients can't write until the import of {self.import_source} has ended"
         if self.is_serving:
             return f"serves: {answering}"
         if 2 * count <= len(self.voters):
@@ -234,6 +239,7 @@ def assemble(members: Mapping[int, Address], answers: Mapping[int, NodeAnswer | 
         addresses=newest.addresses,
         sentinel_name=newest.sentinel_name,
         time_lead_ms=newest.time_lead_ms,
+        import_source=newest.import_source,
     )
 
 
@@ -340,6 +346,7 @@ def _answer_of(
             if (listed := raft.get(f"raft_{kind}_addresses"))
         },
         sentinel_name=raft.get("raft_sentinel_name"),
+        import_source=raft.get("raft_import_source"),
     )
 
 

@@ -304,6 +304,7 @@ class Executor:
             self.users.load(keyspace, stored.puts)
             if layout.CONFIG_VERSION_ROW in stored.puts:
                 load_settings(self._settings, keyspace, stored.puts)
+            keyspace.reload_import()
         flushes_count = sum(first[0] == layout.KEYS for first, _ in stored.ranges)
         self.changes_count += tables.count(layout.KEYS) + (layout.DB_MAP in tables) + flushes_count
         self._notify(entries, stored, before_ms)

@@ -15,6 +15,7 @@ from raftkv.engine.storage.overlay import LimitExceeded, TooLarge
 from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.server.acl.users import RIGHTS_CHANGED
 from raftkv.server.command_table import SCRIPT, WRITE, CommandSpec, CommandTable
+from raftkv.server.commands.admin.imports import IMPORTING, is_refused_in_import
 from raftkv.server.commands.data.once import Once
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.executor.calls import run_call
@@ -136,6 +137,8 @@ class Runner:
         if not self._may_add and spec.adds_data:
             return NO_SPACE
         keyspace = self._keyspace
+        if keyspace.is_importing and is_refused_in_import(spec):
+            return IMPORTING
         if spec.wrapped is not None:
             return self._run_once(spec, args)
         reply = self.scripts.run(spec, args) if spec.route is SCRIPT else run_call(keyspace, spec, args)
@@ -178,6 +181,8 @@ class Runner:
         specs = [self._commands.resolve(call.args) for call in transaction.calls]
         if not self._may_add and any(spec.adds_data for spec in specs):
             return NO_SPACE
+        if keyspace.is_importing and any(map(is_refused_in_import, specs)):
+            return IMPORTING
         if (refusal := transaction.refusal(keyspace)) is not None:
             return refusal
         replies = []
@@ -203,7 +208,7 @@ class Runner:
         if spec is None or spec.bulk_handler is None or spec.route is not WRITE or first[0] != commands[1][0]:
             return []
         has_plain_args = 0 <= len(first) - spec.args_min <= spec.bulk_extra_args
-        if keyspace.events or not self._may_add or not has_plain_args:
+        if keyspace.events or keyspace.is_importing or not self._may_add or not has_plain_args:
             return []
         try:
             names, *columns = zip(*commands, strict=True)

@@ -6,14 +6,15 @@ undone at a limit. A read-only one runs on the stored state of its client's node
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final, NamedTuple, cast
 
 from raftkv.engine.group.batch import memory_of
 from raftkv.server.acl.permissions import DEFAULT_USER, User
 from raftkv.server.acl.users import Users
-from raftkv.server.command_table import READ, WRITE, CommandSpec, CommandTable, integer_of
+from raftkv.server.command_table import READ, SCRIPT, WRITE, CommandSpec, CommandTable, integer_of
+from raftkv.server.commands.admin.imports import IMPORTING, is_refused_in_import
 from raftkv.server.commands.connection.client import parse_timeout_ms
 from raftkv.server.commands.connection.pubsub import MESSAGE_TOO_LONG
 from raftkv.server.commands.data.functions import find_function
@@ -21,7 +22,7 @@ from raftkv.server.commands.data.keys import read_database
 from raftkv.server.commands.data.scripting import MAY_WRITE, NO_SCRIPT
 from raftkv.server.commands.data.steps import wrong_arity
 from raftkv.server.config.runtime import ServerSettings
-from raftkv.server.executor.calls import error_of, run_in_script
+from raftkv.server.executor.calls import error_of, run_call, run_in_script
 from raftkv.server.keyspace.errors import TooSlow
 from raftkv.server.keyspace.functions import LIBRARY_PREFIX, Library, LuaFunction, decode_library
 from raftkv.server.keyspace.keyspace import Keyspace
@@ -67,7 +68,7 @@ class NeedsEntry(Exception):
 
 
 class _Undone(Exception):
-    """A command in Python has ended with an error."""
+    """A command in Python, or one of an import, has ended with an error."""
 
     def __init__(self, reply: Error) -> None:
         super().__init__(reply.text)
@@ -142,7 +143,7 @@ def declares_no_writes(spec: CommandSpec, args: list[bytes], keyspace: Keyspace)
 
 
 class ScriptRunner:
-    """Runs the commands of the route SCRIPT on one state, as `ScriptHost`, `FunctionHost` or `PythonHost`."""
+    """Runs the commands of the route SCRIPT on one state, as the host that their handlers expect."""
 
     def __init__(
         self, scripts: Scripts, commands: CommandTable, keyspace: Keyspace, *, may_add: bool
@@ -290,6 +291,34 @@ class ScriptRunner:
             raise _Undone(reply)
         return reply
 
+    # -- ImportHost -------------------------------------------------------------------------
+
+    def run_imported(self, requests: Iterable[list[bytes]]) -> None:
+        keyspace = self._keyspace
+        keyspace.db = 0
+        try:
+            for args in requests:
+                if type(reply := self._run_imported(args)) is Error:
+                    raise _Undone(reply)
+                keyspace.check_time()
+        except CommandError as refused:
+            raise _Undone(refused.reply) from None
+
+    def _run_imported(self, args: list[bytes]) -> Reply:
+        spec = self._commands.resolve(args)
+        if spec.name == b"select":
+            return self._call_local(spec, args)
+        if not is_refused_in_import(spec) or spec.is_local or spec.wrapped is not None:
+            return Error(f"ERR raftkv can't import the command '{spec.name.decode()}'")
+        user = self.user
+        if user.is_restricted and (denial := user.denial(spec, args)):
+            return Error(f"NOPERM {denial.text(user)}")
+        if user.is_restricted and (refusal := user.sort_refusal(spec, args)):
+            return refusal
+        if not self._may_add and spec.adds_data:
+            return NO_SPACE
+        return self.run(spec, args) if spec.route is SCRIPT else run_call(self._keyspace, spec, args)
+
     # -- redis.call -------------------------------------------------------------------------
 
     def _call(self, args: list[bytes]) -> Reply:
@@ -335,6 +364,8 @@ class ScriptRunner:
                 return refusal
         if self._is_readonly and (spec.route is WRITE or spec.name in (b"publish", b"spublish")):
             return Error("ERR Write commands are not allowed from read-only scripts.")
+        if self._keyspace.is_importing and is_refused_in_import(spec):
+            return IMPORTING
         if not self._may_add and spec.adds_data:
             self._keyspace.opened.close_all()
             if len(self._keyspace.rows.undo) + len(self.publications) > self._earlier_count:

@@ -8,6 +8,7 @@ the store instead. So reads never wait for a write, and never see one that may s
 There are two times. Keys expire by `now_ms`, the log time. `clock_ms` is the reader's clock, which runs ahead
 of it. If a key is due by `clock_ms` but not by `now_ms`, a read raises `ReadsDueKey`: a client must not see a
 key expired that the next entry could still find alive. In the newest state, both times are equal.
+During an import nothing expires, whatever the time. So compare expiry times with `due_ms`.
 """
 
 from __future__ import annotations
@@ -97,8 +98,8 @@ class Keyspace:
         "_counts", "_db", "_elements_first", "_expiries", "_field_expiries", "_is_outdated",
         "_lasting_string", "_physical_db",
         "_shards", "_version_offset", "cache", "check_script_time", "clock_ms", "database_map", "db_cache",
-        "deadline_ns", "events", "history", "index", "is_writing", "lazy_free", "lookups", "now_ms",
-        "opened", "page_view", "random", "rows", "string_bytes_max", "timer_ns", "version", "work",
+        "deadline_ns", "events", "history", "index", "is_importing", "is_writing", "lazy_free", "lookups",
+        "now_ms", "opened", "page_view", "random", "rows", "string_bytes_max", "timer_ns", "version", "work",
     )  # fmt: skip
 
     def __init__(
@@ -124,6 +125,7 @@ class Keyspace:
         self._is_outdated = is_outdated
         self._version_offset = layout.unpack_version_offset(pending.get(layout.VERSION_OFFSET_ROW))
         self.advance(index, 0)
+        self.reload_import()
         #: True while a WRITE command runs. Rows may change only then.
         self.is_writing = False
         #: By `timer_ns`. After this time, reading a row raises TooSlow.
@@ -186,6 +188,20 @@ class Keyspace:
         self.database_map.reload()
         self.db = self._db
 
+    def reload_import(self) -> None:
+        """Read again whether an import is in progress, after an entry has changed that."""
+        self.is_importing = self.rows.get(layout.IMPORT_ROW) is not None
+
+    def set_import(self, row: bytes | None) -> None:
+        """Store the state of an import, or None at its end. The write must not be undone after this."""
+        self.rows.put(layout.IMPORT_ROW, row)
+        self.is_importing = row is not None
+
+    @property
+    def due_ms(self) -> int:
+        """The time up to which keys and fields have expired."""
+        return 0 if self.is_importing else self.now_ms
+
     def check_time(self) -> None:
         """Raise TooSlow if the deadline has passed, and ScriptAborted if that of the calling script has."""
         if self.timer_ns() > self.deadline_ns:
@@ -205,7 +221,7 @@ class Keyspace:
                 self.lookups.missed_count += 1
             return None
         expires_ms = record.expires_ms
-        if expires_ms and expires_ms <= self.clock_ms:
+        if expires_ms and expires_ms <= self.clock_ms and not self.is_importing:
             if expires_ms > self.now_ms:
                 raise ReadsDueKey
             if self.is_writing:
@@ -467,16 +483,20 @@ class Keyspace:
 
     def scans(self) -> KeyScans:
         """Return the ways to iterate over the keys of this database."""
-        return KeyScans(self.rows, self._physical_db, self.now_ms)
+        return KeyScans(self.rows, self._physical_db, self.due_ms)
 
     def due_keys(self, time_ms: int, count_max: int) -> dict[int, list[bytes]]:
         """Return up to `count_max` keys that are due at `time_ms`, by database, the earliest expiry first."""
+        if self.is_importing:
+            return {}
         physical_dbs = (physical_db for physical_db, count in self._counts_by_physical_db() if count.expiring)
         due = self._expiries.due(physical_dbs, time_ms, count_max)
         return {self.database_map.database_at(physical_db): keys for physical_db, keys in due.items()}
 
     def due_hashes(self, time_ms: int, count_max: int) -> dict[int, list[bytes]]:
         """Like `due_keys`, for the keys of hashes with a field that is due."""
+        if self.is_importing:
+            return {}
         physical_dbs = (
             physical_db for physical_db, count in self._counts_by_physical_db() if count.expiring_hashes
         )
@@ -601,7 +621,7 @@ class Keyspace:
         is_new = record.kind == ABSENT
         old_expires_ms = record.expires_ms
         if expires_ms != old_expires_ms:
-            if 0 < old_expires_ms <= self.now_ms:  # overwriting an expired key counts as a removal
+            if 0 < old_expires_ms <= self.due_ms:  # overwriting an expired key counts as a removal
                 self._note_removal(record)
             self._expiries.move(record.row_key, old_expires_ms, expires_ms)
             if not (expires_ms and old_expires_ms):
@@ -611,7 +631,7 @@ class Keyspace:
         if (kind == HASH and value[0] & EXPIRING) or (record.kind == HASH and record.value[0] & EXPIRING):
             self._move_first_expiry(record, first_expiry_of(kind, value))
         if self.events:
-            self.events.on_change(self._db, record, self.now_ms)
+            self.events.on_change(self._db, record, self.due_ms)
         grown_bytes = len(value) - len(record.value)
         record.kind = kind
         record.expires_ms = expires_ms
@@ -633,7 +653,7 @@ class Keyspace:
         if record.version == self.version:
             self.history.set_and_removed.add(record.row_key)
         if self.events:
-            self.events.on_change(self._db, record, self.now_ms)
+            self.events.on_change(self._db, record, self.due_ms)
         self._count(-1, -1 if record.expires_ms else 0)
         size_bytes = len(record.value)
         record.kind = ABSENT

@@ -15,6 +15,7 @@ All numbers are big-endian, so rows are ordered by their fields:
               0a | 02                                         ->  summary of the users
     settings  0a | 03 | name                                  ->  text of a setting of the whole cluster
               0a | 04                                         ->  version 8 of the last change of table 0a
+    import    0a | 05                                         ->  the running import; see `admin.imports`
     lazy free 0b | db 1 | slot 2 | id 12                      ->  rows of a deleted collection; see `pages`
     last id   0c                                              ->  id 12
 
@@ -68,6 +69,7 @@ USERS_SUMMARY_ROW: Final = bytes((USERS, 2))
 SETTINGS_FIRST: Final = bytes((USERS, 3))
 SETTINGS_END: Final = bytes((USERS, 4))
 CONFIG_VERSION_ROW: Final = bytes((USERS, 4))
+IMPORT_ROW: Final = bytes((USERS, 5))
 LAZY_FREE_FIRST: Final = bytes((LAZY_FREE,))
 LAZY_FREE_END: Final = bytes((LAZY_FREE + 1,))
 LAST_ID_ROW: Final = bytes((LAST_ID,))

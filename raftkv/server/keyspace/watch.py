@@ -106,7 +106,7 @@ def changed_keys(keyspace: Keyspace, changes: Layer, before_ms: int) -> tuple[se
     a later entry removes them. The second result is True if there are such keys.
     """
     keys = set()
-    now_ms = keyspace.now_ms
+    now_ms = keyspace.due_ms
     for row_key in changes.puts:
         if row_key[0] == layout.KEYS:
             keys.add(row_key[layout.KEY_OFFSET :])
@@ -145,7 +145,7 @@ def guard_of(keyspace: Keyspace, key: bytes) -> Guard:
     guard = Guard(keyspace.db, keyspace.database_map.of(keyspace.db), key, 0)
     if record := keyspace.peek(key):
         guard.version = record.version
-        if 0 < first_expiry_of(record.kind, record.value) <= keyspace.now_ms:
+        if 0 < first_expiry_of(record.kind, record.value) <= keyspace.due_ms:
             guard.due_at_ms = keyspace.now_ms
     return guard
 

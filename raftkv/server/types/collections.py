@@ -360,7 +360,7 @@ class Hash(NamedElements[bytes]):
         #: No field expires earlier, and 0 means that none expires. It is exact after `flush`.
         self.first_expiry_ms = 0
         self.due_count = 0
-        self._now_ms = keyspace.now_ms if now_ms is None else now_ms
+        self._now_ms = keyspace.due_ms if now_ms is None else now_ms
         #: Number of due fields that were removed since the last `save`.
         self._expired_count = 0
         #: The second tree, and the changes that it gets in `flush`, as in a `SortedSet`.
@@ -372,7 +372,7 @@ class Hash(NamedElements[bytes]):
         if (rows := self.tree.rows) is not None:
             self._entries = Tree(keyspace, BY_BYTES, rows.head.roots[1], rows)
         self.due_count = self._count_due(self._now_ms)
-        is_clock_ahead = now_ms is None and keyspace.clock_ms > keyspace.now_ms
+        is_clock_ahead = now_ms is None and keyspace.clock_ms > keyspace.now_ms and not keyspace.is_importing
         if is_clock_ahead and self._count_due(keyspace.clock_ms) > self.due_count:
             raise ReadsDueKey
 

@@ -5,6 +5,7 @@ The numbers are sizes in bytes:
     payload     content | RDB version 2 | CRC-64 of all that 8
     listpack    size 4 | count 2 | (encoding | data | size of both) ... | ff
     ziplist     size 4 | offset of the last item 4 | count 2 | (previous size | encoding | data) ... | ff
+    zipmap      count 1 | (size | field | size | free 1 | value | free bytes) ... | ff
     intset      width 4 | count 4 | integer ...
 
 Anybody can compute a checksum, so the reader trusts no length or count. DUMP works in steps.
@@ -162,6 +163,22 @@ class RdbBytes:
             count += 1
         require(stated_count in (count, _UNKNOWN_COUNT) and not self.has_more)
 
+    def zipmap(self) -> Iterator[bytes]:
+        self.take(1)  # the count, which is only known up to 253
+        while (mark := self.integer(1)) != 0xFF:
+            yield self.take(mark if mark < 0xFE else self.integer(4))
+            require((mark := self.integer(1)) != 0xFF)
+            size_bytes = mark if mark < 0xFE else self.integer(4)
+            free_bytes = self.integer(1)
+            yield self.take(size_bytes)
+            self.take(free_bytes)
+        require(not self.has_more)
+
+    def score_text(self) -> bytes:
+        """Read a score of the oldest sorted sets. The highest lengths stand for special values."""
+        size_bytes = self.integer(1)
+        return self.take(size_bytes) if size_bytes < 253 else (b"nan", b"inf", b"-inf")[size_bytes - 253]
+
     def intset(self) -> Iterator[bytes]:
         width = self.integer(4)
         count = self.integer(4)
@@ -220,7 +237,7 @@ class PayloadReader(RdbBytes):
         size_bytes = self.length()
         self._keyspace.check_length(size_bytes)
         self.count_item(size_bytes)
-        return finish(self._keyspace, _decompress(self.take(compressed_bytes), size_bytes))
+        return finish(self._keyspace, decompress(self.take(compressed_bytes), size_bytes))
 
     def items(self, packing: Packing) -> list[bytes]:
         """Read a string, and return the items in it."""
@@ -231,7 +248,7 @@ class PayloadReader(RdbBytes):
         return items
 
 
-def _decompress(data: bytes, size_bytes: int) -> Generator[None, None, bytes]:
+def decompress(data: bytes, size_bytes: int) -> Generator[None, None, bytes]:
     """Decode LZF: each instruction appends literal bytes, or repeats a part of the output."""
     text = bytearray()
     pos = 0

@@ -139,6 +139,7 @@ def test_every_member_is_asked_for_its_own_figures() -> None:
         "addresses": {},
         "sentinel_name": None,
         "time_lead_ms": 0,
+        "import_source": None,
         "verdict": "serves: 2 of 3 voters answer",
     }
     assert releases(status) == "raftkv 0.2.1 on node 1; raftkv 0.2.2 on node 2"
@@ -444,6 +445,7 @@ def test_json_is_one_object() -> None:
         "voters",
         "addresses",
         "sentinel_name",
+        "import_source",
         "time_lead_ms",
         "verdict",
     ]

@@ -17,8 +17,10 @@ from raftkv.engine.config.addresses import join_address
 from raftkv.engine.status import STRANGER, VOTER, MemberStatus, NodeStatus
 from raftkv.raft.types import NOBODY
 from raftkv.server.commands.admin.cluster import role_name
+from raftkv.server.commands.admin.imports import import_state
 from raftkv.server.config.settings import JSON_MODULE, JSON_MODULE_VERSION, REDIS_VERSION
 from raftkv.server.keyspace.scripts import scripts_info
+from raftkv.server.resp.replies import printable
 from raftkv.server.session.session import NodeView, Session
 from raftkv.server.session.subscriptions import CHANNEL, PATTERN, SHARD
 from raftkv.server.status import ProcessStatus, master_of, member_name
@@ -361,6 +363,10 @@ def _raft(report: InfoReport) -> Fields:
     clocks = [each for each in status.members if each.clock_error_ms is not None]
     yield "raft_clock_errors_ms", ",".join(f"{each.node_id}={each.clock_error_ms}" for each in clocks)
     yield "raft_time_lead_ms", status.time_lead_ms
+    running = import_state(report.node.keyspace)
+    yield "raft_importing", int(running is not None)
+    if running is not None:
+        yield "raft_import_source", printable(running.source)
 
 
 def _raft_node(status: NodeStatus, member: MemberStatus) -> str:

@@ -44,6 +44,7 @@ from raftkv.server.types.streams import GROUPS_TAG, ID, ID_BYTES, Consumer, Cons
 _STRING = 0
 _LIST = 1
 _SET = 2
+_SORTED_SET_OF_TEXTS = 3
 _HASH = 4
 _SORTED_SET = 5
 _ZIPLISTS = 14
@@ -70,6 +71,7 @@ _LACKING_OF_REDIS: Final = _LACKING_OF_BOTH | {28: "an array"}
 _COUNTED: Final[dict[int, type[Collection]]] = {
     _LIST: List,
     _SET: Set,
+    _SORTED_SET_OF_TEXTS: SortedSet,
     _HASH: Hash,
     _SORTED_SET: SortedSet,
     _ZIPLISTS: List,
@@ -77,6 +79,7 @@ _COUNTED: Final[dict[int, type[Collection]]] = {
 }
 #: These types are one packed list.
 _PACKED: Final[dict[int, tuple[type[Collection], Packing]]] = {
+    9: (Hash, RdbBytes.zipmap),
     10: (List, RdbBytes.ziplist),
     11: (Set, RdbBytes.intset),
     12: (SortedSet, RdbBytes.ziplist),
@@ -91,6 +94,8 @@ _DUMPED: Final = {layout.LIST: _LIST, layout.SET: _SET, layout.HASH: _HASH, layo
 #: Flags of a stream's entry.
 _DELETED = 1
 _HAS_COMMON_FIELDS = 2
+#: About as many as one XADD can have. It bounds the memory for an entry.
+_ENTRY_FIELDS_MAX: Final = 500_000
 _UINT64_MAX: Final = (1 << 64) - 1
 #: Redis reads only this many bytes of a score that is stored as text.
 _SCORE_TEXT_MAX: Final = 127
@@ -278,7 +283,7 @@ def on_restore(keyspace: Keyspace, args: list[bytes]) -> Reply:
         value = _read_collection(reader, code, keyspace, key)
         size_bytes = value.size_bytes()
     require(not reader.has_more)
-    if 0 < expires_ms <= keyspace.now_ms or (isinstance(value, Hash) and not value):
+    if 0 < expires_ms <= keyspace.due_ms or (isinstance(value, Hash) and not value):
         keyspace.delete(key)
         return OK
     if isinstance(value, bytes):
@@ -354,7 +359,9 @@ def _read_elements(
             items += reader.items(RdbBytes.ziplist)
         else:
             items.append(reader.string())
-        if width == 2:
+        if code == _SORTED_SET_OF_TEXTS:
+            items.append(reader.score_text())
+        elif width == 2:
             items.append(reader.string() if kind is Hash else _SCORE.unpack(reader.take(8))[0])
     require(len(items) // width and len(items) % width == 0)
     return items
@@ -403,7 +410,7 @@ def _fill_timed_hash(keyspace: Keyspace, target: Hash, fields: list[tuple[bytes,
     for position in by_page(names):
         name, value, expires_ms = fields[position]
         require(0 <= expires_ms <= INT64_MAX)
-        if not 0 < expires_ms <= keyspace.now_ms:
+        if not 0 < expires_ms <= keyspace.due_ms:
             target.set_with_expiry(name, value, expires_ms)
 
 
@@ -415,13 +422,14 @@ def _read_stream(reader: PayloadReader, code: int, stream: Stream) -> None:
     counters = stream.counters
     count = reader.length()
     last_id = _read_id(reader)
-    require(count == len(stream) and last_id >= counters.last_id)
+    # Some releases have stored too high a length, and Redis still loads their files.
+    require(count >= len(stream) and last_id >= counters.last_id)
     counters.last_id = last_id
     if code != _STREAM_6:
         _read_id(reader)  # skip the id of the first entry
         counters.deleted_id = _read_id(reader)
         counters.added_count = reader.length()
-        require(count <= counters.added_count <= INT64_MAX)
+        require(len(stream) <= counters.added_count <= INT64_MAX)
     for _ in range(reader.length()):
         _read_group(reader, code, stream)
     if code >= _STREAM_8_6:
@@ -453,27 +461,35 @@ def _read_id(reader: PayloadReader) -> bytes:
 
 
 def _read_entries(reader: PayloadReader, base_id: bytes, stream: Stream) -> None:
-    """Append the entries of one listpack; see `_items_of`."""
-    items = iter(reader.items(RdbBytes.listpack))
+    for entry_id, pairs in entries_in(iter(reader.items(RdbBytes.listpack)), base_id):
+        reader.count_item(sum(map(len, pairs[::2])) + len(pairs) // 2)  # common fields are copied
+        require(entry_id > stream.counters.last_id)
+        stream.append([entry_id + pack(pairs)])
+
+
+def entries_in(items: Iterator[bytes], base_id: bytes) -> Iterator[tuple[bytes, list[bytes]]]:
+    """Yield the id, and the fields and values, of each entry in a listpack of a stream; see `_items_of`."""
 
     def number(least: int = 0) -> int:
         return integer_of(next(items, b""), BAD_FORMAT, least=least)
 
+    def fields_count() -> int:
+        require((count := number()) <= _ENTRY_FIELDS_MAX)
+        return count
+
     count = number() + number()  # live and deleted entries
-    common = list(islice(items, number()))
+    common = list(islice(items, fields_count()))
     require(number() == 0)
     for _ in range(count):
         flags = number()
         entry_id = ID.pack(*[base + number(INT64_MIN) & _UINT64_MAX for base in ID.unpack(base_id)])
         if flags & _HAS_COMMON_FIELDS:
-            reader.count_item(sum(map(len, common)) + len(common))
             pairs = list(chain.from_iterable(zip(common, items, strict=False)))
         else:
-            pairs = list(islice(items, 2 * number()))
+            pairs = list(islice(items, 2 * fields_count()))
         require(pairs and number())  # the final number also proves that no value was missing
         if not flags & _DELETED:
-            require(entry_id > stream.counters.last_id)
-            stream.append([entry_id + pack(pairs)])
+            yield entry_id, pairs
     require(next(items, None) is None)
 
 

@@ -54,7 +54,7 @@ def on_expire(unit: ExpiryUnit, keyspace: Keyspace, args: list[bytes]) -> Reply:
     record = keyspace.find(args[1])
     if record is None or (options and not may_change(options, record.expires_ms, expires_ms)):
         return 0
-    if expires_ms <= keyspace.now_ms:
+    if expires_ms <= keyspace.due_ms:
         keyspace.delete(args[1])
     else:
         keyspace.set_expiry(args[1], expires_ms)
@@ -112,7 +112,7 @@ def on_pexpiretime(keyspace: Keyspace, args: list[bytes]) -> Reply:
 def _left_ms(keyspace: Keyspace, key: bytes) -> int:
     """Return the milliseconds left by the reader's clock, or `_NEVER` or `_NO_KEY`."""
     expires_ms = _expires_ms(keyspace, key)
-    return expires_ms - keyspace.clock_ms if expires_ms >= 0 else expires_ms
+    return max(0, expires_ms - keyspace.clock_ms) if expires_ms >= 0 else expires_ms
 
 
 def _expires_ms(keyspace: Keyspace, key: bytes) -> int:

@@ -81,7 +81,7 @@ def on_hexpire(unit: ExpiryUnit, keyspace: Keyspace, args: list[bytes]) -> Reply
     fields = Hash(keyspace, args[1])
     expires_ms = _read_time(args[2], unit, keyspace.now_ms, args[0])
     conditions, names = _read_conditions_and_names(args)
-    is_past = expires_ms <= keyspace.now_ms
+    is_past = expires_ms <= keyspace.due_ms
     replies = [_NO_FIELD] * len(names)
     for position in by_page(names):
         name = names[position]
@@ -153,7 +153,7 @@ def on_httl(unit: ExpiryUnit, keyspace: Keyspace, args: list[bytes]) -> Reply | 
         value, expires_ms = fields.get_with_expiry(name)
         if value is None:
             return [_NO_FIELD]
-        return [(expires_ms - base_ms + factor - 1) // factor if expires_ms else _NEVER]
+        return [(max(0, expires_ms - base_ms) + factor - 1) // factor if expires_ms else _NEVER]
 
     return read_pages(keyspace, args[1], map(time_of, read_field_names(args)))
 
@@ -226,7 +226,7 @@ def on_hgetex(keyspace: Keyspace, args: list[bytes]) -> Reply:
             if before_ms:
                 fields.set(name, value)
                 event = b"h:hpersist"
-        elif options.expires_ms <= keyspace.now_ms:
+        elif options.expires_ms <= keyspace.due_ms:
             fields.remove(name)
             event = b"h:hdel"
         else:
@@ -250,7 +250,7 @@ def on_hsetex(keyspace: Keyspace, args: list[bytes]) -> Reply:
         return 0
     events = [b"h:hset"] if fields.tree.count else [b"n:new", b"h:hset"]
     expires_ms = options.expires_ms
-    is_past = expires_ms is not None and expires_ms <= keyspace.now_ms
+    is_past = expires_ms is not None and expires_ms <= keyspace.due_ms
     for position in by_page(names):
         name = names[position]
         if is_past:

@@ -132,7 +132,7 @@ def on_increx(keyspace: Keyspace, args: list[bytes]) -> Reply:
         expires_ms = given_ms
         if keyspace.events:
             keyspace.events.noted.add(key)
-    if sets_expiry and expires_ms <= keyspace.now_ms:
+    if sets_expiry and expires_ms <= keyspace.due_ms:
         keyspace.delete(key)
     else:
         keyspace.set_string(key, text, expires_ms)

@@ -88,7 +88,7 @@ class _PatternReader:
         self._keyspace = keyspace
         #: `find_many` fixes its view now, but takes keys lazily. `get` puts each key here just before.
         self._wanted: list[bytes] = []
-        self._began_ms = keyspace.now_ms
+        self._began_ms = keyspace.due_ms
         needs_view = not keyspace.is_writing and (options.gets or b"*" in options.by)
         self._viewed = keyspace.find_many(iter(self._wanted.pop, None)) if needs_view else iter(())
 

@@ -239,7 +239,7 @@ def on_getex(keyspace: Keyspace, args: list[bytes]) -> Reply:
         return None
     if options.unit is not None:
         expires_ms = read_expiry(options.number, options.unit, keyspace.now_ms, b"getex")
-        if expires_ms <= keyspace.now_ms:
+        if expires_ms <= keyspace.due_ms:
             keyspace.delete(key)
         else:
             keyspace.set_expiry(key, expires_ms)

@@ -86,6 +86,26 @@ def test_a_damaged_payload_is_refused_or_gives_valid_rows(monkeypatch: pytest.Mo
     assert replica.all_rows() == uncached.all_rows()
 
 
+@pytest.mark.parametrize(
+    ("body", "request_text", "reply"),
+    [
+        (b"\3\3\1a\x031.5\1b\xfe\1c\xff", "ZMSCORE k a b c", [1.5, float("inf"), float("-inf")]),
+        (b"\x09\x0e\2\1a\1\2x..\1b\1\0y\xff", "HMGET k a b", [b"x", b"y"]),
+    ],
+)
+def test_scores_as_text_and_zipmaps_are_restored(body: bytes, request_text: str, reply: object) -> None:
+    """Redis wrote these types before 4.0 and 2.6, and still loads them."""
+    replica = Replica()
+    assert replica.write(b"RESTORE", b"k", b"0", sealed(body, 3)) == OK
+    assert replica.read(*request_text.encode().split()) == reply
+
+
+def test_a_stream_whose_stored_length_is_too_high_is_restored() -> None:
+    replica = Replica()
+    assert replica.write(b"RESTORE", b"k", b"0", sealed(b"\x0f\0\2\5\0\0")) == OK
+    assert replica.read(b"XLEN", b"k") == 0
+
+
 def test_hostile_payloads_are_refused() -> None:
     replica = Replica(command_bytes_max=1 << 20)
     for body, complaint in (

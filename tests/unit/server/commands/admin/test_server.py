@@ -160,6 +160,7 @@ def test_raft_section_has_redisrafts_names() -> None:
         "raft_clock_faults": "0",
         "raft_clock_errors_ms": "",
         "raft_time_lead_ms": "0",
+        "raft_importing": "0",
     }
     assert fields(node_status(2, leader_id=NOBODY), "raft")["raft_leader_id"] == "-1"
 
