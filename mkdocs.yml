@@ -24,6 +24,7 @@ nav:
       - operate/install.md
       - operate/security.md
       - operate/members.md
+      - operate/import.md
       - operate/export.md
       - operate/monitoring.md
       - operate/troubleshooting.md

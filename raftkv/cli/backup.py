@@ -114,8 +114,10 @@ def run_verify(path: Path) -> int:
 def run_restore(path: Path, config: ServerConfig) -> None:
     """Create the data directory of an initial member of a new cluster from a backup.
 
-    Raises BackupDamaged, DataDirRefused, StorageFailure, OSError.
+    Raises CliFailure, BackupDamaged, DataDirRefused, StorageFailure, OSError.
     """
+    if path.suffix == ".rdb":
+        raise CliFailure(f"{path} is a file of Redis; start a cluster, and then use `raftkv import`")
     members = tuple((member.node_id, member.peer_address) for member in config.members)
     with opened_backup(path) as backup, progress_bar(is_in_bytes=True) as on_progress:
         on_bytes = partial(on_progress, "restoring")

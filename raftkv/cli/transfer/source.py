@@ -135,7 +135,7 @@ async def masters_of(source: Source) -> list[Source]:
             # A node that does not know its own address reports none.
             host_text = source.address.host if host in (None, b"", b"?") else host.decode()
             address = Address(host_text, port, source.address.tls)
-            masters[node_id] = replace(source, address=address, node_id=node_id.decode())
+            masters[node_id] = replace(source, address=address, slots=(), node_id=node_id.decode())
         master = masters[node_id]
         masters[node_id] = replace(master, slots=(*master.slots, range(first, last + 1)))
     if not masters:

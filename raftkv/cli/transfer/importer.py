@@ -1,0 +1,607 @@
+"""`raftkv import`: copies an RDB file, a server or a Redis Cluster into a cluster, and ends that import.
+
+    master --PSYNC--> `spool` --> `steps` --> `target` --RAFT IMPORT APPLY--> cluster
+    file -----------------------> `steps`
+
+An import has a *part* for the file, or for each master. The cluster stores the position of each part together
+with its data, so this process can be killed at any time. The next one continues there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+import sqlite3
+import sys
+import time
+from binascii import crc32
+from collections import deque
+from collections.abc import Coroutine, Iterable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, BinaryIO, Final, TypeVar
+
+from raftkv.cli.client import CliFailure, ConnectionBroken
+from raftkv.cli.transfer.rdb_reader import RdbReader
+from raftkv.cli.transfer.source import Source, SourceClient, masters_of
+from raftkv.cli.transfer.spool import Receiver, Spool
+from raftkv.cli.transfer.steps import (
+    MustStartOver,
+    Step,
+    StreamParser,
+    arguments_of,
+    batches,
+    command_text,
+    obstacle_text,
+    snapshot_steps,
+)
+from raftkv.cli.transfer.target import ImportEnded, Position, PositionMoved, Refused, RunningImport, Target
+from raftkv.cli.transfer.users import user_commands
+from raftkv.server.commands.admin.imports import HAS_DATA
+from raftkv.server.config.settings import ServerConfig
+
+_Item = TypeVar("_Item")
+
+#: Progress is shown this often on a terminal. Elsewhere a change gets a line after `_LINE_SECONDS`.
+_SHOW_SECONDS: Final = 1.0
+_LINE_SECONDS: Final = 5.0
+#: A lag that has grown in each of so many periods, and is above this size, gets a warning.
+_GROWING_COUNT: Final = 3
+_GROWING_SECONDS: Final = 10
+_GROWING_BYTES_MIN: Final = 1 << 20
+#: `--finish` needs a source that has had no writes for this long.
+_QUIET_SECONDS: Final = 1.0
+#: The name of the only part of a file or a single server.
+_WHOLE: Final = "all"
+_UNFINISHED: Final = (
+    "The import is unfinished, and clients can't write."
+    " Repeat the command to continue, or run `raftkv import --abort`."
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ImportOptions:
+    #: For the snapshots and streams of servers.
+    directory: Path
+    follows: bool = False
+    is_merge: bool = False
+    skips_unsupported: bool = False
+
+
+def run(work: Coroutine[Any, Any, _Item], target: Target | None) -> _Item:
+    """Run one of the coroutines of this module. Raises CliFailure, OSError."""
+
+    async def connected() -> _Item:
+        with contextlib.closing(work), contextlib.closing(target) if target else contextlib.nullcontext():
+            if target:
+                await target.connect()
+            return await work
+
+    return asyncio.run(connected())
+
+
+def _say(text: str) -> None:
+    """Write a line on standard error, over the progress if that is on a terminal."""
+    sys.stderr.write(f"\r\x1b[K{text}\n" if sys.stderr.isatty() else f"{text}\n")
+
+
+def _size_text(size_bytes: int) -> str:
+    return f"{size_bytes:,} bytes" if size_bytes < 1 << 20 else f"{size_bytes / (1 << 20):,.1f} MB"
+
+
+async def _together(works: Iterable[Coroutine[Any, Any, None]]) -> None:
+    """Run coroutines until all have returned, or raise the first failure."""
+    try:
+        async with asyncio.TaskGroup() as group:
+            for work in works:
+                group.create_task(work)
+    except ExceptionGroup as failures:
+        raise failures.exceptions[0] from None
+
+
+async def _next_of(items: Iterator[_Item]) -> _Item | None:
+    """Compute the next item on a thread, so that the connections are served meanwhile."""
+    return await asyncio.to_thread(next, items, None)
+
+
+# -- the masters of the source ----------------------------------------------------------------------
+
+
+def _part_of(master: Source) -> str:
+    """Return the name of a master's part. It stays after a failover, and changes if slots are migrated."""
+    if not master.slots:
+        return _WHOLE
+    return f"slots-{master.slots[0].start}-{crc32(repr(master.slots).encode()):08x}"
+
+
+async def _settled_masters(source: Source) -> dict[str, Source]:
+    """Return the masters by their parts. Raises CliFailure while slots are being migrated."""
+    masters = await masters_of(source)
+    for master in masters:
+        if master.slots:
+            with contextlib.closing(SourceClient(master)) as client:
+                if b"->-" in await client.call("CLUSTER", "NODES"):
+                    raise CliFailure(f"{master} is migrating slots; import the cluster when that is over")
+    return {_part_of(master): master for master in masters}
+
+
+async def _current_master(masters: dict[str, Source], part: str) -> Source:
+    """Return the node that has the part now. Raises ConnectionBroken, CliFailure, MustStartOver."""
+    if part == _WHOLE:
+        return masters[part]
+    for known in masters.values():
+        with contextlib.suppress(ConnectionBroken):
+            current = {_part_of(master): master for master in await masters_of(known)}
+            if part not in current:
+                raise MustStartOver("slots were migrated in the source")
+            return current[part]
+    return masters[part]
+
+
+async def _info(master: Source, *sections: str) -> dict[str, str]:
+    with contextlib.closing(SourceClient(master)) as client:
+        return {name: value for section in sections for name, value in (await client.info(section)).items()}
+
+
+# -- copying ----------------------------------------------------------------------------------------
+
+
+class _Part:
+    """Imports one file, or the snapshot and the stream of one master."""
+
+    def __init__(
+        self, name: str, target: Target, running: RunningImport, options: ImportOptions, string_bytes_max: int
+    ) -> None:
+        self._name = name
+        self.target = target
+        self._running = running
+        self._options = options
+        self._string_bytes_max = string_bytes_max
+        #: All masters of a Redis Cluster have the same functions.
+        self._has_functions = name == _WHOLE or name.startswith("slots-0-")
+        #: As the cluster has it. None before the first batch.
+        self.position = running.positions.get(name)
+        self.spool: Spool | None = None
+        self.receiver: Receiver | None = None
+        #: The size of the snapshot once it is open, and how much of it is verified.
+        self.size_bytes = 0
+        self.verified_bytes = 0
+
+    @property
+    def has_snapshot(self) -> bool:
+        """True once the whole snapshot is imported."""
+        return self.position is not None and not self.position.snapshot
+
+    @property
+    def lag_bytes(self) -> int:
+        """How much of the stream has arrived, and is not imported."""
+        if self.spool is None:
+            return 0
+        if self.position is None or self.position.snapshot:
+            return self.spool.end - self.spool.snapshot_offset
+        return self.spool.end - self.position.offset
+
+    def close(self, *, keeps_files: bool) -> None:
+        self.target.close()
+        if self.spool and self.spool.replication_id and keeps_files:
+            self.spool.close()
+        elif self.spool:
+            self.spool.delete()
+
+    async def copy_file(self, path: Path) -> None:
+        with path.open("rb") as file:
+            reader = await self._verified(file, path)
+            if self.position and self.position.history != reader.fingerprint:
+                raise CliFailure(f"{path} is not the file with which the import has begun")
+            if not self.has_snapshot:
+                await self._copy_snapshot(reader)
+
+    async def copy_server(self, masters: dict[str, Source]) -> None:
+        self.spool = spool = Spool(self._options.directory, self._name, self._running.id)
+        position = self.position
+        if position and position.snapshot and not (spool.replication_id and spool.snapshot_path.exists()):
+            raise MustStartOver(f"{spool.snapshot_path} is missing")
+        if position and not position.snapshot and not spool.has(position.offset):
+            spool.begin_stream(position.history, position.offset)
+        self.receiver = Receiver(spool, masters[self._name], partial(_current_master, masters, self._name))
+        await _together((self.receiver.run(follows=self._options.follows), self._drain(spool)))
+
+    async def _drain(self, spool: Spool) -> None:
+        while not spool.replication_id:
+            await spool.has_news.wait()
+        if not self.has_snapshot:
+            with spool.snapshot_path.open("rb") as file:
+                reader = await self._verified(file, spool.snapshot_path)
+                if self.position and self.position.snapshot != reader.fingerprint:
+                    raise MustStartOver(f"{spool.snapshot_path} is another snapshot")
+                await self._copy_snapshot(reader)
+        spool.snapshot_path.unlink(missing_ok=True)
+        if self._options.follows:
+            await self._follow(spool)
+
+    async def _verified(self, file: BinaryIO, path: Path) -> RdbReader:
+        reader = RdbReader(file, str(path), self._string_bytes_max)
+        self.size_bytes = reader.size_bytes
+        offsets = reader.verify()
+        while (offset := await _next_of(offsets)) is not None:
+            self.verified_bytes = offset
+        self.verified_bytes = self.size_bytes
+        return reader
+
+    async def _copy_snapshot(self, reader: RdbReader) -> None:
+        """The next batch is prepared while the cluster applies one."""
+        steps = snapshot_steps(
+            reader, self._last_step(), has_functions=self._has_functions, on_obstacle=self._on_obstacle
+        )
+        remaining = batches(steps)
+        batch = await _next_of(remaining)
+        while batch is not None:
+            applying = asyncio.create_task(self._apply(batch, reader))
+            try:
+                batch = await _next_of(remaining)
+            except CliFailure:
+                await applying  # so that the import stops at the key that has failed
+                raise
+            except asyncio.CancelledError:
+                applying.cancel()
+                raise
+            await applying
+        for module in sorted(reader.modules):
+            _say(_module_text(module))
+
+    def _on_obstacle(self, text: str) -> None:
+        if not self._options.skips_unsupported:
+            raise CliFailure(f"{text}. --check lists such keys, and --skip-unsupported leaves them out")
+        _say(f"skipped: {text}")
+
+    async def _follow(self, spool: Spool) -> None:
+        last = self._last_step()
+        is_alone = self._name == _WHOLE and not self._running.is_merge
+        parser = StreamParser(
+            last, self._string_bytes_max, has_functions=self._has_functions, is_alone=is_alone
+        )
+        offset = last.offset
+        while True:
+            if offset == spool.end:
+                spool.has_news.clear()
+                await spool.has_news.wait()
+            data = spool.read(offset)
+            offset += len(data)
+            for batch in batches(parser.feed(data)):
+                await self._apply(batch, None)
+                spool.drop_before(batch[-1].offset)
+
+    def _last_step(self) -> Step:
+        if (position := self.position) is None:
+            return Step([], 0, 0, 0, 0)
+        return Step([], position.db, position.offset, position.done_count, position.keys_count)
+
+    async def _apply(self, batch: list[Step], reader: RdbReader | None) -> None:
+        """Apply steps of this snapshot, or of the stream."""
+        last = batch[-1]
+        snapshot = reader.fingerprint if reader else ""
+        history = self.spool.replication_id if self.spool else snapshot
+        if reader is not None and last.offset == reader.size_bytes:  # the stream comes next
+            offset = self.spool.snapshot_offset if self.spool else 0
+            after = Position("", history, reader.stream_db, offset, 0, last.keys_count)
+        else:
+            after = Position(snapshot, history, last.db, last.offset, last.done_count, last.keys_count)
+        try:
+            await self.target.apply(self._running.id, self._name, self.position, after, arguments_of(batch))
+            self.position = after
+        except Refused as refusal:
+            if len(batch) == 1:
+                command = command_text(last.command or [b"RAFT"])
+                place = (
+                    f"offset {last.offset} of the {'snapshot' if reader else 'stream'}, database {last.db}"
+                )
+                raise CliFailure(f"raftkv refuses {command} ({place}): {refusal}") from None
+            # The batch is too much for one write, or one command fails. Its halves show which.
+            await self._apply(batch[: len(batch) // 2], reader)
+            await self._apply(batch[len(batch) // 2 :], reader)
+
+
+def _module_text(module: str) -> str:
+    return f"the data that the module type {module} keeps outside of keys is not copied"
+
+
+def _progress_of(parts: list[_Part]) -> tuple[str, str]:
+    """Return the phase of the slowest part, and the figures of all."""
+    keys = f"{sum(part.position.keys_count for part in parts if part.position):,} keys"
+    lag = f"lag {_size_text(sum(part.lag_bytes for part in parts))}"
+    size = _size_text(sum(part.size_bytes for part in parts))
+    copying = [part for part in parts if not part.has_snapshot]
+    troubles = [part.target.trouble or (part.receiver.trouble if part.receiver else "") for part in parts]
+    if trouble := next(filter(None, troubles), ""):
+        return "waiting", f"{trouble}; {keys}, {lag}"
+    if not copying:
+        return "following", f"{keys} in the snapshot, {lag}"
+    if not all(part.size_bytes for part in copying):
+        return "receiving", _size_text(sum(part.receiver.received_bytes for part in parts if part.receiver))
+    if any(part.verified_bytes < part.size_bytes for part in parts):
+        return "verifying", f"{_size_text(sum(part.verified_bytes for part in parts))} of {size}"
+    done_bytes = sum(part.size_bytes for part in parts if part.has_snapshot)
+    done_bytes += sum(part.position.offset for part in copying if part.position)
+    return "copying", f"{keys}, {_size_text(done_bytes)} of {size}" + f", {lag}" * bool(parts[0].spool)
+
+
+@contextlib.contextmanager
+def _shown_progress(parts: list[_Part]) -> Iterator[None]:
+    async def show() -> None:
+        last_shown = ("", "")
+        last_line_s = last_sample_s = time.monotonic()
+        lags: deque[int] = deque(maxlen=_GROWING_COUNT + 1)
+        while True:
+            await asyncio.sleep(_SHOW_SECONDS)
+            now_s = time.monotonic()
+            phase, figures = progress = _progress_of(parts)
+            if sys.stderr.isatty():
+                sys.stderr.write(f"\r\x1b[K\x1b[?7l{phase}: {figures}\x1b[?7h")  # without wrapping
+                sys.stderr.flush()
+            elif phase != last_shown[0] or (progress != last_shown and now_s - last_line_s >= _LINE_SECONDS):
+                _say(f"{phase}: {figures}")
+                last_shown = progress
+                last_line_s = now_s
+            if phase == "following" and now_s - last_sample_s >= _GROWING_SECONDS:
+                last_sample_s = now_s
+                lags.append(sum(part.lag_bytes for part in parts))
+                if len(lags) == lags.maxlen and [*lags] == sorted(set(lags)) and lags[0] > _GROWING_BYTES_MIN:
+                    lags.clear()
+                    _say("the lag keeps growing: the source takes writes faster than raftkv can import them")
+
+    showing = asyncio.create_task(show())
+    try:
+        yield
+    finally:
+        showing.cancel()
+        if sys.stderr.isatty():
+            sys.stderr.write("\r\x1b[K")
+
+
+async def copy(source: Path | Source, target: Target, options: ImportOptions) -> None:
+    """Begin or continue an import. Without `follows`, end it too. Raises CliFailure, OSError."""
+    if isinstance(source, Path):
+        source.open("rb").close()
+    else:
+        await _settled_masters(source)  # nothing begins unless the source answers
+    running = await _begin(source, target, options)
+    try:
+        if isinstance(source, Source):
+            await _copy_users(source, target)
+        while True:
+            try:
+                keys_count = await _copy_parts(source, target, running, options)
+                break
+            except PositionMoved:
+                running = await _still_running(target, running)
+            except MustStartOver as reason:
+                running = await _start_over(target, running, options, reason)
+    except ImportEnded:
+        if not options.follows:
+            raise
+        sys.stdout.write("the import has ended\n")
+    except (CliFailure, OSError, sqlite3.Error) as failure:
+        now = await target.running_import()
+        if now is not None and now.positions:
+            raise CliFailure(f"{failure}\n{_UNFINISHED}") from None
+        await target.call("RAFT", "IMPORT", "END", running.id)
+        raise CliFailure(f"{failure}\nNothing was imported.") from None
+    except asyncio.CancelledError:
+        _say(_UNFINISHED)
+        raise
+    else:
+        sys.stdout.write(f"imported {keys_count:,} keys from {running.source}\n")
+
+
+async def _begin(source: Path | Source, target: Target, options: ImportOptions) -> RunningImport:
+    """Return the unfinished import of this source, or a new one."""
+    name = source.name if isinstance(source, Path) else str(source)
+    if (running := await target.running_import()) is None:
+        running = RunningImport(_new_id(), name, options.is_merge, {})
+        try:
+            await target.call("RAFT", "IMPORT", "BEGIN", running.id, name, *["MERGE"] * options.is_merge)
+        except Refused as refusal:
+            if str(refusal) == HAS_DATA.text:
+                raise CliFailure(
+                    "the cluster has keys or functions already. Delete them first, or add --merge,"
+                    " which replaces those that the source has too"
+                ) from None
+            raise
+        return running
+    is_same = running.source == name
+    if not is_same and isinstance(source, Source):  # the same data has another address after a failover
+        infos = [await _info(master, "replication") for master in await masters_of(source)]
+        known = {info.get(field) for info in infos for field in ("master_replid", "master_replid2")}
+        is_same = any(position.history in known for position in running.positions.values())
+    if not is_same:
+        raise CliFailure(
+            f"the import of {running.source} is unfinished. Continue that, or run `raftkv import --abort`"
+        )
+    _say(f"continuing the import of {running.source}")
+    return running
+
+
+async def _start_over(
+    target: Target, running: RunningImport, options: ImportOptions, reason: MustStartOver
+) -> RunningImport:
+    if running.is_merge and options.follows:
+        raise CliFailure(
+            f"{reason}. With --merge the import can't start over, because it can't tell the source's keys"
+            " from the others"
+        )
+    _say(f"starting over: {reason}")
+    await target.call("RAFT", "IMPORT", "RESET", running.id, new_id := _new_id())
+    return RunningImport(new_id, running.source, running.is_merge, {})
+
+
+def _new_id() -> bytes:
+    return secrets.token_hex(8).encode()
+
+
+async def _copy_parts(
+    source: Path | Source, target: Target, running: RunningImport, options: ImportOptions
+) -> int:
+    """Copy from the positions of `running` on, end the import, and return the number of keys."""
+    masters = await _settled_masters(source) if isinstance(source, Source) else {}
+    names = list(masters) or [_WHOLE]
+    if not running.positions.keys() <= set(names):
+        raise MustStartOver("slots were migrated in the source")
+    string_bytes_max = await target.string_bytes_max()
+    parts = [_Part(name, target.another(), running, options, string_bytes_max) for name in names]
+    has_ended = False
+    try:
+        with _shown_progress(parts):
+            if isinstance(source, Path):
+                await parts[0].copy_file(source)
+            else:
+                works = [part.copy_server(masters) for part in parts]
+                await _together([*works, _watch(target, running)] if options.follows else works)
+                if len(masters) > 1 and list(await _settled_masters(source)) != names:
+                    raise MustStartOver("slots were migrated in the source")
+        await target.call("RAFT", "IMPORT", "END", running.id)
+        has_ended = True
+        return sum(part.position.keys_count for part in parts if part.position)
+    except ImportEnded:
+        has_ended = True
+        raise
+    finally:
+        for part in parts:
+            part.close(keeps_files=not has_ended)
+
+
+async def _still_running(target: Target, running: RunningImport) -> RunningImport:
+    """Return the import as it is now. Raises ImportEnded."""
+    now = await target.running_import()
+    if now is None or now.id != running.id:
+        raise ImportEnded
+    return now
+
+
+async def _watch(target: Target, running: RunningImport) -> None:
+    """Raise ImportEnded once that is so. A source without writes would not reveal it."""
+    with contextlib.closing(target.another()) as own:
+        while True:
+            await asyncio.sleep(_SHOW_SECONDS)
+            await _still_running(own, running)
+
+
+async def _copy_users(source: Source, target: Target) -> None:
+    commands = await user_commands(source, target.user, _say)
+    for command in commands:
+        await target.call(*command)
+    if commands:
+        _say(f"users copied: {len(commands)}")
+
+
+# -- ending -----------------------------------------------------------------------------------------
+
+
+async def finish(source: Source | None, target: Target, *, timeout_seconds: float) -> None:
+    """End the import once the source takes no writes, and the cluster has all. Without `source`, at once."""
+    if (running := await target.running_import()) is None:
+        raise CliFailure("no import is in progress")
+    if source is not None:
+        deadline_s = time.monotonic() + timeout_seconds
+        last_reason = ""
+        while reason := await _reason_to_wait(source, target, running):
+            if time.monotonic() > deadline_s:
+                raise CliFailure(
+                    f"not finished after {timeout_seconds:g} s, and the import goes on: {reason}"
+                )
+            if reason != last_reason:
+                _say(f"waiting: {(last_reason := reason)}")
+        await _copy_users(source, target)
+    await target.call("RAFT", "IMPORT", "END", running.id)
+    sys.stdout.write("the import is finished: clients can write, and keys expire\n")
+
+
+async def _reason_to_wait(source: Source, target: Target, running: RunningImport) -> str:
+    """Watch the source for a moment. Return "" if it had no writes, and the cluster has all earlier ones.
+
+    The offset alone can't show that writes have stopped, because expiry and PING move it too.
+    """
+    masters = await _settled_masters(source)
+    before = {part: await _info(master, "persistence", "replication") for part, master in masters.items()}
+    await asyncio.sleep(_QUIET_SECONDS)
+    positions = (await _still_running(target, running)).positions
+    if not positions.keys() <= masters.keys():
+        return "the source has other slots than it had; start `raftkv import --follow` again"
+    for part, master in masters.items():
+        info = before[part]
+        if info.get("role") != "master":
+            raise CliFailure(f"{master} is a replica, which may lag; give --finish the master")
+        position = positions.get(part)
+        if position is None or position.snapshot:
+            return f"the snapshot of {master} is not imported yet"
+        after = await _info(master, "persistence")
+        if any(
+            after.get(name) != info.get(name)
+            for name in ("rdb_changes_since_last_save", "rdb_last_save_time")
+        ):
+            return f"{master} still takes writes; stop its clients"
+        if position.history != info.get("master_replid"):
+            return f"the import does not follow {master}"
+        if (lag_bytes := int(info["master_repl_offset"]) - position.offset) > 0:
+            return f"the lag behind {master} is {_size_text(lag_bytes)}; `raftkv import --follow` must run"
+    return ""
+
+
+async def abort(target: Target) -> None:
+    """End the import, and delete what it has copied unless it merges."""
+    if (running := await target.running_import()) is None:
+        raise CliFailure("no import is in progress")
+    await target.call("RAFT", "IMPORT", "RESET", running.id, new_id := _new_id())
+    await target.call("RAFT", "IMPORT", "END", new_id)
+    outcome = "the merged keys stay" if running.is_merge else "its keys and functions are deleted"
+    sys.stdout.write(f"the import of {running.source} is aborted: {outcome}\n")
+
+
+# -- checking ---------------------------------------------------------------------------------------
+
+
+async def check(source: Path | Source, target: Target | None, directory: Path) -> bool:
+    """List what can't be imported, and change nothing. Return True if all keys can."""
+    string_bytes_max = await target.string_bytes_max() if target else ServerConfig().bulk_bytes_max
+    if isinstance(source, Path):
+        counts = [_check_file(source, string_bytes_max)]
+    else:
+        await user_commands(source, target.user if target else "default", print)
+        masters = await _settled_masters(source)
+        counts = []
+        for part, master in masters.items():
+            _say(f"receiving a snapshot of {master}")
+            spool = Spool(directory, f"check-{part}", _new_id())
+            try:
+                await Receiver(spool, master, partial(_current_master, masters, part)).run(follows=False)
+                counts.append(_check_file(spool.snapshot_path, string_bytes_max))
+            finally:
+                spool.delete()
+    keys_count, obstacles_count = map(sum, zip(*counts, strict=True))
+    verdict = f"{obstacles_count:,} can't" if obstacles_count else "all can"
+    sys.stdout.write(f"{keys_count:,} keys, {verdict} be imported\n")
+    return not obstacles_count
+
+
+def _check_file(path: Path, string_bytes_max: int) -> tuple[int, int]:
+    """Return the number of keys, and the number of those that can't be imported."""
+    keys_count = 0
+    obstacles_count = 0
+    with path.open("rb") as file:
+        reader = RdbReader(file, str(path), string_bytes_max)
+        deque(reader.verify(), maxlen=0)
+        last_line_s = time.monotonic()
+        for record in reader.records():
+            deque(record.commands, maxlen=0)
+            keys_count += record.key is not None
+            if reader.obstacle:
+                obstacles_count += 1
+                sys.stdout.write(f"{obstacle_text(reader, record)}\n")
+            if time.monotonic() - last_line_s >= _LINE_SECONDS:
+                last_line_s = time.monotonic()
+                done = f"{_size_text(record.offset)} of {_size_text(reader.size_bytes)}"
+                _say(f"checking: {keys_count:,} keys, {done}")
+    for module in sorted(reader.modules):
+        sys.stdout.write(f"{_module_text(module)}\n")
+    return keys_count, obstacles_count

@@ -1,0 +1,629 @@
+"""Reads an RDB file of Redis or Valkey, and turns its keys and functions into commands.
+
+    file     "REDIS0014" or "VALKEY080" | record ... | ff | CRC-64 of all that 8
+    record   [expiry] [other notes] | type 1 | key | value,  or  opcode 1 | its operands
+
+`server.types.rdb` describes the parts of values. A collection becomes a series of commands with a bounded
+number of elements each, so neither this process nor a node ever holds it as a whole. The same record always
+becomes the same commands. That lets an import resume in the middle of one.
+
+The file may be hostile. No length is trusted, and every loop consumes bytes.
+"""
+
+from __future__ import annotations
+
+import io
+import re
+import struct
+from array import array
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator
+from itertools import chain
+from math import isnan
+from typing import BinaryIO, Final, NamedTuple
+
+from raftkv.cli.client import CliFailure
+from raftkv.server.commands.data.dump import entries_in
+from raftkv.server.commands.data.sorted_sets import MEMBER_BYTES_MAX
+from raftkv.server.keyspace.databases import DATABASE_COUNT
+from raftkv.server.resp.replies import CommandError
+from raftkv.server.types.rdb import VALKEY_9, Packing, RdbBytes, checksum_of, decompress, require
+from raftkv.server.types.streams import ID, ID_BYTES
+
+Command = list[bytes]
+#: The arguments for one element. That of a hash is its field and its value.
+Element = tuple[bytes, ...]
+
+#: A command has about this many elements or bytes at most.
+ELEMENTS_MAX: Final = 1000
+COMMAND_BYTES: Final = 256 << 10
+#: Limit for the names of the groups, consumers and producers of one stream.
+_GROUPS_BYTES_MAX: Final = 8 << 20
+_CHECKED_AT_ONCE: Final = 256 << 10
+_HEADER_BYTES: Final = 9
+_FIRST_VERSION_WITH_CHECKSUM: Final = 5
+
+#: Opcodes. 243 is the key's metadata in Redis, and a running migration of slots in Valkey.
+_METADATA = 243
+_SLOT_SIZES = 244
+_LIBRARY = 245
+_MODULE_DATA = 247
+_IDLE_TIME = 248
+_FREQUENCY = 249
+_PROPERTY = 250
+_DB_SIZES = 251
+_EXPIRES_MS = 252
+_EXPIRES_S = 253
+_SELECT = 254
+_END = 255
+
+#: Types. Redis and Valkey agree on those up to `_STREAM_7_2`.
+_STRING = 0
+_LIST = 1
+_SET = 2
+_SORTED_SET_OF_TEXTS = 3
+_HASH = 4
+_SORTED_SET = 5
+_MODULE_VALUE = 7
+_ZIPLISTS = 14
+_STREAM_6 = 15
+_LISTPACKS = 18
+_STREAM_7_0 = 19
+_STREAM_7_2 = 21
+_EXPIRING_TABLE_BETA = 22
+_EXPIRING_LISTPACK_BETA = 23
+_EXPIRING_TABLE = 24
+_EXPIRING_LISTPACK = 25
+_STREAM_8_6 = 26
+_STREAM_8_8 = 27
+_ARRAY = 28
+_VALKEY_EXPIRING_TABLE = 22
+#: These types are one packed list: the command that adds its elements, and the packing.
+_PACKED: Final[dict[int, tuple[bytes, Packing]]] = {
+    9: (b"HSET", RdbBytes.zipmap),
+    10: (b"RPUSH", RdbBytes.ziplist),
+    11: (b"SADD", RdbBytes.intset),
+    12: (b"ZADD", RdbBytes.ziplist),
+    13: (b"HSET", RdbBytes.ziplist),
+    16: (b"HSET", RdbBytes.listpack),
+    17: (b"ZADD", RdbBytes.listpack),
+    20: (b"SADD", RdbBytes.listpack),
+}
+
+_JSON_MODULE: Final = "ReJSON-RL"
+_MODULE_LETTERS: Final = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
+_SCORE: Final = struct.Struct("<d")
+_UNKNOWN_COUNT: Final = (1 << 64) - 1
+
+
+class Record(NamedTuple):
+    """A key or a library of functions."""
+
+    offset: int
+    db: int
+    #: None for a library.
+    key: bytes | None
+    #: They replace the key. The file is read while they are taken, so take all before the next record.
+    commands: Iterable[Command]
+
+
+class DamagedFile(CliFailure):
+    """The file can't be read any further. The text has the offset and the key."""
+
+
+def key_text(key: bytes) -> str:
+    """Return the beginning of a key, without characters that would control a terminal."""
+    return repr(key[:100])[1:] + "..." * (len(key) > 100)
+
+
+class RdbReader(RdbBytes):
+    """An RDB file. Its methods and the commands of its records raise DamagedFile."""
+
+    def __init__(self, file: BinaryIO, name: str, string_bytes_max: int) -> None:
+        """`name` is for messages. A key with a string beyond `string_bytes_max` can't be imported."""
+        super().__init__(b"")
+        self._file = file
+        self._name = name
+        self._string_bytes_max = string_bytes_max
+        self._end = self.size_bytes = file.seek(0, io.SEEK_END)
+        #: The key of the current record, and that of the one before.
+        self._key: bytes | None = None
+        self._last_key: bytes | None = None
+        #: Why the current record can't be imported, or "". Its commands are invalid from then on.
+        self.obstacle = ""
+        #: The modules that have stored something besides the values of keys.
+        self.modules: set[str] = set()
+        self._seek(0)
+        if not (header := re.fullmatch(rb"REDIS(\d{4})|VALKEY(\d{3})", file.read(_HEADER_BYTES))):
+            raise self._damage("it does not begin like an RDB file")
+        self._version = int(header[1] or header[2])
+        self._is_valkey = self._version >= VALKEY_9
+        self._seek(_HEADER_BYTES)
+        #: The database that is selected in the replication stream which continues this file.
+        self.stream_db = 0
+        try:
+            while self.take(1)[0] == _PROPERTY:
+                field = self._string()
+                value = self._string()
+                if field == b"repl-stream-db" and value.isdigit():
+                    self.stream_db = int(value[:9])
+        except CommandError:
+            raise self._damage() from None
+
+    def _damage(self, reason: str = "its format is invalid") -> DamagedFile:
+        place = f"at offset {self._pos}"
+        if self._key is not None:
+            place += f", in the key {key_text(self._key)}"
+        elif self._last_key is not None:
+            place += f", after the key {key_text(self._last_key)}"
+        return DamagedFile(f"{self._name} can't be read {place}: {reason}")
+
+    # -- the whole file ---------------------------------------------------------------------
+
+    def verify(self) -> Iterator[int]:
+        """Check that the file is complete and undamaged, and yield the offset from time to time.
+
+        Then `fingerprint` identifies the content.
+        """
+        self._seek(0)
+        crc = bytes(8)
+        while (left_bytes := self._end - 8 - self._pos) > 0:
+            crc = checksum_of(self.take(min(left_bytes, _CHECKED_AT_ONCE)), crc)
+            yield self._pos
+        stored = self.take(8)
+        self.fingerprint = checksum_of(stored[::-1], crc).hex()
+        if stored == crc:
+            return
+        # The file has no checksum, or is damaged. In that case, the records may show where.
+        last = 0
+        for record in self.records():
+            for _ in record.commands:
+                if self._pos - last >= _CHECKED_AT_ONCE:
+                    yield (last := self._pos)
+        if any(stored) and self._version >= _FIRST_VERSION_WITH_CHECKSUM:
+            raise self._damage("the checksum is wrong, so some value before it is damaged")
+
+    def records(self, offset: int = 0, db: int = 0) -> Iterator[Record]:
+        """Yield all records, or those from a record's `offset` and `db` on."""
+        self._seek(offset := offset or _HEADER_BYTES)
+        expires_ms = None
+        try:
+            while (code := self.take(1)[0]) != _END:
+                if code < _METADATA or code == _LIBRARY:
+                    self.obstacle = "" if db < DATABASE_COUNT else f"raftkv has {DATABASE_COUNT} databases"
+                    self._key = key = None if code == _LIBRARY else self._string()
+                    yield Record(offset, db, key, self._commands(code, key, expires_ms))
+                    self._last_key = key
+                    self._key = expires_ms = None
+                    offset = self._pos
+                elif code == _EXPIRES_MS:
+                    expires_ms = self.integer(8, signed=True)
+                elif code == _EXPIRES_S:
+                    expires_ms = 1000 * self.integer(4)
+                elif code == _SELECT:
+                    db = self.length()
+                    offset = self._pos
+                    expires_ms = None
+                else:
+                    self._skip_note(code)
+        except CommandError:
+            raise self._damage() from None
+        if self._version >= _FIRST_VERSION_WITH_CHECKSUM:
+            self.take(8)
+        if self.has_more:
+            raise self._damage("more data follows its end, as in an append-only file; make a file with SAVE")
+
+    def _skip_note(self, code: int) -> None:
+        if code == _FREQUENCY:
+            self.take(1)
+        elif count := {_IDLE_TIME: 1, _DB_SIZES: 2, _SLOT_SIZES: 3}.get(code):
+            self._lengths(count)
+        elif code == _PROPERTY:
+            self._skip_string()
+            self._skip_string()
+        elif code == _MODULE_DATA:
+            self.modules.add(self._module_name())
+            self._skip_module_value()
+        elif code == _METADATA and self._is_valkey:
+            raise self._damage("it was saved while slots were migrated; save it again afterwards")
+        elif code == _METADATA:
+            for _ in range(self.length()):
+                self.take(4)
+                self._skip_module_value()
+        else:
+            raise self._damage(f"the opcode {code} of RDB version {self._version} is unknown")
+
+    # -- strings ----------------------------------------------------------------------------
+
+    def take(self, count: int) -> bytes:
+        if count > self._end - self._pos or len(data := self._file.read(count)) < count:
+            raise self._damage("the file is truncated, or a length is wrong")
+        self._pos += count
+        return data
+
+    def _seek(self, offset: int) -> None:
+        if offset > self._end:
+            raise self._damage("the file is truncated, or a length is wrong")
+        self._pos = self._file.seek(offset)
+
+    def _copy(self, first: int) -> bytes:
+        """Return the bytes from `first` to the current position."""
+        count = self._pos - first
+        self._seek(first)
+        return self.take(count)
+
+    def _lengths(self, count: int) -> list[int]:
+        return [self.length() for _ in range(count)]
+
+    def _string(self, *, is_skipped: bool = False) -> bytes:
+        """Read a string; see `PayloadReader.string`. One that is too long is skipped, and is an obstacle."""
+        mark = self.take(1)[0]
+        if mark < 0x40:
+            return self.take(mark)
+        if 0xC0 <= mark <= 0xC2:
+            return b"%d" % self.integer(1 << mark - 0xC0, signed=True)
+        stored_bytes = self.length() if mark == 0xC3 else self._length_from(mark)
+        size_bytes = self.length() if mark == 0xC3 else stored_bytes
+        is_too_long = max(size_bytes, stored_bytes) > self._string_bytes_max
+        if is_skipped or is_too_long:
+            self._seek(self._pos + stored_bytes)
+            if not is_skipped:
+                self.obstacle = f"it has a string of {size_bytes} bytes, which exceeds proto-max-bulk-len"
+            return b""
+        if mark != 0xC3:
+            return self.take(size_bytes)
+        steps = decompress(self.take(stored_bytes), size_bytes)
+        try:
+            while True:
+                next(steps)
+        except StopIteration as end:
+            text: bytes = end.value
+            return text
+
+    def _skip_string(self) -> None:
+        self._string(is_skipped=True)
+
+    def _items(self, packing: Packing) -> Iterator[bytes]:
+        """Read a string, and return the items in it."""
+        packed = self._string()
+        return iter(()) if self.obstacle else packing(RdbBytes(packed))
+
+    # -- values -----------------------------------------------------------------------------
+
+    def _commands(self, code: int, key: bytes | None, expires_ms: int | None) -> Iterator[Command]:
+        try:
+            if key is None:
+                yield [b"FUNCTION", b"LOAD", b"REPLACE", self._string()]
+                return
+            if code == _STRING:
+                value = self._string()
+                yield [b"SET", key, value[:COMMAND_BYTES]]
+                for first in range(COMMAND_BYTES, len(value), COMMAND_BYTES):
+                    yield [b"APPEND", key, value[first : first + COMMAND_BYTES]]
+            else:
+                yield from self._value(code, key)
+            if expires_ms is not None:
+                yield [b"PEXPIREAT", key, b"%d" % expires_ms]
+        except CommandError:
+            raise self._damage() from None
+
+    def _value(self, code: int, key: bytes) -> Iterable[Command]:
+        """Return the commands for any value but a string."""
+        if self._is_valkey and code == _VALKEY_EXPIRING_TABLE:
+            return _expiring_hash(key, self._valkey_fields())
+        if code <= _STREAM_7_2 or not self._is_valkey:
+            if code in (
+                _LIST,
+                _SET,
+                _SORTED_SET_OF_TEXTS,
+                _HASH,
+                _SORTED_SET,
+                _ZIPLISTS,
+                _LISTPACKS,
+                *_PACKED,
+            ):
+                name, elements = self._elements(code)
+                return chain([[b"DEL", key]], ([name, key, *chain(*some)] for some in _chunks(elements)))
+            if _EXPIRING_TABLE_BETA <= code <= _EXPIRING_LISTPACK:
+                return _expiring_hash(key, self._redis_fields(code))
+            if code in (_STREAM_6, _STREAM_7_0, _STREAM_7_2, _STREAM_8_6, _STREAM_8_8):
+                return self._stream(code, key)
+            if code == _MODULE_VALUE:
+                return self._module_value(key)
+            if code == _ARRAY:
+                self._skip_array()
+                self.obstacle = "raftkv has no arrays"
+                return ()
+        raise self._damage(f"the type {code} of RDB version {self._version} is unknown")
+
+    def _elements(self, code: int) -> tuple[bytes, Iterator[Element]]:
+        """Return the command that adds the elements of a collection, and these elements."""
+        if code in _PACKED:
+            name, packing = _PACKED[code]
+            elements = _grouped(self._items(packing), 2 if name in (b"HSET", b"ZADD") else 1)
+            return name, self._scored(elements) if name == b"ZADD" else elements
+        each = range(self.length())
+        if code == _HASH:
+            return b"HSET", ((self._string(), self._string()) for _ in each)
+        if code == _SORTED_SET_OF_TEXTS:
+            return b"ZADD", self._scored((self._string(), self.score_text()) for _ in each)
+        if code == _SORTED_SET:
+            return b"ZADD", self._scored((self._string(), b"%r" % _SCORE.unpack(self.take(8))) for _ in each)
+        if code in (_LIST, _SET):
+            return b"RPUSH" if code == _LIST else b"SADD", ((self._string(),) for _ in each)
+        return b"RPUSH", ((item,) for _ in each for item in self._list_node(code))
+
+    def _list_node(self, code: int) -> Iterator[bytes]:
+        if code == _ZIPLISTS:
+            return self._items(RdbBytes.ziplist)
+        container = self.length()
+        require(container in (1, 2))  # one plain element, or a listpack
+        return self._items(RdbBytes.whole if container == 1 else RdbBytes.listpack)
+
+    def _scored(self, elements: Iterable[Element]) -> Iterator[Element]:
+        """Check the members and scores of a sorted set, and yield them in the order of ZADD's arguments."""
+        for member, score in elements:
+            try:
+                require(not isnan(float(score)))
+            except ValueError:
+                raise self._damage("a score is not a number") from None
+            if len(member) > MEMBER_BYTES_MAX:
+                self.obstacle = f"it has a member of more than {MEMBER_BYTES_MAX} bytes"
+            yield score, member
+
+    def _redis_fields(self, code: int) -> Iterator[Element]:
+        """Yield each field of a hash with its value and its expiry time, which is 0 if it has none."""
+        earliest_ms = self.integer(8) if code >= _EXPIRING_TABLE else 1
+        if code in (_EXPIRING_LISTPACK_BETA, _EXPIRING_LISTPACK):
+            yield from _grouped(self._items(RdbBytes.listpack), 3)
+            return
+        for _ in range(self.length()):
+            later_ms = self.length()  # 1 stands for the earliest time
+            yield self._string(), self._string(), b"%d" % (later_ms and earliest_ms + later_ms - 1)
+
+    def _valkey_fields(self) -> Iterator[Element]:
+        for _ in range(self.length()):
+            yield self._string(), self._string(), b"%d" % max(0, self.integer(8, signed=True))
+
+    def _skip_array(self) -> None:
+        count = self.length()
+        if self.length():
+            self.length()  # where ARINSERT continues
+        for _ in range(count):
+            _, kind = self._lengths(2)
+            if kind in (1, 2):  # an integer or a float
+                self.take(8)
+            else:
+                self._skip_string()
+
+    # -- modules ----------------------------------------------------------------------------
+
+    def _module_value(self, key: bytes) -> list[Command]:
+        first = self._pos
+        name = self._module_name()
+        self._skip_module_value()
+        if name != _JSON_MODULE:
+            self.obstacle = f"raftkv lacks the module type {name}"
+        elif self._pos - first + 11 > self._string_bytes_max:
+            self.obstacle = "the document exceeds proto-max-bulk-len"
+        return [] if self.obstacle else [self._restore(key, _MODULE_VALUE, self._copy(first))]
+
+    def _module_name(self) -> str:
+        """Read the id of a module's type: nine letters of 6 bits, and a version of 10 bits."""
+        module_id = self.length()
+        return "".join(_MODULE_LETTERS[module_id >> shift & 63] for shift in range(58, 9, -6))
+
+    def _skip_module_value(self) -> None:
+        """Skip items up to the mark 0. Each begins with its kind: two of integers, float, double, string."""
+        while kind := self.length():
+            require(kind <= 5)
+            if kind <= 2:
+                self.length()
+            elif kind == 5:
+                self._skip_string()
+            else:
+                self.take(4 if kind == 3 else 8)
+
+    def _restore(self, key: bytes, code: int, value: bytes) -> Command:
+        payload = b"%c%b%b" % (code, value, self._version.to_bytes(2, "little"))
+        return [b"RESTORE", key, b"0", payload + checksum_of(payload), b"REPLACE"]
+
+    # -- streams ----------------------------------------------------------------------------
+
+    def _stream(self, code: int, key: bytes) -> Iterator[Command]:
+        """Yield one RESTORE for a small stream. A large one is built in four steps.
+
+        1. RESTORE creates it with its groups and consumers, but without entries.
+        2. `_pending` adds the pending entries.
+        3. XADD adds the entries.
+        4. XSETID sets the counters.
+        """
+        first = self._pos
+        for _ in range(2 * self.length()):
+            self._skip_string()
+        counters = self._lengths(3 if code == _STREAM_6 else 8)
+        groups_first = self._pos
+        groups = bytearray()
+        for piece in self._bare_groups(code):
+            if len(groups) <= _GROUPS_BYTES_MAX:
+                groups += piece
+        end = self._pos
+        if len(groups) > _GROUPS_BYTES_MAX:
+            self.obstacle = f"its groups and consumers have more than {_GROUPS_BYTES_MAX} bytes"
+            return
+        is_small = end - first <= COMMAND_BYTES
+        if is_small:
+            yield self._restore(key, code, self._copy(first))
+        else:
+            yield self._restore(key, max(code, _STREAM_7_0), bytes(9) + groups)
+            self._seek(groups_first)
+            yield from self._pending(code, key)
+            self._seek(first)
+            for entry_id, pairs in self._entries():
+                yield [b"XADD", key, _id_text(entry_id), *pairs]
+            last = [b"XSETID", key, b"%d-%d" % (counters[1], counters[2])]
+            if code != _STREAM_6:
+                last += b"MAXDELETEDID", b"%d-%d" % (counters[5], counters[6])
+                last += b"ENTRIESADDED", b"%d" % counters[7]
+            yield last
+            self._seek(end)
+
+    def _entries(self) -> Iterator[tuple[bytes, list[bytes]]]:
+        for _ in range(self.length()):
+            base_id = self._string()
+            items = self._items(RdbBytes.listpack)
+            if not self.obstacle:
+                require(len(base_id) == ID_BYTES)
+                yield from entries_in(items, base_id)
+
+    def _bare_groups(self, code: int) -> Iterator[bytes]:
+        """Read the rest of a stream after its counters. Yield it in pieces, without the pending entries."""
+        first = self._pos
+        groups_count = self.length()
+        yield self._piece(first)
+        for _ in range(groups_count):
+            first = self._pos
+            self._skip_string()
+            self._lengths(2 if code == _STREAM_6 else 3)
+            yield self._piece(first)
+            if code == _STREAM_6:
+                yield b"\x81" + _UNKNOWN_COUNT.to_bytes(8)  # the number of entries that it has read
+            for _ in range(self.length()):
+                self.take(ID_BYTES + 8)
+                self.length()
+            first = self._pos
+            consumers_count = self.length()
+            yield b"\0" + self._piece(first)
+            for _ in range(consumers_count):
+                first = self._pos
+                self._skip_string()
+                self.take(16 if code >= _STREAM_7_2 else 8)
+                yield self._piece(first) + b"\0"
+                self._skip_ids()
+            if code >= _STREAM_8_8:
+                self._skip_ids()
+                yield b"\0"
+        if code >= _STREAM_8_6:  # the producers of XADD IDMP
+            first = self._pos
+            self._lengths(2)
+            for _ in range(self.length()):
+                self._skip_string()
+                for _ in range(self.length()):
+                    self._skip_string()
+                    self._lengths(2)
+            self._lengths(2)
+            yield self._piece(first)
+
+    def _piece(self, first: int) -> bytes:
+        """Like `_copy`, but return no more than is needed to exceed the limit of groups."""
+        return self._copy(max(first, self._pos - _GROUPS_BYTES_MAX - 1))
+
+    def _skip_ids(self) -> None:
+        count = self.length()
+        self._seek(self._pos + count * ID_BYTES)
+
+    def _pending(self, code: int, key: bytes) -> Iterator[Command]:
+        """Yield the commands that add the pending entries to a stream which has no entries, and keep it so.
+
+        XCLAIM ignores an id whose entry is missing, but deleted entries may be pending. So each id gets a
+        placeholder first.
+        """
+        empty = ([b"XTRIM", key, b"MAXLEN", b"0"], [b"XSETID", key, b"0-0"])
+        last_id = b""
+        for _ in range(self.length()):
+            group = self._string()
+            self._lengths(2 if code == _STREAM_6 else 3)
+            # The group lists the deliveries in the order of their ids, and then each consumer lists its ids.
+            offsets = array("Q")
+            for _ in range(self.length()):
+                offsets.append(self._pos)
+                self.take(ID_BYTES + 8)
+                self.length()
+            for consumer, entry_id in self._owners(code):
+                time_ms, count = self._delivery(offsets, entry_id)
+                if entry_id <= last_id:
+                    yield from empty
+                last_id = entry_id
+                text = _id_text(entry_id)
+                yield [b"XADD", key, text, b"", b""]
+                options = (b"RETRYCOUNT", b"%d" % count, b"FORCE")
+                if consumer is None:
+                    yield [b"XNACK", key, group, b"FAIL", b"IDS", b"1", text, *options]
+                else:
+                    yield [
+                        b"XCLAIM",
+                        key,
+                        group,
+                        consumer,
+                        b"0",
+                        text,
+                        b"TIME",
+                        b"%d" % time_ms,
+                        b"JUSTID",
+                        *options,
+                    ]
+        yield from empty
+
+    def _owners(self, code: int) -> Iterator[tuple[bytes | None, bytes]]:
+        """Yield the pending ids of a group with their consumers, which are None after XNACK."""
+        for _ in range(self.length()):
+            consumer = self._string()
+            self.take(16 if code >= _STREAM_7_2 else 8)
+            for _ in range(self.length()):
+                yield consumer, self.take(ID_BYTES)
+        for _ in range(self.length() if code >= _STREAM_8_8 else 0):
+            yield None, self.take(ID_BYTES)
+
+    def _delivery(self, offsets: array[int], entry_id: bytes) -> tuple[int, int]:
+        """Return the time and the number of deliveries of a pending entry."""
+
+        def id_at(offset: int) -> bytes:
+            self._seek(offset)
+            return self.take(ID_BYTES)
+
+        current = self._pos
+        index = bisect_left(offsets, entry_id, key=id_at)
+        require(index < len(offsets) and id_at(offsets[index]) == entry_id)
+        delivery = self.integer(8), self.length()
+        self._seek(current)
+        return delivery
+
+
+def _id_text(entry_id: bytes) -> bytes:
+    return b"%d-%d" % ID.unpack(entry_id)
+
+
+def _grouped(items: Iterator[bytes], width: int) -> Iterator[Element]:
+    try:
+        yield from zip(*[items] * width, strict=True)
+    except ValueError:
+        require(False)
+
+
+def _chunks(elements: Iterable[Element]) -> Iterator[list[Element]]:
+    """Yield the elements for one command at a time."""
+    some = []
+    size_bytes = 0
+    for element in elements:
+        some.append(element)
+        size_bytes += sum(map(len, element))
+        if len(some) == ELEMENTS_MAX or size_bytes >= COMMAND_BYTES:
+            yield some
+            some = []
+            size_bytes = 0
+    if some:
+        yield some
+
+
+def _expiring_hash(key: bytes, fields: Iterator[Element]) -> Iterator[Command]:
+    yield [b"DEL", key]
+    for some in _chunks(fields):
+        command = [b"HSET", key]
+        by_time: dict[bytes, list[bytes]] = {}
+        for name, value, expires_ms in some:
+            command += name, value
+            if expires_ms != b"0":
+                by_time.setdefault(expires_ms, []).append(name)
+        yield command
+        for expires_ms, names in by_time.items():
+            yield [b"HPEXPIREAT", key, expires_ms, b"FIELDS", b"%d" % len(names), *names]

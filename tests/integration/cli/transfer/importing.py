@@ -1,0 +1,88 @@
+"""Runs `raftkv import` for tests, and servers for it to follow."""
+
+from __future__ import annotations
+
+import contextlib
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from raftkv.server.keyspace.slots import SLOT_COUNT
+from tests.integration.cli.command import environment, raftkv
+from tests.support.cluster import CHECKOUT
+from tests.support.ports import free_ports
+from tests.support.programs import running_redis
+from tests.support.waiting import SECONDS_MAX, wait_until
+from tests.support.wire import ask
+
+#: Sources send their snapshot at once, and allow DEBUG.
+SOURCE_OPTIONS = ("--repl-diskless-sync-delay", "0", "--enable-debug-command", "yes")
+
+
+def url_of(port: int) -> str:
+    return f"redis://127.0.0.1:{port}"
+
+
+def assert_same(source_port: int, port: int) -> None:
+    done = raftkv("compare", url_of(source_port), "--to", f"127.0.0.1:{port}", cwd=Path("/"))
+    assert done.returncode == 0, f"they differ: {done.stdout}{done.stderr}"
+
+
+class Import:
+    """A `raftkv import` in the background. It can be killed and started again."""
+
+    def __init__(self, directory: Path, port: int, *arguments: str) -> None:
+        self._directory = directory
+        self._arguments = ("import", *arguments, "--to", f"127.0.0.1:{port}")
+        self._log_path = directory / "import.log"
+        self.start()
+
+    def start(self) -> None:
+        with self._log_path.open("ab") as log:
+            self.process = subprocess.Popen(
+                [sys.executable, "-m", "raftkv", *self._arguments],
+                cwd=self._directory,
+                env=environment(PYTHONPATH=str(CHECKOUT)),
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+            )
+
+    def close(self) -> None:
+        self.process.kill()
+        self.process.wait()
+
+    def output(self) -> str:
+        return self._log_path.read_text()
+
+    def wait_for(self, condition: Callable[[], object], what: str) -> None:
+        """Fail at once if the process ends before the condition holds."""
+
+        def holds() -> bool:
+            has_ended = self.process.poll() is not None
+            found = bool(condition())
+            assert found or not has_ended, f"the import has ended before {what}: {self.output()}"
+            return found
+
+        wait_until(holds, what)
+
+    def wait_for_end(self) -> int:
+        return self.process.wait(SECONDS_MAX)
+
+
+@contextlib.contextmanager
+def running_redis_cluster(directory: Path, *options: str) -> Iterator[list[int]]:
+    """Run three masters of Redis 8.8 with equal shares of the slots. Return their ports."""
+    with contextlib.ExitStack() as stack:
+        ports = []
+        bus_ports = free_ports(3)
+        for number, bus_port in enumerate(bus_ports):
+            (home := directory / f"master-{number}").mkdir()
+            own = ("--cluster-enabled", "yes", "--cluster-port", str(bus_port), *options)
+            ports.append(port := stack.enter_context(running_redis(home, *own, program="redis-server-8.8")))
+            first, end = (-(-SLOT_COUNT * each // 3) for each in (number, number + 1))
+            assert ask(port, "CLUSTER", "ADDSLOTSRANGE", first, end - 1) == b"OK"
+            assert ask(port, "CLUSTER", "MEET", "127.0.0.1", ports[0], bus_ports[0]) == b"OK"
+        wait_until(lambda: all(b"state:ok" in ask(port, "CLUSTER", "INFO") for port in ports), "a cluster")
+        yield ports

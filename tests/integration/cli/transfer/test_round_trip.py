@@ -1,0 +1,75 @@
+"""Many keys and a large sorted set go from Redis through raftkv back to Redis.
+
+With `KEYS=1000000 pytest -s ...` it has the full size, and shows the rates and the memory.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from tests.integration.cli.transfer.samples import write
+from tests.support.cluster import Cluster
+from tests.support.programs import running_redis
+from tests.support.wire import ask
+
+pytestmark = pytest.mark.needs_tool("redis-server-8.8")
+
+_KEYS_COUNT = int(os.environ.get("KEYS", "100000"))
+_MEMORY_BYTES_MAX = 300_000_000
+_SECONDS_MAX = 900
+#: Runs raftkv, and then prints its peak memory and processor time.
+_MEASURED = """
+import atexit, pathlib, time
+atexit.register(lambda: print(pathlib.Path("/proc/self/status").read_text(), "CPU:", time.process_time()))
+from raftkv.cli.main import main
+main()
+"""
+
+
+def _measure(directory: Path, title: str, count: int, *arguments: str) -> None:
+    began_s = time.monotonic()
+    command = [sys.executable, "-c", _MEASURED, *arguments]
+    done = subprocess.run(
+        command, cwd=directory, capture_output=True, text=True, timeout=_SECONDS_MAX, check=False
+    )
+    seconds = time.monotonic() - began_s
+    assert done.returncode == 0, done.stderr
+    peak_bytes = int(re.findall(r"VmHWM:\s*(\d+)", done.stdout)[0]) << 10
+    sys.stdout.write(
+        f"{title}: {seconds:.1f} s, {count / seconds:,.0f} per second, {peak_bytes / 1e6:.0f} MB,"
+        f" {float(done.stdout.split()[-1]):.1f} s of the tool's processor time\n"
+    )
+    assert peak_bytes < _MEMORY_BYTES_MAX
+
+
+def test_a_large_file_comes_back_with_the_same_digest(shared: Cluster, tmp_path: Path) -> None:
+    node = f"127.0.0.1:{shared.wait_for_leader().port}"
+    options = ("--enable-debug-command", "yes")
+    members_count = 2 * _KEYS_COUNT
+    with running_redis(tmp_path, *options, program="redis-server-8.8") as source:
+        write(source, [("DEBUG", "POPULATE", _KEYS_COUNT), "SAVE"])
+        (tmp_path / "dump.rdb").rename(tmp_path / "keys.rdb")
+        for first in range(0, members_count, 10_000):
+            members = range(first, first + 10_000)
+            write(
+                source,
+                [("ZADD", "ranks", *(word for n in members for word in (f"{n * 7919 % 100003}.5", f"m{n}")))],
+            )
+        digest = ask(source, "DEBUG", "DIGEST", seconds_max=_SECONDS_MAX)
+        assert ask(source, "SAVE", seconds_max=_SECONDS_MAX) == b"OK"
+
+    _measure(tmp_path, "import of small keys", _KEYS_COUNT, "import", "keys.rdb", "--to", node)
+    write(shared.wait_for_leader().port, ["FLUSHALL"])
+    count = _KEYS_COUNT + members_count
+    _measure(tmp_path, "import of keys and members", count, "import", "dump.rdb", "--to", node)
+    (back := tmp_path / "back").mkdir()
+    _measure(back, "export", count, "export", "dump.rdb", "--from", node)
+    with running_redis(back, *options, program="redis-server-8.8") as loaded:
+        assert ask(loaded, "DEBUG", "DIGEST", seconds_max=_SECONDS_MAX) == digest
