@@ -112,6 +112,15 @@ groups:
         annotations:
           summary: "1 % of the {{ $labels.kind }} requests of {{ $labels.job }} take over {{ $value | humanizeDuration }}."
 
+      # A cache is always full, so only clusters without eviction count.
+      - alert: RaftkvMaxmemorySoon
+        expr: >
+          max by (job) (redis_memory_used_bytes / (redis_memory_max_bytes > 0) and raftkv_eviction_enabled == 0) > 0.9
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The data of {{ $labels.job }} takes {{ $value | humanizePercentage }} of maxmemory."
+
       - alert: RaftkvOutcomesUnknown
         expr: >
           sum by (job) (rate(raftkv_server_proposals_failed_total{reason="unknown"}[2m]))

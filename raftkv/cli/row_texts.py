@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import asdict
 from datetime import UTC, datetime
 from typing import Any, Final
 
@@ -102,7 +103,7 @@ def _describe_row(row_key: bytes, row: bytes) -> Description:
             return _describe_head(row) | {"bytes": len(value)}
         return _describe_head(row) | {"value": _plain(unpack(body_of(value)))}
     if table == layout.COUNTS:
-        return dict(zip(("keys", "expiring", "expiring_hashes"), layout.unpack_counts(row), strict=True))
+        return asdict(layout.KeyCount(*layout.unpack_counts(row)))
     if table in (layout.EXPIRES, layout.FIELDS):
         return {}
     if row_key.startswith(layout.SETTINGS_FIRST):

@@ -102,6 +102,7 @@ class Server:
         group.ticker.add_listener(observer.await_tick)
         assert isinstance(group.callbacks, ServerCallbacks), "the group has other callbacks"
         self.callbacks = group.callbacks
+        pubsub.on_used_keys = self.callbacks.used_keys.on_report
         #: By the port that each one serves.
         self.sentinels = {
             port: Sentinel(
@@ -170,6 +171,7 @@ class Server:
         self.corruption_check.on_tick()
         self.backups.on_tick()
         self.pubsub.on_tick()
+        self.callbacks.used_keys.on_tick(self.engine.links)
         for sentinel in self.sentinels.values():
             sentinel.on_tick()
         self.clients.on_tick()
@@ -325,6 +327,7 @@ class Server:
             keyspace_misses=missed_count,
             expired_keys=executor.expired_count,
             expired_subkeys=executor.expired_fields_count,
+            evicted_keys=executor.evicted_count,
             prefetched_rows=self.loader.loaded_count,
             dropped_messages=self.pubsub.dropped_count,
             errors=clients.context.errors.copy(),

@@ -43,6 +43,7 @@ class Counters:
     keyspace_hits: int = 0
     keyspace_misses: int = 0
     expired_keys: int = 0
+    evicted_keys: int = 0
     expired_subkeys: int = 0
     #: See `Loader.loaded_count`.
     prefetched_rows: int = 0

@@ -65,6 +65,9 @@ def healthy(node_id: int, minute: int) -> dict[str, float]:
         "raftkv_disk_size_bytes": 100 * GB,
         "raftkv_disk_free_bytes": 20 * GB,
         "raftkv_disk_free_min_bytes": GB,
+        "redis_memory_used_bytes": 19 * GB,
+        "redis_memory_max_bytes": 0,
+        "raftkv_eviction_enabled": 0,
         "raftkv_config_last_reload_successful": 1,
         BUILD % 1: 1,
         CHANGES: 1,
@@ -149,6 +152,8 @@ FAULTS: dict[str, tuple[Fault, dict[str, int]]] = {
         lambda _id, _: {"raftkv_disk_free_min_bytes": 21 * GB},
         {"DiskFullSoon": 10},
     ),
+    "data near maxmemory": (lambda _id, _: {"redis_memory_max_bytes": 20 * GB}, {"MaxmemorySoon": 5}),
+    "full cache": (lambda _id, _: {"redis_memory_max_bytes": 19 * GB, "raftkv_eviction_enabled": 1}, {}),
     "slow disk": (
         lambda _id, minutes: histogram(FSYNCS, 1000 * (FAULT_MINUTE + minutes), 100 * (minutes + 1)),
         {"FsyncSlow": 10},

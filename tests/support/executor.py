@@ -39,7 +39,7 @@ from raftkv.server.keyspace.layout import (
     pack_value,
     unpack_value,
 )
-from raftkv.server.keyspace.pages import first_expiry_of
+from raftkv.server.keyspace.pages import first_expiry_of, head_of
 from raftkv.server.resp.replies import Reply
 from tests.support.memory_rows import MemoryRows
 
@@ -160,8 +160,10 @@ def check_rows(replica: Replica) -> None:
         db = row_key[1]
         assert row_key == key_row(db, key_of(row_key)), "a key's row stands where nobody looks for it"
         expires_ms = unpack_value(value)[1]
-        count = counts.setdefault(db, [0, 0, 0])
+        count = counts.setdefault(db, [0, 0, 0, 0])
         count[0] += 1
+        head = head_of(value[0], value[VALUE_OFFSET:])
+        count[3] += len(row_key) + len(value) + (head.size_bytes if head else 0)
         if expires_ms:
             count[1] += 1
             expected[expires_row(expires_ms, row_key)] = b""
@@ -170,6 +172,8 @@ def check_rows(replica: Replica) -> None:
             expected[expires_row(first_ms, row_key, FIELDS)] = b""
     actual = {row_key: value for row_key, value in rows.items() if row_key[0] in (EXPIRES, FIELDS)}
     assert actual == expected
+    for row_key in actual:
+        counts[row_key[1]][3] += len(row_key)
     stored = {row_key: value for row_key, value in rows.items() if row_key[0] == COUNTS}
     assert stored == {counts_row(db): pack_counts(*count) for db, count in counts.items()}
     database_map = {row_key[1]: value[0] for row_key, value in rows.items() if row_key[0] == DB_MAP}

@@ -84,6 +84,8 @@ class Changes(Struct, array_like=True):
     commands: Sequence[bytes] = ()
     #: Like `expired_count`, for parts of items, such as the fields of a hash.
     expired_parts_count: int = 0
+    #: Number of items that were removed to bound the size of the data.
+    evicted_count: int = 0
 
 
 class Payload(Struct, array_like=True):

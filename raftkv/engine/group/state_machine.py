@@ -69,7 +69,7 @@ class StateMachine(Protocol):
         """True if `remove_due` has work at this time. It may be called between entries."""
 
     def remove_due(self, count_max: int, /) -> None:
-        """Remove up to `count_max` items that have expired by the entry's time."""
+        """Remove up to `count_max` items that have expired by the entry's time, or that must be evicted."""
 
     def end_entry(self, entry_id: EntryId, /, *, has_backlog: bool) -> tuple[Changes, int]:
         """Return the entry's changes, and the bytes of memory that they and the replies hold until `store`.

@@ -33,12 +33,12 @@ from raftkv.server.keyspace.functions import library_fault
 from raftkv.server.keyspace.layout import TYPE_NAMES
 from raftkv.server.keyspace.pages import first_expiry_of
 from raftkv.server.keyspace.scripts import script_fault
+from raftkv.server.keyspace.sizes import size_of
 
 #: After so many rows, the rows that must belong to them are looked up in one call.
 _LOOKUPS_PER_TURN: Final = 1000
 _KEYS_VALUE_BYTES: Final = layout.VALUE_OFFSET
 _EXPIRES_KEY_BYTES_MIN: Final = 16
-_COUNTS_VALUE_BYTES: Final = 24
 _TIME_MS_MAX: Final = (1 << 63) - 1
 
 
@@ -68,13 +68,16 @@ class _StateCheck:
         self.keys: Counter[int] = Counter()
         self._expiring: Counter[int] = Counter()
         self._expiring_hashes: Counter[int] = Counter()
-        self._counts: dict[int, tuple[int, int, int]] = {}
+        self._counts: dict[int, tuple[int, int, int, int]] = {}
+        self._sizes: Counter[int] = Counter()
         #: Database number -> physical database.
         self._database_map = {database_number: database_number for database_number in range(DATABASE_COUNT)}
         #: Rows to look up: (key, function that gets the row and returns a description of the problem, or "").
         self._expected: list[tuple[bytes, Callable[[bytes | None], str]]] = []
         self._trees = TreeCheck(database.get)
         self._elements_count = 0
+        #: True if the size of a key is unknown.
+        self._has_damaged_key = False
         self._checks: dict[int, Callable[[bytes, bytes], str]] = {
             layout.KEYS: self._check_key,
             layout.ELEMENTS: self._check_element,
@@ -95,6 +98,7 @@ class _StateCheck:
                 check = self._checks.get(row_key[0]) if row_key else None
                 fault = "its kind is unknown" if check is None else check(row_key, row)
                 if fault:
+                    self._has_damaged_key |= row_key[:1] == layout.DATA_FIRST
                     self._add(f"the row {_shown(row_key)}: {fault}")
             if count % _LOOKUPS_PER_TURN == 0:
                 self._look_up()
@@ -130,7 +134,10 @@ class _StateCheck:
             return f"its expiry time {expires_ms} is out of range"
         if version > self._version_max:
             return f"its version {version} is above the state's, {self._version_max}"
-        return "" if kind == layout.STRING else self._trees.check_value(row_key, row)
+        if kind != layout.STRING and (fault := self._trees.check_value(row_key, row)):
+            return fault
+        self._sizes[row_key[1]] += size_of(row_key, kind, expires_ms, row[layout.VALUE_OFFSET :])
+        return ""
 
     def _expect_expiry(self, table: int, expires_ms: int, row_key: bytes) -> None:
         def fault_of(found: bytes | None) -> str:
@@ -164,9 +171,12 @@ class _StateCheck:
         return ""
 
     def _check_counts(self, row_key: bytes, row: bytes) -> str:
-        if len(row_key) != 2 or len(row) != _COUNTS_VALUE_BYTES:
+        if len(row_key) != 2:
             return "it has a wrong length"
-        self._counts[row_key[1]] = layout.unpack_counts(row)
+        try:
+            self._counts[row_key[1]] = layout.unpack_counts(row)
+        except DecodeError:
+            return "it does not hold four counters"
         return ""
 
     def _check_db_map(self, row_key: bytes, row: bytes) -> str:
@@ -192,7 +202,11 @@ class _StateCheck:
     def _compare_counts(self) -> None:
         for physical_db in sorted({*self.keys, *self._expiring, *self._counts}):
             found = self.keys[physical_db], self._expiring[physical_db]
-            told = self._counts.get(physical_db, (0, 0, 0))
+            told = self._counts.get(physical_db, (0, 0, 0, 0))
+            if (size_bytes := self._sizes[physical_db]) != told[3] and not self._has_damaged_key:
+                self._add(
+                    f"physical database {physical_db} has {size_bytes} bytes, but its counter is {told[3]}"
+                )
             if (hashes_count := self._expiring_hashes[physical_db]) != told[2]:
                 self._add(
                     f"physical database {physical_db} has {hashes_count} hashes whose fields expire,"

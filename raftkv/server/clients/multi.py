@@ -32,6 +32,7 @@ from raftkv.server.command_table import (
     keys_of,
 )
 from raftkv.server.commands.data.keys import read_database
+from raftkv.server.executor.eviction import is_denied_oom
 from raftkv.server.executor.transactions import MAY_HAVE_CHANGED, Call, Transaction
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.slots import slot_of
@@ -40,6 +41,7 @@ from raftkv.server.resp.replies import (
     CROSS_SLOT,
     NULL_ARRAY,
     OK,
+    OUT_OF_MEMORY,
     CommandError,
     Encoded,
     Error,
@@ -102,6 +104,8 @@ class Multi:
                 self._check_slot(queued, spec, args)
             if "changes_users" in spec.traits:
                 spec, args = as_queued(spec, self._context.run_local(spec, self._session, args))
+            if self._context.config.maxmemory and self._is_out_of_memory(spec, args):
+                raise CommandError(OUT_OF_MEMORY)
             if not queued.is_broken:
                 queued.add(spec, args)
             if queued.memory_bytes > self._context.config.command_bytes_max:
@@ -117,6 +121,12 @@ class Multi:
                 reply = Error(f"EXECABORT Transaction discarded because of: {reason}")
         self._replies.answers.append(reply)
         return True
+
+    def _is_out_of_memory(self, spec: CommandSpec, args: list[bytes]) -> bool:
+        """True if a request gets -OOM instead of being queued. If this node can't be sure, EXEC decides."""
+        executor = self._context.executor
+        is_sure = self._group.is_serving and not self._replies.pending  # an earlier write may make room
+        return is_sure and executor.is_out_of_memory and is_denied_oom(spec, args, executor.keyspace)
 
     def _check_slot(self, queued: Queued, spec: CommandSpec, args: list[bytes]) -> None:
         if refusal := cluster_refusal(spec, args):

@@ -24,6 +24,7 @@ from raftkv.engine.transport.transport import Transport
 from raftkv.raft.types import ProtocolError
 from raftkv.server.clients.reply_queue import ReplyQueue
 from raftkv.server.command_table import LateReply
+from raftkv.server.executor.used_keys import UsedKeysReport
 from raftkv.server.resp.replies import RESP3, Reply, encode
 from raftkv.server.session.session import Session
 from raftkv.server.session.subscriptions import (
@@ -79,7 +80,7 @@ class Receipt(msgspec.Struct, array_like=True, tag=2):
     tallies: list[Tally]
 
 
-_DECODER: Final = msgspec.msgpack.Decoder(Broadcast | Receipt)
+_DECODER: Final = msgspec.msgpack.Decoder(Broadcast | Receipt | UsedKeysReport)
 
 
 @dataclass(slots=True)
@@ -212,6 +213,7 @@ class PubSub:
         "_unflushed",
         "_used_ns",
         "dropped_count",
+        "on_used_keys",
         "push_buffers",
         "subscriptions",
     )
@@ -228,6 +230,8 @@ class PubSub:
         self.push_buffers = push_buffers
         #: Messages that were not sent to a peer, or not delivered here, as far as this node knows.
         self.dropped_count = 0
+        #: Gets the frames that only share the channel with pub/sub.
+        self.on_used_keys: Callable[[UsedKeysReport], None] = lambda _report: None
         self._is_scheduled = False
         self._unflushed: deque[PushBuffer] = deque()
         self._deliveries: deque[_Delivery] = deque()
@@ -504,6 +508,8 @@ class PubSub:
             raise ProtocolError(f"invalid pub/sub frame: {error}") from None
         if isinstance(frame, Receipt):
             self._on_receipt(sender, frame)
+        elif isinstance(frame, UsedKeysReport):
+            self.on_used_keys(frame)
         elif any(v is Verb.PUBLISH and (len(args) != 2 or k is PATTERN) for v, k, args in frame.requests):
             raise ProtocolError("a published message needs a channel and a text")
         elif self._incoming_bytes > _QUEUE_BYTES_MAX:

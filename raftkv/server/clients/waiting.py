@@ -12,7 +12,7 @@ from typing import Final
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.ticker import NEVER_NS, NOW_NS
 from raftkv.server.command_table import Awaited, CommandSpec
-from raftkv.server.executor.scripts import declares_no_writes
+from raftkv.server.executor.scripts import declared_flags
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.resp.replies import Error, Reply
 
@@ -201,5 +201,5 @@ class Pause:
 
 def _counts_as_write(spec: CommandSpec, args: list[bytes], keyspace: Keyspace) -> bool:
     if "declares_writes" in spec.traits:
-        return not declares_no_writes(spec, args, keyspace)
+        return "no-writes" not in (declared_flags(spec, args, keyspace) or ())
     return "write" in spec.flags or "may_replicate" in spec.flags

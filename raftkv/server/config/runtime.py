@@ -25,7 +25,7 @@ from pathlib import Path
 from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.config.values import Choice, Flag, Integer, Kind, Password, Scope, Size
-from raftkv.server.config.settings import EventClasses, ServerConfig
+from raftkv.server.config.settings import EVICTION_POLICIES, EventClasses, ServerConfig
 from raftkv.server.config.sources import SETTINGS, Setting, read_toml, toml_value
 from raftkv.server.config.tuning import OLDER_NAMES, TUNING
 
@@ -42,8 +42,6 @@ _FIXED: Mapping[str, str] = {
     "databases": "1",
     "latency-tracking": "yes",
     "latency-tracking-info-percentiles": "50 99 99.9",
-    "maxmemory": "0",
-    "maxmemory-policy": "noeviction",
     "replica-read-only": "yes",
     "save": "",
     "slave-read-only": "yes",
@@ -363,8 +361,20 @@ def _change_of(name: str, value: str) -> dict[str, object]:
             words = ", ".join(_REDIS_LOG_LEVELS)
             raise _refused(name, f"argument(s) must be one of the following: {words}")
         return {"log_level": _REDIS_LOG_LEVELS[value.lower()]}
+    if name == "maxmemory-policy":
+        return {"maxmemory_policy": _policy_of(value.lower())}
     setting = _BY_NAME[name]
     return {setting.key: _parsed(name, setting.kind, value)}
+
+
+def _policy_of(word: str) -> str:
+    if word in ("allkeys-lfu", "volatile-lfu"):
+        reason = f"raftkv does not count how often a key is used; use {word.replace('lfu', 'lru')}"
+        raise _refused("maxmemory-policy", reason)
+    if word not in EVICTION_POLICIES:
+        reason = f"argument(s) must be one of the following: {', '.join(EVICTION_POLICIES)}"
+        raise _refused("maxmemory-policy", reason)
+    return word
 
 
 def _tuning_name(given: str) -> str:

@@ -38,6 +38,15 @@ REDIS_VERSION = "7.4.0"
 JSON_MODULE = "ReJSON"
 JSON_MODULE_VERSION = 20800
 
+EVICTION_POLICIES = (
+    "noeviction",
+    "allkeys-lru",
+    "allkeys-random",
+    "volatile-lru",
+    "volatile-random",
+    "volatile-ttl",
+)
+
 _MINUTE_MS = 60_000
 _MB = 1 << 20
 _TB = 1 << 40
@@ -196,6 +205,12 @@ class ServerConfig(EngineConfig):
 
     # -- commands --
 
+    maxmemory: int = _setting(
+        0, Size(0, _INT64_MAX), "largest size of the data, which is on disk; 0: no limit", scope=Scope.CLUSTER
+    )
+    maxmemory_policy: str = _setting(
+        "noeviction", Choice(EVICTION_POLICIES), "which keys are evicted at maxmemory", scope=Scope.CLUSTER
+    )
     cache_bytes_max: int = _setting(256 * _MB, Size(1 << 10, _TB), "cache of keys and values in memory")
     script_ms_max: int = _setting(
         5000,

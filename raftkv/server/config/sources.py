@@ -51,7 +51,7 @@ _LISTED_AFTER = {
     "requirepass": "cluster_secret_file",
     "loop": "data_dir",
     "clients_max": "command_bytes_max",
-    "cache_bytes_max": "log_cache_bytes_max",
+    "maxmemory": "log_cache_bytes_max",
     "script_ms_max": "slice_ms",
     "tls_auth_clients": "tls_ca_cert_file",
     "http_tls": "tls_ciphers",

@@ -68,7 +68,7 @@ TUNING: Final[Mapping[str, tuple[Kind, str]]] = {
     "lazyfree-lazy-user-del": (_FLAG, "no"),
     "lazyfree-lazy-user-flush": (_FLAG, "no"),
     "tracking-table-max-keys": (_LONG_COUNT, "1000000"),
-    # Eviction, which `maxmemory-policy` rules out
+    # Details of eviction
     "lfu-decay-time": (_COUNT, "1"),
     "lfu-log-factor": (_COUNT, "10"),
     "maxmemory-eviction-tenacity": (Integer(0, 100), "10"),

@@ -17,6 +17,7 @@ from raftkv.server.executor.long_reads import LongReads
 from raftkv.server.executor.prefetch import Prefetcher
 from raftkv.server.executor.reads import ReadRunner
 from raftkv.server.executor.transactions import EXEC, MAY_HAVE_CHANGED, TOO_LATE, decode_transaction
+from raftkv.server.executor.used_keys import UsedKeys
 from raftkv.server.executor.waiting_read import ReplySink, WaitingRead
 from raftkv.server.executor.write_times import OldestWrite, WriteTimes
 from raftkv.server.resp.replies import (
@@ -50,8 +51,9 @@ class ServerCallbacks(GroupCallbacks):
         self._durations = monitors.durations
         self.long_reads = LongReads(group.clock, executor.stored_bytes)
         self._runner = ReadRunner(group, executor, self.long_reads, monitors)
+        self.used_keys = UsedKeys(settings, executor, group)
         self._write_times = WriteTimes(settings, monitors, group.clock)
-        #: Numbers of applied commands and of expired keys and fields at the last `take_sole_writer`.
+        #: Numbers of applied commands and of expired or evicted items at the last `take_sole_writer`.
         self._taken_counts = 0, 0
 
     # -- writes -----------------------------------------------------------------------------
@@ -103,9 +105,10 @@ class ServerCallbacks(GroupCallbacks):
         applier = self._group.applier
         if applier.is_stalled:  # the next store includes earlier changes
             return 0
-        commands_count, expired_count = self._taken_counts
+        commands_count, removed_count = self._taken_counts
         executor = self._executor
-        self._taken_counts = applier.commands_count, executor.expired_count + executor.expired_fields_count
+        all_removed_count = executor.expired_count + executor.expired_fields_count + executor.evicted_count
+        self._taken_counts = applier.commands_count, all_removed_count
         client_ids: set[int] = set()
         for result in applier.results:
             batch = result.batch
@@ -114,7 +117,7 @@ class ServerCallbacks(GroupCallbacks):
                 return 0
             commands_count += count
             client_ids.update(cast(ReplySink, sink).session.client_id for sink, _, _ in batch.waiters)
-        is_all = (commands_count, expired_count) == self._taken_counts
+        is_all = (commands_count, removed_count) == self._taken_counts
         return client_ids.pop() if is_all and len(client_ids) == 1 else 0
 
     # -- reads ------------------------------------------------------------------------------
@@ -127,6 +130,8 @@ class ServerCallbacks(GroupCallbacks):
         applied_index = group.core.last_applied
         # A client that got its replies may have submitted its next reads, which are confirmed already.
         while reads:
+            if self.used_keys.is_collecting:
+                self.used_keys.note(reads)
             if self._loader.is_active:
                 reads = [read for read in reads if not self._maybe_prefetch_read(read)]
             reads = self._runner.run(reads, clock_ms, end_ns) + group.reads.take_due(applied_index)

@@ -49,6 +49,7 @@ from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.executor.answers import pack_replies, unpack_replies
 from raftkv.server.executor.calls import error_of
 from raftkv.server.executor.cluster_settings import load_events, load_settings, setting_writes
+from raftkv.server.executor.eviction import Eviction
 from raftkv.server.executor.runner import Runner, error_at_limit
 from raftkv.server.executor.scripts import NO_HOOKS, NeedsEntry, NodeHooks, Scripts
 from raftkv.server.executor.transactions import EXEC, Transaction
@@ -107,6 +108,7 @@ class Executor:
         #: Number of changed keys since this node started. A key counts once per write to the store.
         self.changes_count = 0
         self.expired_count = 0
+        self.evicted_count = 0
         self.expired_fields_count = 0
         self.on_events = hooks.on_events
         self.on_publication = hooks.on_publication
@@ -123,6 +125,8 @@ class Executor:
         self.keyspace = self._make_keyspace(WriteBatch(self._reader), self._overlay.covers)
         #: The newest state. None unless this node has made entries since it applied one of another term.
         self._newest: Keyspace | None = None
+        #: It belongs to the last newest state.
+        self._eviction = Eviction(self.keyspace, self._settings)
         self._runner: Runner | None = None
         #: The entries that are applied and not stored yet.
         self._unstored: list[tuple[Layer, Changes]] = []
@@ -169,6 +173,17 @@ class Executor:
     def has_passwords(self) -> bool:
         return any(user.digests for user in self.users.by_name.values())
 
+    @property
+    def is_out_of_memory(self) -> bool:
+        """True if this leader's stored and newest state exceed `maxmemory`, and no key can be evicted."""
+        limit_bytes = self._eviction.limit_bytes
+        if self._newest is None or self._newest.sizes.total_bytes <= limit_bytes:
+            return False
+        policy = self._settings.config.maxmemory_policy
+        counts = self.keyspace.counts_by_db().values()
+        may_evict = any(count.expiring for count in counts) if "volatile" in policy else "allkeys" in policy
+        return not may_evict and sum(count.size_bytes for count in counts) > limit_bytes
+
     def stored_bytes(self) -> int:
         return self._store.written_bytes
 
@@ -180,6 +195,7 @@ class Executor:
     def _open_newest(self) -> Keyspace:
         if self._newest is None:
             self._newest = self._make_keyspace(self._overlay.pending, None)
+            self._eviction = Eviction(self._newest, self._settings)
             load_events(self._settings, self._newest)
         return self._newest
 
@@ -187,6 +203,7 @@ class Executor:
         keyspace = self._open_newest()
         keyspace.advance(index, time_ms)
         keyspace.history.begin_entry()
+        self._eviction.refresh()
         self._runner = Runner(keyspace, self.commands, self.scripts, self._settings.config, may_add=may_add)
 
     @property
@@ -195,7 +212,7 @@ class Executor:
 
     def execute(self, sub_batch: SubBatch, answer: Answer) -> None:
         assert self._runner is not None, "no entry has begun"
-        replies = self._runner.run(sub_batch)
+        replies = self._runner.run(sub_batch, self._eviction)
         if answer.origin is not None:
             replies = pack_replies(replies, split_context(sub_batch.context)[2])
         answer.replies += replies
@@ -203,8 +220,10 @@ class Executor:
 
     def has_due(self, time_ms: int) -> bool:
         keyspace = self._open_newest()
-        return keyspace.lazy_free.has_any() or bool(
-            keyspace.due_keys(time_ms, 1) or keyspace.due_hashes(time_ms, 1)
+        return (
+            self._eviction.has_work
+            or keyspace.lazy_free.has_any()
+            or bool(keyspace.due_keys(time_ms, 1) or keyspace.due_hashes(time_ms, 1))
         )
 
     def remove_due(self, count_max: int) -> None:
@@ -221,12 +240,15 @@ class Executor:
                 if keyspace.rows.size_bytes >= FULL_ENTRY_BYTES:
                     return
         _remove_due_fields(keyspace, count_max)
+        self._eviction.catch_up(count_max)
         keyspace.lazy_free.clear(count_max)
 
     def end_entry(self, entry_id: EntryId, *, has_backlog: bool = False) -> tuple[Changes, int]:
         if not has_backlog:
             self.scripts.timed_out.clear()
-        history = self._open_newest().history
+        keyspace = self._open_newest()
+        keyspace.save_sizes()
+        history = keyspace.history
         size_bytes = self._overlay.pending.size_bytes
         self._runner = None
         changes = Changes(
@@ -235,6 +257,7 @@ class Executor:
             set_and_removed=list(history.set_and_removed),
             expired_count=history.expired_count,
             expired_parts_count=history.expired_fields_count,
+            evicted_count=history.evicted_count,
             has_cleared=history.has_flush,
         )
         return changes, size_bytes
@@ -316,6 +339,7 @@ class Executor:
         listeners = self.listeners
         for layer, changes in entries:
             self.expired_count += changes.expired_count
+            self.evicted_count += changes.evicted_count
             self.expired_fields_count += changes.expired_parts_count
             if listeners.by_key:
                 listeners.notify(keyspace, layer, changes.set_and_removed)

@@ -10,7 +10,7 @@ import logging
 import sys
 from typing import Any, Final
 
-from raftkv.engine.group.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS, SubBatch
+from raftkv.engine.group.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS, SubBatch, memory_of
 from raftkv.engine.storage.overlay import LimitExceeded, TooLarge
 from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.server.acl.users import RIGHTS_CHANGED
@@ -19,6 +19,7 @@ from raftkv.server.commands.admin.imports import IMPORTING, is_refused_in_import
 from raftkv.server.commands.data.once import Once
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.executor.calls import run_call
+from raftkv.server.executor.eviction import NO_LIMIT, Eviction, is_denied_oom
 from raftkv.server.executor.scripts import ScriptRunner, Scripts
 from raftkv.server.executor.transactions import EXEC, Transaction, decode_transaction
 from raftkv.server.keyspace.errors import StringTooLong, WrongType
@@ -27,6 +28,7 @@ from raftkv.server.keyspace.layout import SCRIPTS_FIRST
 from raftkv.server.resp.replies import (
     NO_SPACE,
     OK,
+    OUT_OF_MEMORY,
     REPLY_BYTES_MAX,
     RESP2,
     CommandError,
@@ -47,6 +49,7 @@ TOO_SLOW: Final = Error(
     "ERR the command, transaction or script has run for two thirds of busy-ms-max, nothing was done;"
     " do the work in parts, with fewer keys or elements each"
 )
+_EXEC_OUT_OF_MEMORY: Final = Error(f"EXECABORT Transaction discarded because of: {OUT_OF_MEMORY.text}")
 
 
 class Runner:
@@ -82,7 +85,7 @@ class Runner:
         keyspace = self._keyspace
         return keyspace.rows.size_bytes >= FULL_ENTRY_BYTES or keyspace.timer_ns() > self._full_ns
 
-    def run(self, sub_batch: SubBatch) -> list[Reply]:
+    def run(self, sub_batch: SubBatch, eviction: Eviction) -> list[Reply]:
         """Run the first commands until the entry is full, at least one. Return the replies."""
         keyspace = self._keyspace
         commands = sub_batch.commands
@@ -93,13 +96,21 @@ class Runner:
         self.scripts.is_standalone = is_standalone
         if keyspace.db != db:
             keyspace.db = db
-        replies = self._run_in_bulk(commands) if len(commands) > 1 else []
+        sizes = keyspace.sizes
+        limit_bytes = eviction.limit_bytes
+        # In bulk, the size can't be checked after each command. No command adds twice its own memory.
+        is_far_from_limit = (
+            limit_bytes == NO_LIMIT or sizes.total_bytes + 2 * sum(map(memory_of, commands)) <= limit_bytes
+        )
+        replies = self._run_in_bulk(commands) if len(commands) > 1 and is_far_from_limit else []
         if replies:
             return replies
         rows = keyspace.rows
         known = self._commands.known
         timer_ns = keyspace.timer_ns
+        scripts = self.scripts
         for args in commands:
+            scripts.is_out_of_memory = sizes.total_bytes > limit_bytes and not eviction.make_room()
             savepoint = keyspace.begin_outermost()
             size_bytes = rows.size_bytes
             rows.size_bytes_max = size_bytes + self._bytes_max
@@ -116,16 +127,18 @@ class Runner:
             except LimitExceeded as exceeded:
                 keyspace.rollback(savepoint)
                 rows.size_bytes = size_bytes
-                self.scripts.forget()
+                scripts.forget()
                 reply = error_at_limit(exceeded)
             replies.append(reply)
-            if self.scripts.publications:
-                self.scripts.confirm_publications()
+            if scripts.publications:
+                scripts.confirm_publications()
             if keyspace.db != db:
                 keyspace.db = db
             if rows.size_bytes >= FULL_ENTRY_BYTES or timer_ns() > self._full_ns:
                 break
         rows.size_bytes_max = sys.maxsize
+        if sizes.total_bytes > limit_bytes:
+            eviction.make_room()
         return replies
 
     def read_transaction(self, transaction: Transaction) -> Reply:
@@ -141,6 +154,8 @@ class Runner:
             return IMPORTING
         if spec.wrapped is not None:
             return self._run_once(spec, args)
+        if self.scripts.is_out_of_memory and is_denied_oom(spec, args, keyspace):
+            return OUT_OF_MEMORY
         reply = self.scripts.run(spec, args) if spec.route is SCRIPT else run_call(keyspace, spec, args)
         if reply is not OK and type(reply) is not int:
             keyspace.rows.hold(size_bytes := held_bytes_of(reply))
@@ -183,6 +198,11 @@ class Runner:
             return NO_SPACE
         if keyspace.is_importing and any(map(is_refused_in_import, specs)):
             return IMPORTING
+        if self.scripts.is_out_of_memory and any(
+            is_denied_oom(spec, call.args, keyspace)
+            for spec, call in zip(specs, transaction.calls, strict=True)
+        ):
+            return _EXEC_OUT_OF_MEMORY if transaction.is_array else OUT_OF_MEMORY
         if (refusal := transaction.refusal(keyspace)) is not None:
             return refusal
         replies = []

@@ -36,7 +36,7 @@ from raftkv.server.lua.interpreter import (
     ScriptTimedOut,
     split_shebang,
 )
-from raftkv.server.resp.replies import NO_SPACE, OK, PONG, CommandError, Error, Reply
+from raftkv.server.resp.replies import NO_SPACE, OK, OUT_OF_MEMORY, PONG, CommandError, Error, Reply
 from raftkv.server.session.subscriptions import MESSAGE_BYTES_MAX
 from raftkv.server.stats import CallCounts
 
@@ -129,17 +129,19 @@ class Scripts:
         self.ask_node = hooks.ask_node
 
 
-def declares_no_writes(spec: CommandSpec, args: list[bytes], keyspace: Keyspace) -> bool:
-    """True if the script or function of an EVAL, EVALSHA or FCALL exists, and has the flag no-writes."""
+def declared_flags(spec: CommandSpec, args: list[bytes], keyspace: Keyspace) -> frozenset[str] | None:
+    """Return the flags of the script or function of an EVAL, EVALSHA or FCALL.
+
+    None if it does not exist, or if it is a script without a shebang.
+    """
     if spec.name == b"fcall":
         function = find_function(keyspace, args[1])
-        return function is not None and b"no-writes" in function.flags
+        return None if function is None else frozenset(flag.decode() for flag in function.flags)
     text = args[1] if spec.name == b"eval" else script_text(keyspace.rows, args[1].lower())
     try:
-        flags, _ = split_shebang(text or b"")
+        return frozenset(split_shebang(text)[0]) if text and text.startswith(b"#!") else None
     except InvalidScript:
-        return False
-    return "no-writes" in flags
+        return None
 
 
 class ScriptRunner:
@@ -158,6 +160,10 @@ class ScriptRunner:
         #: About the client. The caller sets them.
         self.user = DEFAULT_USER
         self.is_standalone = True
+        #: True if the data exceeded `maxmemory` when the request began. The caller sets it.
+        self.is_out_of_memory = False
+        #: True while the running script gets -OOM. As in Redis, its first write ends that.
+        self._denies_oom = False
         #: Scripts that are known to be stored and marked as used, by their digests.
         self._known: dict[bytes, Script] = {}
         #: The messages of the running command or transaction, and of those that have ended.
@@ -250,6 +256,7 @@ class ScriptRunner:
         if is_readonly and script.has_shebang and "no-writes" not in script.flags:
             return MAY_WRITE
         self._is_readonly = is_readonly or "no-writes" in script.flags
+        self._denies_oom = self.is_out_of_memory and "allow-oom" not in script.flags
         return self._execute(script, keys, argv)
 
     def _execute(self, script: Script, keys: list[bytes], argv: list[bytes]) -> Reply:
@@ -278,6 +285,7 @@ class ScriptRunner:
             return decode_library(self._keyspace.rows.get(LIBRARY_PREFIX + function.library_name) or b"").code
 
         self._is_readonly = b"no-writes" in function.flags
+        self._denies_oom = self.is_out_of_memory and b"allow-oom" not in function.flags
         return self._execute(self._engine.function(function.sha, function.name, get_code), keys, argv)
 
     # -- PythonHost -------------------------------------------------------------------------
@@ -285,6 +293,7 @@ class ScriptRunner:
     def call_python(self, name: bytes, run: Callable[..., Reply], is_readonly: bool) -> Reply:
         self._begin(name)
         self._is_readonly = is_readonly
+        self._denies_oom = self.is_out_of_memory
         self._earlier_count = len(self.publications)
         reply = self._engine.run_python(name, run, self._call)
         if type(reply) is Error:
@@ -366,6 +375,10 @@ class ScriptRunner:
             return Error("ERR Write commands are not allowed from read-only scripts.")
         if self._keyspace.is_importing and is_refused_in_import(spec):
             return IMPORTING
+        if self._denies_oom and spec.route is WRITE:
+            if spec.adds_data:
+                return OUT_OF_MEMORY
+            self._denies_oom = False
         if not self._may_add and spec.adds_data:
             self._keyspace.opened.close_all()
             if len(self._keyspace.rows.undo) + len(self.publications) > self._earlier_count:

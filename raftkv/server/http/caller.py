@@ -32,7 +32,7 @@ _STATUSES: Final = {
     "WRONGTYPE": 409,
     **dict.fromkeys(("CLUSTERDOWN", "TRYAGAIN", "LOADING"), 503),
     "UNKNOWN": 504,
-    "MISCONF": 507,
+    **dict.fromkeys(("MISCONF", "OOM"), 507),
 }
 #: The HTTP status of errors whose first word is ERR, by their beginning.
 _ERR_STATUSES: Final = {"ERR only the leader can": 409, "ERR the request is larger than": 413}

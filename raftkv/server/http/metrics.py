@@ -237,6 +237,22 @@ METRICS: Final = {
             lambda s: {f"db{db}": count.expiring for db, count in s.key_counts.items()}, ("db",),
         ),
         Metric(
+            "redis_memory_used_bytes", "gauge", "Size of the data, which `maxmemory` bounds.",
+            lambda s: sum(count.size_bytes for count in s.key_counts.values()),
+        ),
+        Metric(
+            "redis_memory_max_bytes", "gauge", "The setting `maxmemory`; 0 if there is no limit.",
+            lambda s: s.server.settings.config.maxmemory,
+        ),
+        Metric(
+            "raftkv_eviction_enabled", "gauge", "1 unless `maxmemory-policy` is noeviction.",
+            lambda s: s.server.settings.config.maxmemory_policy != "noeviction",
+        ),
+        Metric(
+            "redis_evicted_keys_total", "counter", "Keys that were evicted to stay within `maxmemory`.",
+            lambda s: s.server.executor.evicted_count,
+        ),
+        Metric(
             "redis_number_of_cached_scripts", "gauge", "Stored Lua scripts.", lambda s: s.scripts.count
         ),
         Metric(

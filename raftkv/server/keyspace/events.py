@@ -34,7 +34,7 @@ class Events:
     def __init__(self, rows: WriteBatch, flags: bytes, added: list[Event]) -> None:
         """`flags` is the value of that setting. New events are appended to `added`."""
         self._rows = rows
-        self._classes = flags.replace(b"A", b"g$lshzxtd")
+        self._classes = flags.replace(b"A", b"g$lshzxetd")
         self._channels = bytes([letter for letter in b"KE" if letter in flags])
         self._added = added
         #: By row key: True if the key existed before this command. Overwritten strings may be left out.

@@ -29,8 +29,17 @@ from raftkv.server.keyspace.events import Event, Events
 from raftkv.server.keyspace.expiry import Expiries
 from raftkv.server.keyspace.layout import ABSENT, HASH, LONG_STRING, STRING, VALUE_OFFSET, Found, KeyCount
 from raftkv.server.keyspace.opened import OpenCollections
-from raftkv.server.keyspace.pages import EXPIRING, LazyFreeQueue, chunks_of, first_expiry_of, head_of, new_id
+from raftkv.server.keyspace.pages import (
+    EXPIRING,
+    LazyFreeQueue,
+    chunks_of,
+    first_expiry_of,
+    head_of,
+    new_id,
+    paged_bytes_of,
+)
 from raftkv.server.keyspace.scan import KeyScans
+from raftkv.server.keyspace.sizes import EXPIRY_BYTES, DataSizes, Split
 
 #: Work of reading one row, in bytes of a large value that take the same time.
 ROW_WORK: Final = 1 << 10
@@ -47,8 +56,9 @@ KEEP_EXPIRY: Final = -1
 #: A `deadline_ns` that never passes.
 NO_DEADLINE: Final = sys.maxsize
 
-#: What `Keyspace.begin` returns: the undo of the outer write, and the number of events before the inner one.
-Savepoint = tuple[Undo, int]
+#: What `Keyspace.begin` returns: the undo of the outer write. Then the number of events, and the fields of
+#: `DataSizes`, before the inner one.
+Savepoint = tuple[Undo, int, int, Split]
 
 _Result = TypeVar("_Result")
 
@@ -77,6 +87,7 @@ class History:
         self.set_and_removed: set[bytes] = set()
         self.expired_count = 0
         self.expired_fields_count = 0
+        self.evicted_count = 0
         self.has_flush = False
 
     def begin_entry(self) -> None:
@@ -84,6 +95,7 @@ class History:
         self.set_and_removed.clear()
         self.expired_count = 0
         self.expired_fields_count = 0
+        self.evicted_count = 0
         self.has_flush = False
 
 
@@ -99,7 +111,8 @@ class Keyspace:
         "_lasting_string", "_physical_db",
         "_shards", "_version_offset", "cache", "check_script_time", "clock_ms", "database_map", "db_cache",
         "deadline_ns", "events", "history", "index", "is_importing", "is_writing", "lazy_free", "lookups",
-        "now_ms", "opened", "page_view", "random", "rows", "string_bytes_max", "timer_ns", "version", "work",
+        "now_ms", "opened", "page_view", "random", "rows", "sizes", "string_bytes_max", "timer_ns",
+        "version", "work",
     )  # fmt: skip
 
     def __init__(
@@ -139,6 +152,8 @@ class Keyspace:
         #: Cached content of the `counts` rows, by physical database.
         self._counts: dict[int, KeyCount] = {}
         self.database_map = DatabaseMap(pending)
+        #: Only the newest state keeps it up to date. For the stored state, see `counts_by_db`.
+        self.sizes = DataSizes({each: count.size_bytes for each, count in self._counts_by_physical_db()})
         self.db = 0
         self._expiries = Expiries(pending, layout.EXPIRES)
         self._field_expiries = Expiries(pending, layout.FIELDS)
@@ -159,6 +174,7 @@ class Keyspace:
     def db(self, db: int) -> None:
         self._db = db
         self._physical_db = self.database_map.of(db)
+        self.sizes.select(self._physical_db)
         self._elements_first = layout.elements_first(self._physical_db)
         #: Its cached records.
         self.db_cache = self.cache.of(self._physical_db)
@@ -306,6 +322,7 @@ class Keyspace:
         index = self.index
         version = self.version
         used_ms = self.clock_ms
+        sizes = self.sizes
         new_count = 0
         for key, value in zip(keys, values, strict=True):
             record = shards[hash(key) & SHARD_MASK].get(key) or self._load(key)
@@ -316,12 +333,14 @@ class Keyspace:
             if record.kind == ABSENT:
                 record.kind = STRING
                 new_count += 1
+                sizes.total_bytes += len(record.row_key) + VALUE_OFFSET
             grown_bytes = len(value) - len(record.value)
             record.used_ms = used_ms
             record.version = version
             record.index = index
             record.value = value
             if grown_bytes:
+                sizes.total_bytes += grown_bytes
                 self.db_cache.resize(key, grown_bytes)
         if new_count:
             self._count(new_count, 0)
@@ -333,6 +352,13 @@ class Keyspace:
         self.opened.by_key.pop(key, None)
         self._remove(key, record)
         return True
+
+    def evict(self, key: bytes) -> None:
+        """Delete a key to stay within `maxmemory`. This must not be undone."""
+        if self.delete(key):
+            self.history.evicted_count += 1
+            self.notify(b"e:evicted", key)
+        self.db_cache.drop(key)  # its record would displace those of keys that are in use
 
     def set_expiry(self, key: bytes, expires_ms: int) -> None:
         """Set the expiry of an existing key, where 0 means never."""
@@ -514,10 +540,12 @@ class Keyspace:
         tables = (layout.KEYS, layout.ELEMENTS, layout.EXPIRES, layout.FIELDS, layout.LAZY_FREE)
         self._flush([layout.db_range(table, self._physical_db) for table in tables])
         self.rows.put(layout.counts_row(self._physical_db), None)
+        self.sizes.clear_selected()
         self._note_flush(self._db)
 
     def flush_all(self) -> None:
         self._flush(layout.FLUSHED)
+        self.sizes.clear_all()
         self._note_flush(*range(DATABASE_COUNT))
         self.reload_database_map()
 
@@ -539,19 +567,23 @@ class Keyspace:
 
     def begin(self) -> Savepoint:
         """Begin a write that can be undone on its own. Call `end` afterwards, also after `rollback`."""
-        return self.rows.begin(), len(self.history.events)
+        sizes = self.sizes
+        return self.rows.begin(), len(self.history.events), sizes.total_bytes, sizes.split
 
     def begin_outermost(self) -> Savepoint:
         """Like `begin`, for a client's request. It needs no `end`, and makes the earlier writes final."""
         self.rows.undo.clear()
-        return self.rows.undo, len(self.history.events)
+        sizes = self.sizes
+        return self.rows.undo, len(self.history.events), sizes.total_bytes, sizes.split
 
     def end(self, savepoint: Savepoint) -> None:
         self.rows.end(savepoint[0])
 
     def rollback(self, savepoint: Savepoint) -> None:
         """Undo all changes and events of the innermost write, which has begun with this savepoint."""
-        del self.history.events[savepoint[1] :]
+        _, events_count, total_bytes, split = savepoint
+        del self.history.events[events_count:]
+        self.sizes.restore(total_bytes, split)
         self._counts.clear()
         row_keys, has_range = self.rows.rollback()
         self.cache.drop_rows(row_keys)
@@ -611,7 +643,7 @@ class Keyspace:
     ) -> None:
         """Set the content of a key whose record was just found. This does not delete the old pages.
 
-        This and `_remove` keep the indexes of expiries, the counts and the cache in line with the key's row.
+        This and `_remove` keep the expiries, the counts, the sizes and the cache in line with the key's row.
         """
         row = layout.pack_head(kind, expires_ms, self.version) + value
         if is_edit:
@@ -625,11 +657,15 @@ class Keyspace:
                 self._note_removal(record)
             self._expiries.move(record.row_key, old_expires_ms, expires_ms)
             if not (expires_ms and old_expires_ms):
-                self._count(is_new, 1 if expires_ms else -1)
+                change = 1 if expires_ms else -1
+                self._count(is_new, change)
+                self.sizes.total_bytes += change * (len(record.row_key) + EXPIRY_BYTES)
         elif is_new:
             self._count(1, 0)
-        if (kind == HASH and value[0] & EXPIRING) or (record.kind == HASH and record.value[0] & EXPIRING):
-            self._move_first_expiry(record, first_expiry_of(kind, value))
+        if is_new:
+            self.sizes.total_bytes += len(record.row_key) + VALUE_OFFSET
+        if (kind > STRING and value[0] >= EXPIRING) or (record.kind > STRING and record.value[0] >= EXPIRING):
+            self._change_other_rows(record, kind, value)
         if self.events:
             self.events.on_change(self._db, record, self.due_ms)
         grown_bytes = len(value) - len(record.value)
@@ -639,7 +675,16 @@ class Keyspace:
         record.index = self.index
         record.value = value
         if grown_bytes:
+            self.sizes.total_bytes += grown_bytes
             self.db_cache.resize(key, grown_bytes)
+
+    def _change_other_rows(self, record: Record, kind: int, value: bytes) -> None:
+        """Account for the pages and the `fields` row of a key that gets a new value."""
+        before = record.value
+        grown_bytes = paged_bytes_of(kind, value) - paged_bytes_of(record.kind, before)
+        self.sizes.total_bytes += grown_bytes
+        if (kind == HASH and value[0] & EXPIRING) or (record.kind == HASH and before[0] & EXPIRING):
+            self._move_first_expiry(record, first_expiry_of(kind, value))
 
     def _remove(self, key: bytes, record: Record, *, keeps_pages: bool = False) -> None:
         self.rows.put(record.row_key, None)
@@ -647,8 +692,9 @@ class Keyspace:
             self._drop_pages(record)
         if record.expires_ms:
             self._expiries.move(record.row_key, record.expires_ms, 0)
-        if record.kind == HASH:
-            self._move_first_expiry(record, 0)
+            self.sizes.total_bytes -= len(record.row_key) + EXPIRY_BYTES
+        if record.kind > STRING:
+            self._change_other_rows(record, ABSENT, b"")
         self._note_removal(record)
         if record.version == self.version:
             self.history.set_and_removed.add(record.row_key)
@@ -656,6 +702,7 @@ class Keyspace:
             self.events.on_change(self._db, record, self.due_ms)
         self._count(-1, -1 if record.expires_ms else 0)
         size_bytes = len(record.value)
+        self.sizes.total_bytes -= len(record.row_key) + VALUE_OFFSET + size_bytes
         record.kind = ABSENT
         record.expires_ms = record.version = 0
         record.index = self.index
@@ -668,23 +715,38 @@ class Keyspace:
         if after_ms != before_ms:
             self._field_expiries.move(record.row_key, before_ms, after_ms)
             if not (after_ms and before_ms):
-                self._count(0, 0, 1 if after_ms else -1)
+                change = 1 if after_ms else -1
+                self._count(0, 0, change)
+                self.sizes.total_bytes += change * (len(record.row_key) + EXPIRY_BYTES)
 
     def _note_removal(self, record: Record) -> None:
         self.history.removals[layout.hash_part_of(record.row_key)] = self.version
 
     def _count(self, keys: int, expiring: int, expiring_hashes: int = 0) -> None:
-        counts = self._counts.get(self._physical_db)
-        if counts is None:
-            counts = self._counts[self._physical_db] = self.counts()
+        counts = self._counts.get(self._physical_db) or self._cached_counts(self._physical_db)
         counts.keys += keys
         counts.expiring += expiring
         counts.expiring_hashes += expiring_hashes
+        self._put_counts(self._physical_db, counts)
+
+    def _put_counts(self, physical_db: int, counts: KeyCount) -> None:
+        row = layout.pack_counts(counts.keys, counts.expiring, counts.expiring_hashes, counts.size_bytes)
         # An emptied database has the same rows as one that never had keys.
-        row = (
-            layout.pack_counts(counts.keys, counts.expiring, counts.expiring_hashes) if counts.keys else None
-        )
-        self.rows.put(layout.counts_row(self._physical_db), row)
+        self.rows.put(layout.counts_row(physical_db), row if counts.keys else None)
+
+    def save_sizes(self) -> None:
+        """Write the sizes that the entry has changed to the `counts` rows."""
+        for physical_db, size_bytes in self.sizes.by_physical_db().items():
+            if size_bytes and (counts := self._cached_counts(physical_db)).size_bytes != size_bytes:
+                counts.size_bytes = size_bytes
+                self._put_counts(physical_db, counts)
+
+    def _cached_counts(self, physical_db: int) -> KeyCount:
+        counts = self._counts.get(physical_db)
+        if counts is None:
+            row = self.rows.get(layout.counts_row(physical_db))
+            counts = self._counts[physical_db] = KeyCount(*layout.unpack_counts(row))
+        return counts
 
 
 def finish(keyspace: Keyspace, steps: Generator[None, None, _Result]) -> _Result:

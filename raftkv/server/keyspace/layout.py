@@ -5,7 +5,7 @@ All numbers are big-endian, so rows are ordered by their fields:
     keys      01 | db 1 | slot 2 | crc32 of the key 4 | key   ->  type 1 | expires_ms 8 | version 8 | value
     elements  02 | db 1 | slot 2 | id 12 | number 8           ->  page or node of a large collection
     expires   03 | db 1 | expires_ms 8 | slot 2 | crc32 4 | key  ->  (empty)
-    counts    04 | db 1                                       ->  keys 8 | with an expiry 8 | in table 08 8
+    counts    04 | db 1                                       ->  a `KeyCount`, as an array in MessagePack
     db map    05 | database 1                                 ->  db 1
     scripts   06 | kind 1 | digest or slot                    ->  Lua scripts; see `scripts`
     functions 07 | kind 1 | name                              ->  Lua library or function; see `functions`
@@ -43,6 +43,8 @@ import struct
 from binascii import crc32
 from dataclasses import dataclass
 from typing import Final
+
+from msgspec import msgpack
 
 from raftkv.server.keyspace.slots import slot_of
 
@@ -112,7 +114,9 @@ _KEY_VALUE: Final = struct.Struct(">BQQ")
 _EXPIRES_PREFIX: Final = struct.Struct(">BBQ")
 #: Offset of the key in the row key of an `expires` row.
 _EXPIRES_KEY_OFFSET: Final = _EXPIRES_PREFIX.size + KEY_OFFSET - 2
-_COUNTS_VALUE: Final = struct.Struct(">QQQ")
+#: MessagePack, because most entries carry a `counts` row, and it takes a third of the space.
+_encode_counts: Final = msgpack.Encoder().encode
+_decode_counts: Final = msgpack.Decoder(tuple[int, int, int, int]).decode
 
 #: Returns what precedes the value in a `keys` row, given the type, expiry and version.
 pack_head: Final = _KEY_VALUE.pack
@@ -196,13 +200,13 @@ def counts_row(db: int) -> bytes:
     return bytes((COUNTS, db))
 
 
-def pack_counts(keys: int, expiring: int, expiring_hashes: int = 0) -> bytes:
-    return _COUNTS_VALUE.pack(keys, expiring, expiring_hashes)
+def pack_counts(keys: int, expiring: int, expiring_hashes: int, size_bytes: int) -> bytes:
+    return _encode_counts((keys, expiring, expiring_hashes, size_bytes))
 
 
-def unpack_counts(row: bytes | None) -> tuple[int, int, int]:
-    """Return the fields of a `KeyCount`."""
-    return (0, 0, 0) if row is None else _COUNTS_VALUE.unpack(row)
+def unpack_counts(row: bytes | None) -> tuple[int, int, int, int]:
+    """Return the fields of a `KeyCount`. Raises DecodeError."""
+    return (0, 0, 0, 0) if row is None else _decode_counts(row)
 
 
 def unpack_version_offset(row: bytes | None) -> int:
@@ -222,6 +226,8 @@ class KeyCount:
     expiring: int
     #: Hashes with at least one field that expires.
     expiring_hashes: int = 0
+    #: Size of all keys; see `sizes`. It is up to date at the end of each entry.
+    size_bytes: int = 0
 
 
 #: What a long read takes from a `keys` row: the key or its value, its type, and the size of the row.

@@ -125,10 +125,19 @@ class ChunksHead(Head):
         return b"".join([*chunks, self.chunk(last, get)[:rest_bytes]])
 
 
+class _HeadStart(msgspec.Struct, array_like=True, gc=False):
+    """The first fields of a `Head`. Skipping the roots takes a third of the time of decoding them."""
+
+    prefix: bytes
+    last_number: int
+    size_bytes: int
+
+
 pack: Final = msgspec.msgpack.Encoder().encode
 unpack: Final = msgspec.msgpack.Decoder().decode
 unpack_node: Final = msgspec.msgpack.Decoder(Node).decode
 _unpack_head: Final = msgspec.msgpack.Decoder(Head).decode
+_unpack_head_start: Final = msgspec.msgpack.Decoder(_HeadStart).decode
 _unpack_chunks: Final = msgspec.msgpack.Decoder(ChunksHead).decode
 
 
@@ -142,6 +151,11 @@ def head_of(kind: int, value: bytes) -> Head | None:
     if not has_pages(kind, value):
         return None
     return chunks_of(value) if kind == layout.LONG_STRING else _unpack_head(body_of(value))
+
+
+def paged_bytes_of(kind: int, value: bytes) -> int:
+    """Return `Head.size_bytes` of a key's value, or 0 if it has no head."""
+    return _unpack_head_start(body_of(value)).size_bytes if has_pages(kind, value) else 0
 
 
 def body_of(value: bytes) -> bytes:

@@ -187,6 +187,7 @@ NO_SPACE: Final = Error(
     "MISCONF writes are refused, because this node or a majority of the nodes is short of disk space;"
     " nothing was done"
 )
+OUT_OF_MEMORY: Final = Error("OOM command not allowed when used memory > 'maxmemory'.")
 #: Redis's reply to cluster commands if cluster support is disabled.
 NO_CLUSTER: Final = Error("ERR This instance has cluster support disabled")
 CROSS_SLOT: Final = Error("CROSSSLOT Keys in request don't hash to the same slot")

@@ -306,7 +306,7 @@ REFUSED = """
     cluster-replica-validity-factor cluster-require-full-coverage cluster-slave-no-failover
     cluster-slave-validity-factor daemonize databases dbfilename enable-debug-command enable-module-command
     enable-protected-configs ignore-warnings latency-tracking-info-percentiles locale-collate logfile
-    masterauth masteruser maxmemory maxmemory-policy min-replicas-max-lag min-replicas-to-write
+    masterauth masteruser min-replicas-max-lag min-replicas-to-write
     min-slaves-max-lag min-slaves-to-write oom-score-adj oom-score-adj-values pidfile proc-title-template
     propagation-error-behavior replica-announce-ip replica-announce-port replica-announced
     replica-ignore-disk-write-errors replica-priority replica-read-only replica-serve-stale-data replicaof

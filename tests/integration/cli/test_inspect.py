@@ -98,7 +98,7 @@ def test_log_shows_entries_in_words(whole: Path) -> None:
         "dropped up to entry 20 of term 2",
         f"applied up to entry {APPLIED_INDEX}",
     ]
-    assert lines[4] == "21 term 2 2023-11-14 22:13:20.019+00:00 1 commands, 3 rows, 345 bytes"
+    assert lines[4] == "21 term 2 2023-11-14 22:13:20.019+00:00 1 commands, 3 rows, 338 bytes"
     assert lines[-1] == f"{LAST_INDEX} term 3 membership: voters 2 3 4; newest id 5"
     assert len(lines) == 4 + LAST_INDEX - 20
 
@@ -110,7 +110,7 @@ def test_log_shows_a_range_with_its_rows(whole: Path, tmp_path: Path) -> None:
     assert [line[:9] for line in lines[::3]] == ["90 term 2", "91 term 2"]
     assert lines[1:3] == [
         f"    put    keys: db 1, key 'key:88', type string, value '{('value 88' * 15)[:119]}...",
-        "    put    counts: db 1, keys 30, expiring 17, expiring_hashes 0",
+        "    put    counts: db 1, keys 30, expiring 17, expiring_hashes 0, size_bytes 8408",
     ]
     assert len(lines) == 6
 

@@ -299,6 +299,15 @@ def test_lost_key_is_found_by_the_counters(copy: Path) -> None:
     assert any("but its counters are" in text for _, text in found_in(copy))
 
 
+def test_wrong_size_of_a_database_is_found(copy: Path) -> None:
+    """`maxmemory` relies on it."""
+    row_key, row = key_of_place(copy, layout.COUNTS)
+    *counts, size_bytes = layout.unpack_counts(row)
+    change_state(copy, {row_key: layout.pack_counts(*counts, size_bytes + 1)})
+    ((_, text),) = found_in(copy)
+    assert text.endswith(f"has {size_bytes} bytes, but its counter is {size_bytes + 1}")
+
+
 def test_expiry_without_its_key_and_key_without_its_expiry_are_found(copy: Path) -> None:
     """One of them would never expire, the other would be removed for no reason."""
     row_key, _ = key_of_place(copy, layout.EXPIRES)
@@ -323,7 +332,7 @@ def test_faults_of_a_hash_whose_fields_expire_are_found(copy: Path) -> None:
 
     assert texts_with({}) == ""
     assert "has no expiry row" in texts_with({layout.expires_row(50, key_row, layout.FIELDS): None})
-    assert "but its counter is 0" in texts_with({layout.counts_row(9): layout.pack_counts(1, 0, 0)})
+    assert "but its counter is 0" in texts_with({layout.counts_row(9): layout.pack_counts(1, 0, 0, 0)})
     later = texts_with({key_row: rows[key_row].replace((50).to_bytes(8), (51).to_bytes(8), 1)})
     assert "its first expiry is wrong" in later
     assert "differs from its key's" in later
@@ -342,7 +351,8 @@ def test_faults_of_a_hash_whose_fields_expire_are_found(copy: Path) -> None:
         (layout.key_row(9, b"k"), layout.pack_value(99, 0, 1, b""), "its type 99 is unknown"),
         (layout.key_row(9, b"k"), layout.pack_value(1, 0, 10**6, b""), "its version 1000000 is above"),
         (b"\x03\x00", b"", "its key is too short"),
-        (b"\x04\x00", b"1", "it has a wrong length"),
+        (b"\x04\x00", b"1", "it does not hold four counters"),
+        (b"\x04\x00\x00", b"1", "it has a wrong length"),
         (b"\x05\x01", b"\x99", "it names a database above 15"),
         (b"\x05\x01", b"\x02", "several databases use the same physical database"),
     ],

@@ -131,8 +131,9 @@ def _clients(report: InfoReport) -> Fields:
 def _memory(report: InfoReport) -> Fields:
     process = report.process
     pending_bytes = clients_bytes(report.node)
-    yield "used_memory", process.memory_bytes
-    yield "used_memory_human", human_size(process.memory_bytes)
+    data_bytes = sum(count.size_bytes for count in report.node.keyspace.counts_by_db().values())
+    yield "used_memory", data_bytes  # what `maxmemory` bounds
+    yield "used_memory_human", human_size(data_bytes)
     yield "used_memory_rss", process.memory_bytes
     yield "used_memory_rss_human", human_size(process.memory_bytes)
     yield "used_memory_peak", process.memory_peak_bytes
@@ -148,9 +149,9 @@ def _memory(report: InfoReport) -> Fields:
     yield "number_of_cached_scripts", scripts.count
     yield "used_memory_scripts", scripts.text_bytes
     yield "used_memory_scripts_human", human_size(scripts.text_bytes)
-    yield "maxmemory", 0
-    yield "maxmemory_human", "0B"
-    yield "maxmemory_policy", "noeviction"
+    yield "maxmemory", report.config.maxmemory
+    yield "maxmemory_human", human_size(report.config.maxmemory)
+    yield "maxmemory_policy", report.config.maxmemory_policy
     yield "mem_fragmentation_ratio", "1.00"
     yield "mem_clients_normal", pending_bytes
     yield "mem_allocator", "libc"
@@ -206,7 +207,7 @@ def _stats(report: InfoReport) -> Fields:
     yield "rejected_connections", counters.rejected_connections
     yield "expired_subkeys", counters.expired_subkeys
     yield "expired_keys", counters.expired_keys
-    yield "evicted_keys", 0
+    yield "evicted_keys", counters.evicted_keys
     yield "evicted_scripts", scripts_info(report.node.keyspace.rows).evicted_count
     yield "keyspace_hits", counters.keyspace_hits
     yield "keyspace_misses", counters.keyspace_misses

@@ -8,8 +8,7 @@ from raftkv.server.command_table import CommandSpec, KeySpec, integer_of
 from raftkv.server.commands.admin.info import clients_bytes
 from raftkv.server.commands.specs import container, row
 from raftkv.server.keyspace.keyspace import Keyspace
-from raftkv.server.keyspace.layout import VALUE_OFFSET, expires_row
-from raftkv.server.keyspace.pages import head_of
+from raftkv.server.keyspace.sizes import size_of
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, Reply, Verbatim
 from raftkv.server.session.session import Session
 
@@ -101,12 +100,7 @@ def on_usage(keyspace: Keyspace, args: list[bytes]) -> Reply:
     record = keyspace.peek(args[2])
     if record is None:
         return None
-    size_bytes = len(record.row_key) + VALUE_OFFSET + len(record.value)
-    if head := head_of(record.kind, record.value):
-        size_bytes += head.size_bytes
-    if record.expires_ms:
-        size_bytes += len(expires_row(record.expires_ms, record.row_key))
-    return size_bytes
+    return size_of(record.row_key, record.kind, record.expires_ms, record.value)
 
 
 COMMANDS: tuple[CommandSpec, ...] = (

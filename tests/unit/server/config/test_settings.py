@@ -41,6 +41,8 @@ OTHER_VALUES = {
     "requirepass": "a b=c",
     "reset_default_user": "true",
     "ignore_cluster_settings": "true",
+    "maxmemory": "1gb",
+    "maxmemory_policy": "allkeys-lru",
     "notify_keyspace_events": "KE",
     "data_dir": "/var/lib/raftkv",
     "loop": "asyncio",

@@ -88,7 +88,8 @@ def test_server_section_names_the_process() -> None:
 def test_sizes_are_written_for_people_too() -> None:
     """redis bytesToHuman."""
     memory = fields(node_status(), "memory")
-    assert (memory["used_memory"], memory["used_memory_human"]) == (str(3 << 20), "3.00M")
+    assert (memory["used_memory"], memory["used_memory_human"]) == (str(2 << 20), "2.00M")
+    assert (memory["used_memory_rss"], memory["used_memory_rss_human"]) == (str(3 << 20), "3.00M")
     assert [human_size(size) for size in (0, 1023, 1024, 1535760)] == ["0B", "1023B", "1.00K", "1.46M"]
 
 
