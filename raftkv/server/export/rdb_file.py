@@ -144,7 +144,7 @@ class _FileWriter(PayloadWriter):
             for _ in dump_value(keyspace, self, self._key, kind, row[layout.VALUE_OFFSET :]):
                 pass
             self._progress.written_count += 1
-            self._progress.json_count += layout.TYPE_NAMES[kind] == "ReJSON-RL"
+            self._progress.json_count += kind == layout.JSON
 
     def begin_value(self, code: int) -> None:
         super().begin_value(code)

@@ -229,3 +229,16 @@ def test_both_servers_can_require_tls_and_a_password(tmp_path: Path) -> None:
         )
     assert (done.returncode, done.stderr) == (1, "")
     assert done.stdout.startswith("database 0: 'a' is missing in raftkv\n1 difference between ")
+
+
+def test_json_documents_are_compared_by_their_content(node: NodeProcess, tmp_path: Path) -> None:
+    """The source is another raftkv, because the tested builds of Redis have no JSON module."""
+    with Cluster(tmp_path, node_count=1) as cluster:
+        source = cluster.start_and_wait().standalone_port
+        write(source, ['JSON.SET same $ {"a":1,"b":[2]}', "JSON.SET other $ [1]", "JSON.SET text $ 1"])
+        ours = ['JSON.SET same $ {"b":[2],"a":1}', "JSON.SET other $ [true]", "SET text 1"]
+        write(node.standalone_port, ours)
+        assert differences(source, node.standalone_port) == [
+            "'other' is another document: " + _versus("'[1]'", "'[true]'"),
+            "'text' has the type " + _versus("'ReJSON-RL'", "'string'"),
+        ]

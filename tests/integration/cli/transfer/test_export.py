@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -101,6 +102,17 @@ def test_fields_that_expire_need_the_name_of_the_server(
     assert export(node, tmp_path, "--for", server).returncode == 0
     wait_until(lambda: not ask(node.standalone_port, "EXISTS", "brief", "fleeting"), "they have expired")
     assert_loads_equal(node, tmp_path, program)
+
+
+def test_json_is_exported_as_a_module_value_with_a_warning(node: NodeProcess, tmp_path: Path) -> None:
+    write(node.standalone_port, ['JSON.SET document $ {"a":[1]}', "SET plain 1"])
+    done = export(node, tmp_path)
+    assert (done.returncode, "warning: 1 of the keys hold JSON" in done.stderr) == (0, True)
+    payload = ask(node.standalone_port, "DUMP", "document")
+    assert payload[:1] + b"\x08document" + payload[1:-10] in (tmp_path / "dump.rdb").read_bytes()
+    # Under this name, the server checks a file. It needs no module for that.
+    (checker := tmp_path / "redis-check-rdb").symlink_to(str(shutil.which("redis-server-8.8")))
+    assert "RDB looks OK" in run(str(checker), str(tmp_path / "dump.rdb"))
 
 
 def test_the_file_is_one_state_with_all_acknowledged_writes(
