@@ -127,11 +127,14 @@ def test_other_registers_owners_and_code_are_differences(node: NodeProcess, redi
     ]
 
 
-@pytest.mark.parametrize("program", ["redis-server-8.8", "valkey-server"])
+@pytest.mark.parametrize(
+    ("program", "is_importing"),
+    [("redis-server-8.8", True), ("valkey-server", True), ("redis-server-8.8", False)],
+)
 def test_what_expires_during_a_cut_over_is_no_difference(
-    node: NodeProcess, tmp_path: Path, program: str
+    node: NodeProcess, tmp_path: Path, program: str, is_importing: bool
 ) -> None:
-    """A paused source hides expired keys and fields, but can't delete them."""
+    """A paused source hides expired keys and fields. An importing raftkv shows them."""
     first_ms = time.time_ns() // 1_000_000 + 1000
     requests = ["SET lasting 1"]
     for number in range(600):
@@ -144,14 +147,17 @@ def test_what_expires_during_a_cut_over_is_no_difference(
         ]
     with running_redis(tmp_path, program=program) as source:
         write(source, [*requests, "CLIENT PAUSE 600000 WRITE"])
-        write(node.standalone_port, requests)
+        write(node.standalone_port, [*requests, *["RAFT IMPORT BEGIN id source MERGE"] * is_importing])
 
         def has_all_expired() -> bool:
-            is_last = ask(node.standalone_port, "DBSIZE") == 10
+            is_last = not ask(source, "EXISTS", "string:599")
             assert differences(source, node.standalone_port) == []
             return is_last
 
-        wait_until(has_all_expired, "all keys have expired")
+        try:
+            wait_until(has_all_expired, "all keys have expired")
+        finally:
+            write(node.standalone_port, ["RAFT IMPORT END id"] * is_importing)
         write(node.standalone_port, ["SET string:599 1", "HSET part:0 0 1"])
         assert differences(source, node.standalone_port) == [
             "'part:0' has the field '0', which is only in raftkv",
