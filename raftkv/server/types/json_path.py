@@ -23,10 +23,11 @@ PATH_BYTES_MAX: Final = 4096
 
 #: RE2 does not backtrack. At worst it takes a step of about 10 ns for each instruction and byte of text.
 _REGEX_STEPS_MAX: Final = 1 << 28
-#: For one compiled expression. The library keeps the last 128.
+#: Memory for the instructions of one expression, and the number of compiled ones that a search keeps.
 _REGEX_MEMORY_BYTES: Final = 512 << 10
-#: `Keyspace.work` of compiling one byte of an expression, at worst.
-_REGEX_BYTE_WORK: Final = 1024
+_REGEXES_MAX: Final = 4
+#: `Keyspace.work` of compiling one byte of an expression. That is the size of the syntax tree of `\pL\pL...`.
+_REGEX_BYTE_WORK: Final = 8192
 _REGEX_TOO_SLOW: Final = Error("ERR the regular expression is too large for this string; use a simpler one")
 
 _ORDERS: Final[dict[str, Callable[[Any, Any], bool]]] = {
@@ -101,6 +102,7 @@ class Search:
         self._keyspace = keyspace
         #: The container of the root, so that the root can be replaced like any other value.
         self._top = [root]
+        self._regexes: dict[bytes, Any] = {}
 
     @property
     def root(self) -> Value:
@@ -189,26 +191,39 @@ class Search:
 
     def _contains(self, text: bytes, pattern: bytes) -> bool:
         """True if a regular expression matches a part of the text. An invalid one matches nothing."""
-        import re2  # few programs need it
-
-        if len(pattern) > PATH_BYTES_MAX:
-            raise CommandError(_REGEX_TOO_SLOW)
-        self._keyspace.work += len(text) + _REGEX_BYTE_WORK * len(pattern)
-        options = re2.Options()
-        options.max_mem = _REGEX_MEMORY_BYTES
-        options.never_capture = True
-        options.log_errors = False
-        try:
-            regex = re2.compile(pattern, options)
-        except re2.error as fault:
-            if b"too large" in fault.args[0]:
-                raise CommandError(_REGEX_TOO_SLOW) from None
+        self._keyspace.work += len(text)
+        if pattern not in self._regexes:
+            if len(self._regexes) == _REGEXES_MAX:
+                self._regexes.clear()
+            self._keyspace.work += _REGEX_BYTE_WORK * len(pattern)
+            self._regexes[pattern] = _compile_regex(pattern)
+        if (regex := self._regexes[pattern]) is None:
             return False
         steps = regex.programsize * len(text)
         if steps > _REGEX_STEPS_MAX:
             raise CommandError(_REGEX_TOO_SLOW)
         self._keyspace.work += steps
         return regex.search(text) is not None
+
+
+def _compile_regex(pattern: bytes) -> Any:
+    """Return a compiled expression, or None if it is invalid. Raises CommandError if it is too large."""
+    import re2  # few programs need it
+
+    if len(pattern) > PATH_BYTES_MAX:
+        raise CommandError(_REGEX_TOO_SLOW)
+    options = re2.Options()
+    options.max_mem = _REGEX_MEMORY_BYTES
+    options.never_capture = True
+    options.log_errors = False
+    try:
+        return re2.compile(pattern, options)
+    except re2.error as fault:
+        if b"too large" in fault.args[0]:
+            raise CommandError(_REGEX_TOO_SLOW) from None
+        return None
+    finally:
+        re2.purge()  # its cache would keep 128 syntax trees, which `max_mem` does not limit
 
 
 def _keys_of(container: Value, selector: Selector) -> Iterable[Any]:

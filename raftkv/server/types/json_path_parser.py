@@ -37,6 +37,10 @@ class _Parser(jsonpath.Parser):
         """The library goes through a float, which would change ids of more than 53 bits."""
         return filters.IntegerLiteral(value=int(stream.next().value))
 
+    def parse_regex(self, _stream: TokenStream) -> filters.BaseExpression:
+        """The library would compile `/.../` with `re`, which can take seconds."""
+        raise ValueError("put the regular expression in quotes")
+
 
 class _Environment(jsonpath.JSONPathEnvironment):
     parser_class = _Parser
@@ -62,7 +66,7 @@ def parse_path(text: bytes) -> Path:
         reason = "it has too many conditions"
     except jsonpath.JSONPathError as fault:
         reason = str(fault.message)
-    except (ValueError, OverflowError, KeyError, re.error) as fault:  # the library lets some through
+    except (ValueError, OverflowError, KeyError) as fault:  # the library lets some through
         reason = str(fault)
     raise CommandError(Error(f"ERR invalid path '{printable(text)}': {printable(reason.encode())}"))
 

@@ -324,6 +324,9 @@ def test_regular_expressions_do_not_backtrack() -> None:
     for pattern in (b"(a|b){1000}$", rb"\\pL{1000}"):
         refused = replica.read(b"JSON.GET", b"k", b'$[?(@=~"%b")]' % pattern)
         assert refused.text.startswith("ERR the regular expression is too large")
+    assert replica.read(b"JSON.GET", b"k", b"$[?(@=~/a/)]").text.endswith(
+        "put the regular expression in quotes"
+    )
 
 
 # -- DUMP and RESTORE ---------------------------------------------------------------------------
