@@ -66,9 +66,13 @@ def test_redis_om_hashes(trial: Trial) -> None:
 
 def test_redis_om_json(trial: Trial) -> None:
     """A model with an embedded one. Queries need the search module."""
+    connection = redis_om.get_redis_connection(url=trial.url)
 
     class Address(redis_om.EmbeddedJsonModel):
         city: str
+
+        class Meta:
+            database = connection
 
     class Client(redis_om.JsonModel, index=True):
         number: int
@@ -76,12 +80,14 @@ def test_redis_om_json(trial: Trial) -> None:
         address: Address
 
         class Meta:
-            database = redis_om.get_redis_connection(url=trial.url)
+            database = connection
+
+    Client.model_rebuild()  # pydantic does not find the local class Address by itself
 
     def step(number: int) -> None:
         client = Client(number=number, tags=["new"], address=Address(city="Köln")).save()
         client.expire(3600)
-        client.update(tags=["new", "paid"], address__city="Zürich")
+        client.update(tags=["new", "paid"], address=Address(city="Zürich"))
         found = Client.get(client.pk)
         assert (found.number, found.tags, found.address.city) == (number, ["new", "paid"], "Zürich")
         assert 0 < Client.db().ttl(client.key()) <= 3600

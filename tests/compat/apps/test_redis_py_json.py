@@ -39,6 +39,6 @@ def test_json_tests_of_redis_py_pass(cluster: Cluster, tmp_path: Path, protocol:
     done = subprocess.run(command, cwd=SOURCES, capture_output=True, text=True, timeout=600, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     cases = list(ElementTree.parse(report).iter("testcase"))
-    skipped = {case.attrib["name"] for case in cases if case.find("skipped") is not None}
+    skipped = {case.attrib["name"].split("[")[0] for case in cases if case.find("skipped") is not None}
     assert {name for name in skipped if "fpha" not in name} == NEVER_RUN
     assert len(cases) > 100

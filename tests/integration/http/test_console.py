@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
 import socket
@@ -97,6 +98,7 @@ def test_keys_of_all_types_are_shown_as_text(page: Page, tmp_path: Path) -> None
         "set": (["SADD", "k:set", HOSTILE, "b"], "set · 2 members"),
         "zset": (["ZADD", "k:zset", 1.5, HOSTILE], "zset · 1 member"),
         "stream": (["XADD", "k:stream", "*", "f", HOSTILE], "stream · 1 record"),
+        "json": (["JSON.SET", "k:json", "$", json.dumps([HOSTILE])], "ReJSON-RL · "),
         HOSTILE: (["SET", f"k:{HOSTILE}", ""], "string · 0 B"),
     }
     with Cluster(tmp_path, node_count=1, settings={"slowlog_slower_than_us": 0}, with_http=True) as cluster:
@@ -109,7 +111,7 @@ def test_keys_of_all_types_are_shown_as_text(page: Page, tmp_path: Path) -> None
         expect(page.locator("#slow")).to_contain_text("<script>")
         page.get_by_label("Pattern").fill("k:*")
         page.keyboard.press("Enter")
-        expect(page.locator("#found")).to_have_text("8 keys")
+        expect(page.locator("#found")).to_have_text("9 keys")
         for name, (_, summary) in shown.items():
             page.get_by_role("button", name=f"k:{name}", exact=True).click()
             expect(page.locator("#value .note")).to_contain_text(summary)

@@ -239,6 +239,22 @@ def test_a_kill_leaves_no_file_under_the_final_name(mended: Cluster, tmp_path: P
     wait_until_clean(node)
 
 
+def test_documents_are_written_as_values_of_the_json_module(node: NodeProcess, tmp_path: Path) -> None:
+    """No server with that module is at hand, but one without it names the type that it lacks."""
+    write(node.standalone_port, ["JSON.SET order $ [1,2]"])
+    assert "1 of the keys hold JSON" in export(node, tmp_path).stderr
+    assert (
+        b"\x05order" + ask(node.standalone_port, "DUMP", "order")[1:-10]
+        in (tmp_path / "dump.rdb").read_bytes()
+    )
+    options = ("--port", 0, "--unixsocket", "socket", "--dir", tmp_path)
+    assert "no matching module type 'ReJSON-RL'" in run("redis-server", *options)
+    write(node.standalone_port, ["FLUSHALL"])
+    done = raftkv("import", "dump.rdb", "--to", f"127.0.0.1:{node.port}", cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    assert ask(node.standalone_port, "JSON.GET", "order") == b"[1,2]"
+
+
 def test_a_full_disk_leaves_no_file(node: NodeProcess, tmp_path: Path) -> None:
     _write_long_values(node)
     with _start_export(node, tmp_path, "prlimit", "--fsize=1000000") as tool:
