@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import base64
 import codecs
+import re
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
-from hashlib import blake2b
 from itertools import chain
 from typing import Annotated, Any, Final, TypeVar
 from urllib.parse import parse_qsl, unquote_to_bytes
 
 import msgspec
 from aiohttp import HttpVersion11, web
+from xxhash import xxh3_64_hexdigest
 
 from raftkv.engine.config.addresses import parse_address
 from raftkv.raft.types import NOBODY
+from raftkv.server.command_table import decode_text
 from raftkv.server.commands.data.stream_groups import parse_stream_read
 from raftkv.server.http.caller import Caller, HttpRefusal
 from raftkv.server.http.connections import HttpConnection
@@ -28,6 +30,11 @@ ARGS_MAX: Final = 40_000
 _STEP_BYTES: Final = 32 << 10
 _STEP_COUNT: Final = 1000
 _KEYS_PATH: Final = "/v1/keys/"
+#: How long a request with an Idempotency-Key can be repeated.
+IDEMPOTENCY_SECONDS: Final = 24 * 3600
+#: The quotes are those of the IETF draft "The Idempotency-Key HTTP Header Field". Most clients send none.
+_IDEMPOTENCY_KEY: Final = re.compile(r'("?)([ !#-~]{1,255})\1')
+_ETAG: Final = re.compile(r'\s*"([0-9a-f]{16})"\s*')
 
 #: Of every response.
 HEADERS: Final = {
@@ -79,7 +86,7 @@ async def get_key(request: web.BaseRequest, caller: Caller) -> web.StreamRespons
     value, *ttl_ms = await caller.call_all([(b"get", key), *ttl])
     if value is None:
         raise HttpRefusal("ERR no such key", 404)
-    headers = {"ETag": await _etag_of(caller, value), "Content-Length": str(len(value))}
+    headers = {"ETag": _etag_of(value), "Content-Length": str(len(value))}
     if ttl_ms and ttl_ms[0] >= 0:
         headers["X-Ttl-Ms"] = str(ttl_ms[0])
     headers["Content-Type"] = "application/octet-stream"
@@ -99,27 +106,27 @@ async def put_key(request: web.BaseRequest, caller: Caller) -> web.StreamRespons
             options += [b"nx"]
         case None, "*":
             options += [b"xx"]
-        case None, str(etag):
-            options += [b"ifeq", await _matching_value(caller, key, etag)]
+        case None, str(etags):
+            options += [b"ifdeq", await _expected_digest(request, caller, key, etags)]
         case _:
             raise HttpRefusal("ERR the conditions are If-Match, or If-None-Match: *")
-    if await caller.call(b"set", key, value, *options) is None:
+    if await caller.call(*_once(request, caller), b"set", key, value, *options) is None:
         raise _condition_failed()
-    return web.Response(status=204, headers={"ETag": await _etag_of(caller, value)})
+    return web.Response(status=204, headers={"ETag": _etag_of(value)})
 
 
 async def delete_key(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
     await _read_query(request, caller)
     key = _key_of(request)
-    etag = request.headers.get("If-Match")
+    etags = request.headers.get("If-Match")
     if "If-None-Match" in request.headers:
         raise HttpRefusal("ERR the only condition of DELETE is If-Match")
-    if etag is None or etag == "*":
-        deleted_count = await caller.call(b"del", key)
+    if etags is None or etags == "*":
+        command = [b"del", key]
     else:
-        deleted_count = await caller.call(b"delex", key, b"ifeq", await _matching_value(caller, key, etag))
-    if not deleted_count:
-        raise HttpRefusal("ERR no such key", 404) if etag is None else _condition_failed()
+        command = [b"delex", key, b"ifdeq", await _expected_digest(request, caller, key, etags)]
+    if not await caller.call(*_once(request, caller), *command):
+        raise HttpRefusal("ERR no such key", 404) if etags is None else _condition_failed()
     return web.Response(status=204)
 
 
@@ -137,20 +144,39 @@ def _key_of(request: web.BaseRequest) -> bytes:
     return path[len(_KEYS_PATH) :]
 
 
-async def _etag_of(caller: Caller, value: bytes) -> str:
-    digest = blake2b(digest_size=16)
-    for piece in _slices(value):
-        await caller.http.take_turn()
-        digest.update(piece)
-    return f'"{digest.hexdigest()}"'
+def _etag_of(value: bytes) -> str:
+    """Return what DIGEST answers for this value, in quotes."""
+    return f'"{xxh3_64_hexdigest(value)}"'
 
 
-async def _matching_value(caller: Caller, key: bytes, etag: str) -> bytes:
-    """Return the key's value if it has this ETag. The write then compares the value again, atomically."""
-    value: bytes | None = await caller.call(b"get", key)
-    if value is None or await _etag_of(caller, value) not in map(str.strip, etag.split(",")):
+async def _expected_digest(request: web.BaseRequest, caller: Caller, key: bytes, etags: str) -> bytes:
+    """Return the digest that the key must have when it is written, given the header If-Match."""
+    digests = [found[1].encode() for found in map(_ETAG.fullmatch, etags.split(",")) if found]
+    if len(digests) == 1:
+        return digests[0]
+    if digests and "Idempotency-Key" in request.headers:  # a repeated request would choose another one
+        raise HttpRefusal("ERR with an Idempotency-Key, If-Match takes only one ETag")
+    digest: bytes | None = await caller.call(b"digest", key)
+    if digest is None or digest not in digests:
         raise _condition_failed()
-    return value
+    return digest
+
+
+def _once(request: web.BaseRequest, caller: Caller) -> list[bytes]:
+    """Return the arguments of ONCE that precede the request's write. Empty without an Idempotency-Key."""
+    if "Idempotency-Key" not in request.headers:
+        return []
+    found = _IDEMPOTENCY_KEY.fullmatch(request.headers["Idempotency-Key"])
+    if found is None:
+        raise HttpRefusal("ERR an Idempotency-Key has 1 to 255 printable ASCII characters")
+    user = caller.session.user
+    prefix = b"idempotency:%b:" % user.name
+    once = [b"once", prefix + found[2].encode(), b"%d" % IDEMPOTENCY_SECONDS]
+    spec = caller.server.commands.lookup(b"once")
+    if spec is not None and user.denial(spec, once):
+        rules = f"+once ~{decode_text(prefix)}*"
+        raise HttpRefusal(f"NOPERM an Idempotency-Key needs the ACL rules {rules}")
+    return once
 
 
 def _condition_failed() -> HttpRefusal:
@@ -177,8 +203,10 @@ async def run_command(request: web.BaseRequest, caller: Caller) -> web.StreamRes
                 needs_connection = parse_stream_read(args).timeout_ms is not None
         if needs_connection:
             raise HttpRefusal(f"ERR '{spec.name.decode()}' needs a connection; use a Redis client")
-        if spec.name in (b"eval", b"evalsha", b"fcall"):
+        if (spec.wrapped or spec).name in (b"eval", b"evalsha", b"fcall"):
             call = caller.call_script
+        if "readonly" not in spec.flags:  # ONCE refuses what it can't make safe, such as PUBLISH
+            args[:0] = _once(request, caller)
     return await _stream_json(request, caller, b'{"result":', await call(*args))
 
 

@@ -14,6 +14,7 @@ import hiredis
 
 from raftkv.server.clients import errors
 from raftkv.server.clients.access import check_rights
+from raftkv.server.commands.data.once import OTHER_COMMAND
 from raftkv.server.http.connections import HttpConnection
 from raftkv.server.resp.replies import NO_SPACE, RESP2, CommandError, encode
 from raftkv.server.server import Server
@@ -35,7 +36,11 @@ _STATUSES: Final = {
     **dict.fromkeys(("MISCONF", "OOM"), 507),
 }
 #: The HTTP status of errors whose first word is ERR, by their beginning.
-_ERR_STATUSES: Final = {"ERR only the leader can": 409, "ERR the request is larger than": 413}
+_ERR_STATUSES: Final = {
+    "ERR only the leader can": 409,
+    "ERR the request is larger than": 413,
+    OTHER_COMMAND.text: 422,
+}
 #: Errors with which the node does not run a script. A script can return the same texts after a write.
 _NOT_RUN: Final = (
     errors.NOT_TAKEN,

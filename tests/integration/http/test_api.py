@@ -77,6 +77,51 @@ def test_conditions(call: Any) -> None:
     assert call("DELETE", path, None, {"If-Match": second}).status == 204
 
 
+def test_if_match_takes_a_list_and_the_digest_of_a_redis_client(nodes: Cluster, call: Any) -> None:
+    path = "/v1/keys/listed"
+    etag = call("PUT", path, b"1").headers["ETag"]
+    assert etag.encode() == b'"%b"' % nodes.wait_for_leader().ask("DIGEST", "listed")
+    other = '"0123456789abcdef"'
+    for etags in ("nonsense", f"W/{etag}", f"{other}, {other}"):
+        assert call("PUT", path, b"2", {"If-Match": etags}).status == 412
+    assert call("PUT", path, b"2", {"If-Match": f"{other}, {etag}", "Idempotency-Key": "x"}).status == 400
+    assert call("PUT", path, b"2", {"If-Match": f"{other}, {etag}"}).status == 204
+
+
+def test_request_with_an_idempotency_key_has_one_effect_and_one_response(nodes: Cluster, call: Any) -> None:
+    def at_each_node(key: str, method: str, path: str, body: object, **headers: str) -> tuple[int, bytes]:
+        headers["Idempotency-Key"] = key
+        responses = [fetch(node.http_port, method, path, body, headers) for node in nodes.nodes]
+        ((status, text),) = {(each.status, each.body) for each in responses}
+        return status, text
+
+    path = "/v1/keys/paid"
+    assert at_each_node("a", "PUT", path, b"1", **{"If-None-Match": "*"}) == (204, b"")
+    assert at_each_node("b", "PUT", path, b"2", **{"If-Match": call("GET", path).headers["ETag"]})[0] == 204
+    assert at_each_node("c", "POST", "/v1/commands", ["INCR", "paid"]) == (200, b'{"result":3}\n')
+    assert at_each_node('"c"', "POST", "/v1/commands", ["INCR", "paid"]) == (200, b'{"result":3}\n')
+    script = ["EVAL", "redis.call('INCR', 'paid') return {err='TRYAGAIN x'}", 0]
+    assert at_each_node("d", "POST", "/v1/commands", script) == (422, b'{"error":"TRYAGAIN x"}\n')
+    assert at_each_node("d", "POST", "/v1/commands", ["GET", "paid"]) == (200, b'{"result":"4"}\n')
+    assert at_each_node("c", "POST", "/v1/commands", ["DECR", "paid"])[0] == 422
+    assert at_each_node("e", "POST", "/v1/commands", ["PUBLISH", "c", "m"])[0] == 400
+    assert at_each_node("", "DELETE", path, None)[0] == 400
+    assert at_each_node("e", "DELETE", path, None) == (204, b"")
+    assert 0 < nodes.wait_for_leader().ask("TTL", "idempotency:default:e") <= 24 * 3600
+
+
+def test_each_user_has_its_own_idempotency_keys(nodes: Cluster, call: Any) -> None:
+    def add_one(login: str) -> Any:
+        return call("POST", "/v1/commands", ["INCR", "shared"], {"Idempotency-Key": "same"}, login=login).json
+
+    leader = nodes.wait_for_leader()
+    leader.ask("ACL", "SETUSER", "ada", "on", ">secret", "~shared", "+incr")
+    rules = "+once ~idempotency:ada:*"
+    assert add_one("ada:secret") == {"error": f"NOPERM an Idempotency-Key needs the ACL rules {rules}"}
+    leader.ask("ACL", "SETUSER", "ada", *rules.split())
+    assert [add_one(login)["result"] for login in ("ada:secret", "", "ada:secret", "")] == [1, 2, 1, 2]
+
+
 def test_concurrent_conditional_writes_lose_no_update(nodes: Cluster, call: Any) -> None:
     def add_one(node: NodeProcess) -> bool:
         found = fetch(node.http_port, "GET", "/v1/keys/sum")
