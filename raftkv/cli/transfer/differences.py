@@ -307,7 +307,8 @@ class KeyCheck:
             return f"has the last-delivered-id {_versus(*last_ids)}"
         replies = yield from _ask_both(b"XINFO", b"CONSUMERS", self.key, name)
         consumers, target_consumers = map(_by_name, replies)
-        for consumer_name in sorted(consumers.keys() ^ target_consumers.keys()):
+        # In an exported file, a consumer without a name owns the entries that XNACK has released.
+        for consumer_name in sorted((consumers.keys() ^ target_consumers.keys()) - {b""}):
             consumer = consumers.get(consumer_name)
             if consumer is None or consumer[b"pending"] or consumer.get(b"inactive", -1) != -1:
                 side = TARGET if consumer is None else SOURCE

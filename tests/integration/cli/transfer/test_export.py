@@ -88,6 +88,13 @@ def test_all_three_servers_load_all_types(node: NodeProcess, tmp_path: Path) -> 
     assert "already exists" in export(node, tmp_path).stderr
 
 
+def test_entries_that_xnack_has_released_stay_pending(node: NodeProcess, tmp_path: Path) -> None:
+    write(node.standalone_port, ["XADD s 1 a b", "XGROUP CREATE s g 0", "XNACK s g FAIL IDS 1 1 FORCE"])
+    assert export(node, tmp_path).returncode == 0
+    for program in PROGRAMS:
+        assert_loads_equal(node, tmp_path, program)
+
+
 @pytest.mark.parametrize(("server", "program"), [("redis", "redis-server-8.8"), ("valkey", "valkey-server")])
 def test_fields_that_expire_need_the_name_of_the_server(
     node: NodeProcess, tmp_path: Path, server: str, program: str
