@@ -94,7 +94,8 @@ _FAMILIES: Final = {
         REDIS,
         f"""XADD key {_FUTURE} a b; XTRIM key MAXLEN 5; XINFO STREAM key; COPY key key REPLACE;
         XADD key NOMKSTREAM IDMP a|b a|b|c|d * a b; XADD key NOMKSTREAM IDMPAUTO a|b * a|b a|b [a a|b]""",
-        f"""XIDMPRECORD key a|b a|b|c|d {_FUTURE};
+        f"""XADD key NOMKSTREAM IDMP a|b a|b|c|d [MAXLEN 9] NOMKSTREAM * a b;
+        XIDMPRECORD key a|b a|b|c|d {_FUTURE};
         XCFGSET key [IDMP-DURATION 100|900] [IDMP-MAXSIZE 2|3|3|3]""",
     ),
     "valkey": (

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import product
 from pathlib import Path
 from typing import Final
 
@@ -11,8 +12,10 @@ import pytest
 from tests.compat.differential.test_later_releases import REDIS, VALKEY, comparable
 from tests.compat.differential.twins import Twins, words_of
 from tests.support.driven.cluster import single_node
+from tests.support.executor import Replica, check_rows
 from tests.support.programs import running_redis
-from tests.support.wire import Wire
+from tests.support.wire import Wire, replies_in
+from tests.unit.server.executor.test_dump import sealed
 
 pytestmark = pytest.mark.needs_tool("redis-server", REDIS, VALKEY)
 
@@ -58,10 +61,29 @@ def test_the_commands_that_redis_propagates_build_the_same_stream(twins: Twins, 
     for write in (*_WRITES, "XREADGROUP GROUP g d COUNT 1 CLAIM 0 STREAMS s >", "INCREX n EX 900"):
         twins.theirs.call(*write.split())
     (log,) = tmp_path.glob("appendonlydir/*.incr.aof")
-    twins.ours.send_bytes(log.read_bytes())
-    twins.ours.cluster.run(100)
-    assert b"-ERR" not in twins.ours.take()
+    counted = [
+        word
+        for args in replies_in(log.read_bytes())
+        if args[0] not in (b"MULTI", b"EXEC")
+        for word in (b"%d" % len(args), *args)
+    ]
+    apply = [b"RAFT", b"IMPORT", b"APPLY", b"id", b"part", b"", b"end", *counted]
+    assert twins.ours.ask("RAFT IMPORT BEGIN id redis", apply, "RAFT IMPORT END id") == [b"OK"] * 3
     assert_agree(twins, *_READS, "GET n", "PEXPIRETIME n")
+
+
+def test_a_damaged_payload_of_redis_8_is_refused_or_gives_valid_rows(twins: Twins) -> None:
+    for write in _WRITES:
+        twins.theirs.call(*write.split())
+    body = twins.theirs.call("DUMP", "s")[:-10]
+    replica = Replica()
+    for position, byte in product(range(len(body)), (0, 1, 0xFF)):
+        damaged = sealed(body[:position] + bytes((byte,)) + body[position + 1 :])
+        replies = [replica.write(b"RESTORE", b"s", b"0", damaged, b"REPLACE")]
+        replies.append(replica.read(b"XINFO", b"STREAM", b"s", b"FULL"))
+        replies.append(replica.write(*b"XREADGROUP GROUP g d CLAIM 0 STREAMS s >".split()))
+        assert "internal" not in str(replies)
+        check_rows(replica)
 
 
 @pytest.mark.parametrize("has_nameless_consumer", [False, True])

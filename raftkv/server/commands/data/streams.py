@@ -163,7 +163,7 @@ class _AddOptions:
     ids: tuple[bytes, bytes] | None = None
 
 
-def _read_options(args: Sequence[bytes], *, adds: bool) -> _AddOptions:
+def _read_options(args: Sequence[bytes], *, adds: bool, is_imported: bool = False) -> _AddOptions:
     options = _AddOptions()
     position = 2
     while position < len(args) and not (adds and args[position] == b"*"):
@@ -200,7 +200,7 @@ def _read_options(args: Sequence[bytes], *, adds: bool) -> _AddOptions:
         else:
             ms, _, seq = word.partition(b"-")
             options.ids = (read_id(ms), read_id(ms, _PART_MAX)) if seq == b"*" else (read_id(word),) * 2
-            if options.producer and seq == b"*":
+            if options.producer and not is_imported:
                 raise refusal("syntax error, IDMP/IDMPAUTO can be used only with auto-generated IDs")
             break
     if options.threshold is None and options.limit:
@@ -227,8 +227,8 @@ def _read_producer_name(name: bytes, if_empty: str) -> bytes:
     return name
 
 
-def _read_xadd(args: Sequence[bytes]) -> _AddOptions:
-    options = _read_options(args, adds=True)
+def _read_xadd(args: Sequence[bytes], *, is_imported: bool = False) -> _AddOptions:
+    options = _read_options(args, adds=True, is_imported=is_imported)
     pairs_count, is_odd = divmod(len(args) - options.end - 1, 2)
     if is_odd or pairs_count < 1:
         raise CommandError(wrong_arity([b"xadd"]))
@@ -269,11 +269,12 @@ def _trim(stream: Stream, options: _AddOptions) -> Stream:
 
 
 def on_xadd(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis XADD. Unlike Redis, it lets every client combine IDMP with a complete id.
+    """redis XADD.
 
-    That is how Redis sends a new message to its replicas, so such a request is never taken for a retry.
+    During an import the source has decided what is a retry: with IDMP, Redis sends its replicas a new message
+    with its id, and a retry with `*`. By the time a retry arrives here, its message may have expired.
     """
-    options = _read_xadd(args)
+    options = _read_xadd(args, is_imported=keyspace.is_importing)
     stream = Stream.open(keyspace, args[1])
     if not (stream.exists or options.creates):
         return None
@@ -282,12 +283,13 @@ def on_xadd(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if options.producer:
         producers = Producers(stream, keyspace.now_ms)
         message = options.message or _digest_of(pairs)
-        if options.ids is None and (known_id := producers.entry_of(options.producer, message)):
+        known_id = producers.entry_of(options.producer, message)
+        if options.ids is None and (known_id or keyspace.is_importing):
             stream.counters.duplicates_count += 1
             stream.save()
             if keyspace.events:
                 keyspace.events.unreported.add(args[1])
-            return format_id(known_id)
+            return known_id and format_id(known_id)
         producers.add(options.producer, message, entry_id)
         stream.counters.messages_count += 1
     stream.append([entry_id + pack(pairs)])

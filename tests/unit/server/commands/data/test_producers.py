@@ -30,6 +30,16 @@ def test_messages_expire_and_those_of_silent_producers_are_removed() -> None:
     assert Stream(node.executor.begin_read(0), b"s").messages.tree.count == 3 * 2
 
 
+def test_an_import_adds_no_retry_even_if_its_message_has_expired_on_the_way() -> None:
+    client = single_node().connect_standalone()
+    writes = "8 XADD s IDMP p m 1-0 a b 8 XADD s IDMP p m * a b"
+    client.ask("RAFT IMPORT BEGIN id redis")
+    assert client.ask([*b"RAFT IMPORT APPLY id part".split(), b"", b"end", *writes.encode().split()]) == [
+        b"OK"
+    ]
+    assert client.ask("XLEN s") == [1]
+
+
 def test_pipelined_retries_add_one_entry() -> None:
     *ids, length = single_node().ask(*["XADD s IDMPAUTO p * a b"] * 5, "XLEN s")
     assert (len(set(ids)), length) == (1, 1)
