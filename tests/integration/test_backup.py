@@ -31,6 +31,7 @@ def filled(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
                 expiry = ("PX", "100000000") if number % 3 == 0 else ()
                 assert wire.call("SET", f"key:{database}:{number}", "v" * 500, *expiry) == b"OK"
         assert wire.call("SWAPDB", 3, 7) == b"OK"
+        assert wire.call("CONFIG", "SET", "slowlog-max-len", 77) == b"OK"
         wire.close()
         cluster.wait_for_equal_digests()
         yield cluster
@@ -53,7 +54,7 @@ def restore(node: NodeProcess, backup: Path) -> None:
 
 
 def test_new_cluster_holds_what_the_old_one_held(filled: Cluster, tmp_path: Path) -> None:
-    """The backup is a single file from a follower, with all databases and expiries."""
+    """The backup is a single file from a follower, with all databases, expiries and settings."""
     digest = filled.wait_for_equal_digests()
     backup = backed_up(filled.followers()[0], tmp_path / "backup.tar")
     with Cluster(tmp_path / "fresh") as fresh:
@@ -62,6 +63,7 @@ def test_new_cluster_holds_what_the_old_one_held(filled: Cluster, tmp_path: Path
         fresh.start_and_wait()
         assert fresh.wait_for_equal_digests() == digest
         wire = Wire(fresh.wait_for_leader().standalone_port)
+        assert wire.call("CONFIG", "GET", "slowlog-max-len")[1] == b"77"
         wire.call("SELECT", 7)
         assert wire.call("DBSIZE") == KEYS_PER_DATABASE
         assert 0 < wire.call("PTTL", "key:3:0") <= 100_000_000

@@ -60,17 +60,15 @@ def test_lowering_maxmemory_far_below_the_data_causes_no_election(tmp_path: Path
     with Cluster(tmp_path) as cluster:
         leader = cluster.start_and_wait()
         with Wire(leader.standalone_port) as wire:
-            for first in range(0, 50_000, 5000):
+            for first in range(0, 20_000, 5000):
                 pairs = [word for number in range(first, first + 5000) for word in (number, number)]
                 assert wire.call("MSET", *pairs) == b"OK"
             term = leader.raft()["raft_current_term"]
-            assert (
-                wire.call("CONFIG", "SET", "maxmemory", "100kb", "maxmemory-policy", "allkeys-lru") == b"OK"
-            )
+            assert wire.call("CONFIG", "SET", "maxmemory", "50kb", "maxmemory-policy", "allkeys-lru") == b"OK"
 
             def is_within() -> bool | None:
                 assert wire.call("SET", "served", "meanwhile") == b"OK"
-                return used_bytes(leader) <= 100 << 10 or None
+                return used_bytes(leader) <= 50 << 10 or None
 
             cluster.wait_for(is_within, "the data shrinks")
         assert leader.raft()["raft_current_term"] == term

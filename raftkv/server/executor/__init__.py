@@ -3,6 +3,8 @@
 Start with `Executor` in `executor`. A write goes from there to `runner`, which enforces the limits, and to
 `calls`, which calls its handler. `transactions` and `scripts` run several commands as one, `notifications`
 derives keyspace events, and `answers` encodes the replies that the log carries to other nodes.
+`cluster_settings` stores what CONFIG SET changes for all nodes. `eviction` keeps the data within `maxmemory`,
+and `used_keys` tells it what the other nodes read.
 
 The group reaches the clients through `callbacks`. It sends the replies to writes, which `write_times`
 measures, and passes each confirmed `waiting_read` to `reads`, or in slices to `long_reads`. While the disk is

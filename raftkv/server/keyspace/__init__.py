@@ -5,4 +5,5 @@ Start with `keyspace`, the class through which command handlers get, set and del
 stored form of collections, with the lazy free queue that removes deleted ones. `cache` keeps keys in memory,
 `scan` iterates over them, and `databases` maps database numbers for SWAPDB. `watch` and `events` report
 changes, for WATCH and for keyspace notifications. `scripts` and `functions` store Lua code.
+`sizes` measures the data for `maxmemory`.
 """
