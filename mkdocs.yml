@@ -16,6 +16,7 @@ nav:
   - Start:
       - start/quick-start.md
       - start/clients.md
+      - start/switch.md
   - Use:
       - use/guarantees.md
       - use/differences.md

@@ -14,7 +14,8 @@ Any other block needs one of these comments in the line before it:
     <!-- not run: REASON -->
 
 The cluster is a `raftkv up` in a network namespace of its own, where the default ports are free.
-The examples in docs/library need no server, and test_library_reference.py runs them.
+The examples in docs/library need no server, and test_library_reference.py runs them. Those of the page
+"Switch from Redis" need more servers, and test_switch.py runs them.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ from tests.support.waiting import wait_until
 
 RUN_LANGUAGES = ("console", "sh", "python")
 SERVER_PAGES = [page for page in PAGES if page.parent.name != "library"]
+SWITCH_PAGE = ROOT / "docs/start/switch.md"
 SECONDS_MAX = 300
 BLOCK = re.compile(r"^(?: *<!-- ([^\n]*) -->\n)? *```(\w*)[^\n]*\n(.*?)^ *```$", re.M | re.S)
 
@@ -121,12 +123,16 @@ class Shell:
         assert done.returncode == 0, f"{script}\n{done.stdout}{done.stderr}"
         return done.stdout
 
-    def start_node(self, command: str) -> None:
-        """Run `raftkv serve --port N` until the end of the page. Return once its peer port listens."""
-        process = self._stack.enter_context(
-            subprocess.Popen([*self._enter, *command.split()], cwd=self._directory, env=variables())
-        )
+    def start(self, command: str) -> subprocess.Popen[bytes]:
+        """Run a program in the background, at most until the end of the page."""
+        words = [*self._enter, "sh", "-c", f"exec {command}"]
+        process = self._stack.enter_context(subprocess.Popen(words, cwd=self._directory, env=variables()))
         self._stack.callback(process.kill)
+        return process
+
+    def start_node(self, command: str) -> None:
+        """Start `raftkv serve --port N`. Return once its peer port listens."""
+        self.start(command)
         (port,) = re.findall(r"--port (\d+)", command)
         connect = f": < /dev/tcp/127.0.0.1/{int(port) + 10000}"
         wait_until(lambda: self.attempt("bash", "-c", connect).returncode == 0, f"{command} listens")
@@ -159,12 +165,11 @@ def variables() -> dict[str, str]:
     return found | {"PATH": f"{Path(sys.executable).parent}:{found['PATH']}", "PYTHONPATH": str(ROOT)}
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[int, Path]]:
-    """The process id and the data directory of a `raftkv up` without options."""
+@contextlib.contextmanager
+def running_cluster(directory: Path) -> Iterator[int]:
+    """Run `raftkv up` without options in a new network namespace. Return its process id."""
     if reason := reason_against():
         pytest.skip(reason)
-    directory = tmp_path_factory.mktemp("examples")
     log = directory / "up.log"
     command = ["unshare", "--map-root-user", "--net", "sh", "-ec", "ip link set lo up; exec raftkv up"]
     with (
@@ -178,9 +183,17 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[int, Pat
 
         try:
             wait_until(is_ready, "raftkv up is ready")
-            yield process.pid, directory / "raftkv-data"
+            yield process.pid
         finally:
             process.terminate()
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[int, Path]]:
+    """The process id and the data directory of the cluster."""
+    directory = tmp_path_factory.mktemp("examples")
+    with running_cluster(directory) as pid:
+        yield pid, directory / "raftkv-data"
 
 
 @pytest.fixture
@@ -208,7 +221,9 @@ def test_each_block_is_run_or_says_why_not(page: Path) -> None:
 @pytest.mark.needs_tool("redis-cli")
 @pytest.mark.needs_tool("curl")
 @pytest.mark.parametrize(
-    "page", [page for page in SERVER_PAGES if examples_of(page, *RUN_LANGUAGES)], ids=name_of
+    "page",
+    [page for page in SERVER_PAGES if page != SWITCH_PAGE and examples_of(page, *RUN_LANGUAGES)],
+    ids=name_of,
 )
 def test_examples_work_in_the_order_of_their_page(page: Path, shell: Shell) -> None:
     shell.run(PREPARATIONS.get(name_of(page), ""))

@@ -1,0 +1,92 @@
+"""Follows the page "Switch from Redis" with a real Redis and Sentinel, while a client keeps writing.
+
+The test runs every block of the page. Between the sections it does what the page asks for in words.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import shutil
+from pathlib import Path
+
+import pytest
+
+from tests.packaging.test_docs_examples import SWITCH_PAGE, Shell, blocks_of, running_cluster
+from tests.support.waiting import wait_until
+
+HOSTS = ("10.0.0.1", "10.0.0.2", "10.0.0.3")
+MASTER = HOSTS[0]
+DATA = f"""
+redis-benchmark -h {MASTER} -q -n 2000 -r 1000 -t set,hset,lpush,sadd,zadd
+redis-cli -h {MASTER} -n 3 HSETEX session EX 86400 FIELDS 1 token secret
+redis-cli -h {MASTER} XGROUP CREATE events workers 0 MKSTREAM
+redis-cli -h {MASTER} ACL SETUSER reports on '>secret' '~*' +@read
+"""
+
+
+def start_redis(shell: Shell, directory: Path) -> None:
+    """Start a master, two replicas and three Sentinels. Return once the Sentinels know the replicas."""
+    for host in HOSTS:
+        (directory / host).mkdir(exist_ok=True)
+        common = f"bind {host}\nbind-source-addr {host}\nprotected-mode no\ndir {directory / host}\n"
+        role = "repl-diskless-sync-delay 0" if host == MASTER else f"replicaof {MASTER} 6379"
+        (directory / host / "redis.conf").write_text(f"{common}{role}\n")
+        (directory / host / "sentinel.conf").write_text(
+            f"{common}sentinel monitor mymaster {MASTER} 6379 2\n"
+        )
+        shell.start(f"redis-server-8.8 {host}/redis.conf >> {host}/redis.log")
+    wait_for_output(shell, f"redis-cli -h {MASTER} INFO replication", "(state=online.*){2}")
+    for host in HOSTS:
+        shell.start(f"redis-server-8.8 {host}/sentinel.conf --sentinel >> {host}/sentinel.log")
+    for host in HOSTS:
+        wait_for_output(shell, f"redis-cli -h {host} -p 26379 INFO sentinel", "slaves=2,sentinels=3")
+
+
+def wait_for_output(shell: Shell, command: str, pattern: str) -> None:
+    wait_until(
+        lambda: re.search(pattern, shell.attempt("sh", "-c", command).stdout, re.S), f"{command}: {pattern}"
+    )
+
+
+@pytest.mark.needs_tool("redis-cli", "redis-benchmark", "redis-server-8.8", "curl")
+def test_no_write_is_lost_on_the_way_there_and_back(tmp_path: Path) -> None:
+    sections = re.split(r"^#{2,} ", SWITCH_PAGE.read_text(), flags=re.M)[1:]
+    blocks = {section.partition("\n")[0]: blocks_of(section) for section in sections}
+    with running_cluster(tmp_path) as pid, contextlib.ExitStack() as stack:
+        shell = Shell(pid, tmp_path, stack)
+
+        def follow(*headings: str) -> None:
+            for heading in headings:
+                for block in blocks.pop(heading):
+                    shell.check(block)
+
+        shell.wait_for_cluster()
+        shell.run("".join(f"ip address add {host}/32 dev lo\n" for host in HOSTS))
+        start_redis(shell, tmp_path)
+        shell.run(DATA)
+        # The client that the team forgets to stop.
+        writer = shell.start(f"redis-cli -h {MASTER} -r -1 -i 0.01 INCR visits > replies")
+
+        follow("1. Check that raftkv fits", "2. Copy the settings")
+        preparation, importing = blocks.pop("3. Import")
+        shell.check(preparation)
+        importer = shell.start(f"{importing.code.strip()} 2> progress")
+        wait_for_output(shell, "cat progress", "following")
+        follow("4. Cut over")
+        assert importer.wait() == 0
+        wait_for_output(shell, "cat replies", "NOREPLICAS")
+        writer.kill()
+        acknowledged = int(re.findall(r"^\d+$", (tmp_path / "replies").read_text(), re.M)[-1])
+        follow("5. Move the applications")
+        visits = f'"{acknowledged + 1}"\n'
+        assert shell.run("redis-cli --user reports --pass secret GET visits") == visits
+
+        follow("Back to Redis")
+        assert "NOPERM" in shell.run("redis-cli -p 6381 INCR visits")
+        shutil.copy(tmp_path / "dump.rdb", tmp_path / MASTER)
+        start_redis(shell, tmp_path)
+        follow("Check the way back", "Other sources")
+        for host in HOSTS:
+            assert shell.run(f"redis-cli -h {host} GET visits") == visits
+    assert not blocks, "the page has sections that were not followed"
