@@ -128,7 +128,6 @@ COMMANDS: tuple[CommandSpec, ...] = (
         -(WRAPPED_AT + 1),
         on_once,
         "write noscript",
-        "transaction",
         keys=KeySpec(1, 1, 1, ("RW", "access", "insert")),
         traits=["wraps"],
     ),
