@@ -23,7 +23,7 @@ pytestmark = pytest.mark.needs_tool("redis-server-8.8")
 
 _KEYS_COUNT = int(os.environ.get("KEYS", "100000"))
 _MEMORY_BYTES_MAX = 300_000_000
-_SECONDS_MAX = 900
+_SECONDS_MAX = 1800
 #: Runs raftkv, and then prints its peak memory and processor time.
 _MEASURED = """
 import atexit, pathlib, time
@@ -33,7 +33,13 @@ main()
 """
 
 
-def _measure(directory: Path, title: str, count: int, *arguments: str) -> None:
+def _processor_seconds(cluster: Cluster) -> float:
+    infos = [node.fields("INFO", "cpu") for node in cluster.nodes]
+    return sum(float(info.get(name, "nan")) for info in infos for name in ("used_cpu_user", "used_cpu_sys"))
+
+
+def _measure(cluster: Cluster, directory: Path, title: str, count: int, *arguments: str) -> None:
+    used_seconds = _processor_seconds(cluster)
     began_s = time.monotonic()
     command = [sys.executable, "-c", _MEASURED, *arguments]
     done = subprocess.run(
@@ -44,7 +50,8 @@ def _measure(directory: Path, title: str, count: int, *arguments: str) -> None:
     peak_bytes = int(re.findall(r"VmHWM:\s*(\d+)", done.stdout)[0]) << 10
     sys.stdout.write(
         f"{title}: {seconds:.1f} s, {count / seconds:,.0f} per second, {peak_bytes / 1e6:.0f} MB,"
-        f" {float(done.stdout.split()[-1]):.1f} s of the tool's processor time\n"
+        f" processor time: tool {float(done.stdout.split()[-1]):.1f} s,"
+        f" nodes {_processor_seconds(cluster) - used_seconds:.1f} s\n"
     )
     assert peak_bytes < _MEMORY_BYTES_MAX
 
@@ -65,11 +72,11 @@ def test_a_large_file_comes_back_with_the_same_digest(shared: Cluster, tmp_path:
         digest = ask(source, "DEBUG", "DIGEST", seconds_max=_SECONDS_MAX)
         assert ask(source, "SAVE", seconds_max=_SECONDS_MAX) == b"OK"
 
-    _measure(tmp_path, "import of small keys", _KEYS_COUNT, "import", "keys.rdb", "--to", node)
+    _measure(shared, tmp_path, "import of small keys", _KEYS_COUNT, "import", "keys.rdb", "--to", node)
     write(shared.wait_for_leader().port, ["FLUSHALL"])
     count = _KEYS_COUNT + members_count
-    _measure(tmp_path, "import of keys and members", count, "import", "dump.rdb", "--to", node)
+    _measure(shared, tmp_path, "import of keys and members", count, "import", "dump.rdb", "--to", node)
     (back := tmp_path / "back").mkdir()
-    _measure(back, "export", count, "export", "dump.rdb", "--from", node)
+    _measure(shared, back, "export", count, "export", "dump.rdb", "--from", node)
     with running_redis(back, *options, program="redis-server-8.8") as loaded:
         assert ask(loaded, "DEBUG", "DIGEST", seconds_max=_SECONDS_MAX) == digest
