@@ -24,6 +24,7 @@ _READS: Final = frozenset(
 _CHANGING_WORDS: Final = {
     b"acl|log": {b"reset"},
     b"raft|backup": {b"begin"},
+    b"raft|import": {b"begin", b"reset", b"end"},
     b"raft|config": {b"reset", b"local"},
 }
 _COMMAND_BYTES_MAX: Final = 512

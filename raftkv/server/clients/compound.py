@@ -144,4 +144,7 @@ class CompoundCommands:
             ):
                 executor.counts.failed[spec.name] += type(found[0]) is Error
                 return found[0]
-        return (yield from self._task.write(args))
+        reply = yield from self._task.write(args)
+        if "admin" in spec.flags and type(reply) is not Error:
+            self._context.audit.on_command(self._session, spec, args)
+        return reply

@@ -155,5 +155,5 @@ def _reset(keyspace: Keyspace, state: ImportState, new_id: bytes) -> None:
 
 #: It has the route SCRIPT because it runs other commands, and so that any port of any node accepts it.
 IMPORT_COMMAND: Final = replace(
-    row("raft|import", -3, on_import, "admin noscript no_multi", "keyspace write"), runs_scripts=True
+    row("raft|import", -3, on_import, "admin noscript no_multi"), runs_scripts=True
 )

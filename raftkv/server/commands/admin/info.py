@@ -367,7 +367,7 @@ def _raft(report: InfoReport) -> Fields:
     running = import_state(report.node.keyspace)
     yield "raft_importing", int(running is not None)
     if running is not None:
-        yield "raft_import_source", printable(running.source)
+        yield "raft_import_source", printable(running.source).encode(errors="replace").decode()
 
 
 def _raft_node(status: NodeStatus, member: MemberStatus) -> str:

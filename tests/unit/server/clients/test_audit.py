@@ -90,6 +90,17 @@ def test_reads_and_refused_commands_are_not_logged(node: Node, caplog: pytest.Lo
     assert logged(caplog) == []
 
 
+def test_the_begin_and_end_of_an_import_are_logged_but_not_its_data(
+    node: Node, caplog: pytest.LogCaptureFixture
+) -> None:
+    steps = ("BEGIN id dump.rdb", "APPLY id all  1 3 SET a s3cret", "STATE", "END id")
+    client_at(node, "127.0.0.1:9").ask(*(f"RAFT IMPORT {step}".encode().split(b" ") for step in steps))
+    assert logged(caplog) == [
+        "user default at 127.0.0.1:9 sent RAFT IMPORT BEGIN id dump.rdb",
+        "user default at 127.0.0.1:9 sent RAFT IMPORT END id",
+    ]
+
+
 def test_the_reading_commands_exist_and_are_administrative() -> None:
     specs = [each for spec in build_table() for each in (spec, *spec.subcommands.values())]
     assert {spec.name for spec in specs if "admin" in spec.flags} > audit._READS

@@ -108,6 +108,20 @@ def test_a_scenario_passes_and_catches_its_broken_rule(
         scenario()
 
 
+@pytest.mark.parametrize("policy", ["noeviction", "allkeys-lru"])
+def test_maxmemory_applies_only_after_the_import(policy: str) -> None:
+    replica = Replica(maxmemory=1000, maxmemory_policy=policy)
+    write(replica, "RAFT IMPORT BEGIN id dump.rdb")
+    for number in range(20):
+        assert write(replica, batch(str(number or ""), str(number + 1), f"SET {number} {'v' * 200}")) == OK
+    replica.apply(time_ms=NOW_MS)
+    assert read(replica, "DBSIZE") == 20
+    write(replica, "RAFT IMPORT END id")
+    replica.apply(time_ms=NOW_MS)
+    assert (read(replica, "DBSIZE") == 20) == (write(replica, "SET a 1") != OK) == (policy == "noeviction")
+    check_rows(replica)
+
+
 def test_clients_can_only_read_during_an_import() -> None:
     replica = importing()
     write(replica, batch("", "1", "SET a 1"))
@@ -178,8 +192,10 @@ def test_followers_and_restarted_nodes_know_of_the_import() -> None:
 def test_imported_commands_need_the_rights_of_the_user() -> None:
     client = three_nodes()[2].connect_standalone()
     client.ask("ACL SETUSER mover on nopass +@all ~own:*")
+    client.ask("ACL SETUSER application on nopass +@write +@keyspace ~*")
+    assert "no permissions" in str(client.ask("ACL DRYRUN application RAFT IMPORT STATE"))
     client.ask("AUTH mover any")
-    assert client.ask("RAFT IMPORT BEGIN id dump.rdb") == [b"OK"]
+    assert client.ask([*words("RAFT IMPORT BEGIN id"), b"\xff\n.rdb"]) == [b"OK"]
     assert error_prefix(client.ask(batch("", "1", "SET other 1"))[0]) == "NOPERM"
     assert client.ask(batch("", "1", "SET own:a 1")) == [b"OK"]
-    assert b"raft_importing:1\r\nraft_import_source:dump.rdb" in client.ask("INFO raft")[0]
+    assert b"raft_importing:1\r\nraft_import_source:? .rdb" in client.ask("INFO raft")[0]
