@@ -128,15 +128,16 @@ async def _settled_masters(source: Source) -> dict[str, Source]:
 
 
 async def _current_master(masters: dict[str, Source], part: str) -> Source:
-    """Return the node that has the part now. Raises ConnectionBroken, CliFailure, MustStartOver."""
+    """Return the node that has the part now, and note it in `masters`. Raises CliFailure, MustStartOver."""
     if part == _WHOLE:
         return masters[part]
-    for known in masters.values():
+    for known in list(masters.values()):
         with contextlib.suppress(ConnectionBroken):
             current = {_part_of(master): master for master in await masters_of(known)}
             if part not in current:
                 raise MustStartOver("slots were migrated in the source")
-            return current[part]
+            masters[part] = current[part]
+            break
     return masters[part]
 
 

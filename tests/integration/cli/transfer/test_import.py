@@ -7,6 +7,7 @@ import secrets
 import shutil
 import signal
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random
@@ -26,9 +27,9 @@ from tests.integration.cli.transfer.samples import EXPIRING_FIELDS, LATE_MS, all
 from tests.support.certificates import Authority
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.ports import free_ports
-from tests.support.programs import running_redis
+from tests.support.programs import running_redis, shown_on_terminal
 from tests.support.waiting import wait_until
-from tests.support.wire import Request, ask
+from tests.support.wire import NoAnswer, Request, Wire, ask
 
 pytestmark = pytest.mark.needs_tool("redis-server", "redis-server-8.8", "valkey-server")
 
@@ -214,6 +215,8 @@ def test_finish_waits_until_writes_have_stopped_and_arrived(
         finally:
             busy.kill()
             busy.wait()
+        with Wire(redis) as wire:
+            assert (wire.call("INCR", "n") > 0, wire.call("WAIT", 1, 1500)) == (True, 0)
         tool.process.send_signal(signal.SIGSTOP)
         write(redis, [f"SET last 1 PXAT {LATE_MS}", "ACL SETUSER late"])
         assert "the lag behind" in run_import(node, tmp_path, *finish).stderr
@@ -284,6 +287,39 @@ def test_a_migration_of_slots_stops_the_import(node: NodeProcess, tmp_path: Path
         write(first, [f"MIGRATE 127.0.0.1 {second} {{b}}mark 0 60000"])
         assert tool.wait_for_end() == 1
     assert "slots are being migrated" in tool.output()
+
+
+def test_the_import_follows_a_failover_in_a_redis_cluster(node: NodeProcess, tmp_path: Path) -> None:
+    options = ("--cluster-enabled", "yes", "--cluster-port", str(free_ports(1)[0]))
+    with (
+        running_redis_cluster(tmp_path, *SOURCE_OPTIONS) as (first, second, third),
+        running_redis(tmp_path, *options, program="redis-server-8.8") as replica,
+    ):
+        bus_port = ask(first, "CONFIG", "GET", "cluster-port")[1]
+        write(replica, [("CLUSTER", "MEET", "127.0.0.1", first, bus_port)])
+        master_id = ask(first, "CLUSTER", "MYID")
+        wait_until(lambda: ask(replica, "CLUSTER", "REPLICATE", master_id) == b"OK", "it knows the master")
+        with following(node, tmp_path, first) as tool:
+            write(first, ["RPUSH {b}list before"])
+            wait_until(lambda: ask(replica, "DBSIZE") == 2, "the replica has the data")
+            masters = (first, second, third)
+            wait_until(
+                lambda: all(b"slave" in ask(port, "CLUSTER", "NODES") for port in masters), "all know it"
+            )
+            tool.process.send_signal(signal.SIGSTOP)
+            write(replica, ["CLUSTER FAILOVER TAKEOVER"])
+            wait_until(lambda: ask(replica, "RPUSH", "{b}list", "after") == 2, "it is the master")
+            with contextlib.suppress(NoAnswer):
+                ask(first, "SHUTDOWN", "NOW")
+            tool.process.send_signal(signal.SIGCONT)
+            catch_up(tool, node, replica)
+    assert ask(node.standalone_port, "LRANGE", "{b}list", 0, -1) == [b"before", b"after"]
+
+
+def test_progress_is_shown_on_a_terminal(node: NodeProcess, redis: int, tmp_path: Path) -> None:
+    options = ("--follow", "--to", f"127.0.0.1:{node.port}", "--dir", str(tmp_path / "spool"))
+    command = (sys.executable, "-m", "raftkv", "import", url_of(redis), *options)
+    shown_on_terminal(*command, until=r"\r\S*following: 0 keys in the snapshot, lag 0 bytes")
 
 
 def test_sentinel_promotes_the_real_replica_and_the_import_continues_there(
