@@ -34,17 +34,18 @@ PYTEST := -m pytest -n $(WORKERS) --dist worksteal $(PYTEST_ARGS)
 # With this variable, each of the hundreds of nodes would compile the code again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-integration test-compat test-apps test-robustness test-packaging coverage soak \
-	static check fix docs bench apps-pauses lock clean
+.PHONY: help run test test-integration test-compat test-apps test-robustness test-packaging test-large coverage \
+	soak static check fix docs bench apps-pauses lock clean
 
 help:
 	@echo "make run               a three-node cluster on this machine"
 	@echo "make test              tests/unit, tests/simulation and tests/smoke, in five minutes"
 	@echo "make test-integration  real processes: members, backups, TLS, HTTP, the command line, the library"
-	@echo "make test-compat       the comparison with a real Redis 7.2"
+	@echo "make test-compat       the comparison with real servers: Redis 7.2 and 8.8, and Valkey 9.1"
 	@echo "make test-apps         real applications with backlogs and faults; needs npm, Sidekiq and HAProxy"
 	@echo "make test-robustness   short versions of the long runs, and the limits of memory"
 	@echo "make test-packaging    the wheel, containers, alerts and documentation"
+	@echo "make test-large        import, export and expiry with millions of keys and elements"
 	@echo "make soak              the long runs, SECONDS=$(SECONDS) each, from SEED"
 	@echo "make coverage          branch coverage of tests/unit, also in htmlcov/"
 	@echo "make static            format, lint, types and layers; changes nothing"
@@ -66,6 +67,10 @@ test-integration test-packaging: $(VENV)/.installed-ops
 
 test-compat test-robustness: $(VENV)/.installed-dev
 	$(BIN)/python $(PYTEST) tests/$(@:test-%=%)
+
+test-large: $(VENV)/.installed-dev
+	KEYS=1000000 FIELDS=1000000 $(BIN)/python -m pytest -s \
+		tests/integration/cli/transfer/test_round_trip.py tests/integration/test_expiring_fields.py
 
 coverage: $(VENV)/.installed-dev
 	$(BIN)/python $(PYTEST) --cov --cov-report=term --cov-report=html tests/unit

@@ -7,6 +7,7 @@ import os
 import re
 import ssl
 from dataclasses import dataclass, field
+from typing import Any
 
 import hiredis
 
@@ -15,6 +16,8 @@ from raftkv.engine.transport.resolver import Resolver
 from raftkv.engine.transport.sockets import failure_text
 
 _READ_BYTES = 1 << 18
+#: A message shows this much of a key or value.
+SHOWN_BYTES_MAX = 100
 
 
 class CliFailure(Exception):
@@ -189,3 +192,20 @@ async def ask_once(
         return await client.ask(*requests, seconds_max=seconds_max)
     finally:
         client.close()
+
+
+def as_map(reply: list[Any]) -> dict[Any, Any]:
+    """Return a map that RESP2 has sent as a list."""
+    return dict(zip(reply[::2], reply[1::2], strict=True))
+
+
+def info_fields(text: str) -> dict[str, str]:
+    """Parse lines of name:value (redis INFO)."""
+    lines = (line.partition(":") for line in text.splitlines() if not line.startswith("#"))
+    return {name: value for name, colon, value in lines if colon}
+
+
+def quoted(data: bytes) -> str:
+    """Return the beginning of a name or value, safe for a terminal."""
+    rest = "..." if len(data) > SHOWN_BYTES_MAX else ""
+    return repr(data[:SHOWN_BYTES_MAX])[1:] + rest

@@ -17,7 +17,7 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Table
 
-from raftkv.cli.client import Address, CliFailure, NodeUnavailable, ask_once, encode_request
+from raftkv.cli.client import Address, CliFailure, NodeUnavailable, as_map, ask_once, encode_request
 from raftkv.cli.status import shown
 from raftkv.engine.config.addresses import join_address
 from raftkv.engine.transport.resolver import Resolver
@@ -241,7 +241,7 @@ def _rows_of(address: Address, reply: object) -> list[MemberRow]:
         raise NodeUnavailable(str(address), "is not a raftkv node")
     keys = MemberRow.__slots__
     try:
-        tables = [dict(zip(each[::2], each[1::2], strict=True)) for each in reply]
+        tables = [as_map(each) for each in reply]
         return [MemberRow(**{key: each[key.replace("_", "-")] for key in keys}) for each in tables]
     except (KeyError, TypeError, ValueError) as lack:
         raise NodeUnavailable(str(address), f"runs an incompatible version of raftkv: {lack}") from None

@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass, field, replace
 import hiredis
 from rich.table import Table
 
-from raftkv.cli.client import Address, NodeUnavailable, PasswordRefused, ask_once
+from raftkv.cli.client import Address, NodeUnavailable, PasswordRefused, ask_once, info_fields
 from raftkv.engine.config.addresses import name_nodes
 from raftkv.engine.status import SKEW_MS_MAX
 
@@ -282,9 +282,9 @@ def _answer_of(
     address: Address, server_text: str, raft_text: str, cluster_text: str, nodes_text: str
 ) -> NodeAnswer:
     """Parse the replies to `_QUESTIONS`. Raises KeyError or ValueError if they are not a raftkv node's."""
-    server = _fields(server_text)
-    raft = _fields(raft_text)
-    cluster = _fields(cluster_text)
+    server = info_fields(server_text)
+    raft = info_fields(raft_text)
+    cluster = info_fields(cluster_text)
     if "raft_node_id" not in raft:
         raise ValueError("INFO has no raft section")
     node = NodeSummary(
@@ -356,12 +356,6 @@ def _text(reply: object) -> str:
     if not isinstance(reply, str):
         raise ValueError("the reply is not a text")
     return reply
-
-
-def _fields(text: str) -> dict[str, str]:
-    """Parse lines of name:value (redis INFO)."""
-    lines = (line.partition(":") for line in text.splitlines() if not line.startswith("#"))
-    return {name: value for name, colon, value in lines if colon}
 
 
 def _own_address(nodes_text: str, asked: Address) -> Address:

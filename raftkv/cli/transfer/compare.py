@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import hiredis
 
-from raftkv.cli.client import Address, CliFailure, NodeClient
+from raftkv.cli.client import Address, CliFailure, NodeClient, as_map, info_fields, quoted
 from raftkv.cli.inspect import progress_bar
 from raftkv.cli.transfer.differences import (
     PAGE_BYTES,
@@ -26,11 +26,9 @@ from raftkv.cli.transfer.differences import (
     NotThere,
     Request,
     SourceState,
-    as_map,
     only_in,
-    quoted,
 )
-from raftkv.cli.transfer.source import ANSWER_SECONDS_MAX, Source, SourceClient, info_fields, masters_of
+from raftkv.cli.transfer.source import ANSWER_SECONDS_MAX, Source, SourceClient, masters_of
 from raftkv.engine.offline.findings import OnProgress
 from raftkv.server.keyspace.slots import SLOT_COUNT, slot_of
 
@@ -97,7 +95,7 @@ class _Server:
     async def counts_by_db(self) -> dict[int, int]:
         """Return the number of keys in each database that has any."""
         await self.call(b"DBSIZE")  # unlike INFO, this waits until a follower of raftkv is up to date
-        fields = info_fields(await self.call(b"INFO", b"keyspace"))
+        fields = info_fields((await self.call(b"INFO", b"keyspace")).decode())
         return {int(db[2:]): int(text.split(",")[0].removeprefix("keys=")) for db, text in fields.items()}
 
     async def scan(self) -> AsyncIterator[list[bytes]]:
@@ -251,7 +249,7 @@ class _Comparison:
                 else:
                     waiting.append((key, check, asked))
             pipelines = [[asked[side] for _, _, asked in waiting if asked[side]] for side in (SOURCE, TARGET)]
-            source_replies, target_replies = map(iter, await _together(servers, pipelines))
+            source_replies, target_replies = map(iter, await _ask_all(servers, pipelines))
             running = []
             for key, check, asked in waiting:
                 replies = asked[SOURCE] and next(source_replies), asked[TARGET] and next(target_replies)
@@ -259,7 +257,7 @@ class _Comparison:
                 running.append((key, check, replies if is_there else NotThere))
 
 
-async def _together(servers: Sequence[_Server], pipelines: list[list[Request]]) -> list[list[Any]]:
+async def _ask_all(servers: Sequence[_Server], pipelines: list[list[Request]]) -> list[list[Any]]:
     """Send each server its pipeline at the same time. An error about a key is replaced with NotThere."""
     found = await asyncio.gather(*(each.ask(asked) for each, asked in zip(servers, pipelines, strict=True)))
     for server, requests, replies in zip(servers, pipelines, found, strict=True):

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from itertools import count, zip_longest
 from typing import Any, Final, TypeVar
 
+from raftkv.cli.client import SHOWN_BYTES_MAX, as_map, quoted
 from raftkv.cli.row_texts import time_text
 from raftkv.server.commands.data.hyperloglog import have_same_registers
 
@@ -34,7 +35,6 @@ PAGE_BYTES: Final = 1 << 20
 _PAGE_COUNT_MAX: Final = 1000
 #: What expires this soon counts as expired, because the clocks of the two servers differ a little.
 _SKEW_MS: Final = 1000
-_SHOWN_BYTES_MAX: Final = 60
 #: No range of a stream can begin behind this id.
 _LAST_ID: Final = ((1 << 64) - 1, (1 << 64) - 1)
 
@@ -68,12 +68,6 @@ class SourceState:
         return expires_ms != NO_EXPIRY and expires_ms <= self.now_ms + _SKEW_MS
 
 
-def quoted(data: bytes) -> str:
-    """Return the beginning of a name or value, safe for a terminal."""
-    rest = "..." if len(data) > _SHOWN_BYTES_MAX else ""
-    return repr(data[:_SHOWN_BYTES_MAX])[1:] + rest
-
-
 def only_in(side: int) -> str:
     """Describe something that only this server has."""
     return ("is missing in raftkv", "is only in raftkv")[side]
@@ -102,11 +96,6 @@ def _ask(side: int, *request: bytes | int) -> Exchange[Any]:
 
 def _ask_both(*request: bytes | int) -> Exchange[tuple[Any, Any]]:
     return (yield request, request)
-
-
-def as_map(reply: list[Any]) -> dict[bytes, Any]:
-    """Return a map that RESP2 has sent as a list."""
-    return dict(zip(reply[::2], reply[1::2], strict=True))
 
 
 @dataclass(slots=True)
@@ -168,7 +157,7 @@ class KeyCheck:
             if source != target and not (first == 0 and have_same_registers(source, target)):
                 pairs = enumerate(zip_longest(source, target))
                 same = next(pos for pos, (one, other) in pairs if one != other)
-                if first + same < _SHOWN_BYTES_MAX:
+                if first + same < SHOWN_BYTES_MAX:
                     return f"is {_versus(source, target)}"
                 return f"continues after {first + same} bytes with {_versus(source[same:], target[same:])}"
             if len(source) < PAGE_BYTES:

@@ -40,7 +40,7 @@ def export_node(node: Address, target: Path, loader: Loader, *, password: str, u
             request = encode_request("REPLCONF", "export", loader)
             (reply,) = await client.ask(request, seconds_max=_ANSWER_SECONDS_MAX)
             if reply != "OK":
-                raise CliFailure(f"{node} is no data port of raftkv: it answers REPLCONF with: {reply}")
+                raise CliFailure(f"{node} refuses the export, or is no data port of raftkv: {reply}")
             reader, writer = client.detach()
         try:
             writer.write(encode_request("SYNC"))
@@ -119,6 +119,8 @@ def _store(target: Path, produce: Callable[[OnPart], None]) -> None:
             file.flush()
             os.fsync(file.fileno())
             size_bytes = file.tell()
+        if target.exists():  # a hard link would be atomic, but some file systems have none
+            raise CliFailure(f"{target} was created during the export; choose another path")
         part_path.rename(target)
         sync_directory(directory)
     except OSError as failure:

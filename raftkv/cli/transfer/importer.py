@@ -1,7 +1,7 @@
 """`raftkv import`: copies an RDB file, a server or a Redis Cluster into a cluster, and ends that import.
 
-    master --PSYNC--> `spool` --> `steps` --> `target` --RAFT IMPORT APPLY--> cluster
-    file -----------------------> `steps`
+    master --PSYNC--> `spool` --> `batches` --> `target` --RAFT IMPORT APPLY--> cluster
+    file -----------------------> `batches`
 
 An import has a *part* for the file, or for each master. The cluster stores the position of each part together
 with its data, so this process can be killed at any time. The next one continues there.
@@ -23,11 +23,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, Final, TypeVar
 
-from raftkv.cli.client import CliFailure, ConnectionBroken
-from raftkv.cli.transfer.rdb_reader import RdbReader
-from raftkv.cli.transfer.source import Source, SourceClient, masters_of
-from raftkv.cli.transfer.spool import Receiver, Spool
-from raftkv.cli.transfer.steps import (
+from raftkv.cli.client import CliFailure, ConnectionBroken, quoted
+from raftkv.cli.transfer.batches import (
     MustStartOver,
     Step,
     StreamParser,
@@ -37,6 +34,9 @@ from raftkv.cli.transfer.steps import (
     obstacle_text,
     snapshot_steps,
 )
+from raftkv.cli.transfer.rdb_reader import Limits, RdbReader
+from raftkv.cli.transfer.source import Source, SourceClient, masters_of
+from raftkv.cli.transfer.spool import Receiver, Spool
 from raftkv.cli.transfer.target import ImportEnded, Position, PositionMoved, Refused, RunningImport, Target
 from raftkv.cli.transfer.users import user_commands
 from raftkv.server.commands.admin.imports import HAS_DATA
@@ -57,7 +57,7 @@ _QUIET_SECONDS: Final = 1.0
 _WHOLE: Final = "all"
 _UNFINISHED: Final = (
     "The import is unfinished, and clients can't write."
-    " Repeat the command to continue, or run `raftkv import --abort`."
+    " Repeat the command to continue, or give up with `raftkv import --to NODE --abort`."
 )
 
 
@@ -153,13 +153,13 @@ class _Part:
     """Imports one file, or the snapshot and the stream of one master."""
 
     def __init__(
-        self, name: str, target: Target, running: RunningImport, options: ImportOptions, string_bytes_max: int
+        self, name: str, target: Target, running: RunningImport, options: ImportOptions, limits: Limits
     ) -> None:
         self._name = name
         self.target = target
         self._running = running
         self._options = options
-        self._string_bytes_max = string_bytes_max
+        self._limits = limits
         #: All masters of a Redis Cluster have the same functions.
         self._has_functions = name == _WHOLE or name.startswith("slots-0-")
         #: As the cluster has it. None before the first batch.
@@ -223,7 +223,7 @@ class _Part:
             await self._follow(spool)
 
     async def _verified(self, file: BinaryIO, path: Path) -> RdbReader:
-        reader = RdbReader(file, str(path), self._string_bytes_max)
+        reader = RdbReader(file, str(path), self._limits)
         self.size_bytes = reader.size_bytes
         offsets = reader.verify()
         while (offset := await _next_of(offsets)) is not None:
@@ -261,7 +261,7 @@ class _Part:
         last = self._last_step()
         is_alone = self._name == _WHOLE and not self._running.is_merge
         parser = StreamParser(
-            last, self._string_bytes_max, has_functions=self._has_functions, is_alone=is_alone
+            last, self._limits.string_bytes_max, has_functions=self._has_functions, is_alone=is_alone
         )
         offset = last.offset
         while True:
@@ -382,7 +382,7 @@ async def copy(source: Path | Source, target: Target, options: ImportOptions) ->
     except ImportEnded:
         if not options.follows:
             raise
-        sys.stdout.write("the import has ended\n")
+        sys.stdout.write("the import was ended by --finish or --abort\n")
     except (CliFailure, OSError, sqlite3.Error) as failure:
         now = await target.running_import()
         if now is not None and now.positions:
@@ -400,9 +400,10 @@ async def _begin(source: Path | Source, target: Target, options: ImportOptions) 
     """Return the unfinished import of this source, or a new one."""
     name = source.name if isinstance(source, Path) else str(source)
     if (running := await target.running_import()) is None:
-        running = RunningImport(_new_id(), name, options.is_merge, {})
+        running = RunningImport(_new_id(), name, options.is_merge, options.follows, {})
+        words = ["MERGE"] * options.is_merge + ["FOLLOW"] * options.follows
         try:
-            await target.call("RAFT", "IMPORT", "BEGIN", running.id, name, *["MERGE"] * options.is_merge)
+            await target.call("RAFT", "IMPORT", "BEGIN", running.id, name, *words)
         except Refused as refusal:
             if str(refusal) == HAS_DATA.text:
                 raise CliFailure(
@@ -418,8 +419,13 @@ async def _begin(source: Path | Source, target: Target, options: ImportOptions) 
         is_same = any(position.history in known for position in running.positions.values())
     if not is_same:
         raise CliFailure(
-            f"the import of {running.source} is unfinished. Continue that, or run `raftkv import --abort`"
+            f"the import of {running.source} is unfinished. Continue that, or give up with --abort"
         )
+    if running.follows != options.follows:  # without --follow, it would end and lack the later writes
+        advice = (
+            "add --follow to continue it, or --finish to end it" if running.follows else "leave out --follow"
+        )
+        raise CliFailure(f"the import of {running.source} has begun with other options; {advice}")
     _say(f"continuing the import of {running.source}")
     return running
 
@@ -434,7 +440,7 @@ async def _start_over(
         )
     _say(f"starting over: {reason}")
     await target.call("RAFT", "IMPORT", "RESET", running.id, new_id := _new_id())
-    return RunningImport(new_id, running.source, running.is_merge, {})
+    return RunningImport(new_id, running.source, running.is_merge, running.follows, {})
 
 
 def _new_id() -> bytes:
@@ -449,8 +455,8 @@ async def _copy_parts(
     names = list(masters) or [_WHOLE]
     if not running.positions.keys() <= set(names):
         raise MustStartOver("slots were migrated in the source")
-    string_bytes_max = await target.string_bytes_max()
-    parts = [_Part(name, target.another(), running, options, string_bytes_max) for name in names]
+    limits = await target.limits()
+    parts = [_Part(name, target.another(), running, options, limits) for name in names]
     has_ended = False
     try:
         with _shown_progress(parts):
@@ -481,7 +487,7 @@ async def _still_running(target: Target, running: RunningImport) -> RunningImpor
 
 
 async def _watch(target: Target, running: RunningImport) -> None:
-    """Raise ImportEnded once that is so. A source without writes would not reveal it."""
+    """Raise ImportEnded when another command ends the import. A source without writes would not reveal it."""
     with contextlib.closing(target.another()) as own:
         while True:
             await asyncio.sleep(_SHOW_SECONDS)
@@ -494,6 +500,10 @@ async def _copy_users(source: Source, target: Target) -> None:
         await target.call(*command)
     if commands:
         _say(f"users copied: {len(commands)}")
+    # They may be the cluster's own, so they are not deleted.
+    expected = {b"default", target.user.encode(), *(command[2] for command in commands)}
+    if others := sorted(set(await target.call("ACL", "USERS")) - expected):
+        _say(f"raftkv keeps users that were not copied now: {', '.join(map(quoted, others))}")
 
 
 # -- ending -----------------------------------------------------------------------------------------
@@ -564,9 +574,10 @@ async def abort(target: Target) -> None:
 
 async def check(source: Path | Source, target: Target | None, directory: Path) -> bool:
     """List what can't be imported, and change nothing. Return True if all keys can."""
-    string_bytes_max = await target.string_bytes_max() if target else ServerConfig().bulk_bytes_max
+    defaults = ServerConfig()
+    limits = await target.limits() if target else Limits(defaults.bulk_bytes_max, defaults.command_bytes_max)
     if isinstance(source, Path):
-        counts = [_check_file(source, string_bytes_max)]
+        counts = [_check_file(source, limits)]
     else:
         await user_commands(source, target.user if target else "default", print)
         masters = await _settled_masters(source)
@@ -576,7 +587,7 @@ async def check(source: Path | Source, target: Target | None, directory: Path) -
             spool = Spool(directory, f"check-{part}", _new_id())
             try:
                 await Receiver(spool, master, partial(_current_master, masters, part)).run(follows=False)
-                counts.append(_check_file(spool.snapshot_path, string_bytes_max))
+                counts.append(_check_file(spool.snapshot_path, limits))
             finally:
                 spool.delete()
     keys_count, obstacles_count = map(sum, zip(*counts, strict=True))
@@ -585,12 +596,12 @@ async def check(source: Path | Source, target: Target | None, directory: Path) -
     return not obstacles_count
 
 
-def _check_file(path: Path, string_bytes_max: int) -> tuple[int, int]:
+def _check_file(path: Path, limits: Limits) -> tuple[int, int]:
     """Return the number of keys, and the number of those that can't be imported."""
     keys_count = 0
     obstacles_count = 0
     with path.open("rb") as file:
-        reader = RdbReader(file, str(path), string_bytes_max)
+        reader = RdbReader(file, str(path), limits)
         deque(reader.verify(), maxlen=0)
         last_line_s = time.monotonic()
         for record in reader.records():

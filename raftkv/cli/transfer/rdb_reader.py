@@ -17,18 +17,37 @@ import re
 import struct
 from array import array
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 from math import isnan
+from random import Random
 from typing import BinaryIO, Final, NamedTuple
 
-from raftkv.cli.client import CliFailure
-from raftkv.server.commands.data.dump import entries_in
+from raftkv.cli.client import CliFailure, quoted
+from raftkv.engine.storage.overlay import TooLarge, WriteBatch
+from raftkv.server.commands.data.dump import entries_in, on_restore
 from raftkv.server.commands.data.sorted_sets import MEMBER_BYTES_MAX
+from raftkv.server.commands.data.streams import format_id
+from raftkv.server.keyspace import layout
+from raftkv.server.keyspace.cache import RecordCache
 from raftkv.server.keyspace.databases import DATABASE_COUNT
+from raftkv.server.keyspace.errors import StringTooLong
+from raftkv.server.keyspace.keyspace import Keyspace, Lookups
 from raftkv.server.resp.replies import CommandError
-from raftkv.server.types.rdb import VALKEY_9, Packing, RdbBytes, checksum_of, decompress, require
-from raftkv.server.types.streams import ID, ID_BYTES
+from raftkv.server.types.rdb import (
+    PACKED_TYPES,
+    REDIS_EXPIRING_TYPES,
+    STREAM_TYPES,
+    VALKEY_9,
+    Opcode,
+    Packing,
+    RdbBytes,
+    RdbType,
+    checksum_of,
+    decompress,
+    require,
+)
+from raftkv.server.types.streams import ID_BYTES
 
 Command = list[bytes]
 #: The arguments for one element. That of a hash is its field and its value.
@@ -43,57 +62,33 @@ _CHECKED_AT_ONCE: Final = 256 << 10
 _HEADER_BYTES: Final = 9
 _FIRST_VERSION_WITH_CHECKSUM: Final = 5
 
-#: Opcodes. 243 is the key's metadata in Redis, and a running migration of slots in Valkey.
-_METADATA = 243
-_SLOT_SIZES = 244
-_LIBRARY = 245
-_MODULE_DATA = 247
-_IDLE_TIME = 248
-_FREQUENCY = 249
-_PROPERTY = 250
-_DB_SIZES = 251
-_EXPIRES_MS = 252
-_EXPIRES_S = 253
-_SELECT = 254
-_END = 255
-
-#: Types. Redis and Valkey agree on those up to `_STREAM_7_2`.
-_STRING = 0
-_LIST = 1
-_SET = 2
-_SORTED_SET_OF_TEXTS = 3
-_HASH = 4
-_SORTED_SET = 5
-_MODULE_VALUE = 7
-_ZIPLISTS = 14
-_STREAM_6 = 15
-_LISTPACKS = 18
-_STREAM_7_0 = 19
-_STREAM_7_2 = 21
-_EXPIRING_TABLE_BETA = 22
-_EXPIRING_LISTPACK_BETA = 23
-_EXPIRING_TABLE = 24
-_EXPIRING_LISTPACK = 25
-_STREAM_8_6 = 26
-_STREAM_8_8 = 27
-_ARRAY = 28
-_VALKEY_EXPIRING_TABLE = 22
-#: These types are one packed list: the command that adds its elements, and the packing.
-_PACKED: Final[dict[int, tuple[bytes, Packing]]] = {
-    9: (b"HSET", RdbBytes.zipmap),
-    10: (b"RPUSH", RdbBytes.ziplist),
-    11: (b"SADD", RdbBytes.intset),
-    12: (b"ZADD", RdbBytes.ziplist),
-    13: (b"HSET", RdbBytes.ziplist),
-    16: (b"HSET", RdbBytes.listpack),
-    17: (b"ZADD", RdbBytes.listpack),
-    20: (b"SADD", RdbBytes.listpack),
+#: The command that adds elements, by the type byte of a key.
+_ADDING: Final = {
+    layout.HASH: b"HSET",
+    layout.LIST: b"RPUSH",
+    layout.SET: b"SADD",
+    layout.SORTED_SET: b"ZADD",
 }
+#: The types that `RdbReader._elements` reads.
+_PLAIN_COLLECTIONS: Final = frozenset(
+    {*range(RdbType.LIST, RdbType.SORTED_SET + 1), RdbType.ZIPLISTS, RdbType.LISTPACKS, *PACKED_TYPES}
+)
+#: The notes that consist of so many lengths.
+_LENGTHS_OF_NOTES: Final[dict[int, int]] = {Opcode.IDLE_TIME: 1, Opcode.DB_SIZES: 2, Opcode.SLOT_SIZES: 3}
+#: The beginning of a stream without entries: no listpacks, and eight counters of 0.
+_EMPTY_STREAM: Final = bytes(9)
 
 _JSON_MODULE: Final = "ReJSON-RL"
 _MODULE_LETTERS: Final = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
 _SCORE: Final = struct.Struct("<d")
 _UNKNOWN_COUNT: Final = (1 << 64) - 1
+
+
+class Limits(NamedTuple):
+    """The cluster's settings proto-max-bulk-len and command-bytes-max."""
+
+    string_bytes_max: int
+    command_bytes_max: int
 
 
 class Record(NamedTuple):
@@ -111,20 +106,15 @@ class DamagedFile(CliFailure):
     """The file can't be read any further. The text has the offset and the key."""
 
 
-def key_text(key: bytes) -> str:
-    """Return the beginning of a key, without characters that would control a terminal."""
-    return repr(key[:100])[1:] + "..." * (len(key) > 100)
-
-
 class RdbReader(RdbBytes):
     """An RDB file. Its methods and the commands of its records raise DamagedFile."""
 
-    def __init__(self, file: BinaryIO, name: str, string_bytes_max: int) -> None:
-        """`name` is for messages. A key with a string beyond `string_bytes_max` can't be imported."""
+    def __init__(self, file: BinaryIO, name: str, limits: Limits) -> None:
+        """`name` is for messages. A key that exceeds the limits can't be imported."""
         super().__init__(b"")
         self._file = file
         self._name = name
-        self._string_bytes_max = string_bytes_max
+        self._limits = limits
         self._end = self.size_bytes = file.seek(0, io.SEEK_END)
         #: The key of the current record, and that of the one before.
         self._key: bytes | None = None
@@ -142,7 +132,7 @@ class RdbReader(RdbBytes):
         #: The database that is selected in the replication stream which continues this file.
         self.stream_db = 0
         try:
-            while self.take(1)[0] == _PROPERTY:
+            while self.take(1)[0] == Opcode.PROPERTY:
                 field = self._string()
                 value = self._string()
                 if field == b"repl-stream-db" and value.isdigit():
@@ -153,9 +143,9 @@ class RdbReader(RdbBytes):
     def _damage(self, reason: str = "its format is invalid") -> DamagedFile:
         place = f"at offset {self._pos}"
         if self._key is not None:
-            place += f", in the key {key_text(self._key)}"
+            place += f", in the key {quoted(self._key)}"
         elif self._last_key is not None:
-            place += f", after the key {key_text(self._last_key)}"
+            place += f", after the key {quoted(self._last_key)}"
         return DamagedFile(f"{self._name} can't be read {place}: {reason}")
 
     # -- the whole file ---------------------------------------------------------------------
@@ -188,19 +178,19 @@ class RdbReader(RdbBytes):
         self._seek(offset := offset or _HEADER_BYTES)
         expires_ms = None
         try:
-            while (code := self.take(1)[0]) != _END:
-                if code < _METADATA or code == _LIBRARY:
+            while (code := self.take(1)[0]) != Opcode.END:
+                if code < Opcode.METADATA or code == Opcode.LIBRARY:
                     self.obstacle = "" if db < DATABASE_COUNT else f"raftkv has {DATABASE_COUNT} databases"
-                    self._key = key = None if code == _LIBRARY else self._string()
+                    self._key = key = None if code == Opcode.LIBRARY else self._string()
                     yield Record(offset, db, key, self._commands(code, key, expires_ms))
                     self._last_key = key
                     self._key = expires_ms = None
                     offset = self._pos
-                elif code == _EXPIRES_MS:
+                elif code == Opcode.EXPIRES_MS:
                     expires_ms = self.integer(8, signed=True)
-                elif code == _EXPIRES_S:
+                elif code == Opcode.EXPIRES_S:
                     expires_ms = 1000 * self.integer(4)
-                elif code == _SELECT:
+                elif code == Opcode.SELECT:
                     db = self.length()
                     offset = self._pos
                     expires_ms = None
@@ -214,19 +204,19 @@ class RdbReader(RdbBytes):
             raise self._damage("more data follows its end, as in an append-only file; make a file with SAVE")
 
     def _skip_note(self, code: int) -> None:
-        if code == _FREQUENCY:
+        if code == Opcode.FREQUENCY:
             self.take(1)
-        elif count := {_IDLE_TIME: 1, _DB_SIZES: 2, _SLOT_SIZES: 3}.get(code):
+        elif count := _LENGTHS_OF_NOTES.get(code):
             self._lengths(count)
-        elif code == _PROPERTY:
+        elif code == Opcode.PROPERTY:
             self._skip_string()
             self._skip_string()
-        elif code == _MODULE_DATA:
+        elif code == Opcode.MODULE_DATA:
             self.modules.add(self._module_name())
             self._skip_module_value()
-        elif code == _METADATA and self._is_valkey:
+        elif code == Opcode.METADATA and self._is_valkey:
             raise self._damage("it was saved while slots were migrated; save it again afterwards")
-        elif code == _METADATA:
+        elif code == Opcode.METADATA:
             for _ in range(self.length()):
                 self.take(4)
                 self._skip_module_value()
@@ -264,7 +254,7 @@ class RdbReader(RdbBytes):
             return b"%d" % self.integer(1 << mark - 0xC0, signed=True)
         stored_bytes = self.length() if mark == 0xC3 else self._length_from(mark)
         size_bytes = self.length() if mark == 0xC3 else stored_bytes
-        is_too_long = max(size_bytes, stored_bytes) > self._string_bytes_max
+        is_too_long = max(size_bytes, stored_bytes) > self._limits.string_bytes_max
         if is_skipped or is_too_long:
             self._seek(self._pos + stored_bytes)
             if not is_skipped:
@@ -295,7 +285,7 @@ class RdbReader(RdbBytes):
             if key is None:
                 yield [b"FUNCTION", b"LOAD", b"REPLACE", self._string()]
                 return
-            if code == _STRING:
+            if code == RdbType.STRING:
                 value = self._string()
                 yield [b"SET", key, value[:COMMAND_BYTES]]
                 for first in range(COMMAND_BYTES, len(value), COMMAND_BYTES):
@@ -309,28 +299,19 @@ class RdbReader(RdbBytes):
 
     def _value(self, code: int, key: bytes) -> Iterable[Command]:
         """Return the commands for any value but a string."""
-        if self._is_valkey and code == _VALKEY_EXPIRING_TABLE:
+        if self._is_valkey and code == RdbType.VALKEY_EXPIRING_HASH:
             return _expiring_hash(key, self._valkey_fields())
-        if code <= _STREAM_7_2 or not self._is_valkey:
-            if code in (
-                _LIST,
-                _SET,
-                _SORTED_SET_OF_TEXTS,
-                _HASH,
-                _SORTED_SET,
-                _ZIPLISTS,
-                _LISTPACKS,
-                *_PACKED,
-            ):
+        if code <= RdbType.STREAM_7_2 or not self._is_valkey:
+            if code in _PLAIN_COLLECTIONS:
                 name, elements = self._elements(code)
                 return chain([[b"DEL", key]], ([name, key, *chain(*some)] for some in _chunks(elements)))
-            if _EXPIRING_TABLE_BETA <= code <= _EXPIRING_LISTPACK:
+            if code in REDIS_EXPIRING_TYPES:
                 return _expiring_hash(key, self._redis_fields(code))
-            if code in (_STREAM_6, _STREAM_7_0, _STREAM_7_2, _STREAM_8_6, _STREAM_8_8):
+            if code in STREAM_TYPES:
                 return self._stream(code, key)
-            if code == _MODULE_VALUE:
+            if code == RdbType.MODULE_VALUE:
                 return self._module_value(key)
-            if code == _ARRAY:
+            if code == RdbType.ARRAY:
                 self._skip_array()
                 self.obstacle = "raftkv has no arrays"
                 return ()
@@ -338,23 +319,24 @@ class RdbReader(RdbBytes):
 
     def _elements(self, code: int) -> tuple[bytes, Iterator[Element]]:
         """Return the command that adds the elements of a collection, and these elements."""
-        if code in _PACKED:
-            name, packing = _PACKED[code]
+        if code in PACKED_TYPES:
+            kind, packing = PACKED_TYPES[code]
+            name = _ADDING[kind]
             elements = _grouped(self._items(packing), 2 if name in (b"HSET", b"ZADD") else 1)
             return name, self._scored(elements) if name == b"ZADD" else elements
         each = range(self.length())
-        if code == _HASH:
+        if code == RdbType.HASH:
             return b"HSET", ((self._string(), self._string()) for _ in each)
-        if code == _SORTED_SET_OF_TEXTS:
+        if code == RdbType.SORTED_SET_OF_TEXTS:
             return b"ZADD", self._scored((self._string(), self.score_text()) for _ in each)
-        if code == _SORTED_SET:
+        if code == RdbType.SORTED_SET:
             return b"ZADD", self._scored((self._string(), b"%r" % _SCORE.unpack(self.take(8))) for _ in each)
-        if code in (_LIST, _SET):
-            return b"RPUSH" if code == _LIST else b"SADD", ((self._string(),) for _ in each)
+        if code in (RdbType.LIST, RdbType.SET):
+            return b"RPUSH" if code == RdbType.LIST else b"SADD", ((self._string(),) for _ in each)
         return b"RPUSH", ((item,) for _ in each for item in self._list_node(code))
 
     def _list_node(self, code: int) -> Iterator[bytes]:
-        if code == _ZIPLISTS:
+        if code == RdbType.ZIPLISTS:
             return self._items(RdbBytes.ziplist)
         container = self.length()
         require(container in (1, 2))  # one plain element, or a listpack
@@ -373,8 +355,8 @@ class RdbReader(RdbBytes):
 
     def _redis_fields(self, code: int) -> Iterator[Element]:
         """Yield each field of a hash with its value and its expiry time, which is 0 if it has none."""
-        earliest_ms = self.integer(8) if code >= _EXPIRING_TABLE else 1
-        if code in (_EXPIRING_LISTPACK_BETA, _EXPIRING_LISTPACK):
+        earliest_ms = self.integer(8) if code >= RdbType.EXPIRING_HASH else 1
+        if code in (RdbType.EXPIRING_LISTPACK_BETA, RdbType.EXPIRING_LISTPACK):
             yield from _grouped(self._items(RdbBytes.listpack), 3)
             return
         for _ in range(self.length()):
@@ -404,9 +386,9 @@ class RdbReader(RdbBytes):
         self._skip_module_value()
         if name != _JSON_MODULE:
             self.obstacle = f"raftkv lacks the module type {name}"
-        elif self._pos - first + 11 > self._string_bytes_max:
+        elif self._pos - first + 11 > self._limits.string_bytes_max:
             self.obstacle = "the document exceeds proto-max-bulk-len"
-        return [] if self.obstacle else [self._restore(key, _MODULE_VALUE, self._copy(first))]
+        return [] if self.obstacle else [self._restore(key, RdbType.MODULE_VALUE, self._copy(first))]
 
     def _module_name(self) -> str:
         """Read the id of a module's type: nine letters of 6 bits, and a version of 10 bits."""
@@ -425,8 +407,11 @@ class RdbReader(RdbBytes):
                 self.take(4 if kind == 3 else 8)
 
     def _restore(self, key: bytes, code: int, value: bytes) -> Command:
+        """Return a RESTORE of the value. It is an obstacle if a node would refuse it."""
         payload = b"%c%b%b" % (code, value, self._version.to_bytes(2, "little"))
-        return [b"RESTORE", key, b"0", payload + checksum_of(payload), b"REPLACE"]
+        command = [b"RESTORE", key, b"0", payload + checksum_of(payload), b"REPLACE"]
+        self.obstacle = self.obstacle or _refusal_of(command, self._limits)
+        return command
 
     # -- streams ----------------------------------------------------------------------------
 
@@ -441,7 +426,7 @@ class RdbReader(RdbBytes):
         first = self._pos
         for _ in range(2 * self.length()):
             self._skip_string()
-        counters = self._lengths(3 if code == _STREAM_6 else 8)
+        counters = self._lengths(3 if code == RdbType.STREAM_6 else 8)
         groups_first = self._pos
         groups = bytearray()
         for piece in self._bare_groups(code):
@@ -455,14 +440,14 @@ class RdbReader(RdbBytes):
         if is_small:
             yield self._restore(key, code, self._copy(first))
         else:
-            yield self._restore(key, max(code, _STREAM_7_0), bytes(9) + groups)
+            yield self._restore(key, max(code, RdbType.STREAM_7_0), _EMPTY_STREAM + groups)
             self._seek(groups_first)
             yield from self._pending(code, key)
             self._seek(first)
             for entry_id, pairs in self._entries():
-                yield [b"XADD", key, _id_text(entry_id), *pairs]
+                yield [b"XADD", key, format_id(entry_id), *pairs]
             last = [b"XSETID", key, b"%d-%d" % (counters[1], counters[2])]
-            if code != _STREAM_6:
+            if code != RdbType.STREAM_6:
                 last += b"MAXDELETEDID", b"%d-%d" % (counters[5], counters[6])
                 last += b"ENTRIESADDED", b"%d" % counters[7]
             yield last
@@ -484,9 +469,9 @@ class RdbReader(RdbBytes):
         for _ in range(groups_count):
             first = self._pos
             self._skip_string()
-            self._lengths(2 if code == _STREAM_6 else 3)
+            self._lengths(2 if code == RdbType.STREAM_6 else 3)
             yield self._piece(first)
-            if code == _STREAM_6:
+            if code == RdbType.STREAM_6:
                 yield b"\x81" + _UNKNOWN_COUNT.to_bytes(8)  # the number of entries that it has read
             for _ in range(self.length()):
                 self.take(ID_BYTES + 8)
@@ -497,13 +482,13 @@ class RdbReader(RdbBytes):
             for _ in range(consumers_count):
                 first = self._pos
                 self._skip_string()
-                self.take(16 if code >= _STREAM_7_2 else 8)
+                self.take(16 if code >= RdbType.STREAM_7_2 else 8)
                 yield self._piece(first) + b"\0"
                 self._skip_ids()
-            if code >= _STREAM_8_8:
+            if code >= RdbType.STREAM_8_8:
                 self._skip_ids()
                 yield b"\0"
-        if code >= _STREAM_8_6:  # the producers of XADD IDMP
+        if code >= RdbType.STREAM_8_6:  # the producers of XADD IDMP
             first = self._pos
             self._lengths(2)
             for _ in range(self.length()):
@@ -532,7 +517,7 @@ class RdbReader(RdbBytes):
         last_id = b""
         for _ in range(self.length()):
             group = self._string()
-            self._lengths(2 if code == _STREAM_6 else 3)
+            self._lengths(2 if code == RdbType.STREAM_6 else 3)
             # The group lists the deliveries in the order of their ids, and then each consumer lists its ids.
             offsets = array("Q")
             for _ in range(self.length()):
@@ -544,7 +529,7 @@ class RdbReader(RdbBytes):
                 if entry_id <= last_id:
                     yield from empty
                 last_id = entry_id
-                text = _id_text(entry_id)
+                text = format_id(entry_id)
                 yield [b"XADD", key, text, b"", b""]
                 options = (b"RETRYCOUNT", b"%d" % count, b"FORCE")
                 if consumer is None:
@@ -568,10 +553,10 @@ class RdbReader(RdbBytes):
         """Yield the pending ids of a group with their consumers, which are None after XNACK."""
         for _ in range(self.length()):
             consumer = self._string()
-            self.take(16 if code >= _STREAM_7_2 else 8)
+            self.take(16 if code >= RdbType.STREAM_7_2 else 8)
             for _ in range(self.length()):
                 yield consumer, self.take(ID_BYTES)
-        for _ in range(self.length() if code >= _STREAM_8_8 else 0):
+        for _ in range(self.length() if code >= RdbType.STREAM_8_8 else 0):
             yield None, self.take(ID_BYTES)
 
     def _delivery(self, offsets: array[int], entry_id: bytes) -> tuple[int, int]:
@@ -589,8 +574,37 @@ class RdbReader(RdbBytes):
         return delivery
 
 
-def _id_text(entry_id: bytes) -> bytes:
-    return b"%d-%d" % ID.unpack(entry_id)
+class _NoRows:
+    """The `RowReader` of an empty state."""
+
+    def get(self, _row_key: bytes) -> None:
+        return None
+
+    def scan(self, _first: bytes, _end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        return iter(())
+
+    def view(self) -> Callable[[bytes], bytes | None]:
+        return self.get
+
+
+def _refusal_of(restore: Command, limits: Limits) -> str:
+    """Run RESTORE on an empty state, as a node would. Return why it is refused, or ""."""
+    rows = WriteBatch(_NoRows())
+    rows.size_bytes_max = limits.command_bytes_max
+    keyspace = Keyspace(
+        rows, RecordCache(COMMAND_BYTES), index=1, lookups=Lookups(), random=Random(0), timer_ns=int
+    )
+    keyspace.is_writing = True
+    keyspace.string_bytes_max = limits.string_bytes_max
+    try:
+        on_restore(keyspace, restore)
+    except CommandError as refused:
+        return f"RESTORE answers {refused.reply.text}"
+    except TooLarge:
+        return "building it takes more memory than command-bytes-max"
+    except StringTooLong:
+        return "it exceeds proto-max-bulk-len"
+    return ""
 
 
 def _grouped(items: Iterator[bytes], width: int) -> Iterator[Element]:

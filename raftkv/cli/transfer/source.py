@@ -17,7 +17,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 import hiredis
 
-from raftkv.cli.client import Address, CliFailure, NodeClient, PasswordRefused, encode_request
+from raftkv.cli.client import Address, CliFailure, NodeClient, PasswordRefused, encode_request, info_fields
 from raftkv.cli.options import SOURCE_PASSWORD_VARIABLE, client_context
 from raftkv.engine.config.settings import ConfigError
 
@@ -111,13 +111,7 @@ class SourceClient(NodeClient):
 
     async def info(self, section: str) -> dict[str, str]:
         """Return the fields of a section of INFO. Raises CliFailure."""
-        return info_fields(await self.call("INFO", section))
-
-
-def info_fields(reply: bytes) -> dict[str, str]:
-    """Return the fields of a reply to INFO by their names."""
-    lines = (line.partition(":") for line in reply.decode(errors="replace").splitlines())
-    return {name: value for name, colon, value in lines if colon}
+        return info_fields((await self.call("INFO", section)).decode(errors="replace"))
 
 
 async def masters_of(source: Source) -> list[Source]:

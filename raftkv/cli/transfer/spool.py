@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Final
 
 from raftkv.cli.client import CliFailure, ConnectionBroken, encode_request
+from raftkv.cli.transfer.batches import BATCH_BYTES, MustStartOver
 from raftkv.cli.transfer.source import Source, SourceClient
-from raftkv.cli.transfer.steps import BATCH_BYTES, MustStartOver
 
 #: A master sends something every 10 s by default, unless its clients are paused (redis repl-timeout).
 _SILENCE_SECONDS_MAX: Final = 60.0
@@ -50,7 +50,7 @@ class Spool:
 
     def __init__(self, directory: Path, part: str, import_id: bytes) -> None:
         """Open the files. Those of another import are emptied. Raises CliFailure, OSError."""
-        directory.mkdir(parents=True, exist_ok=True)
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.snapshot_path = directory / f"{part}.rdb"
         self._path = directory / f"{part}.sqlite"
         self._import_id = import_id

@@ -18,8 +18,10 @@ from raftkv.cli.client import (
     ConnectionBroken,
     NodeClient,
     NodeUnavailable,
+    as_map,
     encode_request,
 )
+from raftkv.cli.transfer.rdb_reader import Limits
 from raftkv.server.commands.admin.imports import NO_SUCH_IMPORT, OTHER_POSITION
 
 #: Longer than a write may run by default.
@@ -47,6 +49,7 @@ class RunningImport:
     id: bytes
     source: str
     is_merge: bool
+    follows: bool
     #: By the name of the part. A part is missing until its first batch is applied.
     positions: dict[str, Position]
 
@@ -92,7 +95,7 @@ class Target:
             rows = await self.call("RAFT", "MEMBERS")
         except Refused as refusal:
             raise NodeUnavailable(str(given), f"is not a raftkv node: {refusal}") from None
-        members = [dict(zip(row[::2], row[1::2], strict=True)) for row in rows]
+        members = map(as_map, rows)
         self._addresses += [Address(each[b"host"].decode(), each[b"port"], given.tls) for each in members]
 
     def close(self) -> None:
@@ -126,18 +129,21 @@ class Target:
             raise PositionMoved
         raise Refused(str(reply))
 
-    async def string_bytes_max(self) -> int:
-        return int((await self.call("CONFIG", "GET", "proto-max-bulk-len"))[1])
+    async def limits(self) -> Limits:
+        found = as_map(await self.call("CONFIG", "GET", "proto-max-bulk-len", "command-bytes-max"))
+        return Limits(int(found[b"proto-max-bulk-len"]), int(found[b"command-bytes-max"]))
 
     async def running_import(self) -> RunningImport | None:
         if (reply := await self.call("RAFT", "IMPORT", "STATE")) is None:
             return None
-        import_id, source, is_merge, words = reply
+        import_id, source, is_merge, follows, words = reply
         positions = {
             part.decode(): msgspec.json.decode(position, type=Position)
             for part, position in zip(words[::2], words[1::2], strict=True)
         }
-        return RunningImport(import_id, source.decode(errors="surrogateescape"), bool(is_merge), positions)
+        return RunningImport(
+            import_id, source.decode(errors="surrogateescape"), bool(is_merge), bool(follows), positions
+        )
 
     async def apply(
         self,

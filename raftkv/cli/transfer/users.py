@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 
-from raftkv.cli.client import CliFailure, ConnectionBroken
-from raftkv.cli.transfer.rdb_reader import Command, key_text
+from raftkv.cli.client import CliFailure, ConnectionBroken, quoted
+from raftkv.cli.transfer.rdb_reader import Command
 from raftkv.cli.transfer.source import Source, SourceClient
 from raftkv.server.acl.rules import prepare_rules
 from raftkv.server.command_table import CommandTable
@@ -31,7 +31,7 @@ async def user_commands(source: Source, own_user: str, say: Callable[[str], None
     commands = []
     for line in lines:
         _, name, *words = line.split()
-        user = f"the user {key_text(name)}"
+        user = f"the user {quoted(name)}"
         if name.decode(errors="replace") in ("default", own_user):
             if name != b"default" or b"nopass" not in words:
                 say(f"{user} is not copied; set its password and rights in raftkv yourself")
@@ -44,7 +44,7 @@ async def user_commands(source: Source, own_user: str, say: Callable[[str], None
             say(f"{user} is not copied: {refused.reply.text.removeprefix('ERR ')}")
             continue
         if unknown:
-            say(f"{user} is copied without rules for what raftkv lacks: {key_text(b' '.join(unknown))}")
+            say(f"{user} is copied without rules for what raftkv lacks: {quoted(b' '.join(unknown))}")
         commands.append([b"ACL", b"SETUSER", name, b"reset", *filter(None, rules)])
     return commands
 

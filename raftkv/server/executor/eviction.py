@@ -107,9 +107,9 @@ class Eviction:
         self._is_exhausted = False
 
     def make_room(self) -> bool:
-        """Between commands, evict what the earlier ones have added. Return False if commands get -OOM.
+        """Between commands, evict keys until the data fits. Return False if it does not, and none can go.
 
-        As in Redis, they don't while there are keys to evict, even if the data still exceeds the limit.
+        As in Redis, commands get no -OOM while there are keys to evict, even if the data exceeds the limit.
         """
         if self._sizes.total_bytes <= self.limit_bytes:
             return True

@@ -30,18 +30,13 @@ from raftkv.server.commands.data.functions import dump_libraries
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.cache import RecordCache
 from raftkv.server.keyspace.keyspace import Keyspace, Lookups
-from raftkv.server.types.rdb import REDIS_7_2, REDIS_7_4, VALKEY_9, PayloadWriter, checksum_of
+from raftkv.server.types.rdb import REDIS_7_2, REDIS_7_4, VALKEY_9, Opcode, PayloadWriter, checksum_of
 
 #: The server that is to load the file. "both" refuses data that the two store in different ways.
 Loader = Literal["both", "redis", "valkey"]
 
 _PART_BYTES: Final = 256 << 10
 _CACHE_BYTES: Final = 8 << 20
-#: Opcodes.
-_RESIZE_DB: Final = b"\xfb"
-_EXPIRES_MS: Final = b"\xfc"
-_SELECT_DB: Final = b"\xfe"
-_END: Final = b"\xff"
 
 
 class ExportRefused(Exception):
@@ -124,12 +119,12 @@ class _FileWriter(PayloadWriter):
         self.put((b"VALKEY%03d" if self.is_for_valkey else b"REDIS%04d") % self._version)
         dump_libraries(self._keyspace, self)
         for db, count in sorted(counts.items()):
-            self.put(_SELECT_DB)
+            self.put(Opcode.SELECT.to_bytes())
             self.lengths(db)
-            self.put(_RESIZE_DB)
+            self.put(Opcode.DB_SIZES.to_bytes())
             self.lengths(count.keys, count.expiring)
             self._write_keys(db)
-        self.put(_END)
+        self.put(Opcode.END.to_bytes())
         self._flush()
         self._on_part(self._checksum, self._progress)
 
@@ -139,7 +134,7 @@ class _FileWriter(PayloadWriter):
         for row_key, row in keyspace.rows.scan(*layout.db_range(layout.KEYS, keyspace.database_map.of(db))):
             kind, expires_ms, _ = layout.unpack_value(row)
             if expires_ms:
-                self.put(_EXPIRES_MS + expires_ms.to_bytes(8, "little"))
+                self.put(Opcode.EXPIRES_MS.to_bytes() + expires_ms.to_bytes(8, "little"))
             self._key = layout.key_of(row_key)
             for _ in dump_value(keyspace, self, self._key, kind, row[layout.VALUE_OFFSET :]):
                 pass

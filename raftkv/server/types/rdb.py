@@ -16,9 +16,11 @@ from __future__ import annotations
 import struct
 from bisect import bisect_right
 from collections.abc import Callable, Generator, Iterable, Iterator
+from enum import IntEnum
 from functools import cache
 from typing import Final
 
+from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.keyspace import Keyspace, finish
 from raftkv.server.resp.replies import HELD_ITEM_BYTES, REPLY_BYTES_MAX, REPLY_TOO_LONG, CommandError, Error
 
@@ -29,6 +31,58 @@ REDIS_7_2: Final = 11
 REDIS_7_4: Final = 12
 #: Valkey counts from here on. Its types from 22 on differ from those of Redis with the same number.
 VALKEY_9: Final = 80
+
+
+class RdbType(IntEnum):
+    """The byte that precedes a value. Redis and Valkey agree on those up to STREAM_7_2."""
+
+    STRING = 0
+    LIST = 1
+    SET = 2
+    SORTED_SET_OF_TEXTS = 3
+    HASH = 4
+    SORTED_SET = 5
+    MODULE_VALUE_BETA = 6
+    MODULE_VALUE = 7
+    #: Lists that consist of packed lists.
+    ZIPLISTS = 14
+    LISTPACKS = 18
+    STREAM_6 = 15
+    STREAM_7_0 = 19
+    STREAM_7_2 = 21
+    #: Hashes whose fields expire. The release candidates of Redis 7.4 wrote the first two.
+    EXPIRING_HASH_BETA = 22
+    EXPIRING_LISTPACK_BETA = 23
+    EXPIRING_HASH = 24
+    EXPIRING_LISTPACK = 25
+    VALKEY_EXPIRING_HASH = 22
+    STREAM_8_6 = 26
+    STREAM_8_8 = 27
+    ARRAY = 28
+
+
+class Opcode(IntEnum):
+    """The first byte of a record in a file that is not a key."""
+
+    #: The next key's metadata in Redis, and a running migration of slots in Valkey.
+    METADATA = 243
+    SLOT_SIZES = 244
+    LIBRARY = 245
+    MODULE_DATA = 247
+    IDLE_TIME = 248
+    FREQUENCY = 249
+    PROPERTY = 250
+    DB_SIZES = 251
+    EXPIRES_MS = 252
+    EXPIRES_S = 253
+    SELECT = 254
+    END = 255
+
+
+STREAM_TYPES: Final = frozenset(
+    {RdbType.STREAM_6, RdbType.STREAM_7_0, RdbType.STREAM_7_2, RdbType.STREAM_8_6, RdbType.STREAM_8_8}
+)
+REDIS_EXPIRING_TYPES: Final = frozenset(range(RdbType.EXPIRING_HASH_BETA, RdbType.EXPIRING_LISTPACK + 1))
 
 BAD_FORMAT: Final = Error("ERR Bad data format")
 
@@ -192,6 +246,17 @@ class RdbBytes:
 
 #: The way in which a string holds items, such as `RdbBytes.listpack`.
 Packing = Callable[[RdbBytes], Iterator[bytes]]
+#: The RDB types that are one packed list, each with the type byte of its key and its packing.
+PACKED_TYPES: Final[dict[int, tuple[int, Packing]]] = {
+    9: (layout.HASH, RdbBytes.zipmap),
+    10: (layout.LIST, RdbBytes.ziplist),
+    11: (layout.SET, RdbBytes.intset),
+    12: (layout.SORTED_SET, RdbBytes.ziplist),
+    13: (layout.HASH, RdbBytes.ziplist),
+    16: (layout.HASH, RdbBytes.listpack),
+    17: (layout.SORTED_SET, RdbBytes.listpack),
+    20: (layout.SET, RdbBytes.listpack),
+}
 
 
 class PayloadReader(RdbBytes):

@@ -19,10 +19,7 @@ from typing import Final
 from raftkv.server.resp.integers import INT64_MAX
 from raftkv.server.resp.replies import HELD_ITEM_BYTES, CommandError, Error
 from raftkv.server.types.documents import DEPTH_MAX, Value, encode
-from raftkv.server.types.rdb import BAD_FORMAT, PayloadReader, PayloadWriter, RdbBytes, require
-
-#: Redis's type byte for the value of any module.
-MODULE_VALUE: Final = 7
+from raftkv.server.types.rdb import BAD_FORMAT, PayloadReader, PayloadWriter, RdbBytes, RdbType, require
 
 _VERSION_BITS: Final = 10
 #: Redis's letters are those of base64. Three more letters make whole bytes.
@@ -49,7 +46,7 @@ def is_document(type_id: int) -> bool:
 
 def write_text(out: PayloadWriter, text: bytes) -> None:
     """Write a document, with its type byte."""
-    out.begin_value(MODULE_VALUE)
+    out.begin_value(RdbType.MODULE_VALUE)
     out.lengths(_TYPE_ID << _VERSION_BITS | _TEXT, _STRING)
     out.string(text)
     out.lengths(_END)

@@ -1,10 +1,10 @@
 """RAFT IMPORT: the cluster's side of `raftkv import`.
 
-    RAFT IMPORT BEGIN id source [MERGE]
+    RAFT IMPORT BEGIN id source [MERGE] [FOLLOW]
     RAFT IMPORT APPLY id part from to [count argument ...] ...
     RAFT IMPORT RESET id new-id
     RAFT IMPORT END id
-    RAFT IMPORT STATE                       ->  [id, source, 1 with MERGE, [part, position, ...]], or null
+    RAFT IMPORT STATE      ->  [id, source, 1 with MERGE, 1 with FOLLOW, [part, position, ...]], or null
 
 From BEGIN to END, the state has the row of an `ImportState`. Then nothing expires or is evicted, and other
 clients can't write. The source alone decides when a key goes, as a master does for its replicas. Otherwise:
@@ -35,7 +35,7 @@ from raftkv.server.keyspace.layout import IMPORT_ROW
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, CommandError, Error, Reply
 
 IMPORTING: Final = Error(
-    "ERR clients can only read during an import; end it with `raftkv import --finish` or `--abort`"
+    "ERR clients can only read during an import; the options --finish and --abort of `raftkv import` end it"
 )
 HAS_DATA: Final = Error("ERR the cluster has keys or functions")
 NO_SUCH_IMPORT: Final = Error("ERR this import has ended")
@@ -52,6 +52,8 @@ class ImportState(Struct, array_like=True):
     source: bytes
     #: True if the cluster may have data that are not from the source.
     is_merge: bool
+    #: True if the tool must not end the import after the snapshot.
+    follows: bool
     positions: dict[bytes, bytes] = {}
 
 
@@ -84,14 +86,15 @@ def on_import(host: ImportHost, args: list[bytes]) -> Reply:
         case b"state", 3:
             if state is None:
                 return None
-            return [state.id, state.source, int(state.is_merge), [*chain(*state.positions.items())]]
-        case b"begin", 5 | 6 if [word.lower() for word in args[5:]] in ([], [b"merge"]):
+            positions = [*chain(*state.positions.items())]
+            return [state.id, state.source, int(state.is_merge), int(state.follows), positions]
+        case b"begin", 5 | 6 | 7 if (options := set(map(bytes.lower, args[5:]))) <= {b"merge", b"follow"}:
             if state is not None:
                 return OK if state.id == args[3] else _OTHER_IMPORT
-            is_merge = len(args) == 6
+            is_merge = b"merge" in options
             if not is_merge and (keyspace.counts_by_db() or all_libraries(keyspace.rows)):
                 return HAS_DATA
-            keyspace.set_import(_encode(ImportState(args[3], args[4], is_merge)))
+            keyspace.set_import(_encode(ImportState(args[3], args[4], is_merge, b"follow" in options)))
         case b"apply", count if count >= 7:
             _apply(host, _checked(state, args[3]), args)
         case b"reset", 5:
@@ -144,7 +147,7 @@ def _requests_in(args: list[bytes], first: int) -> Iterator[list[bytes]]:
 
 def _reset(keyspace: Keyspace, state: ImportState, new_id: bytes) -> None:
     """Forget the positions. Delete what was imported, unless it is mixed with other data."""
-    encoded = _encode(ImportState(new_id, state.source, state.is_merge))
+    encoded = _encode(ImportState(new_id, state.source, state.is_merge, state.follows))
     if not state.is_merge:
         keyspace.flush_all()
         for library in all_libraries(keyspace.rows):

@@ -27,69 +27,43 @@ from raftkv.server.types.collections import Collection, Hash, List, NamedElement
 from raftkv.server.types.producers import Producers
 from raftkv.server.types.rdb import (
     BAD_FORMAT,
+    PACKED_TYPES,
     REDIS_6,
     REDIS_7_0,
     REDIS_7_2,
     REDIS_7_4,
+    REDIS_EXPIRING_TYPES,
+    STREAM_TYPES,
     VALKEY_9,
     Packing,
     PayloadReader,
     PayloadWriter,
     RdbBytes,
+    RdbType,
     require,
 )
 from raftkv.server.types.streams import GROUPS_TAG, ID, ID_BYTES, Consumer, ConsumerGroup, Delivery, Stream
 
-#: Redis's type bytes. `_ZIPLISTS` and `_LISTPACKS` are lists that consist of packed lists.
-_STRING = 0
-_LIST = 1
-_SET = 2
-_SORTED_SET_OF_TEXTS = 3
-_HASH = 4
-_SORTED_SET = 5
-_ZIPLISTS = 14
-_LISTPACKS = 18
-_STREAM_6 = 15
-_STREAM_7_0 = 19
-_STREAM_7_2 = 21
-_STREAM_8_6 = 26
-_STREAM_8_8 = 27
-_STREAMS: Final = (_STREAM_6, _STREAM_7_0, _STREAM_7_2, _STREAM_8_6, _STREAM_8_8)
-#: Hashes whose fields expire. The release candidates of Redis 7.4 wrote the first two.
-_TIMED_HASH_RC = 22
-_TIMED_LISTPACK_RC = 23
-_TIMED_HASH = 24
-_TIMED_LISTPACK = 25
-_TIMED_OF_REDIS: Final = (_TIMED_HASH_RC, _TIMED_LISTPACK_RC, _TIMED_HASH, _TIMED_LISTPACK)
-_TIMED_OF_VALKEY: Final = (22,)
-#: Redis and Valkey agree on the types up to this one.
-_LAST_COMMON: Final = _STREAM_7_2
 #: What the types that raftkv lacks hold, for the error message.
-_LACKING_OF_BOTH: Final = {6: "the value of a module"}
-_LACKING_OF_REDIS: Final = _LACKING_OF_BOTH | {28: "an array"}
+_LACKING_OF_BOTH: Final[dict[int, str]] = {RdbType.MODULE_VALUE_BETA: "the value of a module"}
+_LACKING_OF_REDIS: Final = _LACKING_OF_BOTH | {RdbType.ARRAY: "an array"}
 #: These types have a count, followed by that many elements or packed lists.
 _COUNTED: Final[dict[int, type[Collection]]] = {
-    _LIST: List,
-    _SET: Set,
-    _SORTED_SET_OF_TEXTS: SortedSet,
-    _HASH: Hash,
-    _SORTED_SET: SortedSet,
-    _ZIPLISTS: List,
-    _LISTPACKS: List,
-}
-#: These types are one packed list.
-_PACKED: Final[dict[int, tuple[type[Collection], Packing]]] = {
-    9: (Hash, RdbBytes.zipmap),
-    10: (List, RdbBytes.ziplist),
-    11: (Set, RdbBytes.intset),
-    12: (SortedSet, RdbBytes.ziplist),
-    13: (Hash, RdbBytes.ziplist),
-    16: (Hash, RdbBytes.listpack),
-    17: (SortedSet, RdbBytes.listpack),
-    20: (Set, RdbBytes.listpack),
+    RdbType.LIST: List,
+    RdbType.SET: Set,
+    RdbType.SORTED_SET_OF_TEXTS: SortedSet,
+    RdbType.HASH: Hash,
+    RdbType.SORTED_SET: SortedSet,
+    RdbType.ZIPLISTS: List,
+    RdbType.LISTPACKS: List,
 }
 #: The types that DUMP writes. Redis chooses its own encoding when it loads them.
-_DUMPED: Final = {layout.LIST: _LIST, layout.SET: _SET, layout.HASH: _HASH, layout.SORTED_SET: _SORTED_SET}
+_DUMPED: Final = {
+    layout.LIST: RdbType.LIST,
+    layout.SET: RdbType.SET,
+    layout.HASH: RdbType.HASH,
+    layout.SORTED_SET: RdbType.SORTED_SET,
+}
 
 #: Flags of a stream's entry.
 _DELETED = 1
@@ -125,11 +99,11 @@ def dump_value(
     if nothing was written because all fields of a hash are due.
     """
     if kind == layout.STRING:
-        out.begin_value(_STRING)
+        out.begin_value(RdbType.STRING)
         out.string(value)
     elif kind == layout.LONG_STRING:
         text = StringValue(keyspace, key)
-        out.begin_value(_STRING)
+        out.begin_value(RdbType.STRING)
         out.lengths(text.length)
         for first in range(0, text.length, _PIECE_BYTES):
             out.put(text.read(first, first + _PIECE_BYTES))
@@ -139,7 +113,7 @@ def dump_value(
     elif first_expiry_of(kind, value):
         if not (fields := Hash(keyspace, key)):
             return None
-        yield from _dump_valkey_hash(out, fields) if out.is_for_valkey else _dump_timed_hash(out, fields)
+        yield from _dump_valkey_hash(out, fields) if out.is_for_valkey else _dump_expiring_hash(out, fields)
         return VALKEY_9 if out.is_for_valkey else REDIS_7_4
     elif kind == layout.JSON:
         rdb_json.write_text(out, documents.text_in(value))
@@ -151,18 +125,18 @@ def dump_value(
         for page in source.tree.slices(0, len(source)):
             for name in page:
                 out.string(name)
-                if code == _HASH:
+                if code == RdbType.HASH:
                     out.string(page[name])
-                elif code == _SORTED_SET:
+                elif code == RdbType.SORTED_SET:
                     out.put(_SCORE.pack(page[name]))
             yield
     return REDIS_6
 
 
-def _dump_timed_hash(out: PayloadWriter, fields: Hash) -> Iterator[None]:
+def _dump_expiring_hash(out: PayloadWriter, fields: Hash) -> Iterator[None]:
     """Write a hash whose fields expire. Each time counts from 1 at the earliest one, and 0 means never."""
     first_ms = fields.first_expiry_ms
-    out.begin_value(_TIMED_HASH)
+    out.begin_value(RdbType.EXPIRING_HASH)
     out.put(_TIME.pack(first_ms))
     out.lengths(len(fields))
     for page in fields.pages_with_expiries():
@@ -175,7 +149,7 @@ def _dump_timed_hash(out: PayloadWriter, fields: Hash) -> Iterator[None]:
 
 def _dump_valkey_hash(out: PayloadWriter, fields: Hash) -> Iterator[None]:
     """Write a hash whose fields expire in Valkey's format, in which -1 means never."""
-    out.begin_value(_TIMED_OF_VALKEY[0])
+    out.begin_value(RdbType.VALKEY_EXPIRING_HASH)
     out.lengths(len(fields))
     for page in fields.pages_with_expiries():
         for name, value, expires_ms in page:
@@ -199,7 +173,7 @@ def _dump_stream(keyspace: Keyspace, out: PayloadWriter, stream: Stream) -> Gene
     for _ in stream.tree.slices(0, len(stream)):
         pages_count += 1
         yield
-    out.begin_value(_STREAM_7_2 if has_consumers else _STREAM_7_0)
+    out.begin_value(RdbType.STREAM_7_2 if has_consumers else RdbType.STREAM_7_0)
     out.lengths(pages_count)
     for page in stream.tree.slices(0, len(stream)):
         out.string(page[0][:ID_BYTES])
@@ -265,19 +239,19 @@ def on_restore(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if expires_ms > INT64_MAX:
         return Error("ERR invalid expire time in 'restore' command")
     value: bytes | Collection | documents.Document
-    if (code := _read_type(reader)) == _STRING:
+    if (code := _read_type(reader)) == RdbType.STRING:
         value = reader.string()
         size_bytes = 0
-    elif code == rdb_json.MODULE_VALUE:
+    elif code == RdbType.MODULE_VALUE:
         value = documents.Document(keyspace, key, documents.parse(keyspace, rdb_json.read_text(reader)))
         size_bytes = 0
-    elif code in _STREAMS:
+    elif code in STREAM_TYPES:
         value = Stream(keyspace, key, value=b"")
         _read_stream(reader, code, value)
         size_bytes = value.new_bytes()
-    elif code in _TIMED_OF_REDIS:
+    elif code in REDIS_EXPIRING_TYPES:
         value = Hash(keyspace, key, value=b"")
-        _fill_timed_hash(keyspace, value, list(_read_timed_fields(reader, code)))
+        _fill_expiring_hash(keyspace, value, list(_read_expiring_fields(reader, code)))
         size_bytes = value.size_bytes()
     else:
         value = _read_collection(reader, code, keyspace, key)
@@ -323,7 +297,8 @@ def _read_type(reader: PayloadReader) -> int:
     is_valkey = reader.version >= VALKEY_9
     if lacking := (_LACKING_OF_BOTH if is_valkey else _LACKING_OF_REDIS).get(code):
         raise _cannot_restore(lacking)
-    if code > _LAST_COMMON and code not in (_TIMED_OF_VALKEY if is_valkey else _TIMED_OF_REDIS + _STREAMS):
+    own_types = {RdbType.VALKEY_EXPIRING_HASH} if is_valkey else REDIS_EXPIRING_TYPES | STREAM_TYPES
+    if code > RdbType.STREAM_7_2 and code not in own_types:
         raise _cannot_restore(f"the type {code} of RDB version {reader.version}")
     return code
 
@@ -333,8 +308,9 @@ def _cannot_restore(content: str) -> CommandError:
 
 
 def _read_collection(reader: PayloadReader, code: int, keyspace: Keyspace, key: bytes) -> Collection:
-    require(code in _COUNTED or code in _PACKED)
-    kind, packing = _PACKED.get(code) or (_COUNTED[code], None)
+    require(code in _COUNTED or code in PACKED_TYPES)
+    key_kind, packing = PACKED_TYPES.get(code, (None, None))
+    kind = _COUNTED[code if key_kind is None else _DUMPED[key_kind]]
     items = _read_elements(reader, code, kind, packing)
     target = kind(keyspace, key, value=b"")
     if isinstance(target, List):
@@ -351,15 +327,15 @@ def _read_elements(
     width = 2 if kind in (Hash, SortedSet) else 1
     items: list[Any] = reader.items(packing) if packing else []
     for _ in range(0 if packing else reader.length()):
-        if code == _LISTPACKS:
+        if code == RdbType.LISTPACKS:
             container = reader.length()
             require(container in (1, 2))  # one plain element, or a listpack
             items += reader.items(RdbBytes.whole if container == 1 else RdbBytes.listpack)
-        elif code == _ZIPLISTS:
+        elif code == RdbType.ZIPLISTS:
             items += reader.items(RdbBytes.ziplist)
         else:
             items.append(reader.string())
-        if code == _SORTED_SET_OF_TEXTS:
+        if code == RdbType.SORTED_SET_OF_TEXTS:
             items.append(reader.score_text())
         elif width == 2:
             items.append(reader.string() if kind is Hash else _SCORE.unpack(reader.take(8))[0])
@@ -383,10 +359,10 @@ def _fill_table(target: NamedElements[Any], items: list[Any]) -> None:
         require(is_new)
 
 
-def _read_timed_fields(reader: PayloadReader, code: int) -> Iterator[tuple[bytes, bytes, int]]:
+def _read_expiring_fields(reader: PayloadReader, code: int) -> Iterator[tuple[bytes, bytes, int]]:
     """Yield the name, value and expiry of each field of a hash, where 0 means never."""
-    first_ms = reader.integer(8) if code in (_TIMED_HASH, _TIMED_LISTPACK) else 1
-    if code in (_TIMED_LISTPACK_RC, _TIMED_LISTPACK):
+    first_ms = reader.integer(8) if code in (RdbType.EXPIRING_HASH, RdbType.EXPIRING_LISTPACK) else 1
+    if code in (RdbType.EXPIRING_LISTPACK_BETA, RdbType.EXPIRING_LISTPACK):
         items = reader.items(RdbBytes.listpack)
         require(len(items) % 3 == 0)
         times = (integer_of(text, BAD_FORMAT) for text in items[2::3])
@@ -403,8 +379,8 @@ def _read_timed_fields(reader: PayloadReader, code: int) -> Iterator[tuple[bytes
             yield reader.string(), reader.string(), offset_ms and first_ms + offset_ms - 1
 
 
-def _fill_timed_hash(keyspace: Keyspace, target: Hash, fields: list[tuple[bytes, bytes, int]]) -> None:
-    """Add the result of `_read_timed_fields` to a hash, except for expired fields. Refuse duplicates."""
+def _fill_expiring_hash(keyspace: Keyspace, target: Hash, fields: list[tuple[bytes, bytes, int]]) -> None:
+    """Add the result of `_read_expiring_fields` to a hash, except for expired fields. Refuse duplicates."""
     names = [name for name, _, _ in fields]
     require(0 < len(names) == len(set(names)))
     for position in by_page(names):
@@ -425,14 +401,14 @@ def _read_stream(reader: PayloadReader, code: int, stream: Stream) -> None:
     # Some releases have stored too high a length, and Redis still loads their files.
     require(count >= len(stream) and last_id >= counters.last_id)
     counters.last_id = last_id
-    if code != _STREAM_6:
+    if code != RdbType.STREAM_6:
         _read_id(reader)  # skip the id of the first entry
         counters.deleted_id = _read_id(reader)
         counters.added_count = reader.length()
         require(len(stream) <= counters.added_count <= INT64_MAX)
     for _ in range(reader.length()):
         _read_group(reader, code, stream)
-    if code >= _STREAM_8_6:
+    if code >= RdbType.STREAM_8_6:
         _read_producers(reader, stream)
 
 
@@ -497,7 +473,7 @@ def _read_group(reader: PayloadReader, code: int, stream: Stream) -> None:
     """Add a group. Each of its pending entries must belong to exactly one consumer, or be released."""
     group = ConsumerGroup(reader.string(), stream.new_tag(), _read_id(reader), None)
     require(len(group.name) <= NAME_BYTES_MAX and stream.group(group.name) is None)
-    if code == _STREAM_6:
+    if code == RdbType.STREAM_6:
         group.read_count = None if (lag := stream.lag(group)) is None else len(stream) - lag
     elif (read_count := reader.length()) <= INT64_MAX:
         group.read_count = read_count
@@ -513,7 +489,7 @@ def _read_group(reader: PayloadReader, code: int, stream: Stream) -> None:
     for _ in range(consumers_count):
         name = reader.string()
         seen_ms = reader.integer(8, signed=True)
-        active_ms = reader.integer(8, signed=True) if code >= _STREAM_7_2 else seen_ms
+        active_ms = reader.integer(8, signed=True) if code >= RdbType.STREAM_7_2 else seen_ms
         require(len(name) <= NAME_BYTES_MAX and stream.consumer(group, name) is None)
         require(seen_ms >= 0 and active_ms >= -1)
         if not (name or seen_ms):  # no real consumer was seen at the time 0; see `_dump_stream`
@@ -525,7 +501,7 @@ def _read_group(reader: PayloadReader, code: int, stream: Stream) -> None:
             require((entry_id := reader.take(ID_BYTES)) in unowned)
             reader.count_item(len(name))
             stream.deliver(group, entry_id, Delivery(name, consumer.tag, *unowned.pop(entry_id)))
-    if code >= _STREAM_8_8:
+    if code >= RdbType.STREAM_8_8:
         _read_released(reader, stream, group, unowned)
     require(not unowned)
 

@@ -25,6 +25,15 @@ class ExpiryUnit(Enum):
     MILLISECONDS_AT = (1, False)
 
 
+#: The options of SET and similar commands.
+EXPIRY_WORDS: Final = {
+    b"ex": ExpiryUnit.SECONDS,
+    b"px": ExpiryUnit.MILLISECONDS,
+    b"exat": ExpiryUnit.SECONDS_AT,
+    b"pxat": ExpiryUnit.MILLISECONDS_AT,
+}
+
+
 def read_expiry(text: bytes, unit: ExpiryUnit, now_ms: int, command: bytes, *, least: int = 1) -> int:
     """Return an expiry in milliseconds of the Unix epoch (redis getExpireMillisecondsOrReply).
 

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final
 
 from raftkv.server.command_table import CommandSpec, Sliced, integer_of
-from raftkv.server.commands.data.expiry import ExpiryUnit, may_change
+from raftkv.server.commands.data.expiry import EXPIRY_WORDS, ExpiryUnit, may_change
 from raftkv.server.commands.data.hashes import read_field_names
 from raftkv.server.commands.data.steps import ReplyBuilder, read_command, read_pages, refusal, write_command
 from raftkv.server.commands.specs import RW_ACCESS_UPDATE_KEY, RW_UPDATE_KEY
@@ -30,12 +30,6 @@ _UNCHANGED: Final = 0
 _CHANGED: Final = 1
 _DELETED: Final = 2
 
-_UNITS: Final = {
-    b"ex": ExpiryUnit.SECONDS,
-    b"px": ExpiryUnit.MILLISECONDS,
-    b"exat": ExpiryUnit.SECONDS_AT,
-    b"pxat": ExpiryUnit.MILLISECONDS_AT,
-}
 _CONDITIONS: Final = frozenset((b"nx", b"xx", b"gt", b"lt"))
 _COMPATIBLE_CONDITIONS: Final = ({b"xx", b"gt"}, {b"xx", b"lt"})
 
@@ -164,9 +158,9 @@ class _Options:
 
     #: The names. In HSETEX, each is followed by its value.
     fields: list[bytes] = field(default_factory=list)
-    #: A key of `_UNITS`, PERSIST or KEEPTTL.
+    #: A key of `EXPIRY_WORDS`, PERSIST or KEEPTTL.
     expiry: bytes = b""
-    #: None unless `expiry` is a key of `_UNITS`.
+    #: None unless `expiry` is a key of `EXPIRY_WORDS`.
     expires_ms: int | None = None
     key_condition: bytes = b""
     fields_condition: bytes = b""
@@ -186,7 +180,7 @@ def _read_options(args: list[bytes], now_ms: int, *, is_set: bool) -> _Options:
                 raise refusal(f"wrong number of arguments for '{args[0].decode().lower()}' command")
             options.fields = _read_fields(args, position, 1 + is_set, _INVALID_COUNT)
             position += 1 + len(options.fields)
-        elif word in _UNITS or word == timeless:
+        elif word in EXPIRY_WORDS or word == timeless:
             if options.expiry:
                 last = timeless.decode().upper()
                 raise refusal(f"Only one of EX, PX, EXAT, PXAT or {last} arguments can be specified")
@@ -195,7 +189,7 @@ def _read_options(args: list[bytes], now_ms: int, *, is_set: bool) -> _Options:
                 continue
             if position == len(args):
                 raise refusal("missing expire time")
-            options.expires_ms = _read_time(args[position], _UNITS[word], now_ms, args[0])
+            options.expires_ms = _read_time(args[position], EXPIRY_WORDS[word], now_ms, args[0])
             position += 1
         elif is_set and word in (b"fnx", b"fxx"):
             if options.fields_condition:

@@ -7,9 +7,9 @@ from math import inf
 from typing import Final
 
 from raftkv.server.command_table import CommandSpec, integer_of
-from raftkv.server.commands.data.expiry import read_expiry
+from raftkv.server.commands.data.expiry import EXPIRY_WORDS, read_expiry
 from raftkv.server.commands.data.steps import refusal
-from raftkv.server.commands.data.strings import EXPIRY_WORDS, NUMBER_BYTES_MAX
+from raftkv.server.commands.data.strings import NUMBER_BYTES_MAX
 from raftkv.server.commands.specs import RW_ACCESS_UPDATE_KEY, row
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.resp.integers import INT64_MAX, INT64_MIN

@@ -14,7 +14,7 @@ from typing import Final
 from xxhash import xxh3_64_hexdigest
 
 from raftkv.server.command_table import CommandSpec, Handler, KeySpec, Sliced, in_slices, integer_of
-from raftkv.server.commands.data.expiry import ExpiryUnit, on_persist, read_expiry
+from raftkv.server.commands.data.expiry import EXPIRY_WORDS, ExpiryUnit, on_persist, read_expiry
 from raftkv.server.commands.data.steps import refusal, wrong_arity
 from raftkv.server.commands.specs import RO_ACCESS_KEY, RO_KEY, RW_ACCESS_UPDATE_KEY, RW_UPDATE_KEY, row
 from raftkv.server.keyspace.keyspace import KEEP_EXPIRY, Keyspace
@@ -144,12 +144,6 @@ def _read_options(
     return options
 
 
-EXPIRY_WORDS: Final = {
-    b"ex": ExpiryUnit.SECONDS,
-    b"px": ExpiryUnit.MILLISECONDS,
-    b"exat": ExpiryUnit.SECONDS_AT,
-    b"pxat": ExpiryUnit.MILLISECONDS_AT,
-}
 #: Options that cannot be combined with an expiry.
 _LASTING_WORDS: Final = frozenset({b"keepttl", b"persist"})
 _COMPARISONS: Final = frozenset({b"ifeq", b"ifne", b"ifdeq", b"ifdne"})

@@ -156,13 +156,16 @@ def test_keys_that_raftkv_lacks_are_listed_and_can_be_skipped(node: NodeProcess,
             b"m" * (2 << 20),
             *(word for n in range(1, 9000) for word in (n, n)),
         )
-        write(source, ["SET a 1", "ARSET array 5 1 2.5 text", long_member, "SELECT 17", "SET far 1", "SAVE"])
+        write(source, ["SET a 1", "ARSET array 5 1 2.5 text", long_member])
+        write(source, [("XGROUP", "CREATE", "log", "g" * 1025, 0, "MKSTREAM")])
+        write(source, ["SELECT 17", "SET far 1", "SAVE"])
         checked = raftkv("import", url_of(source), "--check", cwd=tmp_path)
     *lines, verdict = checked.stdout.splitlines()
-    assert (checked.returncode, verdict) == (1, "4 keys, 3 can't be imported")
+    assert (checked.returncode, verdict) == (1, "5 keys, 4 can't be imported")
     assert sorted((line.split()[2], line.partition(": ")[2]) for line in lines) == [
         ("'array'", "raftkv has no arrays"),
         ("'far'", "raftkv has 16 databases"),
+        ("'log'", "RESTORE answers ERR Bad data format"),
         ("'ranks'", "it has a member of more than 1048576 bytes"),
     ]
     stopped = run_import(node, tmp_path, "dump.rdb")
@@ -204,6 +207,7 @@ def test_finish_waits_until_writes_have_stopped_and_arrived(
     node: NodeProcess, redis: int, tmp_path: Path
 ) -> None:
     finish = (url_of(redis), "--finish", "--timeout", "0")
+    write(redis, ["ACL SETUSER early"])
     with following(node, tmp_path, redis) as tool:
         tool.wait_for(lambda: "keys in the snapshot, lag 0 bytes" in tool.output(), "it shows the lag")
         busy = subprocess.Popen(
@@ -218,15 +222,29 @@ def test_finish_waits_until_writes_have_stopped_and_arrived(
         with Wire(redis) as wire:
             assert (wire.call("INCR", "n") > 0, wire.call("WAIT", 1, 1500)) == (True, 0)
         tool.process.send_signal(signal.SIGSTOP)
-        write(redis, [f"SET last 1 PXAT {LATE_MS}", "ACL SETUSER late"])
+        write(redis, [f"SET last 1 PXAT {LATE_MS}", "ACL SETUSER late", "ACL DELUSER early"])
         assert "the lag behind" in run_import(node, tmp_path, *finish).stderr
         tool.process.send_signal(signal.SIGCONT)
         catch_up(tool, node, redis)
         assert_same(redis, node.standalone_port)
-        assert run_import(node, tmp_path, url_of(redis), "--finish").returncode == 0
+        finished = run_import(node, tmp_path, url_of(redis), "--finish")
+        assert (finished.returncode, "'early'" in finished.stderr) == (0, True)
         assert tool.wait_for_end() == 0
-    assert ask(node.standalone_port, "ACL", "DELUSER", "late") == 1
+    assert ask(node.standalone_port, "ACL", "DELUSER", "late", "early") == 2
     assert ask(node.standalone_port, "DEL", "last") == 1
+
+
+def test_an_import_that_follows_is_not_ended_by_one_that_does_not(
+    node: NodeProcess, redis: int, tmp_path: Path
+) -> None:
+    """It would have the snapshot, and report success without the later writes."""
+    with following(node, tmp_path, redis):
+        pass
+    write(redis, ["SET later 1"])
+    refused = run_import(node, tmp_path, url_of(redis))
+    assert (refused.returncode, "add --follow to continue it" in refused.stderr) == (1, True)
+    with following(node, tmp_path, redis):
+        assert ask(node.standalone_port, "GET", "later") == b"1"
 
 
 def test_commands_and_transactions_beyond_the_limits_are_split(

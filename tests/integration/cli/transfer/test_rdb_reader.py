@@ -11,8 +11,8 @@ import pytest
 
 from raftkv.cli.client import CliFailure
 from raftkv.cli.transfer import rdb_reader
-from raftkv.cli.transfer.rdb_reader import DamagedFile, RdbReader
-from raftkv.cli.transfer.steps import Step, StreamParser, arguments_of, batches, snapshot_steps
+from raftkv.cli.transfer.batches import Step, StreamParser, arguments_of, batches, snapshot_steps
+from raftkv.cli.transfer.rdb_reader import DamagedFile, Limits, RdbReader
 from raftkv.server.resp.replies import OK, Error
 from raftkv.server.types.rdb import checksum_of
 from tests.compat.differential.test_dump import content
@@ -33,7 +33,7 @@ def file_of(*records: bytes, header: bytes = b"REDIS0014") -> bytes:
 
 
 def steps_of(data: bytes, last: Step = _START, obstacles: list[str] | None = None) -> list[Step]:
-    reader = RdbReader(io.BytesIO(data), "dump.rdb", _STRING_BYTES_MAX)
+    reader = RdbReader(io.BytesIO(data), "dump.rdb", Limits(_STRING_BYTES_MAX, 80 << 20))
     list(reader.verify())
     noted = [] if obstacles is None else obstacles
     return list(snapshot_steps(reader, last, has_functions=True, on_obstacle=noted.append))

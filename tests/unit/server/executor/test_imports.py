@@ -170,7 +170,7 @@ def test_a_reset_deletes_what_was_imported_unless_it_was_merged(options: str, le
     replica = importing(options)
     write(replica, batch("", "1", "SET a 1", [b"FUNCTION", b"LOAD", LIBRARY]))
     assert write(replica, "RAFT IMPORT RESET id new") == OK
-    assert write(replica, "RAFT IMPORT STATE") == [b"new", b"dump.rdb", left_count, []]
+    assert write(replica, "RAFT IMPORT STATE") == [b"new", b"dump.rdb", left_count, 0, []]
     assert read(replica, "DBSIZE") == len(write(replica, "FUNCTION LIST")) == left_count  # type: ignore[arg-type]  # an array
     assert write(replica, batch("", "1", "SET b 1")) == write(replica, "RAFT IMPORT END id") == NO_SUCH_IMPORT
     write(replica, batch("", "1", "SET b 1", import_id=b"new"))

@@ -11,8 +11,8 @@ from typing import Final, NamedTuple
 
 import hiredis
 
-from raftkv.cli.client import CliFailure
-from raftkv.cli.transfer.rdb_reader import ELEMENTS_MAX, Command, RdbReader, Record, key_text
+from raftkv.cli.client import CliFailure, quoted
+from raftkv.cli.transfer.rdb_reader import ELEMENTS_MAX, Command, RdbReader, Record
 
 #: A batch ends at this size, unless that would split a transaction of the source.
 BATCH_BYTES: Final = 256 << 10
@@ -57,7 +57,7 @@ class MustStartOver(Exception):
 
 
 def obstacle_text(reader: RdbReader, record: Record) -> str:
-    name = "a library of functions" if record.key is None else f"the key {key_text(record.key)}"
+    name = "a library of functions" if record.key is None else f"the key {quoted(record.key)}"
     return f"{name} (database {record.db}, offset {record.offset}) can't be imported: {reader.obstacle}"
 
 
@@ -68,6 +68,7 @@ def snapshot_steps(
 
     A key that can't be imported is left out, if `on_obstacle` returns.
     """
+    # If the import resumes within a record, `last` has counted its key already, and the loop counts it again.
     skipped_count = last.done_count
     keys_count = last.keys_count - bool(skipped_count)
     for record in reader.records(last.offset, last.db):
@@ -166,8 +167,8 @@ def _split(name: bytes, command: Command) -> list[Command]:
 
 def command_text(command: Command) -> str:
     """Name a command and its first argument, which usually is its key."""
-    name = key_text(command[0].upper())[1:-1]
-    return f"{name} {key_text(command[1])}" if command[1:] else name
+    name = quoted(command[0].upper())[1:-1]
+    return f"{name} {quoted(command[1])}" if command[1:] else name
 
 
 def _size_of(command: Command) -> int:
