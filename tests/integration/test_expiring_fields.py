@@ -16,6 +16,7 @@ import pytest
 
 from raftkv.engine.offline.check import check_fully
 from raftkv.server.check.rows import check_rows
+from raftkv.server.types.btree import hash_of
 from tests.integration.test_busy import connect, undisturbed
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_until
@@ -37,7 +38,9 @@ def test_fields_that_expire_at_once_cause_no_election(tmp_path: Path, hash_size:
     """Each hash keeps one field, so that the others must be removed one by one."""
     keys = [f"h{number}" for number in range(FIELDS_COUNT // hash_size)]
     step = min(hash_size, 1000)
-    parts = [(key, range(first, first + step)) for key in keys for first in range(0, hash_size, step)]
+    # In the order of the pages, a large hash is filled several times as fast.
+    ordered = sorted([b"%d" % number for number in range(hash_size)], key=hash_of)
+    parts = [(key, ordered[first : first + step]) for key in keys for first in range(0, hash_size, step)]
 
     def expire_all(wire: Wire, expires_ms: int) -> int:
         requests = (("HPEXPIREAT", key, expires_ms, "FIELDS", step, *names) for key, names in parts)
