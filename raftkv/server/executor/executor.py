@@ -58,7 +58,7 @@ from raftkv.server.keyspace.cache import RecordCache
 from raftkv.server.keyspace.errors import ReadsDueKey, WrongType
 from raftkv.server.keyspace.events import messages_of
 from raftkv.server.keyspace.keyspace import NO_DEADLINE, Keyspace, Lookups
-from raftkv.server.keyspace.watch import KeyListeners, changed_keys
+from raftkv.server.keyspace.watch import KeyListeners
 from raftkv.server.resp.replies import CommandError, Reply
 from raftkv.server.session.session import Session, split_context
 from raftkv.server.stats import CallCounts
@@ -346,7 +346,7 @@ class Executor:
         if listeners.of_all_keys and any(changes.has_cleared for _, changes in entries):
             listeners.of_all_keys(None, False)
         elif listeners.of_all_keys:
-            listeners.of_all_keys(*changed_keys(keyspace, stored, before_ms))
+            listeners.of_all_keys(*listeners.changed_keys(keyspace, stored, before_ms))
         for _, changes in entries:
             if changes.events:
                 self.on_events([message for event in changes.events for message in messages_of(event)])

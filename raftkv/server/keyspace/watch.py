@@ -30,6 +30,8 @@ _CHANGED_COUNT_MAX: Final = 32_768
 #: Number and length of the keys that may expire in one commit before all keys count as changed.
 _EXPIRED_COUNT_MAX: Final = 16_384
 _EXPIRED_BYTES_MAX: Final = 4 << 20
+#: The same for hashes with due fields. It is lower, because each commit visits them again.
+_DUE_HASHES_COUNT_MAX: Final = 1024
 
 
 class KeyListeners:
@@ -44,6 +46,8 @@ class KeyListeners:
         self.of_all_keys: Callable[[set[bytes] | None, bool], None] | None = None
         #: Memory of all watched and awaited keys. `Watch` and `BlockedKeys` add their shares.
         self.size_bytes = 0
+        #: No hash has a due field from before this time. Scans begin here, to skip the deleted rows.
+        self._first_due_field_ms = 0
 
     def has_room(self, keys: list[bytes], own_bytes: int = 0) -> bool:
         """True if a client whose keys take `own_bytes` may add these."""
@@ -85,6 +89,7 @@ class KeyListeners:
 
     def listen_to_all_keys(self, listener: Callable[[set[bytes] | None, bool], None] | None) -> None:
         self.of_all_keys = listener
+        self._first_due_field_ms = 0
 
     def count_memory(self, size_bytes: int) -> None:
         """Add to `size_bytes`. A negative size frees memory."""
@@ -92,40 +97,59 @@ class KeyListeners:
 
     def notify_all(self) -> None:
         """Report that all databases have changed, because a snapshot has replaced the rows."""
+        self._first_due_field_ms = 0
         if self.of_all_keys:
             self.of_all_keys(None, False)
         databases = dict.fromkeys(range(DATABASE_COUNT), True)
         for on_databases in self.of_databases:
             on_databases(databases)
 
+    def changed_keys(
+        self, keyspace: Keyspace, changes: Layer, before_ms: int
+    ) -> tuple[set[bytes] | None, bool]:
+        """Return the keys that a commit has changed, given the log time before it. None stands for all.
 
-def changed_keys(keyspace: Keyspace, changes: Layer, before_ms: int) -> tuple[set[bytes] | None, bool]:
-    """Return the keys that a commit has changed, given the log time before it. None stands for all.
+        That includes keys that have expired, and hashes with due fields. Reads miss them already, although a
+        later entry removes them. The second result is True if there are such keys.
+        """
+        keys = set()
+        now_ms = keyspace.due_ms
+        for row_key in changes.puts:
+            if row_key[0] == layout.KEYS:
+                keys.add(row_key[layout.KEY_OFFSET :])
+            if row_key[0] == layout.DB_MAP or len(keys) > _CHANGED_COUNT_MAX:
+                return None, False
+        if now_ms <= before_ms:
+            self._first_due_field_ms = min(self._first_due_field_ms, now_ms)
+            return keys, False
+        expired = _due_within(keyspace, layout.EXPIRES, before_ms + 1, _EXPIRED_COUNT_MAX)
+        # The table has only the first expiry of each hash. So a hash counts as changed at every commit, until
+        # its due fields are removed: further ones may have expired meanwhile.
+        hashes = _due_within(keyspace, layout.FIELDS, self._first_due_field_ms, _DUE_HASHES_COUNT_MAX)
+        if expired is None or hashes is None:
+            return None, True
+        self._first_due_field_ms = min((time_ms for time_ms, _ in hashes), default=now_ms)
+        keys.update(key for _, key in expired + hashes)
+        return keys, bool(expired or hashes)
 
-    That includes keys that have expired, and hashes whose first field has. Reads miss them already, although
-    a later entry removes them. The second result is True if there are such keys.
-    """
-    keys = set()
-    now_ms = keyspace.due_ms
-    for row_key in changes.puts:
-        if row_key[0] == layout.KEYS:
-            keys.add(row_key[layout.KEY_OFFSET :])
-        if row_key[0] == layout.DB_MAP or len(keys) > _CHANGED_COUNT_MAX:
-            return None, False
-    expired_count = expired_bytes = 0
-    counts = keyspace.counts_by_db() if now_ms > before_ms else {}
-    tables = [(layout.EXPIRES, db) for db, count in counts.items() if count.expiring]
-    tables += [(layout.FIELDS, db) for db, count in counts.items() if count.expiring_hashes]
-    for table, db in tables:
-        start = layout.db_range(table, keyspace.database_map.of(db))[0]
-        first, end = (start + (time_ms + 1).to_bytes(8, "big") for time_ms in (before_ms, now_ms))
-        for row_key, _ in keyspace.rows.scan(first, end):
-            keys.add(layout.expiry_of(row_key)[2])
-            expired_count += 1
-            expired_bytes += len(row_key)
-            if expired_count >= _EXPIRED_COUNT_MAX or expired_bytes > _EXPIRED_BYTES_MAX:
-                return None, True
-    return keys, expired_count > 0
+
+def _due_within(
+    keyspace: Keyspace, table: int, first_ms: int, count_max: int
+) -> list[tuple[int, bytes]] | None:
+    """Return the time and key of each due row of `expires` or `fields`, from a time on. None if too many."""
+    found = []
+    size_bytes = 0
+    for db, count in keyspace.counts_by_db().items():
+        if count.expiring if table == layout.EXPIRES else count.expiring_hashes:
+            start = layout.db_range(table, keyspace.database_map.of(db))[0]
+            first, end = (start + time_ms.to_bytes(8) for time_ms in (first_ms, keyspace.due_ms + 1))
+            for row_key, _ in keyspace.rows.scan(first, end):
+                time_ms, _, key = layout.expiry_of(row_key)
+                found.append((time_ms, key))
+                size_bytes += len(row_key)
+                if len(found) >= count_max or size_bytes > _EXPIRED_BYTES_MAX:
+                    return None
+    return found
 
 
 class Guard(Struct, array_like=True):

@@ -346,10 +346,18 @@ class Hash(NamedElements[bytes]):
 
     A field is due if it had expired when the hash was opened. It stays in its page until `remove_due` or a
     write to it, but all methods except `at` treat it as missing. So no command has to wait for the removal,
-    however many fields expire at once. The key exists until its last field is removed, as in Redis.
+    however many fields expire at once. The key exists until its last field is removed.
     """
 
-    __slots__ = ("_entries", "_expired_count", "_now_ms", "_toggled", "due_count", "first_expiry_ms")
+    __slots__ = (
+        "_entries",
+        "_expired_count",
+        "_has_ended",
+        "_now_ms",
+        "_toggled",
+        "due_count",
+        "first_expiry_ms",
+    )
     KIND = layout.HASH
 
     def __init__(
@@ -363,6 +371,8 @@ class Hash(NamedElements[bytes]):
         self._now_ms = keyspace.due_ms if now_ms is None else now_ms
         #: Number of due fields that were removed since the last `save`.
         self._expired_count = 0
+        #: True if all fields were due when it was opened.
+        self._has_ended = False
         #: The second tree, and the changes that it gets in `flush`, as in a `SortedSet`.
         self._entries: Tree | None = None
         self._toggled: list[bytes] = []
@@ -372,6 +382,7 @@ class Hash(NamedElements[bytes]):
         if (rows := self.tree.rows) is not None:
             self._entries = Tree(keyspace, BY_BYTES, rows.head.roots[1], rows)
         self.due_count = self._count_due(self._now_ms)
+        self._has_ended = self.due_count == self.tree.count
         is_clock_ahead = now_ms is None and keyspace.clock_ms > keyspace.now_ms and not keyspace.is_importing
         if is_clock_ahead and self._count_due(keyspace.clock_ms) > self.due_count:
             raise ReadsDueKey
@@ -528,6 +539,9 @@ class Hash(NamedElements[bytes]):
         if self._expired_count:
             self._keyspace.note_expired_fields(self._key, self._expired_count)
             self._expired_count = 0
+        if self._has_ended:  # to clients, this write has created a new key, which has no expiry
+            self._has_ended = False
+            self._keyspace.set_expiry(self._key, 0)
         Collection.save(self)
 
     def flush(self) -> None:

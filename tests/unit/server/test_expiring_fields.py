@@ -114,6 +114,32 @@ def test_a_hash_is_invalidated_before_its_expired_field_is_removed(monkeypatch: 
     assert client.ask("SET b 1", "HGET a f") == [A, OK, None]
 
 
+def test_a_hash_is_invalidated_when_a_field_expires_behind_a_due_one(monkeypatch: MonkeyPatch) -> None:
+    node = single_node()
+    remove_nothing(monkeypatch, node)
+    node.ask("HSETEX a PX 10 FIELDS 1 first 1", "HSETEX a PX 90 FIELDS 1 second 2")
+    node.cluster.run(20)
+    node.ask("SET b 1")
+    client = tracker(node)
+    assert client.ask("HGET a second") == [b"2"]
+    node.cluster.run(90)
+    assert client.ask("SET b 1", "HGET a second") == [A, OK, None]
+
+
+@pytest.mark.parametrize(
+    "write", ["HSET h b 2", "EVAL redis.call('hget','h','a')redis.call('hset','h','b',2) 0"]
+)
+def test_a_hash_whose_fields_are_all_due_does_not_pass_its_expiry_on(
+    monkeypatch: MonkeyPatch, write: str
+) -> None:
+    """Clients have seen it empty. So their write creates a new key, as in Redis."""
+    node = single_node()
+    remove_nothing(monkeypatch, node)
+    node.ask("HSETEX h PX 10 FIELDS 1 a 1", "EXPIRE h 5")
+    node.cluster.run(20)
+    assert node.ask("HGETALL h", write, "PTTL h", "HGETALL h")[2:] == [-1, [b"b", b"2"]]
+
+
 def test_a_write_to_a_due_field_reports_its_expiry_first(monkeypatch: MonkeyPatch) -> None:
     node = single_node()
     remove_nothing(monkeypatch, node)
