@@ -68,10 +68,18 @@ class Eviction:
         self._pool: dict[bytes, tuple[_Rank, float]] = {}
         #: Candidates that may be taken before the next scan.
         self._credit_count = 0
-        #: Rows that were scanned since the last candidate was found.
+        #: Rows that were scanned since an eviction has last brought the data down to the target.
         self._fruitless_count = 0
-        #: True if the last scan has shown that no key may be evicted.
-        self._is_exhausted = False
+        #: Number of rows in the table that is scanned. None until the first scan.
+        self._rows_count: int | None = None
+
+    @property
+    def _is_exhausted(self) -> bool:
+        """True if a whole round of scans has not made room, and no candidate is left.
+
+        Evicting something is not enough: each ONCE adds a key that may go, and a record that may not.
+        """
+        return not self._pool and self._rows_count is not None and self._fruitless_count >= self._rows_count
 
     @property
     def limit_bytes(self) -> int:
@@ -104,7 +112,7 @@ class Eviction:
 
     def _forget_scans(self) -> None:
         self._fruitless_count = 0
-        self._is_exhausted = False
+        self._rows_count = None
 
     def make_room(self) -> bool:
         """Between commands, evict keys until the data fits. Return False if it does not, and none can go.
@@ -160,6 +168,8 @@ class Eviction:
         rank = self._rank(record.kind, record.expires_ms, record.version, record.value, used_ms)
         if rank is not None and rank <= sampled_rank:
             keyspace.evict(key)
+            if self._sizes.total_bytes <= self._target_bytes:
+                self._forget_scans()
         else:
             record.used_ms = used_ms
 
@@ -214,8 +224,8 @@ class Eviction:
             del best[len(best) // 2 :]
         self._pool = {row_key: pool[row_key] for row_key in reversed(best)}
         self._credit_count = max(1, scanned_count // _SAMPLES)
-        self._fruitless_count = 0 if best else self._fruitless_count + scanned_count
-        self._is_exhausted = not best and self._fruitless_count >= rows_count
+        self._fruitless_count += scanned_count
+        self._rows_count = rows_count
 
     def _key_row_of(self, expires_row_key: bytes) -> tuple[bytes, bytes]:
         """Return the row key and the value of the `keys` row that an `expires` row belongs to."""

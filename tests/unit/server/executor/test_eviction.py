@@ -116,6 +116,17 @@ def test_exec_is_refused_where_multi_cannot_know() -> None:
     assert cluster[1].ask("DEL a", "MULTI", "SET b 1", "EXEC") == [1, b"OK", b"QUEUED", [b"OK"]]
 
 
+def test_records_of_once_do_not_grow_beyond_the_limit() -> None:
+    """Each write offers a key to evict, and leaves a record that stays."""
+    replica = Replica(maxmemory=620_000, maxmemory_policy="allkeys-lru")
+    replica.apply(
+        *[[b"SET", b"r%05d" % number, ONCE_MARK + b"x" * 3, b"EX", b"60"] for number in range(10_000)]
+    )
+    assert size_at(replica) == 620_000
+    requests = [[b"ONCE", b"s%04d" % number, b"60", *args] for number, args in enumerate(sets(range(40)))]
+    assert replica.apply(*requests)[-20:] == [OUT_OF_MEMORY] * 20
+
+
 def test_a_retry_of_once_gets_its_reply_while_writes_are_refused() -> None:
     client = single_node(maxmemory=1).connect_standalone()
     first, retry, other = client.ask("ONCE r 60 INCR a", "ONCE r 60 INCR a", "ONCE s 60 INCR a")
