@@ -179,10 +179,12 @@ def on_mget(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     keys = args[1:-1]
     _path_of(args[-1])
     found: Iterable[layout.Found]
+    held_bytes = 0
     if (records := keyspace.find_few(keys, touches=True)) is None:
         found = keyspace.find_many(keys, joins=False)
     else:
         found = [(record.value, record.kind, 0) if record else (b"", layout.ABSENT, 0) for record in records]
+        held_bytes = sum([len(record.value) for record in records if record])
 
     def steps() -> Steps:
         texts = ReplyBuilder(keyspace)
@@ -195,7 +197,9 @@ def on_mget(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
             yield
         return texts.items
 
-    return in_steps(keyspace, args[1], steps())
+    if isinstance(reply := in_steps(keyspace, args[1], steps()), Sliced):
+        reply.hold(held_bytes)
+    return reply
 
 
 def _text_at(keyspace: Keyspace, text: bytes, names: list[bytes], white_space: _Layout) -> Steps:

@@ -237,6 +237,15 @@ def test_mget_of_many_keys_sees_one_state() -> None:
 # -- documents among other keys -----------------------------------------------------------------
 
 
+def test_a_waiting_mget_declares_the_memory_of_all_its_documents() -> None:
+    replica = Replica()
+    replica.write(b"JSON.SET", b"long", b"$", b'["%b"]' % (b"x" * (2 << 20)))
+    args = [b"JSON.MGET", b"missing", b"long", b"$[0]"]
+    read = replica.executor.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
+    assert isinstance(read, Sliced)
+    assert read.held_bytes >= 2 << 20
+
+
 def test_generic_commands_treat_a_document_like_any_key() -> None:
     replica = holding(b'{"a":1}')
     replica.write(b"SET", b"text", b"1")
@@ -308,7 +317,7 @@ def test_replies_that_would_be_too_long_are_refused() -> None:
 
 @pytest.mark.parametrize("path", [b"$" + b"..*" * 20 + b".x", b"$" + b"[?@..*" * 20 + b".x" + b"]" * 20])
 def test_an_endless_search_pauses_in_a_read_and_ends_in_a_write(path: bytes) -> None:
-    replica = _Hurried()
+    replica = _Hurried(busy_ms_max=1000, script_ms_max=0)
     replica.write(b"JSON.SET", b"k", b"$", nested(120))
     args = [b"JSON.GET", b"k", path]
     read = replica.executor.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
