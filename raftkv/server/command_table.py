@@ -238,7 +238,7 @@ Trait = Literal[
     "selects_db",  # in a transaction, it changes the database of the later commands
     "logs_in",  # can log a client in
     "optional_auth",  # checks a password only if it has the option AUTH
-    "reads_users",  # its reply depends on the users or settings, so a follower catches up first
+    "needs_catch_up",  # its reply depends on the users or settings, so a follower catches up first
     "changes_users",  # its LOCAL handler returns an internal command for the leader
     "changes_config",  # the replicated settings among its arguments go through the log first
     "sends_rdb",  # SYNC

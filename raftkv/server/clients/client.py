@@ -562,12 +562,12 @@ class Client:
         replies = self.replies
         pubsub = self._context.pubsub
         is_publish = "publishes" in spec.traits
-        reads_users = "reads_users" in spec.traits
+        needs_catch_up = "needs_catch_up" in spec.traits
         push_buffer = pubsub.push_buffers[session.client_id]
         if replies.pending and not (is_publish and push_buffer.has_all_pending):
             return 0, FOR_REPLIES
         # A login may check subscriptions, and the request behind it may compile the new user's patterns.
-        may_be_slow = is_publish or spec.is_slow or (reads_users and session.node.users.by_name)
+        may_be_slow = is_publish or spec.is_slow or (needs_catch_up and session.node.users.by_name)
         must_yield = may_be_slow and self._context.is_overdue()
         if must_yield or (is_publish and not pubsub.maybe_admit(push_buffer)):
             self._defer()
@@ -577,7 +577,7 @@ class Client:
             return 0, Wait(NODE, partial(self._may_begin, spec))
         replies.encode_answers()  # HELLO changes the protocol of later replies
         push_buffer.release_pushes()  # no message may follow the reply to UNSUBSCRIBE or RESET
-        if reads_users and self._can_catch_up() and self._depends_on_users(spec, args):
+        if needs_catch_up and self._can_catch_up() and self._depends_on_users(spec, args):
             return 1, self._task.start(self._run_caught_up(spec, args), ())
         if "logs_in" in spec.traits and not self._can_catch_up():
             self._context.unconfirmed_logins.add(session)

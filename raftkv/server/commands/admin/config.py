@@ -174,7 +174,7 @@ def on_rewrite(session: Session, _args: list[bytes]) -> Reply:
 COMMANDS: tuple[CommandSpec, ...] = (
     container(
         "config",
-        row("config|get", -3, on_get, "admin noscript loading stale", traits=["reads_users"]),
+        row("config|get", -3, on_get, "admin noscript loading stale", traits=["needs_catch_up"]),
         row("config|set", -4, on_set, "admin noscript loading stale", traits=["changes_config"]),
         row("config|resetstat", 2, on_resetstat, "admin noscript loading stale"),
         row("config|rewrite", 2, on_rewrite, "admin noscript loading stale"),

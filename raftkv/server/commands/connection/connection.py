@@ -225,9 +225,11 @@ COMMANDS: tuple[CommandSpec, ...] = (
         _HANDSHAKE,
         "connection",
         has_secrets=True,
-        traits=["logs_in", "optional_auth", "reads_users"],
+        traits=["logs_in", "optional_auth", "needs_catch_up"],
     ),
-    row("auth", -2, on_auth, _HANDSHAKE, "connection", has_secrets=True, traits=["logs_in", "reads_users"]),
+    row(
+        "auth", -2, on_auth, _HANDSHAKE, "connection", has_secrets=True, traits=["logs_in", "needs_catch_up"]
+    ),
     row("select", 2, on_select, "loading stale fast", "connection", traits=["selects_db"]),
     row("quit", -1, on_quit, _HANDSHAKE, "connection", traits=["not_queued", "while_subscribed"]),
     row("reset", 1, on_reset, _HANDSHAKE, "connection", traits=["logs_in", "not_queued", "while_subscribed"]),
