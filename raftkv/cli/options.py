@@ -145,6 +145,8 @@ def client_context(ca_path: str, cert_path: str, key_path: str) -> ssl.SSLContex
 
 def address_of(text: str, tls: ssl.SSLContext | None = None, *, option: str = "--node") -> Address:
     """Parse the value of --node, or of another `option`. Raises ConfigError."""
+    if "://" in text:
+        raise ConfigError("takes HOST:PORT, not a URL", source=option)
     try:
         host, port, _ = parse_address(text, for_clients=True)
     except ValueError as refusal:

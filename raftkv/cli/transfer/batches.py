@@ -134,7 +134,7 @@ class StreamParser:
         elif name in (b"multi", b"exec"):
             self._is_in_transaction = name == b"multi"
         elif name in _MIGRATING:
-            raise CliFailure("slots are being migrated in the source; import it when that is over")
+            raise CliFailure("slots are being migrated in the source; use --abort, and begin again later")
         elif name in _FLUSHES and not self._is_alone:
             raise MustStartOver(f"the source has run {name.decode().upper()}")
         if name in _IGNORED or (name == b"function" and not self._has_functions):

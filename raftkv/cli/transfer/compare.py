@@ -89,6 +89,10 @@ class _Server:
     def failure(self, request: Request, error: Exception) -> CliFailure:
         return CliFailure(f"{self.name} answers {str(request[0])[2:-1]} with: {error}")
 
+    async def cluster_id(self) -> str | None:
+        """Return the id of a raftkv cluster. None for any other server."""
+        return info_fields((await self.call(b"INFO", b"raft")).decode()).get("raft_cluster_id")
+
     async def expiries(self, keys: list[bytes]) -> list[int]:
         return await self.call_all([(b"PEXPIRETIME", key) for key in keys])
 
@@ -156,7 +160,11 @@ class _Comparison:
         with contextlib.ExitStack() as stack:
             for server in (target, *masters):
                 stack.callback(server.client.close)
+            if not (cluster_id := await target.cluster_id()):
+                raise CliFailure(f"{target.name} is not a data port of a raftkv node")
             for master in masters:
+                if await master.cluster_id() == cluster_id:
+                    raise CliFailure(f"{master.name} and {target.name} are nodes of the same cluster")
                 await master.probe()
             await target.ask([(b"READONLY",)])  # so that a follower answers on its cluster port
             await self._compare_functions(masters)

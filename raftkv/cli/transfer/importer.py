@@ -23,7 +23,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, Final, TypeVar
 
-from raftkv.cli.client import CliFailure, ConnectionBroken, quoted
+from raftkv.cli.client import CliFailure, ConnectionBroken, info_fields, quoted
 from raftkv.cli.transfer.batches import (
     MustStartOver,
     Step,
@@ -259,7 +259,7 @@ class _Part:
 
     async def _follow(self, spool: Spool) -> None:
         last = self._last_step()
-        is_alone = self._name == _WHOLE and not self._running.is_merge
+        is_alone = self._name == _WHOLE
         parser = StreamParser(
             last, self._limits.string_bytes_max, has_functions=self._has_functions, is_alone=is_alone
         )
@@ -367,6 +367,7 @@ async def copy(source: Path | Source, target: Target, options: ImportOptions) ->
         source.open("rb").close()
     else:
         await _settled_masters(source)  # nothing begins unless the source answers
+    is_new = await target.running_import() is None
     running = await _begin(source, target, options)
     try:
         if isinstance(source, Source):
@@ -378,17 +379,17 @@ async def copy(source: Path | Source, target: Target, options: ImportOptions) ->
             except PositionMoved:
                 running = await _still_running(target, running)
             except MustStartOver as reason:
-                running = await _start_over(target, running, options, reason)
+                running = await _start_over(target, running, reason)
     except ImportEnded:
         if not options.follows:
             raise
         sys.stdout.write("the import was ended by --finish or --abort\n")
     except (CliFailure, OSError, sqlite3.Error) as failure:
         now = await target.running_import()
-        if now is not None and now.positions:
+        if now is not None and (now.positions or not is_new):  # another process may be working on it
             raise CliFailure(f"{failure}\n{_UNFINISHED}") from None
         await target.call("RAFT", "IMPORT", "END", running.id)
-        raise CliFailure(f"{failure}\nNothing was imported.") from None
+        raise CliFailure(f"{failure}\nNo key was imported.") from None
     except asyncio.CancelledError:
         _say(_UNFINISHED)
         raise
@@ -430,14 +431,7 @@ async def _begin(source: Path | Source, target: Target, options: ImportOptions) 
     return running
 
 
-async def _start_over(
-    target: Target, running: RunningImport, options: ImportOptions, reason: MustStartOver
-) -> RunningImport:
-    if running.is_merge and options.follows:
-        raise CliFailure(
-            f"{reason}. With --merge the import can't start over, because it can't tell the source's keys"
-            " from the others"
-        )
+async def _start_over(target: Target, running: RunningImport, reason: MustStartOver) -> RunningImport:
     _say(f"starting over: {reason}")
     await target.call("RAFT", "IMPORT", "RESET", running.id, new_id := _new_id())
     return RunningImport(new_id, running.source, running.is_merge, running.follows, {})
@@ -467,6 +461,7 @@ async def _copy_parts(
                 await _together([*works, _watch(target, running)] if options.follows else works)
                 if len(masters) > 1 and list(await _settled_masters(source)) != names:
                     raise MustStartOver("slots were migrated in the source")
+        await _check_maxmemory(target)
         await target.call("RAFT", "IMPORT", "END", running.id)
         has_ended = True
         return sum(part.position.keys_count for part in parts if part.position)
@@ -523,9 +518,21 @@ async def finish(source: Source | None, target: Target, *, timeout_seconds: floa
                 )
             if reason != last_reason:
                 _say(f"waiting: {(last_reason := reason)}")
+        await _check_maxmemory(target)
         await _copy_users(source, target)
     await target.call("RAFT", "IMPORT", "END", running.id)
     sys.stdout.write("the import is finished: clients can write, and keys expire\n")
+
+
+async def _check_maxmemory(target: Target) -> None:
+    """Raise CliFailure if the end of the import would evict keys, or leave a cluster that refuses writes."""
+    await target.call("RAFT", "IMPORT", "STATE")  # unlike INFO, this waits until a follower is up to date
+    memory = info_fields((await target.call("INFO", "memory")).decode())
+    if 0 < int(memory["maxmemory"]) < (used_bytes := int(memory["used_memory"])):
+        raise CliFailure(
+            f"the data has {_size_text(used_bytes)} in raftkv, which exceeds maxmemory."
+            " Raise that with CONFIG SET, or accept evictions or -OOM with --finish --force"
+        )
 
 
 async def _reason_to_wait(source: Source, target: Target, running: RunningImport) -> str:

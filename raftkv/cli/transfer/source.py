@@ -120,6 +120,9 @@ async def masters_of(source: Source) -> list[Source]:
     Raises CliFailure.
     """
     with contextlib.closing(SourceClient(source)) as client:
+        server = await client.info("server")
+        if "sentinel" in (server.get("redis_mode"), server.get("server_mode")):
+            raise CliFailure(f"{source} is a Sentinel; name the master that it reports")
         if (await client.info("cluster")).get("cluster_enabled") != "1":
             return [source]
         rows = await client.call("CLUSTER", "SLOTS")

@@ -94,7 +94,7 @@ class Target:
         try:
             rows = await self.call("RAFT", "MEMBERS")
         except Refused as refusal:
-            raise NodeUnavailable(str(given), f"is not a raftkv node: {refusal}") from None
+            raise NodeUnavailable(str(given), f"is not a data port of a raftkv node: {refusal}") from None
         members = map(as_map, rows)
         self._addresses += [Address(each[b"host"].decode(), each[b"port"], given.tls) for each in members]
 

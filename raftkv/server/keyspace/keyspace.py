@@ -209,7 +209,7 @@ class Keyspace:
         self.is_importing = self.rows.get(layout.IMPORT_ROW) is not None
 
     def set_import(self, row: bytes | None) -> None:
-        """Store the state of an import, or None at its end. The write must not be undone after this."""
+        """Store the state of an import, or None at its end."""
         self.rows.put(layout.IMPORT_ROW, row)
         self.is_importing = row is not None
 
@@ -598,6 +598,8 @@ class Keyspace:
                 self.lazy_free.rewind(row_key)
             elif row_key[0] == layout.DB_MAP:
                 self.reload_database_map()
+            elif row_key == layout.IMPORT_ROW:
+                self.reload_import()
 
     # -- rows and cache ---------------------------------------------------------------------
 

@@ -76,6 +76,7 @@ function shared.run_library(bytecode)
 
   -- Any node may run the library again at any time, so loading must see neither data nor random numbers.
   local visible = {redis = shared.read_only(redis)}
+  visible.server = visible.redis
   setmetatable(visible, getmetatable(globals))
   local access = {__index = visible, __newindex = shared.refuse_write, __metatable = false}
   setfenv(shared.load_bytecode(bytecode), setmetatable({}, access))()

@@ -15,6 +15,7 @@ local redis = {
   REDIS_VERSION = "7.4.0", REDIS_VERSION_NUM = 0x070400,
 }
 globals.redis = shared.read_only(redis)
+globals.server = globals.redis -- its name in Valkey
 local protocol = 2
 
 -- Returns the value that begins with the given piece, and the piece's kind.

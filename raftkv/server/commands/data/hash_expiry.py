@@ -16,6 +16,7 @@ from raftkv.server.commands.data.hashes import read_field_names
 from raftkv.server.commands.data.steps import ReplyBuilder, read_command, read_pages, refusal, write_command
 from raftkv.server.commands.specs import RW_ACCESS_UPDATE_KEY, RW_UPDATE_KEY
 from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.resp.integers import INT64_MAX
 from raftkv.server.resp.replies import SYNTAX_ERROR, CommandError, Error, Reply, printable_at_end
 from raftkv.server.types.collections import Hash, by_page
 
@@ -41,13 +42,13 @@ _FIELDS_TWICE: Final = Error("ERR FIELDS keyword specified multiple times")
 _NO_FIELDS: Final = Error("ERR missing FIELDS argument")
 
 
-def _read_time(text: bytes, unit: ExpiryUnit, now_ms: int, command: bytes) -> int:
+def _read_time(text: bytes, unit: ExpiryUnit, keyspace: Keyspace, command: bytes) -> int:
     """Return an expiry in milliseconds of the Unix epoch. It may be in the past."""
     if (number := integer_of(text)) < 0:
         raise refusal("invalid expire time, must be >= 0")
     factor, is_relative = unit.value
-    expires_ms: int = number * factor + (now_ms if is_relative else 0)
-    if expires_ms > _EXPIRES_MS_MAX:
+    expires_ms: int = number * factor + (keyspace.now_ms if is_relative else 0)
+    if expires_ms > (INT64_MAX if keyspace.is_importing else _EXPIRES_MS_MAX):  # Valkey takes any time
         raise refusal(f"invalid expire time in '{command.decode().lower()}' command")
     return expires_ms
 
@@ -73,7 +74,7 @@ def _save(keyspace: Keyspace, key: bytes, fields: Hash, *events: bytes) -> None:
 def on_hexpire(unit: ExpiryUnit, keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis HEXPIRE, HPEXPIRE, HEXPIREAT, HPEXPIREAT. A time in the past deletes the fields."""
     fields = Hash(keyspace, args[1])
-    expires_ms = _read_time(args[2], unit, keyspace.now_ms, args[0])
+    expires_ms = _read_time(args[2], unit, keyspace, args[0])
     conditions, names = _read_conditions_and_names(args)
     is_past = expires_ms <= keyspace.due_ms
     replies = [_NO_FIELD] * len(names)
@@ -166,7 +167,7 @@ class _Options:
     fields_condition: bytes = b""
 
 
-def _read_options(args: list[bytes], now_ms: int, *, is_set: bool) -> _Options:
+def _read_options(args: list[bytes], keyspace: Keyspace, *, is_set: bool) -> _Options:
     options = _Options()
     timeless = b"keepttl" if is_set else b"persist"
     position = 2
@@ -189,7 +190,7 @@ def _read_options(args: list[bytes], now_ms: int, *, is_set: bool) -> _Options:
                 continue
             if position == len(args):
                 raise refusal("missing expire time")
-            options.expires_ms = _read_time(args[position], EXPIRY_WORDS[word], now_ms, args[0])
+            options.expires_ms = _read_time(args[position], EXPIRY_WORDS[word], keyspace, args[0])
             position += 1
         elif is_set and word in (b"fnx", b"fxx"):
             if options.fields_condition:
@@ -208,7 +209,7 @@ def _read_options(args: list[bytes], now_ms: int, *, is_set: bool) -> _Options:
 
 def on_hgetex(keyspace: Keyspace, args: list[bytes]) -> Reply:
     fields = Hash(keyspace, args[1])
-    options = _read_options(args, keyspace.now_ms, is_set=False)
+    options = _read_options(args, keyspace, is_set=False)
     values = ReplyBuilder(keyspace)
     event = b""
     for name in options.fields:
@@ -233,7 +234,7 @@ def on_hgetex(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 def on_hsetex(keyspace: Keyspace, args: list[bytes]) -> Reply:
     key = args[1]
-    options = _read_options(args, keyspace.now_ms, is_set=True)
+    options = _read_options(args, keyspace, is_set=True)
     fields = Hash(keyspace, key)
     names = options.fields[::2]
     values = options.fields[1::2]

@@ -207,6 +207,8 @@ def _read_options(args: Sequence[bytes], *, adds: bool, is_imported: bool = Fals
         raise refusal("syntax error, LIMIT cannot be used without specifying a trimming strategy")
     if options.threshold is None and not adds:
         raise refusal("syntax error, XTRIM must be called with a trimming strategy")
+    if is_imported:  # a master sends the exact result of an approximate trim, but keeps its LIMIT
+        options.limit = None
     if options.limit is not None and not options.is_approximate:
         raise refusal("syntax error, LIMIT cannot be used without the special ~ option")
     options.end = position
@@ -352,7 +354,7 @@ def on_many_xadds(keyspace: Keyspace, *columns: Sequence[bytes]) -> list[Reply] 
 
 
 def on_xtrim(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    options = _read_options(args, adds=False)
+    options = _read_options(args, adds=False, is_imported=keyspace.is_importing)
     stream = Stream.open(keyspace, args[1])
     count = len(stream)
     stream = _trim(stream, options)

@@ -56,6 +56,14 @@ def test_equal_data_has_no_difference(node: NodeProcess, tmp_path: Path, program
         assert differences(source, node.standalone_port) == []
 
 
+def test_a_server_is_not_compared_with_itself(shared: Cluster, redis: int) -> None:
+    """Both usually have the port 6379, so a wrong host would prove nothing."""
+    first, second, _ = (node.standalone_port for node in shared.nodes)
+    for source, target, reason in ((redis, redis, "of a raftkv node"), (first, second, "the same cluster")):
+        done = raftkv("compare", f"redis://127.0.0.1:{source}", "--to", f"127.0.0.1:{target}", cwd=Path("/"))
+        assert (done.returncode, reason in done.stderr) == (2, True)
+
+
 def _versus(source: str, target: str) -> str:
     return f"{source} in the source, but {target} in raftkv"
 

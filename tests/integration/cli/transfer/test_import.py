@@ -105,6 +105,16 @@ def test_a_file_with_all_types_is_imported(node: NodeProcess, tmp_path: Path, pr
     assert ask(node.standalone_port, "SET", "a", 1) == b"OK"
 
 
+def test_what_only_valkey_accepts_is_imported(node: NodeProcess, tmp_path: Path) -> None:
+    library = "#!lua name=lib\nserver.register_function('ping', function() return server.call('PING') end)"
+    year_9999 = 253402300799
+    with running_redis(tmp_path, *SOURCE_OPTIONS, program="valkey-server") as source:
+        write(source, [("FUNCTION", "LOAD", library), f"HSETEX h EXAT {year_9999} FIELDS 1 f v"])
+        assert run_import(node, tmp_path, url_of(source)).returncode == 0
+    assert ask(node.standalone_port, "FCALL", "ping", 0) == b"PONG"
+    assert ask(node.standalone_port, "HEXPIRETIME", "h", "FIELDS", 1, "f") == [year_9999]
+
+
 def test_a_killed_import_of_a_file_resumes_inside_a_list(
     node: NodeProcess, redis: int, tmp_path: Path
 ) -> None:
@@ -141,10 +151,26 @@ def test_a_cluster_with_data_needs_merge(node: NodeProcess, redis: int, tmp_path
     write(node.standalone_port, ["RPUSH both old", "SET ours 1"])
     refused = run_import(node, tmp_path, url_of(redis))
     assert (refused.returncode, "add --merge" in refused.stderr) == (1, True)
+    assert run_import(node, tmp_path, url_of(redis), "--merge", "--follow").returncode == 2
     assert run_import(node, tmp_path, url_of(redis), "--merge").returncode == 0
     assert ask(node.standalone_port, "LRANGE", "both", 0, -1) == [b"new"]
     assert ask(node.standalone_port, "MGET", "ours", "theirs") == [b"1", b"1"]
     assert not (tmp_path / "raftkv-import").exists()
+
+
+def test_an_import_does_not_end_while_that_would_evict_its_keys(
+    node: NodeProcess, redis: int, tmp_path: Path
+) -> None:
+    write(redis, [("SET", "a", bytes(5000))])
+    write(node.standalone_port, ["CONFIG SET maxmemory 1000 maxmemory-policy allkeys-lru"])
+    try:
+        refused = run_import(node, tmp_path, url_of(redis))
+        assert (refused.returncode, "exceeds maxmemory" in refused.stderr) == (1, True)
+        assert "exceeds maxmemory" in run_import(node, tmp_path, url_of(redis), "--finish").stderr
+    finally:
+        write(node.standalone_port, ["RAFT CONFIG RESET maxmemory maxmemory-policy"])
+    assert run_import(node, tmp_path, url_of(redis)).returncode == 0
+    assert_same(redis, node.standalone_port)
 
 
 def test_keys_that_raftkv_lacks_are_listed_and_can_be_skipped(node: NodeProcess, tmp_path: Path) -> None:
@@ -245,6 +271,16 @@ def test_an_import_that_follows_is_not_ended_by_one_that_does_not(
     assert (refused.returncode, "add --follow to continue it" in refused.stderr) == (1, True)
     with following(node, tmp_path, redis):
         assert ask(node.standalone_port, "GET", "later") == b"1"
+
+
+def test_a_second_tool_that_fails_does_not_end_the_import_of_the_first(
+    node: NodeProcess, redis: int, tmp_path: Path
+) -> None:
+    write(redis, ["CONFIG SET repl-diskless-sync-delay 600"])
+    with contextlib.closing(Import(tmp_path, node.port, url_of(redis), "--follow")) as tool:
+        tool.wait_for(lambda: b"connected_slaves:1" in ask(redis, "INFO", "replication"), "it waits for data")
+        assert "does another import run?" in run_import(node, tmp_path, url_of(redis), "--follow").stderr
+        assert str(ask(node.standalone_port, "SET", "a", 1)) == IMPORTING.text
 
 
 def test_commands_and_transactions_beyond_the_limits_are_split(

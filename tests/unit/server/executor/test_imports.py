@@ -165,6 +165,13 @@ def test_only_a_merge_accepts_a_cluster_with_data() -> None:
         assert "another import" in str(write(replica, "RAFT IMPORT BEGIN other dump.rdb MERGE"))
 
 
+def test_an_import_whose_beginning_is_undone_refuses_no_writes() -> None:
+    replica = Replica(command_bytes_max=100_000)
+    too_long = [b"ONCE", bytes(60_000), b"60", *words("RAFT IMPORT BEGIN id dump.rdb")]
+    assert "nothing was done" in str(write(replica, too_long))
+    assert write(replica, "SET a 1") == OK
+
+
 @pytest.mark.parametrize(("options", "left_count"), [("", 0), ("MERGE", 1)])
 def test_a_reset_deletes_what_was_imported_unless_it_was_merged(options: str, left_count: int) -> None:
     replica = importing(options)
