@@ -24,6 +24,8 @@ _SPECS = [
     if each.name.decode() not in (*NEW_COMMANDS, *NEW_IN_7_2, "migrate")
     and not each.name.startswith(b"command|getkeys")
 ]
+#: Redis has the category json only with the module.
+_CATEGORIES = [name for name in CATEGORIES if name != b"json"]
 _OF_USER = [
     *b"on OFF nopass resetpass >p >q <p #12 clearselectors skip-sanitize-payload (+get".split(),
     b"#" + digest_of(b"q"),
@@ -56,7 +58,7 @@ _SPECIAL = [
 
 def selector_rule(random: Random) -> bytes:
     pattern = random.choice(b"~ %R~ %W~ %rw~ &".split()) + random.choice(_PATTERNS)
-    category = random.choice([b"+@", b"-@"]) + random.choice(CATEGORIES)
+    category = random.choice([b"+@", b"-@"]) + random.choice(_CATEGORIES)
     return random.choice([pattern, pattern, category, b"+@all", *random.sample(_OF_SELECTOR, 2)])
 
 
@@ -97,7 +99,7 @@ def test_random_rules_grant_what_they_grant_in_redis(tmp_path: Path, seed: int) 
                 return  # both are true; we check the syntax first, before the rule gets into the log
             assert ours == theirs, (words, redis.call("ACL", "LIST"))
 
-        compare(b"CAT")
+        assert client.ask("ACL CAT") == [[*redis.call("ACL", "CAT"), b"json"]]
         for _ in range(200):
             compare(b"SETUSER", b"u", *rule(random))
             compare(b"GETUSER", b"u")
