@@ -224,7 +224,8 @@ class Eviction:
             del best[len(best) // 2 :]
         self._pool = {row_key: pool[row_key] for row_key in reversed(best)}
         self._credit_count = max(1, scanned_count // _SAMPLES)
-        self._fruitless_count += scanned_count
+        # Candidates that had no room in the pool are found again only in the next round.
+        self._fruitless_count = 0 if len(best) < len(pool) else self._fruitless_count + scanned_count
         self._rows_count = rows_count
 
     def _key_row_of(self, expires_row_key: bytes) -> tuple[bytes, bytes]:

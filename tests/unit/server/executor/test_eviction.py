@@ -127,6 +127,16 @@ def test_records_of_once_do_not_grow_beyond_the_limit() -> None:
     assert replica.apply(*requests)[-20:] == [OUT_OF_MEMORY] * 20
 
 
+def test_candidates_that_the_pool_had_no_room_for_are_not_forgotten() -> None:
+    """They share a hash tag, so a round of scans meets them all at once."""
+    replica = Replica(maxmemory=1_700_000, maxmemory_policy="volatile-lru")
+    replica.apply(*sets(range(9000)), *sets(range(6000), b"EX", b"60", prefix=b"{cache}"))
+    assert replica.write(b"SET", b"large", bytes(600_000)) is OK
+    while replica.executor.has_due(1):
+        replica.apply()
+    assert size_at(replica) <= 1_700_000
+
+
 def test_a_retry_of_once_gets_its_reply_while_writes_are_refused() -> None:
     client = single_node(maxmemory=1).connect_standalone()
     first, retry, other = client.ask("ONCE r 60 INCR a", "ONCE r 60 INCR a", "ONCE s 60 INCR a")
