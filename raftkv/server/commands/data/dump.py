@@ -71,6 +71,8 @@ _HAS_COMMON_FIELDS = 2
 #: About as many as one XADD can have. It bounds the memory for an entry.
 _ENTRY_FIELDS_MAX: Final = 500_000
 _UINT64_MAX: Final = (1 << 64) - 1
+#: In the year 10889. Valkey has later times, and Redis refuses a whole file that has one.
+_REDIS_FIELD_EXPIRES_MS_MAX: Final = (1 << 48) - 1
 #: Redis reads only this many bytes of a score that is stored as text.
 _SCORE_TEXT_MAX: Final = 127
 #: Work of finding the pending entries of a group or consumer.
@@ -135,13 +137,13 @@ def dump_value(
 
 def _dump_expiring_hash(out: PayloadWriter, fields: Hash) -> Iterator[None]:
     """Write a hash whose fields expire. Each time counts from 1 at the earliest one, and 0 means never."""
-    first_ms = fields.first_expiry_ms
+    first_ms = min(fields.first_expiry_ms, _REDIS_FIELD_EXPIRES_MS_MAX)
     out.begin_value(RdbType.EXPIRING_HASH)
     out.put(_TIME.pack(first_ms))
     out.lengths(len(fields))
     for page in fields.pages_with_expiries():
         for name, value, expires_ms in page:
-            out.lengths(expires_ms and expires_ms - first_ms + 1)
+            out.lengths(expires_ms and min(expires_ms, _REDIS_FIELD_EXPIRES_MS_MAX) - first_ms + 1)
             out.string(name)
             out.string(value)
         yield

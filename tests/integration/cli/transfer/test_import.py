@@ -110,9 +110,12 @@ def test_what_only_valkey_accepts_is_imported(node: NodeProcess, tmp_path: Path)
     year_9999 = 253402300799
     with running_redis(tmp_path, *SOURCE_OPTIONS, program="valkey-server") as source:
         write(source, [("FUNCTION", "LOAD", library), f"HSETEX h EXAT {year_9999} FIELDS 1 f v"])
+        write(source, [f"HSETEX last PXAT {(1 << 63) - 1} FIELDS 1 f v"])
         assert run_import(node, tmp_path, url_of(source)).returncode == 0
     assert ask(node.standalone_port, "FCALL", "ping", 0) == b"PONG"
     assert ask(node.standalone_port, "HEXPIRETIME", "h", "FIELDS", 1, "f") == [year_9999]
+    with running_redis(tmp_path, program="redis-server-8.8") as redis:  # an export has the same format
+        assert ask(redis, "RESTORE", "last", 0, ask(node.standalone_port, "DUMP", "last")) == b"OK"
 
 
 def test_a_killed_import_of_a_file_resumes_inside_a_list(
