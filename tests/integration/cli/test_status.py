@@ -445,8 +445,8 @@ def test_json_is_one_object() -> None:
         "voters",
         "addresses",
         "sentinel_name",
-        "import_source",
         "time_lead_ms",
+        "import_source",
         "verdict",
     ]
     assert list(json.loads(json.dumps(status))) == keys

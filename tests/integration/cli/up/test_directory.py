@@ -16,7 +16,8 @@ from raftkv.engine.config.settings import ConfigError
 from raftkv.server.config.sources import config_from, read_toml
 from tests.integration.cli.command import raftkv
 from tests.support.ports import free_port_run
-from tests.unit.server.config.test_runtime import PASSWORDS
+
+PASSWORDS = st.text(st.characters(exclude_categories=["Cs"]) | st.sampled_from("\"'#\\=[]\n\r\x7f\u2028😀"))
 
 
 def refusal(cwd: Path, *arguments: str, **settings: str) -> str:
