@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import random
 
-from tests.robustness.hostile.arena import Arena, in_turn
+from tests.robustness.hostile.arena import Arena, in_turn, served
 from tests.robustness.hostile.bare import Bare
 from tests.robustness.hostile.mutations import GOOD, good, mutated, noise, with_length
 from tests.support.waiting import wait_until
@@ -223,7 +223,9 @@ def strangers(arena: Arena, source: random.Random) -> None:
                 (reply,) = _say_and_end(node.port, data)
                 assert str(reply) == f"ERR Protocol error: unauthenticated {word} length"
         finally:
-            wire.call("CONFIG", "SET", "requirepass", "")
+            assert wire.call("CONFIG", "SET", "requirepass", "") == b"OK"
+    # The password is a setting of the cluster. A follower refuses strangers until it has applied its removal.
+    wait_until(lambda: all(served(each.port) for each in arena.nodes), "no node needs the password")
 
 
 def strangers_at_sentinel(arena: Arena, source: random.Random) -> None:
