@@ -76,7 +76,7 @@ class NodeClient:
         encoding: str | None = "utf-8",
         resolver: Resolver | None = None,
     ) -> None:
-        """`password` is "" if there is none. With `encoding` None, replies contain `bytes`, not `str`.
+        """An empty `password` sends none. With `encoding` None, replies contain `bytes`, not `str`.
 
         With `user` "", AUTH names no user.
         """

@@ -53,7 +53,7 @@ class Step(NamedTuple):
 
 
 class MustStartOver(Exception):
-    """What was imported can't be continued. The text says why."""
+    """The import has to begin again with a new snapshot. The message gives the reason."""
 
 
 def obstacle_text(reader: RdbReader, record: Record) -> str:
@@ -94,7 +94,7 @@ class StreamParser:
     """Turns the bytes of a replication stream into steps."""
 
     def __init__(self, last: Step, string_bytes_max: int, *, has_functions: bool, is_alone: bool) -> None:
-        """Begin after `last`. `is_alone` is False if the cluster also has keys from elsewhere."""
+        """Begin after `last`. `is_alone` is False for one of several masters of a Redis Cluster."""
         self._parser = hiredis.Reader()
         self._offset = last.offset
         self._db = last.db

@@ -97,7 +97,7 @@ class _Server:
         return await self.call_all([(b"PEXPIRETIME", key) for key in keys])
 
     async def counts_by_db(self) -> dict[int, int]:
-        """Return the number of keys in each database that has any."""
+        """Map each database that is not empty to its key count."""
         await self.call(b"DBSIZE")  # unlike INFO, this waits until a follower of raftkv is up to date
         fields = info_fields((await self.call(b"INFO", b"keyspace")).decode())
         return {int(db[2:]): int(text.split(",")[0].removeprefix("keys=")) for db, text in fields.items()}

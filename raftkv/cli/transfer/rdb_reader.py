@@ -343,7 +343,7 @@ class RdbReader(RdbBytes):
         return self._items(RdbBytes.whole if container == 1 else RdbBytes.listpack)
 
     def _scored(self, elements: Iterable[Element]) -> Iterator[Element]:
-        """Check the members and scores of a sorted set, and yield them in the order of ZADD's arguments."""
+        """Validate each (member, score), and yield it as (score, member) for ZADD."""
         for member, score in elements:
             try:
                 require(not isnan(float(score)))
