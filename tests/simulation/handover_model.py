@@ -1,0 +1,678 @@
+"""A model of the hand-over of slots between Raft groups, which `raftkv.server.slots.handover` follows.
+
+    python -m tests.simulation.handover_model exhaustive      all states within small bounds
+    python -m tests.simulation.handover_model random          long random runs, each with a check of progress
+    python -m tests.simulation.handover_model broken          every broken variant must be caught
+
+Raft is assumed to be correct. A group is its committed log, plus the overlay of its leader. An election
+commits any prefix of the overlay, and loses the rest. The deposed leader keeps its overlay, and goes on
+sending.
+
+The network is the worst possible one. A piece depends only on the sender's state and on a position. So any
+step may deliver the piece that any node could have made at any earlier time, for any position that the target
+ever had. The same holds for answers. That includes all lost, late, repeated and reordered messages.
+
+These hold in every state:
+* No slot has two owners, and a released slot is not lost.
+* Each write continues from the last committed value of its key, in whichever group that was.
+* Each read that a node may answer returns that value.
+
+A restore may take back only the writes of the restored group. It and its repair are one step here. The model
+omits expiry, versions, counters, the cache, and the map for clients.
+"""
+
+from __future__ import annotations
+
+import argparse
+import random
+import sys
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import NamedTuple, TypeVar
+
+#: The rules that can be broken, by the name that functions get as `bug`. "" breaks none.
+BROKEN = {
+    "rows_from_overlay": "a piece contains uncommitted rows",
+    "release_from_overlay": "the last piece is sent before the release is committed",
+    "done_from_overlay": "the target answers 'done' before its entry is committed",
+    "write_checks_store": "a write checks the owner in the stored state",
+    "read_checks_overlay": "a read checks the owner in the newest state",
+    "read_checks_on_arrival": "a read checks the owner before it waits for its read index",
+    "new_leader_reads_early": "a new leader reads before it has applied the earlier terms",
+    "lease_outlives_term": "a deposed leader still has its lease",
+    "cancel_after_release": "a released move is cancelled, for example by a timeout",
+    "no_epoch_check": "the target accepts a piece of an old move",
+    "epoch_forgotten": "a group forgets the epoch of a slot that it has given away",
+    "epoch_reused": "a cancelled move gives its epoch back",
+    "any_done_counts": "the source accepts the 'done' of an earlier move",
+    "no_position_check": "the target accepts a piece for another position",
+    "sender_lags": "a node sends a piece although it has not applied the position's index",
+    "deletions_not_sent": "a piece omits deleted rows",
+    "last_piece_too_early": "a piece is marked as the last one although changes remain",
+    "trimmed_log_ignored": "a piece skips entries that the log no longer has",
+    "flush_not_sent": "a piece skips a FLUSHALL of the source",
+    "flush_keeps_import": "FLUSHALL at the target keeps the position of the import",
+    "flush_while_released": "FLUSHALL at the source deletes released rows",
+    "import_over_old_rows": "an import begins before old rows of its slots are purged",
+    "purge_while_released": "the source purges before it has heard 'done'",
+    "restored_without_repair": "a restored group serves the slots of its backup",
+    "old_pieces_accepted": "pieces that a group sent before its restore are accepted",
+    "old_done_accepted": "a 'done' that a group sent before its restore is accepted",
+    "source_wins_tie": "at equal epochs, the repair prefers the source of a move to its target",
+    "repair_skips_open_move": "the repair gives a restored group the epoch of an open move to it",
+}
+KEYS_PER_SLOT = 2
+OVERLAY_MAX = 2
+
+_Item = TypeVar("_Item")
+#: The number of keys that were scanned, and an index of the source's log.
+Position = tuple[int, int]
+
+
+class Move(NamedTuple):
+    epoch: int
+    slots: tuple[int, ...]
+
+
+class Export(NamedTuple):
+    move: Move
+    target: int
+    is_released: bool
+
+
+class Import(NamedTuple):
+    move: Move
+    position: Position
+
+
+class Rows(NamedTuple):
+    #: A value for each key. 0 means absent.
+    data: tuple[int, ...]
+    owned: frozenset[int]
+    epochs: tuple[int, ...]
+    #: For each slot, the group to which it went last.
+    heirs: tuple[int | None, ...]
+    outgoing: Export | None = None
+    incoming: Import | None = None
+
+
+class Entry(NamedTuple):
+    #: The state after this entry.
+    rows: Rows
+    changed: tuple[int, ...] = ()
+    is_flush: bool = False
+    #: For the checker: the key, the value that the command saw, and the new value.
+    writes: tuple[tuple[int, int, int], ...] = ()
+
+
+Log = tuple[Entry, ...]
+
+
+class Piece(NamedTuple):
+    move: Move
+    start: Position | None
+    #: None tells the target to drop the import.
+    end: Position | None
+    puts: tuple[tuple[int, int], ...]
+    is_last: bool
+
+
+class Group(NamedTuple):
+    log: Log
+    overlay: Log = ()
+    #: The applied length of a new leader's log, or 0 once it serves.
+    catching_up: int = 0
+    #: The log and the overlay of each former leader.
+    deposed: tuple[tuple[Log, Log], ...] = ()
+    #: The log before a restore. Only broken variants accept its messages.
+    lost_log: Log = ()
+
+    @property
+    def stored(self) -> Rows:
+        return self.log[-1].rows
+
+    @property
+    def newest(self) -> Rows:
+        return (self.overlay or self.log)[-1].rows
+
+
+class Budget(NamedTuple):
+    """How often each kind of step may still be taken."""
+
+    write: int = 0
+    start: int = 0
+    cancel: int = 0
+    elect: int = 0
+    drop: int = 0
+    flush: int = 0
+    restore: int = 0
+    #: Pieces that only advance the index.
+    idle: int = 0
+
+
+class World(NamedTuple):
+    groups: tuple[Group, ...]
+    #: The last committed value of each key.
+    truth: tuple[int, ...]
+    budget: Budget
+
+
+#: The ways in which a step can be taken, each as a description and the next world.
+Choices = Iterator[tuple[object, World]]
+Step = Callable[[World, int, str], Choices]
+
+
+class Violation(Exception):
+    """A promise of the protocol is broken."""
+
+
+def keys_of(slots: Iterable[int]) -> list[int]:
+    return [slot * KEYS_PER_SLOT + number for slot in slots for number in range(KEYS_PER_SLOT)]
+
+
+def changed(values: Sequence[_Item], puts: Iterable[tuple[int, _Item]]) -> tuple[_Item, ...]:
+    result = list(values)
+    for place, value in puts:
+        result[place] = value
+    return tuple(result)
+
+
+def moves_in(log: Log) -> set[Move]:
+    return {entry.rows.outgoing.move for entry in log if entry.rows.outgoing}
+
+
+def initial(groups: int, slots: int, budget: Budget) -> World:
+    data = (1,) * (slots * KEYS_PER_SLOT)
+    first = Rows(data, frozenset(range(slots)), (0,) * slots, (None,) * slots)
+    other = Rows((0,) * len(data), frozenset(), (0,) * slots, (None,) * slots)
+    return World(tuple(Group((Entry(other if own else first),)) for own in range(groups)), data, budget)
+
+
+# -- the protocol: pure functions that the product can follow --------------------------------------
+
+
+def make_piece(
+    log: Log, position: Position | None, upto: int, bug: str, is_trimmed: bool = False
+) -> Piece | None:
+    """Return the piece for a position, with the changes of log[index:upto]. None if there is none."""
+    rows = log[-1].rows
+    assert rows.outgoing is not None
+    move = rows.outgoing.move
+    keys = keys_of(move.slots)
+    cursor, index = position or (0, len(log))
+    if index > len(log) and bug != "sender_lags":
+        return None
+    upto = max(upto, index)
+    entries = () if is_trimmed else log[index:upto]
+    has_flush = any(entry.is_flush for entry in entries) and bug != "flush_not_sent"
+    if has_flush or (is_trimmed and bug != "trimmed_log_ignored"):
+        return Piece(move, position, None, (), False)
+    sent = {key for entry in entries for key in entry.changed if key in keys[:cursor]}
+    if bug == "deletions_not_sent":
+        sent = {key for key in sent if rows.data[key]}
+    sent.update(key for key in keys[cursor : cursor + 1] if rows.data[key])  # a scan sees no absent keys
+    cursor = min(cursor + 1, len(keys))
+    has_all = upto >= len(log) or bug == "last_piece_too_early"
+    is_last = rows.outgoing.is_released and cursor == len(keys) and has_all
+    return Piece(
+        move, position, (cursor, upto), tuple((key, rows.data[key]) for key in sorted(sent)), is_last
+    )
+
+
+def is_done(rows: Rows, move: Move) -> bool:
+    return any(rows.epochs[slot] >= move.epoch for slot in move.slots)
+
+
+def take_piece(rows: Rows, piece: Piece, bug: str) -> Entry | None:
+    """Return the target's entry for a piece. None if the piece changes nothing."""
+    move = piece.move
+    if is_done(rows, move) and bug != "no_epoch_check":
+        return None
+    if rows.incoming is None:
+        has_old_rows = any(rows.data[key] for key in keys_of(move.slots))
+        if has_old_rows and bug != "import_over_old_rows":
+            return None
+    elif rows.incoming.move != move:
+        return None
+    if piece.start != (rows.incoming and rows.incoming.position) and bug != "no_position_check":
+        return None
+    if piece.end is None:
+        return Entry(rows._replace(incoming=None))
+    rows = rows._replace(data=changed(rows.data, piece.puts), incoming=Import(move, piece.end))
+    if piece.is_last:
+        epochs = changed(rows.epochs, [(slot, move.epoch) for slot in move.slots])
+        rows = rows._replace(owned=rows.owned | set(move.slots), epochs=epochs, incoming=None)
+    return Entry(rows, tuple(key for key, _ in piece.puts))
+
+
+def garbage(rows: Rows, bug: str) -> list[int]:
+    """Return the keys whose slot is neither owned, nor being sent, nor being received."""
+    kept = set(rows.owned)
+    if rows.outgoing and bug != "purge_while_released":
+        kept.update(rows.outgoing.move.slots)
+    if rows.incoming:
+        kept.update(rows.incoming.move.slots)
+    return [key for key, value in enumerate(rows.data) if value and key // KEYS_PER_SLOT not in kept]
+
+
+# -- steps: each yields a description and the next world -------------------------------------------
+
+
+def with_group(world: World, own: int, group: Group, cost: str = "") -> World:
+    budget = world.budget
+    if cost:
+        budget = budget._replace(**{cost: getattr(budget, cost) - 1})
+    return World(changed(world.groups, [(own, group)]), world.truth, budget)
+
+
+def propose(world: World, own: int, entry: Entry, cost: str = "") -> World:
+    group = world.groups[own]
+    return with_group(world, own, group._replace(overlay=(*group.overlay, entry)), cost)
+
+
+def committed(world: World, own: int, count: int) -> World:
+    group = world.groups[own]
+    truth = world.truth
+    for entry in group.overlay[:count]:
+        for key, seen, value in entry.writes:
+            if seen != truth[key]:
+                raise Violation(f"a write saw {seen} instead of {truth[key]}")
+            truth = changed(truth, [(key, value)])
+    group = group._replace(log=group.log + group.overlay[:count], overlay=group.overlay[count:])
+    return with_group(world, own, group)._replace(truth=truth)
+
+
+def commit(world: World, own: int, _bug: str) -> Choices:
+    group = world.groups[own]
+    if group.catching_up:
+        yield "the new leader serves", with_group(world, own, group._replace(catching_up=0))
+    elif group.overlay:
+        yield "commit", committed(world, own, 1)
+
+
+def elect(world: World, own: int, _bug: str) -> Choices:
+    old = world.groups[own]
+    for count in range(len(old.overlay) + 1):
+        after = committed(world, own, count)
+        deposed = (*old.deposed, (old.log, old.overlay))
+        new = Group(after.groups[own].log, (), max(1, len(old.log) - 1), deposed, old.lost_log)
+        yield f"election, {count} of {len(old.overlay)} entries survive", with_group(after, own, new, "elect")
+
+
+def write(world: World, own: int, bug: str) -> Choices:
+    group = world.groups[own]
+    rows = group.newest
+    for key in keys_of(sorted((group.stored if bug == "write_checks_store" else rows).owned)):
+        for value in (rows.data[key] + 1, 0)[: 1 + bool(rows.data[key])]:
+            after = rows._replace(data=changed(rows.data, [(key, value)]))
+            entry = Entry(after, (key,), writes=((key, rows.data[key], value),))
+            yield f"key {key} becomes {value}", propose(world, own, entry, "write")
+
+
+def flush(world: World, own: int, bug: str) -> Choices:
+    rows = world.groups[own].newest
+    if rows.outgoing and rows.outgoing.is_released and bug != "flush_while_released":
+        return
+    after = rows._replace(
+        data=(0,) * len(rows.data), incoming=rows.incoming if bug == "flush_keeps_import" else None
+    )
+    writes = tuple((key, rows.data[key], 0) for key in keys_of(sorted(rows.owned)))
+    yield "FLUSHALL", propose(world, own, Entry(after, (), True, writes), "flush")
+
+
+def start(world: World, own: int, bug: str) -> Choices:
+    rows = world.groups[own].newest
+    if rows.outgoing or not rows.owned:
+        return
+    for slots in sorted({tuple(sorted(rows.owned)), *((slot,) for slot in rows.owned)}):
+        move = Move(1 + max(rows.epochs[slot] for slot in slots), slots)
+        epochs = (
+            rows.epochs
+            if bug == "epoch_reused"
+            else changed(rows.epochs, [(slot, move.epoch) for slot in slots])
+        )
+        for target in range(len(world.groups)):
+            if target != own:
+                entry = Entry(rows._replace(epochs=epochs, outgoing=Export(move, target, False)))
+                yield f"start {move} to {target}", propose(world, own, entry, "start")
+
+
+def release(world: World, own: int, _bug: str) -> Choices:
+    """The product waits until little remains to be sent. Safety must not depend on that."""
+    rows = world.groups[own].newest
+    if (export := rows.outgoing) and not export.is_released:
+        after = rows._replace(
+            owned=rows.owned - set(export.move.slots), outgoing=export._replace(is_released=True)
+        )
+        yield "release", propose(world, own, Entry(after))
+
+
+def cancel(world: World, own: int, bug: str) -> Choices:
+    rows = world.groups[own].newest
+    if (export := rows.outgoing) and (not export.is_released or bug == "cancel_after_release"):
+        after = rows._replace(owned=rows.owned | set(export.move.slots), outgoing=None)
+        yield "cancel", propose(world, own, Entry(after), "cancel")
+
+
+def finish(world: World, own: int, bug: str) -> Choices:
+    group = world.groups[own]
+    rows = group.newest
+    if not (export := rows.outgoing) or not export.is_released:
+        return
+    target = world.groups[export.target]
+    answering = target.newest if bug == "done_from_overlay" else target.stored
+    if bug == "old_done_accepted" and target.lost_log:
+        answering = target.lost_log[-1].rows
+    answers = {move for move in moves_in(group.log) if is_done(answering, move)}
+    if export.move in answers or (answers and bug == "any_done_counts"):
+        if bug == "epoch_forgotten":
+            rows = rows._replace(epochs=changed(rows.epochs, [(slot, 0) for slot in export.move.slots]))
+        heirs = changed(rows.heirs, [(slot, export.target) for slot in export.move.slots])
+        yield "finish", propose(world, own, Entry(rows._replace(outgoing=None, heirs=heirs)))
+
+
+def drop(world: World, own: int, _bug: str) -> Choices:
+    rows = world.groups[own].newest
+    if rows.incoming:
+        yield "drop the import", propose(world, own, Entry(rows._replace(incoming=None)), "drop")
+
+
+def purge(world: World, own: int, bug: str) -> Choices:
+    rows = world.groups[own].newest
+    for key in garbage(rows, bug)[:1]:
+        yield (
+            f"purge key {key}",
+            propose(world, own, Entry(rows._replace(data=changed(rows.data, [(key, 0)])), (key,))),
+        )
+
+
+def repaired(rows: Rows, own: int, others: list[Rows], bug: str) -> Rows:
+    """Return a group's state after the repair, given its backup and the tables of all other groups."""
+    owned = set()
+    epochs = list(rows.epochs)
+    data = rows.data
+    for slot, own_epoch in enumerate(rows.epochs):
+        epoch = max(other.epochs[slot] for other in others)
+        newest = [other for other in others if other.epochs[slot] == epoch]
+        exports = [other.outgoing for other in newest if other.outgoing and slot in other.outgoing.move.slots]
+        is_elsewhere = any(slot in other.owned for other in newest)
+        is_leaving = rows.outgoing and slot in rows.outgoing.move.slots and bug != "source_wins_tie"
+        if own_epoch > epoch or (own_epoch == epoch and slot in rows.owned and not is_leaving):
+            owned.add(slot)
+        elif (
+            own_epoch < epoch
+            and any(export.target == own for export in exports)
+            and bug != "repair_skips_open_move"
+        ):
+            epochs[slot] = epoch - 1  # the move begins again
+        else:
+            epochs[slot] = epoch
+            if not is_elsewhere and not exports and any(other.heirs[slot] == own for other in newest):
+                owned.add(slot)  # it arrived after the backup, so its keys are lost
+                data = changed(data, [(key, 0) for key in keys_of([slot])])
+    return Rows(data, frozenset(owned), tuple(epochs), rows.heirs)
+
+
+def restore(world: World, own: int, bug: str) -> Choices:
+    """A group goes back to any earlier state. The others refuse its old messages from then on."""
+    lost = world.groups[own]
+    for number, group in enumerate(world.groups):
+        if number != own:
+            world = committed(
+                with_group(world, number, group._replace(catching_up=0)), number, len(group.overlay)
+            )
+            rows = world.groups[number].stored
+            if rows.incoming and rows.incoming.move in moves_in(lost.log) and bug != "old_pieces_accepted":
+                world = committed(propose(world, number, Entry(rows._replace(incoming=None))), number, 1)
+    others = [group.stored for number, group in enumerate(world.groups) if number != own]
+    at_risk = set(lost.stored.owned)
+    if export := lost.stored.outgoing:
+        at_risk.update(() if is_done(world.groups[export.target].stored, export.move) else export.move.slots)
+    for length, entry in enumerate(lost.log, 1):
+        rows = entry.rows if bug == "restored_without_repair" else repaired(entry.rows, own, others, bug)
+        truth = world.truth
+        for slot in at_risk:  # the group's own slots go back to the copy that is left
+            copies = [
+                other
+                for other in others
+                if other.outgoing and slot in other.outgoing.move.slots and other.outgoing.target == own
+            ]
+            left = (
+                rows
+                if slot in rows.owned or not copies
+                else max(copies, key=lambda other: other.epochs[slot])
+            )
+            truth = changed(truth, [(key, left.data[key]) for key in keys_of([slot])])
+        after = with_group(world, own, Group((Entry(rows),), lost_log=lost.log), "restore")
+        yield f"restore to entry {length} of {len(lost.log)}", after._replace(truth=truth)
+
+
+def senders(group: Group, bug: str) -> Iterator[Log]:
+    """Yield each log that any leader, follower or deposed leader of a group has had at any time."""
+    if bug == "old_pieces_accepted" and group.lost_log:
+        yield group.lost_log
+    for length in range(1, len(group.log) + 1):
+        yield group.log[:length]
+    for log, overlay in (*group.deposed, (group.log, group.overlay)):
+        if overlay and bug == "rows_from_overlay":
+            yield (*log[:-1], log[-1]._replace(rows=log[-1].rows._replace(data=overlay[-1].rows.data)))
+        if overlay and bug == "release_from_overlay" and log[-1].rows.outgoing:
+            yield (
+                *log[:-1],
+                log[-1]._replace(rows=log[-1].rows._replace(outgoing=overlay[-1].rows.outgoing)),
+            )
+
+
+def deliver(world: World, own: int, bug: str) -> Choices:
+    target = world.groups[own]
+    rows = target.newest
+    entries: dict[Entry, tuple[Piece, bool]] = {}
+    # `take_piece` refuses all other positions, unless it is broken.
+    positions = [rows.incoming.position if rows.incoming else None]
+    if bug == "no_position_check":
+        positions += [None, *(entry.rows.incoming.position for entry in target.log if entry.rows.incoming)]
+    for source in world.groups:
+        for log in senders(source, bug):
+            if not (export := log[-1].rows.outgoing) or export.target != own:
+                continue
+            for position in positions:
+                choices = [(len(log), False)]
+                if position and position[1] < len(log):
+                    choices += [(position[1] + 1, False)] + [(len(log), True)] * bool(world.budget.drop)
+                for upto, is_trimmed in choices:
+                    piece = make_piece(log, position, upto, bug, is_trimmed)
+                    if piece and (entry := take_piece(rows, piece, bug)) and entry.rows != rows:
+                        entries.setdefault(entry, (piece, is_trimmed))
+    for entry, (piece, is_trimmed) in entries.items():
+        is_idle = (
+            piece.start and piece.end and piece.start[0] == piece.end[0] and not (piece.puts or piece.is_last)
+        )
+        cost = "drop" if is_trimmed or not piece.end else "idle" if is_idle else ""  # keeps the logs finite
+        if not cost or getattr(world.budget, cost):
+            yield piece, propose(world, own, entry, cost)
+
+
+STEPS: tuple[Step, ...] = (
+    commit,
+    elect,
+    write,
+    flush,
+    start,
+    release,
+    cancel,
+    finish,
+    drop,
+    purge,
+    deliver,
+    restore,
+)
+
+
+def successors(world: World, own: int, step: Step, bug: str) -> Iterable[tuple[object, World]]:
+    group = world.groups[own]
+    if getattr(world.budget, step.__name__, 1) <= 0:
+        return ()
+    if step not in (commit, elect) and (group.catching_up or len(group.overlay) >= OVERLAY_MAX):
+        return ()
+    return step(world, own, bug)
+
+
+# -- checks ----------------------------------------------------------------------------------------
+
+
+def readers(group: Group, bug: str) -> Iterator[tuple[Rows, Rows]]:
+    """For each possible read, yield the state that decides on the owner, and the state that is read.
+
+    A read by lease or by ReadIndex uses a state that was the committed one at some moment during the read.
+    So it is enough to check the committed state at every moment.
+    """
+    yield group.stored, group.stored
+    if bug == "read_checks_overlay":
+        yield group.newest, group.stored
+    if bug == "read_checks_on_arrival" and len(group.log) > 1:
+        yield group.log[-2].rows, group.stored
+    if bug == "new_leader_reads_early" and group.catching_up:
+        yield group.log[group.catching_up - 1].rows, group.log[group.catching_up - 1].rows
+    if bug == "lease_outlives_term":
+        yield from ((log[-1].rows, log[-1].rows) for log, _ in group.deposed)
+
+
+def check(world: World, bug: str) -> None:
+    stored = [group.stored for group in world.groups]
+    for slot in range(len(stored[0].epochs)):
+        owners = sum(slot in rows.owned for rows in stored)
+        if owners > 1:
+            raise Violation("a slot has two owners")
+        if not owners and not any(rows.outgoing and slot in rows.outgoing.move.slots for rows in stored):
+            raise Violation("a slot is lost")
+    for group in world.groups:
+        for deciding, read in readers(group, bug):
+            for key in keys_of(deciding.owned):
+                if read.data[key] != world.truth[key]:
+                    raise Violation(f"a read returns {read.data[key]} instead of {world.truth[key]}")
+
+
+def check_progress(world: World, bug: str) -> None:
+    """Without further faults, every move must end, every slot must be served, and all garbage must go."""
+    world = world._replace(budget=Budget())
+
+    def run(own: int, entries: Iterable[Entry]) -> None:
+        nonlocal world
+        for entry in entries:
+            world = committed(propose(world, own, entry), own, 1)
+            check(world, bug)
+
+    for own, group in enumerate(world.groups):
+        world = committed(with_group(world, own, group._replace(catching_up=0)), own, len(group.overlay))
+    for _ in range(60):
+        for own in range(len(world.groups)):
+            for step in (release, finish, purge):
+                run(own, [after.groups[own].overlay[-1] for _, after in step(world, own, bug)])
+            source = world.groups[own]
+            rows = source.stored
+            sent = [group.stored.outgoing for group in world.groups]
+            if rows.incoming and not any(export and export.move == rows.incoming.move for export in sent):
+                run(own, [Entry(rows._replace(incoming=None))])  # no piece arrives, so it times out
+            if export := rows.outgoing:
+                theirs = world.groups[export.target].stored
+                position = (
+                    theirs.incoming.position
+                    if theirs.incoming and theirs.incoming.move == export.move
+                    else None
+                )
+                piece = make_piece(source.log, position, len(source.log), bug)
+                if piece and (taken := take_piece(theirs, piece, bug)):
+                    run(export.target, [taken])
+        if not any(
+            rows.outgoing or rows.incoming or garbage(rows, bug)
+            for rows in (each.stored for each in world.groups)
+        ):
+            return
+    raise Violation("a move does not end")
+
+
+# -- searches --------------------------------------------------------------------------------------
+
+
+def exhaustive(world: World) -> int:
+    """Check every state that can be reached, and return their number. Raises Violation."""
+    seen = {hash(world)}  # 64-bit hashes stand for the states
+    queue = deque([world])
+    while queue:
+        world = queue.pop()
+        is_end = True
+        for own in range(len(world.groups)):
+            for step in STEPS:
+                for _, after in successors(world, own, step, ""):
+                    is_end = False
+                    if (digest := hash(after)) not in seen:
+                        seen.add(digest)
+                        check(after, "")
+                        queue.append(after)
+        if is_end:
+            check_progress(world, "")
+    return len(seen)
+
+
+def random_run(seed: int, bug: str = "") -> Counter[str]:
+    """Take random steps, and return how many of each kind were possible. Raises Violation."""
+    counts: Counter[str] = Counter()
+    chance = random.Random(seed)
+    world = initial(chance.choice((2, 3)), chance.choice((1, 2)), Budget(20, 8, 3, 5, 3, 2, seed % 2, 5))
+    usual = (8, 0.2, 1.5, 0.1, 2, 1, 0.2, 4, 0.1, 4, 8, 0.08)
+    weights = [weight * chance.choice((0.2, 1, 1, 3)) for weight in usual]  # each run has its own character
+    for step in chance.choices(STEPS, weights, k=chance.choice((200, 800))):
+        own = chance.randrange(len(world.groups))
+        if choices := list(successors(world, own, step, bug)):
+            _, world = chance.choice(choices)
+            counts[step.__name__] += 1
+            check(world, bug)
+    check_progress(world, bug)
+    return counts
+
+
+def first_violation(bug: str, seeds: Iterable[int]) -> str | None:
+    """Return the first violation that random runs with a broken rule find, or None."""
+    for seed in seeds:
+        try:
+            random_run(seed, bug)
+        except Violation as violation:
+            return f"seed {seed}: {violation}"
+    return None
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("mode", choices=("exhaustive", "random", "broken"))
+    parser.add_argument("--runs", type=int, default=10_000, help="number of random runs (default 10000)")
+    options = parser.parse_args()
+    if options.mode == "exhaustive":
+        for groups, slots, budget in (
+            (2, 1, Budget(start=1, write=3, idle=1)),
+            (2, 1, Budget(start=1, write=1, elect=1)),
+            (2, 1, Budget(start=1, write=2, drop=1)),
+            (2, 1, Budget(start=1, flush=1, drop=1)),
+            (2, 1, Budget(start=2, write=1)),
+            (2, 2, Budget(start=1, write=1)),
+            (3, 1, Budget(start=2, cancel=1)),
+            (3, 1, Budget(start=2, restore=1)),
+        ):
+            count = exhaustive(initial(groups, slots, budget))
+            sys.stdout.write(f"{groups} groups, {slots} slots, {budget}: no violation in {count} states\n")
+        return 0
+    if options.mode == "random":
+        violation = first_violation("", range(options.runs))
+        sys.stdout.write(f"{violation or 'no violation'}\n")
+        return int(violation is not None)
+    missed_count = 0
+    for bug, description in BROKEN.items():
+        violation = first_violation(bug, range(options.runs))
+        missed_count += violation is None
+        sys.stdout.write(f"{bug} ({description}): {violation or 'NOT CAUGHT'}\n")
+    return int(missed_count > 0)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
