@@ -26,6 +26,7 @@ _TABLE_NAMES: Final = {
     layout.SCRIPTS: "scripts",
     layout.FUNCTIONS: "functions",
     layout.FIELDS: "expiries of fields",
+    layout.SLOTS: "slots",
     layout.USERS: "users and settings",
     layout.LAZY_FREE: "lazy free queue",
     layout.LAST_ID: "last id",
@@ -106,6 +107,8 @@ def _describe_row(row_key: bytes, row: bytes) -> Description:
         return asdict(layout.KeyCount(*layout.unpack_counts(row)))
     if table in (layout.EXPIRES, layout.FIELDS):
         return {}
+    if table == layout.SLOTS:
+        return {"value": _plain(unpack(row))}
     if row_key.startswith(layout.SETTINGS_FIRST):
         return {"value": _plain(row)}
     if table in (layout.USERS, layout.LAZY_FREE, layout.LAST_ID):  # a user's row has the digests of passwords

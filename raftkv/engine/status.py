@@ -112,6 +112,8 @@ class MemberStatus:
     clock_error_ms: int | None = None
     #: Its other ports for clients. All are 0 if it has not connected since this node started.
     ports: ClientPorts = NO_PORTS
+    #: Where other nodes reach it.
+    peer_host: str = ""
 
     @property
     def is_voter(self) -> bool:

@@ -23,6 +23,7 @@ from raftkv.engine.health.clock_drift import ClockBroken
 from raftkv.engine.health.watchdog import Watchdog
 from raftkv.engine.launcher import Environment, Launcher
 from raftkv.engine.snapshots.backups import Backups
+from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.engine.transport.acceptor import bind_socket
 from raftkv.engine.transport.network import TcpNetwork
@@ -35,6 +36,7 @@ from raftkv.server.config.settings import ServerConfig
 from raftkv.server.monitoring.logs import LogOutput
 from raftkv.server.node_report import Reports
 from raftkv.server.server import Server
+from raftkv.server.shards.links import PeerLinks
 from raftkv.server.systemd import Notifier
 
 log = logging.getLogger(__name__)
@@ -128,8 +130,15 @@ class RunningNode:
         backups = Backups(
             config.node_id, disks=resources.disks, clock=resources.clock, worker=resources.snapshots.outgoing
         )
+        shard_links = PeerLinks(resources.links, resources.loop)
+        stack.push_async_callback(shard_links.close)
         server = Server(
-            settings, resources, backups=backups, request_stop=self._stop.set, secrets=self.secrets
+            settings,
+            resources,
+            backups=backups,
+            shard_links=shard_links,
+            request_stop=self._stop.set,
+            secrets=self.secrets,
         )
         group = server.engine.group
         group.add_transition_listener(lambda: self._show_progress(server, server.clock.now_ns()))
@@ -213,7 +222,9 @@ class RunningNode:
 
 def _die(error: BaseException) -> None:
     """Exit at once, from any thread, without sending anything more. The files on disk stay consistent."""
-    if isinstance(error, RowStoreFailure | ClockBroken | UnknownClusterVersion | HistoryDiverged):
+    if isinstance(
+        error, RowStoreFailure | DataDirRefused | ClockBroken | UnknownClusterVersion | HistoryDiverged
+    ):
         log.critical("the node stops: %s", error, extra={"event": "fatal"})
     else:
         log.critical("the node stops because of a bug", exc_info=error, extra={"event": "fatal"})

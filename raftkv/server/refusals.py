@@ -23,7 +23,7 @@ REFUSED_COMMANDS: Final = {
     "cms.* topk.*": "raftkv has no sketches of counts. Count in a sorted set with ZINCRBY",
     "tdigest.*": "raftkv has no t-digests. Keep the values in a sorted set, and read quantiles by rank",
     """trimslots cluster|migration cluster|syncslots cluster|migrateslots cluster|getslotmigrations
-    cluster|cancelslotmigrations""": "every node holds all slots, so none has to move. RAFT ADD adds a node",
+    cluster|cancelslotmigrations""": "`raftkv shard move` moves slots between shards",
     "cluster|flushslot": "slots are never handed over. Use CLUSTER GETKEYSINSLOT and UNLINK",
     "hotkeys": "raftkv does not count the uses of each key. Use MONITOR, SLOWLOG and the metrics",
     "commandlog": "raftkv only logs slow commands. Use SLOWLOG",

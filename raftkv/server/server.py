@@ -50,6 +50,8 @@ from raftkv.server.monitoring.observer import Observer
 from raftkv.server.resp.replies import Reply
 from raftkv.server.session.auth import default_user
 from raftkv.server.session.session import ConfigNotWritten, Session
+from raftkv.server.shards.messages import Links
+from raftkv.server.shards.shards import Shards
 from raftkv.server.stats import Monitors, Totals
 from raftkv.server.status import Counters, ProcessStatus
 
@@ -68,10 +70,14 @@ class Server:
         resources: Resources,
         *,
         backups: Backups,
+        shard_links: Links,
         request_stop: Callable[[], None],
         secrets: ServerSecrets | None = None,
     ) -> None:
-        """Recover the node from disk. `secrets` is None for a node that reads no files, as in tests."""
+        """Recover the node from disk. `secrets` is None for a node that reads no files, as in tests.
+
+        Raises DataDirRefused.
+        """
         self.settings = settings
         self.backups = backups
         self.secrets = secrets
@@ -85,6 +91,7 @@ class Server:
             on_events=pubsub.publish_events,
             on_publication=pubsub.publish,
             count_receivers=pubsub.count_receivers,
+            on_table_stored=lambda: self.shards.on_table_stored(),
             ask_node=partial(run_for_script, self),
         )
         store = resources.disks.kv_store
@@ -126,6 +133,7 @@ class Server:
             health=engine.health,
             links=links,
         )
+        self.shards: Shards = Shards(self, group, executor, shard_links, resources.loop)
         # Made here, because the sessions of clients refer to this object.
         context = ServerContext(
             config=config,
@@ -141,6 +149,7 @@ class Server:
             client_ports=self.engine.links.client_ports,
         )
         self.clients = Clients(context)
+        self.shards.add_listener(context.on_slots_changed)
         self.tracked = context.tracked
         self.quorum_loss = QuorumLossDetector(self._group, config)
         self._starvation = StarvationDetector(self._group)
@@ -174,13 +183,15 @@ class Server:
         self.callbacks.used_keys.on_tick(self.engine.links)
         for sentinel in self.sentinels.values():
             sentinel.on_tick()
+        self.shards.on_tick()
         self.clients.on_tick()
 
     def tick_due_ns(self) -> int:
         """Return when a component next needs a tick."""
         if self.pubsub.needs_ticks:
             return NOW_NS
-        return min(self.engine.tick_due_ns(), self.corruption_check.tick_due_ns, self.clients.tick_due_ns)
+        due_ns = min(self.engine.tick_due_ns(), self.corruption_check.tick_due_ns, self.clients.tick_due_ns)
+        return min(due_ns, self.shards.tick_due_ns)
 
     def on_second(self) -> None:
         """Do what is done once a second, before the tick."""
@@ -244,6 +255,7 @@ class Server:
         for member in self.engine.address_book.members:
             node_id = member.node_id
             status = MemberStatus(node_id, member.host, member.port, member.peer_port, is_reachable=True)
+            status.peer_host = member.peer_host
             status.suffrage = suffrage_of(membership, node_id)
             status.ports = self.engine.links.client_ports.get(node_id, NO_PORTS)
             status.replaces = replaced.get(node_id, NOBODY)

@@ -146,12 +146,15 @@ def check_cache(replica: Replica) -> None:
 
 
 def check_rows(replica: Replica) -> None:
+    check_all_rows(dict(replica.all_rows()))
+
+
+def check_all_rows(rows: dict[bytes, bytes]) -> None:
     """Assert that the rows are valid.
 
     Each key is in its slot, each expiry has an `expires` row, the counts are correct, and each database has
     its own physical database. Collections are intact, and each page belongs to one.
     """
-    rows = dict(replica.all_rows())
     expected: dict[bytes, bytes] = {}
     counts: dict[int, list[int]] = {}
     for row_key, value in rows.items():

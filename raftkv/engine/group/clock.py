@@ -140,6 +140,12 @@ class LogClock:
         offsets = self._clock_offsets(now_ns)
         return {node_id: round((offsets[node_id] - majority_ns) / 1e6) for node_id in sorted(offsets)}
 
+    def raise_to(self, time_ms: int) -> None:
+        """Give later entries at least this time, even if the clocks of the majority have not reached it."""
+        now_ns = self._clock.now_ns()
+        self._steer(now_ns)
+        self._offset_ns = max(self._offset_ns, time_ms * 1_000_000 - now_ns)
+
     def reset(self) -> int:
         """Set the log time back, and return by how many milliseconds. See `Group.maybe_reset_clock`."""
         lead_ms = self.lead_ms()

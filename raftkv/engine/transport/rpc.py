@@ -36,6 +36,11 @@ async def call(
     limited_log = RateLimitedLog(log, interval_ms=0, clock_ns=lambda: 0)
     context = Context(network or TcpNetwork(), TransportLimits(), limited_log, Random(0))
     context.set_secrets(secrets, tls)
+    await call_within(context, address, protocol)
+
+
+async def call_within(context: Context, address: Address, protocol: asyncio.Protocol) -> None:
+    """Like `call`, with the network and the secrets of a node."""
     calling = _Calling(protocol, context)
     try:
         await calling.handshake(address)

@@ -35,6 +35,7 @@ from raftkv.engine.transport.link import Link, OutgoingConnection, Refused
 from raftkv.engine.transport.listener import Callbacks, Listener, OnQuestion
 from raftkv.engine.transport.network import Context, MakeProtocol, Network, TcpNetwork
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
+from raftkv.engine.transport.rpc import call_within
 from raftkv.engine.transport.sockets import failure_text
 from raftkv.raft.codec import encode
 from raftkv.raft.types import (
@@ -166,6 +167,10 @@ class Transport:
         `eof_received`: a connection ends when either side closes it.
         """
         self._listener.make_caller_protocol = make_protocol
+
+    async def call(self, address: Address, protocol: asyncio.Protocol) -> None:
+        """Like `rpc.call`, with this node's secrets. The other node may belong to another cluster."""
+        await call_within(self._context, address, protocol)
 
     def start(self, cluster_id: bytes, announced: Address, callbacks: Callbacks) -> None:
         """Connect to the peers and accept their connections. Call this once, after `listen`.

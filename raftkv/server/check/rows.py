@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -31,9 +32,12 @@ from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.databases import DATABASE_COUNT
 from raftkv.server.keyspace.functions import library_fault
 from raftkv.server.keyspace.layout import TYPE_NAMES
+from raftkv.server.keyspace.ownership import Ownership, decode_ranges
 from raftkv.server.keyspace.pages import first_expiry_of
 from raftkv.server.keyspace.scripts import script_fault
 from raftkv.server.keyspace.sizes import size_of
+from raftkv.server.keyspace.slots import SLOT_COUNT
+from raftkv.server.slots.table import decode_position, decode_table
 
 #: After so many rows, the rows that must belong to them are looked up in one call.
 _LOOKUPS_PER_TURN: Final = 1000
@@ -76,12 +80,19 @@ class _StateCheck:
         self._expected: list[tuple[bytes, Callable[[bytes | None], str]]] = []
         self._trees = TreeCheck(database.get)
         self._elements_count = 0
+        #: The rows that it hides may be an incomplete copy, so their trees are not checked.
+        self._ownership: Ownership | None = None
+        if (owned := database.get(layout.OWNED_SLOTS_ROW)) is not None:
+            with suppress(DecodeError):  # `_check_slots` reports it
+                physical_db = (database.get(layout.db_map_row(0)) or b"\0")[0]
+                self._ownership = Ownership(decode_ranges(owned), physical_db)
         #: True if the size of a key is unknown.
         self._has_damaged_key = False
         self._checks: dict[int, Callable[[bytes, bytes], str]] = {
             layout.KEYS: self._check_key,
             layout.ELEMENTS: self._check_element,
-            layout.LAZY_FREE: self._trees.check_lazy_free,
+            layout.LAZY_FREE: self._check_lazy_free,
+            layout.SLOTS: _check_slots,
             layout.EXPIRES: self._check_expiry,
             layout.FIELDS: self._check_expiry,
             layout.COUNTS: self._check_counts,
@@ -132,9 +143,10 @@ class _StateCheck:
             return f"its type {kind} is unknown"
         if expires_ms > _TIME_MS_MAX:
             return f"its expiry time {expires_ms} is out of range"
-        if version > self._version_max:
+        is_served = not self._is_hidden(row_key)
+        if is_served and version > self._version_max:
             return f"its version {version} is above the state's, {self._version_max}"
-        if kind != layout.STRING and (fault := self._trees.check_value(row_key, row)):
+        if is_served and kind != layout.STRING and (fault := self._trees.check_value(row_key, row)):
             return fault
         self._sizes[row_key[1]] += size_of(row_key, kind, expires_ms, row[layout.VALUE_OFFSET :])
         return ""
@@ -145,9 +157,16 @@ class _StateCheck:
 
         self._expected.append((layout.expires_row(expires_ms, row_key, table), fault_of))
 
-    def _check_element(self, _row_key: bytes, _row: bytes) -> str:
-        self._elements_count += 1
+    def _check_element(self, row_key: bytes, _row: bytes) -> str:
+        self._elements_count += not self._is_hidden(row_key)
         return ""
+
+    def _check_lazy_free(self, row_key: bytes, row: bytes) -> str:
+        return "" if self._is_hidden(row_key) else self._trees.check_lazy_free(row_key, row)
+
+    def _is_hidden(self, row_key: bytes) -> bool:
+        has_slot = len(row_key) >= 4 and int.from_bytes(row_key[2:4]) < SLOT_COUNT
+        return self._ownership is not None and has_slot and self._ownership.hides(row_key)
 
     def _check_expiry(self, row_key: bytes, row: bytes) -> str:
         if len(row_key) < _EXPIRES_KEY_BYTES_MIN:
@@ -231,6 +250,21 @@ def _expiry_in(table: int, row: bytes) -> int:
 def _shown(row_key: bytes) -> str:
     """Return the beginning of the key in hex. Reports show no more of a client's data."""
     return row_key[:48].hex() + ("..." if len(row_key) > 48 else "")
+
+
+def _check_slots(row_key: bytes, row: bytes) -> str:
+    decoders: dict[bytes, Callable[[bytes], object]] = {
+        layout.OWNED_SLOTS_ROW: decode_ranges,
+        layout.SLOT_TABLE_ROW: decode_table,
+        layout.POSITION_ROW: decode_position,
+    }
+    if row_key not in decoders:
+        return "its kind is unknown"
+    try:
+        decoders[row_key](row)
+    except DecodeError:
+        return "it does not describe slots"
+    return ""
 
 
 def _check_user(row_key: bytes, row: bytes) -> str:

@@ -84,6 +84,8 @@ class BlockedKeys:
         self._is_scheduled = False
         #: Ids of the blocked clients of the cluster port, which have to leave when another node leads.
         self.redirectable: set[int] = set()
+        #: By id of a blocked client: the slot of its first key. It has to leave when that is released.
+        self.slots: dict[int, int] = {}
         self._listeners.of_databases[self._on_databases] = None
 
     def add(self, client: BlockedClient) -> None:
@@ -152,7 +154,10 @@ class BlockedKeys:
             name, _ = self._to_serve.popitem(last=False)
             if (queue := self._queues.get(name)) is not None:
                 db, key, wanted = name
-                free_count = wanted.available(self._executor.begin_read(db), key) - queue.turns_count
+                keyspace = self._executor.begin_read(db)
+                if keyspace.ownership is not None and not keyspace.ownership.has_keys((key,)):
+                    continue
+                free_count = wanted.available(keyspace, key) - queue.turns_count
                 sleeping = (client for client in queue.clients if client.is_asleep)
                 for count, client in enumerate(
                     list(islice(sleeping, max(0, min(free_count, _TURNS_MAX)))), 1

@@ -28,7 +28,9 @@ from raftkv.server.commands.data.stream_groups import (
 from raftkv.server.commands.data.streams import format_id
 from raftkv.server.executor.transactions import TOO_LATE, Call, Transaction
 from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.keyspace.slots import slot_of
 from raftkv.server.resp.replies import NULL_ARRAY, WRONG_TYPE, Error, Reply
+from raftkv.server.slots.rules import not_served
 
 NO_ROOM: Final = Error("ERR the clients of this node watch or wait for too many keys, nothing was done")
 _GONE: Final = Error("UNBLOCKED the client has closed its side of the connection, nothing was done")
@@ -115,8 +117,11 @@ def _wait(
     context.awaited.add(session.client_id, Awaited(poll, lambda: NULL_ARRAY, timeout_ms), end_wait)
     if not session.is_standalone and (is_write or not session.is_readonly):
         context.blocked_keys.redirectable.add(session.client_id)
+    slot = context.blocked_keys.slots[session.client_id] = slot_of(keys[0])
     try:
         while True:
+            if not context.redirects.is_served(slot):
+                return not_served(slot)
             if ending is None and not session.connection.has_ended:
                 yield from client.sleep()
             task.redirect(keys[0], is_write=is_write)
@@ -138,6 +143,7 @@ def _wait(
     finally:
         context.blocked_keys.remove(client)
         context.blocked_keys.redirectable.discard(session.client_id)
+        del context.blocked_keys.slots[session.client_id]
         context.awaited.remove(session.client_id)
 
 

@@ -88,6 +88,7 @@ class Client:
         self.session = session
         self._connection = session.connection
         self._write = write
+        self._executor = context.executor
         self._pause = context.pause
         self._calls = context.calls
         self._lookup = Lookup(session, context.table)
@@ -486,6 +487,11 @@ class Client:
         """Send these replies in their turn, and resume if the client has waited for them."""
         if self._connection.is_lost:
             return
+        if self._executor.keyspace.ownership is not None:
+            deliver = partial(self.resolve, first_slot, has_run=has_run)
+            if (redirected := self._context.redirects.resolve(self.session, replies, deliver)) is None:
+                return
+            replies = redirected
         if has_run and first_slot <= self._router.queued_slot:  # only the queue of writes concerns WAIT
             self.session.last_write_index = self._context.group.core.last_applied
         data = self.replies.resolve(first_slot, replies)

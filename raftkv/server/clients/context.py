@@ -24,6 +24,7 @@ from raftkv.server.clients.audit import Audit
 from raftkv.server.clients.blocked_keys import BlockedKeys
 from raftkv.server.clients.pubsub import PubSub, PushBuffer
 from raftkv.server.clients.push import send_invalidation
+from raftkv.server.clients.redirects import Redirects
 from raftkv.server.clients.waiting import AwaitedReplies, Pause
 from raftkv.server.command_table import Awaited, CommandSpec, CommandTable, LateReply, Sliced
 from raftkv.server.config.settings import ServerConfig
@@ -34,6 +35,7 @@ from raftkv.server.resp.parser import Limits
 from raftkv.server.resp.replies import NO_CLUSTER, CommandError, Error, Reply, moved
 from raftkv.server.session.session import NodeView, Session
 from raftkv.server.session.tracking import TrackedKeys
+from raftkv.server.slots.rules import UNSUPPORTED, not_served
 
 log = logging.getLogger(__name__)
 
@@ -62,6 +64,7 @@ class ServerContext:
     # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
     __slots__ = (
         "_address_book",
+        "_blocked_releases_count",
         "_client_ports",
         "_deferred",
         "_served_ns",
@@ -89,6 +92,7 @@ class ServerContext:
         "parser_limits",
         "pause",
         "pubsub",
+        "redirects",
         "stall_end_ns",
         "table",
         "tick_ns",
@@ -133,6 +137,9 @@ class ServerContext:
         #: The clients that have sent MONITOR, by id.
         self.monitoring: dict[int, PushBuffer] = {}
         self.blocked_keys = BlockedKeys(group, executor, self.is_overdue)
+        self.redirects = Redirects(node, group)
+        #: `SlotTable.releases_count` when the slots of the blocked clients were last checked.
+        self._blocked_releases_count = 0
         self.unconfirmed_logins = UnconfirmedLogins(group)
         #: Bytes received from all clients and sent to them.
         self.input_bytes = 0
@@ -181,6 +188,8 @@ class ServerContext:
         """Call and count the handler of a LOCAL command."""
         if session.is_standalone and spec.is_of_cluster:
             return NO_CLUSTER
+        if self.executor.keyspace.ownership is not None and spec.name in UNSUPPORTED:
+            return UNSUPPORTED[spec.name]
         if "changes_users" not in spec.traits and is_too_early(session, spec):
             return errors.BEHIND
         outcome: Reply | Sliced | Awaited | LateReply
@@ -230,15 +239,33 @@ class ServerContext:
         leader_id = self.group.leader_id
         return None if leader_id == self.config.node_id else self._address_book.member(leader_id)
 
-    def redirect(self, session: Session, slot: int) -> Error | None:
+    def redirect(self, session: Session, slot: int | None) -> Error | None:
         """Return the MOVED that sends a client to the node that serves a slot. None if it stays here.
 
-        A client that uses TLS gets that node's port for TLS.
+        A request without keys has no slot, and goes to this shard's leader. A client that uses TLS gets that
+        node's port for TLS.
         """
-        if session.is_standalone or (leader := self.other_leader()) is None:
+        if session.is_standalone:
+            return None
+        if slot is not None and self.redirects.is_elsewhere(slot):
+            return self.redirects.to_owner(session, slot)
+        if (leader := self.other_leader()) is None:
             return None
         tls_port = self._client_ports.get(leader.node_id, NO_PORTS).tls if session.connection.is_tls else 0
+        if slot is None:  # clients note the slot in their maps, so it should be one of this shard
+            ownership = self.executor.keyspace.ownership
+            slot = ownership.ranges[0][0] if ownership and ownership.ranges else 0
         return moved(slot, leader.host, tls_port or leader.port)
+
+    def on_slots_changed(self) -> None:
+        """Answer the clients that wait for a slot's new owner, or are blocked on released keys."""
+        self.redirects.deliver_held()
+        table = self.executor.slot_table
+        if table is not None and table.releases_count != self._blocked_releases_count:
+            self._blocked_releases_count = table.releases_count
+            for client_id, slot in list(self.blocked_keys.slots.items()):
+                if not self.redirects.is_served(slot):
+                    self.awaited.unblock(client_id, not_served(slot))
 
     def with_standalone_hint(self, session: Session, refusal: Error) -> Error:
         """Add this node's standalone port, if it has one, to the refusal of a request that only it accepts.
@@ -304,7 +331,7 @@ class ServerContext:
     @property
     def tick_due_ns(self) -> int:
         """When a waiting client next needs a tick."""
-        if self._watched or self._deferred:
+        if self._watched or self._deferred or self.redirects.has_held:
             return NOW_NS
         return min(self.awaited.tick_due_ns, self.pause.end_ns or NEVER_NS)
 

@@ -33,10 +33,10 @@ def common_command(
     return spec
 
 
-def first_slot_of(spec: CommandSpec, args: list[bytes]) -> int:
-    """Return the slot of a request's first key, or 0 if it has none."""
+def first_slot_of(spec: CommandSpec, args: list[bytes]) -> int | None:
+    """Return the slot of a request's first key, or None if it has none."""
     keys = keys_of(spec, args)
-    return slot_of(keys[0]) if keys else 0
+    return slot_of(keys[0]) if keys else None
 
 
 def cluster_refusal(spec: CommandSpec, args: list[bytes]) -> Error | None:

@@ -218,7 +218,9 @@ class Router:
         """Return the definite error that applies now: a redirect to the leader, or the reason."""
         context = self._context
         spec = context.executor.commands.find(args)  # it also knows the command that stands for EXEC
-        return context.redirect(self._session, first_slot_of(spec, args) if spec else 0) or context.refusal()
+        return (
+            context.redirect(self._session, first_slot_of(spec, args) if spec else None) or context.refusal()
+        )
 
     def _answer_all(self, requests: list[list[bytes]], reply: Reply) -> Started:
         for args in requests:

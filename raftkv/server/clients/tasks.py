@@ -77,8 +77,19 @@ class Task:
         self.requests = requests
         self.is_popping = is_popping
         self._acl_version = self.session.user.acl_version
+        if self.context.executor.keyspace.ownership is not None:
+            work = self._redirected(work)
         self._work = work
         return self._advance(work, None)
+
+    def _redirected(self, work: Work) -> Work:
+        """Run a task in a shard. If its slot is not served here, end it with MOVED; see `Redirects`."""
+        try:
+            reply = yield from work
+        except CommandError as refused:
+            reply = refused.reply
+        replies = self.context.redirects.resolve(self.session, [reply], lambda held: self.resume(held[0]))
+        return (yield FOR_TASK) if replies is None else replies[0]
 
     def resume(self, value: Reply = None) -> None:
         """Run the task up to its next wait, and tell the client."""

@@ -15,6 +15,7 @@ from raftkv.engine.config.addresses import (
     PEER_PORT_OFFSET,
     PORT_MAX,
     Member,
+    parse_address,
 )
 from raftkv.engine.config.settings import ConfigError, EngineConfig, is_loopback
 from raftkv.engine.config.values import (
@@ -46,6 +47,9 @@ EVICTION_POLICIES = (
     "volatile-random",
     "volatile-ttl",
 )
+
+#: Each node has a link to every other shard, so the links grow with the square of this number.
+SHARDS_MAX = 128
 
 _MINUTE_MS = 60_000
 _MB = 1 << 20
@@ -118,6 +122,21 @@ class ServerConfig(EngineConfig):
         0,
         _ANY_PORT,
         "port that the other nodes connect to; 0: as in members, else peer_port",
+    )
+
+    # -- shards --
+
+    shard: int = _setting(
+        0, Integer(0, SHARDS_MAX), "number of this node's shard (experimental); 0: no shards"
+    )
+    first_shard: str = _setting(
+        "", Text(may_be_empty=True), "nodes of shard 1, as HOST:PORT[@PEER_PORT], separated by commas"
+    )
+    move_share_percent: int = _setting(
+        20,
+        Integer(1, 100),
+        "share of the time in which a leader sends slots to another shard",
+        scope=Scope.NODE,
     )
 
     # -- logins --
@@ -282,6 +301,7 @@ class ServerConfig(EngineConfig):
         _check_http(self)
         _check_script_time(self)
         _check_sentinel(self)
+        _check_shard(self)
         EngineConfig.__post_init__(self)  # super() does not work in a dataclass with slots
 
     def _needed_for_tls(self) -> Iterator[tuple[str, str]]:
@@ -296,6 +316,12 @@ class ServerConfig(EngineConfig):
     @property
     def http_host_names(self) -> list[str]:
         return self.http_hosts.lower().replace(",", " ").split()
+
+    @property
+    def first_shard_addresses(self) -> list[tuple[str, int]]:
+        """The hosts and peer ports in `first_shard`. Raises ValueError."""
+        addresses = map(parse_address, self.first_shard.replace(",", " ").split())
+        return [(host, peer_port) for host, _, peer_port in addresses]
 
     @property
     def work_ms_max(self) -> int:
@@ -452,6 +478,20 @@ def _check_sentinel(config: ServerConfig) -> None:
     # Sentinel's events separate their fields by spaces.
     if " " in config.sentinel_name or not config.sentinel_name.isprintable():
         raise ConfigError("must not contain spaces or control characters", key="sentinel_name")
+
+
+def _check_shard(config: ServerConfig) -> None:
+    try:
+        addresses = config.first_shard_addresses
+    except ValueError as refusal:
+        raise ConfigError(f"has an address that {refusal}", key="first_shard") from None
+    if config.shard > 1 and not addresses:
+        raise ConfigError(f"must be set, so that shard {config.shard} can register", key="first_shard")
+    if addresses and not config.shard:
+        raise ConfigError("must be set together with first_shard", key="shard")
+    for key in ("standalone_port", "tls_standalone_port"):
+        if config.shard and getattr(config, key):
+            raise ConfigError("must be 0: a sharded cluster serves data only on its cluster ports", key=key)
 
 
 def _check_script_time(config: ServerConfig) -> None:

@@ -62,6 +62,8 @@ class Eviction:
         self._maxmemory = 0
         #: Writes evict down to this size. It is above the limit only until the data has first shrunk to that.
         self._target_bytes = NO_LIMIT
+        #: The served slots at the last `refresh`.
+        self._ownership = keyspace.ownership
         #: The row key at which the next scan begins.
         self._hand = b""
         #: Row key of a candidate -> its rank when it was sampled, and a random number. The best one is last.
@@ -106,8 +108,9 @@ class Eviction:
             self._target_bytes = NO_LIMIT
             self._pool.clear()
             self._forget_scans()
-        elif total_bytes <= limit_bytes:
+        elif total_bytes <= limit_bytes or self._ownership is not self._keyspace.ownership:
             self._forget_scans()
+        self._ownership = self._keyspace.ownership
         self._target_bytes = max(limit_bytes, min(self._target_bytes, total_bytes))
 
     def _forget_scans(self) -> None:
@@ -160,6 +163,8 @@ class Eviction:
     def _maybe_evict(self, row_key: bytes, sampled_rank: _Rank) -> None:
         """Evict a candidate, unless it was used or changed since it was sampled."""
         keyspace = self._keyspace
+        if self._is_hidden(row_key):
+            return
         if (db := keyspace.database_map.database_at(row_key[1])) != keyspace.db:
             keyspace.db = db
         used_ms = self._used_ms(row_key)
@@ -172,6 +177,10 @@ class Eviction:
                 self._forget_scans()
         else:
             record.used_ms = used_ms
+
+    def _is_hidden(self, row_key: bytes) -> bool:
+        ownership = self._keyspace.ownership
+        return ownership is not None and ownership.hides(row_key)
 
     def _used_ms(self, row_key: bytes) -> int:
         """Return when a key was last used. Only the cache knows: 0 for a key that has left it."""
@@ -214,6 +223,8 @@ class Eviction:
             row_key, row = self._key_row_of(scanned_key) if is_sparse else (scanned_key, scanned_row)
             scanned_count += 1
             scanned_bytes += len(row_key) + len(row)
+            if self._is_hidden(row_key):
+                continue
             kind, expires_ms, version = layout.unpack_value(row)
             head = row[VALUE_OFFSET : VALUE_OFFSET + len(ONCE_MARK)]
             if (rank := self._rank(kind, expires_ms, version, head, self._used_ms(row_key))) is not None:

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterable
 from itertools import chain
 from operator import itemgetter
 from random import Random
@@ -38,6 +38,7 @@ from raftkv.engine.version import decode_cluster_version
 from raftkv.raft.types import EntryId
 from raftkv.server.acl.users import USER_WRITES, Users
 from raftkv.server.command_table import (
+    LOCAL,
     READ,
     CommandSpec,
     CommandTable,
@@ -59,8 +60,12 @@ from raftkv.server.keyspace.errors import ReadsDueKey, WrongType
 from raftkv.server.keyspace.events import messages_of
 from raftkv.server.keyspace.keyspace import NO_DEADLINE, Keyspace, Lookups
 from raftkv.server.keyspace.watch import KeyListeners
-from raftkv.server.resp.replies import CommandError, Reply
+from raftkv.server.resp.replies import CommandError, Error, Reply
 from raftkv.server.session.session import Session, split_context
+from raftkv.server.slots.handover import STEP_COMMAND
+from raftkv.server.slots.purge import Purge
+from raftkv.server.slots.rules import shard_refusal
+from raftkv.server.slots.table import read_table
 from raftkv.server.stats import CallCounts
 from raftkv.server.types.collections import Hash
 
@@ -99,7 +104,9 @@ class Executor:
         self._random = random
         self._timer_ns = timer_ns
         #: The commands that nodes submit: those of clients, and internal ones.
-        self.commands = CommandTable([*commands, _EXEC, *setting_writes(settings), *USER_WRITES])
+        self.commands = CommandTable(
+            [*commands, _EXEC, STEP_COMMAND, *setting_writes(settings), *USER_WRITES]
+        )
         self.users = Users()
         self.counts = CallCounts()
         self.scripts = Scripts(settings, self.users, self.counts, hooks)
@@ -112,6 +119,7 @@ class Executor:
         self.expired_fields_count = 0
         self.on_events = hooks.on_events
         self.on_publication = hooks.on_publication
+        self._on_table_stored = hooks.on_table_stored
         self._open()
         settings.watchers.append(self._on_settings_changed)
 
@@ -125,8 +133,11 @@ class Executor:
         self.keyspace = self._make_keyspace(WriteBatch(self._reader), self._overlay.covers)
         #: The newest state. None unless this node has made entries since it applied one of another term.
         self._newest: Keyspace | None = None
-        #: It belongs to the last newest state.
+        #: These two belong to the last newest state.
         self._eviction = Eviction(self.keyspace, self._settings)
+        self._purge = Purge(self.keyspace)
+        #: That of the stored state. None unless the cluster is sharded.
+        self.slot_table = read_table(self.keyspace)
         self._runner: Runner | None = None
         #: The entries that are applied and not stored yet.
         self._unstored: list[tuple[Layer, Changes]] = []
@@ -151,6 +162,7 @@ class Executor:
             random=self._random,
             timer_ns=self._timer_ns,
             is_outdated=is_outdated,
+            is_shard=self._settings.config.shard > 0,
         )
         keyspace.advance(applied.index, applied.log_time_ms)
         return keyspace
@@ -158,6 +170,7 @@ class Executor:
     def reload(self) -> None:
         self._open()
         self.listeners.notify_all()
+        self._on_table_stored()
 
     @property
     def log_time_ms(self) -> int:
@@ -196,6 +209,7 @@ class Executor:
         if self._newest is None:
             self._newest = self._make_keyspace(self._overlay.pending, None)
             self._eviction = Eviction(self._newest, self._settings)
+            self._purge = Purge(self._newest)
             load_events(self._settings, self._newest)
         return self._newest
 
@@ -223,11 +237,12 @@ class Executor:
         return (
             self._eviction.has_work
             or keyspace.lazy_free.has_any()
+            or self._purge.find_work()
             or bool(keyspace.due_keys(time_ms, 1) or keyspace.due_hashes(time_ms, 1))
         )
 
     def remove_due(self, count_max: int) -> None:
-        """Remove up to `count_max` expired keys, and about as many expired fields and unused pages."""
+        """Remove up to `count_max` expired keys, and about as many expired fields and unused rows."""
         keyspace = self._open_newest()
         keyspace.is_writing = True
         keyspace.deadline_ns = NO_DEADLINE
@@ -242,6 +257,7 @@ class Executor:
         _remove_due_fields(keyspace, count_max)
         self._eviction.catch_up(count_max)
         keyspace.lazy_free.clear(count_max)
+        self._purge.run(count_max)
 
     def end_entry(self, entry_id: EntryId, *, has_backlog: bool = False) -> tuple[Changes, int]:
         if not has_backlog:
@@ -328,10 +344,20 @@ class Executor:
             if layout.CONFIG_VERSION_ROW in stored.puts:
                 load_settings(self._settings, keyspace, stored.puts)
             keyspace.reload_import()
+        if layout.SLOT_TABLE_ROW in stored.puts:
+            self._load_slot_table()
         flushes_count = sum(first[0] == layout.KEYS for first, _ in stored.ranges)
         self.changes_count += tables.count(layout.KEYS) + (layout.DB_MAP in tables) + flushes_count
         self._notify(entries, stored, before_ms)
         return len(stored.ranges)
+
+    def _load_slot_table(self) -> None:
+        before = self.slot_table
+        table = self.slot_table = read_table(self.keyspace)
+        self.keyspace.reload_slots()
+        if before and table and table.releases_count != before.releases_count:
+            self.listeners.notify_all()  # this node will not see the changes of the released keys
+        self._on_table_stored()
 
     def _notify(self, entries: list[tuple[Layer, Changes]], stored: Layer, before_ms: int) -> None:
         """Tell watching, blocked, tracking and subscribed clients about entries that were just stored."""
@@ -361,6 +387,17 @@ class Executor:
         keyspace.clock_ms = clock_ms if clock_ms > keyspace.now_ms else keyspace.now_ms
         return keyspace
 
+    def read_refusal(
+        self, requests: Iterable[tuple[CommandSpec, list[bytes]]], *, is_standalone: bool
+    ) -> Error | None:
+        """Return the error if this shard must not run these requests on its stored state, else None."""
+        if (ownership := self.keyspace.ownership) is not None:
+            for spec, args in requests:
+                uses_data = spec.route is not LOCAL or "watches" in spec.traits
+                if uses_data and (error := shard_refusal(ownership, spec, args, is_standalone=is_standalone)):
+                    return error
+        return None
+
     def read(
         self, spec: CommandSpec, args: list[bytes], *, db: int, clock_ms: int, touches: bool = True
     ) -> Reply | Sliced:
@@ -387,6 +424,8 @@ class Executor:
     ) -> list[Reply] | None:
         """Run a READ command's bulk handler on keys. None if they must be read one by one, with `read`."""
         assert spec.bulk_handler is not None, f"{spec.name!r} has no bulk handler"
+        if (ownership := self.keyspace.ownership) is not None and not ownership.has_keys(keys):
+            return None
         try:
             replies = spec.bulk_handler(self.begin_read(db, clock_ms), keys)
         except (CommandError, ReadsDueKey, WrongType):

@@ -147,6 +147,8 @@ class Prefetcher:
     ) -> Search:
         """Yield the row of a key, and then the pages that `rehearse` finds, as far as they are missing."""
         stored = self._executor.keyspace
+        if stored.ownership is not None and not stored.ownership.has_keys((key,)):  # it may be incomplete
+            return
         physical_db = stored.database_map.of(db)
         record = stored.cache.of(physical_db).get(key)
         if record is not None and not (is_write and len(record.value) >= SPLICED_PAGE_BYTES_MIN):

@@ -75,11 +75,14 @@ class ReadRunner:
     def _run(self, reads: list[WaitingRead], clock_ms: int, end_ns: int) -> list[WaitingRead]:
         # The oldest read is in the first group, and the rest is returned in order. So none waits forever.
         groups: defaultdict[_Bulk | None, list[WaitingRead]] = defaultdict(list)
+        is_sharded = self._executor.keyspace.ownership is not None
         for read in reads[:_READERS_MAX]:
             session = read.sink.session
             spec = read.specs[0]
             has_bulk = spec.bulk_handler is not None and len(read.specs) == 1
             may_bulk = has_bulk and session.is_touching and not read.avoids_bulk
+            if is_sharded and session.is_standalone:  # it is refused
+                may_bulk = False
             groups[(spec, session.db, session.protocol) if may_bulk else None].append(read)
 
         now_ns = self._clock.now_ns
@@ -126,9 +129,13 @@ class ReadRunner:
         replies: list[Reply] = []
         size_bytes = 0
         long_count = 0
+        is_sharded = self._executor.keyspace.ownership is not None
+        reply: Reply | Sliced
         for spec, args in zip(cycle(read.specs), read.requests):
             try:
-                if read.function is None:
+                if is_sharded and (refusal := self._shard_refusal(read, spec, args)):
+                    reply = refusal
+                elif read.function is None:
                     reply = self._reply_to(session, spec, args, clock_ms)
                 else:
                     reply = self._executor.read_with(read.function, db=session.db, clock_ms=clock_ms)
@@ -149,6 +156,10 @@ class ReadRunner:
         self._unanswered_count -= len(replies) + long_count
         sink.end_read(read, len(replies) + long_count)
         sink.resolve(read.first_slot, replies)
+
+    def _shard_refusal(self, read: WaitingRead, spec: CommandSpec, args: list[bytes]) -> Error | None:
+        requests = [(spec, args)] if read.function is None else read.task_requests
+        return self._executor.read_refusal(requests, is_standalone=read.sink.session.is_standalone)
 
     def _reply_to(
         self, session: Session, spec: CommandSpec, args: list[bytes], clock_ms: int

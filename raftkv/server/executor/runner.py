@@ -25,6 +25,7 @@ from raftkv.server.executor.transactions import EXEC, Transaction, decode_transa
 from raftkv.server.keyspace.errors import StringTooLong, WrongType
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.layout import SCRIPTS_FIRST
+from raftkv.server.keyspace.ownership import Ownership
 from raftkv.server.resp.replies import (
     NO_SPACE,
     OK,
@@ -38,6 +39,8 @@ from raftkv.server.resp.replies import (
     held_bytes_of,
 )
 from raftkv.server.session.session import split_context
+from raftkv.server.slots.handover import STEP_COMMAND
+from raftkv.server.slots.rules import NO_SHARED_CHANGES, shard_refusal
 
 log = logging.getLogger(__name__)
 
@@ -143,13 +146,18 @@ class Runner:
 
     def read_transaction(self, transaction: Transaction) -> Reply:
         """Run a transaction of READ commands. Raises ReadsDueKey, LimitExceeded."""
+        self.scripts.is_standalone = False  # only shards ask, and `Executor.read_refusal` has checked that
         return self._run_transaction(transaction)
 
     def _run_call(self, spec: CommandSpec, args: list[bytes]) -> Reply:
         """Run a command or script in the selected database, and count the memory of its reply."""
+        keyspace = self._keyspace
+        if keyspace.ownership is not None and (
+            refusal := self._shard_refusal(keyspace.ownership, spec, args)
+        ):
+            return refusal
         if not self._may_add and spec.adds_data:
             return NO_SPACE
-        keyspace = self._keyspace
         if keyspace.is_importing and is_refused_in_import(spec):
             return IMPORTING
         if spec.wrapped is not None:
@@ -162,6 +170,12 @@ class Runner:
             if size_bytes > REPLY_BYTES_MAX and type(reply) is not bytes:  # it could not be encoded
                 raise TooLarge
         return reply
+
+    def _shard_refusal(self, ownership: Ownership, spec: CommandSpec, args: list[bytes]) -> Error | None:
+        is_internal = not spec.acl_categories
+        if is_internal and spec.name != STEP_COMMAND.name:  # the others change users or settings
+            return NO_SHARED_CHANGES
+        return shard_refusal(ownership, spec, args, is_standalone=self.scripts.is_standalone)
 
     def _run_once(self, spec: CommandSpec, args: list[bytes]) -> Reply:
         """Run ONCE, whose handler may call back to run the wrapped command."""
@@ -194,6 +208,10 @@ class Runner:
         """Raises CommandError, before anything has run, if this release lacks one of the commands."""
         keyspace = self._keyspace
         specs = [self._commands.resolve(call.args) for call in transaction.calls]
+        if keyspace.ownership is not None:
+            for spec, call in zip(specs, transaction.calls, strict=True):
+                if error := self._shard_refusal(keyspace.ownership, spec, call.args):
+                    return error
         if not self._may_add and any(spec.adds_data for spec in specs):
             return NO_SPACE
         if keyspace.is_importing and any(map(is_refused_in_import, specs)):
@@ -235,6 +253,9 @@ class Runner:
         except ValueError:
             return []
         if names.count(first[0]) != len(names):
+            return []
+        ownership = keyspace.ownership
+        if ownership is not None and (self.scripts.is_standalone or not ownership.has_keys(columns[0])):
             return []
         rows = keyspace.rows
         size_bytes = keyspace.rows.size_bytes

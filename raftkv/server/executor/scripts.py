@@ -38,6 +38,7 @@ from raftkv.server.lua.interpreter import (
 )
 from raftkv.server.resp.replies import NO_SPACE, OK, OUT_OF_MEMORY, PONG, CommandError, Error, Reply
 from raftkv.server.session.subscriptions import MESSAGE_BYTES_MAX
+from raftkv.server.slots.rules import NON_LOCAL_KEY, shard_refusal, unserved_slot
 from raftkv.server.stats import CallCounts
 
 #: Precedes the request that redis.acl_check_cmd asks about.
@@ -85,6 +86,8 @@ class NodeHooks:
     on_publication: Callable[..., None] = lambda *_, **__: None
     #: Returns what PUBLISH answers in a script: `PubSub.count_receivers`.
     count_receivers: Callable[..., int] = lambda *_, **__: 0
+    #: Called while entries are stored, if they have changed the slot table: `Shards.on_table_stored`.
+    on_table_stored: Callable[[], None] = lambda: None
     #: Runs a command such as INFO for a script: `clients.context.run_for_script`.
     ask_node: Callable[[CommandSpec, list[bytes], User, bool], Reply] = lambda *_: _NOT_ALLOWED
 
@@ -375,6 +378,10 @@ class ScriptRunner:
             return Error("ERR Write commands are not allowed from read-only scripts.")
         if self._keyspace.is_importing and is_refused_in_import(spec):
             return IMPORTING
+        ownership = self._keyspace.ownership
+        if ownership is not None and (refusal := shard_refusal(ownership, spec, args, is_standalone=False)):
+            # MOVED would say that nothing was done, but the script may have written.
+            return refusal if unserved_slot(refusal) is None else NON_LOCAL_KEY
         if self._denies_oom and spec.route is WRITE:
             if spec.adds_data:
                 return OUT_OF_MEMORY
@@ -406,7 +413,7 @@ class ScriptRunner:
                 return [b"%d" % seconds, b"%d" % (ms * 1000)]
             case b"select":
                 self._keyspace.opened.close_all()
-                self._keyspace.db = read_database(args[1])
+                self._keyspace.db = read_database(args[1], is_standalone=self._keyspace.ownership is None)
                 return OK
             case b"wait":  # it never blocks, and no replica has the writes of a running script
                 integer_of(args[1])

@@ -49,7 +49,7 @@ class WaitingRead(Struct, eq=False):
     due_ms: int = 0
     #: Runs instead of the only request; see `Executor.read_with`.
     function: Callable[[Keyspace], Reply] | None = None
-    #: The client's requests for which `function` runs. Their rows are prefetched.
+    #: The client's requests for which `function` runs. Their rows are prefetched, and their slots checked.
     task_requests: Sequence[tuple[CommandSpec, list[bytes]]] = ()
     #: True once it has had its chance to wait for the `Loader`.
     has_begun_prefetch: bool = False

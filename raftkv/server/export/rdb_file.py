@@ -73,6 +73,8 @@ def write_rdb(state_path: Path, loader: Loader, on_part: OnPart, *, has_keys: bo
             random=Random(),
             timer_ns=time.monotonic_ns,
         )
+        if keyspace.ownership is not None:
+            raise ExportRefused("this is one shard of a cluster, and those can't be exported yet")
         counts = keyspace.counts_by_db() if has_keys else {}
         hashes_count = sum(count.expiring_hashes for count in counts.values())
         if not hashes_count or loader != "both":

@@ -9,6 +9,7 @@ from typing import Final
 
 from raftkv.engine.storage.overlay import WriteBatch
 from raftkv.server.keyspace import layout
+from raftkv.server.keyspace.ownership import Ownership
 
 #: Limit for the total length of the keys that `Expiries.due` returns. The last key may exceed it.
 DUE_BYTES_MAX: Final = 256 << 10
@@ -24,10 +25,11 @@ _NEVER: Final = b"\xff" * 8
 class Expiries:
     """The rows of all databases in one of the two tables."""
 
-    def __init__(self, pending: WriteBatch, table: int) -> None:
+    def __init__(self, pending: WriteBatch, table: int, ownership: Ownership | None = None) -> None:
         self._rows = pending
         self._table = table
-        #: Invariant: no row comes before this in `_due_order`.
+        self._ownership = ownership
+        #: Invariant: no row of a served slot comes before this in `_due_order`.
         self._first = b""
 
     def move(self, row_key: bytes, before_ms: int, expires_ms: int) -> None:
@@ -55,11 +57,16 @@ class Expiries:
         scans = [map(_ROW_KEY, self._rows.scan(first + self._first, end)) for first, end in ranges]
         earliest = _NEVER
         size_bytes = 0
-        for position, row_key in enumerate(merge(*scans, key=_due_order)):
+        position = 0
+        ownership = self._ownership
+        for row_key in merge(*scans, key=_due_order):
             expires_ms, physical_db, key = layout.expiry_of(row_key)
+            if ownership and expires_ms <= time_ms and ownership.hides(row_key, layout.EXPIRES_SLOT_OFFSET):
+                continue
             earliest = min(earliest, _due_order(row_key))
             if expires_ms > time_ms or position >= count_max or size_bytes > DUE_BYTES_MAX:
                 break
+            position += 1
             size_bytes += len(key)
             due.setdefault(physical_db, []).append(key)
         self._first = earliest

@@ -29,6 +29,7 @@ from raftkv.server.keyspace.events import Event, Events
 from raftkv.server.keyspace.expiry import Expiries
 from raftkv.server.keyspace.layout import ABSENT, HASH, LONG_STRING, STRING, VALUE_OFFSET, Found, KeyCount
 from raftkv.server.keyspace.opened import OpenCollections
+from raftkv.server.keyspace.ownership import Ownership, SlotRanges, decode_ranges
 from raftkv.server.keyspace.pages import (
     EXPIRING,
     LazyFreeQueue,
@@ -36,10 +37,11 @@ from raftkv.server.keyspace.pages import (
     first_expiry_of,
     head_of,
     new_id,
+    pack,
     paged_bytes_of,
 )
 from raftkv.server.keyspace.scan import KeyScans
-from raftkv.server.keyspace.sizes import EXPIRY_BYTES, DataSizes, Split
+from raftkv.server.keyspace.sizes import EXPIRY_BYTES, DataSizes, Split, size_of
 
 #: Work of reading one row, in bytes of a large value that take the same time.
 ROW_WORK: Final = 1 << 10
@@ -108,11 +110,11 @@ class Keyspace:
     # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
     __slots__ = (
         "_counts", "_db", "_elements_first", "_expiries", "_field_expiries", "_is_outdated",
-        "_lasting_string", "_physical_db",
+        "_is_shard", "_lasting_string", "_physical_db",
         "_shards", "_version_offset", "cache", "check_script_time", "clock_ms", "database_map", "db_cache",
         "deadline_ns", "events", "history", "index", "is_importing", "is_writing", "lazy_free", "lookups",
-        "now_ms", "opened", "page_view", "random", "rows", "sizes", "string_bytes_max", "timer_ns",
-        "version", "work",
+        "now_ms", "opened", "ownership", "page_view", "random", "rows", "sizes", "string_bytes_max",
+        "timer_ns", "version", "work",
     )  # fmt: skip
 
     def __init__(
@@ -125,10 +127,12 @@ class Keyspace:
         random: Random,
         timer_ns: Callable[[], int],
         is_outdated: Callable[[bytes], bool] | None = None,
+        is_shard: bool = False,
     ) -> None:
         """Open the state after the log entry `index`.
 
-        The stored state needs `is_outdated`, which tells if a row may differ in the newest state.
+        The stored state needs `is_outdated`, which tells if a row may differ in the newest state. With
+        `is_shard`, a state without a slot table serves no slots instead of all.
         """
         self.rows = pending
         self.cache = cache
@@ -136,8 +140,11 @@ class Keyspace:
         self.random = random
         self.timer_ns = timer_ns
         self._is_outdated = is_outdated
-        self._version_offset = layout.unpack_version_offset(pending.get(layout.VERSION_OFFSET_ROW))
-        self.advance(index, 0)
+        self._is_shard = is_shard
+        self.database_map = DatabaseMap(pending)
+        self.index = index
+        self.now_ms = 0
+        self.reload_slots()
         self.reload_import()
         #: True while a WRITE command runs. Rows may change only then.
         self.is_writing = False
@@ -151,15 +158,11 @@ class Keyspace:
         self.work = 0
         #: Cached content of the `counts` rows, by physical database.
         self._counts: dict[int, KeyCount] = {}
-        self.database_map = DatabaseMap(pending)
         #: Only the newest state keeps it up to date. For the stored state, see `counts_by_db`.
         self.sizes = DataSizes({each: count.size_bytes for each, count in self._counts_by_physical_db()})
         self.db = 0
-        self._expiries = Expiries(pending, layout.EXPIRES)
-        self._field_expiries = Expiries(pending, layout.FIELDS)
         #: During a step of a long read: looks up pages as they were when the read began.
         self.page_view: Callable[[bytes], bytes | None] | None = None
-        self.lazy_free = LazyFreeQueue(pending)
         self.opened = OpenCollections()
         self.history = History(self.version)
         #: None while keyspace notifications are off. `executor.cluster_settings` sets it.
@@ -203,6 +206,32 @@ class Keyspace:
         """Read the `db map` rows again, after something other than `swap` has changed them."""
         self.database_map.reload()
         self.db = self._db
+
+    def reload_slots(self) -> None:
+        """Read the served slots and the version offset again. Expiry and lazy free scan from their starts."""
+        rows = self.rows
+        owned = rows.get(layout.OWNED_SLOTS_ROW)
+        #: None unless the cluster is sharded. Callers must not use keys of database 0 that it lacks.
+        self.ownership: Ownership | None = None
+        if owned is not None or self._is_shard:
+            self.ownership = Ownership(decode_ranges(owned) if owned else (), self.database_map.of(0))
+        self._expiries = Expiries(rows, layout.EXPIRES, self.ownership)
+        self._field_expiries = Expiries(rows, layout.FIELDS, self.ownership)
+        self.lazy_free = LazyFreeQueue(rows, self.ownership)
+        self._version_offset = layout.unpack_version_offset(rows.get(layout.VERSION_OFFSET_ROW))
+        self.advance(self.index, self.now_ms)
+
+    def set_owned(self, slots: SlotRanges) -> None:
+        """Serve these slots from now on."""
+        self.rows.put(layout.OWNED_SLOTS_ROW, pack(slots))
+        self.reload_slots()
+
+    def continue_after(self, version: int) -> None:
+        """Make later versions and ids exceed those of another shard, whose keys this one takes over."""
+        if version >= self.version:
+            self.rows.put(layout.VERSION_OFFSET_ROW, (version + 1 - self.index).to_bytes(8))
+            self.reload_slots()
+        self._note_flush(0)  # for WATCH: the history lacks what that shard did to the keys
 
     def reload_import(self) -> None:
         """Read again whether an import is in progress, after an entry has changed that."""
@@ -509,7 +538,7 @@ class Keyspace:
 
     def scans(self) -> KeyScans:
         """Return the ways to iterate over the keys of this database."""
-        return KeyScans(self.rows, self._physical_db, self.due_ms)
+        return KeyScans(self.rows, self._physical_db, self.due_ms, self.ownership)
 
     def due_keys(self, time_ms: int, count_max: int) -> dict[int, list[bytes]]:
         """Return up to `count_max` keys that are due at `time_ms`, by database, the earliest expiry first."""
@@ -600,6 +629,8 @@ class Keyspace:
                 self.reload_database_map()
             elif row_key == layout.IMPORT_ROW:
                 self.reload_import()
+            elif row_key in (layout.OWNED_SLOTS_ROW, layout.VERSION_OFFSET_ROW):
+                self.reload_slots()
 
     # -- rows and cache ---------------------------------------------------------------------
 
@@ -679,6 +710,31 @@ class Keyspace:
         if grown_bytes:
             self.sizes.total_bytes += grown_bytes
             self.db_cache.resize(key, grown_bytes)
+
+    def put_row(self, row_key: bytes, row: bytes | None) -> None:
+        """Store or delete a finished `keys`, `elements` or `lazy free` row of the selected database.
+
+        This keeps the expiries, the counts, the sizes and the cache in line with it. It reports no event,
+        and leaves the pages of a key alone.
+        """
+        assert row_key[1] == self._physical_db, "the row is of another database"
+        if row_key[0] == layout.KEYS:
+            self._account_for(row_key, self.rows.get(row_key), -1)
+            self._account_for(row_key, row, 1)
+        self.rows.put(row_key, row)
+        self.cache.drop_rows((row_key,))
+
+    def _account_for(self, row_key: bytes, row: bytes | None, sign: int) -> None:
+        """Add (1) or remove (-1) all that follows from a `keys` row."""
+        if row is None:
+            return
+        kind, expires_ms, _ = layout.unpack_value(row)
+        value = row[VALUE_OFFSET:]
+        first_ms = first_expiry_of(kind, value)
+        for expiries, time_ms in ((self._expiries, expires_ms), (self._field_expiries, first_ms)):
+            expiries.move(row_key, *((0, time_ms) if sign > 0 else (time_ms, 0)))
+        self._count(sign, sign * bool(expires_ms), sign * bool(first_ms))
+        self.sizes.total_bytes += sign * size_of(row_key, kind, expires_ms, value)
 
     def _change_other_rows(self, record: Record, kind: int, value: bytes) -> None:
         """Account for the pages and the `fields` row of a key that gets a new value."""

@@ -10,6 +10,7 @@ All numbers are big-endian, so rows are ordered by their fields:
     scripts   06 | kind 1 | digest or slot                    ->  Lua scripts; see `scripts`
     functions 07 | kind 1 | name                              ->  Lua library or function; see `functions`
     fields    08 | db 1 | expires_ms 8 | slot 2 | crc32 4 | key  ->  (empty)
+    slots     09 | kind 1                                     ->  the slots of a shard; see `slots.table`
     users     0a | 00 | name                                  ->  a user; see `acl.users`
               0a | 01 | ACL version 8                         ->  the name of its user
               0a | 02                                         ->  summary of the users
@@ -19,8 +20,7 @@ All numbers are big-endian, so rows are ordered by their fields:
     lazy free 0b | db 1 | slot 2 | id 12                      ->  rows of a deleted collection; see `pages`
     last id   0c                                              ->  id 12
 
-Table 09 is reserved for the owners of slots. A renamed collection keeps its `elements` rows, with the slot of
-its first key.
+A renamed collection keeps its `elements` rows, with the slot of its first key.
 
 `db` is the physical database, which equals the client's database unless that has a `db map` row. So SWAPDB
 moves no keys. No value names a physical database, so rows can be copied to another one. Table 00 belongs to
@@ -29,8 +29,8 @@ the store, except for two rows of the replicated state that FLUSHALL must not de
     00 | "level"                                  ->  the cluster version; 1 if missing
     00 | "version-offset"                         ->  8 bytes; 0 if missing
 
-A key's version is the index of the log entry that last set it, plus the version offset. The offset is always
-0 now. A group that takes over slots of another group will raise it above all versions that come with them.
+A key's version is the index of the log entry that last set it, plus the version offset. A shard that takes
+over slots raises the offset above all versions that come with them.
 
 Invariants: a key with an expiry has exactly one `expires` row. A hash whose fields expire has exactly one
 `fields` row, with the earliest of their times. `counts` equals the number of rows. No two databases share a
@@ -56,6 +56,7 @@ DB_MAP: Final = 0x05
 SCRIPTS: Final = 0x06
 FUNCTIONS: Final = 0x07
 FIELDS: Final = 0x08
+SLOTS: Final = 0x09
 USERS: Final = 0x0A
 LAZY_FREE: Final = 0x0B
 LAST_ID: Final = 0x0C
@@ -65,6 +66,9 @@ VERSION_OFFSET_ROW: Final = b"\x00version-offset"
 DB_MAP_FIRST: Final = bytes((DB_MAP,))
 SCRIPTS_FIRST: Final = bytes((SCRIPTS,))
 SCRIPTS_END: Final = bytes((SCRIPTS + 1,))
+OWNED_SLOTS_ROW: Final = bytes((SLOTS, 0))
+SLOT_TABLE_ROW: Final = bytes((SLOTS, 1))
+POSITION_ROW: Final = bytes((SLOTS, 2))
 USERS_FIRST: Final = bytes((USERS, 0))
 ACL_VERSIONS_FIRST: Final = bytes((USERS, 1))
 USERS_SUMMARY_ROW: Final = bytes((USERS, 2))
@@ -112,7 +116,8 @@ _KEY_PREFIX: Final = struct.Struct(">BBHI")
 _SLOT_PREFIX: Final = struct.Struct(">BBH")
 _KEY_VALUE: Final = struct.Struct(">BQQ")
 _EXPIRES_PREFIX: Final = struct.Struct(">BBQ")
-#: Offset of the key in the row key of an `expires` row.
+#: Offsets of the slot and of the key in the row key of an `expires` row.
+EXPIRES_SLOT_OFFSET: Final = _EXPIRES_PREFIX.size
 _EXPIRES_KEY_OFFSET: Final = _EXPIRES_PREFIX.size + KEY_OFFSET - 2
 #: MessagePack, because most entries carry a `counts` row, and it takes a third of the space.
 _encode_counts: Final = msgpack.Encoder().encode

@@ -23,13 +23,14 @@ second tree, ordered by bytes. Its pages are arrays of expires_ms 8 | digest of 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
 import msgspec
 
 from raftkv.engine.storage.overlay import WriteBatch
 from raftkv.server.keyspace import layout
+from raftkv.server.keyspace.ownership import Ownership
 
 #: Bits in the first byte of a collection's value. If that is below EXPIRING, a plain page follows it.
 LARGE: Final = 0x80
@@ -203,9 +204,10 @@ class LazyFreeQueue:
     Range deletes would be simpler, but each one slows all later reads.
     """
 
-    def __init__(self, pending: WriteBatch) -> None:
+    def __init__(self, pending: WriteBatch, ownership: Ownership | None = None) -> None:
         self._rows = pending
-        #: Invariant: no `lazy free` row comes before this. Scans begin here, behind the tombstones.
+        self._ownership = ownership
+        #: Invariant: no row of a served slot comes before this. Scans begin here, behind the tombstones.
         self._first = layout.LAZY_FREE_FIRST
 
     def add(self, physical_db: int, head: Head) -> None:
@@ -227,10 +229,12 @@ class LazyFreeQueue:
     def has_any(self) -> bool:
         """Return True if the queue is not empty. Later scans begin at the row that this finds."""
         if self._first < layout.LAZY_FREE_END:
-            self._first, _ = next(
-                self._rows.scan(self._first, layout.LAZY_FREE_END), (layout.LAZY_FREE_END, b"")
-            )
+            self._first, _ = next(self._scan(), (layout.LAZY_FREE_END, b""))
         return self._first < layout.LAZY_FREE_END
+
+    def _scan(self) -> Iterator[tuple[bytes, bytes]]:
+        rows = self._rows.scan(self._first, layout.LAZY_FREE_END)
+        return rows if self._ownership is None else self._ownership.visible(rows)
 
     def make_room(self, size_bytes: int) -> None:
         """Clear as much as a new collection takes. Otherwise repeated COPYs would outrun the removal."""
@@ -241,7 +245,7 @@ class LazyFreeQueue:
         """Delete about `count` pages and nodes of deleted collections."""
         if not self.has_any():
             return
-        for row_key, row in self._rows.scan(self._first, layout.LAZY_FREE_END):
+        for row_key, row in self._scan():
             prefix = pages_of_lazy_free(row_key)
             children = unpack(row)
             while children and count > 0:

@@ -10,6 +10,7 @@ from raftkv.engine.storage.overlay import WriteBatch
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.cache import SHARD_MASK, DatabaseCache
 from raftkv.server.keyspace.layout import ABSENT, Found, key_of, slot_and_hash_of, unpack_value
+from raftkv.server.keyspace.ownership import Ownership
 from raftkv.server.keyspace.pages import chunks_of
 from raftkv.server.keyspace.slots import SLOT_COUNT
 
@@ -21,6 +22,7 @@ class KeyScans:
     pending: WriteBatch
     physical_db: int
     now_ms: int
+    ownership: Ownership | None = None
 
     def view(self, db_cache: DatabaseCache, index: int, *, joins: bool) -> Callable[[bytes], Found]:
         """Return a function that looks up keys as of this call, after the entry `index`; see `find_many`."""
@@ -53,7 +55,7 @@ class KeyScans:
 
         Expired keys are included as ABSENT, because callers that work in slices count every row.
         """
-        return keys_and_types(self.pending.scan(*layout.db_range(layout.KEYS, self.physical_db)), self.now_ms)
+        return self._keys_in(self.pending.scan(*layout.db_range(layout.KEYS, self.physical_db)))
 
     def scan(
         self, cursor: int, count: int, *, stays_in_slot: bool = False
@@ -71,7 +73,7 @@ class KeyScans:
         if stays_in_slot:
             _, end = layout.slot_range(self.physical_db, slot)
         position = ScanCursor()
-        return keys_and_types(page_of(self.pending.scan(first, end), count, position), self.now_ms), position
+        return self._keys_in(page_of(self.pending.scan(first, end), count, position)), position
 
     def keys_from_anywhere(self, drawn: int) -> Iterator[Found]:
         """Return all keys of this database and their types, beginning at a random key, as of this call.
@@ -90,13 +92,23 @@ class KeyScans:
         slot_first, slot_end = layout.slot_range(self.physical_db, slot)
         start = layout.keys_from(self.physical_db, slot, key_hash)
         parts = (start, slot_end), (slot_first, start), (slot_end, end), (first, slot_first)
-        return keys_and_types(chain.from_iterable([self.pending.scan(*part) for part in parts]), self.now_ms)
+        return self._keys_in(chain.from_iterable([self.pending.scan(*part) for part in parts]))
 
     def keys_in_slots(self, slots: range) -> Iterator[Found]:
         """Return the keys of consecutive slots and their types, ABSENT for expired ones, as of this call."""
         first, _ = layout.slot_range(self.physical_db, slots[0])
         _, end = layout.slot_range(self.physical_db, slots[-1])
-        return keys_and_types(self.pending.scan(first, end), self.now_ms)
+        return self._keys_in(self.pending.scan(first, end))
+
+    def _keys_in(self, stored: Iterator[tuple[bytes, bytes]]) -> Iterator[Found]:
+        """Yield the keys of `keys` rows with their types. That of an expired or hidden key is ABSENT."""
+        now_ms = self.now_ms
+        ownership = self.ownership
+        for row_key, value in stored:
+            kind, expires_ms, _ = unpack_value(value)
+            if 0 < expires_ms <= now_ms or (ownership is not None and ownership.hides(row_key)):
+                kind = ABSENT
+            yield key_of(row_key), kind, len(row_key) + len(value)
 
 
 class ScanCursor:
@@ -125,10 +137,3 @@ def page_of(
             return
         last = slot_and_hash
         yield row_key, value
-
-
-def keys_and_types(stored: Iterator[tuple[bytes, bytes]], now_ms: int) -> Iterator[Found]:
-    """Yield the keys of `keys` rows with their types. The type of a key expired by `now_ms` is ABSENT."""
-    for row_key, value in stored:
-        kind, expires_ms, _ = unpack_value(value)
-        yield key_of(row_key), ABSENT if 0 < expires_ms <= now_ms else kind, len(row_key) + len(value)

@@ -96,7 +96,7 @@ class KeyListeners:
         self.size_bytes += size_bytes
 
     def notify_all(self) -> None:
-        """Report that all databases have changed, because a snapshot has replaced the rows."""
+        """Report that all databases have changed, because a snapshot has arrived or slots have left."""
         self._first_due_field_ms = 0
         if self.of_all_keys:
             self.of_all_keys(None, False)
@@ -114,8 +114,9 @@ class KeyListeners:
         """
         keys = set()
         now_ms = keyspace.due_ms
+        ownership = keyspace.ownership
         for row_key in changes.puts:
-            if row_key[0] == layout.KEYS:
+            if row_key[0] == layout.KEYS and not (ownership and ownership.hides(row_key)):
                 keys.add(row_key[layout.KEY_OFFSET :])
             if row_key[0] == layout.DB_MAP or len(keys) > _CHANGED_COUNT_MAX:
                 return None, False

@@ -5,7 +5,7 @@ The package `clients` makes one Session per connection. `server.Server` implemen
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import Final, Protocol
@@ -22,6 +22,9 @@ from raftkv.server.keyspace.watch import KeyListeners, Watch
 from raftkv.server.resp.replies import Reply
 from raftkv.server.session.subscriptions import PubSubView, Subscriptions
 from raftkv.server.session.tracking import TrackedKeys, Tracker
+from raftkv.server.slots.handover import Step
+from raftkv.server.slots.map import Report, SlotMap
+from raftkv.server.slots.table import ListedShard
 from raftkv.server.stats import Monitors
 from raftkv.server.status import Counters, ProcessStatus
 
@@ -39,6 +42,28 @@ def split_context(context: int) -> tuple[int, bool, int, int]:
 
 class ConfigNotWritten(Exception):
     """CONFIG REWRITE failed, and the file is unchanged. The text is the reason."""
+
+
+class ShardsView(Protocol):
+    """The other shards, and the moves of slots. `shards.shards` implements it."""
+
+    #: It is empty unless the cluster is sharded.
+    map: SlotMap
+
+    def own_report(self) -> Report:
+        """Return what this node tells the other shards about its own."""
+
+    def listed_as(self, number: int) -> ListedShard:
+        """Return this node's group as an item of the list of shards."""
+
+    def failure_of(self, number: int) -> str:
+        """Return why another shard does not report to this node, or "" if it does."""
+
+    def move_progress(self) -> tuple[int, str]:
+        """Return how many rows this leader has sent in the outgoing move, and what delays it, if anything."""
+
+    def submit(self, step: Step, on_reply: Callable[[Reply], None]) -> None:
+        """Take a step through the log. `on_reply` is called in a later turn."""
 
 
 class NodeView(Protocol):
@@ -59,6 +84,10 @@ class NodeView(Protocol):
     @property
     def pubsub(self) -> PubSubView:
         """Pub/sub."""
+
+    @property
+    def shards(self) -> ShardsView:
+        """The other shards."""
 
     @property
     def tracked(self) -> TrackedKeys:

@@ -33,7 +33,7 @@ from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.cache import Record
 from raftkv.server.server import Server
 from tests.support.clock import DrivenClock
-from tests.support.driven.links import Copies, Links, NoBackups
+from tests.support.driven.links import Copies, Links, NoBackups, ShardLinks
 from tests.support.driven.newcomer import Newcomer
 from tests.support.driven.parts import DrivenDisk, DrivenLoop, Socket, StallingRows
 from tests.support.wire import packed, replies_in
@@ -122,6 +122,7 @@ class Node:
         self.disk = disk or DrivenDisk()
         self.rows = rows or StallingRows()
         self.links = Links(cluster, self.node_id)
+        self.shard_links = ShardLinks(self)
         self.copies = Copies(self)
         #: Free space on the disk.
         self.room = Room(free_bytes=100 << 30, disk_bytes=200 << 30)
@@ -138,7 +139,13 @@ class Node:
             random=random.Random(f"{seed}/{self.node_id}"),
             references=[lambda: clock.reference_ns],
         )
-        self.server = Server(self.settings, resources, backups=NoBackups(), request_stop=self._note_stop)
+        self.server = Server(
+            self.settings,
+            resources,
+            backups=NoBackups(),
+            shard_links=self.shard_links,
+            request_stop=self._note_stop,
+        )
         self.engine = self.server.engine
         self.group = self.engine.group
         self.admission = self.engine.admission
@@ -229,9 +236,17 @@ class Cluster:
         seed: int = 0,
         cluster_version: int | None = None,
         with_sentinel: bool = False,
+        group: int = 0,
         **settings: Any,
     ) -> None:
-        """`cluster_version` is the initial cluster version, by default the newest."""
+        """`cluster_version` is the initial cluster version, by default the newest.
+
+        Clusters with different numbers as `group` have different ids and ports.
+        """
+        self.cluster_id = bytes((group,)) + CLUSTER_ID[1:]
+        #: The clusters that this one can reach as other shards, including itself.
+        self.neighbours = [self]
+        first_port = 7000 + 100 * group
         cluster_version = cluster_version or newest_cluster_version()
         #: By node id: the newest cluster version that it supports, as it tells the others. 0: it isn't
         #: connected.
@@ -246,7 +261,12 @@ class Cluster:
         self.is_held = False
         settings = {"election_timeout_ms": ELECTION_TIMEOUT_MS, "heartbeat_interval_ms": 100, **settings}
         members = tuple(
-            Member(node_id=node_id, host="127.0.0.1", port=7000 + node_id, peer_port=17000 + node_id)
+            Member(
+                node_id=node_id,
+                host="127.0.0.1",
+                port=first_port + node_id,
+                peer_port=first_port + 10000 + node_id,
+            )
             for node_id in range(1, count + 1)
         )
         self._seed = seed
@@ -260,7 +280,7 @@ class Cluster:
                 )
             nonce = b"nonce of founder %d" % member.node_id
             identity = Identity(
-                member.node_id, (), nonce, agreed, CLUSTER_ID, cluster_version=cluster_version
+                member.node_id, (), nonce, agreed, self.cluster_id, cluster_version=cluster_version
             )
             self.nodes[member.node_id] = Node(self, config, identity, seed)
         self._ticks_due = 0
@@ -288,7 +308,7 @@ class Cluster:
             announce_port=0,
             announce_peer_port=0,
         )
-        identity = Identity(node_id, (), newcomer.nonce, cluster_id=CLUSTER_ID)
+        identity = Identity(node_id, (), newcomer.nonce, cluster_id=self.cluster_id)
         node = self.nodes[node_id] = Node(self, config, identity, self._seed)
         node.clock.ns, node.clock.reference_ns = some.clock.ns, some.clock.reference_ns
 
@@ -409,7 +429,8 @@ class Cluster:
             if self.reaches(sender, to):
                 self.nodes[to].group.ticker.on_input()
                 self.nodes[to].server.pubsub.on_frame(sender, data)
-        return bool(underway or published)
+        has_carried = sum(node.shard_links.deliver() for node in self.nodes.values()) > 0
+        return bool(underway or published or has_carried)
 
     def turn(self) -> bool:
         """Run one turn of every node's event loop. Return True if there was anything to do."""

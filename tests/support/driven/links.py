@@ -14,6 +14,8 @@ from raftkv.engine.transport.handshake import Address, Endpoint
 from raftkv.engine.version import decode_cluster_version
 from raftkv.raft.codec import encode
 from raftkv.raft.types import EntryId, Message
+from raftkv.server.shards.messages import Answer, Failed, OnAnswer, Request, decode_answer, decode_request
+from raftkv.server.shards.messages import encode as encode_message
 
 if TYPE_CHECKING:
     from tests.support.driven.cluster import Cluster, Node
@@ -93,6 +95,73 @@ class Links:
     def set_peers(self, peers: dict[int, Address]) -> None:
         self.hello_said = {each for each in self.hello_said if peers.get(each) == self.peers.get(each)}
         self.peers = dict(peers)
+
+
+@dataclass(eq=False)
+class _Asked:
+    """A request to another shard."""
+
+    address: Address
+    data: bytes
+    deadline_ns: int
+    on_answer: OnAnswer
+    is_sent: bool = False
+    answer: Answer | None = None
+
+
+class ShardLinks:
+    """Replaces `PeerLinks`: the connections of one node to the nodes of other shards."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._asked: dict[str, _Asked] = {}
+        self.on_request: Callable[[Request, OnAnswer], None] | None = None
+        #: True while nothing arrives at this node, and nothing leaves it.
+        self.is_cut = False
+        #: Requests for which this returns True wait until their timeout.
+        self.holds: Callable[[Request], bool] = lambda _request: False
+
+    def serve(self, on_request: Callable[[Request, OnAnswer], None]) -> None:
+        self.on_request = on_request
+
+    def ask(
+        self, name: str, address: Address, request: Request, timeout_ms: int, on_answer: OnAnswer
+    ) -> None:
+        assert name not in self._asked, f"the link {name} waits for an answer"
+        deadline_ns = self._node.clock.ns + timeout_ms * 1_000_000
+        self._asked[name] = _Asked(address, encode_message(request), deadline_ns, on_answer)
+
+    @property
+    def is_up(self) -> bool:
+        return not (self.is_cut or self._node.is_stopped)
+
+    def deliver(self) -> bool:
+        """Carry this node's requests and their answers. Return True if there were any."""
+        has_carried = False
+        for name, asked in list(self._asked.items()):
+            if not asked.is_sent and self.is_up and not self.holds(request := decode_request(asked.data)):
+                asked.is_sent = has_carried = True
+                self._send(asked, request)
+            if asked.answer is None and self._node.clock.ns > asked.deadline_ns:
+                asked.answer = Failed("timed out")
+            if asked.answer is not None:
+                del self._asked[name]
+                self._node.loop.call_soon(partial(asked.on_answer, asked.answer))
+                has_carried = True
+        return has_carried
+
+    def _send(self, asked: _Asked, request: Request) -> None:
+        nodes = (node for cluster in self._node.cluster.neighbours for node in cluster.nodes.values())
+        other = next((node for node in nodes if node.peer_address == asked.address), None)
+        if other is None or other.shard_links.on_request is None or not other.shard_links.is_up:
+            asked.answer = Failed("Connection refused")
+            return
+
+        def on_answer(answer: Answer) -> None:
+            if self.is_up and other.shard_links.is_up:
+                asked.answer = decode_answer(encode_message(answer))
+
+        other.loop.call_soon(partial(other.shard_links.on_request, request, on_answer))
 
 
 class Directory:

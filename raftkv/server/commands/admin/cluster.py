@@ -1,12 +1,12 @@
-"""CLUSTER: presents the Raft group to clients as a Redis Cluster.
+"""CLUSTER: presents the Raft groups to clients as a Redis Cluster.
 
-One Raft group owns all slots. Its leader is the master of 0-16383. All other members, including learners, are
-its replicas, but clients are not sent to members that have yet to catch up. Without a leader, the last one
-stays the master in all replies, because clients fail on an empty slot map. Only CLUSTER INFO reports the
-failure.
+Without shards, one group owns all slots. A group's leader is the master of its slots. All other members,
+including learners, are its replicas, but clients are not sent to members that have yet to catch up. Without a
+leader, the last one stays the master in all replies, because clients fail on an empty slot map. Only CLUSTER
+INFO reports the failure, and only that of the node's own group.
 
-Invariant: nodes that know the same leader and term give the same replies, except for `myself` and the state
-of their links. `redis-cli --cluster check` compares them.
+Invariant: nodes that know the same leaders and tables give the same replies, except for `myself` and the
+state of their links. `redis-cli --cluster check` compares them.
 
 MEET, FORGET and FAILOVER request changes of the Raft group. `unsupported` lists the refused subcommands.
 """
@@ -14,9 +14,10 @@ MEET, FORGET and FAILOVER request changes of the Raft group. `unsupported` lists
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from operator import itemgetter
+from typing import Any
 
-from raftkv.engine.status import MemberStatus, NodeStatus
 from raftkv.raft.types import FOLLOWER, LEADER, NOBODY, Role
 from raftkv.server.command_table import Awaited, CommandSpec, Sliced, check_count, in_slices, integer_of
 from raftkv.server.commands.admin.membership import admit, awaited, check_leader
@@ -25,6 +26,7 @@ from raftkv.server.commands.data.keys import count_present
 from raftkv.server.commands.data.scan import present_keys, read_slot
 from raftkv.server.commands.specs import container, row
 from raftkv.server.keyspace.layout import Found
+from raftkv.server.keyspace.ownership import ALL_SLOTS, SlotRanges
 from raftkv.server.keyspace.slots import SLOT_COUNT, slot_of
 from raftkv.server.resp.replies import (
     OK,
@@ -36,7 +38,9 @@ from raftkv.server.resp.replies import (
     printable_at_end,
 )
 from raftkv.server.session.session import Session
-from raftkv.server.status import master_of, member_name, shard_name
+from raftkv.server.slots.map import NodeState, Report, report_of
+from raftkv.server.slots.table import count_slots, slots_text
+from raftkv.server.status import member_name, shard_name
 
 #: Redis's texts.
 _NOT_A_REPLICA = Error("ERR You should send CLUSTER FAILOVER to a replica")
@@ -115,94 +119,115 @@ def role_name(role: Role) -> str:
     return "leader" if role is LEADER else "follower" if role is FOLLOWER else "candidate"
 
 
+def _shards(session: Session) -> list[tuple[Report, SlotRanges]]:
+    """Return all shards with their slots, by number. A cluster that is not sharded counts as one."""
+    own = report_of(session.node.status())
+    if session.node.keyspace.ownership is None:
+        return [(own, ALL_SLOTS)]
+    slot_map = session.node.shards.map
+    slots = slot_map.slots_by_owner()
+    reports = {**slot_map.others(), slot_map.own_number: own}
+    return [(reports[number], slots.get(number, ())) for number in sorted(reports)]
+
+
 def on_slots(session: Session, _args: list[bytes]) -> Reply:
     """Return which nodes serve which slots, the master first."""
-    status = session.cluster_status()
-    # Redis leaves out replicas that have failed, or have no data yet (isReplicaAvailable).
-    members = [
-        master_of(status),
-        *(each for each in _replicas(status) if each.is_ready and each.is_reachable),
-    ]
-    nodes = [[member.host.encode(), member.port, _name(status, member), {}] for member in members]
-    return [[0, SLOT_COUNT - 1, *nodes]]
+    is_tls = session.connection.is_tls
+    ranges: list[list[Any]] = []
+    for shard, slots in _shards(session):
+        # Redis leaves out replicas that have failed, or have no data yet (isReplicaAvailable).
+        members = [shard.master, *(each for each in shard.replicas if each.is_ready and each.is_reachable)]
+        nodes = [
+            [each.node.host.encode(), each.node.port_for(is_tls=is_tls), _name(shard, each), {}]
+            for each in members
+        ]
+        ranges += [[first, end - 1, *nodes] for first, end in slots]
+    return sorted(ranges, key=itemgetter(0))
 
 
 def on_shards(session: Session, _args: list[bytes]) -> Reply:
-    """Return the shards with their slots and nodes. There is only one."""
-    status = session.cluster_status()
-    members = [master_of(status), *_replicas(status)]
-    nodes = [_node_of_shard(status, member) for member in members]
-    return [{b"slots": [0, SLOT_COUNT - 1], b"nodes": nodes}]
+    """Return the shards with their slots and nodes."""
+    return [
+        {
+            b"slots": [slot for first, end in slots for slot in (first, end - 1)],
+            b"nodes": [_node_of_shard(session, shard, each) for each in (shard.master, *shard.replicas)],
+        }
+        for shard, slots in _shards(session)
+    ]
 
 
-def _node_of_shard(status: NodeStatus, member: MemberStatus) -> Reply:
-    host = member.host.encode()
+def _node_of_shard(session: Session, shard: Report, member: NodeState) -> Reply:
+    node = member.node
+    host = node.host.encode()
     health = b"fail" if not member.is_reachable else b"online" if member.is_ready else b"loading"
     return {
-        b"id": _name(status, member),
-        b"port": member.port,
-        **({b"tls-port": member.ports.tls} if member.ports.tls else {}),
+        b"id": _name(shard, member),
+        b"port": node.port_for(is_tls=session.connection.is_tls),
+        **({b"tls-port": node.tls_port} if node.tls_port else {}),
         b"ip": host,
         b"endpoint": host,
-        b"role": b"master" if member is master_of(status) else b"replica",
-        b"replication-offset": _offset(status, member),
+        b"role": b"master" if member is shard.master else b"replica",
+        b"replication-offset": member.offset,
         b"health": health,
     }
 
 
-def _offset(status: NodeStatus, member: MemberStatus) -> int:
-    """Return a node's progress as a log index. 0 if this node does not know it."""
-    if member.node_id == status.node_id:
-        return status.raft.last_applied
-    return member.match_index or (status.raft.commit_index if member is master_of(status) else 0)
-
-
 def on_nodes(session: Session, _args: list[bytes]) -> Reply:
     """Describe all nodes, one per line (redis CLUSTER NODES)."""
-    status = session.cluster_status()
-    lines = (node_line(status, member) + "\n" for member in status.members)
-    return Verbatim("".join(lines).encode())
+    lines = (
+        line
+        for shard, slots in _shards(session)
+        for line in _node_lines(session, shard, shard.members, slots)
+    )
+    return Verbatim("".join(f"{line}\n" for line in lines).encode())
 
 
-def node_line(status: NodeStatus, member: MemberStatus) -> str:
-    """Return `id host:port@peer_port flags master ping-sent pong-received epoch link-state slots`."""
-    master = master_of(status)
-    is_master = member is master
-    flags = ["myself"] if member.node_id == status.node_id else []
-    flags.append("master" if is_master else "slave")
-    if not member.is_reachable:
-        flags.append("fail?")
-    if not member.is_voter:
-        flags.append("nofailover")
-    words = [
-        _name(status, member).decode(),
-        f"{member.host}:{member.port}@{member.peer_port}",
-        ",".join(flags),
-        "-" if is_master else _name(status, master).decode(),
-        "0",
-        "0",
-        str(status.raft.current_term),
-        "connected" if member.is_reachable else "disconnected",
-    ]
-    if is_master:
-        words.append(f"0-{SLOT_COUNT - 1}")
-    return " ".join(words)
+def _node_lines(
+    session: Session, shard: Report, members: Iterable[NodeState], slots: SlotRanges = ()
+) -> Iterator[str]:
+    """Yield `id host:port@peer_port flags master ping-sent pong-received epoch link-state slots`."""
+    status = session.node.status()
+    for member in members:
+        node = member.node
+        is_master = member is shard.master
+        flags = ["myself"] if (shard.cluster_id, node.node_id) == (status.cluster_id, status.node_id) else []
+        flags.append("master" if is_master else "slave")
+        if not member.is_reachable:
+            flags.append("fail?")
+        if not member.is_voter:
+            flags.append("nofailover")
+        words = [
+            _name(shard, member).decode(),
+            f"{node.host}:{node.port_for(is_tls=session.connection.is_tls)}@{node.peer_port}",
+            ",".join(flags),
+            "-" if is_master else _name(shard, shard.master).decode(),
+            "0",
+            "0",
+            str(shard.term),
+            "connected" if member.is_reachable else "disconnected",
+        ]
+        if is_master and slots:
+            words += slots_text(slots).split(",")
+        yield " ".join(words)
 
 
 def on_info(session: Session, _args: list[bytes]) -> Reply:
     """Return the state of the cluster and of Raft. The `cluster_raft_` names are those planned for Valkey."""
     status = session.node.status()
     raft = status.raft
-    served = SLOT_COUNT if status.has_leader else 0
+    shards = _shards(session)
+    assigned = sum(count_slots(slots) for _, slots in shards)
+    own = sum(count_slots(slots) for shard, slots in shards if shard.cluster_id == status.cluster_id)
+    failed = 0 if status.has_leader else own
     fields: dict[str, object] = {
         "cluster_state": "ok" if status.has_leader else "fail",
-        "cluster_slots_assigned": SLOT_COUNT,
-        "cluster_slots_ok": served,
+        "cluster_slots_assigned": assigned,
+        "cluster_slots_ok": assigned - failed,
         "cluster_slots_pfail": 0,
-        "cluster_slots_fail": SLOT_COUNT - served,
-        "cluster_known_nodes": len(status.members),
-        "cluster_size": 1,
-        "cluster_current_epoch": raft.current_term,
+        "cluster_slots_fail": failed,
+        "cluster_known_nodes": sum(len(shard.members) for shard, _ in shards),
+        "cluster_size": sum(bool(slots) for _, slots in shards),
+        "cluster_current_epoch": max(shard.term for shard, _ in shards),
         "cluster_my_epoch": raft.current_term,
         "cluster_stats_messages_sent": 0,
         "cluster_stats_messages_received": 0,
@@ -222,7 +247,7 @@ def on_info(session: Session, _args: list[bytes]) -> Reply:
 
 def on_myid(session: Session, _args: list[bytes]) -> Reply:
     status = session.node.status()
-    return _name(status, status.myself)
+    return member_name(status.cluster_id, status.node_id).encode()
 
 
 def on_myshardid(session: Session, _args: list[bytes]) -> Reply:
@@ -300,10 +325,10 @@ def _keys_in(session: Session, slots: range) -> Iterator[Found]:
 
 def on_replicas(session: Session, args: list[bytes]) -> Reply:
     """Describe the replicas of a master, one per line."""
-    status = session.cluster_status()
-    if _member_named(status, args[2]) is not master_of(status):
+    shard, member = _member_named(session, args[2])
+    if member is not shard.master:
         return _NOT_A_MASTER
-    return [node_line(status, replica).encode() for replica in _replicas(status)]
+    return [line.encode() for line in _node_lines(session, shard, shard.replicas)]
 
 
 def on_links(session: Session, _args: list[bytes]) -> Reply:
@@ -313,7 +338,7 @@ def on_links(session: Session, _args: list[bytes]) -> Reply:
     return [
         {
             b"direction": way,
-            b"node": _name(status, member),
+            b"node": member_name(status.cluster_id, member.node_id).encode(),
             b"create-time": min(now_ms, status.started_ms),
             b"events": events,
             b"send-buffer-allocated": 0,
@@ -326,24 +351,20 @@ def on_links(session: Session, _args: list[bytes]) -> Reply:
 
 def on_count_failure_reports(session: Session, args: list[bytes]) -> Reply:
     """Return 0 for any member. Nodes hold elections instead of reporting failures of others."""
-    _member_named(session.node.status(), args[2])
+    _member_named(session, args[2])
     return 0
 
 
-def _name(status: NodeStatus, member: MemberStatus) -> bytes:
-    return member_name(status.cluster_id, member.node_id).encode()
+def _name(shard: Report, member: NodeState) -> bytes:
+    return member_name(shard.cluster_id, member.node.node_id).encode()
 
 
-def _replicas(status: NodeStatus) -> list[MemberStatus]:
-    master = master_of(status)
-    return [member for member in status.members if member is not master]
-
-
-def _member_named(status: NodeStatus, name: bytes) -> MemberStatus:
-    """Return the member with this name. Raises CommandError if no member has it."""
-    for member in status.members:
-        if _name(status, member) == name.lower():
-            return member
+def _member_named(session: Session, name: bytes) -> tuple[Report, NodeState]:
+    """Return the member with this name, and its shard. Raises CommandError if no member has it."""
+    for shard, _ in _shards(session):
+        for member in shard.members:
+            if _name(shard, member) == name.lower():
+                return shard, member
     raise CommandError(_unknown_node(name))
 
 

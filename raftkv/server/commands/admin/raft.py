@@ -16,6 +16,7 @@ from raftkv.server.commands.admin.config import on_raft_config
 from raftkv.server.commands.admin.imports import IMPORT_COMMAND
 from raftkv.server.commands.admin.info import Fields, InfoReport, section_text, text_of
 from raftkv.server.commands.admin.membership import admit, awaited, check_leader, check_member, node_id_of
+from raftkv.server.commands.admin.shard import SHARD_COMMAND
 from raftkv.server.commands.specs import container, row
 from raftkv.server.resp.replies import (
     OK,
@@ -266,6 +267,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         row("raft|clock", 3, on_clock, _CHANGE),
         row("raft|config", -2, on_raft_config, "admin noscript loading stale", traits=["changes_config"]),
         IMPORT_COMMAND,
+        SHARD_COMMAND,
         row("raft|snapshot", 2, on_snapshot, _CHANGE),
         row("raft|compact", -2, on_compact, _CHANGE),
         row("raft|digest", 2, on_digest, "noscript", "keyspace dangerous"),

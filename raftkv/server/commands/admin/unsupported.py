@@ -24,7 +24,7 @@ NO_STREAM = (
 )
 _FAILOVER = "send CLUSTER FAILOVER to the node that should become the leader"
 _MIGRATE = (
-    "every node holds all keys, so they can't be moved between nodes. "
+    "single keys can't be moved between nodes. "
     "To copy them to another cluster, use a client that reads all keys with SCAN"
 )
 _DEBUG = (
@@ -34,8 +34,8 @@ _DEBUG = (
 _HYPERLOGLOG = "it serves the tests of Redis's own code. GET returns the registers of a HyperLogLog"
 _MODULES = "raftkv can't load modules"
 _SLOTS = (
-    "every node holds all 16384 slots, so they can't be assigned to nodes. "
-    "Change the leader with CLUSTER FAILOVER"
+    "slots belong to shards, not to nodes. Move them with `raftkv shard move`, "
+    "and change a leader with CLUSTER FAILOVER"
 )
 _RESET = (
     "a running node can't leave its cluster by itself. Remove it with RAFT REMOVE, then delete its data "

@@ -17,6 +17,7 @@ from raftkv.server.keyspace.layout import ABSENT, STRING, TYPE_NAMES, Found
 from raftkv.server.keyspace.pages import ENCODING_BITS, ENCODINGS, head_of
 from raftkv.server.resp.integers import parse_integer
 from raftkv.server.resp.replies import NO_SUCH_KEY, OK, SYNTAX_ERROR, CommandError, Error, Reply, Simple
+from raftkv.server.slots.handover import flush_shard
 from raftkv.server.types.collections import copy_pages
 
 _NO_TYPE: Final = Simple("none")
@@ -220,13 +221,19 @@ def on_dbsize(keyspace: Keyspace, _args: list[bytes]) -> Reply:
 
 def on_flushall(keyspace: Keyspace, args: list[bytes]) -> Reply:
     _check_flush_options(args)
-    keyspace.flush_all()
+    if keyspace.ownership is None:
+        keyspace.flush_all()
+    else:
+        flush_shard(keyspace)
     return OK
 
 
 def on_flushdb(keyspace: Keyspace, args: list[bytes]) -> Reply:
     _check_flush_options(args)
-    keyspace.flush_db()
+    if keyspace.ownership is None:
+        keyspace.flush_db()
+    else:
+        flush_shard(keyspace)
     return OK
 
 

@@ -190,6 +190,7 @@ class FakeNode:
         keys = sum(map(len, self.keys_by_slot.values()))
         return self.real_keyspace or SimpleNamespace(
             rows={},
+            ownership=None,
             counts_by_db=lambda: {0: KeyCount(keys, expiring=1 if keys else 0, size_bytes=2 << 20)},
             scans=lambda: SimpleNamespace(
                 keys_in_slots=lambda slots: iter(

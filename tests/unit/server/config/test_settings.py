@@ -36,6 +36,9 @@ OTHER_VALUES = {
     "http_metrics_open": "true",
     "announce_port": "7200",
     "announce_peer_port": "7201",
+    "shard": "1",
+    "first_shard": "127.0.0.1:7101,127.0.0.1:7102@7202",
+    "move_share_percent": "50",
     "protected_mode": "false",
     "cluster_secret_file": "cluster.secret",
     "requirepass": "a b=c",
@@ -124,6 +127,7 @@ def test_every_key_can_be_set_by_each_source(setting: Setting) -> None:
         "node_id": {"members": THREE},
         "members": {"node_id": "2"},
         "sentinel_port": {"standalone_port": "7401"},
+        "first_shard": {"shard": "2"},
         **TLS_NEEDS,
     }
     beside = needs.get(setting.key, {})
@@ -133,6 +137,13 @@ def test_every_key_can_be_set_by_each_source(setting: Setting) -> None:
     by_flag = config_from({}, {}, {**beside, setting.key: text})
     assert getattr(by_flag, setting.key) == value != setting.default
     assert by_table == by_environment == by_flag
+
+
+def test_a_shard_needs_the_nodes_of_the_first_one_and_has_no_standalone_port() -> None:
+    assert "first_shard: must be set, so that shard 2 can register" in refusal({"shard": 2})
+    assert "first_shard: has an address that" in refusal({"shard": 2, "first_shard": "nowhere"})
+    assert "shard: must be set together with first_shard" in refusal({"first_shard": "127.0.0.1:7101"})
+    assert "standalone_port: must be 0" in refusal({"shard": 1, "standalone_port": 7400})
 
 
 def test_a_sentinel_port_needs_a_port_to_name_and_a_name_of_one_word() -> None:

@@ -10,7 +10,7 @@ from tests.unit.server.commands.fake_node import TABLE, ask, open_session
 
 RAFT_ROWS = [
     *(b"raft|info", b"raft|members", b"raft|add", b"raft|remove", b"raft|promote", b"raft|replace"),
-    *(b"raft|transfer", b"raft|clock", b"raft|config", b"raft|import"),
+    *(b"raft|transfer", b"raft|clock", b"raft|config", b"raft|import", b"raft|shard"),
     *(b"raft|snapshot", b"raft|compact", b"raft|digest", b"raft|backup", b"raft|help"),
 ]
 

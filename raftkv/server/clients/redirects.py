@@ -1,0 +1,105 @@
+"""Sends the clients of a shard to the shard that serves a slot.
+
+No shard serves a slot between its release and the target's last piece. Requests for it are refused at once,
+because a release is never undone. But their replies are held until MOVED can name the new owner.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from raftkv.engine.group.group import Group
+from raftkv.server.resp.replies import Error, Reply, cluster_down, moved, try_again
+from raftkv.server.session.session import NodeView, Session
+from raftkv.server.slots.map import report_of
+from raftkv.server.slots.rules import unserved_slot
+
+#: Redis's text.
+_NO_OWNER: Final = cluster_down("Hash slot not served")
+_STILL_MOVING: Final = try_again("the slot is being handed over to another shard, nothing was done")
+
+
+@dataclass(slots=True)
+class _Held:
+    session: Session
+    replies: Sequence[Reply]
+    slots: set[int]
+    #: By `DeadlineClock`.
+    deadline_ns: int
+    deliver: Callable[[list[Reply]], None]
+
+
+class Redirects:
+    """The redirects between shards of one node's clients."""
+
+    def __init__(self, node: NodeView, group: Group) -> None:
+        self._node = node
+        self._group = group
+        self._held: list[_Held] = []
+
+    @property
+    def has_held(self) -> bool:
+        return bool(self._held)
+
+    def is_elsewhere(self, slot: int) -> bool:
+        """True if this node neither serves a slot, nor is handing it over."""
+        return not self.is_served(slot) and not self.is_in_transit(slot)
+
+    def is_served(self, slot: int) -> bool:
+        ownership = self._node.keyspace.ownership
+        return ownership is None or ownership.has_slot(slot)
+
+    def is_in_transit(self, slot: int) -> bool:
+        """True if the map names this shard, but its stored state does not serve the slot."""
+        slot_map = self._node.shards.map
+        return not self.is_served(slot) and slot_map.owner_of(slot) == slot_map.own_number != 0
+
+    def to_owner(self, session: Session, slot: int) -> Error:
+        """Return the MOVED to the master of a slot, or the reason why there is none."""
+        if self.is_in_transit(slot):
+            return _STILL_MOVING
+        slot_map = self._node.shards.map
+        if self.is_served(slot):  # it has arrived since the request was refused
+            report = report_of(self._node.status())
+        elif (found := slot_map.report_for(slot_map.owner_of(slot))) is not None:
+            report = found
+        else:
+            return _NO_OWNER
+        node = report.master.node
+        return moved(slot, node.host, node.port_for(is_tls=session.connection.is_tls))
+
+    def resolve(
+        self, session: Session, replies: Sequence[Reply], deliver: Callable[[list[Reply]], None]
+    ) -> Sequence[Reply] | None:
+        """Return replies with MOVED for the slots that are not served. None if `deliver` gets them later."""
+        if Error not in map(type, replies):
+            return replies
+        slots = {slot for slot in map(unserved_slot, replies) if slot is not None}
+        if not any(map(self.is_in_transit, slots)):
+            return self._redirected(session, replies)
+        wait_ns = self._node.settings.config.leader_wait_ms * 1_000_000
+        self._held.append(
+            _Held(session, replies, slots, self._group.deadline_clock.now_ns + wait_ns, deliver)
+        )
+        return None
+
+    def deliver_held(self) -> None:
+        """Deliver the replies whose slots have an owner again, or whose time is over."""
+        now_ns = self._group.deadline_clock.now_ns
+        waiting = self._held
+        self._held = []
+        for held in waiting:
+            if held.session.connection.is_lost:
+                continue
+            if now_ns < held.deadline_ns and any(map(self.is_in_transit, held.slots)):
+                self._held.append(held)
+            else:
+                held.deliver(self._redirected(held.session, held.replies))
+
+    def _redirected(self, session: Session, replies: Sequence[Reply]) -> list[Reply]:
+        return [
+            reply if (slot := unserved_slot(reply)) is None else self.to_owner(session, slot)
+            for reply in replies
+        ]

@@ -1,0 +1,126 @@
+"""RAFT SHARD: the cluster's side of `raftkv shard`.
+
+    RAFT SHARD INIT                                         ->  OK
+    RAFT SHARD MOVE target [IGNORECLOCKS] first last ...    ->  the move's epoch, once it has begun
+    RAFT SHARD CANCEL                                       ->  OK
+    RAFT SHARD STATE                                        ->  a `ShardsState` as JSON
+
+All but STATE need the leader, and may be repeated if their reply was lost.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import Struct, json
+
+from raftkv.server.command_table import Awaited, integer_of
+from raftkv.server.commands.admin.membership import check_leader
+from raftkv.server.commands.data.scan import read_slot
+from raftkv.server.commands.specs import row
+from raftkv.server.keyspace.ownership import SlotRanges, merged
+from raftkv.server.resp.replies import OK, SYNTAX_ERROR, CommandError, Error, Reply, unknown_outcome
+from raftkv.server.session.session import Session
+from raftkv.server.slots.handover import NOT_SHARDED, Cancel, Create, Start, Step
+from raftkv.server.slots.table import FIRST_SHARD, Ended, Move, Outgoing
+
+_LATE: Final = unknown_outcome("no majority confirmed the step in time; it is safe to repeat it")
+
+
+class ShardState(Struct):
+    number: int
+    slots: SlotRanges
+    #: Hosts and ports for clients. The master comes first.
+    nodes: list[tuple[str, int]]
+    keys_count: int
+    size_bytes: int
+    #: Why it does not report to the node that was asked. "" if it does.
+    failure: str
+    outgoing: Outgoing | None
+    incoming: Move | None
+    ended: tuple[Ended, ...]
+
+
+class ShardsState(Struct):
+    """All shards, as one node sees them."""
+
+    #: The number of that node's shard.
+    own_number: int
+    is_leader: bool
+    shards: list[ShardState]
+    #: Only the leader knows these two about its outgoing move.
+    sent_rows_count: int
+    obstacle: str
+
+
+def on_shard(session: Session, args: list[bytes]) -> Reply | Awaited:
+    shards = session.node.shards
+    table = shards.map.own_table
+    word = args[2].lower()
+    if word == b"init" and len(args) == 3:
+        if (number := session.node.settings.config.shard) > FIRST_SHARD:
+            return Error(
+                f"ERR this is shard {number}, which registers by itself; only shard 1 is initialized"
+            )
+        return _submit(session, Create(shards.listed_as(FIRST_SHARD)))
+    if word == b"move" and len(args) > 3:
+        return _submit(session, _read_move(args[3:]))
+    if word not in (b"state", b"cancel") or len(args) != 3:
+        return SYNTAX_ERROR
+    if word == b"cancel":
+        check_leader(session)
+    if table is None:
+        return NOT_SHARDED
+    if word == b"state":
+        return json.encode(_state_of(session))
+    return OK if table.outgoing is None else _submit(session, Cancel(table.outgoing.move, "it was cancelled"))
+
+
+def _read_move(words: list[bytes]) -> Start:
+    target = integer_of(words[0], Error("ERR Invalid number of a shard"), least=1)
+    ignores_clocks = words[1:] != [] and words[1].lower() == b"ignoreclocks"
+    slots = list(map(read_slot, words[1 + ignores_clocks :]))
+    if not slots or len(slots) % 2:
+        raise CommandError(SYNTAX_ERROR)
+    ranges = [(first, last + 1) for first, last in zip(slots[::2], slots[1::2], strict=True)]
+    for first, end in ranges:
+        if first >= end:
+            raise CommandError(
+                Error(f"ERR Start slot number {first} is greater than end slot number {end - 1}")
+            )
+    return Start(merged(ranges), target, ignores_clocks)
+
+
+def _submit(session: Session, step: Step) -> Awaited:
+    check_leader(session)
+    replies: list[Reply] = []
+    session.node.shards.submit(step, replies.append)
+    timeout_ms = session.node.settings.config.request_timeout_ms
+    return Awaited(lambda: replies[0] if replies else None, lambda: _LATE, timeout_ms)
+
+
+def _state_of(session: Session) -> ShardsState:
+    shards = session.node.shards
+    own_number = shards.map.own_number
+    slots = shards.map.slots_by_owner()
+    is_tls = session.connection.is_tls
+    states = []
+    for number, report in sorted({**shards.map.others(), own_number: shards.own_report()}.items()):
+        nodes = [each.node for each in (report.master, *report.replicas)]
+        table = report.table
+        state = ShardState(
+            number,
+            slots.get(number, ()),
+            [(node.host, node.port_for(is_tls=is_tls)) for node in nodes],
+            report.keys_count,
+            report.size_bytes,
+            failure="" if number == own_number else shards.failure_of(number),
+            outgoing=table.outgoing if table else None,
+            incoming=table.incoming if table else None,
+            ended=table.ended if table else (),
+        )
+        states.append(state)
+    return ShardsState(own_number, session.node.engine.group.is_serving, states, *shards.move_progress())
+
+
+SHARD_COMMAND: Final = row("raft|shard", -3, on_shard, "admin noscript stale no_multi")

@@ -1,0 +1,64 @@
+"""The slots that a shard serves. It may store rows of other slots too, while they arrive or after they left.
+
+Such rows are hidden: they can be incomplete or outdated. Only `slots.handover` and `slots.purge` touch them.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from msgspec import msgpack
+
+from raftkv.server.keyspace.slots import SLOT_COUNT, slot_of
+
+#: Sorted ranges [first, end) of slots, which neither overlap nor touch.
+SlotRanges = tuple[tuple[int, int], ...]
+
+ALL_SLOTS: Final[SlotRanges] = ((0, SLOT_COUNT),)
+
+decode_ranges: Final = msgpack.Decoder(SlotRanges).decode
+
+
+def mask_of(ranges: Iterable[tuple[int, int]], *, without: SlotRanges = ()) -> bytes:
+    """Return a byte for each slot: 1 if it is in `ranges` and not in `without`, else 0."""
+    mask = bytearray(SLOT_COUNT)
+    for first, end in ranges:
+        mask[first:end] = b"\x01" * (end - first)
+    for first, end in without:
+        mask[first:end] = bytes(end - first)
+    return bytes(mask)
+
+
+def merged(ranges: Iterable[tuple[int, int]], *, without: SlotRanges = ()) -> SlotRanges:
+    """Return the slots of any ranges, except those in `without`."""
+    return tuple(found.span() for found in re.finditer(b"\x01+", mask_of(ranges, without=without)))
+
+
+class Ownership:
+    """The slots of database 0 that a shard serves in one state. It never changes."""
+
+    __slots__ = ("_mask", "physical_db", "ranges")
+
+    def __init__(self, ranges: SlotRanges, physical_db: int) -> None:
+        self.ranges = ranges
+        #: Holds database 0. The other databases are not sharded.
+        self.physical_db = physical_db
+        self._mask = mask_of(ranges)
+
+    def has_slot(self, slot: int) -> bool:
+        return self._mask[slot] == 1
+
+    def has_keys(self, keys: Iterable[bytes]) -> bool:
+        """True if the shard serves all of these keys."""
+        return all(map(self._mask.__getitem__, map(slot_of, keys)))
+
+    def visible(self, rows: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+        """Return the rows that are not hidden."""
+        return (each for each in rows if not self.hides(each[0]))
+
+    def hides(self, row_key: bytes, slot_offset: int = 2) -> bool:
+        """True if a row belongs to a slot that is not served. The slot is at this offset in its key."""
+        slot = row_key[slot_offset] << 8 | row_key[slot_offset + 1]
+        return not self._mask[slot] and row_key[1] == self.physical_db

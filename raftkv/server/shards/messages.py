@@ -1,0 +1,99 @@
+"""The requests that the nodes of different shards send each other, and their answers, as MessagePack."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, Protocol
+
+from msgspec import DecodeError, Struct, msgpack
+
+from raftkv.engine.transport.handshake import Address
+from raftkv.server.slots.handover import Receipt
+from raftkv.server.slots.map import Report
+from raftkv.server.slots.pieces import Piece
+from raftkv.server.slots.table import ListedShard
+
+#: Term, leader and revision of the table. A report is news if one of them has changed.
+Stamp = tuple[int, int, int]
+
+
+class AskReport(Struct, array_like=True, tag=True):
+    """Answered with `Reports`, once the node's stamp differs from `seen`, or after a second."""
+
+    #: None in the first request to a node. It then also passes on its reports of all other shards.
+    seen: Stamp | None
+
+
+class Enroll(Struct, array_like=True, tag=True):
+    """Asks shard 1 to list a shard with these nodes. Answered with `Enrolled`."""
+
+    shard: ListedShard
+
+
+class Transfer(Struct, array_like=True, tag=True):
+    """Answered with `Taken`."""
+
+    source_cluster_id: bytes
+    target_cluster_id: bytes
+    cluster_version: int
+    #: True if the source has released the slots. The target must not refuse the piece then.
+    is_released: bool
+    piece: Piece
+
+
+class Reports(Struct, array_like=True, tag=True):
+    #: Both are None if the node has no leader.
+    stamp: Stamp | None
+    own: Report | None
+    others: list[Report]
+
+
+class Enrolled(Struct, array_like=True, tag=True):
+    """The list has the shard."""
+
+
+class Taken(Struct, array_like=True, tag=True):
+    receipt: Receipt
+    #: The target's log time.
+    time_ms: int
+
+
+class Refused(Struct, array_like=True, tag=True):
+    """Repeating the request would not help."""
+
+    reason: str
+
+
+class Failed(Struct, array_like=True, tag=True):
+    """The request may succeed later, or at another node. This also stands for a missing answer."""
+
+    reason: str
+
+
+Request = AskReport | Enroll | Transfer
+Answer = Reports | Enrolled | Taken | Refused | Failed
+OnAnswer = Callable[[Answer], None]
+
+encode: Final = msgpack.Encoder().encode
+#: Raises DecodeError.
+decode_request: Final[Callable[[bytes], Request]] = msgpack.Decoder(Request).decode
+_decode_answer: Final[Callable[[bytes], Answer]] = msgpack.Decoder(Answer).decode
+
+
+def decode_answer(data: bytes) -> Answer:
+    try:
+        return _decode_answer(data)
+    except DecodeError as error:
+        return Failed(f"its answer is invalid: {error}")
+
+
+class Links(Protocol):
+    """A node's connections to other shards. Callbacks run in a later turn of the event loop."""
+
+    def serve(self, on_request: Callable[[Request, OnAnswer], None]) -> None:
+        """Accept requests from now on. `on_request` must answer each of them once."""
+
+    def ask(
+        self, name: str, address: Address, request: Request, timeout_ms: int, on_answer: OnAnswer
+    ) -> None:
+        """Send a request over the link with this name, which must not wait for another answer."""

@@ -1,0 +1,100 @@
+"""Takes the pieces of other shards at the target's leader, and drops a copy that its source has given up."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv.engine.group.group import Group
+from raftkv.server.config.runtime import ServerSettings
+from raftkv.server.executor.executor import Executor
+from raftkv.server.resp.replies import Error, Reply
+from raftkv.server.shards.messages import Failed, OnAnswer, Refused, Taken, Transfer
+from raftkv.server.shards.writer import StepWriter
+from raftkv.server.slots.handover import Drop, decode_receipt
+from raftkv.server.slots.map import SlotMap
+from raftkv.server.slots.table import Move
+
+#: A copy is dropped after this time without a piece.
+_IDLE_NS_MAX: Final = 60_000_000_000
+
+
+class Receiver:
+    def __init__(
+        self,
+        settings: ServerSettings,
+        group: Group,
+        executor: Executor,
+        slot_map: SlotMap,
+        writer: StepWriter,
+    ) -> None:
+        self._settings = settings
+        self._group = group
+        self._executor = executor
+        self._map = slot_map
+        self._writer = writer
+        #: When the last piece of the incoming move arrived, or this node had no such move to watch.
+        self._active_ns = 0
+        self._is_dropping = False
+
+    def on_transfer(self, transfer: Transfer, answer: OnAnswer) -> None:
+        group = self._group
+        piece = transfer.piece
+        if (refusal := self._refusal(transfer)) is not None:
+            answer(refusal)
+            return
+        if self._executor.slot_table and piece.move == self._executor.slot_table.incoming:
+            self._active_ns = group.deadline_clock.now_ns
+        if piece.is_last:
+            group.log_clock.raise_to(piece.time_ms)
+
+        def on_reply(reply: Reply) -> None:
+            if isinstance(reply, bytes):
+                answer(Taken(decode_receipt(reply), group.now_ms()))
+            else:
+                answer(Failed(reply.text if isinstance(reply, Error) else "its reply is invalid"))
+
+        self._writer.submit(piece, on_reply)
+
+    def _refusal(self, transfer: Transfer) -> Refused | Failed | None:
+        table = self._executor.slot_table
+        move = transfer.piece.move
+        if table is None or not self._group.is_serving:
+            return Failed("the node does not lead it")
+        if (table.shard, table.cluster_id) != (move.target, transfer.target_cluster_id):
+            return Failed("another group of nodes has its address")
+        source = table.shard_list.find(move.source)
+        if source is None or source.cluster_id != transfer.source_cluster_id:
+            return Failed(f"its list of shards lacks this shard {move.source}")
+        if transfer.is_released:  # no shard would serve the slots
+            return None
+        if transfer.cluster_version != (version := self._executor.cluster_version):
+            return Refused(
+                f"its cluster version is {version}, not {transfer.cluster_version}; end the upgrade"
+            )
+        if self._group.proposals.disk_pressure:
+            return Refused("it is short of disk space")
+        if limit_bytes := self._settings.config.maxmemory:
+            size_bytes = sum(count.size_bytes for count in self._executor.keyspace.counts_by_db().values())
+            size_bytes += sum(len(key) + len(row) for key, row in transfer.piece.rows.items() if row)
+            if size_bytes > limit_bytes:
+                return Refused("its data would exceed maxmemory")
+        return None
+
+    def advance(self) -> None:
+        """Drop the copy of an abandoned move. It would keep all other moves from this shard."""
+        table = self._executor.slot_table
+        now_ns = self._group.deadline_clock.now_ns
+        if table is None or table.incoming is None or not self._group.is_serving:
+            self._active_ns = now_ns
+        elif not self._is_dropping and (
+            now_ns - self._active_ns > _IDLE_NS_MAX or self._is_cancelled(table.incoming)
+        ):
+            self._is_dropping = True
+            self._writer.submit(Drop(table.incoming), self._on_dropped)
+
+    def _is_cancelled(self, move: Move) -> bool:
+        source = self._map.reports.get(move.source)
+        return bool(source and source.table and any(ended.move == move for ended in source.table.ended))
+
+    def _on_dropped(self, _reply: Reply) -> None:
+        self._is_dropping = False

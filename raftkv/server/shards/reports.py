@@ -1,0 +1,146 @@
+"""Keeps a node's map current, by asking one node of every other shard for its report.
+
+That node holds the request until its leader or its table changes, or for a second. So news arrives at once,
+and a silent node is noticed. The next request then goes to another member.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from raftkv.engine.group.group import Group
+from raftkv.engine.transport.handshake import Address
+from raftkv.raft.types import NOBODY
+from raftkv.server.config.runtime import ServerSettings
+from raftkv.server.shards.messages import Answer, AskReport, Failed, Links, OnAnswer, Reports, Stamp
+from raftkv.server.slots.map import Report, SlotMap
+from raftkv.server.slots.table import FIRST_SHARD
+
+_HOLD_NS: Final = 1_000_000_000
+_ANSWER_MS: Final = 3000
+#: The pause after a failure. It grows with each further one, up to `_HOLD_NS`.
+_RETRY_NS: Final = 50_000_000
+
+
+@dataclass(slots=True)
+class _Subscription:
+    """This node's requests to one other shard."""
+
+    #: The node that has sent the last report, and its stamp. None after a failure.
+    address: Address | None = None
+    seen: Stamp | None = None
+    is_waiting: bool = False
+    resume_ns: int = 0
+    failures_count: int = 0
+    #: The reason for the last failure. "" after a report.
+    failure: str = "it has not answered yet"
+
+
+class ReportExchange:
+    def __init__(
+        self,
+        settings: ServerSettings,
+        group: Group,
+        slot_map: SlotMap,
+        links: Links,
+        *,
+        own_report: Callable[[], Report],
+        on_news: Callable[[], None],
+    ) -> None:
+        self._settings = settings
+        self._group = group
+        self._map = slot_map
+        self._links = links
+        self._own_report = own_report
+        self._on_news = on_news
+        self._subscriptions: dict[int, _Subscription] = {}
+        #: The held requests of other nodes, each with its deadline. Every link has at most one.
+        self._held: list[tuple[AskReport, OnAnswer, int]] = []
+
+    def failure_of(self, number: int) -> str:
+        """Return why another shard does not report, or "" if it does."""
+        return self._subscriptions.get(number, _Subscription()).failure
+
+    def address_of(self, number: int) -> Address | None:
+        """Return the peer address of a node of another shard that has a leader, or None."""
+        return self._subscriptions.get(number, _Subscription()).address
+
+    def advance(self) -> None:
+        """Answer the held requests that are due, and ask the shards that are not being asked."""
+        now_ns = self._group.clock.now_ns()
+        stamp = self._stamp()
+        held = self._held
+        self._held = []
+        own = None
+        for request, answer, deadline_ns in held:
+            if stamp is not None and request.seen == stamp and now_ns < deadline_ns:
+                self._held.append((request, answer, deadline_ns))
+                continue
+            if stamp is not None and own is None:
+                own = self._own_report()
+            answer(Reports(stamp, own, list(self._map.reports.values()) if request.seen is None else []))
+
+        own_number = self._map.own_number or self._settings.config.shard
+        for number in sorted(
+            {FIRST_SHARD, *(each.number for each in self._map.shard_list.shards)} - {own_number}
+        ):
+            subscription = self._subscriptions.setdefault(number, _Subscription())
+            if subscription.is_waiting or now_ns < subscription.resume_ns:
+                continue
+            if address := subscription.address or self._choose(number, subscription.failures_count):
+                subscription.is_waiting = True
+                on_answer = partial(self._on_answer, number, address)
+                self._links.ask(
+                    f"report {number}", address, AskReport(subscription.seen), _ANSWER_MS, on_answer
+                )
+
+    def on_request(self, request: AskReport, answer: OnAnswer) -> None:
+        self._held.append((request, answer, self._group.clock.now_ns() + _HOLD_NS))
+        self.advance()
+
+    def _stamp(self) -> Stamp | None:
+        group = self._group
+        table = self._map.own_table
+        if table is None or group.leader_id == NOBODY:
+            return None
+        return group.core.current_term, group.leader_id, table.revision
+
+    def _choose(self, number: int, failures_count: int) -> Address | None:
+        """Return the next node of a shard to ask. Followers come first, because leaders have more to do."""
+        addresses: list[Address] = []
+        if (report := self._map.report_for(number)) is not None:
+            replicas = report.replicas
+            first = self._settings.config.node_id % max(1, len(replicas))
+            members = (*replicas[first:], *replicas[:first], report.master)
+            addresses += [(each.node.peer_host, each.node.peer_port) for each in members]
+        if number == FIRST_SHARD:
+            addresses += [
+                each for each in self._settings.config.first_shard_addresses if each not in addresses
+            ]
+        return addresses[failures_count % len(addresses)] if addresses else None
+
+    def _on_answer(self, number: int, address: Address, answer: Answer) -> None:
+        subscription = self._subscriptions[number]
+        subscription.is_waiting = False
+        failure = answer.reason if isinstance(answer, Failed) else "it has no leader, or no slot table yet"
+        if isinstance(answer, Reports):
+            self._map.add([answer.own, *answer.others] if answer.own else answer.others)
+            if answer.own is not None:
+                known = self._map.reports.get(number)
+                is_that_shard = known is not None and known.cluster_id == answer.own.cluster_id
+                failure = "" if is_that_shard else "another group of nodes has its address"
+        subscription.failure = failure
+        if isinstance(answer, Reports) and not failure:
+            subscription.address = address
+            subscription.seen = answer.stamp
+            subscription.failures_count = 0
+        else:
+            subscription.address = None
+            subscription.seen = None
+            subscription.failures_count += 1
+            pause_ns = min(_HOLD_NS, _RETRY_NS * subscription.failures_count)
+            subscription.resume_ns = self._group.clock.now_ns() + pause_ns
+        self._on_news()

@@ -1,0 +1,204 @@
+"""A node's part in a sharded cluster: connects the other modules, and keeps its shard in the list of shards.
+
+    a new shard     makes its empty table, and asks shard 1 to list it
+    shard 1         logs the new list, and reports it
+    every shard     logs a copy, so that it finds the others while shard 1 is down
+
+None of this runs before the node has a slot table or the setting `shard`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftkv.engine.group.group import Group
+from raftkv.engine.group.ticker import NEVER_NS, NOW_NS
+from raftkv.engine.storage.errors import DataDirRefused
+from raftkv.engine.storage.threads import Loop
+from raftkv.engine.transport.rate_limited_log import RateLimitedLog
+from raftkv.server.executor.executor import Executor
+from raftkv.server.resp.replies import Error, Reply
+from raftkv.server.session.session import NodeView, Session
+from raftkv.server.shards.messages import (
+    Answer,
+    AskReport,
+    Enroll,
+    Enrolled,
+    Failed,
+    Links,
+    OnAnswer,
+    Refused,
+    Request,
+    Transfer,
+)
+from raftkv.server.shards.mover import Mover
+from raftkv.server.shards.receiver import Receiver
+from raftkv.server.shards.reports import ReportExchange
+from raftkv.server.shards.writer import StepWriter
+from raftkv.server.slots.handover import CopyList, Create, Register, Step
+from raftkv.server.slots.map import Report, SlotMap, report_of
+from raftkv.server.slots.table import FIRST_SHARD, ListedShard, ShardList
+
+log = logging.getLogger(__name__)
+
+#: Time between two comparisons of the shard's members with the list.
+_LISTING_NS: Final = 250_000_000
+_ENROLL_MS: Final = 5000
+_LOG_INTERVAL_MS: Final = 10_000
+
+
+class Shards:
+    """Implements `ShardsView`, which documents the methods for commands."""
+
+    def __init__(self, node: NodeView, group: Group, executor: Executor, links: Links, loop: Loop) -> None:
+        """Raises DataDirRefused if the state is of another shard, or was restored."""
+        settings = node.settings
+        self._node = node
+        self._group = group
+        self._executor = executor
+        self._links = links
+        self._loop = loop
+        self.map = SlotMap()
+        self._writer = StepWriter(group, loop, Session(0, node, last_command=b"raft|shard"))
+        self._mover = Mover(settings, group, executor, self.map, links, self._writer)
+        self._receiver = Receiver(settings, group, executor, self.map, self._writer)
+        self._reports = ReportExchange(
+            settings, group, self.map, links, own_report=self.own_report, on_news=self._advance
+        )
+        self._listeners: list[Callable[[], None]] = []
+        self._limited_log = RateLimitedLog(log, interval_ms=_LOG_INTERVAL_MS, clock_ns=group.clock.now_ns)
+        self._is_serving_links = False
+        #: When the list is checked next. NEVER_NS while a change of it is under way.
+        self._listing_ns = 0
+        self._adopt_table()
+
+    def add_listener(self, listener: Callable[[], None]) -> None:
+        """Call `listener` whenever the map may have changed."""
+        self._listeners.append(listener)
+
+    def on_table_stored(self) -> None:
+        """Handle a change of the slot table. Raises DataDirRefused."""
+        self._adopt_table()
+        self._loop.call_soon(self._advance)
+
+    def _adopt_table(self) -> None:
+        table = self._executor.slot_table
+        config = self._node.settings.config
+        if table is not None and table.cluster_id != self._node.engine.admission.cluster_id:
+            reason = "has been restored or recovered, and could serve slots that it has given away since"
+            raise DataDirRefused(
+                Path(config.data_dir), f"shard {table.shard} {reason}; see docs/operate/shards.md"
+            )
+        if table is not None and config.shard not in (0, table.shard):
+            reason = f"it belongs to shard {table.shard}, but the setting shard is {config.shard}"
+            raise DataDirRefused(Path(config.data_dir), reason)
+        self.map.set_own_table(table)
+
+    def on_tick(self) -> None:
+        if self._executor.keyspace.ownership is not None:
+            self._advance()
+
+    @property
+    def tick_due_ns(self) -> int:
+        """Only a move needs more ticks than a resting node has."""
+        return NEVER_NS if self._mover.progress is None else NOW_NS
+
+    def _advance(self) -> None:
+        if self._executor.keyspace.ownership is None:
+            return
+        if not self._is_serving_links:
+            self._is_serving_links = True
+            self._links.serve(self._on_request)
+        self._mover.advance()
+        self._receiver.advance()
+        self._reports.advance()
+        if self._group.is_serving and self._group.clock.now_ns() >= self._listing_ns:
+            self._keep_listed()
+        for listener in self._listeners:
+            listener()
+
+    def _on_request(self, request: Request, answer: OnAnswer) -> None:
+        match request:
+            case AskReport():
+                self._reports.on_request(request, answer)
+            case Transfer():
+                self._group.ticker.on_input()
+                self._receiver.on_transfer(request, answer)
+            case Enroll(shard):
+                self._writer.submit(Register(shard), lambda reply: answer(_answer_of(reply)))
+
+    # -- the list of shards -----------------------------------------------------------------
+
+    def listed_as(self, number: int) -> ListedShard:
+        report = report_of(self._node.status())
+        return ListedShard(number, report.cluster_id, tuple(each.node for each in report.members))
+
+    def _keep_listed(self) -> None:
+        """As the leader, take the next step towards a stored list that has this shard's current members."""
+        table = self._executor.slot_table
+        number = self._node.settings.config.shard if table is None else table.shard
+        own = self.listed_as(number)
+        newest = self.map.shard_list
+        listed = newest.find(number)
+        self._listing_ns = self._group.clock.now_ns() + _LISTING_NS
+        if table is None:
+            if number != FIRST_SHARD:  # that one waits for `raftkv shard init`, because it takes all slots
+                self._change_list(Create(own))
+        elif number == FIRST_SHARD:
+            if listed != own:
+                self._change_list(Register(own))
+        elif listed and listed.cluster_id == own.cluster_id and newest.revision > table.shard_list.revision:
+            self._change_list(CopyList(newest))
+        elif listed != own and (address := self._reports.address_of(FIRST_SHARD)):
+            self._listing_ns = NEVER_NS
+            self._links.ask("enroll", address, Enroll(own), _ENROLL_MS, self._on_listed)
+        elif listed != own:
+            self._warn_unlisted(f"shard 1 can't be asked: {self._reports.failure_of(FIRST_SHARD)}")
+
+    def _change_list(self, step: Step) -> None:
+        self._listing_ns = NEVER_NS
+        self._writer.submit(step, lambda reply: self._on_listed(_answer_of(reply)))
+
+    def _on_listed(self, answer: Answer) -> None:
+        self._listing_ns = self._group.clock.now_ns() + _LISTING_NS
+        if isinstance(answer, Refused | Failed):
+            self._warn_unlisted(answer.reason)
+
+    def _warn_unlisted(self, reason: str) -> None:
+        text = f"the list of shards lacks this shard, or its current nodes: {reason}"
+        self._limited_log.warn("unlisted", text, extra={"event": "shard_unlisted"})
+
+    # -- for commands -----------------------------------------------------------------------
+
+    def submit(self, step: Step, on_reply: Callable[[Reply], None]) -> None:
+        self._writer.submit(step, on_reply)
+
+    def own_report(self) -> Report:
+        table = self._executor.slot_table
+        if table is not None and table.shard != FIRST_SHARD:
+            table = replace(table, shard_list=ShardList())  # only the list of shard 1 is news
+        counts = self._executor.keyspace.counts_by_db().values()
+        return replace(
+            report_of(self._node.status()),
+            table=table,
+            keys_count=sum(count.keys for count in counts),
+            size_bytes=sum(count.size_bytes for count in counts),
+        )
+
+    def failure_of(self, number: int) -> str:
+        return self._reports.failure_of(number)
+
+    def move_progress(self) -> tuple[int, str]:
+        progress = self._mover.progress
+        return (0, "") if progress is None else (progress.rows_count, progress.obstacle)
+
+
+def _answer_of(reply: Reply) -> Answer:
+    if not isinstance(reply, Error):
+        return Enrolled()
+    return Refused(reply.text.removeprefix("ERR ")) if reply.prefix == "ERR" else Failed(reply.text)

@@ -1,0 +1,6 @@
+"""Decides which shard owns a slot, and hands slots over. It does no I/O; `server.shards` drives it.
+
+Start with `table`, which is what a shard stores. `handover` has the steps that change it, and `pieces` copies
+the rows. `purge` deletes the rows of slots that have left. `rules` says which requests a shard refuses, and
+`map` combines the tables of all shards for clients.
+"""

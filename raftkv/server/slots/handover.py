@@ -1,0 +1,288 @@
+"""The steps that change a shard's `SlotTable`. Each runs as a write, on the leader's newest state.
+
+    source                                    target
+    Start     raises the slots' epoch
+                              -- Piece -->    stores the rows, hidden from clients
+                              <- Receipt --
+    Release   stops serving the slots
+                              -- Piece -->    the last one: serves the slots, at that epoch
+                              <- Receipt --   "done"
+    Finish    forgets the move
+
+The source alone decides: it may `Cancel` until it has released, and never afterwards. The target may `Drop`
+its copy at any time, because the source keeps its rows until it has heard "done". Any step may be repeated or
+arrive late. `tests/simulation/handover_model.py` is a model of this protocol.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Final, Literal
+
+from msgspec import Struct, msgpack
+from msgspec.structs import replace
+
+from raftkv.server.command_table import CommandSpec
+from raftkv.server.keyspace import layout
+from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.keyspace.ownership import ALL_SLOTS, SlotRanges, merged
+from raftkv.server.keyspace.slots import SLOT_COUNT
+from raftkv.server.resp.replies import OK, CommandError, Error, Reply, try_again
+from raftkv.server.slots.pieces import Piece, row_ranges, with_db
+from raftkv.server.slots.table import (
+    FIRST_SHARD,
+    Claim,
+    Ended,
+    ListedShard,
+    Move,
+    Outgoing,
+    Position,
+    ShardList,
+    SlotTable,
+    owned_slots,
+    read_position,
+    read_table,
+    slots_text,
+    write_table,
+)
+
+#: Number of ended moves that a table remembers.
+_ENDED_MAX: Final = 16
+
+NOT_SHARDED: Final = Error("ERR this cluster has no shards yet; run `raftkv shard init`")
+
+
+class Create(Struct, array_like=True, tag=True):
+    """Makes an empty cluster a shard. Shard 1 begins with all slots, and the others with none."""
+
+    shard: ListedShard
+
+
+class Register(Struct, array_like=True, tag=True):
+    """At shard 1: adds a shard to the list, or updates its nodes."""
+
+    shard: ListedShard
+
+
+class CopyList(Struct, array_like=True, tag=True):
+    """At the other shards: stores a newer list of shard 1."""
+
+    shard_list: ShardList
+
+
+class Start(Struct, array_like=True, tag=True):
+    slots: SlotRanges
+    target: int
+    ignores_clocks: bool = False
+
+
+class Release(Struct, array_like=True, tag=True):
+    move: Move
+
+
+class Cancel(Struct, array_like=True, tag=True):
+    move: Move
+    reason: str
+
+
+class Finish(Struct, array_like=True, tag=True):
+    """The target has answered "done" for this move."""
+
+    move: Move
+
+
+class Drop(Struct, array_like=True, tag=True):
+    move: Move
+
+
+Step = Create | Register | CopyList | Start | Release | Cancel | Finish | Drop | Piece
+
+
+class Receipt(Struct, array_like=True):
+    """The target's answer to a piece. Like any reply to a write, it leaves only after its entry is stored."""
+
+    #: "busy": it receives another move, or still has old rows of the slots.
+    state: Literal["copying", "busy", "done"]
+    position: Position | None = None
+
+
+_decode_step: Final = msgpack.Decoder(Step).decode
+decode_receipt: Final = msgpack.Decoder(Receipt).decode
+
+
+def command_of(step: Step) -> list[bytes]:
+    """Return the write that takes a step. Its reply is an error, OK, an epoch, or an encoded `Receipt`."""
+    return [STEP_COMMAND.name, msgpack.encode(step)]
+
+
+def _on_step(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    step: Step = _decode_step(args[1])
+    table = read_table(keyspace)
+    if isinstance(step, Create):
+        return _create(keyspace, table, step.shard)
+    if table is None:
+        return NOT_SHARDED
+    match step:
+        case Register(shard):
+            return _register(keyspace, table, shard)
+        case CopyList(shard_list) if shard_list.revision > table.shard_list.revision:
+            write_table(keyspace, replace(table, shard_list=shard_list))
+        case Start():
+            return start(keyspace, table, step)
+        case Release(move):
+            release(keyspace, table, move)
+        case Cancel(move, reason):
+            return cancel(keyspace, table, move, reason)
+        case Finish(move):
+            finish(keyspace, table, move)
+        case Drop(move) if move == table.incoming:
+            write_table(keyspace, replace(table, incoming=None))
+        case Piece():
+            return msgpack.encode(take_piece(keyspace, table, step))
+    return OK
+
+
+#: Only the node submits it: the table of clients lacks it.
+STEP_COMMAND: Final = CommandSpec(name=b"\x00shard", arity=2, flags=frozenset({"write"}), handler=_on_step)
+
+
+# -- the list of shards -------------------------------------------------------------------------
+
+
+def _create(keyspace: Keyspace, table: SlotTable | None, shard: ListedShard) -> Reply:
+    if table is not None:
+        return OK if table.shard == shard.number else Error(f"ERR this is shard {table.shard} already")
+    if keyspace.counts_by_db() or keyspace.lazy_free.has_any() or keyspace.is_importing:
+        return Error("ERR only an empty cluster can become a shard so far, and this one has keys")
+    shared = (layout.USERS_FIRST, layout.ACL_VERSIONS_FIRST), (layout.SETTINGS_FIRST, layout.SETTINGS_END)
+    if any(any(keyspace.rows.scan(first, end)) for first, end in shared):
+        return Error(
+            "ERR shards can't share users and settings yet, and this cluster has stored some;"
+            " remove them with ACL DELUSER and RAFT CONFIG RESET, or start a new cluster"
+        )
+    is_first = shard.number == FIRST_SHARD
+    claims = (Claim(0, SLOT_COUNT, int(is_first), FIRST_SHARD),)
+    shard_list = ShardList(1, (shard,)) if is_first else ShardList()
+    table = SlotTable(shard.number, shard.cluster_id, claims, shard_list)
+    write_table(keyspace, table, ALL_SLOTS if is_first else ())
+    return OK
+
+
+def _register(keyspace: Keyspace, table: SlotTable, shard: ListedShard) -> Reply:
+    if table.shard != FIRST_SHARD:
+        return Error(f"ERR this is shard {table.shard}; first_shard must have the addresses of shard 1")
+    listed = table.shard_list.find(shard.number)
+    if listed is not None and listed.cluster_id != shard.cluster_id:
+        return Error(f"ERR another group of nodes is or was shard {shard.number}; choose a new number")
+    if listed != shard:
+        by_number = {each.number: each for each in (*table.shard_list.shards, shard)}
+        shards = tuple(by_number[number] for number in sorted(by_number))
+        write_table(keyspace, replace(table, shard_list=ShardList(table.shard_list.revision + 1, shards)))
+    return OK
+
+
+# -- the source ---------------------------------------------------------------------------------
+
+
+def start(keyspace: Keyspace, table: SlotTable, step: Start) -> Reply:
+    """Begin a move, and return its epoch. If the same move is under way, only return its epoch."""
+    if table.outgoing is not None:
+        move = table.outgoing.move
+        if (move.slots, move.target) == (step.slots, step.target):
+            return move.epoch
+        return try_again(f"shard {table.shard} is moving the slots {slots_text(move.slots)}; wait for that")
+    if missing := merged(step.slots, without=owned_slots(keyspace)):
+        return Error(f"ERR shard {table.shard} does not own the slots {slots_text(missing)}")
+    if step.target == table.shard:
+        return Error(f"ERR shard {table.shard} owns these slots already")
+    if table.shard_list.find(step.target) is None:
+        return Error(f"ERR shard {table.shard} knows no shard {step.target}")
+    move = Move(table.shard, step.target, table.epoch_of(step.slots) + 1, step.slots)
+    outgoing = Outgoing(move, step.ignores_clocks)
+    write_table(keyspace, replace(table.with_claim(move, table.shard), outgoing=outgoing))
+    return move.epoch
+
+
+def release(keyspace: Keyspace, table: SlotTable, move: Move) -> None:
+    outgoing = table.outgoing
+    if outgoing is not None and outgoing.move == move and not outgoing.is_released:
+        released = replace(outgoing, is_released=True)
+        table = replace(table, outgoing=released, releases_count=table.releases_count + 1)
+        write_table(keyspace, table, merged(owned_slots(keyspace), without=move.slots))
+
+
+def cancel(keyspace: Keyspace, table: SlotTable, move: Move, reason: str) -> Reply:
+    """End a move. The slots keep its epoch, so that no later move accepts one of its pieces or receipts."""
+    if table.outgoing is not None and table.outgoing.move == move:
+        if table.outgoing.is_released:  # the target may serve the slots already
+            return Error("ERR the slots are released, so the move can't be cancelled any more")
+        write_table(keyspace, _ended(table, Ended(move, reason)))
+    return OK
+
+
+def finish(keyspace: Keyspace, table: SlotTable, move: Move) -> None:
+    if table.outgoing is not None and table.outgoing.move == move and table.outgoing.is_released:
+        write_table(keyspace, _ended(table.with_claim(move, move.target), Ended(move, "")))
+
+
+def _ended(table: SlotTable, ended: Ended) -> SlotTable:
+    return replace(table, outgoing=None, ended=(*table.ended, ended)[-_ENDED_MAX:])
+
+
+# -- the target ---------------------------------------------------------------------------------
+
+
+def take_piece(keyspace: Keyspace, table: SlotTable, piece: Piece) -> Receipt:
+    """Store a piece if it is the next one. The last piece also needs an entry with at least its time."""
+    move = piece.move
+    if is_done(table, move):
+        return Receipt("done")
+    if table.incoming != move and (table.incoming is not None or has_rows(keyspace, move.slots)):
+        return Receipt("busy")
+    position = read_position(keyspace)
+    is_too_early = piece.is_last and keyspace.now_ms < piece.time_ms  # an expired key would come back
+    if piece.start != position or is_too_early:
+        return Receipt("copying", position)
+    if piece.end is None:
+        write_table(keyspace, replace(table, incoming=None))
+        return Receipt("copying")
+
+    # The size of a piece is bounded. A limit that refused one would leave released slots without an owner.
+    keyspace.rows.size_bytes_max = sys.maxsize
+    physical_db = keyspace.database_map.of(0)
+    for short_key, row in piece.rows.items():
+        keyspace.put_row(with_db(short_key, physical_db), row)
+    if piece.is_last:
+        keyspace.continue_after(piece.version)
+        table = replace(table.with_claim(move, table.shard), incoming=None)
+        write_table(keyspace, table, merged((*owned_slots(keyspace), *move.slots)))
+        return Receipt("done")
+    if table.incoming is None:
+        write_table(keyspace, replace(table, incoming=move))
+    keyspace.rows.put(layout.POSITION_ROW, msgpack.encode(piece.end))
+    return Receipt("copying", piece.end)
+
+
+def is_done(table: SlotTable, move: Move) -> bool:
+    """True if the target has received this move or a later one. It may have passed the slots on since."""
+    return table.epoch_of(move.slots) >= move.epoch
+
+
+def has_rows(keyspace: Keyspace, slots: SlotRanges) -> bool:
+    ranges = row_ranges(keyspace.database_map.of(0), slots)
+    return any(any(keyspace.rows.scan(first, end)) for first, end in ranges)
+
+
+# -- both ---------------------------------------------------------------------------------------
+
+
+def flush_shard(keyspace: Keyspace) -> None:
+    """Delete all keys of a shard, and its copy of an incoming move. Raises CommandError."""
+    table = read_table(keyspace)
+    if table is None:  # these keys were stored before the setting `shard` was given
+        raise CommandError(NOT_SHARDED)
+    if table.outgoing is not None and table.outgoing.is_released:  # the target may still need the rows
+        raise CommandError(try_again("slots are being handed over, nothing was done"))
+    keyspace.flush_db()
+    if table.incoming is not None:
+        write_table(keyspace, replace(table, incoming=None))

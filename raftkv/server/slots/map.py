@@ -1,0 +1,169 @@
+"""Combines what all shards report into the map that tells clients where a slot is.
+
+The map is only a hint: a shard checks its own state when a command runs. Each slot is listed with the owner
+that its highest epoch names. So the map has no gaps, which clients would take for a failed cluster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from itertools import groupby
+
+from msgspec import Struct
+
+from raftkv.engine.status import MemberStatus, NodeStatus
+from raftkv.server.keyspace.ownership import SlotRanges
+from raftkv.server.keyspace.slots import SLOT_COUNT
+from raftkv.server.slots.table import FIRST_SHARD, ListedShard, ShardList, ShardNode, SlotTable
+from raftkv.server.status import master_of
+
+
+class NodeState(Struct, frozen=True, array_like=True):
+    """A member of a shard, as the node that has made a `Report` sees it."""
+
+    node: ShardNode
+    is_reachable: bool
+    is_voter: bool = True
+    is_ready: bool = True
+    #: Its progress as a log index. 0 if that is unknown.
+    offset: int = 0
+
+
+class Report(Struct, frozen=True, array_like=True):
+    """A shard, as one of its nodes sees it."""
+
+    cluster_id: bytes
+    term: int
+    applied_index: int
+    #: The leader, or else the last one.
+    master_id: int
+    members: tuple[NodeState, ...]
+    table: SlotTable | None = None
+    #: Both include the keys that arrive, and those that have left and are not purged yet.
+    keys_count: int = 0
+    size_bytes: int = 0
+
+    @property
+    def master(self) -> NodeState:
+        return next((each for each in self.members if each.node.node_id == self.master_id), self.members[0])
+
+    @property
+    def replicas(self) -> list[NodeState]:
+        master = self.master
+        return [each for each in self.members if each is not master]
+
+
+def report_of(status: NodeStatus) -> Report:
+    """Return the report of this node's own group, without its table and sizes."""
+    master = master_of(status)
+
+    def state_of(member: MemberStatus) -> NodeState:
+        peer_host = member.peer_host or member.host
+        node = ShardNode(
+            member.node_id, member.host, member.port, peer_host, member.peer_port, member.ports.tls
+        )
+        offset = member.match_index or (status.raft.commit_index if member is master else 0)
+        if member.node_id == status.node_id:
+            offset = status.raft.last_applied
+        return NodeState(node, member.is_reachable, member.is_voter, member.is_ready, offset)
+
+    members = tuple(map(state_of, status.members))
+    return Report(
+        status.cluster_id, status.raft.current_term, status.raft.last_applied, master.node_id, members
+    )
+
+
+def _silent_report(shard: ListedShard) -> Report:
+    """Return what stands for a shard that has not reported since this node started."""
+    return Report(
+        shard.cluster_id, 0, 0, 0, tuple(NodeState(node, is_reachable=False) for node in shard.nodes)
+    )
+
+
+class SlotMap:
+    """One node's view of all shards."""
+
+    def __init__(self) -> None:
+        #: That of this node's stored state.
+        self.own_table: SlotTable | None = None
+        #: The newest report of each other shard.
+        self._reports: dict[int, Report] = {}
+        #: The number of each slot's owner, or 0 if it is unknown. None after a change.
+        self._owners: bytes | None = None
+
+    @property
+    def own_number(self) -> int:
+        """0 until this node has a table."""
+        return 0 if self.own_table is None else self.own_table.shard
+
+    @property
+    def shard_list(self) -> ShardList:
+        """The newest list that this node knows."""
+        first = self._reports.get(FIRST_SHARD)
+        tables = (self.own_table, first and first.table)
+        lists = [table.shard_list for table in tables if table]
+        return max(lists, key=lambda each: each.revision, default=ShardList())
+
+    @property
+    def reports(self) -> Mapping[int, Report]:
+        return self._reports
+
+    def set_own_table(self, table: SlotTable | None) -> None:
+        self.own_table = table
+        self._reports.pop(self.own_number, None)
+        self._owners = None
+
+    def add(self, reports: list[Report]) -> None:
+        """Keep reports of other shards, unless they are outdated, or of a group that is not that shard."""
+        by_number = {report.table.shard: report for report in reports if report.table}
+        for number in sorted(by_number.keys() - {self.own_number}):  # the list of shard 1 decides on the rest
+            self._add(number, by_number[number])
+
+    def _add(self, number: int, report: Report) -> None:
+        listed = self.shard_list.find(number)
+        is_genuine = number == FIRST_SHARD if listed is None else listed.cluster_id == report.cluster_id
+        known = self._reports.get(number)
+        is_outdated = known and (known.term, known.applied_index) > (report.term, report.applied_index)
+        if is_genuine and not is_outdated:
+            self._reports[number] = report
+            if known is None or known.table != report.table:
+                self._owners = None
+
+    def others(self) -> dict[int, Report]:
+        """Return a report for each other shard, by number."""
+        return {
+            shard.number: self._reports.get(shard.number) or _silent_report(shard)
+            for shard in self.shard_list.shards
+            if shard.number != self.own_number
+        }
+
+    def report_for(self, number: int) -> Report | None:
+        """Return the report of another shard. None if it is unknown."""
+        if (report := self._reports.get(number)) is not None:
+            return report
+        listed = self.shard_list.find(number)
+        return None if listed is None else _silent_report(listed)
+
+    def owner_of(self, slot: int) -> int:
+        """Return the number of the shard that serves a slot, or 0 if that is unknown."""
+        return self._all_owners()[slot]
+
+    def slots_by_owner(self) -> dict[int, SlotRanges]:
+        found: dict[int, list[tuple[int, int]]] = {}
+        first = 0
+        for owner, alike in groupby(self._all_owners()):
+            end = first + len(bytes(alike))
+            found.setdefault(owner, []).append((first, end))
+            first = end
+        return {owner: tuple(ranges) for owner, ranges in found.items() if owner}
+
+    def _all_owners(self) -> bytes:
+        if self._owners is None:
+            tables = (self.own_table, *(report.table for report in self._reports.values()))
+            claims = [claim for table in tables if table for claim in table.claims]
+            owners = bytearray(SLOT_COUNT)
+            # Only the two ends of one move can name different owners at the same epoch. The target is right.
+            for claim in sorted(claims, key=lambda claim: (claim.epoch, claim.has_arrived)):
+                owners[claim.first : claim.end] = bytes((claim.owner,)) * (claim.end - claim.first)
+            self._owners = bytes(owners)
+        return self._owners

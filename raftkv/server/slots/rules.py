@@ -1,0 +1,79 @@
+"""Decides which requests a shard refuses. The state on which a command would run decides.
+
+That is the newest state for a write, and for a read the stored state after its wait. A check on arrival would
+not do, because the slot may be released in between.
+"""
+
+from __future__ import annotations
+
+from types import MappingProxyType
+from typing import Final
+
+from raftkv.server.command_table import CommandSpec, keys_of
+from raftkv.server.keyspace.ownership import Ownership
+from raftkv.server.keyspace.slots import slot_of
+from raftkv.server.resp.replies import CROSS_SLOT, Error, Reply, try_again
+
+_NOT_SERVED: Final = try_again("nothing was done, because this shard does not serve the slot ").text
+
+ONLY_CLUSTER_PORT: Final = Error(
+    "ERR a sharded cluster serves data only on its cluster ports; use a client for Redis Cluster"
+)
+#: Redis's text.
+NON_LOCAL_KEY: Final = Error("ERR Script attempted to access a non local key in a cluster node")
+
+
+def not_yet(feature: str) -> Error:
+    return Error(f"ERR a sharded cluster does not support {feature} yet; see docs/operate/shards.md")
+
+
+#: By command: the reply of those that would give wrong results with several shards.
+UNSUPPORTED: Final = MappingProxyType(
+    {
+        b"publish": not_yet("PUBLISH"),
+        b"spublish": not_yet("SPUBLISH"),
+        b"ssubscribe": not_yet("SSUBSCRIBE"),
+        b"clusterscan": not_yet("CLUSTERSCAN"),
+        b"sync": not_yet("exports"),
+        b"raft|import": not_yet("imports"),
+        b"raft|backup": not_yet("backups"),
+    }
+)
+#: Shard 1 would have to pass these changes on.
+NO_SHARED_CHANGES: Final = not_yet("changes of users and cluster settings")
+
+
+def not_served(slot: int) -> Error:
+    """Return the reply to a request for another shard's slot. The client's node turns it into MOVED."""
+    return Error(f"{_NOT_SERVED}{slot}")
+
+
+def unserved_slot(reply: Reply) -> int | None:
+    """Undo `not_served`. Return None for any other reply."""
+    if type(reply) is not Error or not reply.text.startswith(_NOT_SERVED):
+        return None
+    digits = reply.text.removeprefix(_NOT_SERVED)
+    is_slot = digits.isdecimal() and len(digits) <= 5 and int(digits) < 1 << 14  # a script can forge the text
+    return int(digits) if is_slot else None
+
+
+def shard_refusal(
+    ownership: Ownership, spec: CommandSpec, args: list[bytes], *, is_standalone: bool
+) -> Error | None:
+    """Return the error if a shard must not run a command on data, else None.
+
+    The cluster port has checked some of this, but scripts bypass it. A RENAME across slots would leave the
+    pages of a collection in the old slot, and the patterns of SORT could read any slot.
+    """
+    if spec.name in UNSUPPORTED:
+        return UNSUPPORTED[spec.name]
+    if not spec.acl_categories:  # an internal command
+        return None
+    if is_standalone:
+        return ONLY_CLUSTER_PORT
+    if spec.cluster_refusal is not None and (refusal := spec.cluster_refusal(args)):
+        return refusal
+    slots = set(map(slot_of, keys_of(spec, args)))
+    if len(slots) > 1:
+        return CROSS_SLOT
+    return next((not_served(slot) for slot in slots if not ownership.has_slot(slot)), None)

@@ -1,0 +1,183 @@
+"""What a shard stores about slots and about the other shards. The values are MessagePack:
+
+    09 | 00   ->  the ranges of slots that the shard serves; see `keyspace.ownership`
+    09 | 01   ->  `SlotTable`
+    09 | 02   ->  the `Position` of the incoming move
+
+A cluster without these rows is not sharded.
+
+Invariants:
+* At most one shard serves a slot.
+* A shard's epoch of a slot never falls. It rises when the shard begins to send the slot, or has received it.
+"""
+
+from __future__ import annotations
+
+from itertools import groupby
+from typing import Final
+
+from msgspec import Struct, msgpack
+from msgspec.structs import replace
+
+from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.keyspace.layout import POSITION_ROW, SLOT_TABLE_ROW
+from raftkv.server.keyspace.ownership import SlotRanges
+
+#: This shard keeps the list of all shards.
+FIRST_SHARD: Final = 1
+
+
+class Move(Struct, frozen=True, array_like=True):
+    """One attempt to hand slots over. No two attempts are equal, because each raises the slots' epoch."""
+
+    source: int
+    target: int
+    epoch: int
+    slots: SlotRanges
+
+
+class Outgoing(Struct, frozen=True, array_like=True):
+    """A move, as its source sees it."""
+
+    move: Move
+    #: True if it goes on although the clocks of the two shards differ.
+    ignores_clocks: bool = False
+    #: True once the source has stopped serving the slots. This is never undone.
+    is_released: bool = False
+
+
+class Ended(Struct, frozen=True, array_like=True):
+    """A move that its source has finished or cancelled."""
+
+    move: Move
+    #: Why it was cancelled. "" if the target owns the slots.
+    failure: str
+
+
+class Position(Struct, frozen=True, array_like=True):
+    """How far the target's copy has come.
+
+    Invariant: its copy of a row before `cursor` differs from the source's row only if the source's log
+    changes that row after the place that `index` and `logged_key` name.
+    """
+
+    #: The scan continues with this row key. Like `logged_key`, it lacks the byte of the database.
+    cursor: bytes
+    #: The changes of all entries up to this one were sent, and those of the next one up to `logged_key`.
+    index: int
+    logged_key: bytes = b""
+
+
+class Claim(Struct, frozen=True, array_like=True):
+    """What a shard last knew about the slots [first, end)."""
+
+    first: int
+    end: int
+    epoch: int
+    owner: int
+    #: True if the move of this epoch has reached its target. Until then, its source is the owner here.
+    has_arrived: bool = False
+
+
+class ShardNode(Struct, frozen=True, array_like=True):
+    """The addresses of a member of a shard."""
+
+    node_id: int
+    host: str
+    port: int
+    peer_host: str
+    peer_port: int
+    #: 0 if it has none.
+    tls_port: int = 0
+
+    def port_for(self, *, is_tls: bool) -> int:
+        """Return the port to which a client is sent."""
+        return self.tls_port if is_tls and self.tls_port else self.port
+
+
+class ListedShard(Struct, frozen=True, array_like=True):
+    number: int
+    #: The id of its Raft group. A group with another id never gets this number.
+    cluster_id: bytes
+    nodes: tuple[ShardNode, ...]
+
+
+class ShardList(Struct, frozen=True, array_like=True):
+    """All shards. Shard 1 changes the list, and the others copy it."""
+
+    revision: int = 0
+    shards: tuple[ListedShard, ...] = ()
+
+    def find(self, number: int) -> ListedShard | None:
+        return next((shard for shard in self.shards if shard.number == number), None)
+
+
+class SlotTable(Struct, frozen=True, array_like=True):
+    shard: int
+    #: The Raft group that has made the table. A restored group has another id.
+    cluster_id: bytes
+    #: They cover all slots, in order.
+    claims: tuple[Claim, ...]
+    shard_list: ShardList = ShardList()
+    outgoing: Outgoing | None = None
+    incoming: Move | None = None
+    #: The newest outgoing moves that have ended, oldest first.
+    ended: tuple[Ended, ...] = ()
+    releases_count: int = 0
+    #: Rises with each change.
+    revision: int = 0
+
+    def epoch_of(self, slots: SlotRanges) -> int:
+        """Return the highest epoch of these slots."""
+        epochs = [claim.epoch for claim in self.claims for _ in range(claim.first, claim.end)]
+        return max(max(epochs[first:end]) for first, end in slots)
+
+    def with_claim(self, move: Move, owner: int) -> SlotTable:
+        """Return a table in which the slots of a move have its epoch, and this owner."""
+        by_slot: list[tuple[int, int, bool]] = []
+        for claim in self.claims:
+            by_slot += [(claim.epoch, claim.owner, claim.has_arrived)] * (claim.end - claim.first)
+        for first, end in move.slots:
+            by_slot[first:end] = [(move.epoch, owner, owner == move.target)] * (end - first)
+        claims = []
+        first = 0
+        for fields, alike in groupby(by_slot):
+            claims.append(Claim(first, first + len(list(alike)), *fields))
+            first = claims[-1].end
+        return replace(self, claims=tuple(claims))
+
+
+decode_table: Final = msgpack.Decoder(SlotTable).decode
+decode_position: Final = msgpack.Decoder(Position).decode
+
+
+def read_table(keyspace: Keyspace) -> SlotTable | None:
+    row = keyspace.rows.get(SLOT_TABLE_ROW)
+    return None if row is None else decode_table(row)
+
+
+def write_table(keyspace: Keyspace, table: SlotTable, owned: SlotRanges | None = None) -> None:
+    """Store the table. With `owned`, the shard serves these slots from now on."""
+    keyspace.rows.put(SLOT_TABLE_ROW, msgpack.encode(replace(table, revision=table.revision + 1)))
+    if table.incoming is None:
+        keyspace.rows.put(POSITION_ROW, None)
+    keyspace.set_owned(owned_slots(keyspace) if owned is None else owned)
+
+
+def owned_slots(keyspace: Keyspace) -> SlotRanges:
+    assert keyspace.ownership is not None, "the cluster is not sharded"
+    return keyspace.ownership.ranges
+
+
+def read_position(keyspace: Keyspace) -> Position | None:
+    row = keyspace.rows.get(POSITION_ROW)
+    return None if row is None else decode_position(row)
+
+
+def count_slots(slots: SlotRanges) -> int:
+    return sum(end - first for first, end in slots)
+
+
+def slots_text(slots: SlotRanges) -> str:
+    """Return slots as operators write them: `0-99,200`."""
+    return ",".join(f"{first}-{end - 1}" if end - first > 1 else str(first) for first, end in slots)
