@@ -25,6 +25,7 @@ nav:
       - operate/install.md
       - operate/security.md
       - operate/members.md
+      - operate/shards.md
       - operate/import.md
       - operate/export.md
       - operate/monitoring.md

@@ -69,9 +69,15 @@ class Leader:
     """A client of the cluster's current leader."""
 
     def __init__(
-        self, address: Address, *, password: str, user: str = "default", timeout_seconds: float
+        self,
+        address: Address,
+        *,
+        password: str,
+        user: str = "default",
+        timeout_seconds: float,
+        others: Sequence[Address] = (),
     ) -> None:
-        """`address` is the address of any member."""
+        """`address` is the address of any member. `others` are tried if it can't be reached."""
         self._first = self._address = address
         self._user = user
         self._password = password
@@ -79,7 +85,7 @@ class Leader:
         self._timeout_seconds = timeout_seconds
         self._deadline_s = time.monotonic() + timeout_seconds
         #: Addresses of all known members, to try in turn when a node can't be reached.
-        self._known: list[Address] = []
+        self._known: list[Address] = list(others)
 
     async def members(self) -> list[MemberRow]:
         """Ask the leader for the members. Raises NodeUnavailable, or CliFailure after the deadline."""
@@ -149,11 +155,16 @@ class Leader:
         self._known = [*others[1:], others[0]]
         await asyncio.sleep(POLL_SECONDS)
 
-    async def pause(self, reason: str = "still in progress; check it with `raftkv member list`") -> None:
+    async def pause(
+        self,
+        reason: str = "still in progress; check it with `raftkv member list`",
+        *,
+        seconds: float = POLL_SECONDS,
+    ) -> None:
         """Wait before asking again. Raises CliFailure after the deadline."""
         if self._seconds_left() <= POLL_SECONDS:
             raise CliFailure(f"not complete after {self._timeout_seconds:g} s: {reason}")
-        await asyncio.sleep(POLL_SECONDS)
+        await asyncio.sleep(seconds)
 
     def _seconds_left(self) -> float:
         return max(0.001, self._deadline_s - time.monotonic())

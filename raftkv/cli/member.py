@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 _Outcome = TypeVar("_Outcome")
 _Command = Callable[..., None]
-_EXIT_CODES = "Exit codes: 0 done, 1 failed, 2 the command line is wrong."
+EXIT_CODES = "Exit codes: 0 done, 1 failed, 2 the command line is wrong."
 
 app = typer.Typer(
     add_completion=False,
@@ -54,8 +54,8 @@ _Address = Annotated[
 
 
 @dataclass(frozen=True, kw_only=True)
-class _Options:
-    """The options that all of these commands have."""
+class Options:
+    """The options that all of these commands have, and those of `raftkv shard`."""
 
     node: NodeOption = "127.0.0.1:7001"
     is_json: Annotated[bool, typer.Option("--json", help="Write one JSON value.")] = False
@@ -68,17 +68,17 @@ class _Options:
     tls: SSLContext | None = None
 
 
-def _with_options(*, timeout_s: int) -> Callable[[_Command], _Command]:
-    """Add the fields of `_Options` to a command's options. Its first parameter gets their values."""
+def with_options(*, timeout_s: int) -> Callable[[_Command], _Command]:
+    """Add the fields of `Options` to a command's options. Its first parameter gets their values."""
 
     def decorate(command: _Command) -> _Command:
-        shared = dict(inspect.signature(_Options, eval_str=True).parameters)
+        shared = dict(inspect.signature(Options, eval_str=True).parameters)
         shared["timeout_s"] = shared["timeout_s"].replace(default=timeout_s)
         _, *own = inspect.signature(command, eval_str=True).parameters.values()
 
         @wraps(command)
         def run(**values: Any) -> None:
-            options = _Options(**{name: values.pop(name) for name in shared})
+            options = Options(**{name: values.pop(name) for name in shared})
             command(options, **values)
 
         # typer reads a command's parameters from here.
@@ -88,13 +88,13 @@ def _with_options(*, timeout_s: int) -> Callable[[_Command], _Command]:
     return decorate
 
 
-@app.command("list", epilog=_EXIT_CODES)
-@_with_options(timeout_s=10)
-def list_members(options: _Options) -> None:
+@app.command("list", epilog=EXIT_CODES)
+@with_options(timeout_s=10)
+def list_members(options: Options) -> None:
     """List the members, with what the leader knows of each."""
     rows = _ask_leader(options, lambda leader: leader.members())
     if options.is_json:
-        _write("", [row.as_json() for row in rows], is_json=True)
+        write_result("", [row.as_json() for row in rows], is_json=True)
         return
     from rich.console import Console
 
@@ -103,10 +103,10 @@ def list_members(options: _Options) -> None:
     Console().print(table_of(rows))
 
 
-@app.command(epilog=_EXIT_CODES)
-@_with_options(timeout_s=600)
+@app.command(epilog=EXIT_CODES)
+@with_options(timeout_s=600)
 def add(
-    options: _Options,
+    options: Options,
     address: _Address,
     is_learner: Annotated[
         bool, typer.Option("--learner", help="Replicate all data to the node, but never let it vote.")
@@ -124,13 +124,13 @@ def add(
             add_member, address=newcomer, peer_port=peer_port, is_learner=is_learner, on_progress=on_progress
         )
         row = _ask_leader(options, work)
-    _write(f"node {row.id} at {row.address} is a {row.role}", row.as_json(), is_json=options.is_json)
+    write_result(f"node {row.id} at {row.address} is a {row.role}", row.as_json(), is_json=options.is_json)
 
 
-@app.command(epilog=_EXIT_CODES)
-@_with_options(timeout_s=600)
+@app.command(epilog=EXIT_CODES)
+@with_options(timeout_s=600)
 def replace(
-    options: _Options,
+    options: Options,
     replaced_id: _Id,
     address: _Address,
 ) -> None:
@@ -151,13 +151,13 @@ def replace(
         )
         row = _ask_leader(options, work)
     text = f"node {row.id} at {row.address} has replaced node {replaced_id}"
-    _write(text, row.as_json(), is_json=options.is_json)
+    write_result(text, row.as_json(), is_json=options.is_json)
 
 
-@app.command(epilog=_EXIT_CODES)
-@_with_options(timeout_s=30)
+@app.command(epilog=EXIT_CODES)
+@with_options(timeout_s=30)
 def remove(
-    options: _Options,
+    options: Options,
     node_id: _Id,
 ) -> None:
     """Remove a member permanently. Succeeds if it was removed before."""
@@ -166,12 +166,12 @@ def remove(
     was_member = _ask_leader(options, lambda leader: remove_member(leader, node_id))
     outcome = "was removed; you can stop it and delete its data directory"
     text = f"node {node_id} {outcome if was_member else 'had already been removed'}"
-    _write(text, {"id": node_id, "was_member": was_member}, is_json=options.is_json)
+    write_result(text, {"id": node_id, "was_member": was_member}, is_json=options.is_json)
 
 
-@_with_options(timeout_s=30)
+@with_options(timeout_s=30)
 def transfer_leader(
-    options: _Options,
+    options: Options,
     to: Annotated[
         int | None,
         typer.Option("--to", min=1, metavar="ID", help="New leader. Default: the node with the longest log."),
@@ -181,15 +181,15 @@ def transfer_leader(
     from raftkv.cli.leader import transfer
 
     leader_id = _ask_leader(options, lambda leader: transfer(leader, to))
-    _write(f"node {leader_id} is the leader", {"leader": leader_id}, is_json=options.is_json)
+    write_result(f"node {leader_id} is the leader", {"leader": leader_id}, is_json=options.is_json)
 
 
 def add_to(root: typer.Typer) -> None:
     root.add_typer(app, name="member")
-    root.command("transfer-leader", epilog=_EXIT_CODES)(transfer_leader)
+    root.command("transfer-leader", epilog=EXIT_CODES)(transfer_leader)
 
 
-def _ask_leader(options: _Options, work: Callable[[Leader], Coroutine[None, None, _Outcome]]) -> _Outcome:
+def _ask_leader(options: Options, work: Callable[[Leader], Coroutine[None, None, _Outcome]]) -> _Outcome:
     """Run `work` with a client of the leader."""
     from raftkv.cli.leader import Leader
 
@@ -202,7 +202,7 @@ def _ask_leader(options: _Options, work: Callable[[Leader], Coroutine[None, None
     return with_password(options.password, options.password_path, lambda given: asyncio.run(begin(given)))
 
 
-def _write(text: str, value: object, *, is_json: bool) -> None:
+def write_result(text: str, value: object, *, is_json: bool) -> None:
     """Write `value` for --json, else `text`."""
     sys.stdout.write(f"{json.dumps(value, indent=2) if is_json else text}\n")
 

@@ -9,9 +9,13 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+from raftkv.cli.client import CliFailure
 from raftkv.cli.inspect import facts_of, membership_text, progress_bar
 from raftkv.engine.offline.check import check_quickly, locked_for_reading
 from raftkv.engine.offline.force_new_cluster import Recovery, force_new_cluster, plan_recovery
+from raftkv.engine.offline.state_check import closed_state
+from raftkv.engine.storage.state.installs import read_pointer
+from raftkv.server.keyspace.layout import SLOT_TABLE_ROW
 
 _CONFIRMATION = "yes, lose them"
 
@@ -19,10 +23,13 @@ _CONFIRMATION = "yes, lose them"
 def run_recover(path: Path, *, is_confirmed: bool) -> int:
     """Force a new cluster, and return the exit code. Does not ask if `is_confirmed`.
 
-    Raises DataDirRefused, StorageFailure, OSError.
+    Raises CliFailure, DataDirRefused, StorageFailure, OSError.
     """
     with locked_for_reading(path), progress_bar() as on_progress:
         recovery = plan_recovery(check_quickly(path, on_progress))
+        with closed_state(path / read_pointer(path).directory) as state:
+            if state.get(SLOT_TABLE_ROW) is not None:
+                raise CliFailure(f"{path} belongs to a shard, and those can't be recovered yet")
     sys.stdout.write("".join(f"{line}\n" for line in warning_of(recovery)))
     sys.stdout.flush()
     if not is_confirmed and not _ask_for_confirmation():

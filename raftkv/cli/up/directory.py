@@ -3,6 +3,7 @@
 It contains:
 
     cluster.json   the number of nodes and the ports; other ones are refused later
+    slots.spread   with --shards: exists once each shard has got its share of the slots
     up.lock        locked while a `raftkv up` uses the directory
     cluster.secret the nodes' cluster_secret, created at the first start; nodes that join later need it too
     node1.toml     node 1's configuration, written at every start
@@ -60,16 +61,23 @@ class NeededPort:
 class ClusterShape:
     """The number of nodes and the ports of a cluster. Only the optional ports may change between starts."""
 
-    #: At least 1.
+    #: At least 1, in all shards together.
     nodes: int
     #: Node 1's port for cluster clients. The other nodes have the next ones. Peer ports are 10000 higher.
     port: int
     #: Node 1's ports by key of `OPTIONAL_PORTS`. The other nodes have the next ones. Missing or 0: none.
     optional_ports: Mapping[str, int] = field(default_factory=dict, compare=False)
+    #: 0 if the cluster is not sharded. Shard 1 has the first nodes, and so on.
+    shards: int = 0
 
     def members(self) -> tuple[Member, ...]:
         """Return the members, ordered by id."""
         return tuple(Member(node_id, HOST, self.port + node_id - 1) for node_id in range(1, self.nodes + 1))
+
+    def groups(self) -> list[tuple[Member, ...]]:
+        """Return the members of each Raft group."""
+        size = self.nodes // (self.shards or 1)
+        return [self.members()[first : first + size] for first in range(0, self.nodes, size)]
 
     def port_of(self, key: str, node_id: int) -> int:
         """Return a node's port for a key of `OPTIONAL_PORTS`, 0 if it has none."""
@@ -90,7 +98,8 @@ class ClusterShape:
     def __str__(self) -> str:
         last_port = self.port + self.nodes - 1
         ports = f"port {self.port}" if self.nodes == 1 else f"ports {self.port} to {last_port}"
-        return f"{self.nodes} node{'s' * (self.nodes > 1)} on {ports}"
+        shards = f" in {self.shards} shard{'s' * (self.shards > 1)}" * (self.shards > 0)
+        return f"{self.nodes} node{'s' * (self.nodes > 1)}{shards} on {ports}"
 
 
 class ClusterDir:
@@ -117,6 +126,10 @@ class ClusterDir:
     def secret_path(self) -> Path:
         return self.path / _SECRET_FILE
 
+    @property
+    def spread_path(self) -> Path:
+        return self.path / "slots.spread"
+
     def config_path(self, node_id: int) -> Path:
         return self.path / f"node{node_id}.toml"
 
@@ -133,7 +146,8 @@ class ClusterDir:
         """
         unfinished = self.path / _UNFINISHED_FILE
         with unfinished.open("w", encoding="utf-8") as file:
-            json.dump({"format": _FORMAT, "nodes": self.shape.nodes, "port": self.shape.port}, file)
+            shards = {"shards": self.shape.shards} if self.shape.shards else {}
+            json.dump({"format": _FORMAT, "nodes": self.shape.nodes, "port": self.shape.port, **shards}, file)
             file.flush()
             os.fsync(file.fileno())
         unfinished.replace(self.path / _CLUSTER_FILE)
@@ -157,9 +171,10 @@ class ClusterDir:
         Raises ConfigError for an invalid setting, and for one that `raftkv up` chooses itself.
         """
         given = [each for each in SETTINGS if each.key in settings or each.environment_name in environ]
-        members = self.shape.members()
+        groups = self.shape.groups()
         texts: dict[int, str] = {}
-        for own in members:
+        for own in self.shape.members():
+            number, members = next((number, each) for number, each in enumerate(groups, 1) if own in each)
             table: dict[str, object] = {
                 "node_id": own.node_id,
                 "bind": HOST,
@@ -170,11 +185,16 @@ class ClusterDir:
                 "cluster_secret_file": str(self.secret_path.absolute()),
                 "members": [{"id": each.node_id, "host": each.host, "port": each.port} for each in members],
             }
+            if self.shape.shards:
+                table |= {
+                    "shard": number,
+                    "first_shard": ",".join(f"{HOST}:{each.port}" for each in groups[0]),
+                }
             for setting in given:
                 if setting.key in table or setting.key.startswith("announce_"):
                     options = ", ".join(["--nodes", "--port", *map(option_of, OPTIONAL_PORTS)])
                     raise ConfigError(f"is set by raftkv up from {options} and --dir", key=setting.key)
-                if setting.key in TLS_PORTS and len(members) > 1:
+                if setting.key in TLS_PORTS and self.shape.nodes > 1:
                     raise ConfigError("can't be the same for several nodes on one machine", key=setting.key)
             config = config_from(table, environ, settings)
             table.update({setting.key: getattr(config, setting.key) for setting in given})
@@ -207,9 +227,11 @@ class ClusterDir:
                 ) from None
             return
         if saved != self.shape:
+            shards = f" --shards {saved.shards}" * (saved.shards > 0)
             raise ConfigError(
                 f"{self.path} was created for {saved}, not for {self.shape}. Use "
-                f"--nodes {saved.nodes} --port {saved.port}, or choose another directory with --dir"
+                f"--nodes {len(saved.groups()[0])}{shards} --port {saved.port}, "
+                "or choose another directory with --dir"
             )
 
 
@@ -236,6 +258,8 @@ def _read_cluster_file(path: Path) -> ClusterShape:
         stored = json.loads(data)
         if stored["format"] > _FORMAT:
             raise ConfigError(f"{path} has format {stored['format']}, but this raftkv supports {_FORMAT}")
-        return ClusterShape(nodes=int(stored["nodes"]), port=int(stored["port"]))
+        return ClusterShape(
+            nodes=int(stored["nodes"]), port=int(stored["port"]), shards=int(stored.get("shards", 0))
+        )
     except (ValueError, KeyError, TypeError) as fault:
         raise ConfigError(f"{path} is damaged: {fault!r}") from None

@@ -17,10 +17,11 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 
-from rich.console import Console
+from rich.console import Console, Group
 from rich.live import Live
 
-from raftkv.cli.client import Address
+from raftkv.cli import moves
+from raftkv.cli.client import Address, CliFailure
 from raftkv.cli.status import ClusterStatus, ask_members, assemble, changes, table_of
 from raftkv.cli.up.directory import DEFAULT_PORT, HOST, TLS_PORTS, ClusterDir, ClusterShape
 from raftkv.cli.up.ports import STANDALONE_PORT, refuse_busy_ports, refuse_impossible, with_default_ports
@@ -31,6 +32,8 @@ from raftkv.server.config.sources import config_from, read_toml
 
 #: Interval at which the nodes are asked for their status.
 POLL_SECONDS = 0.5
+#: Time for each step of spreading the slots. After it, the status is shown, and the rest is tried again.
+_SPREAD_SECONDS = 20
 
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
@@ -51,10 +54,10 @@ class Screen:
         """Write text without markup or wrapping."""
         self._console.print(text, markup=False, highlight=False, soft_wrap=True)
 
-    def draw(self, status: ClusterStatus, notes: dict[int, str]) -> None:
-        """Update the table, if there is a terminal."""
+    def draw(self, groups: list[ClusterStatus], notes: dict[int, str]) -> None:
+        """Update the table of each Raft group, if there is a terminal."""
         if self.live is not None:
-            self.live.update(table_of(status, notes=notes), refresh=True)
+            self.live.update(Group(*(table_of(each, notes=notes) for each in groups)), refresh=True)
 
 
 class Supervisor:
@@ -112,23 +115,42 @@ class Supervisor:
 
     async def _watch(self) -> None:
         """Ask the nodes for their status repeatedly. Print changes, and once how to use the cluster."""
-        before: ClusterStatus | None = None
+        shape = self._directory.shape
+        groups = [{each.node_id: self._addresses[each.node_id] for each in group} for group in shape.groups()]
+        before: list[ClusterStatus | None] = [None] * len(groups)
         has_advised = False
         while True:
-            now = assemble(self._addresses, await ask_members(self._addresses, password=self._password))
-            for line in changes(before, now):
-                self._screen.say(line)
+            answers = await asyncio.gather(*(ask_members(each, password=self._password) for each in groups))
+            now = list(map(assemble, groups, answers))
+            for number, (old, new) in enumerate(zip(before, now, strict=True), 1):
+                for line in changes(old, new):
+                    self._screen.say(f"shard {number}: {line}" if shape.shards else line)
             notes = {node_id: node.note for node_id, node in self._nodes.items() if node.note}
             # A majority may serve before node 1 has started. The advice waits for the node that it names.
-            usable = [node for node in now.nodes if node.suffrage != "removed" and node.id not in notes]
-            if now.is_serving and usable and usable[0].reachable and not has_advised:
+            usable = [node for node in now[0].nodes if node.suffrage != "removed" and node.id not in notes]
+            is_serving = all(each.is_serving for each in now) and usable and usable[0].reachable
+            if is_serving and not has_advised and await self._maybe_spread_slots(usable[0].id):
                 has_advised = True
-                self._screen.show(advice(self._directory.shape, self._config, usable[0].id))
+                self._screen.show(advice(shape, self._config, usable[0].id))
             self._screen.draw(now, notes)
-            before = now
+            before = list(now)
             for node in self._nodes.values():
                 node.rotate_log()
             await asyncio.sleep(POLL_SECONDS)
+
+    async def _maybe_spread_slots(self, node_id: int) -> bool:
+        """Give new shards their slots, through a node of shard 1. Return True once they have them."""
+        directory = self._directory
+        if directory.shape.shards and not directory.spread_path.exists():
+            cluster = moves.Cluster(self._addresses[node_id], self._password, timeout_seconds=_SPREAD_SECONDS)
+            try:
+                await moves.spread(cluster, directory.shape.shards)
+            except CliFailure as failure:
+                self._screen.say(f"the slots are not spread yet: {failure}")
+                return False
+            directory.spread_path.touch()
+            self._screen.say(f"the slots are spread over {directory.shape.shards} shards")
+        return True
 
     def _on_reload_signal(self) -> None:
         self._screen.say("SIGHUP: the nodes read cluster_secret again")
@@ -220,6 +242,8 @@ def advice(shape: ClusterShape, config: ServerConfig, node_id: int) -> str:
     python = _from_here(Path(sys.executable))
     command = "raftkv" if shutil.which("raftkv") else _from_here(Path(sys.executable).with_name("raftkv"))
     lines += ["", cli, f"{command} status" + f" --port {port}" * (port != DEFAULT_PORT)]
+    if shape.shards:
+        lines.append(f"{command} shard list" + f" --node {HOST}:{port}" * (port != DEFAULT_PORT))
     if importlib.util.find_spec("redis") is None:
         lines.append(f"{python} -m pip install --quiet redis")
     lines.append(

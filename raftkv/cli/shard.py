@@ -1,0 +1,206 @@
+"""The command line of `raftkv shard ...`. `moves` sends the requests to the cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import sys
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, Annotated, Final, TypeVar
+
+import typer
+
+from raftkv.cli.member import EXIT_CODES, Options, with_options, write_result
+from raftkv.cli.options import address_of, with_password
+from raftkv.engine.config.addresses import join_address
+from raftkv.engine.config.settings import ConfigError
+from raftkv.server.keyspace.ownership import SlotRanges, merged
+from raftkv.server.keyspace.slots import SLOT_COUNT
+
+if TYPE_CHECKING:
+    from raftkv.cli.moves import Cluster
+    from raftkv.server.commands.admin.shard import ShardState
+
+_Outcome = TypeVar("_Outcome")
+_DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show what would be done.")]
+
+EXPERIMENTAL: Final = "is required, because shards are not finished; read docs/operate/shards.md first"
+
+_WHAT_INIT_CHANGES: Final = """\
+The cluster becomes shard 1, permanently. It must be empty. From then on:
+* Only clients for Redis Cluster can use data. The standalone port and the HTTP API refuse it.
+* Each command, also in a script, must keep to the keys of one slot.
+* Users and cluster settings can't be changed.
+* PUBLISH, backups, imports and exports are refused.
+"""
+
+app = typer.Typer(
+    add_completion=False, no_args_is_help=True, help="Create and list shards, and move slots (experimental)."
+)
+
+
+@app.command(epilog=EXIT_CODES)
+@with_options(timeout_s=30)
+def init(
+    options: Options,
+    is_experimental: Annotated[
+        bool, typer.Option("--experimental", help="Accept that some features don't work with shards yet.")
+    ] = False,
+    is_dry_run: _DryRun = False,
+) -> None:
+    """Make an empty cluster shard 1, which owns all slots. Succeeds if it is that already."""
+    from raftkv.cli import moves
+
+    if not (is_experimental or is_dry_run):
+        raise ConfigError(EXPERIMENTAL, source="--experimental")
+    if not options.is_json:
+        sys.stdout.write(_WHAT_INIT_CHANGES)
+    if not is_dry_run:
+        _run(options, moves.init)
+    text = "nothing was changed" if is_dry_run else "this is shard 1; other shards can register with it now"
+    write_result(text, {"shard": 1, "is_done": not is_dry_run}, is_json=options.is_json)
+
+
+@app.command("list", epilog=EXIT_CODES)
+@with_options(timeout_s=10)
+def list_shards(options: Options) -> None:
+    """List the shards with their slots, sizes and moves."""
+    from rich.console import Console
+    from rich.filesize import decimal
+    from rich.table import Table
+
+    from raftkv.cli.moves import ask_state
+    from raftkv.server.slots.table import count_slots, slots_text
+
+    shards = _run(options, lambda cluster: ask_state(cluster.leader_of())).shards
+    if options.is_json:
+        rows = [
+            {
+                "shard": shard.number,
+                "slots": [[first, end - 1] for first, end in shard.slots],
+                "nodes": [join_address(*node) for node in shard.nodes],
+                "keys": shard.keys_count,
+                "bytes": shard.size_bytes,
+                "state": _state_text(shard),
+            }
+            for shard in shards
+        ]
+        write_result("", rows, is_json=True)
+        return
+    table = Table("shard", "leader", "nodes", "slots", "ranges", "keys", "size", "state", box=None)
+    for shard in shards:
+        table.add_row(
+            str(shard.number),
+            join_address(*shard.nodes[0]),
+            str(len(shard.nodes)),
+            str(count_slots(shard.slots)),
+            slots_text(shard.slots).replace(",", " "),
+            f"{shard.keys_count:,}",
+            decimal(shard.size_bytes),
+            _state_text(shard),
+        )
+    Console(highlight=False, markup=False, width=None if sys.stdout.isatty() else 1000).print(table)
+
+
+def _state_text(shard: ShardState) -> str:
+    from raftkv.server.slots.table import slots_text
+
+    if shard.failure:
+        return f"does not report: {shard.failure}"
+    doings = []
+    if shard.outgoing is not None:
+        move = shard.outgoing.move
+        verb = "has released" if shard.outgoing.is_released else "sends"
+        doings.append(f"{verb} {slots_text(move.slots)} to shard {move.target}")
+    if shard.incoming is not None:
+        doings.append(f"receives {slots_text(shard.incoming.slots)} from shard {shard.incoming.source}")
+    return "; ".join(doings) or "ok"
+
+
+@app.command("move", epilog=EXIT_CODES)
+@with_options(timeout_s=3600)
+def move_slots(
+    options: Options,
+    text: Annotated[str, typer.Argument(metavar="SLOTS", help="Slots and ranges, such as 0-4095,5000.")],
+    target: Annotated[
+        int, typer.Option("--to", min=1, metavar="SHARD", help="The number of their new shard.")
+    ],
+    ignores_clocks: Annotated[
+        bool,
+        typer.Option("--ignore-clocks", help="Move even if the clocks of the shards differ by over 2 s."),
+    ] = False,
+    is_dry_run: _DryRun = False,
+) -> None:
+    """Move slots with their keys to a shard, while clients use them. After an interruption, run it again."""
+    from rich.console import Console
+    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
+
+    from raftkv.cli import moves
+    from raftkv.server.slots.table import count_slots, slots_text
+
+    slots = parse_slots(text)
+    if is_dry_run:
+        batches = moves.plan(
+            _run(options, lambda cluster: moves.ask_state(cluster.leader_of())), slots, target
+        )
+        by_source: dict[int, SlotRanges] = {}
+        for source, batch in batches:
+            by_source[source.number] = merged((*by_source.get(source.number, ()), *batch))
+        lines = [
+            f"would move {count_slots(each)} slots from shard {number} to shard {target}: {slots_text(each)}"
+            for number, each in by_source.items()
+        ]
+        value = [
+            {"from": number, "to": target, "slots": slots_text(each)} for number, each in by_source.items()
+        ]
+        write_result(
+            "\n".join(lines) or f"shard {target} owns these slots already", value, is_json=options.is_json
+        )
+        return
+
+    console = Console(stderr=True, quiet=options.is_json, highlight=False, markup=False)
+    columns = BarColumn(), MofNCompleteColumn(), TextColumn("{task.description}", markup=False)
+    with Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as progress:
+        task = progress.add_task("", total=None)
+        logged_count = -1
+
+        def on_progress(done_count: int, total_count: int, doing: str) -> None:
+            nonlocal logged_count
+            progress.update(task, completed=done_count, total=total_count, description=doing)
+            if not console.is_terminal and done_count != logged_count:
+                logged_count = done_count
+                console.print(f"{done_count} of {total_count} slots; {doing}", soft_wrap=True)
+
+        moved_count = _run(
+            options,
+            lambda cluster: moves.move(
+                cluster, slots, target, ignores_clocks=ignores_clocks, on_progress=on_progress
+            ),
+        )
+    result = f"shard {target} owns the slots {slots_text(slots)}; {moved_count} of them were moved"
+    write_result(
+        result, {"to": target, "slots": slots_text(slots), "moved": moved_count}, is_json=options.is_json
+    )
+
+
+def parse_slots(text: str) -> SlotRanges:
+    """Parse slots such as `0-99,200`. Raises ConfigError."""
+    ranges = []
+    for part in text.split(","):
+        found = re.fullmatch(r"\s*([0-9]{1,5})(?:-([0-9]{1,5}))?\s*", part)
+        if found is None or not int(found[1]) <= int(found[2] or found[1]) < SLOT_COUNT:
+            reason = f"{part!r} is neither a slot from 0 to {SLOT_COUNT - 1}, nor a range such as 0-4095"
+            raise ConfigError(reason, source="SLOTS")
+        ranges.append((int(found[1]), int(found[2] or found[1]) + 1))
+    return merged(ranges)
+
+
+def _run(options: Options, work: Callable[[Cluster], Coroutine[None, None, _Outcome]]) -> _Outcome:
+    from raftkv.cli.moves import Cluster
+
+    address = address_of(options.node, options.tls)
+
+    def run(password: str) -> _Outcome:
+        return asyncio.run(work(Cluster(address, password, options.user, options.timeout_s)))
+
+    return with_password(options.password, options.password_path, run)
