@@ -21,6 +21,7 @@ nav:
       - use/guarantees.md
       - use/differences.md
       - use/applications.md
+      - use/shards.md
   - Operate:
       - operate/install.md
       - operate/security.md
@@ -42,5 +43,6 @@ nav:
       - reference/formats.md
   - Internals:
       - internals/architecture.md
+      - internals/shards.md
       - internals/verification.md
       - internals/performance.md
