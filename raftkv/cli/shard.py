@@ -24,8 +24,6 @@ if TYPE_CHECKING:
 _Outcome = TypeVar("_Outcome")
 _DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show what would be done.")]
 
-EXPERIMENTAL: Final = "is required, because shards are not finished; read docs/operate/shards.md first"
-
 _WHAT_INIT_CHANGES: Final = """\
 The cluster becomes shard 1, permanently. It must be empty. From then on:
 * Only clients for Redis Cluster can use data. The standalone port and the HTTP API refuse it.
@@ -34,25 +32,19 @@ The cluster becomes shard 1, permanently. It must be empty. From then on:
 * PUBLISH, backups, imports and exports are refused.
 """
 
-app = typer.Typer(
-    add_completion=False, no_args_is_help=True, help="Create and list shards, and move slots (experimental)."
-)
+app = typer.Typer(add_completion=False, no_args_is_help=True, help="Create and list shards, and move slots.")
 
 
 @app.command(epilog=EXIT_CODES)
 @with_options(timeout_s=30)
 def init(
     options: Options,
-    is_experimental: Annotated[
-        bool, typer.Option("--experimental", help="Accept that some features don't work with shards yet.")
-    ] = False,
+    is_confirmed: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
     is_dry_run: _DryRun = False,
 ) -> None:
     """Make an empty cluster shard 1, which owns all slots. Succeeds if it is that already."""
     from raftkv.cli import moves
 
-    if not (is_experimental or is_dry_run):
-        raise ConfigError(EXPERIMENTAL, source="--experimental")
     if not options.is_json:
         sys.stdout.write(_WHAT_INIT_CHANGES)
     if not is_dry_run:

@@ -52,7 +52,7 @@ def two_shards(tmp_path: Path) -> Iterator[tuple[Cluster, Cluster]]:
         second = stack.enter_context(second_shard(first, tmp_path / "second", 3))
         second.start()
         first.start_and_wait()
-        done = shard(first, "init", "--experimental")
+        done = shard(first, "init", "--yes")
         assert done.returncode == 0, done.stderr
         wait_until(lambda: [row["state"] for row in listed(first)] == ["ok", "ok"], "shard 2 to register")
         yield first, second
@@ -134,10 +134,9 @@ def test_a_shard_with_another_secret_is_not_listed(tmp_path: Path) -> None:
     with ExitStack() as stack:
         first = stack.enter_context(Cluster(tmp_path / "first", node_count=1))
         first.start_and_wait()
-        assert "--experimental" in shard(first, "init").stderr
         assert "nothing was changed" in shard(first, "init", "--dry-run").stdout
         assert "has no shards yet" in shard(first, "list").stderr
-        assert shard(first, "init", "--experimental").returncode == 0
+        assert shard(first, "init", "--yes").returncode == 0
         second = stack.enter_context(
             second_shard(first, tmp_path / "second", 1, cluster_secret_file=str(secret))
         )
@@ -155,7 +154,7 @@ def test_a_shard_with_another_secret_is_not_listed(tmp_path: Path) -> None:
 @pytest.mark.needs_tool("redis-cli")
 def test_up_spreads_the_slots_once(tmp_path: Path) -> None:
     port = free_port_run(3)
-    arguments = "--shards", "3", "--nodes", "1", "--experimental"
+    arguments = "--shards", "3", "--nodes", "1"
 
     def run(*words: str) -> str:
         done = raftkv("shard", *words, "--node", f"127.0.0.1:{port}", cwd=tmp_path)

@@ -126,9 +126,7 @@ class ServerConfig(EngineConfig):
 
     # -- shards --
 
-    shard: int = _setting(
-        0, Integer(0, SHARDS_MAX), "number of this node's shard (experimental); 0: no shards"
-    )
+    shard: int = _setting(0, Integer(0, SHARDS_MAX), "number of this node's shard; 0: no shards")
     first_shard: str = _setting(
         "", Text(may_be_empty=True), "nodes of shard 1, as HOST:PORT[@PEER_PORT], separated by commas"
     )
