@@ -42,7 +42,7 @@ from raftkv.server.shards.reports import ReportExchange
 from raftkv.server.shards.writer import StepWriter
 from raftkv.server.slots.handover import CopyList, Create, Register, Step
 from raftkv.server.slots.map import Report, SlotMap, report_of
-from raftkv.server.slots.table import FIRST_SHARD, ListedShard, ShardList
+from raftkv.server.slots.table import FIRST_SHARD, ListedShard, ShardList, shared_version
 
 log = logging.getLogger(__name__)
 
@@ -186,6 +186,7 @@ class Shards:
         return replace(
             report_of(self._node.status()),
             table=table,
+            shared=shared_version(self._executor.keyspace, table),
             keys_count=sum(count.keys for count in counts),
             size_bytes=sum(count.size_bytes for count in counts),
         )

@@ -14,7 +14,7 @@ from msgspec import Struct
 from raftkv.engine.status import MemberStatus, NodeStatus
 from raftkv.server.keyspace.ownership import SlotRanges
 from raftkv.server.keyspace.slots import SLOT_COUNT
-from raftkv.server.slots.table import FIRST_SHARD, ListedShard, ShardList, ShardNode, SlotTable
+from raftkv.server.slots.table import FIRST_SHARD, ListedShard, ShardList, ShardNode, SharedVersion, SlotTable
 from raftkv.server.status import master_of
 
 
@@ -42,6 +42,8 @@ class Report(Struct, frozen=True, array_like=True):
     #: Both include the keys that arrive, and those that have left and are not purged yet.
     keys_count: int = 0
     size_bytes: int = 0
+    #: It lags unless this includes the version of shard 1. None until it has copied the shared rows.
+    shared: SharedVersion | None = None
 
     @property
     def master(self) -> NodeState:

@@ -20,7 +20,7 @@ from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from raftkv.server.keyspace.keyspace import Keyspace
-from raftkv.server.keyspace.layout import POSITION_ROW, SLOT_TABLE_ROW
+from raftkv.server.keyspace.layout import CONFIG_VERSION_ROW, POSITION_ROW, SLOT_TABLE_ROW
 from raftkv.server.keyspace.ownership import SlotRanges
 
 #: This shard keeps the list of all shards.
@@ -112,6 +112,19 @@ class ShardList(Struct, frozen=True, array_like=True):
         return next((shard for shard in self.shards if shard.number == number), None)
 
 
+class SharedVersion(Struct, frozen=True, array_like=True):
+    """Names one state of the shared rows: the users and cluster settings, which only shard 1 changes."""
+
+    #: That of shard 1. A restore changes it, and only numbers with the same id can be compared.
+    cluster_id: bytes
+    #: Rises with each change, by any amount.
+    number: int
+
+    def includes(self, other: SharedVersion) -> bool:
+        """True if this is the same state, or a later one."""
+        return self.cluster_id == other.cluster_id and self.number >= other.number
+
+
 class SlotTable(Struct, frozen=True, array_like=True):
     shard: int
     #: The Raft group that has made the table. A restored group has another id.
@@ -126,6 +139,8 @@ class SlotTable(Struct, frozen=True, array_like=True):
     releases_count: int = 0
     #: Rises with each change.
     revision: int = 0
+    #: The version of this shard's copy of the shared rows. None in shard 1, and before the first copy.
+    copied: SharedVersion | None = None
 
     def epoch_of(self, slots: SlotRanges) -> int:
         """Return the highest epoch of these slots."""
@@ -154,6 +169,13 @@ decode_position: Final = msgpack.Decoder(Position).decode
 def read_table(keyspace: Keyspace) -> SlotTable | None:
     row = keyspace.rows.get(SLOT_TABLE_ROW)
     return None if row is None else decode_table(row)
+
+
+def shared_version(keyspace: Keyspace, table: SlotTable | None) -> SharedVersion | None:
+    """Return the version of the shared rows in a state with this table. None if it has no copy yet."""
+    if table is None or table.shard != FIRST_SHARD:
+        return None if table is None else table.copied
+    return SharedVersion(table.cluster_id, int.from_bytes(keyspace.rows.get(CONFIG_VERSION_ROW) or b""))
 
 
 def write_table(keyspace: Keyspace, table: SlotTable, owned: SlotRanges | None = None) -> None:
