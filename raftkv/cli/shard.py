@@ -48,6 +48,8 @@ def init(
     if not options.is_json:
         sys.stdout.write(_WHAT_INIT_CHANGES)
     if not is_dry_run:
+        if not is_confirmed:
+            typer.confirm("Continue?", abort=True)
         _run(options, moves.init)
     text = "nothing was changed" if is_dry_run else "this is shard 1; other shards can register with it now"
     write_result(text, {"shard": 1, "is_done": not is_dry_run}, is_json=options.is_json)

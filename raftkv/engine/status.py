@@ -73,6 +73,8 @@ class ClientPorts:
     tls_standalone: int = 0
     sentinel: int = 0
     tls_sentinel: int = 0
+    http: int = 0
+    https: int = 0
 
 
 NO_PORTS = ClientPorts()

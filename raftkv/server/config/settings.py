@@ -346,6 +346,8 @@ class ServerConfig(EngineConfig):
             tls_standalone=self.tls_standalone_port,
             sentinel=self.sentinel_port,
             tls_sentinel=self.tls_sentinel_port,
+            http=0 if self.http_tls else self.http_port,
+            https=self.http_port if self.http_tls else 0,
         )
 
     @property

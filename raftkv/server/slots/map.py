@@ -11,6 +11,7 @@ from itertools import groupby
 
 from msgspec import Struct
 
+from raftkv.engine.config.addresses import join_address
 from raftkv.engine.status import MemberStatus, NodeStatus
 from raftkv.server.keyspace.ownership import SlotRanges
 from raftkv.server.keyspace.slots import SLOT_COUNT
@@ -62,7 +63,13 @@ def report_of(status: NodeStatus) -> Report:
     def state_of(member: MemberStatus) -> NodeState:
         peer_host = member.peer_host or member.host
         node = ShardNode(
-            member.node_id, member.host, member.port, peer_host, member.peer_port, member.ports.tls
+            member.node_id,
+            member.host,
+            member.port,
+            peer_host,
+            member.peer_port,
+            member.ports.tls,
+            _http_url_of(member),
         )
         offset = member.match_index or (status.raft.commit_index if member is master else 0)
         if member.node_id == status.node_id:
@@ -73,6 +80,12 @@ def report_of(status: NodeStatus) -> Report:
     return Report(
         status.cluster_id, status.raft.current_term, status.raft.last_applied, master.node_id, members
     )
+
+
+def _http_url_of(member: MemberStatus) -> str:
+    if member.ports.https:
+        return f"https://{join_address(member.host, member.ports.https)}"
+    return f"http://{join_address(member.host, member.ports.http)}" if member.ports.http else ""
 
 
 def _silent_report(shard: ListedShard) -> Report:

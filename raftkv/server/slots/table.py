@@ -89,6 +89,8 @@ class ShardNode(Struct, frozen=True, array_like=True):
     peer_port: int
     #: 0 if it has none.
     tls_port: int = 0
+    #: Such as "https://10.0.0.1:8001". "" if it has no HTTP port.
+    http_url: str = ""
 
     def port_for(self, *, is_tls: bool) -> int:
         """Return the port to which a client is sent."""

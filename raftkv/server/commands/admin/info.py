@@ -58,14 +58,14 @@ def clients_bytes(node: NodeView) -> int:
 
 
 def client_addresses(status: NodeStatus) -> dict[str, list[str]]:
-    """Return the members' HOST:PORT by field of `ClientPorts`, for the kinds of ports that any of them has.
+    """Return the members' HOST:PORT by field of `ClientPorts`, for the ports for Redis clients that exist.
 
     Members that are down are included if they have connected since this node started.
     """
     addresses: dict[str, list[str]] = {}
     for member in status.members:
         for kind, port in asdict(member.ports).items():
-            if port and member.suffrage is not STRANGER:
+            if port and kind not in ("http", "https") and member.suffrage is not STRANGER:
                 addresses.setdefault(kind, []).append(join_address(member.host, port))
     return addresses
 

@@ -74,7 +74,8 @@ def test_the_bytes_of_the_handshake_stay_as_they_are() -> None:
     hello, question = b"\x01\xc0\x92\x04\x04", b"\x01\xc4\x01?\xc4\x0822222222\x92\x04\x04"
     assert decode_hello(b"\x95\x02\x95" + endpoint + hello) == HELLO_OF_2
     assert decode_struct(Question, b"\x94" + question) == Question(1, b"?", b"22222222")
-    ports = b"\x85\xa3tls\0\xaastandalone\0\xaetls_standalone\0\xa8sentinel\0\xactls_sentinel\0"
+    ports = b"\x87\xa3tls\0\xaastandalone\0\xaetls_standalone\0\xa8sentinel\0\xactls_sentinel\0"
+    ports += b"\xa4http\0\xa5https\0"
     assert encode_struct(HELLO_OF_2) == b"\x96\x02\x96" + endpoint + ports + hello + b"\xc2"
     assert encode_struct(Question(1, b"?", b"22222222")) == b"\x95" + question + b"\xc2"
     assert encode_struct(PeerRefusal("no", RefusalCode.REMOVED)) == b"\x92\xa2no\x02"
