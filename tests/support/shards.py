@@ -51,7 +51,7 @@ class ShardedCluster:
         for shard in self.shards:
             shard.start()
         self.shards[0].wait_until_whole()
-        self.run("init")
+        self.run("init", "--yes")
         states = ["ok"] * len(self.shards)
         wait_until(lambda: [row["state"] for row in self.listed()] == states, "all shards to register")
 
