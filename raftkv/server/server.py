@@ -133,7 +133,8 @@ class Server:
             health=engine.health,
             links=links,
         )
-        self.shards: Shards = Shards(self, group, executor, shard_links, resources.loop)
+        self.shards: Shards = Shards(self, group, executor, shard_links, resources.loop, pubsub)
+        pubsub.on_published = self.shards.publisher.publish
         # Made here, because the sessions of clients refer to this object.
         context = ServerContext(
             config=config,

@@ -67,6 +67,7 @@ from raftkv.server.executor.waiting_read import Specs, WaitingRead
 from raftkv.server.resp.replies import CommandError, Encoded, Error, Reply
 from raftkv.server.session.auth import log_out
 from raftkv.server.session.session import Session
+from raftkv.server.slots.rules import unserved_slot
 
 #: Requests in a slice, which run before their replies are sent. This bounds the memory for those replies.
 _SLICE_COUNT: Final = 64
@@ -106,7 +107,7 @@ class Client:
         )
         self._multi = Multi(self._task, self._lookup, self.replies, self._router)
         self._compound = CompoundCommands(self._task, self._multi, self._lookup, self.replies, self._router)
-        context.pubsub.add(PushBuffer(session, self.replies, self.resolve, write))
+        context.pubsub.add(PushBuffer(session, self.replies, self.resolve, write, self.adopt_session))
         #: What the next request waits for. None if it can start.
         self.blocked_reason: BlockedReason | None = None
         #: True if the whole backlog had arrived when an earlier read was submitted. A state that is recent
@@ -609,6 +610,8 @@ class Client:
         elif isinstance(outcome, Encoded) and "pubsub" in spec.flags:
             replies.ready.append(outcome.data)  # CLIENT REPLY does not suppress confirmations
             replies.answers.append(Encoded(b""))
+        elif isinstance(outcome, Error) and unserved_slot(outcome) is not None:
+            return 1, self._task.start(_ending_with(outcome), ())  # a task turns it into MOVED
         else:
             replies.answer(outcome)
         return 1, None
@@ -667,3 +670,8 @@ class Client:
         if not self._connection.is_lost:
             self.replies.answers.append(reply)
             self.resume()
+
+
+def _ending_with(reply: Reply) -> Work:
+    yield from ()
+    return reply

@@ -31,6 +31,7 @@ from raftkv.server.config.settings import ServerConfig
 from raftkv.server.executor.callbacks import ServerCallbacks
 from raftkv.server.executor.executor import Executor
 from raftkv.server.export.exports import Exports
+from raftkv.server.keyspace.slots import slot_of
 from raftkv.server.resp.parser import Limits
 from raftkv.server.resp.replies import NO_CLUSTER, CommandError, Error, Reply, moved
 from raftkv.server.session.session import NodeView, Session
@@ -138,7 +139,7 @@ class ServerContext:
         self.monitoring: dict[int, PushBuffer] = {}
         self.blocked_keys = BlockedKeys(group, executor, self.is_overdue)
         self.redirects = Redirects(node, group)
-        #: `SlotTable.releases_count` when the slots of the blocked clients were last checked.
+        #: `SlotTable.releases_count` when the slots of blocked clients and subscribers were last checked.
         self._blocked_releases_count = 0
         self.unconfirmed_logins = UnconfirmedLogins(group)
         #: Bytes received from all clients and sent to them.
@@ -258,7 +259,7 @@ class ServerContext:
         return moved(slot, leader.host, tls_port or leader.port)
 
     def on_slots_changed(self) -> None:
-        """Answer the clients that wait for a slot's new owner, or are blocked on released keys."""
+        """Answer the clients that wait for a slot's new owner, or wait for released keys or channels."""
         self.redirects.deliver_held()
         table = self.executor.slot_table
         if table is not None and table.releases_count != self._blocked_releases_count:
@@ -266,6 +267,7 @@ class ServerContext:
             for client_id, slot in list(self.blocked_keys.slots.items()):
                 if not self.redirects.is_served(slot):
                     self.awaited.unblock(client_id, not_served(slot))
+            self.pubsub.end_shard_channels(lambda channel: not self.redirects.is_served(slot_of(channel)))
 
     def with_standalone_hint(self, session: Session, refusal: Error) -> Error:
         """Add this node's standalone port, if it has one, to the refusal of a request that only it accepts.

@@ -50,6 +50,7 @@ from raftkv.server.resp.replies import (
     held_bytes_of,
 )
 from raftkv.server.session.session import Queued
+from raftkv.server.slots.rules import unserved_slot
 
 #: Submissions of one transaction. After the last, EXEC answers null, as if its watch were broken.
 _ATTEMPTS_MAX: Final = 8
@@ -100,7 +101,7 @@ class Multi:
                 return False
             if "no_multi" in spec.flags:
                 raise CommandError(Error("ERR Command not allowed inside a transaction"))
-            if not self._session.is_standalone and spec.route is not LOCAL:
+            if not self._session.is_standalone and (spec.route is not LOCAL or self._needs_its_shard(spec)):
                 self._check_slot(queued, spec, args)
             if "changes_users" in spec.traits:
                 spec, args = as_queued(spec, self._context.run_local(spec, self._session, args))
@@ -127,6 +128,10 @@ class Multi:
         executor = self._context.executor
         is_sure = self._group.is_serving and not self._replies.pending  # an earlier write may make room
         return is_sure and executor.is_out_of_memory and is_denied_oom(spec, args, executor.keyspace)
+
+    def _needs_its_shard(self, spec: CommandSpec) -> bool:
+        """True if a LOCAL command names shard channels, and other shards may own them."""
+        return "pubsub" in spec.flags and self._context.executor.keyspace.ownership is not None
 
     def _check_slot(self, queued: Queued, spec: CommandSpec, args: list[bytes]) -> None:
         if refusal := cluster_refusal(spec, args):
@@ -290,6 +295,8 @@ class Multi:
             outcome = late_refusal(session, queued, spec, args) or (yield from task.run_local(spec, args))
             if isinstance(outcome, Error) and outcome.is_outage and session.hides_outages:
                 raise CommandError(outcome)
+            if is_publish and isinstance(outcome, Error) and unserved_slot(outcome) is not None:
+                outcome = 0  # the subscribers have left too; an error could make the client repeat the writes
             if "sets_tracking" in spec.traits and data_replies and session.tracker:
                 context.tracked.open(session.tracker, None)  # the reads have run under the old options
             if isinstance(outcome, LateReply):

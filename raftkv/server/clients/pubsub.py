@@ -2,6 +2,7 @@
 
     PUBLISH --+--> deliveries --> a `PushBuffer` per subscriber --> one write for all its messages
               +--> one `Broadcast` per turn --> every peer's deliveries; its `Receipt` has the counts
+                                            --> the nodes of other shards; see `shards.publisher`
 
 All queues are first in, first out, so the messages of one publisher keep their order. Every node gets every
 message: if nodes tracked each other's subscriptions, a message could miss one that was just confirmed.
@@ -10,7 +11,7 @@ message: if nodes tracked each other's subscriptions, a message could miss one t
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import chain, repeat
@@ -21,9 +22,10 @@ import msgspec
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.storage.threads import Loop
 from raftkv.engine.transport.transport import Transport
-from raftkv.raft.types import ProtocolError
+from raftkv.raft.types import NOBODY, ProtocolError
 from raftkv.server.clients.reply_queue import ReplyQueue
 from raftkv.server.command_table import LateReply
+from raftkv.server.commands.connection.pubsub import on_unsubscribe
 from raftkv.server.executor.used_keys import UsedKeysReport
 from raftkv.server.resp.replies import RESP3, Reply, encode
 from raftkv.server.session.session import Session
@@ -121,9 +123,10 @@ class PushBuffer:
 
     session: Session
     replies: ReplyQueue
-    #: `Client.resolve` and `Connection.write`.
+    #: `Client.resolve`, `Connection.write` and `Client.adopt_session`.
     resolve: Callable[[int, list[Reply]], None]
     write: Callable[[bytes | None], None]
+    adopt_session: Callable[[], None]
     pushes: list[bytes] = field(default_factory=list)
     #: The slots reserved for late replies, and the replies received so far.
     slots: range = range(0)
@@ -183,7 +186,10 @@ class PushBuffer:
 
 
 class PubSub:
-    """Pub/sub on one node. Implements `PubSubView`. Commands only queue work: they never call a client."""
+    """Pub/sub on one node. Implements `PubSubView` and `Subscribers`.
+
+    Commands only queue work: they never call a client.
+    """
 
     # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
     __slots__ = (
@@ -213,6 +219,7 @@ class PubSub:
         "_unflushed",
         "_used_ns",
         "dropped_count",
+        "on_published",
         "on_used_keys",
         "push_buffers",
         "subscriptions",
@@ -230,6 +237,8 @@ class PubSub:
         self.push_buffers = push_buffers
         #: Messages that were not sent to a peer, or not delivered here, as far as this node knows.
         self.dropped_count = 0
+        #: Gets the channel and text of each message that the other shards need too.
+        self.on_published: Callable[[Iterable[list[bytes]]], None] = lambda _messages: None
         #: Gets the frames that only share the channel with pub/sub.
         self.on_used_keys: Callable[[UsedKeysReport], None] = lambda _report: None
         self._is_scheduled = False
@@ -387,6 +396,18 @@ class PubSub:
         if push_buffer is not None and push_buffer.session.is_subscribed:
             push_buffer.session.subscriptions.remove_all(client_id)
 
+    def end_shard_channels(self, has_left: Callable[[bytes], bool]) -> None:
+        """Unsubscribe all clients from the shard channels that have left with their slots, and tell them."""
+        for topic in [topic for name, topic in self.subscriptions.topics[SHARD].items() if has_left(name)]:
+            for client_id in list(topic.subscribers):
+                push_buffer = self.push_buffers[client_id]
+                if not (push_buffer.pushes or push_buffer.results):
+                    self._unflushed.append(push_buffer)
+                confirmation = on_unsubscribe(SHARD, push_buffer.session, [b"sunsubscribe", topic.name])
+                push_buffer.pushes.append(confirmation.data)
+                push_buffer.adopt_session()  # after its last subscription, it may send any command again
+        self._schedule()
+
     # -- delivery ---------------------------------------------------------------------------
 
     def _execute(self, verb: Verb, kind: TopicKind, args: list[bytes], source: int) -> Tally:
@@ -495,6 +516,7 @@ class PubSub:
             elif pending.replies and self._awaited[peer].ticks < _RECEIPT_TIMEOUT_TICKS:
                 self._awaited[peer].broadcasts.append(pending)
                 pending.missing_count += 1
+        self.on_published(args for verb, kind, args in requests if verb is Verb.PUBLISH and kind is CHANNEL)
 
     def _is_oldest_complete(self) -> bool:
         """True if the oldest pending broadcast waits for no peer. They end in order."""
@@ -512,13 +534,26 @@ class PubSub:
             self.on_used_keys(frame)
         elif any(v is Verb.PUBLISH and (len(args) != 2 or k is PATTERN) for v, k, args in frame.requests):
             raise ProtocolError("a published message needs a channel and a text")
-        elif self._incoming_bytes > _QUEUE_BYTES_MAX:
-            self.dropped_count += sum(request[0] is Verb.PUBLISH for request in frame.requests)
         else:
-            size_bytes = len(body) + _REQUEST_BYTES * (1 + len(frame.requests))
-            self._incoming.append((sender, frame.requests, Receipt(frame.seq, []), size_bytes))
-            self._incoming_bytes += size_bytes
+            self._queue_incoming(sender, frame, len(body))
         self._schedule()
+
+    def deliver_from_shard(self, messages: list[tuple[bytes, bytes]]) -> None:
+        if self.subscriptions.size_bytes:
+            requests = [(Verb.PUBLISH, CHANNEL, [channel, text]) for channel, text in messages]
+            self._queue_incoming(NOBODY, Broadcast(0, requests), sum(map(len, chain(*messages))))
+            self._schedule()
+
+    def count_dropped(self, count: int) -> None:
+        self.dropped_count += count
+
+    def _queue_incoming(self, sender: int, broadcast: Broadcast, body_bytes: int) -> None:
+        if self._incoming_bytes > _QUEUE_BYTES_MAX:
+            self.dropped_count += sum(request[0] is Verb.PUBLISH for request in broadcast.requests)
+        else:
+            size_bytes = body_bytes + _REQUEST_BYTES * (1 + len(broadcast.requests))
+            self._incoming.append((sender, broadcast.requests, Receipt(broadcast.seq, []), size_bytes))
+            self._incoming_bytes += size_bytes
 
     def _execute_incoming(self) -> None:
         """Execute the next request of a peer. Send the receipt after the last one of a broadcast."""

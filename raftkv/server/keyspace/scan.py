@@ -57,21 +57,28 @@ class KeyScans:
         """
         return self._keys_in(self.pending.scan(*layout.db_range(layout.KEYS, self.physical_db)))
 
+    def first_hidden_slot(self, first: int) -> int:
+        """Return the first slot from this one on that the shard does not serve, or SLOT_COUNT."""
+        ownership = self.ownership
+        if ownership is None or ownership.physical_db != self.physical_db or first >= SLOT_COUNT:
+            return SLOT_COUNT
+        return next((end for begin, end in ownership.ranges if begin <= first < end), first)
+
     def scan(
-        self, cursor: int, count: int, *, stays_in_slot: bool = False
+        self, cursor: int, count: int, *, end_slot: int = SLOT_COUNT
     ) -> tuple[Iterator[Found], ScanCursor]:
         """Return a page of at least `count` keys from `cursor` on, as of this call, and the next cursor.
 
         Keys of the same hash are always on the same page. The keys come with their types, ABSENT if expired.
-        The cursor is set once the page has been consumed.
+        The cursor is set once the page has been consumed. It is 0 if no keys remain before `end_slot`.
         """
         first, end = layout.db_range(layout.KEYS, self.physical_db)
         slot = cursor >> 32
         key_hash = cursor & 0xFFFFFFFF
         # A client can send a cursor that it did not get from us, with a slot that does not exist.
         first = layout.keys_from(self.physical_db, slot, key_hash) if slot < SLOT_COUNT else end
-        if stays_in_slot:
-            _, end = layout.slot_range(self.physical_db, slot)
+        if end_slot < SLOT_COUNT:
+            end, _ = layout.slot_range(self.physical_db, end_slot)
         position = ScanCursor()
         return self._keys_in(page_of(self.pending.scan(first, end), count, position)), position
 

@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 from binascii import crc_hqx
+from itertools import product
+from types import MappingProxyType
 from typing import Final
 
 SLOT_COUNT: Final = 16384
 
 #: `in` finds a number in bytes ten times faster than it finds bytes of length 1.
 _BRACE: Final = ord("{")
+#: The halves of the tags of `tag_of`, by their slots. Two of them reach every slot.
+_TAG_HALVES: Final = MappingProxyType(
+    {crc_hqx(half, 0) & 16383: half for half in map(bytes, product(b"@ABCDEFGHIJKLMNO", repeat=2))}
+)
 
 
 def slot_of(key: bytes) -> int:
@@ -25,3 +31,11 @@ def hash_tag_of(key: bytes) -> bytes:
         return key
     end = key.find(b"}", first)
     return key[first:end] if end > first else key
+
+
+def tag_of(slot: int) -> bytes:
+    """Return a printable hash tag of a slot. The CRC is linear, so the first half determines the second."""
+    for first in _TAG_HALVES.values():
+        if second := _TAG_HALVES.get(slot ^ slot_of(first + b"\0\0")):
+            return first + second
+    raise AssertionError(f"there is no slot {slot}")

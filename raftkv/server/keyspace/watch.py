@@ -115,6 +115,8 @@ class KeyListeners:
         keys = set()
         now_ms = keyspace.due_ms
         ownership = keyspace.ownership
+        if layout.SLOT_TABLE_ROW in changes.puts:  # the hashes of an arrived slot were skipped so far
+            self._first_due_field_ms = 0
         for row_key in changes.puts:
             if row_key[0] == layout.KEYS and not (ownership and ownership.hides(row_key)):
                 keys.add(row_key[layout.KEY_OFFSET :])
@@ -140,11 +142,14 @@ def _due_within(
     """Return the time and key of each due row of `expires` or `fields`, from a time on. None if too many."""
     found = []
     size_bytes = 0
+    ownership = keyspace.ownership
     for db, count in keyspace.counts_by_db().items():
         if count.expiring if table == layout.EXPIRES else count.expiring_hashes:
             start = layout.db_range(table, keyspace.database_map.of(db))[0]
             first, end = (start + time_ms.to_bytes(8) for time_ms in (first_ms, keyspace.due_ms + 1))
             for row_key, _ in keyspace.rows.scan(first, end):
+                if ownership and ownership.hides(row_key, layout.EXPIRES_SLOT_OFFSET):
+                    continue
                 time_ms, _, key = layout.expiry_of(row_key)
                 found.append((time_ms, key))
                 size_bytes += len(row_key)

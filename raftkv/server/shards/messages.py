@@ -41,6 +41,19 @@ class Transfer(Struct, array_like=True, tag=True):
     piece: Piece
 
 
+class Published(Struct, array_like=True, tag=True):
+    """Messages of PUBLISH for the subscribers of one node. Answered with `Accepted`."""
+
+    #: Both are the id of a Raft group, and a node's id in it.
+    source: tuple[bytes, int]
+    target: tuple[bytes, int]
+    #: The first is new at each start of the source, and the second rises with each of its requests.
+    run_id: bytes
+    seq: int
+    #: Each is a channel and a text.
+    messages: list[tuple[bytes, bytes]]
+
+
 class Reports(Struct, array_like=True, tag=True):
     #: Both are None if the node has no leader.
     stamp: Stamp | None
@@ -58,6 +71,10 @@ class Taken(Struct, array_like=True, tag=True):
     time_ms: int
 
 
+class Accepted(Struct, array_like=True, tag=True):
+    """The node has queued the messages, or counted them as dropped."""
+
+
 class Refused(Struct, array_like=True, tag=True):
     """Repeating the request would not help."""
 
@@ -70,8 +87,8 @@ class Failed(Struct, array_like=True, tag=True):
     reason: str
 
 
-Request = AskReport | Enroll | Transfer
-Answer = Reports | Enrolled | Taken | Refused | Failed
+Request = Published | AskReport | Enroll | Transfer
+Answer = Accepted | Reports | Enrolled | Taken | Refused | Failed
 OnAnswer = Callable[[Answer], None]
 
 encode: Final = msgpack.Encoder().encode

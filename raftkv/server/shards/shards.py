@@ -32,11 +32,13 @@ from raftkv.server.shards.messages import (
     Failed,
     Links,
     OnAnswer,
+    Published,
     Refused,
     Request,
     Transfer,
 )
 from raftkv.server.shards.mover import Mover
+from raftkv.server.shards.publisher import Publisher, Subscribers
 from raftkv.server.shards.receiver import Receiver
 from raftkv.server.shards.reports import ReportExchange
 from raftkv.server.shards.writer import StepWriter
@@ -55,7 +57,15 @@ _LOG_INTERVAL_MS: Final = 10_000
 class Shards:
     """Implements `ShardsView`, which documents the methods for commands."""
 
-    def __init__(self, node: NodeView, group: Group, executor: Executor, links: Links, loop: Loop) -> None:
+    def __init__(
+        self,
+        node: NodeView,
+        group: Group,
+        executor: Executor,
+        links: Links,
+        loop: Loop,
+        subscribers: Subscribers,
+    ) -> None:
         """Raises DataDirRefused if the state is of another shard, or was restored."""
         settings = node.settings
         self._node = node
@@ -70,6 +80,7 @@ class Shards:
         self._reports = ReportExchange(
             settings, group, self.map, links, own_report=self.own_report, on_news=self._advance
         )
+        self.publisher = Publisher(node, self.map, links, subscribers)
         self._listeners: list[Callable[[], None]] = []
         self._limited_log = RateLimitedLog(log, interval_ms=_LOG_INTERVAL_MS, clock_ns=group.clock.now_ns)
         self._is_serving_links = False
@@ -126,6 +137,8 @@ class Shards:
         match request:
             case AskReport():
                 self._reports.on_request(request, answer)
+            case Published():
+                answer(self.publisher.on_published(request))
             case Transfer():
                 self._group.ticker.on_input()
                 self._receiver.on_transfer(request, answer)

@@ -30,10 +30,6 @@ def not_yet(feature: str) -> Error:
 #: By command: the reply of those that would give wrong results with several shards.
 UNSUPPORTED: Final = MappingProxyType(
     {
-        b"publish": not_yet("PUBLISH"),
-        b"spublish": not_yet("SPUBLISH"),
-        b"ssubscribe": not_yet("SSUBSCRIBE"),
-        b"clusterscan": not_yet("CLUSTERSCAN"),
         b"sync": not_yet("exports"),
         b"raft|import": not_yet("imports"),
         b"raft|backup": not_yet("backups"),

@@ -1,7 +1,7 @@
 """SUBSCRIBE, PUBLISH, PUBSUB and their variants for patterns and shard channels.
 
-Messages reach all nodes. Counts and lists cover all nodes on the standalone port, and only this node on the
-cluster port, as in Redis Cluster.
+Messages reach all nodes, and those of a shard channel all nodes of its slot's shard. Counts and lists cover
+this node's group on the standalone port, and only this node on the cluster port, as in Redis Cluster.
 """
 
 from __future__ import annotations
@@ -24,9 +24,13 @@ from raftkv.server.session.subscriptions import (
     TopicKind,
     Verb,
 )
+from raftkv.server.slots.rules import not_served
 
 MESSAGE_TOO_LONG: Final = Error("ERR the message is longer than 16 MB, nothing was done")
 _NAMES_TOO_LONG: Final = Error("ERR the channels together are longer than 16 MB, nothing was done")
+_ONLY_CLUSTER_PORT: Final = Error(
+    "ERR a sharded cluster has shard channels only on its cluster ports; use those, or PUBLISH and SUBSCRIBE"
+)
 _TOO_MANY_TO_COUNT: Final = Error(f"ERR this command takes at most {COUNTED_CHANNELS_MAX} channels")
 _TOO_MANY_TO_LIST: Final = Error("ERR there are too many channels to list, or the pattern is too complex")
 
@@ -35,6 +39,8 @@ def on_subscribe(kind: TopicKind, session: Session, args: list[bytes]) -> Reply:
     subscriptions = session.subscriptions
     names = args[1:]
     _check_names(names, is_one_slot=kind is SHARD and not session.is_standalone)
+    if kind is SHARD:
+        _check_shard(session, names[0])
     subscriptions.check_room(session.client_id, kind, names)
     header = _header(session, args)
     confirmations = []
@@ -44,7 +50,7 @@ def on_subscribe(kind: TopicKind, session: Session, args: list[bytes]) -> Reply:
     return Encoded(b"".join(confirmations))
 
 
-def on_unsubscribe(kind: TopicKind, session: Session, args: list[bytes]) -> Reply:
+def on_unsubscribe(kind: TopicKind, session: Session, args: list[bytes]) -> Encoded:
     """End the given subscriptions, or all of this kind. There is at least one confirmation."""
     subscriptions = session.subscriptions
     names = args[1:]
@@ -66,6 +72,16 @@ def _check_names(names: list[bytes], *, is_one_slot: bool = False) -> None:
         raise CommandError(CROSS_SLOT)
 
 
+def _check_shard(session: Session, channel: bytes) -> None:
+    """Raise CommandError unless this node's shard serves the slot of a shard channel."""
+    if (ownership := session.node.keyspace.ownership) is None:
+        return
+    if session.is_standalone:
+        raise CommandError(_ONLY_CLUSTER_PORT)
+    if not ownership.has_slot(slot := slot_of(channel)):
+        raise CommandError(not_served(slot))
+
+
 def _header(session: Session, args: list[bytes]) -> bytes:
     """Return the start of a confirmation, up to the command's name."""
     return (b">3\r\n" if session.protocol == RESP3 else b"*3\r\n") + encode(args[0].lower(), RESP3)
@@ -80,6 +96,8 @@ def _count(session: Session, kind: TopicKind) -> int:
 def on_publish(kind: TopicKind, session: Session, args: list[bytes]) -> Reply | LateReply:
     if len(args[1]) + len(args[2]) > MESSAGE_BYTES_MAX:
         return MESSAGE_TOO_LONG
+    if kind is SHARD:
+        _check_shard(session, args[1])
     return session.node.pubsub.run(
         Verb.PUBLISH, kind, args[1:], lambda tally: tally.counts[0], of_all=session.is_standalone
     )

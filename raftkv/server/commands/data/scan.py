@@ -23,7 +23,7 @@ from raftkv.server.commands.specs import row
 from raftkv.server.keyspace.glob import compile_glob, matching_work
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.layout import ABSENT, TYPE_NAMES, Found
-from raftkv.server.keyspace.slots import SLOT_COUNT, slot_of
+from raftkv.server.keyspace.slots import SLOT_COUNT, slot_of, tag_of
 from raftkv.server.resp.replies import SYNTAX_ERROR, CommandError, Error, Reply
 
 #: Types that the option TYPE of SCAN selects. Expired keys are ABSENT, which is none of them.
@@ -45,9 +45,8 @@ _INVALID_CURSOR: Final = Error("ERR invalid cursor")
 _CURSOR_END: Final = 1 << 64
 _CURSOR_DIGITS_MAX: Final = 20
 #: A cursor of CLUSTERSCAN has three parts: one that only Valkey uses, a hash tag by which clients choose the
-#: node, and a cursor of SCAN. Every node has all slots, so the tag is always that of slot 0.
+#: node, and a cursor of SCAN. The order of keys is the same in all shards, so a cursor survives a move.
 _CLUSTER_CURSOR: Final = re.compile(rb"[^-]*-[^-]*-(\d{1,20})")
-_CLUSTER_CURSOR_FORMAT: Final = b"0-{06S}-%d"
 _INVALID_SLOT: Final = Error("ERR Invalid or out of range slot")
 
 
@@ -68,7 +67,10 @@ def on_scan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
 
 
 def on_clusterscan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
-    """valkey CLUSTERSCAN. It is SCAN with another form of cursor, and can be limited to a slot."""
+    """valkey CLUSTERSCAN. It is SCAN with another form of cursor, and can be limited to a slot.
+
+    A page ends before the first slot that this shard does not serve. Its cursor leads to that slot's shard.
+    """
     options = read_scan_options(args, 2, count=_SCAN_COUNT)
     if args[1] == b"0":
         cursor = (options.slot or 0) << 32
@@ -78,12 +80,22 @@ def on_clusterscan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
         return Error("ERR Invalid cursor")
     if options.slot not in (None, cursor >> 32):
         return Error("ERR Cursor slot mismatch with SLOT argument")
-    found, after = keyspace.scans().scan(cursor, options.count, stays_in_slot=options.slot is not None)
+    slot = cursor >> 32
+    last_end = SLOT_COUNT if options.slot is None else slot + 1
+    scans = keyspace.scans()
+    end = min(scans.first_hidden_slot(slot), last_end)
+    if end == slot < last_end:  # the cursor 0 is routed like a key, and so reaches any shard
+        return [_cluster_cursor(cursor), []]
+    found, after = scans.scan(cursor, options.count, end_slot=end)
 
     def reply_of(keys: list[bytes]) -> Reply:
-        return [_CLUSTER_CURSOR_FORMAT % after.next if after.next else b"0", keys]
+        return [_cluster_cursor(after.next or end << 32) if after.next or end < last_end else b"0", keys]
 
     return _search(found, options.pattern, options.kinds, reply_of)
+
+
+def _cluster_cursor(cursor: int) -> bytes:
+    return b"0-{%b}-%d" % (tag_of(cursor >> 32), cursor)
 
 
 def read_slot(text: bytes) -> int:

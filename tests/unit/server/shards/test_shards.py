@@ -190,11 +190,7 @@ def test_a_move_pauses_for_four_times_as_long_as_its_piece_took(monkeypatch: pyt
 @pytest.mark.parametrize(
     ("request_text", "reason"),
     [
-        ("PUBLISH channel 1", "does not support PUBLISH yet"),
-        ("EVAL return(redis.call('PUBLISH','channel','1')) 0", "does not support PUBLISH yet"),
         ("EVAL return(redis.call('SELECT','1')) 0", "not allowed in cluster mode"),
-        ("SSUBSCRIBE channel", "does not support SSUBSCRIBE yet"),
-        ("CLUSTERSCAN 0", "does not support CLUSTERSCAN yet"),
         ("ACL SETUSER reader on", "does not support changes of users and cluster settings yet"),
         ("CONFIG SET maxmemory 1mb", "does not support changes of users and cluster settings yet"),
         ("RAFT IMPORT BEGIN id source", "does not support imports yet"),
