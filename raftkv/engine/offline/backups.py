@@ -16,7 +16,7 @@ import tarfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import IO, Any, Final
 
 from raftkv.engine.storage.errors import disk_failures
@@ -38,8 +38,8 @@ OnBytes = Callable[[int, int], None]
 _FORMAT: Final = 4
 _INFO: Final = "BACKUP"
 _MANIFEST: Final = "manifest"
-_FILES: Final = "files"
-_TAR_SUFFIX: Final = ".tar"
+FILES: Final = "files"
+TAR_SUFFIX: Final = ".tar"
 _INFO_BYTES_MAX: Final = 1 << 16
 _PIECE_BYTES: Final = 1 << 20
 #: Exceptions that tarfile raises for a damaged file; the last two for a size that is far too large.
@@ -99,7 +99,7 @@ class BackupWriter:
         with disk_failures(f"writing the backup {target}"):
             self._part.mkdir(exist_ok=True)
         # A tar file needs room for a second copy of the files. No node needs free space here.
-        copied_bytes = manifest.size_bytes if target.suffix == _TAR_SUFFIX else 0
+        copied_bytes = manifest.size_bytes if target.suffix == TAR_SUFFIX else 0
         self.incoming = IncomingSnapshot(self._part, manifest, reserved_bytes=copied_bytes)
 
     def finish(self, info: BackupInfo) -> None:
@@ -108,7 +108,7 @@ class BackupWriter:
         whole = self.incoming.path
         with disk_failures(f"writing the backup {self._target}"):
             replace_file(whole / _INFO, info.encode())
-            if self._target.suffix == _TAR_SUFFIX:
+            if self._target.suffix == TAR_SUFFIX:
                 whole = self._write_tar(whole)
             os.rename(whole, self._target)
             sync_directory(self._target.absolute().parent)
@@ -119,7 +119,7 @@ class BackupWriter:
         path = self._part / "backup.tar"
         with open(path, "wb") as target:
             with tarfile.open(fileobj=target, mode="w", format=tarfile.PAX_FORMAT) as tar:
-                files = (f"{_FILES}/{file.name}" for file in self.incoming.manifest.files)
+                files = (f"{FILES}/{file.name}" for file in self.incoming.manifest.files)
                 for name in (_INFO, _MANIFEST, *files):
                     tar.add(whole / name, arcname=name)
             target.flush()
@@ -152,7 +152,7 @@ class Backup:
         digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
         size_bytes = 0
         try:
-            with self._open(f"{_FILES}/{file.name}") as source:
+            with self._open(f"{FILES}/{file.name}") as source:
                 while piece := source.read(_PIECE_BYTES):
                     size_bytes += len(piece)
                     if size_bytes > file.size_bytes:
@@ -169,10 +169,32 @@ class Backup:
 
 
 @contextmanager
-def opened_backup(path: Path) -> Iterator[Backup]:
-    """Open a backup and read its BACKUP file and manifest. Raises BackupDamaged, OSError."""
+def opened_backup(path: Path, *, inside: str = "") -> Iterator[Backup]:
+    """Open a backup and read its BACKUP file and manifest. Raises BackupDamaged, OSError.
+
+    With `inside`, the backup is that subdirectory of the directory or tar file.
+    """
+    with _opened(path) as open_file:
+        yield _backup_of(path / inside, lambda name: open_file(str(PurePosixPath(inside, name))))
+
+
+def read_small_file(path: Path, name: str, bytes_max: int) -> bytes | None:
+    """Return the beginning of a file in a directory or tar file. None if it is missing. Raises as above."""
+    with _opened(path) as open_file:
+        try:
+            with open_file(name) as file:
+                return file.read(bytes_max)
+        except (FileNotFoundError, KeyError):
+            return None
+        except _TAR_FAILURES as error:
+            raise BackupDamaged(path, f"it can't be read: {error}") from error
+
+
+@contextmanager
+def _opened(path: Path) -> Iterator[Callable[[str], IO[bytes]]]:
+    """Yield a function that opens the files in a directory or tar file."""
     if path.is_dir():
-        yield _backup_of(path, lambda name: open(path / name, "rb"))  # noqa: SIM115 - the caller closes it
+        yield lambda name: open(path / name, "rb")  # noqa: SIM115 - the caller closes it
         return
     if not path.exists():
         raise BackupDamaged(path, "there is no such file or directory")
@@ -182,7 +204,7 @@ def opened_backup(path: Path) -> Iterator[Backup]:
     except _TAR_FAILURES as error:
         raise BackupDamaged(path, f"it is neither a directory nor a tar file: {error}") from error
     with tar:
-        yield _backup_of(path, lambda name: _member(tar, name))
+        yield lambda name: _member(tar, name)
 
 
 def _member(tar: tarfile.TarFile, name: str) -> IO[bytes]:
@@ -223,6 +245,6 @@ def verify_backup(backup: Backup, on_bytes: OnBytes) -> list[str]:
 
 def has_exact_files(backup: Backup) -> bool:
     """True if a directory has all files of its backup, in their sizes, and no others. Raises OSError."""
-    listed = {backup.path / _FILES / file.name: file.size_bytes for file in backup.manifest.files}
-    found = set(backup.path.rglob("*")) - {backup.path / name for name in (_INFO, _MANIFEST, _FILES)}
+    listed = {backup.path / FILES / file.name: file.size_bytes for file in backup.manifest.files}
+    found = set(backup.path.rglob("*")) - {backup.path / name for name in (_INFO, _MANIFEST, FILES)}
     return {path: path.lstat().st_size for path in found} == listed

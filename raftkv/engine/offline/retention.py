@@ -11,10 +11,10 @@ from __future__ import annotations
 
 import fcntl
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftkv.engine.offline.backups import BackupDamaged, has_exact_files, opened_backup, part_of
 from raftkv.engine.storage.errors import disk_failures
@@ -39,7 +39,22 @@ def next_backup(directory: Path, name: str) -> Iterator[Path]:
         yield target
 
 
-def delete_old_backups(newest: Path, keep_count: int) -> Iterator[Path]:
+class Origin(NamedTuple):
+    """The cluster of a backup, and the last log entry in it."""
+
+    cluster_id: str
+    last_index: int
+
+
+def origin_of_backup(path: Path) -> Origin | None:
+    """Return the origin of a backup. None if files are missing or added. Raises BackupDamaged, OSError."""
+    with opened_backup(path) as backup:
+        return Origin(backup.info.cluster_id, backup.manifest.index) if has_exact_files(backup) else None
+
+
+def delete_old_backups(
+    newest: Path, keep_count: int, origin_of: Callable[[Path], Origin | None] = origin_of_backup
+) -> Iterator[Path]:
     """Keep `newest` and its `keep_count` - 1 latest predecessors. Delete the others, and yield their paths.
 
     A predecessor is a complete backup of the same cluster, with an earlier name and no higher log index.
@@ -47,18 +62,15 @@ def delete_old_backups(newest: Path, keep_count: int) -> Iterator[Path]:
     wrong clock, and from a new, empty cluster at the same address. Raises BackupDamaged, OSError.
     """
     assert keep_count >= 1, "the newest backup is always kept"
-    with opened_backup(newest) as backup:
-        cluster_id = backup.info.cluster_id
-        index = backup.manifest.index
+    if (new := origin_of(newest)) is None:
+        raise BackupDamaged(newest, "files are missing or were added")
 
     def is_predecessor(path: Path) -> bool:
         try:
-            with opened_backup(path) as old:
-                return (
-                    old.info.cluster_id == cluster_id and old.manifest.index <= index and has_exact_files(old)
-                )
+            old = origin_of(path)
         except BackupDamaged:
             return False
+        return old is not None and old.cluster_id == new.cluster_id and old.last_index <= new.last_index
 
     earlier = [path for path in _dated(newest.parent) if path.name < newest.name and is_predecessor(path)]
     for path in earlier[::-1][keep_count - 1 :]:

@@ -32,7 +32,6 @@ UNSUPPORTED: Final = MappingProxyType(
     {
         b"sync": not_yet("exports"),
         b"raft|import": not_yet("imports"),
-        b"raft|backup": not_yet("backups"),
     }
 )
 #: Shard 1 would have to pass these changes on.

@@ -70,6 +70,8 @@ class Node:
     def _answer(self, request: list[bytes]) -> bytes:
         if request == [b"PING"]:
             return b"+PONG\r\n"
+        if request[2] == b"SHARDS":
+            return bulk(b"{}")
         if request[2] == b"BEGIN":
             if self.refusals_left and request[3:] != [b"STALE"]:
                 self.refusals_left -= 1

@@ -99,6 +99,13 @@ def _submit(session: Session, step: Step) -> Awaited:
     return Awaited(lambda: replies[0] if replies else None, lambda: _LATE, timeout_ms)
 
 
+def nodes_of_shards(session: Session) -> Reply:
+    """Answer RAFT BACKUP SHARDS, which a user who may only make backups can send."""
+    if session.node.shards.map.own_table is None:
+        return b"{}"
+    return json.encode({shard.number: shard.nodes for shard in _state_of(session).shards})
+
+
 def _state_of(session: Session) -> ShardsState:
     shards = session.node.shards
     own_number = shards.map.own_number

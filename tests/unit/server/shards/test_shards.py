@@ -194,7 +194,6 @@ def test_a_move_pauses_for_four_times_as_long_as_its_piece_took(monkeypatch: pyt
         ("ACL SETUSER reader on", "does not support changes of users and cluster settings yet"),
         ("CONFIG SET maxmemory 1mb", "does not support changes of users and cluster settings yet"),
         ("RAFT IMPORT BEGIN id source", "does not support imports yet"),
-        ("RAFT BACKUP BEGIN", "does not support backups yet"),
         ("SYNC", "does not support exports yet"),
         ("RAFT SHARD MOVE 1 0 5", "shard 1 owns these slots already"),
         ("RAFT SHARD MOVE 9 0 5", "shard 1 knows no shard 9"),
