@@ -19,13 +19,14 @@ from raftkv.cli.leader import Leader
 from raftkv.server.commands.admin.shard import ShardsState, ShardState
 from raftkv.server.keyspace.ownership import SlotRanges, merged
 from raftkv.server.keyspace.slots import SLOT_COUNT
+from raftkv.server.slots.removal import removed_text
 from raftkv.server.slots.table import count_slots, slots_text
 
 #: Slots with keys that move together. They all wait if the target fails just after their release.
 BATCH_SLOTS_MAX: Final = 256
 _POLL_SECONDS: Final = 0.02
 
-#: Gets the number of slots that have arrived, the number of all, and what happens now.
+#: Gets the number of slots that have arrived, the number of all (0 outside of moves), and what happens now.
 OnProgress = Callable[[int, int, str], None]
 
 
@@ -76,6 +77,8 @@ def find_shard(state: ShardsState, number: int) -> ShardState:
     for shard in state.shards:
         if shard.number == number:
             return shard
+    if number in state.removed:
+        raise CliFailure(removed_text(number))
     numbers = ", ".join(str(shard.number) for shard in state.shards)
     raise CliFailure(
         f"there is no shard {number}, only {numbers}. A new shard needs the settings shard and first_shard,"
@@ -136,6 +139,8 @@ async def _move_batch(leader: Leader, batch: SlotRanges, words: list[str]) -> As
     epoch: int | str | None = None
     while True:
         state = await ask_state(leader)
+        if state.own_number in state.removed:
+            return
         own = find_shard(state, state.own_number)
         if own.outgoing is not None:
             doing = state.obstacle or f"{state.sent_rows_count:,} rows sent"

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import re
 import sys
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from typing import TYPE_CHECKING, Annotated, Final, TypeVar
 
 import typer
@@ -18,11 +19,21 @@ from raftkv.server.keyspace.ownership import SlotRanges, merged
 from raftkv.server.keyspace.slots import SLOT_COUNT
 
 if TYPE_CHECKING:
-    from raftkv.cli.moves import Cluster
+    from raftkv.cli.balance import PlannedMove
+    from raftkv.cli.moves import Cluster, OnProgress
     from raftkv.server.commands.admin.shard import ShardState
 
 _Outcome = TypeVar("_Outcome")
 _DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show what would be done.")]
+_IgnoreClocks = Annotated[
+    bool, typer.Option("--ignore-clocks", help="Move even if the clocks of the shards differ by over 2 s.")
+]
+_Weights = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--weight", metavar="SHARD=WEIGHT", help="A shard's share of the slots. Default: 1. Can be repeated."
+    ),
+]
 
 _WHAT_INIT_CHANGES: Final = """\
 The cluster becomes shard 1, permanently. It must be empty. From then on:
@@ -32,7 +43,9 @@ The cluster becomes shard 1, permanently. It must be empty. From then on:
 * PUBLISH, backups, imports and exports are refused.
 """
 
-app = typer.Typer(add_completion=False, no_args_is_help=True, help="Create and list shards, and move slots.")
+app = typer.Typer(
+    add_completion=False, no_args_is_help=True, help="Create, list and remove shards, and move slots."
+)
 
 
 @app.command(epilog=EXIT_CODES)
@@ -119,52 +132,25 @@ def move_slots(
     target: Annotated[
         int, typer.Option("--to", min=1, metavar="SHARD", help="The number of their new shard.")
     ],
-    ignores_clocks: Annotated[
-        bool,
-        typer.Option("--ignore-clocks", help="Move even if the clocks of the shards differ by over 2 s."),
-    ] = False,
+    ignores_clocks: _IgnoreClocks = False,
     is_dry_run: _DryRun = False,
 ) -> None:
     """Move slots with their keys to a shard, while clients use them. After an interruption, run it again."""
-    from rich.console import Console
-    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
-
     from raftkv.cli import moves
-    from raftkv.server.slots.table import count_slots, slots_text
+    from raftkv.cli.balance import PlannedMove
+    from raftkv.server.slots.table import slots_text
 
     slots = parse_slots(text)
     if is_dry_run:
-        batches = moves.plan(
-            _run(options, lambda cluster: moves.ask_state(cluster.leader_of())), slots, target
-        )
+        state = _run(options, lambda cluster: moves.ask_state(cluster.leader_of()))
         by_source: dict[int, SlotRanges] = {}
-        for source, batch in batches:
+        for source, batch in moves.plan(state, slots, target):
             by_source[source.number] = merged((*by_source.get(source.number, ()), *batch))
-        lines = [
-            f"would move {count_slots(each)} slots from shard {number} to shard {target}: {slots_text(each)}"
-            for number, each in by_source.items()
-        ]
-        value = [
-            {"from": number, "to": target, "slots": slots_text(each)} for number, each in by_source.items()
-        ]
-        write_result(
-            "\n".join(lines) or f"shard {target} owns these slots already", value, is_json=options.is_json
-        )
+        planned = [PlannedMove(number, target, each) for number, each in by_source.items()]
+        last_line = "" if planned else f"shard {target} owns these slots already"
+        _write_moves(options, planned, last_line, is_dry_run=True)
         return
-
-    console = Console(stderr=True, quiet=options.is_json, highlight=False, markup=False)
-    columns = BarColumn(), MofNCompleteColumn(), TextColumn("{task.description}", markup=False)
-    with Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as progress:
-        task = progress.add_task("", total=None)
-        logged_count = -1
-
-        def on_progress(done_count: int, total_count: int, doing: str) -> None:
-            nonlocal logged_count
-            progress.update(task, completed=done_count, total=total_count, description=doing)
-            if not console.is_terminal and done_count != logged_count:
-                logged_count = done_count
-                console.print(f"{done_count} of {total_count} slots; {doing}", soft_wrap=True)
-
+    with _shown_progress(options) as on_progress:
         moved_count = _run(
             options,
             lambda cluster: moves.move(
@@ -175,6 +161,109 @@ def move_slots(
     write_result(
         result, {"to": target, "slots": slots_text(slots), "moved": moved_count}, is_json=options.is_json
     )
+
+
+@app.command(epilog=EXIT_CODES)
+@with_options(timeout_s=3600)
+def rebalance(
+    options: Options,
+    weight_texts: _Weights = None,
+    ignores_clocks: _IgnoreClocks = False,
+    is_dry_run: _DryRun = False,
+) -> None:
+    """Give all shards equal numbers of slots, with few moves. After an interruption, run it again."""
+    from raftkv.cli import resize
+
+    weights = parse_weights(weight_texts or [])
+
+    async def work(cluster: Cluster) -> list[PlannedMove]:
+        with _shown_progress(options) as on_progress:
+            planned = await resize.plan(cluster, weights, on_progress)
+            if not is_dry_run:
+                await resize.carry_out(
+                    cluster, planned, ignores_clocks=ignores_clocks, on_progress=on_progress
+                )
+        return planned
+
+    planned = _run(options, work)
+    last_line = "" if is_dry_run and planned else "each shard has its share of the slots"
+    _write_moves(options, planned, last_line, is_dry_run=is_dry_run)
+
+
+@app.command(epilog=EXIT_CODES)
+@with_options(timeout_s=3600)
+def remove(
+    options: Options,
+    number: Annotated[int, typer.Argument(metavar="SHARD", min=1, help="The number of the shard.")],
+    weight_texts: _Weights = None,
+    ignores_clocks: _IgnoreClocks = False,
+    is_dry_run: _DryRun = False,
+) -> None:
+    """Give a shard's slots to the others, and remove it permanently. After an interruption, run it again."""
+    from raftkv.cli import resize
+
+    weights = parse_weights(weight_texts or [])
+
+    async def work(cluster: Cluster) -> list[PlannedMove] | None:
+        with _shown_progress(options) as on_progress:
+            if is_dry_run:
+                return await resize.plan_removal(cluster, number, weights, on_progress)
+            return await resize.remove(
+                cluster, number, weights, ignores_clocks=ignores_clocks, on_progress=on_progress
+            )
+
+    planned = _run(options, work)
+    last_line = f"shard {number} is removed; stop its nodes, and delete their data"
+    if is_dry_run and planned is not None:
+        last_line = f"would remove shard {number}"
+    _write_moves(options, planned or [], last_line, is_dry_run=is_dry_run)
+
+
+def _write_moves(options: Options, planned: list[PlannedMove], last_line: str, *, is_dry_run: bool) -> None:
+    from raftkv.server.slots.table import count_slots, slots_text
+
+    lines = [
+        f"{'would move' if is_dry_run else 'moved'} {count_slots(each.slots)} slots "
+        f"from shard {each.source} to shard {each.target}: {slots_text(each.slots)}"
+        for each in planned
+    ]
+    value = [{"from": each.source, "to": each.target, "slots": slots_text(each.slots)} for each in planned]
+    write_result("\n".join([*lines, last_line]).strip(), value, is_json=options.is_json)
+
+
+@contextlib.contextmanager
+def _shown_progress(options: Options) -> Iterator[OnProgress]:
+    """Show the progress of moves on standard error: as a bar on a terminal, else as a line for each batch."""
+    from rich.console import Console
+    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
+
+    console = Console(stderr=True, quiet=options.is_json, highlight=False, markup=False)
+    columns = BarColumn(), MofNCompleteColumn(), TextColumn("{task.description}", markup=False)
+    progress = Progress(*columns, console=console, transient=True, disable=not console.is_terminal)
+    task = progress.add_task("", total=None)
+    logged: int | str = ""
+
+    def on_progress(done_count: int, total_count: int, doing: str) -> None:
+        nonlocal logged
+        progress.update(task, completed=done_count, total=total_count or None, description=doing)
+        stage = done_count if total_count else doing
+        if not console.is_terminal and stage != logged:
+            logged = stage
+            counts = f"{done_count} of {total_count} slots; " if total_count else ""
+            console.print(counts + doing, soft_wrap=True)
+
+    with progress if console.is_terminal else contextlib.nullcontext():
+        yield on_progress
+
+
+def parse_weights(texts: list[str]) -> dict[int, float]:
+    """Parse weights such as `2=1.5`. Raises ConfigError."""
+    weights = {}
+    for text in texts:
+        if (found := re.fullmatch(r"([0-9]{1,4})=([0-9]{1,6}(?:\.[0-9]{1,6})?)", text)) is None:
+            raise ConfigError(f"{text!r} must be SHARD=WEIGHT, such as 2=1.5", source="--weight")
+        weights[int(found[1])] = float(found[2])
+    return weights
 
 
 def parse_slots(text: str) -> SlotRanges:

@@ -50,6 +50,8 @@ EVICTION_POLICIES = (
 
 #: Each node has a link to every other shard, so the links grow with the square of this number.
 SHARDS_MAX = 128
+#: This is higher, because the number of a removed shard is not used again.
+SHARD_NUMBER_MAX = 9999
 
 _MINUTE_MS = 60_000
 _MB = 1 << 20
@@ -126,7 +128,7 @@ class ServerConfig(EngineConfig):
 
     # -- shards --
 
-    shard: int = _setting(0, Integer(0, SHARDS_MAX), "number of this node's shard; 0: no shards")
+    shard: int = _setting(0, Integer(0, SHARD_NUMBER_MAX), "number of this node's shard; 0: no shards")
     first_shard: str = _setting(
         "", Text(may_be_empty=True), "nodes of shard 1, as HOST:PORT[@PEER_PORT], separated by commas"
     )

@@ -22,7 +22,7 @@ from raftkv.server.keyspace.watch import KeyListeners, Watch
 from raftkv.server.resp.replies import Reply
 from raftkv.server.session.subscriptions import PubSubView, Subscriptions
 from raftkv.server.session.tracking import TrackedKeys, Tracker
-from raftkv.server.slots.handover import Step
+from raftkv.server.slots.handover import Step, Unlist
 from raftkv.server.slots.map import Report, SlotMap
 from raftkv.server.slots.table import ListedShard
 from raftkv.server.stats import Monitors
@@ -58,6 +58,9 @@ class ShardsView(Protocol):
 
     def failure_of(self, number: int) -> str:
         """Return why another shard does not report to this node, or "" if it does."""
+
+    def removals(self) -> dict[int, Unlist | str]:
+        """Return for each leaving shard the step that removes it, or why that has to wait."""
 
     def move_progress(self) -> tuple[int, str]:
         """Return how many rows this leader has sent in the outgoing move, and what delays it, if anything."""

@@ -161,6 +161,10 @@ class PeerLinks:
                 link.abort()
         self._loop.call_soon(partial(on_answer, answer))
 
+    def drop(self, name: str) -> None:
+        if (link := self._idle.pop(name, None)) is not None:
+            link.abort()
+
     async def close(self) -> None:
         for task in self._tasks:
             task.cancel()

@@ -114,3 +114,6 @@ class Links(Protocol):
         self, name: str, address: Address, request: Request, timeout_ms: int, on_answer: OnAnswer
     ) -> None:
         """Send a request over the link with this name, which must not wait for another answer."""
+
+    def drop(self, name: str) -> None:
+        """Close the link with this name, if there is one. It must not wait for an answer."""

@@ -101,7 +101,7 @@ class Mover:
         """Send the next piece, if one is due."""
         group = self._group
         table = self._executor.slot_table
-        if table is None or table.outgoing is None or not group.is_serving:
+        if table is None or table.outgoing is None or table.is_removed or not group.is_serving:
             self.progress = None
             return
         outgoing = table.outgoing

@@ -83,6 +83,10 @@ class ReportExchange:
                 own = self._own_report()
             answer(Reports(stamp, own, list(self._map.reports.values()) if request.seen is None else []))
 
+        for number in self._map.shard_list.removed:
+            if number in self._subscriptions and not self._subscriptions[number].is_waiting:
+                del self._subscriptions[number]
+                self._links.drop(f"report {number}")
         own_number = self._map.own_number or self._settings.config.shard
         for number in sorted(
             {FIRST_SHARD, *(each.number for each in self._map.shard_list.shards)} - {own_number}

@@ -42,8 +42,9 @@ from raftkv.server.shards.publisher import Publisher, Subscribers
 from raftkv.server.shards.receiver import Receiver
 from raftkv.server.shards.reports import ReportExchange
 from raftkv.server.shards.writer import StepWriter
-from raftkv.server.slots.handover import CopyList, Create, Register, Step
+from raftkv.server.slots.handover import CopyList, Create, Register, Step, Unlist
 from raftkv.server.slots.map import Report, SlotMap, report_of
+from raftkv.server.slots.removal import claims_without, removed_text
 from raftkv.server.slots.table import FIRST_SHARD, ListedShard, ShardList, shared_version
 
 log = logging.getLogger(__name__)
@@ -108,7 +109,11 @@ class Shards:
         if table is not None and config.shard not in (0, table.shard):
             reason = f"it belongs to shard {table.shard}, but the setting shard is {config.shard}"
             raise DataDirRefused(Path(config.data_dir), reason)
+        before = self.map.own_table
         self.map.set_own_table(table)
+        if table is not None and table.is_removed and not (before and before.is_removed):
+            text = f"{removed_text(table.shard)}; stop its nodes, and delete their data"
+            log.warning(text, extra={"event": "shard_removed"})
 
     def on_tick(self) -> None:
         if self._executor.keyspace.ownership is not None:
@@ -165,6 +170,11 @@ class Shards:
         elif number == FIRST_SHARD:
             if listed != own:
                 self._change_list(Register(own))
+            elif step := next((each for each in self.removals().values() if isinstance(each, Unlist)), None):
+                self._change_list(step)
+        elif number in newest.removed:
+            if not table.is_removed:
+                self._change_list(CopyList(newest))
         elif listed and listed.cluster_id == own.cluster_id and newest.revision > table.shard_list.revision:
             self._change_list(CopyList(newest))
         elif listed != own and (address := self._reports.address_of(FIRST_SHARD)):
@@ -172,6 +182,16 @@ class Shards:
             self._links.ask("enroll", address, Enroll(own), _ENROLL_MS, self._on_listed)
         elif listed != own:
             self._warn_unlisted(f"shard 1 can't be asked: {self._reports.failure_of(FIRST_SHARD)}")
+
+    def removals(self) -> dict[int, Unlist | str]:
+        table = self._executor.slot_table
+        if table is None or table.shard != FIRST_SHARD:
+            return dict.fromkeys(self.map.shard_list.leaving, "shard 1 has not removed it yet")
+        reported = [report.table for report in self.map.reports.values() if report.table]
+        found = {number: claims_without(number, table, reported) for number in table.shard_list.leaving}
+        return {
+            number: each if isinstance(each, str) else Unlist(number, each) for number, each in found.items()
+        }
 
     def _change_list(self, step: Step) -> None:
         self._listing_ns = NEVER_NS
@@ -194,7 +214,8 @@ class Shards:
     def own_report(self) -> Report:
         table = self._executor.slot_table
         if table is not None and table.shard != FIRST_SHARD:
-            table = replace(table, shard_list=ShardList())  # only the list of shard 1 is news
+            # Only the list of shard 1 is news.
+            table = replace(table, shard_list=ShardList(table.shard_list.revision))
         counts = self._executor.keyspace.counts_by_db().values()
         return replace(
             report_of(self._node.status()),

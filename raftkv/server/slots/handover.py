@@ -23,11 +23,13 @@ from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from raftkv.server.command_table import CommandSpec
+from raftkv.server.config.settings import SHARDS_MAX
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.ownership import ALL_SLOTS, SlotRanges, merged
 from raftkv.server.keyspace.slots import SLOT_COUNT
 from raftkv.server.resp.replies import OK, CommandError, Error, Reply, try_again
+from raftkv.server.slots import removal
 from raftkv.server.slots.pieces import Piece, row_ranges, with_db
 from raftkv.server.slots.table import (
     FIRST_SHARD,
@@ -70,6 +72,19 @@ class CopyList(Struct, array_like=True, tag=True):
     shard_list: ShardList
 
 
+class Leave(Struct, array_like=True, tag=True):
+    """At shard 1: begins the removal of a shard."""
+
+    number: int
+
+
+class Unlist(Struct, array_like=True, tag=True):
+    """At shard 1: ends it, with the result of `removal.claims_without`."""
+
+    number: int
+    claims: tuple[Claim, ...]
+
+
 class Start(Struct, array_like=True, tag=True):
     slots: SlotRanges
     target: int
@@ -95,7 +110,7 @@ class Drop(Struct, array_like=True, tag=True):
     move: Move
 
 
-Step = Create | Register | CopyList | Start | Release | Cancel | Finish | Drop | Piece
+Step = Create | Register | CopyList | Leave | Unlist | Start | Release | Cancel | Finish | Drop | Piece
 
 
 class Receipt(Struct, array_like=True):
@@ -127,6 +142,10 @@ def _on_step(keyspace: Keyspace, args: list[bytes]) -> Reply:
             return _register(keyspace, table, shard)
         case CopyList(shard_list) if shard_list.revision > table.shard_list.revision:
             write_table(keyspace, replace(table, shard_list=shard_list))
+        case Leave(number):
+            _change_list(keyspace, table, removal.with_leaving(table.shard_list, number))
+        case Unlist(number, claims):
+            _change_list(keyspace, table, removal.without(table.shard_list, number, claims))
         case Start():
             return start(keyspace, table, step)
         case Release(move):
@@ -174,11 +193,23 @@ def _register(keyspace: Keyspace, table: SlotTable, shard: ListedShard) -> Reply
     listed = table.shard_list.find(shard.number)
     if listed is not None and listed.cluster_id != shard.cluster_id:
         return Error(f"ERR another group of nodes is or was shard {shard.number}; choose a new number")
+    if shard.number in table.shard_list.removed:
+        return Error(f"ERR {removal.removed_text(shard.number)}")
+    if listed is None and len(table.shard_list.shards) >= SHARDS_MAX:
+        return Error(f"ERR the cluster has {SHARDS_MAX} shards already, which is the limit")
     if listed != shard:
         by_number = {each.number: each for each in (*table.shard_list.shards, shard)}
         shards = tuple(by_number[number] for number in sorted(by_number))
-        write_table(keyspace, replace(table, shard_list=ShardList(table.shard_list.revision + 1, shards)))
+        revision = table.shard_list.revision + 1
+        _change_list(keyspace, table, replace(table.shard_list, revision=revision, shards=shards))
     return OK
+
+
+def _change_list(keyspace: Keyspace, table: SlotTable, shard_list: ShardList) -> None:
+    if table.shard != FIRST_SHARD:
+        raise CommandError(Error(f"ERR this is shard {table.shard}; only shard 1 changes the list of shards"))
+    if shard_list != table.shard_list:
+        write_table(keyspace, replace(table, shard_list=shard_list))
 
 
 # -- the source ---------------------------------------------------------------------------------
@@ -197,6 +228,8 @@ def start(keyspace: Keyspace, table: SlotTable, step: Start) -> Reply:
         return Error(f"ERR shard {table.shard} owns these slots already")
     if table.shard_list.find(step.target) is None:
         return Error(f"ERR shard {table.shard} knows no shard {step.target}")
+    if step.target in table.shard_list.leaving:
+        return Error(f"ERR shard {step.target} is being removed, and takes no slots")
     move = Move(table.shard, step.target, table.epoch_of(step.slots) + 1, step.slots)
     outgoing = Outgoing(move, step.ignores_clocks)
     write_table(keyspace, replace(table.with_claim(move, table.shard), outgoing=outgoing))

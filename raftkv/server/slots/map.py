@@ -6,16 +6,26 @@ that its highest epoch names. So the map has no gaps, which clients would take f
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Mapping
 from itertools import groupby
+from operator import attrgetter
 
 from msgspec import Struct
 
 from raftkv.engine.config.addresses import join_address
 from raftkv.engine.status import MemberStatus, NodeStatus
 from raftkv.server.keyspace.ownership import SlotRanges
-from raftkv.server.keyspace.slots import SLOT_COUNT
-from raftkv.server.slots.table import FIRST_SHARD, ListedShard, ShardList, ShardNode, SharedVersion, SlotTable
+from raftkv.server.slots.table import (
+    FIRST_SHARD,
+    Claim,
+    ListedShard,
+    ShardList,
+    ShardNode,
+    SharedVersion,
+    SlotTable,
+    newest_claims,
+)
 from raftkv.server.status import master_of
 
 
@@ -103,8 +113,8 @@ class SlotMap:
         self.own_table: SlotTable | None = None
         #: The newest report of each other shard.
         self._reports: dict[int, Report] = {}
-        #: The number of each slot's owner, or 0 if it is unknown. None after a change.
-        self._owners: bytes | None = None
+        #: The result of `claims`. None after a change.
+        self._claims: tuple[Claim, ...] | None = None
 
     @property
     def own_number(self) -> int:
@@ -120,13 +130,22 @@ class SlotMap:
         return max(lists, key=lambda each: each.revision, default=ShardList())
 
     @property
+    def is_removed(self) -> bool:
+        """True if this node's shard is no longer part of the cluster."""
+        return self.own_number in self.shard_list.removed
+
+    @property
     def reports(self) -> Mapping[int, Report]:
         return self._reports
 
     def set_own_table(self, table: SlotTable | None) -> None:
         self.own_table = table
-        self._reports.pop(self.own_number, None)
-        self._owners = None
+        self._on_table_changed()
+
+    def _on_table_changed(self) -> None:
+        self._claims = None
+        for number in (self.own_number, *self.shard_list.removed):
+            self._reports.pop(number, None)
 
     def add(self, reports: list[Report]) -> None:
         """Keep reports of other shards, unless they are outdated, or of a group that is not that shard."""
@@ -142,7 +161,7 @@ class SlotMap:
         if is_genuine and not is_outdated:
             self._reports[number] = report
             if known is None or known.table != report.table:
-                self._owners = None
+                self._on_table_changed()
 
     def others(self) -> dict[int, Report]:
         """Return a report for each other shard, by number."""
@@ -161,24 +180,20 @@ class SlotMap:
 
     def owner_of(self, slot: int) -> int:
         """Return the number of the shard that serves a slot, or 0 if that is unknown."""
-        return self._all_owners()[slot]
+        claims = self.claims()
+        return claims[bisect_right(claims, slot, key=attrgetter("first")) - 1].owner
 
     def slots_by_owner(self) -> dict[int, SlotRanges]:
         found: dict[int, list[tuple[int, int]]] = {}
-        first = 0
-        for owner, alike in groupby(self._all_owners()):
-            end = first + len(bytes(alike))
-            found.setdefault(owner, []).append((first, end))
-            first = end
+        for owner, alike in groupby(self.claims(), attrgetter("owner")):
+            claims = list(alike)
+            found.setdefault(owner, []).append((claims[0].first, claims[-1].end))
         return {owner: tuple(ranges) for owner, ranges in found.items() if owner}
 
-    def _all_owners(self) -> bytes:
-        if self._owners is None:
+    def claims(self) -> tuple[Claim, ...]:
+        """Return the newest claim that this node knows for each slot, in order."""
+        if self._claims is None:
             tables = (self.own_table, *(report.table for report in self._reports.values()))
-            claims = [claim for table in tables if table for claim in table.claims]
-            owners = bytearray(SLOT_COUNT)
-            # Only the two ends of one move can name different owners at the same epoch. The target is right.
-            for claim in sorted(claims, key=lambda claim: (claim.epoch, claim.has_arrived)):
-                owners[claim.first : claim.end] = bytes((claim.owner,)) * (claim.end - claim.first)
-            self._owners = bytes(owners)
-        return self._owners
+            known = {claim for table in tables if table for claim in table.claims}
+            self._claims = newest_claims(known.union(self.shard_list.claims))
+        return self._claims

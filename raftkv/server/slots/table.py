@@ -13,6 +13,7 @@ Invariants:
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from itertools import groupby
 from typing import Final
 
@@ -22,6 +23,7 @@ from msgspec.structs import replace
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.layout import CONFIG_VERSION_ROW, POSITION_ROW, SLOT_TABLE_ROW
 from raftkv.server.keyspace.ownership import SlotRanges
+from raftkv.server.keyspace.slots import SLOT_COUNT
 
 #: This shard keeps the list of all shards.
 FIRST_SHARD: Final = 1
@@ -109,6 +111,11 @@ class ShardList(Struct, frozen=True, array_like=True):
 
     revision: int = 0
     shards: tuple[ListedShard, ...] = ()
+    #: The numbers of the listed shards that get no more slots, and of the former shards. See `removal`.
+    leaving: tuple[int, ...] = ()
+    removed: tuple[int, ...] = ()
+    #: What the remaining shards knew at the last removal. They never name a removed shard.
+    claims: tuple[Claim, ...] = ()
 
     def find(self, number: int) -> ListedShard | None:
         return next((shard for shard in self.shards if shard.number == number), None)
@@ -144,6 +151,10 @@ class SlotTable(Struct, frozen=True, array_like=True):
     #: The version of this shard's copy of the shared rows. None in shard 1, and before the first copy.
     copied: SharedVersion | None = None
 
+    @property
+    def is_removed(self) -> bool:
+        return self.shard in self.shard_list.removed
+
     def epoch_of(self, slots: SlotRanges) -> int:
         """Return the highest epoch of these slots."""
         epochs = [claim.epoch for claim in self.claims for _ in range(claim.first, claim.end)]
@@ -156,12 +167,26 @@ class SlotTable(Struct, frozen=True, array_like=True):
             by_slot += [(claim.epoch, claim.owner, claim.has_arrived)] * (claim.end - claim.first)
         for first, end in move.slots:
             by_slot[first:end] = [(move.epoch, owner, owner == move.target)] * (end - first)
-        claims = []
-        first = 0
-        for fields, alike in groupby(by_slot):
-            claims.append(Claim(first, first + len(list(alike)), *fields))
-            first = claims[-1].end
-        return replace(self, claims=tuple(claims))
+        return replace(self, claims=_claims_of(by_slot))
+
+
+def newest_claims(claims: Iterable[Claim]) -> tuple[Claim, ...]:
+    """Return the claim with the highest epoch for each slot. The owner is 0 where there is none."""
+    by_slot = [(-1, 0, False)] * SLOT_COUNT
+    # Only the two ends of one move can name different owners at the same epoch. The target is right.
+    for claim in sorted(claims, key=lambda claim: (claim.epoch, claim.has_arrived)):
+        fields = claim.epoch, claim.owner, claim.has_arrived
+        by_slot[claim.first : claim.end] = [fields] * (claim.end - claim.first)
+    return _claims_of(by_slot)
+
+
+def _claims_of(by_slot: list[tuple[int, int, bool]]) -> tuple[Claim, ...]:
+    claims = []
+    first = 0
+    for fields, alike in groupby(by_slot):
+        claims.append(Claim(first, first + len(list(alike)), *fields))
+        first = claims[-1].end
+    return tuple(claims)
 
 
 decode_table: Final = msgpack.Decoder(SlotTable).decode

@@ -131,6 +131,9 @@ class ShardLinks:
         deadline_ns = self._node.clock.ns + timeout_ms * 1_000_000
         self._asked[name] = _Asked(address, encode_message(request), deadline_ns, on_answer)
 
+    def drop(self, name: str) -> None:
+        assert name not in self._asked, f"the link {name} waits for an answer"
+
     @property
     def is_up(self) -> bool:
         return not (self.is_cut or self._node.is_stopped)

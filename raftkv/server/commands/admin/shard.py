@@ -3,6 +3,7 @@
     RAFT SHARD INIT                                         ->  OK
     RAFT SHARD MOVE target [IGNORECLOCKS] first last ...    ->  the move's epoch, once it has begun
     RAFT SHARD CANCEL                                       ->  OK
+    RAFT SHARD REMOVE number                                ->  OK, once the removal has begun
     RAFT SHARD STATE                                        ->  a `ShardsState` as JSON
 
 All but STATE need the leader, and may be repeated if their reply was lost.
@@ -21,7 +22,7 @@ from raftkv.server.commands.specs import row
 from raftkv.server.keyspace.ownership import SlotRanges, merged
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, CommandError, Error, Reply, unknown_outcome
 from raftkv.server.session.session import Session
-from raftkv.server.slots.handover import NOT_SHARDED, Cancel, Create, Start, Step
+from raftkv.server.slots.handover import NOT_SHARDED, Cancel, Create, Leave, Start, Step
 from raftkv.server.slots.table import FIRST_SHARD, Ended, Move, Outgoing
 
 _LATE: Final = unknown_outcome("no majority confirmed the step in time; it is safe to repeat it")
@@ -51,6 +52,9 @@ class ShardsState(Struct):
     #: Only the leader knows these two about its outgoing move.
     sent_rows_count: int
     obstacle: str
+    #: By number: what the removal of a shard waits for. Only shard 1 knows that exactly.
+    leaving: dict[int, str]
+    removed: tuple[int, ...]
 
 
 def on_shard(session: Session, args: list[bytes]) -> Reply | Awaited:
@@ -65,6 +69,8 @@ def on_shard(session: Session, args: list[bytes]) -> Reply | Awaited:
         return _submit(session, Create(shards.listed_as(FIRST_SHARD)))
     if word == b"move" and len(args) > 3:
         return _submit(session, _read_move(args[3:]))
+    if word == b"remove" and len(args) == 4:
+        return _submit(session, Leave(_read_number(args[3])))
     if word not in (b"state", b"cancel") or len(args) != 3:
         return SYNTAX_ERROR
     if word == b"cancel":
@@ -76,8 +82,12 @@ def on_shard(session: Session, args: list[bytes]) -> Reply | Awaited:
     return OK if table.outgoing is None else _submit(session, Cancel(table.outgoing.move, "it was cancelled"))
 
 
+def _read_number(word: bytes) -> int:
+    return integer_of(word, Error("ERR Invalid number of a shard"), least=1)
+
+
 def _read_move(words: list[bytes]) -> Start:
-    target = integer_of(words[0], Error("ERR Invalid number of a shard"), least=1)
+    target = _read_number(words[0])
     ignores_clocks = words[1:] != [] and words[1].lower() == b"ignoreclocks"
     slots = list(map(read_slot, words[1 + ignores_clocks :]))
     if not slots or len(slots) % 2:
@@ -127,7 +137,17 @@ def _state_of(session: Session) -> ShardsState:
             ended=table.ended if table else (),
         )
         states.append(state)
-    return ShardsState(own_number, session.node.engine.group.is_serving, states, *shards.move_progress())
+    removals = shards.removals()
+    return ShardsState(
+        own_number,
+        session.node.engine.group.is_serving,
+        [state for state in states if state.number not in shards.map.shard_list.removed],
+        *shards.move_progress(),
+        leaving={
+            number: each if isinstance(each, str) else "almost done" for number, each in removals.items()
+        },
+        removed=shards.map.shard_list.removed,
+    )
 
 
 SHARD_COMMAND: Final = row("raft|shard", -3, on_shard, "admin noscript stale no_multi")

@@ -1,0 +1,61 @@
+"""`raftkv shard rebalance`, `raftkv shard remove` and `raftkv up --shards`, with real processes."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+from redis import RedisCluster
+
+from tests.integration.cli.command import raftkv
+from tests.support.cluster import CHECKOUT
+from tests.support.shards import ShardedCluster
+
+KEYS = [f"key{number}" for number in range(300)]
+
+
+def test_a_cluster_grows_and_shrinks_although_a_command_is_interrupted(tmp_path: Path) -> None:
+    with ShardedCluster(tmp_path, 4, node_count=1) as cluster:
+        cluster.start()
+        port = cluster.nodes[0].port
+        options = "--node", f"127.0.0.1:{port}"
+        client = RedisCluster(host="127.0.0.1", port=port)
+        client.mset_nonatomic({key: key for key in KEYS})
+
+        def counts() -> list[int]:
+            return [sum(last + 1 - first for first, last in row["slots"]) for row in cluster.listed()]
+
+        def complaint(*arguments: str) -> str:
+            done = raftkv("shard", *arguments, *options, "--timeout", "3", cwd=tmp_path)
+            assert done.returncode == 1, done.stdout
+            return done.stderr
+
+        cluster.shards[3].nodes[0].kill()
+        assert "add --weight 4=0" in complaint("rebalance")
+        assert "shard 1 can't be removed" in complaint("remove", "1")
+        assert "there is no shard 5" in complaint("rebalance", "--weight", "5=1")
+        assert "shard 4 is removed" in cluster.run("remove", "4")
+
+        weights = "--weight", "1=6"
+        assert cluster.run("rebalance", *weights, "--dry-run").splitlines() == [
+            "would move 2048 slots from shard 1 to shard 2: 14336-16383",
+            "would move 2048 slots from shard 1 to shard 3: 12288-14335",
+        ]
+        command = [sys.executable, "-m", "raftkv", "shard", "rebalance", *weights, *options]
+        with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, cwd=CHECKOUT) as interrupted:
+            assert interrupted.stderr is not None
+            assert any(line.startswith("256 of 4096 slots") for line in interrupted.stderr)
+            interrupted.send_signal(signal.SIGKILL)
+        assert "each shard has its share" in cluster.run("rebalance", *weights)
+        assert json.loads(cluster.run("rebalance", *weights, "--json")) == []
+        assert counts() == [12288, 2048, 2048]
+
+        assert cluster.run("remove", "3", "--dry-run").splitlines()[1:] == ["would remove shard 3"]
+        cluster.run("remove", "3")
+        assert counts() == [12288, 4096]
+        assert cluster.run("remove", "3") == "shard 3 is removed; stop its nodes, and delete their data\n"
+        assert "shard 3 was removed" in complaint("move", "0", "--to", "3")
+        assert client.mget_nonatomic(KEYS) == [key.encode() for key in KEYS]
