@@ -157,6 +157,7 @@ class Server:
         self.settings.watchers += [self.observer.adopt, self.clients.adopt, self._on_settings_changed]
         self.users.on_change = self._on_users_changed
         self._was_current = self._must_flush = False
+        self._flushed_shared_version = executor.shared_version
         if config.reset_default_user:
             log.warning("reset_default_user is set: the default user has all rights on this node")
         elif config.requirepass and not default_user(self).uses_requirepass:
@@ -202,8 +203,10 @@ class Server:
         self.engine.admission.on_tick()
         if not (self.engine.admission.is_removed or self._group.core.has_lost_state):
             self.quorum_loss.on_second()
-        if self._must_flush:  # after a crash, the node has the flushed users and settings at first
+        # After a crash, the node has the flushed users and settings at first.
+        if self._must_flush or self._flushed_shared_version != self.executor.shared_version:
             self._must_flush = False
+            self._flushed_shared_version = self.executor.shared_version
             self.engine.flushes.begin()
         raise_cluster_version(self._group, self.status())
 
@@ -215,7 +218,7 @@ class Server:
 
     @property
     def has_caught_up(self) -> bool:
-        return self._was_current or self._group.is_current
+        return self._was_current or (self._group.is_current and not self.shards.sharing.awaits_first_copy)
 
     @property
     def reports_loading(self) -> bool:
@@ -306,6 +309,8 @@ class Server:
             return "state lost"
         if self._group.leader_id == NOBODY:
             return "no leader"
+        if self.shards.sharing.awaits_first_copy:
+            return "waiting for the users of shard 1"
         return "" if self._group.is_current else "catching up"
 
     # -- statistics -------------------------------------------------------------------------

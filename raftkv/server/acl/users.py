@@ -53,6 +53,15 @@ def _read_summary(keyspace: Keyspace) -> _UsersSummary:
     return msgpack.decode(row, type=_UsersSummary) if row else _UsersSummary()
 
 
+def _next_acl_version(keyspace: Keyspace) -> int:
+    """Return an unused ACL version.
+
+    A restore of shard 1 takes the summary back, while the other shards and their clients go on with later
+    versions. So in a sharded cluster, versions also rise with the time.
+    """
+    return max(_read_summary(keyspace).last_acl_version + 1, keyspace.now_ms if keyspace.ownership else 0)
+
+
 def _acl_version_row(acl_version: int) -> bytes:
     return ACL_VERSIONS_FIRST + acl_version.to_bytes(8, "big")
 
@@ -141,7 +150,7 @@ def _on_set(keyspace: Keyspace, args: list[bytes]) -> Reply:
     user = _read_user(keyspace, name) or (
         deepcopy(DEFAULT_USER)
         if name == DEFAULT_USER.name
-        else User(name, first_acl_version=_read_summary(keyspace).last_acl_version + 1)
+        else User(name, first_acl_version=_next_acl_version(keyspace))
     )
     apply_rules(user, rules, required)
     _replace(keyspace, name, user)
@@ -174,7 +183,7 @@ def _replace(keyspace: Keyspace, name: bytes, new: User | None) -> bool:
         return False
     has_same_rights = old and new and old.selectors == new.selectors
     if new and not has_same_rights:
-        new.acl_version = summary.last_acl_version = summary.last_acl_version + 1
+        new.acl_version = summary.last_acl_version = _next_acl_version(keyspace)
     old_bytes, new_bytes = (
         max(len(msgpack.encode(each)), _ROW_BYTES_MIN) if each else 0 for each in (old, new)
     )

@@ -221,6 +221,11 @@ class Client:
         return self._lookup.has_refused_data
 
     @property
+    def is_early(self) -> bool:
+        """True if it may have logged in to a new shard before that knew its users."""
+        return self._lookup.is_early
+
+    @property
     def is_changing_users(self) -> bool:
         """True if the client only waits for the reply to a submitted change of users or settings."""
         is_change = any(spec.traits & {"changes_users", "changes_config"} for spec, _ in self._task.requests)

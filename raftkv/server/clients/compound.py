@@ -89,7 +89,10 @@ class CompoundCommands:
     def _change_users(self, spec: CommandSpec, args: list[bytes]) -> Work:
         """Run ACL SETUSER or DELUSER. Followers forward them, because cluster clients ask all nodes."""
         command = self._context.run_local(spec, self._session, args)
-        return (yield from self._task.write(command)) if type(command) is list else command
+        if type(command) is not list:
+            return command
+        reply, lag = yield from self._task.change_shared(command)
+        return lag or reply
 
     def _read_streams(self, spec: CommandSpec, args: list[bytes]) -> Started:
         """Start XREAD or XREADGROUP. Those that may block run as tasks."""

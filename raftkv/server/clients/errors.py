@@ -1,4 +1,4 @@
-"""Error replies to requests that are not run. All except `UNKNOWN` are definite: nothing was done."""
+"""Error replies to requests that are not run. All except UNKNOWN are definite: nothing was done."""
 
 from __future__ import annotations
 
@@ -27,6 +27,10 @@ NOT_CONFIRMED: Final = outage(cluster_down("no majority confirmed the read in ti
 EXPIRY_UNSETTLED: Final = outage(try_again("could not determine in time whether the key has expired"))
 #: The standalone port's reply while the node is unavailable. Redis's clients wait and retry.
 LOADING: Final = loading("this node has no leader or is far behind it, nothing was done")
+NEW_SHARD: Final = loading("this new shard has not copied the users of shard 1 yet, nothing was done")
+USERS_IN_MULTI: Final = Error(
+    "ERR a sharded cluster can't change users inside a transaction; send the command outside of MULTI"
+)
 TOO_LARGE: Final = Error(
     "ERR the request is larger than command-bytes-max, nothing was done; send it in parts"
 )
@@ -34,6 +38,18 @@ UNBLOCKED: Final = Error("UNBLOCKED client unblocked via CLIENT UNBLOCK")
 NOT_AUTHENTICATED: Final = Error("NOAUTH Authentication required.")
 #: Encoded as RESP2, because the client's protocol is not known yet.
 TOO_MANY_CLIENTS: Final = encode(Error("ERR max number of clients reached"), 2)
+
+
+def no_first_shard(reason: str) -> Error:
+    return cluster_down(
+        f"users and cluster settings can't change without shard 1, nothing was done: {reason}"
+    )
+
+
+def shards_lag(numbers: list[int]) -> Error:
+    """Return the reply to a change that shard 1 has stored. Only UNKNOWN says that it may have an effect."""
+    names = ", ".join(f"shard {number}" for number in numbers)
+    return unknown_outcome(f"the change is stored and will reach all shards, but these still lag: {names}")
 
 
 def while_subscribed(name: bytes) -> Error:

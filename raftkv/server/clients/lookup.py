@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from raftkv.server.acl.permissions import User
 from raftkv.server.clients import errors
@@ -12,6 +13,11 @@ from raftkv.server.command_table import LOCAL, CommandSpec, CommandTable
 from raftkv.server.resp.replies import CommandError
 from raftkv.server.session.auth import must_authenticate
 from raftkv.server.session.session import Session
+
+#: What a new shard answers besides logins: the requests of probes, `raftkv status` and `raftkv shard list`.
+_FOR_NEW_SHARDS: Final = frozenset(
+    b"ping info role client|setinfo cluster|info cluster|myid cluster|nodes raft|members".split()
+)
 
 
 class Lookup:
@@ -24,6 +30,7 @@ class Lookup:
         "common",
         "has_lock_changed",
         "has_refused_data",
+        "is_early",
         "is_locked",
         "known",
         "resolve",
@@ -44,6 +51,8 @@ class Lookup:
         self.has_lock_changed = False
         #: True once a request was answered with -LOADING.
         self.has_refused_data = False
+        #: True if the client has connected to a new shard, and has sent nothing since that knows its users.
+        self.is_early = session.node.shards.sharing.awaits_first_copy
         #: The fields of the session that `resolve` and `known` were chosen for.
         self._state: tuple[object, ...] | None = None
         self.update()
@@ -57,6 +66,7 @@ class Lookup:
             session.is_only_subscriber,
             session.connection.is_loading,
             session.user,
+            self.is_early,
         )
         if state == self._state:
             return
@@ -71,7 +81,10 @@ class Lookup:
             self.has_lock_changed = True
         resolve = self._resolve_allowed if session.user.is_restricted else self._table.resolve
         self.common = _common_allowed(session.user) if session.user.is_restricted else common_command
-        if self.is_locked:
+        if self.is_early:
+            self.resolve = self._resolve_early
+            self.known = _knows_none
+        elif self.is_locked:
             self.resolve = self._resolve_locked
             self.known = _knows_none
         elif session.is_only_subscriber:
@@ -130,6 +143,20 @@ class Lookup:
         if self._session.connection.is_loading and needs_data:
             self.has_refused_data = True
             raise CommandError(errors.LOADING)
+        return spec
+
+    def _resolve_early(self, args: list[bytes]) -> CommandSpec:
+        """Resolve a request of a client whose login was checked without the users of shard 1."""
+        if not self._session.node.shards.sharing.awaits_first_copy:  # `Clients.adopt_users` has let it stay
+            self.is_early = False
+            self.update()
+            return self.resolve(args)
+        spec = self._table.resolve(args)
+        is_state = spec.name == b"raft|shard" and args[2].lower() == b"state"
+        if not ("no_auth" in spec.flags or spec.name in _FOR_NEW_SHARDS or is_state):
+            raise CommandError(errors.NEW_SHARD)
+        if "no_auth" not in spec.flags and must_authenticate(self._session):
+            raise CommandError(errors.NOT_AUTHENTICATED)
         return spec
 
     def _resolve_locked(self, args: list[bytes]) -> CommandSpec:

@@ -16,6 +16,7 @@ from raftkv.server.clients.access import (
     late_refusal,
 )
 from raftkv.server.clients.blocking import NO_ROOM
+from raftkv.server.clients.errors import USERS_IN_MULTI
 from raftkv.server.clients.lookup import Lookup
 from raftkv.server.clients.reply_queue import ReplyQueue
 from raftkv.server.clients.requests import cluster_refusal, size_of
@@ -104,6 +105,8 @@ class Multi:
             if not self._session.is_standalone and (spec.route is not LOCAL or self._needs_its_shard(spec)):
                 self._check_slot(queued, spec, args)
             if "changes_users" in spec.traits:
+                if self._context.executor.keyspace.ownership is not None:  # it is not in this shard's log
+                    raise CommandError(USERS_IN_MULTI)
                 spec, args = as_queued(spec, self._context.run_local(spec, self._session, args))
             if self._context.config.maxmemory and self._is_out_of_memory(spec, args):
                 raise CommandError(OUT_OF_MEMORY)

@@ -33,6 +33,7 @@ from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.slots import slot_of
 from raftkv.server.resp.replies import NO_SPACE, CommandError, Encoded, Error, Reply
 from raftkv.server.session.session import Session
+from raftkv.server.slots.shared import Outcome
 
 #: Each `yield` gives the reason why the client is blocked, and gets the argument of the next `Task.resume`.
 Work = Generator[Wait, Any, Any]
@@ -199,13 +200,57 @@ class Task:
 
     def run_local(self, spec: CommandSpec, args: list[bytes]) -> Work:
         """Run a LOCAL command. CONFIG SET first sends its replicated part through the log."""
+        lag = None
         if "changes_config" in spec.traits and (change := replicated_change(self.session, args)):
-            reply = yield from self.write(change)
+            reply, lag = yield from self.change_shared(change)
             if isinstance(reply, Error):
                 return reply
         if "logs_in" in spec.traits:
             self.context.unconfirmed_logins.add(self.session)
-        return self.context.run_local(spec, self.session, args)
+        outcome = self.context.run_local(spec, self.session, args)
+        return lag or outcome
+
+    def change_shared(self, command: list[bytes]) -> Work:
+        """Change users or cluster settings. With shards, shard 1 does that, and all others must follow.
+
+        Return the reply, and the error that replaces it if some shards lag, or else None.
+        """
+        context = self.context
+        if context.executor.keyspace.ownership is None:
+            return (yield from self.write(command)), None
+        sharing = context.node.shards.sharing
+        if sharing.is_copier:
+            outcome = yield from self._pass_to_first_shard(command)
+        else:
+            outcome = sharing.outcome_of((yield from self.write(command)))
+        deadline_ns = context.group.deadline_clock.now_ns + context.config.request_timeout_ms * 1_000_000
+        self.is_writing = True
+        while (lagging := sharing.lagging(outcome)) and context.group.deadline_clock.now_ns < deadline_ns:
+            yield from self.wait_for_tick()
+        self.is_writing = False
+        return outcome.reply, errors.shards_lag(lagging) if lagging else None
+
+    def _pass_to_first_shard(self, command: list[bytes]) -> Work:
+        """Return the `Outcome` of a change. Wait for up to `leader_wait_ms` until shard 1 takes it."""
+        context = self.context
+        if memory_of(command) > context.config.command_bytes_max:
+            return Outcome.of_error(errors.TOO_LARGE)
+        outcomes: list[Outcome | None] = []
+        while True:
+            obstacle = context.node.shards.sharing.pass_change(self.session.context, command, outcomes.append)
+            if not obstacle:
+                self.is_writing = True
+                while not outcomes:
+                    yield from self.wait_for_tick()
+                self.is_writing = False
+                if (outcome := outcomes.pop()) is not None:
+                    self._timer.reset()
+                    return outcome
+            if self._timer.has_waited(context.config.leader_wait_ms):
+                return Outcome.of_error(errors.no_first_shard(obstacle or "it takes no writes"))
+            self._timer.start()
+            yield from self.wait_for_tick()
+            self._check_rights()
 
     def wait_for_tick(self) -> Work:
         self.context.watch(self.session.client_id, lambda: True, self.resume)

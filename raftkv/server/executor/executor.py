@@ -65,7 +65,7 @@ from raftkv.server.session.session import Session, split_context
 from raftkv.server.slots.handover import STEP_COMMAND
 from raftkv.server.slots.purge import Purge
 from raftkv.server.slots.rules import shard_refusal
-from raftkv.server.slots.table import read_table
+from raftkv.server.slots.table import read_table, shared_version
 from raftkv.server.stats import CallCounts
 from raftkv.server.types.collections import Hash
 
@@ -138,6 +138,8 @@ class Executor:
         self._purge = Purge(self.keyspace)
         #: That of the stored state. None unless the cluster is sharded.
         self.slot_table = read_table(self.keyspace)
+        #: Also None until a new shard has copied the users and settings.
+        self.shared_version = shared_version(self.keyspace, self.slot_table)
         self._runner: Runner | None = None
         #: The entries that are applied and not stored yet.
         self._unstored: list[tuple[Layer, Changes]] = []
@@ -344,7 +346,9 @@ class Executor:
             if layout.CONFIG_VERSION_ROW in stored.puts:
                 load_settings(self._settings, keyspace, stored.puts)
             keyspace.reload_import()
-        if layout.SLOT_TABLE_ROW in stored.puts:
+        if layout.SLOT_TABLE_ROW in stored.puts or (
+            self.slot_table and layout.CONFIG_VERSION_ROW in stored.puts
+        ):
             self._load_slot_table()
         flushes_count = sum(first[0] == layout.KEYS for first, _ in stored.ranges)
         self.changes_count += tables.count(layout.KEYS) + (layout.DB_MAP in tables) + flushes_count
@@ -354,6 +358,7 @@ class Executor:
     def _load_slot_table(self) -> None:
         before = self.slot_table
         table = self.slot_table = read_table(self.keyspace)
+        self.shared_version = shared_version(self.keyspace, table)
         self.keyspace.reload_slots()
         if before and table and table.releases_count != before.releases_count:
             self.listeners.notify_all()  # this node will not see the changes of the released keys

@@ -19,6 +19,7 @@ from raftkv.server.commands.admin.imports import IMPORTING, is_refused_in_import
 from raftkv.server.commands.data.once import Once
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.executor.calls import run_call
+from raftkv.server.executor.cluster_settings import SHARED_CHANGES
 from raftkv.server.executor.eviction import NO_LIMIT, Eviction, is_denied_oom
 from raftkv.server.executor.scripts import ScriptRunner, Scripts
 from raftkv.server.executor.transactions import EXEC, Transaction, decode_transaction
@@ -37,10 +38,11 @@ from raftkv.server.resp.replies import (
     Error,
     Reply,
     held_bytes_of,
+    try_again,
 )
 from raftkv.server.session.session import split_context
-from raftkv.server.slots.handover import STEP_COMMAND
-from raftkv.server.slots.rules import NO_SHARED_CHANGES, shard_refusal
+from raftkv.server.slots.rules import shard_refusal
+from raftkv.server.slots.shared import is_copier
 
 log = logging.getLogger(__name__)
 
@@ -53,6 +55,7 @@ TOO_SLOW: Final = Error(
     " do the work in parts, with fewer keys or elements each"
 )
 _EXEC_OUT_OF_MEMORY: Final = Error(f"EXECABORT Transaction discarded because of: {OUT_OF_MEMORY.text}")
+_NOT_FIRST_SHARD: Final = try_again("only shard 1 changes users and cluster settings, nothing was done")
 
 
 class Runner:
@@ -172,9 +175,8 @@ class Runner:
         return reply
 
     def _shard_refusal(self, ownership: Ownership, spec: CommandSpec, args: list[bytes]) -> Error | None:
-        is_internal = not spec.acl_categories
-        if is_internal and spec.name != STEP_COMMAND.name:  # the others change users or settings
-            return NO_SHARED_CHANGES
+        if spec.name in SHARED_CHANGES and is_copier(self._keyspace):  # the client's node had no table yet
+            return _NOT_FIRST_SHARD
         return shard_refusal(ownership, spec, args, is_standalone=self.scripts.is_standalone)
 
     def _run_once(self, spec: CommandSpec, args: list[bytes]) -> Reply:

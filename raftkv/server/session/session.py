@@ -24,6 +24,7 @@ from raftkv.server.session.subscriptions import PubSubView, Subscriptions
 from raftkv.server.session.tracking import TrackedKeys, Tracker
 from raftkv.server.slots.handover import Step, Unlist
 from raftkv.server.slots.map import Report, SlotMap
+from raftkv.server.slots.shared import Outcome
 from raftkv.server.slots.table import ListedShard
 from raftkv.server.stats import Monitors
 from raftkv.server.status import Counters, ProcessStatus
@@ -44,11 +45,41 @@ class ConfigNotWritten(Exception):
     """CONFIG REWRITE failed, and the file is unchanged. The text is the reason."""
 
 
+class SharingView(Protocol):
+    """The users and settings of a sharded cluster. `shards.sharing` implements it."""
+
+    @property
+    def is_copier(self) -> bool:
+        """True in a shard other than shard 1."""
+
+    @property
+    def awaits_first_copy(self) -> bool:
+        """True in a new shard, until this node has stored the users of shard 1."""
+
+    def pass_change(
+        self, context: int, command: list[bytes], on_done: Callable[[Outcome | None], None]
+    ) -> str:
+        """Send a change to shard 1 and return "", or return why that is not possible now.
+
+        `on_done` is called in a later turn. It gets None if nothing was done, and the change may be repeated.
+        """
+
+    def outcome_of(self, reply: Reply) -> Outcome:
+        """In shard 1, return the outcome of a change that has just got this reply."""
+
+    def lagging(self, outcome: Outcome) -> list[int]:
+        """Return the numbers of the shards that are not known to have a change."""
+
+
 class ShardsView(Protocol):
     """The other shards, and the moves of slots. `shards.shards` implements it."""
 
     #: It is empty unless the cluster is sharded.
     map: SlotMap
+
+    @property
+    def sharing(self) -> SharingView:
+        """The users and settings of all shards."""
 
     def own_report(self) -> Report:
         """Return what this node tells the other shards about its own."""
@@ -106,7 +137,7 @@ class NodeView(Protocol):
 
     @property
     def has_caught_up(self) -> bool:
-        """True if this node has been up to date at some time since its start."""
+        """True if this node has been up to date at some time since its start, and has the cluster's users."""
 
     @property
     def reports_loading(self) -> bool:

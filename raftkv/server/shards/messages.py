@@ -11,10 +11,11 @@ from raftkv.engine.transport.handshake import Address
 from raftkv.server.slots.handover import Receipt
 from raftkv.server.slots.map import Report
 from raftkv.server.slots.pieces import Piece
-from raftkv.server.slots.table import ListedShard
+from raftkv.server.slots.shared import Outcome, SharedCopy
+from raftkv.server.slots.table import ListedShard, SharedVersion
 
-#: Term, leader and revision of the table. A report is news if one of them has changed.
-Stamp = tuple[int, int, int]
+#: Term, leader, revision of the table, and version of the shared rows. A report is news if one has changed.
+Stamp = tuple[int, int, int, SharedVersion | None]
 
 
 class AskReport(Struct, array_like=True, tag=True):
@@ -28,6 +29,25 @@ class Enroll(Struct, array_like=True, tag=True):
     """Asks shard 1 to list a shard with these nodes. Answered with `Enrolled`."""
 
     shard: ListedShard
+    #: That of the sender's setting `requirepass`. Empty if it has none.
+    password_digest: bytes
+
+
+class Change(Struct, array_like=True, tag=True):
+    """Asks shard 1 to change users or settings. Answered with `Outcome`, or `Refused` if nothing was done."""
+
+    #: That of shard 1.
+    cluster_id: bytes
+    #: The client's `Session.context`.
+    context: int
+    command: list[bytes]
+
+
+class AskCopy(Struct, array_like=True, tag=True):
+    """Asks shard 1 for the shared rows. Answered with `SharedCopy`."""
+
+    shard: int
+    is_first: bool
 
 
 class Transfer(Struct, array_like=True, tag=True):
@@ -39,6 +59,8 @@ class Transfer(Struct, array_like=True, tag=True):
     #: True if the source has released the slots. The target must not refuse the piece then.
     is_released: bool
     piece: Piece
+    #: The source's version of the shared rows. The target must not lag behind it.
+    shared: SharedVersion | None
 
 
 class Published(Struct, array_like=True, tag=True):
@@ -87,8 +109,8 @@ class Failed(Struct, array_like=True, tag=True):
     reason: str
 
 
-Request = Published | AskReport | Enroll | Transfer
-Answer = Accepted | Reports | Enrolled | Taken | Refused | Failed
+Request = Published | AskReport | Enroll | Change | AskCopy | Transfer
+Answer = Accepted | Reports | Enrolled | Outcome | SharedCopy | Taken | Refused | Failed
 OnAnswer = Callable[[Answer], None]
 
 encode: Final = msgpack.Encoder().encode

@@ -126,7 +126,8 @@ class Mover:
             began_ms=group.now_ms(),
         )
         version = self._executor.cluster_version
-        request = Transfer(table.cluster_id, target.cluster_id, version, outgoing.is_released, piece)
+        shared = self._executor.shared_version
+        request = Transfer(table.cluster_id, target.cluster_id, version, outgoing.is_released, piece, shared)
         timeout_ms = _ANSWER_MS + sum(len(row or b"") for row in piece.rows.values()) // _BYTES_PER_MS
         self._is_waiting = True
         self._links.ask("move", sent.address, request, timeout_ms, partial(self._on_answer, progress, sent))

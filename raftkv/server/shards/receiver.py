@@ -12,6 +12,7 @@ from raftkv.server.shards.messages import Failed, OnAnswer, Refused, Taken, Tran
 from raftkv.server.shards.writer import StepWriter
 from raftkv.server.slots.handover import Drop, decode_receipt
 from raftkv.server.slots.map import SlotMap
+from raftkv.server.slots.shared import includes
 from raftkv.server.slots.table import Move
 
 #: A copy is dropped after this time without a piece.
@@ -71,6 +72,8 @@ class Receiver:
             return Refused(
                 f"its cluster version is {version}, not {transfer.cluster_version}; end the upgrade"
             )
+        if not includes(self._executor.shared_version, transfer.shared):
+            return Failed("it lacks the newest users and cluster settings; it must reach shard 1")
         if self._group.proposals.disk_pressure:
             return Refused("it is short of disk space")
         if limit_bytes := self._settings.config.maxmemory:

@@ -1,6 +1,6 @@
 """Keeps a node's map current, by asking one node of every other shard for its report.
 
-That node holds the request until its leader or its table changes, or for a second. So news arrives at once,
+That node holds the request until its leader, table or users change, or for a second. So news arrives at once,
 and a silent node is noticed. The next request then goes to another member.
 """
 
@@ -15,6 +15,7 @@ from raftkv.engine.group.group import Group
 from raftkv.engine.transport.handshake import Address
 from raftkv.raft.types import NOBODY
 from raftkv.server.config.runtime import ServerSettings
+from raftkv.server.executor.executor import Executor
 from raftkv.server.shards.messages import Answer, AskReport, Failed, Links, OnAnswer, Reports, Stamp
 from raftkv.server.slots.map import Report, SlotMap
 from raftkv.server.slots.table import FIRST_SHARD
@@ -44,6 +45,7 @@ class ReportExchange:
         self,
         settings: ServerSettings,
         group: Group,
+        executor: Executor,
         slot_map: SlotMap,
         links: Links,
         *,
@@ -52,6 +54,7 @@ class ReportExchange:
     ) -> None:
         self._settings = settings
         self._group = group
+        self._executor = executor
         self._map = slot_map
         self._links = links
         self._own_report = own_report
@@ -110,7 +113,7 @@ class ReportExchange:
         table = self._map.own_table
         if table is None or group.leader_id == NOBODY:
             return None
-        return group.core.current_term, group.leader_id, table.revision
+        return group.core.current_term, group.leader_id, table.revision, self._executor.shared_version
 
     def _choose(self, number: int, failures_count: int) -> Address | None:
         """Return the next node of a shard to ask. Followers come first, because leaders have more to do."""

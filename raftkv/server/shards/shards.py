@@ -23,10 +23,13 @@ from raftkv.engine.storage.threads import Loop
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.server.executor.executor import Executor
 from raftkv.server.resp.replies import Error, Reply
+from raftkv.server.session.auth import required_digest
 from raftkv.server.session.session import NodeView, Session
 from raftkv.server.shards.messages import (
     Answer,
+    AskCopy,
     AskReport,
+    Change,
     Enroll,
     Enrolled,
     Failed,
@@ -41,11 +44,12 @@ from raftkv.server.shards.mover import Mover
 from raftkv.server.shards.publisher import Publisher, Subscribers
 from raftkv.server.shards.receiver import Receiver
 from raftkv.server.shards.reports import ReportExchange
+from raftkv.server.shards.sharing import Sharing
 from raftkv.server.shards.writer import StepWriter
 from raftkv.server.slots.handover import CopyList, Create, Register, Step, Unlist
 from raftkv.server.slots.map import Report, SlotMap, report_of
 from raftkv.server.slots.removal import claims_without, removed_text
-from raftkv.server.slots.table import FIRST_SHARD, ListedShard, ShardList, shared_version
+from raftkv.server.slots.table import FIRST_SHARD, ListedShard, ShardList
 
 log = logging.getLogger(__name__)
 
@@ -79,7 +83,10 @@ class Shards:
         self._mover = Mover(settings, group, executor, self.map, links, self._writer)
         self._receiver = Receiver(settings, group, executor, self.map, self._writer)
         self._reports = ReportExchange(
-            settings, group, self.map, links, own_report=self.own_report, on_news=self._advance
+            settings, group, executor, self.map, links, own_report=self.own_report, on_news=self._advance
+        )
+        self.sharing = Sharing(
+            node, group, executor, self.map, links, writer=self._writer, reports=self._reports
         )
         self.publisher = Publisher(node, self.map, links, subscribers)
         self._listeners: list[Callable[[], None]] = []
@@ -94,7 +101,7 @@ class Shards:
         self._listeners.append(listener)
 
     def on_table_stored(self) -> None:
-        """Handle a change of the slot table. Raises DataDirRefused."""
+        """Handle a change of the slot table, or of the shared rows. Raises DataDirRefused."""
         self._adopt_table()
         self._loop.call_soon(self._advance)
 
@@ -133,6 +140,7 @@ class Shards:
         self._mover.advance()
         self._receiver.advance()
         self._reports.advance()
+        self.sharing.advance()
         if self._group.is_serving and self._group.clock.now_ns() >= self._listing_ns:
             self._keep_listed()
         for listener in self._listeners:
@@ -147,6 +155,14 @@ class Shards:
             case Transfer():
                 self._group.ticker.on_input()
                 self._receiver.on_transfer(request, answer)
+            case Change():
+                self.sharing.on_change(request, answer)
+            case AskCopy():
+                self.sharing.on_ask_copy(request, answer)
+            case Enroll(shard, digest) if not (
+                self.map.shard_list.find(shard.number) or self.sharing.fits_password(digest)
+            ):
+                answer(Refused("its requirepass differs from that of shard 1; give all nodes the same"))
             case Enroll(shard):
                 self._writer.submit(Register(shard), lambda reply: answer(_answer_of(reply)))
 
@@ -179,7 +195,8 @@ class Shards:
             self._change_list(CopyList(newest))
         elif listed != own and (address := self._reports.address_of(FIRST_SHARD)):
             self._listing_ns = NEVER_NS
-            self._links.ask("enroll", address, Enroll(own), _ENROLL_MS, self._on_listed)
+            request = Enroll(own, required_digest(self._node))
+            self._links.ask("enroll", address, request, _ENROLL_MS, self._on_listed)
         elif listed != own:
             self._warn_unlisted(f"shard 1 can't be asked: {self._reports.failure_of(FIRST_SHARD)}")
 
@@ -220,7 +237,7 @@ class Shards:
         return replace(
             report_of(self._node.status()),
             table=table,
-            shared=shared_version(self._executor.keyspace, table),
+            shared=self._executor.shared_version,
             keys_count=sum(count.keys for count in counts),
             size_bytes=sum(count.size_bytes for count in counts),
         )

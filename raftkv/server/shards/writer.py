@@ -15,7 +15,7 @@ from raftkv.server.resp.replies import NO_SPACE, Reply, try_again, unknown_outco
 from raftkv.server.session.session import Session
 from raftkv.server.slots.handover import Step, command_of
 
-_NOT_TAKEN: Final = try_again("the shard has no leader, or its leader is overloaded; nothing was done")
+NOT_TAKEN: Final = try_again("the shard has no leader, or its leader is overloaded; nothing was done")
 _UNKNOWN: Final = unknown_outcome("the step was proposed, but its outcome could not be learned in time")
 
 
@@ -30,7 +30,7 @@ class _Sink:
         self.on_reply(replies[0])
 
     def reject(self, _first_slot: int, _commands: list[list[bytes]]) -> None:
-        self.on_reply(_NOT_TAKEN)
+        self.on_reply(NOT_TAKEN)
 
     def time_out(self, _first_slot: int, _commands: list[list[bytes]]) -> None:
         self.on_reply(_UNKNOWN)
@@ -45,19 +45,22 @@ class StepWriter:
 
     def submit(self, step: Step, on_reply: Callable[[Reply], None]) -> None:
         """Call `on_reply` in a later turn: with an error, or once the step is stored."""
+        self.submit_command(command_of(step), self._session.context, on_reply)
+
+    def submit_command(self, command: list[bytes], context: int, on_reply: Callable[[Reply], None]) -> None:
+        """Like `submit`, for another internal write. `context` is a `Session.context`."""
 
         def reply_soon(reply: Reply) -> None:
             self._loop.call_soon(partial(on_reply, reply))
 
         group = self._group
         if not group.is_current:
-            reply_soon(_NOT_TAKEN)
+            reply_soon(NOT_TAKEN)
             return
-        command = command_of(step)
         sink = _Sink(self._session, reply_soon)
         try:
-            group.proposals.submit(sink, 0, self._session.context, [command], sum(map(len, command)) + 16)
+            group.proposals.submit(sink, 0, context, [command], sum(map(len, command)) + 16)
         except NoSpace:
             reply_soon(NO_SPACE)
         except ProposalDropped:
-            reply_soon(_NOT_TAKEN)
+            reply_soon(NOT_TAKEN)

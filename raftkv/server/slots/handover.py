@@ -31,6 +31,7 @@ from raftkv.server.keyspace.slots import SLOT_COUNT
 from raftkv.server.resp.replies import OK, CommandError, Error, Reply, try_again
 from raftkv.server.slots import removal
 from raftkv.server.slots.pieces import Piece, row_ranges, with_db
+from raftkv.server.slots.shared import has_own_rows
 from raftkv.server.slots.table import (
     FIRST_SHARD,
     Claim,
@@ -173,11 +174,10 @@ def _create(keyspace: Keyspace, table: SlotTable | None, shard: ListedShard) -> 
         return OK if table.shard == shard.number else Error(f"ERR this is shard {table.shard} already")
     if keyspace.counts_by_db() or keyspace.lazy_free.has_any() or keyspace.is_importing:
         return Error("ERR only an empty cluster can become a shard so far, and this one has keys")
-    shared = (layout.USERS_FIRST, layout.ACL_VERSIONS_FIRST), (layout.SETTINGS_FIRST, layout.SETTINGS_END)
-    if any(any(keyspace.rows.scan(first, end)) for first, end in shared):
+    if shard.number != FIRST_SHARD and has_own_rows(keyspace):
         return Error(
-            "ERR shards can't share users and settings yet, and this cluster has stored some;"
-            " remove them with ACL DELUSER and RAFT CONFIG RESET, or start a new cluster"
+            "ERR this group has users, cluster settings or functions of its own, but a shard gets those of"
+            " shard 1; start its nodes with empty data directories"
         )
     is_first = shard.number == FIRST_SHARD
     claims = (Claim(0, SLOT_COUNT, int(is_first), FIRST_SHARD),)

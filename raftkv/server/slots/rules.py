@@ -34,8 +34,6 @@ UNSUPPORTED: Final = MappingProxyType(
         b"raft|import": not_yet("imports"),
     }
 )
-#: Shard 1 would have to pass these changes on.
-NO_SHARED_CHANGES: Final = not_yet("changes of users and cluster settings")
 
 
 def not_served(slot: int) -> Error:

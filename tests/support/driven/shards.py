@@ -72,6 +72,8 @@ class Shards:
         self.run(10)
         assert self.ask(1, "RAFT SHARD INIT") == [b"OK"]
         self.run_until(lambda: all(len(self.table(each).shard_list.shards) == count for each in self.numbers))
+        nodes = [node for cluster in self.clusters for node in cluster.nodes.values()]
+        self.run_until(lambda: all(node.executor.shared_version for node in nodes))
 
     def __getitem__(self, number: int) -> Cluster:
         return self.clusters[number - 1]

@@ -191,8 +191,6 @@ def test_a_move_pauses_for_four_times_as_long_as_its_piece_took(monkeypatch: pyt
     ("request_text", "reason"),
     [
         ("EVAL return(redis.call('SELECT','1')) 0", "not allowed in cluster mode"),
-        ("ACL SETUSER reader on", "does not support changes of users and cluster settings yet"),
-        ("CONFIG SET maxmemory 1mb", "does not support changes of users and cluster settings yet"),
         ("RAFT IMPORT BEGIN id source", "does not support imports yet"),
         ("SYNC", "does not support exports yet"),
         ("RAFT SHARD MOVE 1 0 5", "shard 1 owns these slots already"),
@@ -217,11 +215,10 @@ def test_the_standalone_port_refuses_data_after_init() -> None:
     assert node.ask("SET a 1", "GET a") == [b"OK", b"1"]
 
 
-@pytest.mark.parametrize("request_text", ["SET a 1", "ACL SETUSER reader on", "CONFIG SET maxmemory 1mb"])
-def test_only_an_empty_cluster_becomes_a_shard(request_text: str) -> None:
+def test_only_an_empty_cluster_becomes_a_shard() -> None:
     node = single_node()
     client = node.connect()
-    client.send(request_text, "RAFT SHARD INIT")
+    client.send("SET a 1", "RAFT SHARD INIT")
     node.cluster.run(20)
     assert [isinstance(reply, Exception) for reply in client.replies()] == [False, True]
     assert node.server.keyspace.ownership is None
