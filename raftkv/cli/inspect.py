@@ -27,13 +27,15 @@ from raftkv.engine.storage.state.store import APPLIED_KEY, applied_of
 from raftkv.engine.version import UnknownClusterVersion, decode_cluster_version
 from raftkv.raft.membership import Membership, decode_membership
 from raftkv.raft.types import CLUSTER_VERSION, COMMAND, MEMBERSHIP, Entry, ProtocolError
-from raftkv.server.check.rows import check_rows
+from raftkv.server.check.rows import check_rows, shard_notes
 
 
 def run_check(path: Path, *, is_json: bool) -> int:
     """Check a directory, print the report, and return the exit code. Raises DataDirRefused, OSError."""
     with locked_for_reading(path), progress_bar() as on_progress:
         report = check_fully(path, on_progress, check_rows)
+        if report.is_intact and report.applied is not None:
+            report.notes.extend(shard_notes(path / report.pointer.directory))
     if is_json:
         sys.stdout.write(json.dumps(report_as_json(report), indent=2) + "\n")
     else:

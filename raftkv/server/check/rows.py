@@ -37,7 +37,7 @@ from raftkv.server.keyspace.pages import first_expiry_of
 from raftkv.server.keyspace.scripts import script_fault
 from raftkv.server.keyspace.sizes import size_of
 from raftkv.server.keyspace.slots import SLOT_COUNT
-from raftkv.server.slots.table import decode_position, decode_table
+from raftkv.server.slots.table import decode_position, decode_table, slots_text
 
 #: After so many rows, the rows that must belong to them are looked up in one call.
 _LOOKUPS_PER_TURN: Final = 1000
@@ -57,6 +57,21 @@ def check_rows(path: Path, findings: Findings, on_progress: OnProgress) -> dict[
     except StorageFailure as failure:
         findings.add(PART, f"it can't be read any further: {failure.cause}")
     return {}
+
+
+def shard_notes(path: Path) -> list[str]:
+    """Describe the shard whose intact state is at `path`. The list is empty if it has no slot table."""
+    with closed_state(path) as database:
+        table_row = database.get(layout.SLOT_TABLE_ROW)
+        owned_row = database.get(layout.OWNED_SLOTS_ROW)
+    if table_row is None or owned_row is None:
+        return []
+    table = decode_table(table_row)
+    owned = decode_ranges(owned_row)
+    notes = [f"it belongs to shard {table.shard}, and serves the slots {slots_text(owned) or '(none)'}"]
+    for move in filter(None, (table.outgoing.move if table.outgoing else None, table.incoming)):
+        notes.append(f"the slots {slots_text(move.slots)} move from shard {move.source} to {move.target}")
+    return notes
 
 
 class _StateCheck:
