@@ -7,13 +7,13 @@ import contextlib
 import re
 import sys
 from collections.abc import Callable, Coroutine, Iterator
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated, Final, TypeVar
 
 import typer
 
 from raftkv.cli.member import EXIT_CODES, Options, with_options, write_result
 from raftkv.cli.options import address_of, with_password
-from raftkv.engine.config.addresses import join_address
 from raftkv.engine.config.settings import ConfigError
 from raftkv.server.keyspace.ownership import SlotRanges, merged
 from raftkv.server.keyspace.slots import SLOT_COUNT
@@ -21,7 +21,6 @@ from raftkv.server.keyspace.slots import SLOT_COUNT
 if TYPE_CHECKING:
     from raftkv.cli.balance import PlannedMove
     from raftkv.cli.moves import Cluster, OnProgress
-    from raftkv.server.commands.admin.shard import ShardState
 
 _Outcome = TypeVar("_Outcome")
 _DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show what would be done.")]
@@ -71,57 +70,17 @@ def init(
 @app.command("list", epilog=EXIT_CODES)
 @with_options(timeout_s=10)
 def list_shards(options: Options) -> None:
-    """List the shards with their slots, sizes and moves."""
+    """List the shards with their health, slots, sizes and moves."""
     from rich.console import Console
-    from rich.filesize import decimal
-    from rich.table import Table
 
-    from raftkv.cli.moves import ask_state
-    from raftkv.server.slots.table import count_slots, slots_text
+    from raftkv.cli.shard_status import ask_overview, show_shards
 
-    shards = _run(options, lambda cluster: ask_state(cluster.leader_of())).shards
+    overview = _run(options, lambda each: ask_overview(each.address, password=each.password, user=each.user))
     if options.is_json:
-        rows = [
-            {
-                "shard": shard.number,
-                "slots": [[first, end - 1] for first, end in shard.slots],
-                "nodes": [join_address(*node) for node in shard.nodes],
-                "keys": shard.keys_count,
-                "bytes": shard.size_bytes,
-                "state": _state_text(shard),
-            }
-            for shard in shards
-        ]
-        write_result("", rows, is_json=True)
-        return
-    table = Table("shard", "leader", "nodes", "slots", "ranges", "keys", "size", "state", box=None)
-    for shard in shards:
-        table.add_row(
-            str(shard.number),
-            join_address(*shard.nodes[0]),
-            str(len(shard.nodes)),
-            str(count_slots(shard.slots)),
-            slots_text(shard.slots).replace(",", " "),
-            f"{shard.keys_count:,}",
-            decimal(shard.size_bytes),
-            _state_text(shard),
-        )
-    Console(highlight=False, markup=False, width=None if sys.stdout.isatty() else 1000).print(table)
-
-
-def _state_text(shard: ShardState) -> str:
-    from raftkv.server.slots.table import slots_text
-
-    if shard.failure:
-        return f"does not report: {shard.failure}"
-    doings = []
-    if shard.outgoing is not None:
-        move = shard.outgoing.move
-        verb = "has released" if shard.outgoing.is_released else "sends"
-        doings.append(f"{verb} {slots_text(move.slots)} to shard {move.target}")
-    if shard.incoming is not None:
-        doings.append(f"receives {slots_text(shard.incoming.slots)} from shard {shard.incoming.source}")
-    return "; ".join(doings) or "ok"
+        write_result("", list(map(asdict, overview.shards)), is_json=True)
+    else:
+        console = Console(highlight=False, markup=False, width=None if sys.stdout.isatty() else 1000)
+        show_shards(console, overview)
 
 
 @app.command("move", epilog=EXIT_CODES)

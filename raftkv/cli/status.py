@@ -123,6 +123,7 @@ class NodeAnswer:
     addresses: Mapping[str, list[str]]
     sentinel_name: str | None
     import_source: str | None = None
+    shard: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,6 +152,8 @@ class ClusterStatus:
     time_lead_ms: int = 0
     #: What `raftkv import` reads, according to the node with the highest term. None without an import.
     import_source: str | None = None
+    #: The number of the shard that these nodes form. 0 in a cluster without shards.
+    shard: int = 0
 
     @property
     def verdict(self) -> str:
@@ -176,7 +179,10 @@ class ClusterStatus:
     def as_json(self) -> dict[str, object]:
         """Return the object that `raftkv status --json` prints."""
         nodes = [asdict(node) for node in self.nodes]
-        return asdict(self) | {"nodes": nodes, "voters": list(self.voters), "verdict": self.verdict}
+        fields = asdict(self) | {"nodes": nodes, "voters": list(self.voters), "verdict": self.verdict}
+        if not self.shard:
+            del fields["shard"]
+        return fields
 
 
 async def ask_cluster(address: Address, *, password: str = "", user: str = "default") -> ClusterStatus:
@@ -240,6 +246,7 @@ def assemble(members: Mapping[int, Address], answers: Mapping[int, NodeAnswer | 
         sentinel_name=newest.sentinel_name,
         time_lead_ms=newest.time_lead_ms,
         import_source=newest.import_source,
+        shard=newest.shard,
     )
 
 
@@ -347,6 +354,7 @@ def _answer_of(
         },
         sentinel_name=raft.get("raft_sentinel_name"),
         import_source=raft.get("raft_import_source"),
+        shard=int(raft.get("raft_shard", 0)),
     )
 
 
@@ -377,9 +385,10 @@ def headline(status: ClusterStatus) -> str:
     cluster_version = f"cluster version {shown(status.cluster_version)}"
     if status.cluster_version_held_back_by:
         cluster_version += f", held back by {status.cluster_version_held_back_by}"
-    return (
-        f"cluster {status.cluster_id or 'unknown'}   term {shown(status.term)}   {leader}   {cluster_version}"
-    )
+    name = f"cluster {status.cluster_id or 'unknown'}"
+    if status.shard:
+        name = f"shard {status.shard}   {name}"
+    return f"{name}   term {shown(status.term)}   {leader}   {cluster_version}"
 
 
 def releases(status: ClusterStatus) -> str:

@@ -144,6 +144,8 @@ class RunningNode:
         group.add_transition_listener(lambda: self._show_progress(server, server.clock.now_ns()))
         group.ticker.add_listener(partial(self._show_progress, server))
         settings.watchers.append(lambda _config: self._update_watchdog(server))
+        self._output.set_shard(server.shards.number)
+        server.shards.add_listener(lambda: self._output.set_shard(server.shards.number))
         server.executor.scripts.engine.on_begin = self._watchdog.on_script
         launcher.start(
             server.engine,

@@ -10,7 +10,11 @@ import logging
 from collections import deque
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import asdict
+from functools import partial
 from typing import Any, Final
+
+from msgspec.structs import replace
 
 from raftkv.engine.config.addresses import join_address
 from raftkv.engine.status import SKEW_MS_MAX, STRANGER, NodeStatus
@@ -18,8 +22,10 @@ from raftkv.engine.transport.handshake import REPORT, Address, decode_struct
 from raftkv.engine.transport.link import Refused
 from raftkv.raft.types import ProtocolError
 from raftkv.server.commands.admin.info import client_addresses
+from raftkv.server.commands.admin.shard import NO_LEADER, shards_state
 from raftkv.server.node_report import NodeReport, Reports
 from raftkv.server.server import Server
+from raftkv.server.shards.overview import overview_of, without_table
 
 #: Longest wait for a report, and the time for which the reports are cached.
 _ASK_SECONDS: Final = 0.9
@@ -140,4 +146,38 @@ def cluster_status(
         "addresses": addresses,
         "sentinel_name": sentinel_name if addresses.keys() & {"sentinel", "tls_sentinel"} else None,
         "nodes": nodes,
+    }
+
+
+def shards_status(server: Server, own: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields that shards add to /v1/status, or change in it. `own` is its `cluster_status`."""
+    number = server.shards.number
+    if server.shards.map.own_table is None:
+        overview = without_table(number)
+    else:
+        view = shards_state(server, is_tls=False)
+        # The nodes of this shard have just been asked, so their answers count instead of the map.
+        voters = [node for node in own["nodes"] if node["suffrage"] == "voter"]
+        asked = partial(
+            replace,
+            failure="" if own["leader"] else NO_LEADER,
+            voters_count=len(voters),
+            answering_count=sum(node["reachable"] for node in voters),
+        )
+        view = replace(view, shards=[asked(each) if each.number == number else each for each in view.shards])
+        overview = overview_of(view, {number: view} if view.is_leader else {})
+
+    problems = overview.problems + [f"in shard {number}, {text}" for text in own["problems"]]
+    verdict = overview.verdict
+    if overview.is_serving and own["health"] == "failed":
+        verdict = f"serves only reads in shard {number}"
+    is_failed = not overview.is_serving or own["health"] == "failed"
+    return {
+        "verdict": verdict,
+        "health": "failed" if is_failed else "degraded" if problems else "ok",
+        "problems": problems,
+        "shard": number,
+        "shard_verdict": own["verdict"],
+        "shards": list(map(asdict, overview.shards)),
+        "moves": overview.moves,
     }

@@ -20,6 +20,7 @@ from raftkv import __version__
 from raftkv.server.config.settings import REDIS_VERSION
 from raftkv.server.keyspace.scripts import scripts_info
 from raftkv.server.server import Server, resident_bytes
+from raftkv.server.slots.table import count_slots, shared_version
 from raftkv.server.stats import BOUNDS_NS, Histogram
 
 _BOUNDS: Final = (*(f"{bound_ns / 1e9:g}" for bound_ns in BOUNDS_NS), "+Inf")
@@ -47,6 +48,8 @@ class Scrape:
         self.key_counts = server.keyspace.counts_by_db()
         self.scripts = scripts_info(server.keyspace.rows)
         self.durations = server.monitors.durations
+        self.shards = server.shards
+        self.table = server.shards.map.own_table
 
 
 Found = float | Histogram | dict[Any, Any] | None
@@ -74,6 +77,24 @@ def _requests(scrape: Scrape) -> dict[str, Histogram]:
     durations = scrape.durations
     return {"read": durations.read, "write": durations.write, "forwarded": durations.forwarded}
 
+
+def _served_slots_count(scrape: Scrape) -> int:
+    ownership = scrape.keyspace.ownership
+    return 0 if ownership is None else count_slots(ownership.ranges)
+
+
+def _moving_slots_count(scrape: Scrape) -> int:
+    table = scrape.table
+    return 0 if table is None or table.outgoing is None else count_slots(table.outgoing.move.slots)
+
+
+def _shared_version(scrape: Scrape) -> int:
+    version = shared_version(scrape.keyspace, scrape.table)
+    return -1 if version is None else version.number
+
+
+#: A cluster without shards lacks the metrics under this heading.
+_SHARDS: Final = "Shards"
 
 #: By the heading in the documentation.
 METRICS: Final = {
@@ -293,6 +314,38 @@ METRICS: Final = {
             lambda s: s.server.backups.completed_s,
         ),
     ),
+    _SHARDS: (
+        Metric("raftkv_shard_slots", "gauge", "Slots that this node's shard serves.", _served_slots_count),
+        Metric(
+            "raftkv_shard_reachable", "gauge", "1 if the other shard reports to this node, and has a leader.",
+            lambda s: {number: not s.shards.failure_of(number) for number in s.shards.map.others()},
+            ("other",),
+        ),
+        Metric(
+            "raftkv_shard_shared_version", "gauge",
+            "Version of the users and cluster settings. Below that of shard 1, they lag. -1 without a copy.",
+            _shared_version,
+        ),
+        Metric(
+            "raftkv_shard_moving_slots", "gauge",
+            "Slots that the shard is sending to another one.", _moving_slots_count,
+        ),
+        Metric(
+            "raftkv_shard_moved_rows_total", "counter",
+            "Rows that this node has sent to other shards. Only the leader adds to it.",
+            lambda s: s.shards.sent_rows_count,
+        ),
+        Metric(
+            "raftkv_shard_moves_total", "counter",
+            "Moves from this shard that have ended, as moved or cancelled. Each of its nodes counts them.",
+            lambda s: s.shards.move_stats.ended_counts, ("outcome",),
+        ),
+        Metric(
+            "raftkv_shard_release_age_seconds", "gauge",
+            "Time since the shard released slots whose move has not ended. 0 if there are none.",
+            lambda s: s.shards.move_stats.release_age_ns / 1e9,
+        ),
+    ),
     "Process": (
         Metric("process_cpu_seconds_total", "counter", "Processor time.", lambda _: time.process_time()),
         Metric("process_resident_memory_bytes", "gauge", "Resident memory.", lambda _: resident_bytes()),
@@ -313,14 +366,16 @@ def render_metrics(server: Server) -> bytes:
     """Return the page, in version 0.0.4 of the format."""
     scrape = Scrape(server)
     lines: list[str] = []
-    for metrics in METRICS.values():
-        for metric in metrics:
-            lines += metric_lines(metric, metric.read(scrape))
+    shard = server.shards.number
+    for heading, metrics in METRICS.items():
+        if shard or heading != _SHARDS:
+            for metric in metrics:
+                lines += metric_lines(metric, metric.read(scrape), shard)
     return "".join(lines).encode(errors="replace")
 
 
-def metric_lines(metric: Metric, found: Found) -> list[str]:
-    """Return the lines of a metric with the result of its `read`."""
+def metric_lines(metric: Metric, found: Found, shard: int = 0) -> list[str]:
+    """Return the lines of a metric with the result of its `read`. A `shard` other than 0 becomes a label."""
     name = metric.name
     labels = metric.labels
     lines = [f"# HELP {name} {metric.help}\n# TYPE {name} {metric.kind}\n"]
@@ -329,10 +384,10 @@ def metric_lines(metric: Metric, found: Found) -> list[str]:
             if isinstance(value, Histogram):
                 counts = value.cumulated()
                 lines.append(
-                    _histogram_format(name, labels, key) % (*counts, value.total_ns / 1e9, counts[-1])
+                    _histogram_format(name, labels, key, shard) % (*counts, value.total_ns / 1e9, counts[-1])
                 )
             else:
-                lines.append(f"{_series(name, labels, key)} {+value}\n")  # the plus turns True into 1
+                lines.append(f"{_series(name, labels, key, shard)} {+value}\n")  # the plus turns True into 1
     return lines
 
 
@@ -340,9 +395,9 @@ def metric_lines(metric: Metric, found: Found) -> list[str]:
 
 
 @lru_cache(_SERIES_COUNT_MAX)
-def _series(name: str, labels: tuple[str, ...], key: object) -> str:
+def _series(name: str, labels: tuple[str, ...], key: object, shard: int) -> str:
     """Return a name with its labels. `key` is the value of the only label, or a tuple of all values."""
-    pairs = []
+    pairs = [f'shard="{shard}"'] if shard else []
     for label, value in zip(labels, key if isinstance(key, tuple) else (key,), strict=True):
         text = value.decode() if isinstance(value, bytes) else str(value)
         escaped = text.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")
@@ -351,9 +406,9 @@ def _series(name: str, labels: tuple[str, ...], key: object) -> str:
 
 
 @lru_cache(_SERIES_COUNT_MAX)
-def _histogram_format(name: str, labels: tuple[str, ...], key: object) -> str:
+def _histogram_format(name: str, labels: tuple[str, ...], key: object, shard: int) -> str:
     """Return the lines of a histogram, with places for its buckets, its sum and its count."""
     values = key if isinstance(key, tuple) else (key,)
-    series = [_series(f"{name}_bucket", (*labels, "le"), (*values, bound)) for bound in _BOUNDS]
-    series += [_series(f"{name}_{part}", labels, values) for part in ("sum", "count")]
+    series = [_series(f"{name}_bucket", (*labels, "le"), (*values, bound), shard) for bound in _BOUNDS]
+    series += [_series(f"{name}_{part}", labels, values, shard) for part in ("sum", "count")]
     return "".join(f"{each.replace('%', '%%')} %s\n" for each in series)

@@ -32,7 +32,7 @@ from raftkv.engine.transport.acceptor import AcceptLimits, Acceptor, bind_socket
 from raftkv.server.clients.listener import backlog
 from raftkv.server.http.api import HEADERS, ROUTES, ApiHandler, json_response
 from raftkv.server.http.caller import Caller, HttpRefusal
-from raftkv.server.http.cluster_status import StatusCollector, cluster_status
+from raftkv.server.http.cluster_status import StatusCollector, cluster_status, shards_status
 from raftkv.server.http.connections import (
     DISCARD_SECONDS,
     HTTP_CONNECTIONS_MAX,
@@ -237,6 +237,8 @@ class _Site:
         await caller.http.take_turn()  # many requests may have waited for the same reports
         server = caller.server
         status = cluster_status(server.status(), reports, sentinel_name=server.settings.config.sentinel_name)
+        if server.shards.number:
+            status |= shards_status(server, status)
         if request.path == "/v1/console":
             status["user"] = caller.session.user.name.decode(errors="replace")
             status["activity"] = [

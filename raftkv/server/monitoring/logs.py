@@ -29,6 +29,8 @@ class LogFormatter(logging.Formatter):
         self.is_json = False
         #: None until a joining node knows its id.
         self.node_id: int | None = None
+        #: 0 without shards. The nodes of different shards can have the same ids.
+        self.shard = 0
 
     def format(self, record: logging.LogRecord) -> str:
         time = datetime.fromtimestamp(record.created).astimezone().isoformat(timespec="milliseconds")
@@ -39,9 +41,12 @@ class LogFormatter(logging.Formatter):
             fields["traceback"] = self.formatException(record.exc_info)
         if self.is_json:
             own = {"time": time, "level": record.levelname, "node": self.node_id, "module": module}
+            if self.shard:
+                own["shard"] = self.shard
             return json.dumps(own | {"message": message} | fields, default=str)
         event = f" [{fields['event']}]" if "event" in fields else ""
-        line = f"{time} {record.levelname} node {self.node_id or '?'} {module}{event}: {message}"
+        shard = f"shard {self.shard} " if self.shard else ""
+        line = f"{time} {record.levelname} {shard}node {self.node_id or '?'} {module}{event}: {message}"
         return "\n    ".join(map(_escaped, [line, *fields.get("traceback", "").splitlines()]))
 
 
@@ -58,12 +63,17 @@ class LogOutput:
     def __init__(self, config: ServerConfig) -> None:
         self.formatter = LogFormatter()
         self.formatter.node_id = None if config.join else config.node_id
+        self.formatter.shard = config.shard
         #: The levels of `log_levels` that are in force, by module.
         self._levels: dict[str, str] = {}
         handler = logging.StreamHandler()
         handler.setFormatter(self.formatter)
         logging.getLogger().addHandler(handler)
         self.adopt(config)
+
+    def set_shard(self, number: int) -> None:
+        """Name this shard in each line. A running cluster can become shard 1 without the setting."""
+        self.formatter.shard = number
 
     def adopt(self, config: ServerConfig) -> None:
         """Apply the format and the levels."""

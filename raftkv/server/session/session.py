@@ -78,6 +78,10 @@ class ShardsView(Protocol):
     map: SlotMap
 
     @property
+    def number(self) -> int:
+        """The number of this node's shard, also before it has a slot table. 0 without shards."""
+
+    @property
     def sharing(self) -> SharingView:
         """The users and settings of all shards."""
 

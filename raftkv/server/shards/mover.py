@@ -94,6 +94,8 @@ class Mover:
         self._writer = writer
         #: None unless this node leads a shard with an outgoing move.
         self.progress: Progress | None = None
+        #: Rows that targets have taken from this node since it started.
+        self.sent_rows_count = 0
         #: True while a piece or a step is under way, even one of an earlier move.
         self._is_waiting = False
 
@@ -168,6 +170,7 @@ class Mover:
         progress.obstacle = ""
         progress.resume_ns = now_ns + _RETRY_NS
         if receipt.state == "done":
+            self.sent_rows_count += len(sent.piece.rows)
             return Finish(move)
         if receipt.state == "busy":
             progress.position = None
@@ -196,6 +199,7 @@ class Mover:
             return None
 
         progress.rows_count += len(sent.piece.rows)
+        self.sent_rows_count += len(sent.piece.rows)
         if sent.outgoing.is_released:
             return None
         progress.catch_up_count += receipt.position.cursor == SCANNED

@@ -40,6 +40,7 @@ from raftkv.server.shards.messages import (
     Request,
     Transfer,
 )
+from raftkv.server.shards.move_stats import MoveStats
 from raftkv.server.shards.mover import Mover
 from raftkv.server.shards.publisher import Publisher, Subscribers
 from raftkv.server.shards.receiver import Receiver
@@ -94,6 +95,7 @@ class Shards:
         self._is_serving_links = False
         #: When the list is checked next. NEVER_NS while a change of it is under way.
         self._listing_ns = 0
+        self.move_stats = MoveStats(group.clock.now_ns)
         self._adopt_table()
 
     def add_listener(self, listener: Callable[[], None]) -> None:
@@ -117,6 +119,7 @@ class Shards:
             reason = f"it belongs to shard {table.shard}, but the setting shard is {config.shard}"
             raise DataDirRefused(Path(config.data_dir), reason)
         before = self.map.own_table
+        self.move_stats.on_table(before, table)
         self.map.set_own_table(table)
         if table is not None and table.is_removed and not (before and before.is_removed):
             text = f"{removed_text(table.shard)}; stop its nodes, and delete their data"
@@ -241,6 +244,14 @@ class Shards:
             keys_count=sum(count.keys for count in counts),
             size_bytes=sum(count.size_bytes for count in counts),
         )
+
+    @property
+    def number(self) -> int:
+        return self.map.own_number or self._node.settings.config.shard
+
+    @property
+    def sent_rows_count(self) -> int:
+        return self._mover.sent_rows_count
 
     def failure_of(self, number: int) -> str:
         return self._reports.failure_of(number)

@@ -15,6 +15,7 @@ from playwright.sync_api import Browser, Page, expect, sync_playwright
 from tests.integration.http.client import fetch, status_of
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.ports import free_ports
+from tests.support.shards import ShardedCluster
 from tests.support.waiting import SECONDS_MAX
 
 pytestmark = pytest.mark.needs_tool("chromium")
@@ -67,6 +68,7 @@ def test_new_leader_is_shown_without_a_reload(page: Page, tmp_path: Path) -> Non
         watched, other = cluster.followers()
         visit = Visit(page, watched)
         expect(page.locator("#verdict")).to_have_text("The cluster serves: 3 of 3 voters answer")
+        expect(page.locator("#sharded")).to_be_hidden()
         expect(page.locator("#throughput figcaption")).to_contain_text(re.compile(r"writes \d"))
         old.kill()
         expect(page.locator("#verdict")).to_have_text("The cluster serves: 2 of 3 voters answer")
@@ -145,13 +147,49 @@ def test_addresses_usage_and_escaped_slow_commands_are_shown(page: Page, tmp_pat
             ]
         )
         expect(page.locator("#slow")).to_contain_text(r"MSET a \x00\x0a\x1b\x85é b 2")
-        headers = [text.strip() for text in page.locator("thead th").all_text_contents()]
+        headers = [text.strip() for text in page.locator("thead:has(+ #nodes) th").all_text_contents()]
         with socket.create_connection(("127.0.0.1", node.standalone_port)):
             shown = {"Keys": "2", "Data on disk": r"[\d.]+ [KM]B", "Memory": r"\d+ MB", "Clients": r"[1-9]"}
             for header, pattern in shown.items():
                 cell = page.locator("#nodes td").nth(headers.index(header))
                 expect(cell).to_have_text(re.compile(f"^{pattern}$"))
         visit.check()
+
+
+def test_shards_are_shown_with_their_moves_and_link_to_each_other(page: Page, tmp_path: Path) -> None:
+    with ShardedCluster(tmp_path, 3, node_count=1, with_http=True) as cluster:
+        cluster.start_and_spread()
+        first, second, third = cluster.nodes
+        assert second.ask("SET", "c", 1) == b"OK"
+        visit = Visit(page, first)
+        expect(page.locator("#verdict")).to_have_text("The cluster serves: 3 of 3 shards are up")
+        rows = page.locator("#shards tr")
+        expect(rows.nth(1).locator("td")).to_have_text(
+            [
+                "shard 2",
+                "ok",
+                f"127.0.0.1:{second.port}",
+                "1 of 1",
+                "1",
+                re.compile("B$"),
+                "5,461",
+                "5461-10921",
+            ]
+        )
+        third.kill()
+        expect(page.locator("#verdict")).to_have_text(
+            "The cluster does not serve in shard 3: 2 of 3 shards are up"
+        )
+        expect(page.locator("#problems")).to_contain_text("Shard 3 is down: ")
+        assert isinstance(first.ask("RAFT", "SHARD", "MOVE", 3, 0, 99), int)
+        expect(page.locator("#moves")).to_contain_text("Shard 1 sends the slots 0-99 to shard 3: ")
+        for width in (400, 1280):
+            page.set_viewport_size({"width": width, "height": 900})
+            assert page.evaluate("document.documentElement.scrollWidth") <= width
+            page.screenshot(path=tmp_path / f"shards-{width}.png", full_page=True)
+        visit.check()
+        page.get_by_role("link", name="shard 2").click()
+        expect(page.locator("#about")).to_contain_text("shard 2 · ")
 
 
 def test_login(page: Page, tmp_path: Path) -> None:

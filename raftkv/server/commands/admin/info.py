@@ -325,6 +325,8 @@ def _raft(report: InfoReport) -> Fields:
     raft = status.raft
     yield "raft_cluster_id", status.cluster_id.hex()
     yield "raft_node_id", status.node_id
+    if number := report.node.shards.number:
+        yield "raft_shard", number
     was_removed = status.node_id <= status.membership.newest_id and status.myself.suffrage is STRANGER
     yield "raft_state", "lost" if raft.has_lost_state else "removed" if was_removed else "up"
     yield "raft_role", role_name(raft.role)

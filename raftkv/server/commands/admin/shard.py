@@ -21,11 +21,12 @@ from raftkv.server.commands.data.scan import read_slot
 from raftkv.server.commands.specs import row
 from raftkv.server.keyspace.ownership import SlotRanges, merged
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, CommandError, Error, Reply, unknown_outcome
-from raftkv.server.session.session import Session
+from raftkv.server.session.session import NodeView, Session
 from raftkv.server.slots.handover import NOT_SHARDED, Cancel, Create, Leave, Start, Step
-from raftkv.server.slots.table import FIRST_SHARD, Ended, Move, Outgoing
+from raftkv.server.slots.table import FIRST_SHARD, Ended, Move, Outgoing, SharedVersion
 
 _LATE: Final = unknown_outcome("no majority confirmed the step in time; it is safe to repeat it")
+NO_LEADER: Final = "it has no leader"
 
 
 class ShardState(Struct):
@@ -35,11 +36,17 @@ class ShardState(Struct):
     nodes: list[tuple[str, int]]
     keys_count: int
     size_bytes: int
-    #: Why it does not report to the node that was asked. "" if it does.
+    #: Why it does not serve, or does not report to the node that was asked. "" if it does both.
     failure: str
     outgoing: Outgoing | None
     incoming: Move | None
     ended: tuple[Ended, ...]
+    voters_count: int
+    #: The voters that its reporting node is in contact with, including that node.
+    answering_count: int
+    shared: SharedVersion | None
+    #: That of one node, if possible the master. "" if none has an HTTP port.
+    http_url: str
 
 
 class ShardsState(Struct):
@@ -55,6 +62,11 @@ class ShardsState(Struct):
     #: By number: what the removal of a shard waits for. Only shard 1 knows that exactly.
     leaving: dict[int, str]
     removed: tuple[int, ...]
+
+    @property
+    def own(self) -> ShardState | None:
+        """None if that node's shard was removed."""
+        return next((shard for shard in self.shards if shard.number == self.own_number), None)
 
 
 def on_shard(session: Session, args: list[bytes]) -> Reply | Awaited:
@@ -78,7 +90,7 @@ def on_shard(session: Session, args: list[bytes]) -> Reply | Awaited:
     if table is None:
         return NOT_SHARDED
     if word == b"state":
-        return json.encode(_state_of(session))
+        return json.encode(shards_state(session.node, is_tls=session.connection.is_tls))
     return OK if table.outgoing is None else _submit(session, Cancel(table.outgoing.move, "it was cancelled"))
 
 
@@ -113,34 +125,48 @@ def nodes_of_shards(session: Session) -> Reply:
     """Answer RAFT BACKUP SHARDS, which a user who may only make backups can send."""
     if session.node.shards.map.own_table is None:
         return b"{}"
-    return json.encode({shard.number: shard.nodes for shard in _state_of(session).shards})
+    state = shards_state(session.node, is_tls=session.connection.is_tls)
+    return json.encode({shard.number: shard.nodes for shard in state.shards})
 
 
-def _state_of(session: Session) -> ShardsState:
-    shards = session.node.shards
+def shards_state(node: NodeView, *, is_tls: bool) -> ShardsState:
+    """Return the view of a node that has a slot table. `is_tls` selects the ports for clients."""
+    shards = node.shards
+    status = node.status()
     own_number = shards.map.own_number
     slots = shards.map.slots_by_owner()
-    is_tls = session.connection.is_tls
     states = []
     for number, report in sorted({**shards.map.others(), own_number: shards.own_report()}.items()):
         nodes = [each.node for each in (report.master, *report.replicas)]
+        voters = [each for each in report.members if each.is_voter]
+        answering_count = sum(each.is_reachable for each in voters)
+        failure = shards.failure_of(number)
+        if number == own_number:
+            failure = "" if status.has_leader else NO_LEADER
+        if number == own_number and status.is_leader:  # it also notices a node that hangs
+            heard = status.heard_others(node.settings.config.election_timeout_ms)
+            answering_count = sum(each.is_voter for each in (status.myself, *heard))
         table = report.table
         state = ShardState(
             number,
             slots.get(number, ()),
-            [(node.host, node.port_for(is_tls=is_tls)) for node in nodes],
+            [(each.host, each.port_for(is_tls=is_tls)) for each in nodes],
             report.keys_count,
             report.size_bytes,
-            failure="" if number == own_number else shards.failure_of(number),
+            failure=failure,
             outgoing=table.outgoing if table else None,
             incoming=table.incoming if table else None,
             ended=table.ended if table else (),
+            voters_count=len(voters),
+            answering_count=answering_count,
+            shared=report.shared,
+            http_url=next((each.http_url for each in nodes if each.http_url), ""),
         )
         states.append(state)
     removals = shards.removals()
     return ShardsState(
         own_number,
-        session.node.engine.group.is_serving,
+        node.engine.group.is_serving,
         [state for state in states if state.number not in shards.map.shard_list.removed],
         *shards.move_progress(),
         leaving={

@@ -4,7 +4,7 @@ import { clearKeys } from "./keys.js";
 import { ask, byId, escaped, fill, login, make, row, showBytes, showCount, showMicroseconds } from "./shared.js";
 
 const main = document.querySelector("main");
-const sentence = (text) => text && text[0].toUpperCase() + text.slice(1);
+const sentences = (texts) => texts.map((text) => `${text[0].toUpperCase()}${text.slice(1)}.`).join(" ");
 const timeOf = (ms) => new Date(ms).toLocaleTimeString("en-GB");
 
 function showVerdict(health, verdict, details) {
@@ -31,6 +31,28 @@ function showAddresses(view) {
     return row(["kind", name], ["data rest", addresses[kind].join(" "), ...master]);
   });
   fill(byId("addresses"), ...rows);
+}
+
+function showShards({ shard: own, shards = [], moves = [] }) {
+  const rows = shards.map((each) => {
+    const isLinked = each.console && each.shard !== own;
+    const name = isLinked ? Object.assign(make("a", "", `shard ${each.shard}`), { href: each.console }) : `shard ${each.shard}`;
+    const isUp = each.health !== "failed";
+    return row(
+      ["kind", name, " ", make("small", "", each.shard === own ? "this one" : "")],
+      [each.health, each.health],
+      ["extra", each.leader ?? "–"],
+      ["number", isUp ? `${each.answering_count} of ${each.voters_count}` : "–"],
+      ["number", each.keys?.toLocaleString("en") ?? "–"],
+      ["number extra", isUp ? showBytes(each.bytes) : "–"],
+      ["number", each.slots_count.toLocaleString("en")],
+      ["data extra", each.slots.map(([first, last]) => (first === last ? first : `${first}-${last}`)).join(" ")],
+    );
+  });
+  byId("sharded").hidden = !rows.length;
+  fill(byId("shards"), ...rows);
+  fill(byId("moves"), sentences(moves));
+  for (const element of document.querySelectorAll(".scope")) fill(element, own ? `of shard ${own}` : "");
 }
 
 function showNodes(view) {
@@ -128,8 +150,10 @@ async function refresh() {
   setTimeout(() => own === round && !document.hidden && refresh(), began + 1000 - performance.now());
   if (error?.status) return showVerdict("degraded", "The state of the cluster is not known", error.message);
   if (error) return showVerdict("failed", "This node does not answer", "The cluster may still serve. Try the console of another node.");
-  showVerdict(view.health, `The cluster ${view.verdict}`, view.problems.map((text) => `${sentence(text)}.`).join(" "));
-  fill(byId("about"), `cluster ${view.cluster_id.slice(0, 8)} · node ${view.node_id} · user ${view.user}`);
+  showVerdict(view.health, `The cluster ${view.verdict}`, sentences(view.problems));
+  const shard = view.shard ? `shard ${view.shard} · ` : "";
+  fill(byId("about"), `${shard}cluster ${view.cluster_id.slice(0, 8)} · node ${view.node_id} · user ${view.user}`);
+  showShards(view);
   showAddresses(view);
   showNodes(view);
   showCharts(view);

@@ -1,0 +1,105 @@
+"""What the metrics and the overview say about shards, through moves and failures."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from raftkv.server.commands.admin.shard import ShardsState, shards_state
+from raftkv.server.http.metrics import render_metrics
+from raftkv.server.keyspace.slots import slot_of
+from raftkv.server.shards.overview import overview_of
+from raftkv.server.slots.table import SharedVersion
+from tests.support.driven.cluster import Node, three_nodes
+from tests.support.driven.shards import Gate, Shards
+from tests.unit.server.http.test_metrics import scraped
+
+SLOT = slot_of(b"t")
+
+
+def view_of(node: Node) -> ShardsState:
+    return shards_state(node.server, is_tls=False)
+
+
+def test_each_series_has_the_label_once_a_cluster_is_a_shard() -> None:
+    cluster = three_nodes()
+    node = cluster[1]
+    assert b"shard" not in render_metrics(node.server)
+    assert b"raft_shard" not in node.ask("INFO raft")[0]
+    node.ask("RAFT SHARD INIT")
+    cluster.run(100)
+    lines = render_metrics(node.server).splitlines()
+    assert [line for line in lines if not line.startswith(b"#") and b'{shard="1"' not in line] == []
+    assert b"raft_shard:1\r\n" in node.ask("INFO raft")[0]
+
+
+def test_metrics_follow_moves() -> None:
+    shards = Shards()
+    leader = shards[1][1]
+    follower = shards[1][2]
+    shards.ask(1, "MSET {t}a 1 {t}b 2 {t}c 3")
+    gate = Gate(shards, 1)
+    shards.start_move("t", 1, 2)
+    assert shards.ask(1, "RAFT SHARD CANCEL") == [b"OK"]
+    shards.start_move("t", 1, 2)
+    shards.run(100)
+    assert scraped(leader)["raftkv_shard_moving_slots", "1"] == 1
+    assert scraped(leader)["raftkv_shard_release_age_seconds", "1"] == 0
+
+    gate.let_pass(holds_last=True)
+    shards.run_until(lambda: scraped(follower)["raftkv_shard_slots", "1"] == 16383)
+    before = scraped(follower)["raftkv_shard_release_age_seconds", "1"]
+    shards.run(1000)
+    assert round(scraped(follower)["raftkv_shard_release_age_seconds", "1"] - before, 3) == 1
+    view = view_of(leader)
+    assert overview_of(view, {1: view}).moves == [
+        f"shard 1 has released the slots {SLOT} to shard 2: 3 rows sent"
+    ]
+
+    gate.let_pass()
+    assert shards.end_move(1) == ""
+    shards.run(300)
+    page = scraped(follower)
+    assert [page["raftkv_shard_moves_total", outcome, "1"] for outcome in ("moved", "cancelled")] == [1, 1]
+    assert (page["raftkv_shard_release_age_seconds", "1"], page["raftkv_shard_moving_slots", "1"]) == (0, 0)
+    assert scraped(leader)["raftkv_shard_moved_rows_total", "1"] >= 3
+    assert scraped(shards[2][3])["raftkv_shard_slots", "2"] == 1
+
+
+def test_a_shard_is_degraded_without_a_voter_and_down_without_a_majority() -> None:
+    shards = Shards()
+    watcher = shards[1][2]
+    shards.run(1500)
+    assert overview_of(view_of(watcher), {}).verdict == "serves: 2 of 2 shards are up"
+    assert scraped(watcher)["raftkv_shard_reachable", "2", "1"] == 1
+
+    shards[2].isolate(3)
+    shards.run(3000)
+    overview = overview_of(view_of(watcher), {2: view_of(shards.leader(2))})
+    assert (overview.is_serving, overview.shards[1].health) == (True, "degraded")
+    assert "shard 2 has only 2 of 3 voters that answer" in overview.problems
+
+    shards[2].isolate(2)
+    shards.run(5000)
+    for node in (watcher, shards[2][1]):
+        overview = overview_of(view_of(node), {})
+        assert overview.verdict == "does not serve in shard 2: 1 of 2 shards is up"
+        assert (overview.is_serving, overview.shards[1].leader) == (False, None)
+    assert scraped(watcher)["raftkv_shard_reachable", "2", "1"] == 0
+
+
+def test_old_users_and_an_unlisted_shard_are_problems() -> None:
+    shards = Shards(nodes_count=1)
+    shards.run(1500)
+    view = view_of(shards.leader(2))
+    first, second = view.shards
+    assert first.shared is not None
+    newer = replace(first, shared=SharedVersion(first.shared.cluster_id, first.shared.number + 1))
+    current = replace(second, shared=first.shared)
+    assert overview_of(replace(view, shards=[first, current]), {}).problems == []
+    overview = overview_of(replace(view, shards=[newer, current]), {})
+    assert (overview.is_serving, overview.problems) == (True, ["shard 2 lacks the newest users and settings"])
+    overview = overview_of(replace(view, shards=[second]), {})
+    assert (overview.is_serving, overview.problems) == (
+        False,
+        ["16384 slots belong to no shard that this node knows"],
+    )
