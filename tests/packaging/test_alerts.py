@@ -42,6 +42,11 @@ LAG = 'raftkv_follower_lag_entries{To="%d"}'
 MISMATCH = 'raftkv_digest_mismatch{member="3"}'
 CLOCK_ERROR = 'raftkv_clock_error_seconds{member="3"}'
 TIME_LEAD = "raftkv_time_lead_seconds"
+RELEASE_AGE = "raftkv_shard_release_age_seconds"
+REACHABLE = 'raftkv_shard_reachable{other="%d"}'
+SHARED = "raftkv_shard_shared_version"
+#: The alerts that name no shard: one comes from `up`, and the other concerns the whole cluster.
+WITHOUT_SHARD = ("NodeDown", "MixedVersions")
 
 
 def histogram(name: str, count: int, slow_count: int = 0) -> dict[str, float]:
@@ -177,31 +182,95 @@ FAULTS: dict[str, tuple[Fault, dict[str, int]]] = {
 }
 
 
-def input_series(fault: Fault, minutes_count: int) -> list[dict[str, str]]:
-    values: defaultdict[str, list[str]] = defaultdict(lambda: ["stale"] * minutes_count)
+#: Faults of shard 2 that only a sharded cluster can have.
+SHARD_FAULTS: dict[str, tuple[Fault, dict[str, int]]] = {
+    "short release": (lambda _id, _: {RELEASE_AGE: 0.05}, {}),
+    "stuck release": (lambda _id, minutes: {RELEASE_AGE: 11 + 60 * minutes}, {"ReleaseStuck": 0}),
+    "link to shard 1": (lambda node_id, _: {REACHABLE % 1: node_id != 2}, {"ShardLinkDown": 5}),
+    "old users": (lambda _id, _: {SHARED: FAULT_MINUTE - 1}, {"SharedRowsLag": 2}),
+    "users follow a scrape later": (lambda _id, minutes: {SHARED: FAULT_MINUTE + minutes - 1}, {}),
+}
+
+#: Returns the samples of a minute by instance. Each series of an instance gets the label of its shard.
+Scrapes = Callable[[int], dict[str, tuple[str, Samples]]]
+
+
+def group_with(fault: Fault, minute: int) -> dict[int, Samples]:
+    found: dict[int, Samples] = {}
     for node_id in NODE_IDS:
-        for minute in range(minutes_count):
-            changes = fault(node_id, minute - FAULT_MINUTE) if minute >= FAULT_MINUTE else {}
-            samples = {"up": 0} if changes is None else healthy(node_id, minute) | changes
-            for series, value in samples.items():
+        changes = fault(node_id, minute - FAULT_MINUTE) if minute >= FAULT_MINUTE else {}
+        found[node_id] = None if changes is None else healthy(node_id, minute) | changes
+    return found
+
+
+def one_group(fault: Fault) -> Scrapes:
+    return lambda minute: {str(each): ("", samples) for each, samples in group_with(fault, minute).items()}
+
+
+def two_shards(fault: Fault) -> Scrapes:
+    """Shard 2 has the fault, and shard 1 is healthy. The users change every minute."""
+
+    def scrapes(minute: int) -> dict[str, tuple[str, Samples]]:
+        second = group_with(fault, minute)
+        is_up = any(each and each["raftkv_server_has_leader"] for each in second.values())
+        found: dict[str, tuple[str, Samples]] = {}
+        common = {SHARED: minute, RELEASE_AGE: 0}
+        for node_id, samples in second.items():
+            found[f"1.{node_id}"] = "1", {**common, REACHABLE % 2: is_up, **healthy(node_id, minute)}
+            found[f"2.{node_id}"] = "2", samples and {**common, REACHABLE % 1: 1, **samples}
+        return found
+
+    return scrapes
+
+
+def input_series(scrapes: Scrapes, minutes_count: int) -> list[dict[str, str]]:
+    values: defaultdict[str, list[str]] = defaultdict(lambda: ["stale"] * minutes_count)
+    for minute in range(minutes_count):
+        for instance, (shard, samples) in scrapes(minute).items():
+            for series, value in (samples or {"up": 0}).items():
                 name, _, labels = series.partition("{")
+                if shard and name != "up":
+                    labels = f'shard="{shard}",{labels or "}"}'
                 if value != STALE:
-                    labelled = f'{name}{{job="raftkv",instance="{node_id}",{labels or "}"}'
+                    labelled = f'{name}{{job="raftkv",instance="{instance}",{labels or "}"}'
                     values[labelled][minute] = str(+value)
     return [{"series": series, "values": " ".join(each)} for series, each in values.items()]
 
 
 @pytest.mark.parametrize("name", FAULTS)
 def test_a_fault_causes_its_alerts_in_time_and_no_others(name: str, tmp_path: Path) -> None:
-    """Each alert is checked a minute before it is due, when it is due, and 20 minutes after the last one."""
     fault, due = FAULTS[name]
-    end = max(due.values(), default=20) + 20
+    check_alerts(one_group(fault), due, tmp_path)
+
+
+@pytest.mark.parametrize("name", FAULTS | SHARD_FAULTS)
+def test_a_healthy_shard_hides_no_fault_of_another_one(name: str, tmp_path: Path) -> None:
+    fault, due = (FAULTS | SHARD_FAULTS)[name]
+    check_alerts(two_shards(fault), due, tmp_path, shard="2")
+
+
+def test_becoming_shard_1_causes_no_alert(tmp_path: Path) -> None:
+    """The series without the label end. Their last backup gets old, but that does not count."""
+
+    def scrapes(minute: int) -> dict[str, tuple[str, Samples]]:
+        shard = "1" if minute >= FAULT_MINUTE else ""
+        return {str(node_id): (shard, healthy(node_id, minute)) for node_id in NODE_IDS}
+
+    check_alerts(scrapes, {}, tmp_path, quiet_minutes=DAY_MINUTES + 150)
+
+
+def check_alerts(
+    scrapes: Scrapes, due: dict[str, int], tmp_path: Path, *, shard: str = "", quiet_minutes: int = 20
+) -> None:
+    """Check each alert a minute before it is due, when it is due, and 20 minutes after the last one."""
+    end = max(due.values(), default=quiet_minutes) + 20
+    label_of = {alert: "" if not shard or alert in WITHOUT_SHARD else f',shard="{shard}"' for alert in due}
     checks = [
         {
-            "expr": f"group by (alertname) ({selector})",
+            "expr": f"group by (alertname, shard) ({selector})",
             "eval_time": f"{FAULT_MINUTE + minutes}m",
             "exp_samples": [
-                {"labels": f'{{alertname="Raftkv{alert}"}}', "value": 1}
+                {"labels": f'{{alertname="Raftkv{alert}"{label_of[alert]}}}', "value": 1}
                 for alert in due
                 if due[alert] <= minutes
             ],
@@ -209,7 +278,7 @@ def test_a_fault_causes_its_alerts_in_time_and_no_others(name: str, tmp_path: Pa
         for minutes in {end, *due.values(), *(each - 1 for each in due.values())}
         for selector in ('ALERTS{alertstate="firing"}', 'count_over_time(ALERTS{alertstate="firing"}[2d])')
     ]
-    series = input_series(fault, FAULT_MINUTE + end + 1)
+    series = input_series(scrapes, FAULT_MINUTE + end + 1)
     test = {"interval": "1m", "input_series": series, "promql_expr_test": checks}
     (tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(ALERTS)], "tests": [test]}))
     done = subprocess.run(
@@ -220,5 +289,5 @@ def test_a_fault_causes_its_alerts_in_time_and_no_others(name: str, tmp_path: Pa
 
 def test_each_alert_has_a_fault_and_advice() -> None:
     names = {rule["alert"] for rule in RULES}
-    assert {f"Raftkv{alert}" for _, due in FAULTS.values() for alert in due} == names
+    assert {f"Raftkv{alert}" for _, due in (FAULTS | SHARD_FAULTS).values() for alert in due} == names
     assert set(re.findall(r"\*\*(Raftkv\w+)\*\*", (ROOT / "docs/operate/monitoring.md").read_text())) == names

@@ -6,6 +6,8 @@ import json
 import re
 import shutil
 import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 from urllib.error import URLError
@@ -17,27 +19,38 @@ import yaml
 
 from raftkv.server.http.metrics import render_metrics
 from tests.packaging.test_alerts import ALERTS, ROOT, RULES
-from tests.support.cluster import Cluster
+from tests.support.cluster import Cluster, NodeProcess
 from tests.support.driven.cluster import three_nodes
+from tests.support.driven.shards import Shards
 from tests.support.ports import free_ports
+from tests.support.shards import ShardedCluster
+from tests.support.waiting import wait_until
 
 CONFIGURATION = ROOT / "ops/prometheus/prometheus.yml"
 DASHBOARD = json.loads((ROOT / "ops/grafana/raftkv.json").read_text())
+*PANELS, SHARDS_ROW = DASHBOARD["panels"]
 
 
-def dashboard_queries() -> list[str]:
-    """Return the queries as Grafana would send them."""
-    targets = [target for panel in DASHBOARD["panels"] for target in panel["targets"]]
-    return [
-        target["expr"].replace("$job", "raftkv").replace("$__rate_interval", "1m")
-        for target in targets + DASHBOARD["annotations"]["list"]
-    ]
+def as_sent(query: str, shard: str = ".*") -> str:
+    """Return a query as Grafana would send it. By default, all shards are selected."""
+    return query.replace("$job", "raftkv").replace("$shard", shard).replace("$__rate_interval", "1m")
+
+
+def queries_of(panels: list[Any], shard: str = ".*") -> list[str]:
+    return [as_sent(target["expr"], shard) for panel in panels for target in panel["targets"]]
+
+
+ELECTIONS = as_sent(DASHBOARD["annotations"]["list"][0]["expr"])
 
 
 def leaders_page() -> bytes:
     leader = three_nodes()[1]
     leader.ask("SET a 1", "GET a", "LPOP a")
     return render_metrics(leader.server)
+
+
+def shards_page() -> bytes:
+    return render_metrics(Shards(nodes_count=1).leader(1).server)
 
 
 def promtool(*words: str | Path, page: bytes = b"") -> None:
@@ -48,22 +61,23 @@ def promtool(*words: str | Path, page: bytes = b"") -> None:
 @pytest.mark.needs_tool("promtool")
 def test_promtool_accepts_the_page_the_configuration_and_the_rules() -> None:
     promtool("check", "metrics", page=leaders_page())
+    promtool("check", "metrics", page=shards_page())
     promtool("check", "config", CONFIGURATION)
     promtool("check", "rules", "--lint-fatal", ALERTS)
 
 
 def test_each_metric_that_is_named_anywhere_is_on_the_page() -> None:
-    page = leaders_page().decode()
+    page = (leaders_page() + shards_page()).decode()
     known = {*re.findall(r"^\w+", page, re.M), *re.findall(r"^# TYPE (\w+)", page, re.M)}
-    texts = [rule["expr"] for rule in RULES] + dashboard_queries() + [json.dumps(DASHBOARD["templating"])]
+    texts = [rule["expr"] for rule in RULES] + [json.dumps(DASHBOARD)]
     named = set(re.findall(r"\b(?:raftkv|redis|process)_\w+", " ".join(texts)))
     assert len(named) > 25
     assert named - known == set()
 
 
-@pytest.mark.needs_tool("prometheus")
-def test_prometheus_logs_in_and_has_data_for_each_query_of_the_dashboard(tmp_path: Path) -> None:
-    """It runs with the shipped files. Only the hosts and the intervals differ."""
+@contextmanager
+def scraping(nodes: list[NodeProcess], directory: Path) -> Iterator[Callable[[str], Any]]:
+    """Run Prometheus with the shipped files, and provide its queries. Only hosts and intervals differ."""
     (port,) = free_ports(1)
 
     def get(path: str, **parameters: str) -> Any:
@@ -71,14 +85,34 @@ def test_prometheus_logs_in_and_has_data_for_each_query_of_the_dashboard(tmp_pat
         with build_opener(ProxyHandler({})).open(url, timeout=30) as response:
             return json.load(response)["data"]
 
-    def is_scraped() -> bool | None:
+    def is_scraped() -> bool:
         try:
-            nodes = get("query", query="count_over_time(raftkv_node_id[1m]) > 1")["result"]
+            scraped = get("query", query="count_over_time(raftkv_node_id[1m]) > 1")["result"]
             rules = [rule for group in get("rules")["groups"] for rule in group["rules"]]
         except URLError:  # Prometheus is starting
-            return None
-        return (len(nodes) == 3 and {rule["health"] for rule in rules} == {"ok"}) or None
+            return False
+        return len(scraped) == len(nodes) and {rule["health"] for rule in rules} == {"ok"}
 
+    configuration = yaml.safe_load(CONFIGURATION.read_text())
+    configuration["global"] = {"scrape_interval": "250ms", "evaluation_interval": "250ms"}
+    (targets,) = configuration["scrape_configs"][0]["static_configs"]
+    targets["targets"] = [f"127.0.0.1:{node.http_port}" for node in nodes]
+    (directory / "prometheus.yml").write_text(json.dumps(configuration))
+    (directory / "raftkv-password").write_text("a-password\n")
+    shutil.copy(ALERTS, directory)
+    options = ["--config.file=prometheus.yml", "--storage.tsdb.path=data"]
+    with subprocess.Popen(
+        ["prometheus", *options, f"--web.listen-address=127.0.0.1:{port}"], cwd=directory
+    ) as prometheus:
+        try:
+            wait_until(is_scraped, "two scrapes of each node")
+            yield lambda query: get("query", query=query)["result"]
+        finally:
+            prometheus.kill()
+
+
+@pytest.mark.needs_tool("prometheus")
+def test_prometheus_logs_in_and_has_data_for_each_query_of_the_dashboard(tmp_path: Path) -> None:
     with Cluster(tmp_path / "nodes", with_http=True) as cluster:
         leader = cluster.start_and_wait()
         assert leader.ask("SET", "a", 1) == b"OK"
@@ -87,23 +121,30 @@ def test_prometheus_logs_in_and_has_data_for_each_query_of_the_dashboard(tmp_pat
         assert leader.ask("RAFT", "BACKUP", "END", backup_id, "COMPLETE") == b"OK"
         assert leader.ask("ACL", "SETUSER", "prometheus", "on", ">a-password", "+info") == b"OK"
         assert leader.ask("ACL", "SETUSER", "default", "resetpass", ">another") == b"OK"
+        with scraping(cluster.nodes, tmp_path) as ask:
+            assert [query for query in queries_of(PANELS) if not ask(query)] == []
+            assert [query for query in queries_of(SHARDS_ROW["panels"]) if ask(query)] == []
+            assert isinstance(ask(ELECTIONS), list)
+            assert ask('ALERTS{alertstate="firing"}') == []
 
-        configuration = yaml.safe_load(CONFIGURATION.read_text())
-        configuration["global"] = {"scrape_interval": "250ms", "evaluation_interval": "250ms"}
-        (targets,) = configuration["scrape_configs"][0]["static_configs"]
-        targets["targets"] = [f"127.0.0.1:{node.http_port}" for node in cluster.nodes]
-        (tmp_path / "prometheus.yml").write_text(json.dumps(configuration))
-        (tmp_path / "raftkv-password").write_text("a-password\n")
-        shutil.copy(ALERTS, tmp_path)
-        options = ["--config.file=prometheus.yml", "--storage.tsdb.path=data"]
-        with subprocess.Popen(
-            ["prometheus", *options, f"--web.listen-address=127.0.0.1:{port}"], cwd=tmp_path
-        ) as prometheus:
-            try:
-                cluster.wait_for(is_scraped, "two scrapes of each node")
-                *queries, elections = dashboard_queries()
-                assert [query for query in queries if not get("query", query=query)["result"]] == []
-                assert get("query", query=elections)["resultType"] == "vector"
-                assert get("query", query='ALERTS{alertstate="firing"}')["result"] == []
-            finally:
-                prometheus.kill()
+
+@pytest.mark.needs_tool("prometheus")
+def test_the_dashboard_and_the_alerts_tell_shards_apart(tmp_path: Path) -> None:
+    with ShardedCluster(tmp_path / "nodes", 2, node_count=1, with_http=True) as cluster:
+        cluster.start_and_spread()
+        assert cluster.nodes[0].ask("ACL", "SETUSER", "prometheus", "on", ">a-password", "+info") == b"OK"
+        for node, key in zip(cluster.nodes, "ba", strict=True):
+            assert node.ask("SET", key, 1) == b"OK"
+
+        with scraping(cluster.nodes, tmp_path) as ask:
+
+            def shown(title: str, shard: str = ".*") -> list[str]:
+                panels = [each for each in PANELS + SHARDS_ROW["panels"] if each["title"] == title]
+                return [series["value"][1] for series in ask(queries_of(panels, shard)[0])]
+
+            assert [query for query in queries_of(SHARDS_ROW["panels"]) if not ask(query)] == []
+            assert (shown("Slots"), shown("Slots", "2")) == (["8192", "8192"], ["8192"])
+            assert (shown("Keys"), shown("Keys", "2"), shown("Cluster")) == (["2"], ["1"], ["1"])
+            cluster.nodes[1].kill()
+            wait_until(lambda: ask('ALERTS{alertname="RaftkvNoLeader",shard="2"}'), "the alert for shard 2")
+            assert (shown("Cluster"), shown("Cluster", "1")) == (["0"], ["1"])
