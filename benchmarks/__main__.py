@@ -9,6 +9,7 @@ Sections:
   applications   a mix of commands, job queues, SET and GET, one client, data larger than the cache
   commands       collections and pipelines, compared with Redis only
   failover       the time without a leader
+  shards         how the throughput grows with 1, 2 and 4 shards
   keys           one node of this checkout with ten million keys
 
 docs/internals/performance.md describes the workloads and the method. The exit code is 2 if a system does not
@@ -27,7 +28,7 @@ import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from benchmarks import many_keys, plots, report
+from benchmarks import many_keys, plots, report, scaling
 from benchmarks.durability import NotDurable
 from benchmarks.machine import describe_setup, version_of
 from benchmarks.results import Results
@@ -44,7 +45,7 @@ _RIVALS: Mapping[str, tuple[str, Factory]] = {
     "waitaof": (WaitingRedis.name, lambda directory, _: WaitingRedis(directory)),
     "etcd": (Etcd.name, lambda directory, _: Etcd(directory)),
 }
-_DEFAULT_SECTIONS = (*SECTIONS, "failover")
+_DEFAULT_SECTIONS = (*SECTIONS, "failover", scaling.SECTION)
 _PLOT = "bench.svg"
 
 #: Exit codes.
@@ -79,9 +80,8 @@ def main(words: Sequence[str] | None = None) -> int:
 def _measure(
     arguments: argparse.Namespace, factories: Mapping[str, Factory], directory: Path, results: Results
 ) -> None:
-    session = Session(
-        directory, results, keys=Keys(arguments.keys), rounds=arguments.rounds, seconds=arguments.seconds
-    )
+    keys = Keys(arguments.keys)
+    session = Session(directory, results, keys=keys, rounds=arguments.rounds, seconds=arguments.seconds)
     for section, workloads in SECTIONS.items():
         chosen = [
             each for each in workloads if section in arguments.section or each.name in arguments.workload
@@ -92,6 +92,10 @@ def _measure(
         )
     if "failover" in arguments.section:
         session.measure_takeovers(factories, times=arguments.takeovers)
+    if scaling.SECTION in arguments.section:
+        scaling.measure(
+            directory / "shards", results, keys=keys, rounds=arguments.rounds, seconds=arguments.seconds
+        )
     if "keys" in arguments.section:
         many_keys.measure(
             directory / "keys", results.many_keys, count=arguments.keys_loaded, seconds=arguments.seconds

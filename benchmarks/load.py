@@ -21,9 +21,6 @@ from benchmarks.workload import Command, Keys, LoadFailed, Workload
 from tests.support.waiting import SECONDS_MAX
 from tests.support.wire import LOOPBACK, packed
 
-#: The bytes to send at once, and the names of the commands in them.
-Request = tuple[bytes, list[bytes]]
-
 #: The length of the warm-up, relative to the run.
 WARM_UP_SHARE = 0.25
 #: Bounds the memory of the requests that are prepared for a run. The run ends early if it uses them all.
@@ -34,10 +31,22 @@ _FILL_PIPELINE = 500
 _FILL_CONNECTIONS = 4
 
 
+@dataclass(slots=True)
+class Request:
+    """The bytes to send at once, and the names of the commands in them."""
+
+    data: bytes
+    names: list[bytes]
+    #: The position of the shard that gets it, in a sharded cluster.
+    shard: int = 0
+
+
 class Connection(Protocol):
     """A client's connection, with at most one pending request."""
 
-    socket: socket.socket
+    @property
+    def socket(self) -> socket.socket | select.epoll:
+        """Becomes readable when a reply arrives."""
 
     def send(self, request: Request) -> None:
         """Send a request."""
@@ -45,17 +54,20 @@ class Connection(Protocol):
     def receive(self) -> bool:
         """Read once. Return True if the request has all its replies now. Raises LoadFailed for an error."""
 
+    def close(self) -> None:
+        """Close the sockets."""
+
 
 class Client(Protocol):
     """The protocol of a system."""
 
-    def connect(self, port: int) -> Connection:
+    def connect(self, port: int, /) -> Connection:
         """Open a connection."""
 
     def encode(self, commands: Sequence[Command]) -> Request:
         """Return the request for commands that are sent at once."""
 
-    def fill(self, port: int, commands: Iterator[Command]) -> None:
+    def fill(self, port: int, /, commands: Iterator[Command]) -> None:
         """Run the commands as fast as possible, in any order. Raises LoadFailed."""
 
 
@@ -75,9 +87,8 @@ class RespConnection:
         self._missing_count = 0
 
     def send(self, request: Request) -> None:
-        data, names = request
-        self._missing_count = len(names)
-        self.socket.sendall(data)
+        self._missing_count = len(request.names)
+        self.socket.sendall(request.data)
 
     def receive(self) -> bool:
         self._reader.feed(read(self.socket))
@@ -87,6 +98,9 @@ class RespConnection:
             self._missing_count -= 1
         return not self._missing_count
 
+    def close(self) -> None:
+        self.socket.close()
+
 
 class RespClient:
     """The Redis protocol."""
@@ -95,7 +109,7 @@ class RespClient:
         return RespConnection(port)
 
     def encode(self, commands: Sequence[Command]) -> Request:
-        return packed(commands), [command[0] for command in commands]
+        return Request(packed(commands), [command[0] for command in commands])
 
     def fill(self, port: int, commands: Iterator[Command]) -> None:
         pipelines = iter(lambda: list(itertools.islice(commands, _FILL_PIPELINE)), [])
@@ -127,7 +141,7 @@ def connected(client: Client, port: int, count: int) -> Iterator[list[Connection
         raise LoadFailed(str(failure)) from failure
     finally:
         for connection in connections:
-            connection.socket.close()
+            connection.close()
 
 
 @contextlib.contextmanager

@@ -14,13 +14,14 @@ import re
 import statistics
 import sys
 import textwrap
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from rich.console import Console
 from rich.markdown import Markdown
 
-from benchmarks.results import ManyKeys, Outcome, Results, Run
+from benchmarks import scaling
+from benchmarks.results import ManyKeys, Outcome, Results, Run, ShardsRun
 from benchmarks.workload import APPLICATION_MIX, SECTIONS, VALUE_BYTES, Workload
 from tests.support.cluster import CHECKOUT
 
@@ -44,6 +45,8 @@ def parts_of(results: Results) -> dict[str, str]:
             parts[section] = _summary(results, measured)
     if results.takeovers:
         parts["failover"] = _takeovers(results)
+    if results.shards_runs:
+        parts["shards"] = _shards(results)
     if results.many_keys.restart_seconds:
         parts["keys"] = _many_keys(results.many_keys, results.setup)
     return parts
@@ -164,6 +167,37 @@ def _takeovers(results: Results) -> str:
     for system, seconds in results.takeovers.items():
         rows.append([system, str(len(seconds)), f"{statistics.median(seconds):.2f}", f"{max(seconds):.2f}"])
     return f"{table(rows)}\n\n{paragraph(results.setup)}"
+
+
+def _shards(results: Results) -> str:
+    """Return the two curves, as tables with a column for each number of shards."""
+    counts = sorted({run.shards_count for run in results.shards_runs})
+    headings = [f"{count} shards" if count > 1 else "1 shard" for count in counts]
+    limited = [
+        [f"{scaling.CORE_PERCENT} % of a core per node, {scaling.CLIENTS} clients per shard", *headings]
+    ]
+    fixed = [[f"no limit, {scaling.CLIENTS} clients in all", *headings]]
+
+    def medians(runs: Sequence[ShardsRun], figure: Callable[[ShardsRun], float]) -> list[float]:
+        return [statistics.median(figure(run) for run in runs if run.shards_count == n) for n in counts]
+
+    for workload in scaling.WORKLOADS:
+        title = workload.title
+        own = [run for run in results.shards_runs if run.workload == workload.name]
+        for rows, is_limited in ((limited, True), (fixed, False)):
+            runs = [run for run in own if run.is_limited == is_limited]
+            if {run.shards_count for run in runs} != set(counts):
+                continue
+            rates = medians(runs, lambda run: run.outcome.per_second)
+            rows.append([f"{title}, per second", *(f"{rounded(n)} ({n / rates[0]:.1f})" for n in rates)])
+            if not is_limited:
+                rows.append(
+                    ["µs of the busiest node", *map(rounded, medians(runs, lambda run: run.busiest_us))]
+                )
+                rows.append(["µs of all nodes", *map(rounded, medians(runs, lambda run: run.total_us))])
+    tables = [table(rows) for rows in (limited, fixed) if len(rows) > 1]
+    notes = [gap.reason for gap in results.gaps if gap.workload == scaling.SECTION]
+    return "\n\n".join([*tables, *map(paragraph, [*notes, results.setup])])
 
 
 def _many_keys(found: ManyKeys, setup: str) -> str:

@@ -83,6 +83,20 @@ class ManyKeys:
     restart_seconds: list[float] = field(default_factory=list)
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ShardsRun:
+    """One workload on a cluster with some number of shards, in one round."""
+
+    workload: str
+    shards_count: int
+    #: True if each node had only a share of a core, and the clients grew with the shards.
+    is_limited: bool
+    outcome: Outcome
+    #: Processor time per operation of the cluster: of its busiest node, and of all nodes.
+    busiest_us: float
+    total_us: float
+
+
 @dataclass(slots=True)
 class Results:
     """Filled while the benchmarks run."""
@@ -98,6 +112,7 @@ class Results:
     #: By system: the seconds of each failover.
     takeovers: dict[str, list[float]] = field(default_factory=dict)
     many_keys: ManyKeys = field(default_factory=ManyKeys)
+    shards_runs: list[ShardsRun] = field(default_factory=list)
 
     def write_json(self, path: Path) -> None:
         """Write all runs, not only the medians."""

@@ -50,11 +50,11 @@ class GrpcConnection:
         self.socket.sendall(_PREFACE + _frame(_SETTINGS, 0, 0, b"") + window)
 
     def send(self, request: Request) -> None:
-        message, (method,) = request
+        (method,) = request.names
         self._stream += 2
         self._has_message = False
         headers = _frame(_HEADERS, _END_HEADERS, self._stream, self._headers[method])
-        self.socket.sendall(headers + _frame(_DATA, _END_STREAM, self._stream, message))
+        self.socket.sendall(headers + _frame(_DATA, _END_STREAM, self._stream, request.data))
 
     def receive(self) -> bool:
         """Headers are not decoded: a call has failed if its stream ends without a message."""
@@ -80,6 +80,9 @@ class GrpcConnection:
         self._unparsed = data
         return is_complete
 
+    def close(self) -> None:
+        self.socket.close()
+
 
 class GrpcClient:
     """Translates SET and GET into the messages of etcd's rpc.proto."""
@@ -90,11 +93,12 @@ class GrpcClient:
     def encode(self, commands: Sequence[Command]) -> Request:
         """RangeRequest has key = 1. Several SETs are a TxnRequest: success = 2, RequestOp.request_put = 2."""
         if len(commands) > 1:
-            return _message(b"".join(_field(2, _field(2, _put(each))) for each in commands)), [b"Txn"]
+            puts = b"".join(_field(2, _field(2, _put(each))) for each in commands)
+            return Request(_message(puts), [b"Txn"])
         (command,) = commands
         if command[0] == b"GET":
-            return _message(_field(1, command[1])), [b"Range"]
-        return _message(_put(command)), [b"Put"]
+            return Request(_message(_field(1, command[1])), [b"Range"])
+        return Request(_message(_put(command)), [b"Put"])
 
     def fill(self, port: int, commands: Iterator[Command]) -> None:
         with load.connected(self, port, _FILL_CONNECTIONS) as connections:

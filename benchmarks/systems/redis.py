@@ -101,7 +101,7 @@ class WaitingConnection(RespConnection):
         self._is_waiting = False
 
     def send(self, request: Request) -> None:
-        self._is_write = not READS.issuperset(request[1])
+        self._is_write = not READS.issuperset(request.names)
         super().send(request)
 
     def receive(self) -> bool:

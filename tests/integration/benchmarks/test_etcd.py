@@ -26,7 +26,7 @@ def test_varint_has_seven_bits_a_byte(number: int, encoded: str) -> None:
 
 def test_range_has_the_key_alone() -> None:
     """Without `serializable` (field 7), a Range is linearizable."""
-    assert Etcd.client.encode([(b"GET", b"key")]) == (b"\0\0\0\0\x05\x0a\x03key", [b"Range"])
+    assert Etcd.client.encode([(b"GET", b"key")]) == load.Request(b"\0\0\0\0\x05\x0a\x03key", [b"Range"])
 
 
 @pytest.mark.needs_tool("etcd")

@@ -22,11 +22,11 @@ def sent(client: RespClient, *commands: Command) -> Iterator[tuple[Connection, s
     with socket.create_server((LOOPBACK, 0)) as listener:
         connection = client.connect(listener.getsockname()[1])
         server, _ = listener.accept()
-        with server, connection.socket:
+        with server, contextlib.closing(connection):
             server.settimeout(SECONDS_MAX)
             request = client.encode(commands)
             connection.send(request)
-            assert server.recv(1000) == request[0]
+            assert server.recv(1000) == request.data
             yield connection, server
 
 

@@ -78,6 +78,7 @@ def test_documentation_has_a_place_for_each_published_part() -> None:
         "applications-details",
         "commands",
         "failover",
+        "shards",
         "keys",
         "library",
     ]

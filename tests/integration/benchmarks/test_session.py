@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 from pathlib import Path
 from typing import Any
@@ -40,6 +41,14 @@ def test_missing_programs_leave_explained_gaps(tmp_path: Path, monkeypatch: pyte
     assert results["runs"] == []
     text = (tmp_path / "out/applications.md").read_text()
     assert all(f"{name} is missing" in " ".join(text.split()) for name in ("redis-server", "etcd", "BullMQ"))
+
+
+def test_shards_are_measured_with_and_without_a_limit(tmp_path: Path) -> None:
+    results = results_of(tmp_path, "--section shards")
+    cells = {(run["workload"], run["shards_count"], run["is_limited"]) for run in results["shards_runs"]}
+    curves = (False,) if results["gaps"] else (False, True)  # only root may limit processes
+    assert cells == set(itertools.product(("set", "mix"), (1, 2, 4), curves))
+    assert "| no limit, 48 clients in all | 1 shard | 2 shards |" in (tmp_path / "out/shards.md").read_text()
 
 
 def test_many_keys_are_loaded_in_steps_and_survive_restarts(tmp_path: Path) -> None:
