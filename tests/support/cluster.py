@@ -129,6 +129,8 @@ class NodeProcess:
     ) -> None:
         """`directory` contains node.toml. `checkout` is the source of `module`, the program to run."""
         self.node_id = node_id
+        #: The number of its shard. 0 without that setting.
+        self.shard = 0
         self.host = Host()
         self.port = port
         #: 0 if the node has no standalone port, and so no Sentinel port.
@@ -313,6 +315,7 @@ class Cluster:
         directory: Path,
         *,
         node_count: int = 3,
+        first_id: int = 1,
         settings: Mapping[str, int | str] | None = None,
         checkout: Path = CHECKOUT,
         module: str = "raftkv",
@@ -328,6 +331,7 @@ class Cluster:
         `tls`: the context of clients, if the nodes are to serve them only with TLS.
         """
         self.directory = directory
+        self._first_id = first_id
         self._settings = settings or {}
         self._checkout = checkout
         self._module = module
@@ -340,12 +344,12 @@ class Cluster:
         ports = [free_ports(3) for _ in range(node_count)]
         announced = peer_relays or [peer_port for _, peer_port, _ in ports]
         members = "".join(
-            f"[[members]]\nid = {place + 1}\nhost = '{hosts[place].announced}'\nport = {ports[place][0]}\n"
-            f"peer_port = {announced[place]}\n"
+            f"[[members]]\nid = {first_id + place}\nhost = '{hosts[place].announced}'\n"
+            f"port = {ports[place][0]}\npeer_port = {announced[place]}\n"
             for place in range(node_count)
         )
         for place in range(node_count):
-            self._make(hosts[place], ports[place], {"node_id": place + 1}, members)
+            self._make(hosts[place], ports[place], {"node_id": first_id + place}, members)
 
     def __enter__(self) -> Cluster:
         return self
@@ -356,7 +360,7 @@ class Cluster:
     @property
     def newest_id(self) -> int:
         """The id of the newest node."""
-        return len(self._made)
+        return self._first_id - 1 + len(self._made)
 
     def join(self, target: NodeProcess, *, module: str = "", **settings: int | str) -> NodeProcess:
         """Start another node, which joins through `target`. It gets the next id.
@@ -378,6 +382,7 @@ class Cluster:
         directory = self.directory / f"node-{node_id}"
         node = NodeProcess(node_id, port, directory, self._checkout, module=self._module)
         node.host, node.peer_port = host, peer_port
+        node.shard = int(self._settings.get("shard", 0))
         own: dict[str, int | str] = {
             "bind": host.address,
             "port": port,

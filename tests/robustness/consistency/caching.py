@@ -14,6 +14,7 @@ from typing import Any
 
 import redis.asyncio
 
+from tests.robustness.consistency.collections import tag_of
 from tests.robustness.consistency.recorder import Recorder
 from tests.robustness.consistency.workload import Client
 from tests.support.wire import Hang, NoAnswer
@@ -40,10 +41,10 @@ class CachedWire:
 
     async def receive(self, deadline: float) -> Any:
         request = self._requests.popleft()
-        if request[0] == "CLIENT":
+        if request[0] in ("CLIENT", "READONLY"):
             return await self._call(request, deadline)
         if not self._is_fresh:  # one barrier serves all reads that began before it was sent
-            await self._call(("EXISTS", "barrier"), deadline)
+            await self._call(("EXISTS", tag_of(request[1]) + b"barrier"), deadline)
             self._is_fresh = True
         if request in self._cache.get(request[1], ()):
             self._recorder.figures.hits_count += 1

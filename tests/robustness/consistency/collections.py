@@ -28,21 +28,27 @@ def reply_of(command: Command, reply: Any) -> Any:
     return reply if isinstance(reply, hiredis.ReplyError) else _translated(command)[1](reply)
 
 
+def tag_of(key: bytes) -> bytes:
+    """Return the hash tag of a key with its braces, or b"" if it has none."""
+    return key[key.find(b"{") : key.find(b"}") + 1]
+
+
 def _translated(command: Command) -> tuple[Command, Callable[[Any], Any]]:
     name, key = command[:2]
+    tag = tag_of(key)
     match name, key.split(b":")[1:]:
         case b"INCR", [b"hash", _]:
-            return (b"HINCRBY", b"hash", key, b"1"), int
+            return (b"HINCRBY", tag + b"hash", key, b"1"), int
         case b"GET", [b"hash", _]:
-            return (b"HGET", b"hash", key), lambda value: value
+            return (b"HGET", tag + b"hash", key), lambda value: value
         case b"INCR", [b"score", _]:
-            return (b"ZINCRBY", b"scores", b"1", key), int
+            return (b"ZINCRBY", tag + b"scores", b"1", key), int
         case b"GET", [b"score", _]:
-            return (b"ZSCORE", b"scores", key), lambda score: score
+            return (b"ZSCORE", tag + b"scores", key), lambda score: score
         case b"SET", [b"set", _]:
-            return (b"SADD", b"set", key), lambda count: b"OK" if count else None
+            return (b"SADD", tag + b"set", key), lambda count: b"OK" if count else None
         case b"GET", [b"set", token]:
-            return (b"SISMEMBER", b"set", key), lambda count: token if count else None
+            return (b"SISMEMBER", tag + b"set", key), lambda count: token if count else None
         case b"APPEND", [b"queue", _]:
             return (b"RPUSH", key, command[2].ljust(400)), lambda count: count * len(command[2])
         case b"GET", [b"queue", _]:

@@ -47,3 +47,5 @@ SCRIPTS = Face("scripts", _standalone_port, is_standalone=True)
 #: The same listener, with connections that feed a cache.
 TRACKING = Face("tracking", _standalone_port, (("CLIENT", "TRACKING", "ON"),), is_for_reads=True)
 BCAST = Face("bcast", _standalone_port, (("CLIENT", "TRACKING", "ON", "BCAST"),), is_for_reads=True)
+#: Like `READONLY`, with a cache.
+CLUSTER_TRACKING = Face("tracking", _client_port, (*READONLY.opening, *TRACKING.opening), is_for_reads=True)

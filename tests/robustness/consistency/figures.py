@@ -35,6 +35,8 @@ class Figures:
     settled_count: int = 0
     #: The counts of the bank and the queues, once they were checked at the end.
     ledger_lines: list[str] = field(default_factory=list)
+    #: Number of moves of slots that have ended with a new owner.
+    moves_count: int = 0
     #: Digest of all replicas at the end, or "" if they were not compared.
     digest: str = ""
     #: The longest time for which the run's own process was stopped or busy.
@@ -83,8 +85,9 @@ class Figures:
         """Return one line of progress."""
         counts = ", ".join(f"{self._sum(outcome)} {outcome}" for outcome in _OUTCOMES)
         undecided = f", {self.undecided_count} NOT DECIDED" if self.undecided_count else ""
+        moves = f"{self.moves_count} moves; " if self.moves_count else ""
         return (
-            f"{counts}; {self.checked_count} checked{undecided}; {self.faults.total()} faults; "
+            f"{counts}; {self.checked_count} checked{undecided}; {moves}{self.faults.total()} faults; "
             f"{self.write_gap_ns_max / 1e9:.2f} s without a write at most"
         )
 
@@ -99,7 +102,7 @@ class Figures:
         for kind, count in sorted(self.faults.items()):
             seconds = self.recoveries.get(kind, [])
             times = f"{median(seconds):6.2f} s {max(seconds):6.2f} s" if seconds else "      -        -"
-            lines.append(f"    {kind:24}{count:6} times {times}")
+            lines.append(f"    {kind:30}{count:6} times {times}")
         if self.hits_count:
             lines.append(f"  {self.hits_count} reads were hits in a client-side cache")
         if self.settled_count:

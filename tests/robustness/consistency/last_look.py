@@ -14,9 +14,10 @@ from collections.abc import Sequence
 import hiredis
 
 from tests.robustness.consistency.collections import reply_of, request_of
-from tests.robustness.consistency.faces import STANDALONE
+from tests.robustness.consistency.faces import Face
 from tests.robustness.consistency.history import History, Operation, by_key
 from tests.robustness.consistency.recorder import Recorder
+from tests.robustness.consistency.workload import named_node
 from tests.support.cluster import NodeProcess
 from tests.support.wire import AsyncWire, NoAnswer
 
@@ -32,7 +33,8 @@ _PAUSE_SECONDS = 0.1
 class LastLook:
     """The last reads of a run, at any node."""
 
-    def __init__(self, nodes: Sequence[NodeProcess], recorder: Recorder) -> None:
+    def __init__(self, nodes: Sequence[NodeProcess], recorder: Recorder, face: Face) -> None:
+        self._face = face
         self._nodes = nodes
         self._recorder = recorder
         self._settled: dict[bytes, bytes] = {}
@@ -66,25 +68,31 @@ class LastLook:
         left, reads = list(keys), list[Operation]()
         deadline = time.monotonic() + _SECONDS_MAX
         turn = 0
+        named = None
         while left:
             if time.monotonic() > deadline:
                 self._recorder.complaints.append(f"no node answered GET {left[0]!r} for {_SECONDS_MAX:g} s")
                 break
-            done = await self._read_part(self._nodes[turn % len(self._nodes)], left[:_PIPELINE_MAX])
+            node = named or self._nodes[turn % len(self._nodes)]
+            done, refusal = await self._read_part(node, left[:_PIPELINE_MAX])
+            named = named_node(refusal, self._nodes) or (node if done else None)
             reads += done
             left = left[len(done) :]
-            if not done:
+            if done:
+                deadline = time.monotonic() + _SECONDS_MAX
+            else:
                 turn += 1
-                await asyncio.sleep(_PAUSE_SECONDS)
+                await asyncio.sleep(_PAUSE_SECONDS if named is None else _PAUSE_SECONDS / 10)
         return reads
 
-    async def _read_part(self, node: NodeProcess, keys: Sequence[bytes]) -> list[Operation]:
-        """Read keys until this node refuses one or the connection fails."""
+    async def _read_part(self, node: NodeProcess, keys: Sequence[bytes]) -> tuple[list[Operation], object]:
+        """Read keys until this node refuses one or the connection fails. Also return the last reply."""
         done: list[Operation] = []
+        reply = None
         try:
-            wire = await AsyncWire.open(node.standalone_port, host=node.host.address)
+            wire = await AsyncWire.open(self._face.port_of(node), host=node.host.address)
         except NoAnswer:
-            return done
+            return done, reply
         number, now_ns = self._recorder.next_connection(), time.monotonic_ns()
         deadline = asyncio.get_running_loop().time() + _ANSWER_SECONDS_MAX
         try:
@@ -93,14 +101,14 @@ class LastLook:
                 reply = reply_of((b"GET", key), await wire.receive(deadline))
                 if isinstance(reply, hiredis.ReplyError):
                     break
-                read = Operation(LAST_LOOK, number, node.node_id, STANDALONE.name, (b"GET", key), now_ns)
+                read = Operation(LAST_LOOK, number, node.node_id, self._face.name, (b"GET", key), now_ns)
                 read.returned_ns, read.reply = time.monotonic_ns(), reply
                 done.append(read)
         except NoAnswer:
             pass  # the caller reads the others at another node
         finally:
             wire.close()
-        return done
+        return done, reply
 
 
 def _digest(read: Operation) -> bytes:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
 from tests.robustness.consistency.figures import ANSWERED, REFUSED, UNCERTAIN, Figures
@@ -36,7 +36,9 @@ class _Turn:
 class Recorder:
     """Records one run. Only one thread uses it."""
 
-    def __init__(self) -> None:
+    def __init__(self, tags: Sequence[bytes] = (b"",)) -> None:
+        """The turns take turns in having one of these hash tags in all their keys, such as `{a}`."""
+        self.tags = tags
         self.figures = Figures()
         self.bank, self.pops, self.moves = BankLedger(), QueueLedger(), QueueLedger()
         self.stream = StreamLedger()
@@ -63,7 +65,7 @@ class Recorder:
 
     def key(self, name: bytes) -> bytes:
         """Return the name of a key in this turn."""
-        return b"%d:%s" % (self._turn_number, name)
+        return b"%d%s:%s" % (self._turn_number, self.tags[self._turn_number % len(self.tags)], name)
 
     @property
     def used_keys(self) -> Collection[bytes]:
@@ -194,7 +196,7 @@ class Recorder:
         self.figures.count(operation.face, outcome)
 
     def _turn_of(self, operation: Operation) -> _Turn:
-        return self._turns[int(operation.key.partition(b":")[0])]
+        return self._turns[int(operation.key.partition(b":")[0].partition(b"{")[0])]
 
     def _with_faults(self, turn: _Turn) -> History:
         """Add the faults to a history. Those before the oldest remaining turn are deleted."""

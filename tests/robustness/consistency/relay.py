@@ -26,8 +26,8 @@ from tests.robustness.consistency.ways import Way
 
 _READ_BYTES = 1 << 16
 _HANDSHAKE_BYTES_MAX = 1 << 16
-#: Before the cluster is formed, questions come without a HELLO.
-_UNNAMED = 0
+#: The sender of connections without a HELLO: questions before a cluster is formed, and links between shards.
+UNNAMED = 0
 
 _Result = TypeVar("_Result")
 
@@ -38,6 +38,8 @@ class Relay:
     def __init__(self) -> None:
         #: By node id: the port on which the node itself listens.
         self.targets: dict[int, int] = {}
+        #: Each short message of an `UNNAMED` connection is delayed by this time.
+        self.unnamed_delay_seconds = 0.0
         self._servers: list[asyncio.Server] = []
         self._silent: set[Way] = set()
         self._refused: set[Way] = set()
@@ -122,6 +124,8 @@ class Relay:
     async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, way: Way) -> None:
         with contextlib.suppress(OSError):
             while data := await reader.read(_READ_BYTES):
+                if way.sender == UNNAMED and self.unnamed_delay_seconds and len(data) < _READ_BYTES:
+                    await asyncio.sleep(self.unnamed_delay_seconds)
                 await self._until_open(way)
                 writer.write(data)
                 await writer.drain()
@@ -163,9 +167,9 @@ async def _read_handshake(reader: asyncio.StreamReader) -> tuple[bytes, int]:
         try:
             for frame in frames.feed(data):
                 if frame.kind != HELLO:
-                    return handshake, _UNNAMED
+                    return handshake, UNNAMED
                 said = msgspec.msgpack.decode(frame.body, type=SignedMessage).payload
                 return handshake, decode_hello(said).sender.node_id
         except ProtocolError:
             break
-    return handshake, _UNNAMED
+    return handshake, UNNAMED

@@ -120,7 +120,7 @@ class Run:
         self._source = random.Random(seed)
         self._seconds = seconds
         self._say = say
-        self._recorder = Recorder()
+        self._recorder = Recorder(stage.tags)
         self._findings: list[Finding] = []
         self._backlog = asyncio.Queue[History]()
         self._stop = asyncio.Event()
@@ -131,6 +131,7 @@ class Run:
         try:
             cluster = await self._stage.open()
             await asyncio.to_thread(cluster.start_and_wait)
+            await self._stage.prepare()
             await self._load(cluster)
             if self._recorder.complaints:
                 for node in cluster.nodes:
@@ -139,7 +140,9 @@ class Run:
             if cluster is not None:
                 cluster.close()
             await self._stage.close()
-        terms = {term for node in cluster.nodes for term in _LEADER_LINE.findall(node.log_text())}
+        terms = {
+            (node.shard, term) for node in cluster.nodes for term in _LEADER_LINE.findall(node.log_text())
+        }
         self._recorder.figures.elections_count = len(terms)
         last = self._recorder.take_rest() if self._recorder.complaints else None
         return Result(self._seed, self._recorder.figures, self._findings, self._recorder.complaints, last)
@@ -147,7 +150,7 @@ class Run:
     async def _load(self, cluster: Cluster) -> None:
         faults = self._stage.faults(cluster, self._recorder, fork(self._source))
         clients = self._stage.clients(cluster, self._recorder, fork(self._source))
-        last_look = LastLook(cluster.nodes, self._recorder)
+        last_look = LastLook(cluster.nodes, self._recorder, self._stage.face)
         clients_stop = asyncio.Event()
         self._recorder.figures.restart_silence(time.monotonic_ns())
         async with asyncio.TaskGroup() as group:
@@ -266,6 +269,7 @@ class Run:
         await self._stage.audit(cluster, self._recorder, self._source)
         try:
             figures.digest = (await asyncio.to_thread(cluster.wait_for_equal_digests)).decode()
+            await asyncio.to_thread(self._stage.check_stored_rows, self._recorder)
         except AssertionError as failure:
             complaints.append(f"at the end: {failure}")
 

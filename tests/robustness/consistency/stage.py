@@ -50,8 +50,12 @@ SETTINGS: Mapping[str, int | str] = {
     "log_cache_bytes_max": 32 << 10,
 }
 ELECTION_TIMEOUT_SECONDS = 0.3
-#: The clients: their commands, their face, and their number.
-_CLIENTS: tuple[tuple[str, Draw, Face, int], ...] = (
+#: Clients: their name, their commands, their face, and their number.
+Drawers = tuple[tuple[str, Draw, Face, int], ...]
+#: Clients of other classes, and their faces. Only the replies of caches are part of the history.
+Others = tuple[tuple[str, type[Client], tuple[Face, ...]], ...]
+
+_CLIENTS: Drawers = (
     ("mixed", drawn_mixed, CLUSTER, 2),
     ("mixed", drawn_mixed, STANDALONE, 2),
     ("counter", drawn_counter, CLUSTER, 1),
@@ -64,8 +68,7 @@ _CLIENTS: tuple[tuple[str, Draw, Face, int], ...] = (
     ("collection", drawn_in_collection, CLUSTER, 1),
     ("collection", drawn_in_collection, STANDALONE, 1),
 )
-#: The clients of other classes, and their faces. Only the replies of caches are part of the history.
-_OTHER_CLIENTS: tuple[tuple[str, type[Client], tuple[Face, ...]], ...] = (
+_OTHER_CLIENTS: Others = (
     ("collections", CollectionsClient, (STANDALONE,)),
     ("cache", CachingClient, (TRACKING, BCAST)),
     ("teller", Teller, (CLUSTER, STANDALONE, STANDALONE, READONLY)),
@@ -79,9 +82,18 @@ _OTHER_CLIENTS: tuple[tuple[str, type[Client], tuple[Face, ...]], ...] = (
 class Stage(ABC):
     """The interface of a stage."""
 
+    #: The face of the last reads.
+    face = STANDALONE
+    #: See `Recorder`.
+    tags: tuple[bytes, ...] = (b"",)
+
     @abstractmethod
     async def open(self) -> Cluster:
         """Create everything, without starting a node."""
+
+    async def prepare(self) -> None:
+        """Store data before the clients begin."""
+        return
 
     @abstractmethod
     def faults(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> Faults | Steps:
@@ -89,20 +101,15 @@ class Stage(ABC):
 
     def clients(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> list[Client]:
         """Return the clients."""
-        judged = [
-            Client(f"{name}-{face.name}-{number}", face, cluster.nodes, fork(source), recorder, draw=draw)
-            for name, draw, face, count in _CLIENTS
-            for number in range(1, count + 1)
-        ]
-        return judged + [
-            kind(f"{name}-{face.name}-{number}", face, cluster.nodes, fork(source), recorder)
-            for name, kind, faces in _OTHER_CLIENTS
-            for number, face in enumerate(faces, 1)
-        ]
+        return clients_of(_CLIENTS, _OTHER_CLIENTS, cluster, recorder, source)
 
     async def audit(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> None:
         """Compare the data with the records of the clients, after they have stopped."""
-        await Accountant("accountant", STANDALONE, cluster.nodes, source, recorder).close_ledgers()
+        await Accountant("accountant", self.face, cluster.nodes, source, recorder).close_ledgers()
+
+    def check_stored_rows(self, recorder: Recorder) -> None:
+        """Check more than that the replicas are equal. This is the last step, so it may stop the nodes."""
+        del recorder
 
     @abstractmethod
     async def close(self) -> None:
@@ -192,6 +199,21 @@ class _LocalFaults(Faults):
         await self._terminate(victim)
         self._cluster.nodes.remove(victim)
         self._recorder.end_fault()
+
+
+def clients_of(
+    drawers: Drawers, others: Others, cluster: Cluster, recorder: Recorder, source: random.Random
+) -> list[Client]:
+    judged = [
+        Client(f"{name}-{face.name}-{number}", face, cluster.nodes, fork(source), recorder, draw=draw)
+        for name, draw, face, count in drawers
+        for number in range(1, count + 1)
+    ]
+    return judged + [
+        kind(f"{name}-{face.name}-{number}", face, cluster.nodes, fork(source), recorder)
+        for name, kind, faces in others
+        for number, face in enumerate(faces, 1)
+    ]
 
 
 def fork(source: random.Random) -> random.Random:

@@ -19,6 +19,8 @@ from tests.support.wire import ANSWER_SECONDS_MAX, AsyncWire, Hang, NoAnswer, er
 
 _Request = tuple[str | bytes | int, ...]
 
+#: The hash tags of all keys.
+LEDGER_TAGS = (b"{bank}", b"{queue}", b"{stream}")
 _ACCOUNTS = [f"{{bank}}{number}" for number in range(5)]
 #: The methods of a transfer, and the keys that count them.
 _COUNTERS = {method: f"{{bank}}{method}" for method in ("MULTI", "WATCH", "Lua")}
@@ -190,22 +192,29 @@ class Accountant(StreamConsumer):
 
     async def close_ledgers(self) -> None:
         self._done = asyncio.Event()
+        #: The stream, the bank and the queues may be on different shards, so each is finished by itself.
+        self._is_drained = False
+        self._replies: list[Any] = []
         try:
             await asyncio.wait_for(self.run(self._done), ANSWER_SECONDS_MAX)
         except TimeoutError:
             self._recorder.complaints.append("no node answered the last read of the accounts and queues")
 
     async def _step(self, wire: AsyncWire) -> bool:
-        for claims in (False, True):
+        for claims in () if self._is_drained else (False, True):
             outcome, had_work = await self._consume(wire, 0, claims=claims)
             if had_work or outcome != ANSWERED:
                 return outcome == ANSWERED
-        lists = [("LRANGE", key, 0, -1) for key in (_HIGH, _LOW, _SOURCE, _TARGET)]
-        requests = _multi(("MGET", *_ACCOUNTS), ("MGET", *_COUNTERS.values()), *lists)
-        outcome, replies = await self._call(wire, *requests)
-        if outcome == ANSWERED:
-            _compare(self._recorder, replies)
-            self._done.set()
+        self._is_drained = True
+        bank = _multi(("MGET", *_ACCOUNTS), ("MGET", *_COUNTERS.values()))
+        queues = _multi(*(("LRANGE", key, 0, -1) for key in (_HIGH, _LOW, _SOURCE, _TARGET)))
+        for requests in (queues,) if self._replies else (bank, queues):
+            outcome, replies = await self._call(wire, *requests)
+            if outcome != ANSWERED:
+                return False
+            self._replies += replies
+        _compare(self._recorder, self._replies)
+        self._done.set()
         return False
 
 

@@ -177,16 +177,14 @@ class Client:
         return reply
 
     def _follow(self, refusal: hiredis.ReplyError) -> None:
-        """Change to the node that MOVED names, or else to any. Read-only clients are never redirected."""
-        self._node = self._source.choice(self._nodes)
-        if error_prefix(refusal) != "MOVED":
-            return
-        if not self._face.is_for_reads:
-            place = str(refusal).rpartition(" ")[2]
-            self._node = next((node for node in self._nodes if self._place_of(node) == place), self._node)
-
-    def _place_of(self, node: NodeProcess) -> str:
-        return f"{node.host.announced}:{self._face.port_of(node)}"
+        """Change to the node that MOVED names, or else to any. Read-only clients take any of its shard."""
+        named = named_node(refusal, self._nodes)
+        if named is None:
+            self._node = self._source.choice(self._nodes)
+        elif self._face.is_for_reads:
+            self._node = self._source.choice([node for node in self._nodes if node.shard == named.shard])
+        else:
+            self._node = named
 
     def _draw_commands(self) -> list[tuple[bytes, ...]]:
         count = 1 if self._source.random() < 0.5 else self._source.randint(2, _PIPELINE_MAX)
@@ -215,6 +213,12 @@ class CollectionsClient(Client):
         if error_prefix(reply) and "internal" in str(reply):
             self._recorder.complaints.append(f"{args!r:.200} was answered {reply}")
         return True
+
+
+def named_node(reply: object, nodes: Sequence[NodeProcess]) -> NodeProcess | None:
+    """Return the node that MOVED names. None for any other reply."""
+    place = str(reply).rpartition(" ")[2] if error_prefix(reply) == "MOVED" else ""
+    return next((node for node in nodes if f"{node.host.announced}:{node.port}" == place), None)
 
 
 def is_script_refusal(reply: object) -> bool:

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from tests.robustness.consistency.faces import STANDALONE, Face
+from tests.robustness.consistency.faces import Face
 from tests.robustness.consistency.figures import ANSWERED, REFUSED, UNCERTAIN
 from tests.robustness.consistency.history import Operation
 from tests.robustness.consistency.recorder import Recorder
@@ -58,6 +58,8 @@ class Round:
     """The transactions on one set of keys."""
 
     number: int
+    #: The hash tag of its keys, with braces. Without one, that is its number.
+    tag: str
     history: list[Transaction] = field(default_factory=list)
     #: Number of clients that may still add a transaction or an outcome.
     users_count: int = 0
@@ -65,15 +67,17 @@ class Round:
     @property
     def keys(self) -> list[str]:
         """The keys. They share a slot, as the cluster port requires."""
-        return [f"{{{self.number}}}{letter}" for letter in "abcdefghijklmnop"[:_KEYS_COUNT]]
+        return [f"{self.tag}{{{self.number}}}{letter}" for letter in "abcdefghijklmnop"[:_KEYS_COUNT]]
 
 
 class Rounds:
     """The state that the clients of a run share."""
 
-    def __init__(self) -> None:
+    def __init__(self, tags: Sequence[bytes]) -> None:
+        """The rounds use these hash tags in turn."""
+        self._tags = itertools.cycle(map(bytes.decode, tags))
         #: The rounds that are not checked yet. Clients use the last one.
-        self.unchecked = deque([Round(1)])
+        self.unchecked = deque([Round(1, next(self._tags))])
         #: (way, outcome) -> number of transactions.
         self.outcomes = Counter[tuple[str, str]]()
         #: Separate counters for transactions and pipelines, and for values.
@@ -94,7 +98,7 @@ class Rounds:
 
     def begin_round(self) -> Round:
         """Retire the current keys."""
-        self.unchecked.append(Round(self.unchecked[-1].number + 1))
+        self.unchecked.append(Round(self.unchecked[-1].number + 1, next(self._tags)))
         return self.unchecked[-1]
 
     @property
@@ -262,6 +266,7 @@ class Auditor(ListClient):
 
     def __init__(
         self,
+        face: Face,
         nodes: Sequence[NodeProcess],
         source: random.Random,
         recorder: Recorder,
@@ -269,7 +274,7 @@ class Auditor(ListClient):
         directory: Path,
     ) -> None:
         """Histories with anomalies are written to `directory`."""
-        super().__init__("auditor", STANDALONE, nodes, source, recorder, rounds)
+        super().__init__("auditor", face, nodes, source, recorder, rounds)
         self._directory = directory
         #: The lists of each checked round, by key.
         self._retired: list[dict[str, _Retired]] = []

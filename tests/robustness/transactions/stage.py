@@ -6,30 +6,33 @@ import random
 from pathlib import Path
 from typing import Any
 
-from tests.robustness.consistency.faces import CLUSTER, READONLY, STANDALONE
+from tests.robustness.consistency.faces import CLUSTER, READONLY, STANDALONE, Face
 from tests.robustness.consistency.recorder import Recorder
+from tests.robustness.consistency.sharded_stage import ShardedStage
 from tests.robustness.consistency.stage import Loopback, fork
 from tests.robustness.consistency.workload import Client
 from tests.robustness.transactions.clients import Auditor, ListClient, Rounds
 from tests.support.cluster import Cluster
 
-_FACES = (*[STANDALONE] * 7, *[CLUSTER] * 3, *[READONLY] * 2)
-
 
 class ListStage(Loopback):
     """Runs nodes on this machine, with clients that append to lists."""
 
+    _faces: tuple[Face, ...] = (*[STANDALONE] * 7, *[CLUSTER] * 3, *[READONLY] * 2)
+
     def __init__(self, directory: Path, **options: Any) -> None:
         super().__init__(directory, **options)
-        self.rounds = Rounds()
+        self.rounds = Rounds(self.tags)
 
     def clients(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> list[Client]:
         """Return the clients."""
         rounds = self.rounds
-        self._auditor = Auditor(cluster.nodes, fork(source), recorder, rounds, self._directory / "found")
+        self._auditor = Auditor(
+            self.face, cluster.nodes, fork(source), recorder, rounds, self._directory / "found"
+        )
         clients = [
             ListClient(f"{face.name}-{number}", face, cluster.nodes, fork(source), recorder, rounds)
-            for number, face in enumerate(_FACES, 1)
+            for number, face in enumerate(self._faces, 1)
         ]
         return [*clients, self._auditor]
 
@@ -37,3 +40,10 @@ class ListStage(Loopback):
         """Check the last rounds, and read all lists again."""
         del cluster, recorder, source
         await self._auditor.finish()
+
+
+class ShardedListStage(ListStage, ShardedStage):
+    """Has the clients of the first class, and the shards and faults of the second."""
+
+    _faces = (*[CLUSTER] * 9, *[READONLY] * 3)
+    tags = _moving_tags = (b"{a}", b"{b}", b"{c}")

@@ -1,0 +1,25 @@
+"""A node that sends moving rows, but not their later changes. It takes the arguments of `raftkv`.
+
+A run with `--shards` and these nodes must detect the lost writes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from raftkv.cli.main import main
+from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.slots import pieces
+from raftkv.server.slots.table import Move, Position
+
+
+def no_changed_keys(
+    stored: Keyspace, move: Move, position: Position, read_log: pieces.ReadLog
+) -> Iterator[bytes | None]:
+    del move, read_log
+    yield from [None] * (stored.index - position.index)
+
+
+if __name__ == "__main__":
+    pieces._changed_keys = no_changed_keys
+    main()

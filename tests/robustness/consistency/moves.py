@@ -1,0 +1,276 @@
+"""Moves slots between shards all the time, and aims faults at the steps of these moves.
+
+The leaders are asked for RAFT SHARD STATE in short intervals. A fault is named after the step that a move had
+last reached when the fault began, and it hits the leader of that move's source or target:
+
+  start        the source has begun the move
+  copy         the target has stored a piece
+  release      the source has stopped serving the slots
+  last piece   the target serves them
+  finish       the source has learned that, and purges them
+
+Some steps last for one commit. The relay delays the messages between shards, so that these can be seen.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import random
+import time
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from msgspec import json
+
+from raftkv.server.commands.admin.shard import ShardsState, ShardState
+from raftkv.server.slots.table import Move, slots_text
+from tests.robustness.consistency.faults import Faults
+from tests.robustness.consistency.recorder import Recorder
+from tests.robustness.consistency.relay import UNNAMED, Relay
+from tests.robustness.consistency.ways import Way
+from tests.support.cluster import Cluster, NodeProcess
+from tests.support.sharded_cluster import ShardedCluster, own_part
+from tests.support.wire import AsyncWire, NoAnswer
+
+STEPS = ("start", "copy", "release", "last piece", "finish")
+_SIDES = ("source", "target")
+_AIMED_FAULTS = ("kill", "pause", "cut off")
+#: These hit any shard at any time, once in each cycle of the aimed ones. Followers then need snapshots.
+_BLIND_FAULTS = ("kill", "kill two", "kill all", "stop", "pause cut off", "transfer", "cut mute", "cut deaf")
+
+#: Time between two looks at a leader while a fault is being aimed, and otherwise.
+_AIM_SECONDS = 0.01
+_LOOK_SECONDS = 0.1
+_ASK_SECONDS = 1.0
+#: A fault is not aimed by an older look.
+_LOOK_AGE_SECONDS_MAX = 0.1
+_REST_SECONDS = (0.2, 0.8)
+#: A majority recovers soon after every fault, so a move that takes longer is stuck. The same goes for aiming.
+_STUCK_SECONDS = 180.0
+#: A run fails unless so many moves have finished for each fault.
+_MOVES_PER_FAULT_MIN = 0.5
+
+
+@dataclass(frozen=True, slots=True)
+class _Look:
+    """What a leader has said about its shard."""
+
+    leader: NodeProcess
+    shard: ShardState
+    time: float
+
+
+class Operator:
+    """Watches the shards. Whenever one of them is idle, moves some of its slots to another."""
+
+    def __init__(
+        self, cluster: ShardedCluster, recorder: Recorder, source: random.Random, slots: Collection[int]
+    ) -> None:
+        """Only these slots move."""
+        self._cluster = cluster
+        self._recorder = recorder
+        self._source = source
+        self._slots = sorted(slots)
+        self._looks: dict[int, _Look] = {}
+        #: By the number of its source: the newest move that was seen, and when that was first.
+        self._newest: dict[int, tuple[Move, float]] = {}
+        self._ended: set[Move] = set()
+        #: The moves whose end the newest look at their source has revealed.
+        self._just_finished: dict[int, Move] = {}
+        #: The number of cancelled moves, by reason.
+        self.failures = Counter[str]()
+        self.is_aiming = False
+        #: Set after each look.
+        self.has_looked = asyncio.Event()
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        await asyncio.gather(*map(self._operate, self._cluster.shards))
+
+    def steps(self) -> Iterator[tuple[str, Move, list[NodeProcess]]]:
+        """Yield the current moves, each with its step and the leaders of its source and its target."""
+        oldest = time.monotonic() - _LOOK_AGE_SECONDS_MAX
+        looks = {number: look for number, look in self._looks.items() if look.time > oldest}
+        for number, source in looks.items():
+            outgoing = source.shard.outgoing
+            move = self._just_finished.get(number) if outgoing is None else outgoing.move
+            if move is None or (target := looks.get(move.target)) is None:
+                continue
+            if outgoing is None:
+                step = "finish"
+            elif outgoing.is_released:
+                step = "last piece" if _has_slot(target.shard, move.slots[0][0]) else "release"
+            else:
+                step = "copy" if target.shard.incoming == move else "start"
+            yield step, move, [source.leader, target.leader]
+
+    def note(self, text: str) -> None:
+        """Append a line to `moves.log`, with the clock of the history and that of the nodes' logs."""
+        with (self._cluster.directory / "moves.log").open("a") as file:
+            print(f"{time.monotonic():.3f} {time.strftime('%H:%M:%S', time.gmtime())} {text}", file=file)
+
+    async def _operate(self, shard: Cluster) -> None:
+        for node in itertools.cycle(shard.nodes):
+            with contextlib.suppress(NoAnswer):
+                if not node.is_paused:
+                    with contextlib.closing(await AsyncWire.open(node.port)) as wire:
+                        while await self._maybe_look(node, wire):
+                            await asyncio.sleep(_AIM_SECONDS if self.is_aiming else _LOOK_SECONDS)
+            await asyncio.sleep(_LOOK_SECONDS / 2)
+
+    async def _maybe_look(self, node: NodeProcess, wire: AsyncWire) -> bool:
+        """Ask a node, and begin a move if there is none. False if it does not lead. Raises NoAnswer."""
+        reply = await _call(wire, "RAFT", "SHARD", "STATE")
+        if not isinstance(reply, bytes) or not (state := json.decode(reply, type=ShardsState)).is_leader:
+            return False
+        shard = own_part(state)
+        now = time.monotonic()
+        self._looks[shard.number] = _Look(node, shard, now)
+        self._just_finished.pop(shard.number, None)
+        self._count_ended(shard)
+        self.has_looked.set()
+        if shard.outgoing is not None:
+            move = shard.outgoing.move
+            newest, seen = self._newest.get(shard.number, (None, now))
+            if newest != move:
+                self._newest[shard.number] = move, now
+                self.note(f"seen: {_text_of(move)}")
+            elif now - seen > _STUCK_SECONDS:
+                self._recorder.complaints.append(f"this move is stuck: {_text_of(move)}: {state.obstacle}")
+        elif shard.number not in self._just_finished:
+            await self._begin_move(shard, wire)
+        return True
+
+    def _count_ended(self, shard: ShardState) -> None:
+        for ended in shard.ended:
+            if ended.move not in self._ended:
+                self._ended.add(ended.move)
+                self.note(f"{ended.failure or 'finished'}: {_text_of(ended.move)}")
+                if ended.failure:
+                    self.failures[ended.failure] += 1
+                else:
+                    self._recorder.figures.moves_count += 1
+                    self._just_finished[shard.number] = ended.move
+
+    async def _begin_move(self, shard: ShardState, wire: AsyncWire) -> None:
+        if owned := [slot for slot in self._slots if _has_slot(shard, slot)]:
+            slots = self._source.sample(owned, self._source.randint(1, min(2, len(owned))))
+            numbers = range(1, len(self._cluster.shards) + 1)
+            target = self._source.choice([number for number in numbers if number != shard.number])
+            await _call(wire, "RAFT", "SHARD", "MOVE", target, *sorted(slots * 2))
+
+
+class MoveFaults(Faults):
+    """Runs the `Operator`, and injects one fault at a time into one of the shards."""
+
+    def __init__(
+        self,
+        cluster: ShardedCluster,
+        relay: Relay,
+        recorder: Recorder,
+        source: random.Random,
+        *,
+        slots: Collection[int],
+        **options: Any,
+    ) -> None:
+        """Each text in the option `only` selects the kinds that contain it: "pause", "target at release"."""
+        super().__init__(cluster.shard(1), relay, recorder, source, **options)
+        self._sharded = cluster
+        self._operator = Operator(cluster, recorder, random.Random(source.getrandbits(64)), slots)
+        #: The name of the aimed fault that runs.
+        self._aimed_kind = ""
+
+    @property
+    def kinds(self) -> list[str]:
+        aimed = itertools.starmap(_kind_of, itertools.product(_AIMED_FAULTS, _SIDES, STEPS))
+        kinds = (*aimed, *_BLIND_FAULTS)
+        return [kind for kind in kinds if not self._only or any(text in kind for text in self._only)]
+
+    async def run(self, stop: asyncio.Event) -> None:
+        assert self.kinds, f"no kind of fault is called {self._only}"
+        operating = asyncio.create_task(self._operator.run())
+        left: list[str] = []
+        try:
+            while not stop.is_set() and not operating.done():
+                left = left or self._source.sample(self.kinds, len(self.kinds))
+                await self._wait_until(lambda: stop.is_set() or self._recorder.figures.is_recovered)
+                await asyncio.sleep(self._source.uniform(*_REST_SECONDS))
+                if left[-1] in _BLIND_FAULTS:
+                    self._cluster = self._source.choice(self._sharded.shards)
+                    await self._kinds[left.pop()]()
+                else:
+                    await self._aim(left, stop)
+                self.is_complete = self.is_complete or not left
+        finally:
+            operating.cancel()
+            with contextlib.suppress(asyncio.CancelledError):
+                await operating
+        self._report()
+
+    async def _aim(self, left: list[str], stop: asyncio.Event) -> None:
+        """Wait until a move is at a step that one of the next faults needs. Inject that, and remove it."""
+        operator = self._operator
+        deadline = time.monotonic() + _STUCK_SECONDS
+        operator.is_aiming = True
+        while not stop.is_set():
+            assert time.monotonic() < deadline, f"for {_STUCK_SECONDS:g} s, no move was ready for {left[-3:]}"
+            operator.has_looked.clear()
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(operator.has_looked.wait(), _ASK_SECONDS)
+            for (step, move, leaders), fault in itertools.product(operator.steps(), _AIMED_FAULTS):
+                for side, leader in zip(_SIDES, leaders, strict=True):
+                    if (kind := _kind_of(fault, side, step)) in left[-3:] and leader.is_running():
+                        operator.is_aiming = False
+                        left.remove(kind)
+                        await self._hit(leader, fault, kind)
+                        operator.note(f"that fault has ended; it was aimed at {_text_of(move)}")
+                        return
+
+    async def _hit(self, leader: NodeProcess, fault: str, kind: str) -> None:
+        self._cluster = self._sharded.shard(leader.shard)
+        self._next_victim = leader, "leader"
+        self._aimed_kind = kind
+        await self._kinds[fault]()
+        self._next_victim = None
+        self._aimed_kind = ""
+
+    def _begin(self, kind: str, victims: Sequence[NodeProcess]) -> None:
+        super()._begin(self._aimed_kind or kind, victims)
+        self._operator.note(f"{self._aimed_kind or kind}: nodes {[node.node_id for node in victims]}")
+
+    def _all_ways(self, victim: NodeProcess) -> list[Way]:
+        """Add the other shards' links to no node, the victim, or all nodes.
+
+        So a deposed leader sometimes goes on sending or taking pieces, and sometimes its pieces arrive late.
+        """
+        unreachable = self._source.choice(([], [victim], self._sharded.nodes))
+        return [*super()._all_ways(victim), *(Way(UNNAMED, node.node_id) for node in unreachable)]
+
+    def _report(self) -> None:
+        figures = self._recorder.figures
+        failures = self._operator.failures
+        figures.ledger_lines.append(f"{figures.moves_count} moves finished, {failures.total()} cancelled")
+        figures.ledger_lines += [f"  {count} times: {reason}" for reason, count in failures.items()]
+        if self.is_complete and figures.moves_count < _MOVES_PER_FAULT_MIN * figures.faults.total():
+            self._recorder.complaints.append(f"only {figures.moves_count} moves have finished")
+
+
+async def _call(wire: AsyncWire, *words: str | int) -> Any:
+    wire.send([words])
+    return await wire.receive(asyncio.get_running_loop().time() + _ASK_SECONDS)
+
+
+def _has_slot(shard: ShardState, slot: int) -> bool:
+    return any(first <= slot < end for first, end in shard.slots)
+
+
+def _kind_of(fault: str, side: str, step: str) -> str:
+    return f"{fault} {side} at {step}"
+
+
+def _text_of(move: Move) -> str:
+    return f"slots {slots_text(move.slots)} from shard {move.source} to {move.target}, epoch {move.epoch}"
