@@ -86,7 +86,7 @@ class Watchdog:
             data = pickle.dumps(setup)
             self._setup = setup
             self._unsent = memoryview(_LENGTH.pack(len(data)) + data)
-        if self._unsent:
+        if self._unsent and self._socket.fileno() >= 0:  # a node that stops still ticks after `close`
             # If the watchdog is stopped, a later call goes on. If it is dead, the node goes on alone.
             with contextlib.suppress(BlockingIOError, ConnectionError):
                 self._unsent = self._unsent[self._socket.send(self._unsent) :]

@@ -64,8 +64,14 @@ def test_a_process_that_computes_forever_is_killed_and_its_script_is_named() -> 
         "dog.update(setup := WatchdogSetup(config, (b'',), 0, frozenset()))\n"
         "while dog._unsent:\n    dog.update(setup)\n"
         "tick()\nselect.select((), (), (), 1.5)",
+        "dog.close()\ndog.update(WatchdogSetup(config, (b'',), 0, frozenset()))",
     ],
-    ids=["before the first tick", "with ticks", "with other settings of any size"],
+    ids=[
+        "before the first tick",
+        "with ticks",
+        "with other settings of any size",
+        "with a tick while it stops",
+    ],
 )
 def test_a_process_lives(script: str) -> None:
     """`close` ends the watchdog, and waits for it."""
