@@ -31,9 +31,9 @@ from raftkv.server.slots.table import Move, slots_text
 from tests.robustness.consistency.faults import Faults
 from tests.robustness.consistency.recorder import Recorder
 from tests.robustness.consistency.relay import UNNAMED, Relay
+from tests.robustness.consistency.relayed_shards import RelayedShards, own_part
 from tests.robustness.consistency.ways import Way
 from tests.support.cluster import Cluster, NodeProcess
-from tests.support.sharded_cluster import ShardedCluster, own_part
 from tests.support.wire import AsyncWire, NoAnswer
 
 STEPS = ("start", "copy", "release", "last piece", "finish")
@@ -48,11 +48,13 @@ _LOOK_SECONDS = 0.1
 _ASK_SECONDS = 1.0
 #: A fault is not aimed by an older look.
 _LOOK_AGE_SECONDS_MAX = 0.1
-_REST_SECONDS = (0.2, 0.8)
+_REST_SECONDS = (0.0, 0.8)
+#: Probability that the next fault waits until another move has finished.
+_FINISHED_PART = 0.6
 #: A majority recovers soon after every fault, so a move that takes longer is stuck. The same goes for aiming.
 _STUCK_SECONDS = 180.0
 #: A run fails unless so many moves have finished for each fault.
-_MOVES_PER_FAULT_MIN = 0.5
+_MOVES_PER_FAULT_MIN = 1 / 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +70,7 @@ class Operator:
     """Watches the shards. Whenever one of them is idle, moves some of its slots to another."""
 
     def __init__(
-        self, cluster: ShardedCluster, recorder: Recorder, source: random.Random, slots: Collection[int]
+        self, cluster: RelayedShards, recorder: Recorder, source: random.Random, slots: Collection[int]
     ) -> None:
         """Only these slots move."""
         self._cluster = cluster
@@ -169,7 +171,7 @@ class MoveFaults(Faults):
 
     def __init__(
         self,
-        cluster: ShardedCluster,
+        cluster: RelayedShards,
         relay: Relay,
         recorder: Recorder,
         source: random.Random,
@@ -197,8 +199,7 @@ class MoveFaults(Faults):
         try:
             while not stop.is_set() and not operating.done():
                 left = left or self._source.sample(self.kinds, len(self.kinds))
-                await self._wait_until(lambda: stop.is_set() or self._recorder.figures.is_recovered)
-                await asyncio.sleep(self._source.uniform(*_REST_SECONDS))
+                await self._rest(stop)
                 if left[-1] in _BLIND_FAULTS:
                     self._cluster = self._source.choice(self._sharded.shards)
                     await self._kinds[left.pop()]()
@@ -210,6 +211,15 @@ class MoveFaults(Faults):
             with contextlib.suppress(asyncio.CancelledError):
                 await operating
         self._report()
+
+    async def _rest(self, stop: asyncio.Event) -> None:
+        """Wait for a write, and sometimes until a move has finished. So some moves have several faults."""
+        figures = self._recorder.figures
+        moves_count = figures.moves_count + (self._source.random() < _FINISHED_PART)
+        await self._wait_until(
+            lambda: stop.is_set() or (figures.is_recovered and figures.moves_count >= moves_count)
+        )
+        await asyncio.sleep(self._source.uniform(*_REST_SECONDS))
 
     async def _aim(self, left: list[str], stop: asyncio.Event) -> None:
         """Wait until a move is at a step that one of the next faults needs. Inject that, and remove it."""

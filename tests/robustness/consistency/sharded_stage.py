@@ -23,6 +23,7 @@ from tests.robustness.consistency.faces import CLUSTER, CLUSTER_TRACKING, READON
 from tests.robustness.consistency.faults import Faults
 from tests.robustness.consistency.moves import MoveFaults
 from tests.robustness.consistency.recorder import Recorder
+from tests.robustness.consistency.relayed_shards import RelayedShards
 from tests.robustness.consistency.stage import Drawers, Loopback, Others, clients_of
 from tests.robustness.consistency.transactions import (
     LEDGER_TAGS,
@@ -34,7 +35,6 @@ from tests.robustness.consistency.transactions import (
 )
 from tests.robustness.consistency.workload import Client, named_node
 from tests.support.cluster import Cluster
-from tests.support.sharded_cluster import ShardedCluster
 from tests.support.wire import error_prefix
 
 #: There are more processes than with one group, so elections get more time. Logs are a few pieces long: a
@@ -84,7 +84,7 @@ class ShardedStage(Loopback):
         self._shards_count = shards_count
 
     async def open(self) -> Cluster:
-        self._cluster = ShardedCluster(
+        self._cluster = RelayedShards(
             self._directory,
             shards_count=self._shards_count,
             node_count=self._node_count,

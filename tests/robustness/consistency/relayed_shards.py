@@ -1,4 +1,4 @@
-"""Several clusters of real processes that are the shards of one."""
+"""Shards of real processes behind one relay, which a `Run` treats as one cluster."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _SLOT_OFFSETS = dict.fromkeys((layout.KEYS, layout.ELEMENTS, layout.LAZY_FREE), 
 )
 
 
-class ShardedCluster(Cluster):
+class RelayedShards(Cluster):
     """Shards 1..N. Their nodes are numbered consecutively, and shard 1 owns all slots at first."""
 
     def __init__(
@@ -36,15 +36,15 @@ class ShardedCluster(Cluster):
         directory: Path,
         *,
         shards_count: int,
-        node_count: int = 3,
-        settings: Mapping[str, int | str] | None = None,
-        module: str = "raftkv",
-        peer_relays: Sequence[int] = (),
+        node_count: int,
+        settings: Mapping[str, int | str],
+        module: str,
+        peer_relays: Sequence[int],
     ) -> None:
         """`node_count` is that of each shard. The other arguments are documented at `Cluster`."""
         super().__init__(directory, node_count=0)
         self.shards: list[Cluster] = []
-        common = {"standalone_port": 0, "sentinel_port": 0, **(settings or {})}
+        common = {"standalone_port": 0, "sentinel_port": 0, **settings}
         for number in range(1, shards_count + 1):
             shard = Cluster(
                 directory,
@@ -57,10 +57,9 @@ class ShardedCluster(Cluster):
             self.shards.append(shard)
             self.nodes += shard.nodes
             if number == 1:
-                peer_ports = peer_relays or [node.peer_port for node in shard.nodes]
                 common["first_shard"] = ",".join(
                     f"{node.host.announced}:{node.port}@{peer_port}"
-                    for node, peer_port in zip(shard.nodes, peer_ports, strict=False)
+                    for node, peer_port in zip(shard.nodes, peer_relays, strict=False)
                 )
 
     def shard(self, number: int) -> Cluster:
