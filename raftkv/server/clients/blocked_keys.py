@@ -19,6 +19,7 @@ from raftkv.server.clients.waiting import FOR_UNBLOCK, Wait
 from raftkv.server.executor.executor import Executor
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.watch import KEY_BYTES
+from raftkv.server.session.session import Session
 
 #: Turns that one queue gives before the next queue is served.
 _TURNS_MAX: Final = 256
@@ -84,8 +85,8 @@ class BlockedKeys:
         self._is_scheduled = False
         #: Ids of the blocked clients of the cluster port, which have to leave when another node leads.
         self.redirectable: set[int] = set()
-        #: By id of a blocked client: the slot of its first key. It has to leave when that is released.
-        self.slots: dict[int, int] = {}
+        #: By id of a blocked client: its session, and the slot of its first key, which may be released.
+        self.slots: dict[int, tuple[Session, int]] = {}
         self._listeners.of_databases[self._on_databases] = None
 
     def add(self, client: BlockedClient) -> None:
@@ -155,7 +156,7 @@ class BlockedKeys:
             if (queue := self._queues.get(name)) is not None:
                 db, key, wanted = name
                 keyspace = self._executor.begin_read(db)
-                if keyspace.ownership is not None and not keyspace.ownership.has_keys((key,)):
+                if not keyspace.serves(db, key):
                     continue
                 free_count = wanted.available(keyspace, key) - queue.turns_count
                 sleeping = (client for client in queue.clients if client.is_asleep)

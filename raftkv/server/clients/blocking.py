@@ -30,7 +30,6 @@ from raftkv.server.executor.transactions import TOO_LATE, Call, Transaction
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.slots import slot_of
 from raftkv.server.resp.replies import NULL_ARRAY, WRONG_TYPE, Error, Reply
-from raftkv.server.slots.rules import not_served
 
 NO_ROOM: Final = Error("ERR the clients of this node watch or wait for too many keys, nothing was done")
 _GONE: Final = Error("UNBLOCKED the client has closed its side of the connection, nothing was done")
@@ -117,11 +116,12 @@ def _wait(
     context.awaited.add(session.client_id, Awaited(poll, lambda: NULL_ARRAY, timeout_ms), end_wait)
     if not session.is_standalone and (is_write or not session.is_readonly):
         context.blocked_keys.redirectable.add(session.client_id)
-    slot = context.blocked_keys.slots[session.client_id] = slot_of(keys[0])
+    slot = slot_of(keys[0])
+    context.blocked_keys.slots[session.client_id] = session, slot
     try:
         while True:
-            if not context.redirects.is_served(slot):
-                return not_served(slot)
+            if refusal := context.redirects.refusal(session, slot):
+                return refusal
             if ending is None and not session.connection.has_ended:
                 yield from client.sleep()
             task.redirect(keys[0], is_write=is_write)

@@ -36,7 +36,7 @@ from raftkv.server.resp.parser import Limits
 from raftkv.server.resp.replies import NO_CLUSTER, CommandError, Error, Reply, moved
 from raftkv.server.session.session import NodeView, Session
 from raftkv.server.session.tracking import TrackedKeys
-from raftkv.server.slots.rules import UNSUPPORTED, not_served
+from raftkv.server.slots.rules import UNSUPPORTED
 
 log = logging.getLogger(__name__)
 
@@ -140,7 +140,7 @@ class ServerContext:
         self.blocked_keys = BlockedKeys(group, executor, self.is_overdue)
         self.redirects = Redirects(node, group)
         #: `SlotTable.releases_count` when the slots of blocked clients and subscribers were last checked.
-        self._blocked_releases_count = 0
+        self._blocked_releases_count: int | None = None
         self.unconfirmed_logins = UnconfirmedLogins(group)
         #: Bytes received from all clients and sent to them.
         self.input_bytes = 0
@@ -264,9 +264,9 @@ class ServerContext:
         table = self.executor.slot_table
         if table is not None and table.releases_count != self._blocked_releases_count:
             self._blocked_releases_count = table.releases_count
-            for client_id, slot in list(self.blocked_keys.slots.items()):
-                if not self.redirects.is_served(slot):
-                    self.awaited.unblock(client_id, not_served(slot))
+            for session, slot in list(self.blocked_keys.slots.values()):
+                if refusal := self.redirects.refusal(session, slot):
+                    self.awaited.unblock(session.client_id, refusal)
             self.pubsub.end_shard_channels(lambda channel: not self.redirects.is_served(slot_of(channel)))
 
     def with_standalone_hint(self, session: Session, refusal: Error) -> Error:
@@ -277,7 +277,9 @@ class ServerContext:
         """
         ports = self.config.client_ports
         port = ports.tls_standalone if session.connection.is_tls else ports.standalone
-        return Error(f"{refusal.text}; the standalone port {port} has no such limit") if port else refusal
+        if not port or self.executor.keyspace.ownership is not None:
+            return refusal
+        return Error(f"{refusal.text}; the standalone port {port} has no such limit")
 
     def takes_writes(self, *, forwards: bool) -> bool:
         """True if this node can propose writes, or forward them to the leader if the client wants that."""

@@ -14,7 +14,7 @@ from raftkv.engine.group.group import Group
 from raftkv.server.resp.replies import Error, Reply, cluster_down, moved, try_again
 from raftkv.server.session.session import NodeView, Session
 from raftkv.server.slots.map import report_of
-from raftkv.server.slots.rules import unserved_slot
+from raftkv.server.slots.rules import ONLY_CLUSTER_PORT, not_served, unserved_slot
 
 #: Redis's text.
 _NO_OWNER: Final = cluster_down("Hash slot not served")
@@ -50,6 +50,14 @@ class Redirects:
     def is_served(self, slot: int) -> bool:
         ownership = self._node.keyspace.ownership
         return ownership is None or ownership.has_slot(slot)
+
+    def refusal(self, session: Session, slot: int) -> Error | None:
+        """Return the error if the stored state keeps a client from a slot of its database, else None."""
+        if self._node.keyspace.ownership is None or session.db != 0:
+            return None
+        if session.has_no_slots:
+            return ONLY_CLUSTER_PORT
+        return None if self.is_served(slot) else not_served(slot)
 
     def is_in_transit(self, slot: int) -> bool:
         """True if the map names this shard, but its stored state does not serve the slot."""
@@ -99,7 +107,11 @@ class Redirects:
                 held.deliver(self._redirected(held.session, held.replies))
 
     def _redirected(self, session: Session, replies: Sequence[Reply]) -> list[Reply]:
-        return [
-            reply if (slot := unserved_slot(reply)) is None else self.to_owner(session, slot)
-            for reply in replies
-        ]
+        return [self._with_address(session, reply) if type(reply) is Error else reply for reply in replies]
+
+    def _with_address(self, session: Session, error: Error) -> Error:
+        if error.text == ONLY_CLUSTER_PORT.text:
+            config = self._node.settings.config
+            needs_tls = config.tls_port and (session.connection.is_tls or not config.port)
+            return Error(f"{error.text} {config.tls_port if needs_tls else config.port}")
+        return error if (slot := unserved_slot(error)) is None else self.to_owner(session, slot)

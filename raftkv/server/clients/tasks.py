@@ -78,7 +78,7 @@ class Task:
         self.requests = requests
         self.is_popping = is_popping
         self._acl_version = self.session.user.acl_version
-        if self.context.executor.keyspace.ownership is not None:
+        if is_popping or self.context.executor.keyspace.ownership is not None:  # a pop can outlast `init`
             work = self._redirected(work)
         self._work = work
         return self._advance(work, None)

@@ -19,6 +19,7 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Callable, Generator, Iterable
+from contextlib import suppress
 from itertools import chain
 from operator import itemgetter
 from random import Random
@@ -46,6 +47,7 @@ from raftkv.server.command_table import (
     Sliced,
     keys_of,
 )
+from raftkv.server.commands.data.keys import read_database
 from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.executor.answers import pack_replies, unpack_replies
 from raftkv.server.executor.calls import error_of
@@ -361,7 +363,7 @@ class Executor:
         self.shared_version = shared_version(self.keyspace, table)
         self.keyspace.reload_slots()
         if before and table and table.releases_count != before.releases_count:
-            self.listeners.notify_all()  # this node will not see the changes of the released keys
+            self.listeners.notify_all([0])  # this node will not see the changes of the released keys
         self._on_table_stored()
 
     def _notify(self, entries: list[tuple[Layer, Changes]], stored: Layer, before_ms: int) -> None:
@@ -393,14 +395,20 @@ class Executor:
         return keyspace
 
     def read_refusal(
-        self, requests: Iterable[tuple[CommandSpec, list[bytes]]], *, is_standalone: bool
+        self, requests: Iterable[tuple[CommandSpec, list[bytes]]], session: Session
     ) -> Error | None:
         """Return the error if this shard must not run these requests on its stored state, else None."""
-        if (ownership := self.keyspace.ownership) is not None:
-            for spec, args in requests:
-                uses_data = spec.route is not LOCAL or "watches" in spec.traits
-                if uses_data and (error := shard_refusal(ownership, spec, args, is_standalone=is_standalone)):
-                    return error
+        if (ownership := self.keyspace.ownership) is None:
+            return None
+        db = session.db
+        for spec, args in requests:
+            if "selects_db" in spec.traits:  # in a transaction
+                with suppress(CommandError):
+                    db = read_database(args[1], is_standalone=session.is_standalone)
+            elif (spec.route is not LOCAL or "watches" in spec.traits) and (
+                error := shard_refusal(ownership, spec, args, db=db, is_standalone=session.has_no_slots)
+            ):
+                return error
         return None
 
     def read(
@@ -429,7 +437,7 @@ class Executor:
     ) -> list[Reply] | None:
         """Run a READ command's bulk handler on keys. None if they must be read one by one, with `read`."""
         assert spec.bulk_handler is not None, f"{spec.name!r} has no bulk handler"
-        if (ownership := self.keyspace.ownership) is not None and not ownership.has_keys(keys):
+        if (ownership := self.keyspace.ownership) is not None and db == 0 and not ownership.has_keys(keys):
             return None
         try:
             replies = spec.bulk_handler(self.begin_read(db, clock_ms), keys)
@@ -468,7 +476,7 @@ class Executor:
         """Within `read_with`, run a command such as EVAL_RO. Return [reply], or None if it needs an entry."""
         scripts = self._make_reader().scripts
         scripts.user = session.user
-        scripts.is_standalone = session.is_standalone
+        scripts.is_standalone = session.has_no_slots
         try:
             return [scripts.read(spec, args)]
         except NeedsEntry:

@@ -147,7 +147,7 @@ class Prefetcher:
     ) -> Search:
         """Yield the row of a key, and then the pages that `rehearse` finds, as far as they are missing."""
         stored = self._executor.keyspace
-        if stored.ownership is not None and not stored.ownership.has_keys((key,)):  # it may be incomplete
+        if not stored.serves(db, key):  # it may be incomplete
             return
         physical_db = stored.database_map.of(db)
         record = stored.cache.of(physical_db).get(key)

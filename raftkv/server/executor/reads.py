@@ -81,7 +81,7 @@ class ReadRunner:
             spec = read.specs[0]
             has_bulk = spec.bulk_handler is not None and len(read.specs) == 1
             may_bulk = has_bulk and session.is_touching and not read.avoids_bulk
-            if is_sharded and session.is_standalone:  # it is refused
+            if is_sharded and session.db == 0 and session.has_no_slots:  # it is refused
                 may_bulk = False
             groups[(spec, session.db, session.protocol) if may_bulk else None].append(read)
 
@@ -159,7 +159,7 @@ class ReadRunner:
 
     def _shard_refusal(self, read: WaitingRead, spec: CommandSpec, args: list[bytes]) -> Error | None:
         requests = [(spec, args)] if read.function is None else read.task_requests
-        return self._executor.read_refusal(requests, is_standalone=read.sink.session.is_standalone)
+        return self._executor.read_refusal(requests, read.sink.session)
 
     def _reply_to(
         self, session: Session, spec: CommandSpec, args: list[bytes], clock_ms: int

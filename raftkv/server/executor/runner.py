@@ -99,7 +99,7 @@ class Runner:
         if (user := self._users.find(keyspace, acl_version)) is None:
             return [RIGHTS_CHANGED] * len(commands)
         self.scripts.user = user
-        self.scripts.is_standalone = is_standalone
+        self.scripts.is_standalone = keyspace.is_standalone = is_standalone
         if keyspace.db != db:
             keyspace.db = db
         sizes = keyspace.sizes
@@ -156,7 +156,7 @@ class Runner:
         """Run a command or script in the selected database, and count the memory of its reply."""
         keyspace = self._keyspace
         if keyspace.ownership is not None and (
-            refusal := self._shard_refusal(keyspace.ownership, spec, args)
+            refusal := self._shard_refusal(keyspace.ownership, spec, args, keyspace.db)
         ):
             return refusal
         if not self._may_add and spec.adds_data:
@@ -174,10 +174,12 @@ class Runner:
                 raise TooLarge
         return reply
 
-    def _shard_refusal(self, ownership: Ownership, spec: CommandSpec, args: list[bytes]) -> Error | None:
+    def _shard_refusal(
+        self, ownership: Ownership, spec: CommandSpec, args: list[bytes], db: int
+    ) -> Error | None:
         if spec.name in SHARED_CHANGES and is_copier(self._keyspace):  # the client's node had no table yet
             return _NOT_FIRST_SHARD
-        return shard_refusal(ownership, spec, args, is_standalone=self.scripts.is_standalone)
+        return shard_refusal(ownership, spec, args, db=db, is_standalone=self.scripts.is_standalone)
 
     def _run_once(self, spec: CommandSpec, args: list[bytes]) -> Reply:
         """Run ONCE, whose handler may call back to run the wrapped command."""
@@ -212,7 +214,7 @@ class Runner:
         specs = [self._commands.resolve(call.args) for call in transaction.calls]
         if keyspace.ownership is not None:
             for spec, call in zip(specs, transaction.calls, strict=True):
-                if error := self._shard_refusal(keyspace.ownership, spec, call.args):
+                if error := self._shard_refusal(keyspace.ownership, spec, call.args, call.db):
                     return error
         if not self._may_add and any(spec.adds_data for spec in specs):
             return NO_SPACE
@@ -256,7 +258,7 @@ class Runner:
             return []
         if names.count(first[0]) != len(names):
             return []
-        ownership = keyspace.ownership
+        ownership = keyspace.ownership if keyspace.db == 0 else None
         if ownership is not None and (self.scripts.is_standalone or not ownership.has_keys(columns[0])):
             return []
         rows = keyspace.rows

@@ -379,7 +379,11 @@ class ScriptRunner:
         if self._keyspace.is_importing and is_refused_in_import(spec):
             return IMPORTING
         ownership = self._keyspace.ownership
-        if ownership is not None and (refusal := shard_refusal(ownership, spec, args, is_standalone=False)):
+        if ownership is not None and (
+            refusal := shard_refusal(
+                ownership, spec, args, db=self._keyspace.db, is_standalone=self.is_standalone
+            )
+        ):
             # MOVED would say that nothing was done, but the script may have written.
             return refusal if unserved_slot(refusal) is None else NON_LOCAL_KEY
         if self._denies_oom and spec.route is WRITE:
@@ -413,7 +417,8 @@ class ScriptRunner:
                 return [b"%d" % seconds, b"%d" % (ms * 1000)]
             case b"select":
                 self._keyspace.opened.close_all()
-                self._keyspace.db = read_database(args[1], is_standalone=self._keyspace.ownership is None)
+                has_all = self.is_standalone or self._keyspace.ownership is None
+                self._keyspace.db = read_database(args[1], is_standalone=has_all)
                 return OK
             case b"wait":  # it never blocks, and no replica has the writes of a running script
                 integer_of(args[1])

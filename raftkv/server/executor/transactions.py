@@ -52,7 +52,7 @@ class Transaction(Struct, array_like=True):
         since_version = self.unchanged_until_version
         for guard in self.guards:
             keyspace.db = guard.db
-            has_left = keyspace.ownership is not None and not keyspace.ownership.has_keys((guard.key,))
+            has_left = not keyspace.serves(guard.db, guard.key)
             if has_left or guard_of(keyspace, guard.key) != guard:
                 return NULL_ARRAY
             if since_version and may_have_changed(keyspace, guard, since_version):

@@ -112,9 +112,9 @@ class Keyspace:
         "_counts", "_db", "_elements_first", "_expiries", "_field_expiries", "_is_outdated",
         "_is_shard", "_lasting_string", "_physical_db",
         "_shards", "_version_offset", "cache", "check_script_time", "clock_ms", "database_map", "db_cache",
-        "deadline_ns", "events", "history", "index", "is_importing", "is_writing", "lazy_free", "lookups",
-        "now_ms", "opened", "ownership", "page_view", "random", "rows", "sizes", "string_bytes_max",
-        "timer_ns", "version", "work",
+        "deadline_ns", "events", "history", "index", "is_importing", "is_standalone", "is_writing",
+        "lazy_free", "lookups", "now_ms", "opened", "ownership", "page_view", "random", "rows", "sizes",
+        "string_bytes_max", "timer_ns", "version", "work",
     )  # fmt: skip
 
     def __init__(
@@ -148,6 +148,8 @@ class Keyspace:
         self.reload_import()
         #: True while a WRITE command runs. Rows may change only then.
         self.is_writing = False
+        #: `Session.has_no_slots` of the client whose write runs. The executor sets it.
+        self.is_standalone = False
         #: By `timer_ns`. After this time, reading a row raises TooSlow.
         self.deadline_ns = NO_DEADLINE
         #: Raises if a script is running, and has used up its time.
@@ -220,6 +222,10 @@ class Keyspace:
         self.lazy_free = LazyFreeQueue(rows, self.ownership)
         self._version_offset = layout.unpack_version_offset(rows.get(layout.VERSION_OFFSET_ROW))
         self.advance(self.index, self.now_ms)
+
+    def serves(self, db: int, key: bytes) -> bool:
+        """False if the key belongs to another shard. Only database 0 is sharded."""
+        return self.ownership is None or db != 0 or self.ownership.has_keys((key,))
 
     def set_owned(self, slots: SlotRanges) -> None:
         """Serve these slots from now on."""

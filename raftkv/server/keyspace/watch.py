@@ -95,12 +95,12 @@ class KeyListeners:
         """Add to `size_bytes`. A negative size frees memory."""
         self.size_bytes += size_bytes
 
-    def notify_all(self) -> None:
-        """Report that all databases have changed, because a snapshot has arrived or slots have left."""
+    def notify_all(self, dbs: Sequence[int] = range(DATABASE_COUNT)) -> None:
+        """Report that whole databases have changed, because a snapshot has arrived or slots have left."""
         self._first_due_field_ms = 0
         if self.of_all_keys:
             self.of_all_keys(None, False)
-        databases = dict.fromkeys(range(DATABASE_COUNT), True)
+        databases = dict.fromkeys(dbs, True)
         for on_databases in self.of_databases:
             on_databases(databases)
 

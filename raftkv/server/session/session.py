@@ -36,7 +36,7 @@ _ACL_VERSION_UNIT: Final = 256
 
 
 def split_context(context: int) -> tuple[int, bool, int, int]:
-    """Return the database, `is_standalone`, the protocol and the ACL version in a `Session.context`."""
+    """Return the database, `has_no_slots`, the protocol and the ACL version in a `Session.context`."""
     acl_version, rest = divmod(context, _ACL_VERSION_UNIT)
     return rest % _STANDALONE, bool(rest & _STANDALONE), rest // _PROTOCOL_UNIT, acl_version
 
@@ -343,6 +343,8 @@ class Session:
     user: User = field(default_factory=lambda: DEFAULT_USER)
     #: True on the listener that behaves like a single Redis: 16 databases, no slots, no other nodes.
     is_standalone: bool = False
+    #: True for the client of an HTTP request, which also `is_standalone`.
+    is_http: bool = False
     #: None unless it is connected to a Sentinel port.
     sentinel: SentinelView | None = None
     #: True on that listener, but not for HTTP: an error with `is_outage` closes the connection instead.
@@ -405,9 +407,14 @@ class Session:
         self.user = user
 
     @property
+    def has_no_slots(self) -> bool:
+        """True if a shard keeps it from database 0. HTTP may use that, because it can redirect."""
+        return self.is_standalone and not (self.is_http and self.db == 0)
+
+    @property
     def context(self) -> int:
         """What the leader needs to know to run this client's commands, as one number."""
-        flags = _STANDALONE * self.is_standalone + _PROTOCOL_UNIT * self.protocol
+        flags = _STANDALONE * self.has_no_slots + _PROTOCOL_UNIT * self.protocol
         return self.db + flags + _ACL_VERSION_UNIT * self.user.acl_version
 
     @property

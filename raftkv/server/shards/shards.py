@@ -118,6 +118,10 @@ class Shards:
         if table is not None and config.shard not in (0, table.shard):
             reason = f"it belongs to shard {table.shard}, but the setting shard is {config.shard}"
             raise DataDirRefused(Path(config.data_dir), reason)
+        has_standalone = config.standalone_port or config.tls_standalone_port
+        if table is not None and table.shard != FIRST_SHARD and has_standalone:
+            reason = f"it belongs to shard {table.shard}, and only shard 1 has standalone and Sentinel ports"
+            raise DataDirRefused(Path(config.data_dir), reason)
         before = self.map.own_table
         self.move_stats.on_table(before, table)
         self.map.set_own_table(table)

@@ -126,6 +126,7 @@ def _changed_keys(
     Raises Compacted, _Flushed.
     """
     physical_db = stored.database_map.of(0)
+    table_starts = [bytes((table, physical_db)) for table in _TABLES]
     is_moving = mask_of(move.slots)
     index = position.index
     sent_key = position.logged_key
@@ -133,7 +134,9 @@ def _changed_keys(
     while index < stored.index and room_bytes > 0:
         for entry in read_log(index + 1, room_bytes)[: stored.index - index]:
             changes = decode_payload(entry.payload).changes if entry.kind is COMMAND else Changes()
-            if changes.has_cleared:
+            if changes.has_cleared and any(
+                first <= start < end for first, end in changes.ranges for start in table_starts
+            ):
                 raise _Flushed
             short_keys = (
                 _without_db(key)

@@ -9,16 +9,19 @@ from __future__ import annotations
 from types import MappingProxyType
 from typing import Final
 
-from raftkv.server.command_table import CommandSpec, keys_of
+from raftkv.server.command_table import READ, WRITE, CommandSpec, keys_of
 from raftkv.server.keyspace.ownership import Ownership
 from raftkv.server.keyspace.slots import slot_of
 from raftkv.server.resp.replies import CROSS_SLOT, Error, Reply, try_again
 
 _NOT_SERVED: Final = try_again("nothing was done, because this shard does not serve the slot ").text
 
+#: The client's node appends the number of its port.
 ONLY_CLUSTER_PORT: Final = Error(
-    "ERR a sharded cluster serves data only on its cluster ports; use a client for Redis Cluster"
+    "ERR database 0 is sharded; use the databases 1 to 15 here, or a cluster client with the cluster port"
 )
+#: The selected database does not matter to these. Their handlers keep standalone clients from database 0.
+_OF_OTHER_DATABASES: Final = (b"flushall", b"swapdb")
 #: Redis's text.
 NON_LOCAL_KEY: Final = Error("ERR Script attempted to access a non local key in a cluster node")
 
@@ -51,7 +54,7 @@ def unserved_slot(reply: Reply) -> int | None:
 
 
 def shard_refusal(
-    ownership: Ownership, spec: CommandSpec, args: list[bytes], *, is_standalone: bool
+    ownership: Ownership, spec: CommandSpec, args: list[bytes], *, db: int, is_standalone: bool
 ) -> Error | None:
     """Return the error if a shard must not run a command on data, else None.
 
@@ -62,8 +65,11 @@ def shard_refusal(
         return UNSUPPORTED[spec.name]
     if not spec.acl_categories:  # an internal command
         return None
+    if db != 0:
+        return None
     if is_standalone:
-        return ONLY_CLUSTER_PORT
+        has_db = spec.route in (READ, WRITE) and spec.name not in _OF_OTHER_DATABASES
+        return ONLY_CLUSTER_PORT if has_db or keys_of(spec, args) else None
     if spec.cluster_refusal is not None and (refusal := spec.cluster_refusal(args)):
         return refusal
     slots = set(map(slot_of, keys_of(spec, args)))

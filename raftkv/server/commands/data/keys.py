@@ -18,6 +18,7 @@ from raftkv.server.keyspace.pages import ENCODING_BITS, ENCODINGS, head_of
 from raftkv.server.resp.integers import parse_integer
 from raftkv.server.resp.replies import NO_SUCH_KEY, OK, SYNTAX_ERROR, CommandError, Error, Reply, Simple
 from raftkv.server.slots.handover import flush_shard
+from raftkv.server.slots.rules import ONLY_CLUSTER_PORT
 from raftkv.server.types.collections import copy_pages
 
 _NO_TYPE: Final = Simple("none")
@@ -83,10 +84,17 @@ def _has_target(keyspace: Keyspace, db: int, key: bytes) -> bool:
         return keyspace.find(key) is not None
 
 
+def _check_unsharded(keyspace: Keyspace, db: int, other_db: int) -> None:
+    """Raise CommandError if keys would enter or leave a sharded database 0."""
+    if keyspace.ownership is not None and (db == 0) != (other_db == 0):
+        raise CommandError(ONLY_CLUSTER_PORT)
+
+
 def on_move(keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis MOVE. Pages are copied, because their row keys name the database."""
     key = args[1]
     to_db = read_database(args[2])
+    _check_unsharded(keyspace, keyspace.db, to_db)
     if to_db == keyspace.db:
         return _SAME_OBJECT
     if (record := keyspace.find(key)) is None or _has_target(keyspace, to_db, key):
@@ -109,6 +117,7 @@ def on_copy(keyspace: Keyspace, args: list[bytes]) -> Reply:
     key = args[1]
     new_key = args[2]
     to_db, replaces = _read_copy_options(args[3:], db=keyspace.db)
+    _check_unsharded(keyspace, keyspace.db, to_db)
     if (to_db, new_key) == (keyspace.db, key):
         return _SAME_OBJECT
     if (record := keyspace.find(key)) is None:
@@ -220,9 +229,14 @@ def on_dbsize(keyspace: Keyspace, _args: list[bytes]) -> Reply:
 
 
 def on_flushall(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis FLUSHALL. In a shard it flushes the databases of the client's port."""
     _check_flush_options(args)
     if keyspace.ownership is None:
         keyspace.flush_all()
+    elif keyspace.is_standalone:
+        for db in sorted(keyspace.counts_by_db().keys() - {0}):
+            with keyspace.selecting(db):
+                keyspace.flush_db()
     else:
         flush_shard(keyspace)
     return OK
@@ -230,7 +244,7 @@ def on_flushall(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 def on_flushdb(keyspace: Keyspace, args: list[bytes]) -> Reply:
     _check_flush_options(args)
-    if keyspace.ownership is None:
+    if keyspace.ownership is None or keyspace.db != 0:
         keyspace.flush_db()
     else:
         flush_shard(keyspace)
@@ -252,6 +266,7 @@ def on_swapdb(keyspace: Keyspace, args: list[bytes]) -> Reply:
         numbers.append(number)
     if not all(0 <= number < DATABASE_COUNT for number in numbers):
         return _NO_SUCH_DATABASE
+    _check_unsharded(keyspace, *numbers)
     keyspace.swap(*numbers)
     return OK
 

@@ -204,14 +204,14 @@ def test_a_shard_refuses_what_it_would_get_wrong(request_text: str, reason: str)
     assert reason in Shards(nodes_count=1).ask(1, request_text)[0]
 
 
-def test_the_standalone_port_refuses_data_after_init() -> None:
+def test_the_standalone_port_refuses_database_0_after_init() -> None:
     node = single_node()
     client = node.connect_standalone()
     client.send("RAFT SHARD INIT")
     node.cluster.run(20)
     assert client.replies() == [b"OK"]
-    for requests in (["GET a"], ["SET a 1"], ["set a 1", "set b 1"], ["SCAN 0"], ["BLPOP a 0"], ["FLUSHALL"]):
-        assert all("only on its cluster ports" in reply for reply in texts(client.ask(*requests))), requests
+    for requests in (["GET a"], ["SET a 1"], ["set a 1", "set b 1"], ["SCAN 0"], ["BLPOP a 0"], ["FLUSHDB"]):
+        assert all("database 0 is sharded" in reply for reply in texts(client.ask(*requests))), requests
     assert node.ask("SET a 1", "GET a") == [b"OK", b"1"]
 
 
