@@ -166,6 +166,9 @@ class Leader:
             raise CliFailure(f"not complete after {self._timeout_seconds:g} s: {reason}")
         await asyncio.sleep(seconds)
 
+    def restart_timeout(self) -> None:
+        self._deadline_s = time.monotonic() + self._timeout_seconds
+
     def _seconds_left(self) -> float:
         return max(0.001, self._deadline_s - time.monotonic())
 

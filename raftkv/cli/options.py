@@ -68,6 +68,14 @@ def given_password(*, password: str | None, path: Path | None, environ: Mapping[
     return line
 
 
+def ask_for_confirmation(phrase: str) -> bool:
+    """Have the user type a phrase before something that can't be undone. Return True if they did."""
+    if not sys.stdin.isatty():
+        sys.stderr.write("raftkv: use --yes to confirm, because there is no terminal to ask on\n")
+        return False
+    return input(f"\nType '{phrase}' to continue: ").strip() == phrase
+
+
 def with_password(password: str | None, path: Path | None, run: Callable[[str], _Result]) -> _Result:
     """Return `run(password)`. If a node needs a password and none was given, ask for it on a terminal.
 

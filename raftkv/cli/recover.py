@@ -11,6 +11,7 @@ from pathlib import Path
 
 from raftkv.cli.client import CliFailure
 from raftkv.cli.inspect import facts_of, membership_text, progress_bar
+from raftkv.cli.options import ask_for_confirmation
 from raftkv.engine.offline.check import check_quickly, locked_for_reading
 from raftkv.engine.offline.force_new_cluster import Recovery, force_new_cluster, plan_recovery
 from raftkv.engine.offline.state_check import closed_state
@@ -32,7 +33,7 @@ def run_recover(path: Path, *, is_confirmed: bool) -> int:
                 raise CliFailure(f"{path} belongs to a shard, and those can't be recovered yet")
     sys.stdout.write("".join(f"{line}\n" for line in warning_of(recovery)))
     sys.stdout.flush()
-    if not is_confirmed and not _ask_for_confirmation():
+    if not is_confirmed and not ask_for_confirmation(_CONFIRMATION):
         sys.stderr.write("raftkv: cancelled, nothing was changed\n")
         return 1
     cluster_id = force_new_cluster(recovery)
@@ -68,10 +69,3 @@ def warning_of(recovery: Recovery) -> Iterator[str]:
         yield "  equal terms, the highest index."
         yield "* If a majority of the nodes can still be started, start them instead."
         yield "* Never start an abandoned node with its old data again: it would still serve the old cluster."
-
-
-def _ask_for_confirmation() -> bool:
-    if not sys.stdin.isatty():
-        sys.stderr.write("raftkv: use --yes to confirm, because there is no terminal to ask on\n")
-        return False
-    return input(f"\nType '{_CONFIRMATION}' to continue: ").strip() == _CONFIRMATION

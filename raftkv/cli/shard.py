@@ -8,12 +8,13 @@ import re
 import sys
 from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Annotated, Final, TypeVar
+from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
+from raftkv.cli.client import CliFailure
 from raftkv.cli.member import EXIT_CODES, Options, with_options, write_result
-from raftkv.cli.options import address_of, with_password
+from raftkv.cli.options import address_of, ask_for_confirmation, with_password
 from raftkv.engine.config.settings import ConfigError
 from raftkv.server.keyspace.ownership import SlotRanges, merged
 from raftkv.server.keyspace.slots import SLOT_COUNT
@@ -34,14 +35,6 @@ _Weights = Annotated[
     ),
 ]
 
-_WHAT_INIT_CHANGES: Final = """\
-The cluster becomes shard 1, permanently. It must be empty. From then on:
-* Only clients for Redis Cluster can use data. The standalone port and the HTTP API refuse it.
-* Each command, also in a script, must keep to the keys of one slot.
-* Users and cluster settings can't be changed.
-* PUBLISH, backups, imports and exports are refused.
-"""
-
 app = typer.Typer(
     add_completion=False, no_args_is_help=True, help="Create, list and remove shards, and move slots."
 )
@@ -51,20 +44,38 @@ app = typer.Typer(
 @with_options(timeout_s=30)
 def init(
     options: Options,
-    is_confirmed: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
+    is_confirmed: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
     is_dry_run: _DryRun = False,
 ) -> None:
-    """Make an empty cluster shard 1, which owns all slots. Succeeds if it is that already."""
-    from raftkv.cli import moves
+    """Make a running cluster shard 1, with its data. It first explains what changes for clients, and asks.
 
-    if not options.is_json:
-        sys.stdout.write(_WHAT_INIT_CHANGES)
-    if not is_dry_run:
-        if not is_confirmed:
-            typer.confirm("Continue?", abort=True)
-        _run(options, moves.init)
-    text = "nothing was changed" if is_dry_run else "this is shard 1; other shards can register with it now"
-    write_result(text, {"shard": 1, "is_done": not is_dry_run}, is_json=options.is_json)
+    After an interruption, run it again.
+    """
+    from raftkv.cli import first_shard
+
+    async def survey(cluster: Cluster) -> tuple[Cluster, first_shard.Survey]:
+        return cluster, await first_shard.survey(cluster)  # it has the password, which is asked for only once
+
+    cluster, found = _run(options, survey)
+    if not found.state.has_table:
+        (sys.stderr if options.is_json else sys.stdout).write(first_shard.explanation_of(found) + "\n")
+        sys.stdout.flush()
+        if not (is_dry_run or is_confirmed or ask_for_confirmation("yes, shard it")):
+            raise CliFailure("cancelled, nothing was changed")
+    if is_dry_run:
+        text = "this is shard 1 already" if found.state.has_table else "nothing was changed"
+    else:
+        with _shown_progress(options, "keys checked") as on_progress:
+            asyncio.run(first_shard.init_and_wait(cluster, on_progress))
+        text = "this is shard 1; add `shard = 1` to the settings of its nodes, and start further shards"
+    value = {
+        "shard": 1,
+        "is_done": not is_dry_run,
+        "keys_by_db": found.state.keys_by_db,
+        "standalone_clients_in_db_0": found.clients_by_host,
+        "silent_nodes": found.silent_ids,
+    }
+    write_result(text, value, is_json=options.is_json)
 
 
 @app.command("list", epilog=EXIT_CODES)
@@ -191,7 +202,7 @@ def _write_moves(options: Options, planned: list[PlannedMove], last_line: str, *
 
 
 @contextlib.contextmanager
-def _shown_progress(options: Options) -> Iterator[OnProgress]:
+def _shown_progress(options: Options, unit: str = "slots") -> Iterator[OnProgress]:
     """Show the progress of moves on standard error: as a bar on a terminal, else as a line for each batch."""
     from rich.console import Console
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
@@ -208,7 +219,7 @@ def _shown_progress(options: Options) -> Iterator[OnProgress]:
         stage = done_count if total_count else doing
         if not console.is_terminal and stage != logged:
             logged = stage
-            counts = f"{done_count} of {total_count} slots; " if total_count else ""
+            counts = f"{done_count} of {total_count} {unit}; " if total_count else ""
             console.print(counts + doing, soft_wrap=True)
 
     with progress if console.is_terminal else contextlib.nullcontext():

@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from msgspec import DecodeError
+from msgspec import DecodeError, msgpack
 from rocksdict import Rdict
 
 from raftkv.engine.offline.findings import Findings, OnProgress
@@ -33,10 +33,11 @@ from raftkv.server.keyspace.databases import DATABASE_COUNT
 from raftkv.server.keyspace.functions import library_fault
 from raftkv.server.keyspace.layout import TYPE_NAMES
 from raftkv.server.keyspace.ownership import Ownership, decode_ranges
-from raftkv.server.keyspace.pages import first_expiry_of
+from raftkv.server.keyspace.pages import first_expiry_of, pack
 from raftkv.server.keyspace.scripts import script_fault
 from raftkv.server.keyspace.sizes import size_of
 from raftkv.server.keyspace.slots import SLOT_COUNT
+from raftkv.server.slots.relocation import Relocation, decode_relocation, stray_prefix
 from raftkv.server.slots.table import decode_position, decode_table, slots_text
 
 #: After so many rows, the rows that must belong to them are looked up in one call.
@@ -44,6 +45,8 @@ _LOOKUPS_PER_TURN: Final = 1000
 _KEYS_VALUE_BYTES: Final = layout.VALUE_OFFSET
 _EXPIRES_KEY_BYTES_MIN: Final = 16
 _TIME_MS_MAX: Final = (1 << 63) - 1
+
+_decode_mirror: Final = msgpack.Decoder(tuple[bytes, bytes]).decode
 
 
 def check_rows(path: Path, findings: Findings, on_progress: OnProgress) -> dict[int, int]:
@@ -101,6 +104,14 @@ class _StateCheck:
             with suppress(DecodeError):  # `_check_slots` reports it
                 physical_db = (database.get(layout.db_map_row(0)) or b"\0")[0]
                 self._ownership = Ownership(decode_ranges(owned), physical_db)
+        self._relocation: Relocation | None = None
+        #: The prefix of the pages that are being copied to their key's slot. No key refers to them yet.
+        self._copy_prefix: bytes | None = None
+        with suppress(DecodeError):
+            if row := database.get(layout.RELOCATION_ROW):
+                self._relocation = decode_relocation(row)
+            if row := database.get(layout.MIRROR_ROW):
+                _, self._copy_prefix = _decode_mirror(row)
         #: True if the size of a key is unknown.
         self._has_damaged_key = False
         self._checks: dict[int, Callable[[bytes, bytes], str]] = {
@@ -164,7 +175,22 @@ class _StateCheck:
         if is_served and kind != layout.STRING and (fault := self._trees.check_value(row_key, row)):
             return fault
         self._sizes[row_key[1]] += size_of(row_key, kind, expires_ms, row[layout.VALUE_OFFSET :])
+        if is_served and self._is_forgotten_stray(row_key, row):
+            return "its pages are in another slot, so a move would separate them from it"
         return ""
+
+    def _is_forgotten_stray(self, row_key: bytes, row: bytes) -> bool:
+        """True if a sharded key has its pages in another slot, and the relocation will not find it."""
+        if self._ownership is None or self._ownership.physical_db != row_key[1]:
+            return False
+        prefix = stray_prefix(row_key, row[0], row[layout.VALUE_OFFSET :])
+        if prefix is None or self._relocation is None:
+            return prefix is not None
+        cursor = self._relocation.cursor
+        is_ahead = cursor is not None and row_key[2:] >= cursor
+        return not is_ahead and self._database.get(layout.STRAYS_FIRST + prefix) != pack(
+            layout.key_of(row_key)
+        )
 
     def _expect_expiry(self, table: int, expires_ms: int, row_key: bytes) -> None:
         def fault_of(found: bytes | None) -> str:
@@ -173,7 +199,7 @@ class _StateCheck:
         self._expected.append((layout.expires_row(expires_ms, row_key, table), fault_of))
 
     def _check_element(self, row_key: bytes, _row: bytes) -> str:
-        self._elements_count += not self._is_hidden(row_key)
+        self._elements_count += not self._is_hidden(row_key) and row_key[2:-8] != self._copy_prefix
         return ""
 
     def _check_lazy_free(self, row_key: bytes, row: bytes) -> str:
@@ -272,7 +298,11 @@ def _check_slots(row_key: bytes, row: bytes) -> str:
         layout.OWNED_SLOTS_ROW: decode_ranges,
         layout.SLOT_TABLE_ROW: decode_table,
         layout.POSITION_ROW: decode_position,
+        layout.RELOCATION_ROW: decode_relocation,
+        layout.MIRROR_ROW: _decode_mirror,
     }
+    if row_key.startswith(layout.STRAYS_FIRST):
+        decoders[row_key] = msgpack.Decoder(bytes).decode
     if row_key not in decoders:
         return "its kind is unknown"
     try:

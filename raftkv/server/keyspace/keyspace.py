@@ -39,6 +39,7 @@ from raftkv.server.keyspace.pages import (
     new_id,
     pack,
     paged_bytes_of,
+    unpack,
 )
 from raftkv.server.keyspace.scan import KeyScans
 from raftkv.server.keyspace.sizes import EXPIRY_BYTES, DataSizes, Split, size_of
@@ -113,8 +114,8 @@ class Keyspace:
         "_is_shard", "_lasting_string", "_physical_db",
         "_shards", "_version_offset", "cache", "check_script_time", "clock_ms", "database_map", "db_cache",
         "deadline_ns", "events", "history", "index", "is_importing", "is_standalone", "is_writing",
-        "lazy_free", "lookups", "now_ms", "opened", "ownership", "page_view", "random", "rows", "sizes",
-        "string_bytes_max", "timer_ns", "version", "work",
+        "lazy_free", "lookups", "mirror", "now_ms", "opened", "ownership", "page_view", "random", "rows",
+        "sizes", "string_bytes_max", "timer_ns", "version", "work",
     )  # fmt: skip
 
     def __init__(
@@ -217,6 +218,9 @@ class Keyspace:
         self.ownership: Ownership | None = None
         if owned is not None or self._is_shard:
             self.ownership = Ownership(decode_ranges(owned) if owned else (), self.database_map.of(0))
+        mirror = owned and rows.get(layout.MIRROR_ROW)
+        #: Two prefixes of page keys. Changes of pages with the first are repeated with the second.
+        self.mirror: tuple[bytes, bytes] | None = tuple(unpack(mirror)) if mirror else None
         self._expiries = Expiries(rows, layout.EXPIRES, self.ownership)
         self._field_expiries = Expiries(rows, layout.FIELDS, self.ownership)
         self.lazy_free = LazyFreeQueue(rows, self.ownership)
@@ -231,6 +235,10 @@ class Keyspace:
         """Serve these slots from now on."""
         self.rows.put(layout.OWNED_SLOTS_ROW, pack(slots))
         self.reload_slots()
+
+    def set_mirror(self, mirror: tuple[bytes, bytes] | None) -> None:
+        self.rows.put(layout.MIRROR_ROW, None if mirror is None else pack(mirror))
+        self.mirror = mirror
 
     def continue_after(self, version: int) -> None:
         """Make later versions and ids exceed those of another shard, whose keys this one takes over."""
@@ -483,6 +491,8 @@ class Keyspace:
     def put_page(self, page_key: bytes, row: bytes | None) -> None:
         """Set an `elements` row of the selected database, or delete it."""
         self.rows.edit(self._elements_first + page_key, row, is_page=True)
+        if self.mirror is not None and page_key.startswith(self.mirror[0]):
+            self.rows.put(self._elements_first + self.mirror[1] + page_key[-8:], row)
         name = page_key.decode("latin-1")
         if row is None:
             self.db_cache.drop(name)
@@ -635,7 +645,7 @@ class Keyspace:
                 self.reload_database_map()
             elif row_key == layout.IMPORT_ROW:
                 self.reload_import()
-            elif row_key in (layout.OWNED_SLOTS_ROW, layout.VERSION_OFFSET_ROW):
+            elif row_key in (layout.OWNED_SLOTS_ROW, layout.MIRROR_ROW, layout.VERSION_OFFSET_ROW):
                 self.reload_slots()
 
     # -- rows and cache ---------------------------------------------------------------------

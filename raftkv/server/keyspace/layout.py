@@ -20,7 +20,8 @@ All numbers are big-endian, so rows are ordered by their fields:
     lazy free 0b | db 1 | slot 2 | id 12                      ->  rows of a deleted collection; see `pages`
     last id   0c                                              ->  id 12
 
-A renamed collection keeps its `elements` rows, with the slot of its first key.
+A renamed collection keeps its `elements` rows, with the slot of its first key. In a sharded database 0,
+`slots.relocation` moves them to the slot of its current key.
 
 `db` is the physical database, which equals the client's database unless that has a `db map` row. So SWAPDB
 moves no keys. No value names a physical database, so rows can be copied to another one. Table 00 belongs to
@@ -69,6 +70,10 @@ SCRIPTS_END: Final = bytes((SCRIPTS + 1,))
 OWNED_SLOTS_ROW: Final = bytes((SLOTS, 0))
 SLOT_TABLE_ROW: Final = bytes((SLOTS, 1))
 POSITION_ROW: Final = bytes((SLOTS, 2))
+RELOCATION_ROW: Final = bytes((SLOTS, 0x10))
+MIRROR_ROW: Final = bytes((SLOTS, 0x11))
+STRAYS_FIRST: Final = bytes((SLOTS, 0x12))
+STRAYS_END: Final = bytes((SLOTS, 0x13))
 USERS_FIRST: Final = bytes((USERS, 0))
 ACL_VERSIONS_FIRST: Final = bytes((USERS, 1))
 USERS_SUMMARY_ROW: Final = bytes((USERS, 2))

@@ -164,6 +164,11 @@ def body_of(value: bytes) -> bytes:
     return value[9:] if value[0] & EXPIRING else value[1:]
 
 
+def with_head(value: bytes, head: Head) -> bytes:
+    """Return the value of a key that has a head, with this one instead."""
+    return value.removesuffix(body_of(value)) + pack(head)
+
+
 def first_expiry_of(kind: int, value: bytes) -> int:
     """Return the earliest expiry of a field in a key's value. 0 unless it is a hash whose fields expire."""
     return int.from_bytes(value[1:9]) if kind == layout.HASH and value[0] & EXPIRING else 0

@@ -47,8 +47,9 @@ from raftkv.server.shards.receiver import Receiver
 from raftkv.server.shards.reports import ReportExchange
 from raftkv.server.shards.sharing import Sharing
 from raftkv.server.shards.writer import StepWriter
-from raftkv.server.slots.handover import CopyList, Create, Register, Step, Unlist
+from raftkv.server.slots.handover import CopyList, Create, Register, Relocate, Step, Unlist
 from raftkv.server.slots.map import Report, SlotMap, report_of
+from raftkv.server.slots.relocation import read_relocation
 from raftkv.server.slots.removal import claims_without, removed_text
 from raftkv.server.slots.table import FIRST_SHARD, ListedShard, ShardList
 
@@ -93,6 +94,9 @@ class Shards:
         self._listeners: list[Callable[[], None]] = []
         self._limited_log = RateLimitedLog(log, interval_ms=_LOG_INTERVAL_MS, clock_ns=group.clock.now_ns)
         self._is_serving_links = False
+        #: True until the stored relocation is complete, and while one of its steps is under way.
+        self._has_strays = False
+        self._is_relocating = False
         #: When the list is checked next. NEVER_NS while a change of it is under way.
         self._listing_ns = 0
         self.move_stats = MoveStats(group.clock.now_ns)
@@ -125,6 +129,7 @@ class Shards:
         before = self.map.own_table
         self.move_stats.on_table(before, table)
         self.map.set_own_table(table)
+        self._has_strays = read_relocation(self._executor.keyspace) is not None
         if table is not None and table.is_removed and not (before and before.is_removed):
             text = f"{removed_text(table.shard)}; stop its nodes, and delete their data"
             log.warning(text, extra={"event": "shard_removed"})
@@ -132,11 +137,28 @@ class Shards:
     def on_tick(self) -> None:
         if self._executor.keyspace.ownership is not None:
             self._advance()
+            self._relocate()
 
     @property
     def tick_due_ns(self) -> int:
-        """Only a move needs more ticks than a resting node has."""
-        return NEVER_NS if self._mover.progress is None else NOW_NS
+        """Only a move and a relocation need more ticks than a resting node has."""
+        return NOW_NS if self._mover.progress is not None or self._has_strays else NEVER_NS
+
+    def _relocate(self) -> None:
+        """As the leader of a new shard 1, take a step of `slots.relocation`. One per tick spares clients."""
+
+        def on_reply(_reply: Reply) -> None:
+            self._is_relocating = False
+
+        group = self._group
+        self._has_strays = self._has_strays and read_relocation(self._executor.keyspace) is not None
+        if (
+            self._has_strays
+            and group.is_serving
+            and not (self._is_relocating or group.proposals.disk_pressure)
+        ):
+            self._is_relocating = True
+            self._writer.submit(Relocate(), on_reply)
 
     def _advance(self) -> None:
         if self._executor.keyspace.ownership is None:

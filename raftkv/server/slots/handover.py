@@ -31,6 +31,7 @@ from raftkv.server.keyspace.slots import SLOT_COUNT
 from raftkv.server.resp.replies import OK, CommandError, Error, Reply, try_again
 from raftkv.server.slots import removal
 from raftkv.server.slots.pieces import Piece, row_ranges, with_db
+from raftkv.server.slots.relocation import begin_relocation, read_relocation, relocate
 from raftkv.server.slots.shared import has_own_rows
 from raftkv.server.slots.table import (
     FIRST_SHARD,
@@ -53,12 +54,19 @@ from raftkv.server.slots.table import (
 _ENDED_MAX: Final = 16
 
 NOT_SHARDED: Final = Error("ERR this cluster has no shards yet; run `raftkv shard init`")
+INIT_IN_IMPORT: Final = Error(
+    "ERR an import is in progress; finish or abort it before the cluster becomes a shard"
+)
 
 
 class Create(Struct, array_like=True, tag=True):
-    """Makes an empty cluster a shard. Shard 1 begins with all slots, and the others with none."""
+    """Makes a cluster a shard. Shard 1 begins with all slots and keeps its keys. The others begin empty."""
 
     shard: ListedShard
+
+
+class Relocate(Struct, array_like=True, tag=True):
+    """At a new shard 1: the next step of `slots.relocation`."""
 
 
 class Register(Struct, array_like=True, tag=True):
@@ -111,7 +119,20 @@ class Drop(Struct, array_like=True, tag=True):
     move: Move
 
 
-Step = Create | Register | CopyList | Leave | Unlist | Start | Release | Cancel | Finish | Drop | Piece
+Step = (
+    Create
+    | Relocate
+    | Register
+    | CopyList
+    | Leave
+    | Unlist
+    | Start
+    | Release
+    | Cancel
+    | Finish
+    | Drop
+    | Piece
+)
 
 
 class Receipt(Struct, array_like=True):
@@ -139,6 +160,8 @@ def _on_step(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if table is None:
         return NOT_SHARDED
     match step:
+        case Relocate():
+            relocate(keyspace)
         case Register(shard):
             return _register(keyspace, table, shard)
         case CopyList(shard_list) if shard_list.revision > table.shard_list.revision:
@@ -172,8 +195,10 @@ STEP_COMMAND: Final = CommandSpec(name=b"\x00shard", arity=2, flags=frozenset({"
 def _create(keyspace: Keyspace, table: SlotTable | None, shard: ListedShard) -> Reply:
     if table is not None:
         return OK if table.shard == shard.number else Error(f"ERR this is shard {table.shard} already")
-    if keyspace.counts_by_db() or keyspace.lazy_free.has_any() or keyspace.is_importing:
-        return Error("ERR only an empty cluster can become a shard so far, and this one has keys")
+    if keyspace.is_importing:
+        return INIT_IN_IMPORT
+    if shard.number != FIRST_SHARD and (keyspace.counts_by_db() or keyspace.lazy_free.has_any()):
+        return Error("ERR only shard 1 can begin with keys, and this cluster has some; start a new one")
     if shard.number != FIRST_SHARD and has_own_rows(keyspace):
         return Error(
             "ERR this group has users, cluster settings or functions of its own, but a shard gets those of"
@@ -184,6 +209,7 @@ def _create(keyspace: Keyspace, table: SlotTable | None, shard: ListedShard) -> 
     shard_list = ShardList(1, (shard,)) if is_first else ShardList()
     table = SlotTable(shard.number, shard.cluster_id, claims, shard_list)
     write_table(keyspace, table, ALL_SLOTS if is_first else ())
+    begin_relocation(keyspace)
     return OK
 
 
@@ -222,6 +248,8 @@ def start(keyspace: Keyspace, table: SlotTable, step: Start) -> Reply:
         if (move.slots, move.target) == (step.slots, step.target):
             return move.epoch
         return try_again(f"shard {table.shard} is moving the slots {slots_text(move.slots)}; wait for that")
+    if read_relocation(keyspace) is not None:
+        return Error("ERR shard 1 is still preparing its keys for moves; `raftkv shard init` waits for that")
     if missing := merged(step.slots, without=owned_slots(keyspace)):
         return Error(f"ERR shard {table.shard} does not own the slots {slots_text(missing)}")
     if step.target == table.shard:

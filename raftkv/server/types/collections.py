@@ -44,6 +44,7 @@ from raftkv.server.keyspace.pages import (
     pack,
     page_row,
     unpack_node,
+    with_head,
 )
 from raftkv.server.resp.integers import parse_integer
 from raftkv.server.types.btree import (
@@ -879,4 +880,4 @@ def copy_pages(keyspace: Keyspace, source: Record, new_key: bytes, *, to_db: int
         keyspace.make_way(new_key, head.size_bytes)
         copied.save(new_key)
         head.prefix = copied.head.prefix
-        keyspace.set_collection(new_key, kind, value.removesuffix(body_of(value)) + pack(head), expires_ms)
+        keyspace.set_collection(new_key, kind, with_head(value, head), expires_ms)

@@ -52,7 +52,16 @@ class Gate:
 class Shards:
     """Shards 1..N, of which the first owns all slots. Node 1 leads each of them at first."""
 
-    def __init__(self, count: int = 2, *, nodes_count: int = 3, seed: int = 0, **settings: Any) -> None:
+    def __init__(
+        self,
+        count: int = 2,
+        *,
+        nodes_count: int = 3,
+        seed: int = 0,
+        is_initialized: bool = True,
+        **settings: Any,
+    ) -> None:
+        """Without `is_initialized`, the first one is an ordinary cluster until `init`."""
         settings = {"move_share_percent": 100, **settings}
         first_shard = ",".join(f"127.0.0.1:{7100 + node_id}" for node_id in range(1, nodes_count + 1))
         self.clusters = [
@@ -60,8 +69,8 @@ class Shards:
                 nodes_count,
                 seed=seed + number,
                 group=number,
-                shard=number,
-                first_shard=first_shard,
+                shard=number if is_initialized or number > 1 else 0,
+                first_shard=first_shard if is_initialized or number > 1 else "",
                 **settings,
             )
             for number in range(1, count + 1)
@@ -70,6 +79,12 @@ class Shards:
             cluster.neighbours = self.clusters
             cluster.elect(1)
         self.run(10)
+        if is_initialized:
+            self.init()
+
+    def init(self) -> None:
+        """Make the first cluster shard 1, and wait until all shards are listed."""
+        count = len(self.clusters)
         assert self.ask(1, "RAFT SHARD INIT") == [b"OK"]
         self.run_until(lambda: all(len(self.table(each).shard_list.shards) == count for each in self.numbers))
         nodes = [node for cluster in self.clusters for node in cluster.nodes.values()]

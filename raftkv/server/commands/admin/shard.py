@@ -1,12 +1,13 @@
 """RAFT SHARD: the cluster's side of `raftkv shard`.
 
     RAFT SHARD INIT                                         ->  OK
+    RAFT SHARD INITSTATE                                    ->  an `InitState` as JSON
     RAFT SHARD MOVE target [IGNORECLOCKS] first last ...    ->  the move's epoch, once it has begun
     RAFT SHARD CANCEL                                       ->  OK
     RAFT SHARD REMOVE number                                ->  OK, once the removal has begun
     RAFT SHARD STATE                                        ->  a `ShardsState` as JSON
 
-All but STATE need the leader, and may be repeated if their reply was lost.
+All but STATE and INITSTATE need the leader, and may be repeated if their reply was lost.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from typing import Final
 from msgspec import Struct, json
 
 from raftkv.server.command_table import Awaited, integer_of
+from raftkv.server.commands.admin.first_shard import init_state_of
 from raftkv.server.commands.admin.membership import check_leader
 from raftkv.server.commands.data.scan import read_slot
 from raftkv.server.commands.specs import row
@@ -79,6 +81,8 @@ def on_shard(session: Session, args: list[bytes]) -> Reply | Awaited:
                 f"ERR this is shard {number}, which registers by itself; only shard 1 is initialized"
             )
         return _submit(session, Create(shards.listed_as(FIRST_SHARD)))
+    if word == b"initstate" and len(args) == 3:
+        return json.encode(init_state_of(session.node))
     if word == b"move" and len(args) > 3:
         return _submit(session, _read_move(args[3:]))
     if word == b"remove" and len(args) == 4:

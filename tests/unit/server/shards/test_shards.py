@@ -215,15 +215,6 @@ def test_the_standalone_port_refuses_database_0_after_init() -> None:
     assert node.ask("SET a 1", "GET a") == [b"OK", b"1"]
 
 
-def test_only_an_empty_cluster_becomes_a_shard() -> None:
-    node = single_node()
-    client = node.connect()
-    client.send("SET a 1", "RAFT SHARD INIT")
-    node.cluster.run(20)
-    assert [isinstance(reply, Exception) for reply in client.replies()] == [False, True]
-    assert node.server.keyspace.ownership is None
-
-
 def test_a_group_that_was_started_as_shard_1_serves_nothing_before_init() -> None:
     replies = texts(single_node(shard=1).ask("SET a 1", "GET a"))
     assert replies == ["CLUSTERDOWN Hash slot not served"] * 2
