@@ -120,6 +120,7 @@ class Clients:
             on_buffered=self._limit_buffers,
             on_overdue=self._limit_reading,
         )
+        connection.session.is_http = True
         self._connections[connection.client_id] = connection
         connection.connection_made(transport)
         return connection

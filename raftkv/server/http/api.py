@@ -21,7 +21,9 @@ from raftkv.server.command_table import decode_text
 from raftkv.server.commands.data.stream_groups import parse_stream_read
 from raftkv.server.http.caller import Caller, HttpRefusal
 from raftkv.server.http.connections import HttpConnection
+from raftkv.server.keyspace.slots import tag_of
 from raftkv.server.resp.replies import CommandError
+from raftkv.server.slots.table import FIRST_SHARD
 
 JSON_BYTES_MAX: Final = 1 << 20
 #: Bounds the memory of short arguments. It is enough for an MSET with the maximum number of keys.
@@ -110,7 +112,7 @@ async def put_key(request: web.BaseRequest, caller: Caller) -> web.StreamRespons
             options += [b"ifdeq", await _expected_digest(request, caller, key, etags)]
         case _:
             raise HttpRefusal("ERR the conditions are If-Match, or If-None-Match: *")
-    if await caller.call(*_once(request, caller), b"set", key, value, *options) is None:
+    if await caller.call(*_once(request, caller, [b"set", key, value, *options])) is None:
         raise _condition_failed()
     return web.Response(status=204, headers={"ETag": _etag_of(value)})
 
@@ -125,7 +127,7 @@ async def delete_key(request: web.BaseRequest, caller: Caller) -> web.StreamResp
         command = [b"del", key]
     else:
         command = [b"delex", key, b"ifdeq", await _expected_digest(request, caller, key, etags)]
-    if not await caller.call(*_once(request, caller), *command):
+    if not await caller.call(*_once(request, caller, command)):
         raise HttpRefusal("ERR no such key", 404) if etags is None else _condition_failed()
     return web.Response(status=204)
 
@@ -135,7 +137,12 @@ async def list_keys(request: web.BaseRequest, caller: Caller) -> web.StreamRespo
     cursor = query.pop("cursor", b"0")
     options = [word for name, value in query.items() for word in (name.encode(), value)]
     cursor, keys = await caller.call(b"scan", cursor, *options)
-    return await _stream_json(request, caller, b'{"cursor":"%b","keys":' % cursor, keys)
+    fields: dict[str, object] = {"cursor": cursor.decode()}
+    if caller.shard and caller.session.db == 0:
+        fields["other_shards"] = {
+            number: caller.url_of(number) for number in caller.server.shards.map.others()
+        }
+    return await _stream_json(request, caller, fields, "keys", keys)
 
 
 def _key_of(request: web.BaseRequest) -> bytes:
@@ -162,10 +169,10 @@ async def _expected_digest(request: web.BaseRequest, caller: Caller, key: bytes,
     return digest
 
 
-def _once(request: web.BaseRequest, caller: Caller) -> list[bytes]:
-    """Return the arguments of ONCE that precede the request's write. Empty without an Idempotency-Key."""
+def _once(request: web.BaseRequest, caller: Caller, command: list[bytes]) -> list[bytes]:
+    """Return the request's write, wrapped in ONCE if it has an Idempotency-Key."""
     if "Idempotency-Key" not in request.headers:
-        return []
+        return command
     found = _IDEMPOTENCY_KEY.fullmatch(request.headers["Idempotency-Key"])
     if found is None:
         raise HttpRefusal("ERR an Idempotency-Key has 1 to 255 printable ASCII characters")
@@ -176,7 +183,22 @@ def _once(request: web.BaseRequest, caller: Caller) -> list[bytes]:
     if spec is not None and user.denial(spec, once):
         rules = f"+once ~{decode_text(prefix)}*"
         raise HttpRefusal(f"NOPERM an Idempotency-Key needs the ACL rules {rules}")
-    return once
+    if caller.shard and caller.session.db == 0:
+        once[1] = _record_in_slot(caller, prefix, found[2].encode(), caller.slot_of(command))
+    return once + command
+
+
+def _record_in_slot(caller: Caller, prefix: bytes, name: bytes, slot: int | None) -> bytes:
+    """Return the key of a record of ONCE in a shard. It has the slot of its write, and so moves with that."""
+    if slot is None:
+        raise HttpRefusal("ERR with shards, an Idempotency-Key needs a valid command with a key")
+    # A node that has a slot table has stored all that was written before `raftkv shard init`.
+    keyspace = caller.server.executor.begin_read(0)
+    if keyspace.serves(0, prefix + name) and keyspace.peek(prefix + name) is not None:
+        raise HttpRefusal(
+            "ERR the Idempotency-Key was used before the cluster had shards, nothing was done", 422
+        )
+    return b"%b{%b}%b" % (prefix, tag_of(slot), name)
 
 
 def _condition_failed() -> HttpRefusal:
@@ -206,8 +228,8 @@ async def run_command(request: web.BaseRequest, caller: Caller) -> web.StreamRes
         if (spec.wrapped or spec).name in (b"eval", b"evalsha", b"fcall"):
             call = caller.call_script
         if "readonly" not in spec.flags:  # ONCE refuses what it can't make safe, such as PUBLISH
-            args[:0] = _once(request, caller)
-    return await _stream_json(request, caller, b'{"result":', await call(*args))
+            args = _once(request, caller, args)
+    return await _stream_json(request, caller, {}, "result", await call(*args))
 
 
 def _argument_of(word: bytes) -> bytes:
@@ -301,6 +323,8 @@ async def _read_query(request: web.BaseRequest, caller: Caller, *names: str) -> 
         raise HttpRefusal(f"ERR the parameters are {', '.join([*names, 'db'])}, each at most once")
     if (db := query.pop("db", b"0")) != b"0":
         await caller.call(b"select", db)
+        if caller.shard > FIRST_SHARD and caller.session.db != 0:
+            raise caller.redirect(FIRST_SHARD, f"database {caller.session.db}")
     return query
 
 
@@ -342,9 +366,11 @@ def json_response(value: object, *, status: int = 200) -> web.Response:
 
 
 async def _stream_json(
-    request: web.BaseRequest, caller: Caller, opening: bytes, reply: Any
+    request: web.BaseRequest, caller: Caller, fields: dict[str, object], name: str, reply: Any
 ) -> web.StreamResponse:
-    """Send an object whose last field is a reply, which may have millions of items."""
+    """Send an object whose last field is a reply, which may have millions of items. It names the shard."""
+    shard = {"shard": caller.shard} if caller.shard else {}
+    opening = msgspec.json.encode({**shard, **fields, name: None}).removesuffix(b"null}")
     pieces = chain([opening], _json_pieces(reply), [b"}\n"])
     return await _stream(request, caller.http, {"Content-Type": "application/json"}, pieces)
 

@@ -14,6 +14,7 @@ import hiredis
 
 from raftkv.server.clients import errors
 from raftkv.server.clients.access import check_rights
+from raftkv.server.clients.requests import first_slot_of
 from raftkv.server.commands.data.once import OTHER_COMMAND
 from raftkv.server.http.connections import HttpConnection
 from raftkv.server.resp.replies import NO_SPACE, RESP2, CommandError, encode
@@ -59,6 +60,15 @@ class HttpRefusal(Exception):
         super().__init__(text)
         known = [code for start, code in _ERR_STATUSES.items() if text.startswith(start)]
         self.status = status or _STATUSES.get(text.partition(" ")[0], known[0] if known else 400)
+
+
+class Elsewhere(HttpRefusal):
+    """The request has to be sent to another shard."""
+
+    def __init__(self, text: str, url: str) -> None:
+        """`url` is that of one of its nodes, without a path."""
+        super().__init__(text, 307)
+        self.url = url
 
 
 class Caller(asyncio.Transport):
@@ -116,9 +126,12 @@ class Caller(asyncio.Transport):
     async def call_script(self, *args: bytes) -> Any:
         """Like `call`, for a script that may write. Its own errors have the status 422, whatever they say."""
         self.check(*args)
+        self._check_slot(args)  # its refusals keep their status
         raised = self._connection.replies.record_errors()
         try:
             return await self.call(*args)
+        except Elsewhere:
+            raise
         except HttpRefusal as refusal:
             was_not_run = any(error is each for error in raised for each in _NOT_RUN)
             if not (was_not_run or refusal.status == 504 or self.is_closing()):
@@ -129,6 +142,7 @@ class Caller(asyncio.Transport):
         """Run commands as a pipeline, and return their replies. Raises HttpRefusal at the first error."""
         specs = [self.server.commands.find([*args]) for args in commands]
         self._is_reading = all(spec is not None and "readonly" in spec.flags for spec in specs)
+        self._check_slot(commands[0])
         await self.http.take_turn()
         data = b"".join([encode([*args], RESP2) for args in commands])
         for first in range(0, len(data), _STEP_BYTES):
@@ -137,7 +151,50 @@ class Caller(asyncio.Transport):
             if self._end is not None:
                 raise HttpRefusal("TRYAGAIN the node has closed the connection, nothing was done")
             self._connection.data_received(data[first : first + _STEP_BYTES])
-        return [await self._next_reply() for _ in commands]
+        try:
+            return [await self._next_reply() for _ in commands]
+        except HttpRefusal as refusal:
+            if self.shard and str(refusal).startswith("MOVED "):  # the slot has left meanwhile
+                self._check_slot(commands[0])
+                raise HttpRefusal("TRYAGAIN the slot has just changed its shard") from None
+            raise
+
+    # -- shards -----------------------------------------------------------------------------
+
+    @property
+    def shard(self) -> int:
+        """The number of this node's shard. 0 if the cluster has no shards."""
+        return self.server.shards.map.own_number or self.server.settings.config.shard
+
+    def slot_of(self, args: Sequence[bytes]) -> int | None:
+        """Return the slot of a command's first key. None if it has no key, or the database is not sharded."""
+        spec = self.server.commands.find([*args]) if self.shard and self.session.db == 0 else None
+        return first_slot_of(spec, [*args]) if spec is not None and spec.accepts(len(args)) else None
+
+    def _check_slot(self, args: Sequence[bytes]) -> None:
+        """Raise HttpRefusal if the command's keys are in another shard."""
+        slot = self.slot_of(args)
+        if slot is not None and self.server.clients.context.redirects.is_elsewhere(slot):
+            raise self.redirect(self.server.shards.map.owner_of(slot), f"the slot {slot}")
+
+    def redirect(self, number: int, what: str) -> HttpRefusal:
+        """Return the response that sends the request to the shard which has `what`."""
+        if number == self.shard or self.server.shards.map.report_for(number) is None:
+            return HttpRefusal(f"CLUSTERDOWN this node does not know yet which nodes have {what}")
+        if url := self.url_of(number):
+            return Elsewhere(f"MOVED {what} is in shard {number}, at {url}", url)
+        port = "an HTTP port with TLS" if self.server.settings.config.http_tls else "an HTTP port"
+        return HttpRefusal(f"ERR {what} is in shard {number}, which has no node with {port}", 421)
+
+    def url_of(self, number: int) -> str | None:
+        """Return the URL of a node of another shard. A password that came with TLS must not go on without."""
+        report = self.server.shards.map.report_for(number)
+        members = () if report is None else (report.master, *report.replicas)
+        scheme = "https" if self.server.settings.config.http_tls else "http"
+        urls = (each.node.http_url for each in sorted(members, key=lambda each: not each.is_reachable))
+        return next((url for url in urls if url.startswith(scheme)), None)
+
+    # -- replies ----------------------------------------------------------------------------
 
     async def _next_reply(self) -> Any:
         while (reply := self._reader.gets()) is _INCOMPLETE:

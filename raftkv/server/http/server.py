@@ -31,7 +31,7 @@ from raftkv.engine.config.addresses import join_address
 from raftkv.engine.transport.acceptor import AcceptLimits, Acceptor, bind_socket
 from raftkv.server.clients.listener import backlog
 from raftkv.server.http.api import HEADERS, ROUTES, ApiHandler, json_response
-from raftkv.server.http.caller import Caller, HttpRefusal
+from raftkv.server.http.caller import Caller, Elsewhere, HttpRefusal
 from raftkv.server.http.cluster_status import StatusCollector, cluster_status, shards_status
 from raftkv.server.http.connections import (
     DISCARD_SECONDS,
@@ -140,6 +140,8 @@ class _Site:
                 response = await self._route(request)
             except HttpRefusal as refusal:
                 response = _error_response(refusal)
+                if isinstance(refusal, Elsewhere):
+                    response.headers["Location"] = refusal.url + request.rel_url.raw_path_qs
             except ConnectionError:
                 raise
             except Exception:  # a bug must not affect other connections

@@ -76,7 +76,8 @@ async function findMore() {
     }
     list.append(...[...list.children].sort((a, b) => a.textContent.localeCompare(b.textContent, "en", { numeric: true })));
     byId("more").hidden = own.cursor === "0";
-    byId("found").textContent = `${own.seen.size} key${own.seen.size === 1 ? "" : "s"}${own.cursor === "0" ? "" : " so far"}`;
+    const amount = `${own.seen.size} key${own.seen.size === 1 ? "" : "s"}${own.shard ? ` in shard ${own.shard}` : ""}`;
+    byId("found").textContent = own.cursor === "0" ? amount : `${amount} so far`;
   } catch (error) {
     if (search === own) byId("found").textContent = error.message;
   }
@@ -93,7 +94,11 @@ byId("search").onsubmit = (event) => {
   event.preventDefault();
   const { pattern, db } = event.target.elements, path = `v1/commands?db=${db.valueAsNumber}`;
   clearKeys();
-  const run = async (...args) => (await ask(path, args)).result;
-  search = { run, pattern: pattern.value || "*", cursor: "0", seen: new Set() };
+  const run = async (...args) => {
+    const answer = await ask(path, args);
+    own.shard = answer.shard;
+    return answer.result;
+  };
+  const own = (search = { run, pattern: pattern.value || "*", cursor: "0", seen: new Set() });
   findMore();
 };

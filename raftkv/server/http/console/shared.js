@@ -49,7 +49,9 @@ export async function ask(path, body) {
     body: body && JSON.stringify(body),
     headers: login.get() ? { Authorization: `Basic ${login.get()}` } : {},
     signal: AbortSignal.timeout(8000),
+    redirect: body ? "manual" : "follow", // the page may not talk to another shard
   });
+  if (response.type === "opaqueredirect") throw new Error("This is in another shard. Use the console of that shard.");
   const answer = await response.json();
   if (!response.ok) throw Object.assign(new Error(answer.error), { status: response.status });
   return answer;
