@@ -235,19 +235,18 @@ class Task:
         context = self.context
         if memory_of(command) > context.config.command_bytes_max:
             return Outcome.of_error(errors.TOO_LARGE)
-        outcomes: list[Outcome | None] = []
         while True:
-            obstacle = context.node.shards.sharing.pass_change(self.session.context, command, outcomes.append)
-            if not obstacle:
-                self.is_writing = True
-                while not outcomes:
-                    yield from self.wait_for_tick()
-                self.is_writing = False
-                if (outcome := outcomes.pop()) is not None:
-                    self._timer.reset()
-                    return outcome
+            outcomes: list[Outcome | str] = []
+            context.node.shards.sharing.pass_change(self.session, command, outcomes.append)
+            self.is_writing = True
+            while not outcomes:
+                yield from self.wait_for_tick()
+            self.is_writing = False
+            if isinstance(outcome := outcomes[0], Outcome):
+                self._timer.reset()
+                return outcome
             if self._timer.has_waited(context.config.leader_wait_ms):
-                return Outcome.of_error(errors.no_first_shard(obstacle or "it takes no writes"))
+                return Outcome.of_error(errors.no_first_shard(outcome))
             self._timer.start()
             yield from self.wait_for_tick()
             self._check_rights()

@@ -57,11 +57,11 @@ class SharingView(Protocol):
         """True in a new shard, until this node has stored the users of shard 1."""
 
     def pass_change(
-        self, context: int, command: list[bytes], on_done: Callable[[Outcome | None], None]
-    ) -> str:
-        """Send a change to shard 1 and return "", or return why that is not possible now.
+        self, session: Session, command: list[bytes], on_done: Callable[[Outcome | str], None]
+    ) -> None:
+        """Send a client's change to shard 1, and call `on_done` now or later.
 
-        `on_done` is called in a later turn. It gets None if nothing was done, and the change may be repeated.
+        It gets the reason as a text if nothing was done, and the change may succeed later.
         """
 
     def outcome_of(self, reply: Reply) -> Outcome:

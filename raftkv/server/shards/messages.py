@@ -36,10 +36,13 @@ class Enroll(Struct, array_like=True, tag=True):
 class Change(Struct, array_like=True, tag=True):
     """Asks shard 1 to change users or settings. Answered with `Outcome`, or `Refused` if nothing was done."""
 
-    #: That of shard 1.
+    #: The sender's number, and the id of shard 1.
+    shard: int
     cluster_id: bytes
-    #: The client's `Session.context`.
+    #: The client's `Session.context`, and its user as the sender has stored it.
     context: int
+    user_name: bytes
+    user_row: bytes | None
     command: list[bytes]
 
 
