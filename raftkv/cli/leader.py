@@ -11,6 +11,7 @@ import contextlib
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from typing import Any
 
 import hiredis
 from rich.console import Console
@@ -50,6 +51,8 @@ class MemberRow:
     replaces: int | None
     snapshot_bytes_done: int | None
     snapshot_bytes_total: int | None
+    #: 0 in a cluster without shards.
+    shard: int = 0
 
     @property
     def address(self) -> Address:
@@ -62,7 +65,7 @@ class MemberRow:
 
     def as_json(self) -> dict[str, object]:
         """Return the object that `--json` prints."""
-        return {key: getattr(self, key) for key in MemberRow.__slots__}
+        return {key: getattr(self, key) for key in MemberRow.__slots__ if key != "shard" or self.shard}
 
 
 class Leader:
@@ -86,6 +89,8 @@ class Leader:
         self._deadline_s = time.monotonic() + timeout_seconds
         #: Addresses of all known members, to try in turn when a node can't be reached.
         self._known: list[Address] = list(others)
+        #: The number of the shard, once its members are known. 0 in a cluster without shards.
+        self.shard = 0
 
     async def members(self) -> list[MemberRow]:
         """Ask the leader for the members. Raises NodeUnavailable, or CliFailure after the deadline."""
@@ -97,6 +102,7 @@ class Leader:
                 await self._try_another(failure)
                 continue
             self._known = [row.address for row in rows]
+            self.shard = max((row.shard for row in rows), default=0)
             leading = next((row for row in rows if row.role == "leader"), None)
             own = next((row for row in rows if row.state == "self"), None)
             if leading is None and own is not None and own.role == "stranger":
@@ -255,7 +261,7 @@ def _rows_of(address: Address, reply: object) -> list[MemberRow]:
         raise NodeUnavailable(str(address), "is not a raftkv node")
     keys = MemberRow.__slots__
     try:
-        tables = [as_map(each) for each in reply]
+        tables: list[dict[str, Any]] = [{"shard": 0} | as_map(each) for each in reply]
         return [MemberRow(**{key: each[key.replace("_", "-")] for key in keys}) for each in tables]
     except (KeyError, TypeError, ValueError) as lack:
         raise NodeUnavailable(str(address), f"runs an incompatible version of raftkv: {lack}") from None

@@ -190,14 +190,17 @@ def add_to(root: typer.Typer) -> None:
 
 
 def _ask_leader(options: Options, work: Callable[[Leader], Coroutine[None, None, _Outcome]]) -> _Outcome:
-    """Run `work` with a client of the leader."""
+    """Run `work` with a client of the leader. With shards, name the shard ahead of the result."""
     from raftkv.cli.leader import Leader
 
     address = address_of(options.node, options.tls)
 
     async def begin(password: str) -> _Outcome:
         leader = Leader(address, password=password, user=options.user, timeout_seconds=options.timeout_s)
-        return await work(leader)
+        outcome = await work(leader)
+        if leader.shard and not options.is_json:  # the nodes of different shards can have the same ids
+            sys.stdout.write(f"in shard {leader.shard}:\n")
+        return outcome
 
     return with_password(options.password, options.password_path, lambda given: asyncio.run(begin(given)))
 

@@ -31,6 +31,8 @@ def test_status_shows_a_shard_without_a_leader_and_one_without_nodes(tmp_path: P
         assert f"2 ok 127.0.0.1:{leader.port} 2 of 2 1 0.0 MB 8192 8192-16383" in lines
         assert "shard 1 serves: 2 of 2 voters answer" in lines
         assert cluster.run("list") in text
+        members = raftkv("member", "list", "--node", f"127.0.0.1:{leader.port}", cwd=tmp_path)
+        assert members.stdout.startswith("in shard 2:\nnode ")
 
         def second_row(node: NodeProcess) -> Any:
             code, text = status(node, tmp_path, "--json")

@@ -181,6 +181,7 @@ def _ids(node_ids: Iterable[int]) -> str:
 def on_members(session: Session, _args: list[bytes]) -> Reply:
     """Describe every member in a map, sorted by id. This node is included even if it was removed."""
     status = session.cluster_status()
+    shard = session.node.shards.number
     rows = []
     for member in status.members:
         snapshot = member.snapshot
@@ -192,6 +193,7 @@ def on_members(session: Session, _args: list[bytes]) -> Reply:
                 **{name: value.encode() if isinstance(value, str) else value for name, value in described},
                 b"snapshot-bytes-done": None if snapshot is None else snapshot.bytes_done,
                 b"snapshot-bytes-total": None if snapshot is None else snapshot.bytes_total,
+                **({b"shard": shard} if shard else {}),
             }
         )
     return rows
