@@ -22,9 +22,10 @@ REFUSED_COMMANDS: Final = {
     "bf.* cf.*": "raftkv has no Bloom or cuckoo filters. Use a set, which is exact and stays on disk",
     "cms.* topk.*": "raftkv has no sketches of counts. Count in a sorted set with ZINCRBY",
     "tdigest.*": "raftkv has no t-digests. Keep the values in a sorted set, and read quantiles by rank",
-    """trimslots cluster|migration cluster|syncslots cluster|migrateslots cluster|getslotmigrations
-    cluster|cancelslotmigrations""": "`raftkv shard move` moves slots between shards",
-    "cluster|flushslot": "slots are never handed over. Use CLUSTER GETKEYSINSLOT and UNLINK",
+    "trimslots cluster|migration cluster|syncslots": (
+        "shards hand slots over in their own way. Use `raftkv shard move`, or CLUSTER MIGRATESLOTS"
+    ),
+    "cluster|flushslot": "a shard purges moved slots by itself. Use CLUSTER GETKEYSINSLOT and UNLINK",
     "hotkeys": "raftkv does not count the uses of each key. Use MONITOR, SLOWLOG and the metrics",
     "commandlog": "raftkv only logs slow commands. Use SLOWLOG",
     "client|import-source": "a client can't suspend expiry by itself. Use `raftkv import`",

@@ -25,7 +25,7 @@ _CHANGING_WORDS: Final = {
     b"acl|log": {b"reset"},
     b"raft|backup": {b"begin"},
     b"raft|import": {b"begin", b"reset", b"end"},
-    b"raft|shard": {b"init", b"move", b"cancel"},
+    b"raft|shard": {b"init", b"move", b"cancel", b"remove"},
     b"raft|config": {b"reset", b"local"},
 }
 _COMMAND_BYTES_MAX: Final = 512

@@ -88,6 +88,9 @@ class ShardsView(Protocol):
     def own_report(self) -> Report:
         """Return what this node tells the other shards about its own."""
 
+    def other_reports(self) -> dict[int, Report]:
+        """Return the other shards by number. Nodes that have failed since the report are unreachable."""
+
     def listed_as(self, number: int) -> ListedShard:
         """Return this node's group as an item of the list of shards."""
 
@@ -99,6 +102,9 @@ class ShardsView(Protocol):
 
     def move_progress(self) -> tuple[int, str]:
         """Return how many rows this leader has sent in the outgoing move, and what delays it, if anything."""
+
+    def cached(self, name: str, inputs: object, build: Callable[[], bytes]) -> bytes:
+        """Return the result of `build`. It is only called if `inputs` differ from the last ones of `name`."""
 
     def submit(self, step: Step, on_reply: Callable[[Reply], None]) -> None:
         """Take a step through the log. `on_reply` is called in a later turn."""

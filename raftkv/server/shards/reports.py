@@ -7,7 +7,7 @@ and a silent node is noticed. The next request then goes to another member.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
@@ -38,6 +38,8 @@ class _Subscription:
     failures_count: int = 0
     #: The reason for the last failure. "" after a report.
     failure: str = "it has not answered yet"
+    #: The nodes that did not answer when they were asked, since the last report.
+    silent: set[Address] = field(default_factory=set)
 
 
 class ReportExchange:
@@ -66,6 +68,10 @@ class ReportExchange:
     def failure_of(self, number: int) -> str:
         """Return why another shard does not report, or "" if it does."""
         return self._subscriptions.get(number, _Subscription()).failure
+
+    def silent_nodes(self, number: int) -> set[Address]:
+        """Return the peer addresses of the nodes of another shard that have failed since its last report."""
+        return self._subscriptions.get(number, _Subscription()).silent
 
     def address_of(self, number: int) -> Address | None:
         """Return the peer address of a node of another shard that has a leader, or None."""
@@ -144,7 +150,12 @@ class ReportExchange:
             subscription.address = address
             subscription.seen = answer.stamp
             subscription.failures_count = 0
+            subscription.silent.clear()
         else:
+            if isinstance(answer, Failed):
+                subscription.silent.add(address)
+            else:
+                subscription.silent.discard(address)
             subscription.address = None
             subscription.seen = None
             subscription.failures_count += 1

@@ -93,6 +93,7 @@ class Shards:
         self.publisher = Publisher(node, self.map, links, subscribers)
         self._listeners: list[Callable[[], None]] = []
         self._limited_log = RateLimitedLog(log, interval_ms=_LOG_INTERVAL_MS, clock_ns=group.clock.now_ns)
+        self._cache: dict[str, tuple[object, bytes]] = {}
         self._is_serving_links = False
         #: True until the stored relocation is complete, and while one of its steps is under way.
         self._has_strays = False
@@ -279,8 +280,26 @@ class Shards:
     def sent_rows_count(self) -> int:
         return self._mover.sent_rows_count
 
+    def cached(self, name: str, inputs: object, build: Callable[[], bytes]) -> bytes:
+        if name not in self._cache or self._cache[name][0] != inputs:
+            self._cache[name] = inputs, build()
+        return self._cache[name][1]
+
     def failure_of(self, number: int) -> str:
         return self._reports.failure_of(number)
+
+    def other_reports(self) -> dict[int, Report]:
+        reports = self.map.others()
+        for number, report in reports.items():
+            if silent := self._reports.silent_nodes(number):
+                members = tuple(
+                    replace(each, is_reachable=False)
+                    if (each.node.peer_host, each.node.peer_port) in silent
+                    else each
+                    for each in report.members
+                )
+                reports[number] = replace(report, members=members)
+        return reports
 
     def move_progress(self) -> tuple[int, str]:
         progress = self._mover.progress

@@ -13,6 +13,8 @@ _FIELD_EXPIRY: Final = """
 hexpire hpexpire hexpireat hpexpireat hexpiretime hpexpiretime httl hpttl hpersist hgetex hsetex
 """
 
+_SLOT_MIGRATION: Final = "migrateslots getslotmigrations cancelslotmigrations"
+
 _JSON_COMMANDS: Final = """
 arrappend arrindex arrinsert arrlen arrpop arrtrim clear debug debug|help debug|memory del forget get merge
 mget mset numincrby nummultby objkeys objlen resp set strappend strlen toggle type
@@ -30,6 +32,7 @@ NEW_COMMANDS: Final = {
     **dict.fromkeys(("digest", "increx", "xcfgset", "xidmprecord", "xnack"), "came with Redis 8"),
     **dict.fromkeys(("client|capa", "cluster|slot-stats", "script|show"), "came with Valkey 8"),
     **dict.fromkeys(("clusterscan", "delifeq"), "came with Valkey 9"),
+    **{f"cluster|{name}": "came with Valkey 9" for name in _SLOT_MIGRATION.split()},
 }
 #: The `since` of arguments that Redis 7.2 doesn't know.
 LATER_VERSIONS: Final = frozenset({"7.4.0", "8.0.0", "8.1.0", "8.2.0", "8.4.0", "8.6.0", "8.8.0", "9.0.0"})
@@ -38,6 +41,7 @@ NEW_IN_7_2: Final = frozenset({"client|no-touch", "client|setinfo", "cluster|mys
 
 #: Commands whose arguments 7.2 names, nests or dates otherwise.
 _OTHER_ARGUMENTS: Final = """
+cluster|setslot
 acl|cat bitcount bitfield bitfield_ro bitop bitpos client|list client|reply client|unblock
 cluster|addslotsrange cluster|delslotsrange cluster|meet command|getkeys command|getkeysandflags config|get
 config|set flushall flushdb function|flush geoadd geohash geopos georadius georadius_ro georadiusbymember
@@ -59,7 +63,6 @@ TABLE_DIFFERENCES: Final[dict[tuple[str, str], str]] = {
     ("client|kill", "arguments"): "raftkv describes no deprecations",
     ("cluster|replicate", "arity"): "raftkv gives its reason for Valkey's form with NO ONE, too",
     ("cluster|reset", "arguments"): _REFUSED,
-    ("cluster|setslot", "arguments"): _REFUSED,
     ("migrate", "arguments"): _REFUSED,
     ("module|loadex", "arguments"): _REFUSED,
     ("migrate", "key specs"): "raftkv refuses it, wherever its keys are",

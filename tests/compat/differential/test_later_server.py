@@ -68,6 +68,7 @@ def test_every_command_and_option_is_built_or_refused_with_a_reason(tmp_path: Pa
     [
         (REDIS, "increx digest xnack xcfgset xidmprecord cluster|slot-stats"),
         (VALKEY, "clusterscan client|capa script|show"),
+        (VALKEY, "cluster|migrateslots cluster|getslotmigrations cluster|cancelslotmigrations"),
     ],
 )
 def test_commands_are_described_as_their_reference_does(tmp_path: Path, program: str, names: str) -> None:

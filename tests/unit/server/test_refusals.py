@@ -9,7 +9,7 @@ _REFUSED = {
     "bf.add k a": "ERR unknown command 'bf.add'. It is not supported: raftkv has no Bloom",
     "VSIM k": "ERR unknown command 'VSIM'. It is not supported: raftkv has no vector index.",
     "HOTKEYS GET": "ERR unknown command 'HOTKEYS'. It is not supported: raftkv does not count",
-    "CLUSTER Migration": "ERR unknown subcommand 'Migration'. It is not supported: `raftkv shard move`",
+    "CLUSTER Migration": "ERR unknown subcommand 'Migration'. It is not supported: shards hand slots over",
     "BGSAVE cancel": "ERR BGSAVE CANCEL is not supported: ",
     "SHUTDOWN NOSAVE SAFE": "ERR SHUTDOWN SAFE is not supported: ",
     "GEOSEARCH k BYPOLYGON 3 0 0 0 1 1 1": "ERR GEOSEARCH BYPOLYGON is not supported: ",

@@ -3,28 +3,34 @@
 Without shards, one group owns all slots. A group's leader is the master of its slots. All other members,
 including learners, are its replicas, but clients are not sent to members that have yet to catch up. Without a
 leader, the last one stays the master in all replies, because clients fail on an empty slot map. Only CLUSTER
-INFO reports the failure, and only that of the node's own group.
+INFO reports the failure, and only that of the node's own group. A node of a removed shard still shows clients
+the way to the others, but lists neither itself nor its shard.
 
 Invariant: nodes that know the same leaders and tables give the same replies, except for `myself` and the
 state of their links. `redis-cli --cluster check` compares them.
 
-MEET, FORGET and FAILOVER request changes of the Raft group. `unsupported` lists the refused subcommands.
+MEET, FORGET and FAILOVER request changes of the Raft group. `migration` has the subcommands that move slots,
+and `unsupported` the refused ones.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from operator import itemgetter
 from typing import Any
 
+from raftkv.engine.status import NodeStatus
 from raftkv.raft.types import FOLLOWER, LEADER, NOBODY, Role
 from raftkv.server.command_table import Awaited, CommandSpec, Sliced, check_count, in_slices, integer_of
 from raftkv.server.commands.admin.membership import admit, awaited, check_leader
+from raftkv.server.commands.admin.migration import MIGRATION_ROWS
 from raftkv.server.commands.admin.unsupported import CLUSTER_ROWS
 from raftkv.server.commands.data.keys import count_present
 from raftkv.server.commands.data.scan import present_keys, read_slot
 from raftkv.server.commands.specs import container, row
+from raftkv.server.config.settings import SHARD_NUMBER_MAX
 from raftkv.server.keyspace.layout import Found
 from raftkv.server.keyspace.ownership import ALL_SLOTS, SlotRanges
 from raftkv.server.keyspace.slots import SLOT_COUNT, slot_of
@@ -32,13 +38,16 @@ from raftkv.server.resp.replies import (
     OK,
     SYNTAX_ERROR,
     CommandError,
+    Encoded,
     Error,
     Reply,
     Verbatim,
+    encode,
     printable_at_end,
 )
 from raftkv.server.session.session import Session
 from raftkv.server.slots.map import NodeState, Report, report_of
+from raftkv.server.slots.removal import removed_text
 from raftkv.server.slots.table import count_slots, slots_text
 from raftkv.server.status import member_name, shard_name
 
@@ -74,7 +83,13 @@ def on_forget(session: Session, args: list[bytes]) -> Reply | Awaited:
     node_id = next(filter(has_name, membership.member_ids), NOBODY)
     if node_id == NOBODY:
         former_ids = range(membership.newest_id, max(0, membership.newest_id - _FORMER_IDS_MAX), -1)
-        return OK if any(map(has_name, former_ids)) else _unknown_node(args[2])
+        if any(map(has_name, former_ids)):
+            return OK
+        shard, _ = _member_named(session, args[2])
+        return Error(
+            f"ERR this node belongs to shard {shard.number}; remove it with `raftkv member remove` at a node "
+            f"of that shard, or the whole shard with `raftkv shard remove {shard.number}`"
+        )
     check_leader(session)
     return awaited(session, session.node.engine.remove_member(node_id), OK)
 
@@ -119,54 +134,92 @@ def role_name(role: Role) -> str:
     return "leader" if role is LEADER else "follower" if role is FOLLOWER else "candidate"
 
 
-def _shards(session: Session) -> list[tuple[Report, SlotRanges]]:
-    """Return all shards with their slots, by number. A cluster that is not sharded counts as one."""
+@dataclass(slots=True)
+class _Shard:
+    #: 0 if the cluster is not sharded.
+    number: int
+    report: Report
+    slots: SlotRanges
+
+    @property
+    def epoch(self) -> int:
+        """Its config epoch. As in Redis, it rises with each election, and no two masters have the same."""
+        term = self.report.term
+        return term * (SHARD_NUMBER_MAX + 1) + self.number if self.number else term
+
+    def name_of(self, member: NodeState) -> bytes:
+        return member_name(self.report.cluster_id, member.node.node_id).encode()
+
+
+def _shards(session: Session) -> list[_Shard]:
+    """Return all shards, by number. A cluster that is not sharded counts as one."""
     own = report_of(session.node.status())
     if session.node.keyspace.ownership is None:
-        return [(own, ALL_SLOTS)]
+        return [_Shard(0, own, ALL_SLOTS)]
     slot_map = session.node.shards.map
     slots = slot_map.slots_by_owner()
-    reports = {**slot_map.others(), slot_map.own_number: own}
-    return [(reports[number], slots.get(number, ())) for number in sorted(reports)]
+    reports = session.node.shards.other_reports()
+    if not slot_map.is_removed:
+        reports[slot_map.own_number] = own
+    return [_Shard(number, reports[number], slots.get(number, ())) for number in sorted(reports)]
 
 
 def on_slots(session: Session, _args: list[bytes]) -> Reply:
     """Return which nodes serve which slots, the master first."""
     is_tls = session.connection.is_tls
-    ranges: list[list[Any]] = []
-    for shard, slots in _shards(session):
+    serving = []
+    for shard in _shards(session):
+        report = shard.report
         # Redis leaves out replicas that have failed, or have no data yet (isReplicaAvailable).
-        members = [shard.master, *(each for each in shard.replicas if each.is_ready and each.is_reachable)]
-        nodes = [
-            [each.node.host.encode(), each.node.port_for(is_tls=is_tls), _name(shard, each), {}]
-            for each in members
-        ]
-        ranges += [[first, end - 1, *nodes] for first, end in slots]
-    return sorted(ranges, key=itemgetter(0))
+        replicas = [each.node for each in report.replicas if each.is_ready and each.is_reachable]
+        serving.append((report.cluster_id, [report.master.node, *replicas], shard.slots))
+
+    def build() -> Reply:
+        ranges: list[list[Any]] = []
+        for cluster_id, nodes, slots in serving:
+            items = [
+                [
+                    node.host.encode(),
+                    node.port_for(is_tls=is_tls),
+                    member_name(cluster_id, node.node_id).encode(),
+                    {},
+                ]
+                for node in nodes
+            ]
+            ranges += [[first, end - 1, *items] for first, end in slots]
+        return sorted(ranges, key=itemgetter(0))
+
+    if len(serving) == 1:
+        return build()
+    # All clients ask after an election, and with 128 shards the reply takes 6 ms to build.
+    name = f"slots {session.protocol} {is_tls}"
+    return Encoded(session.node.shards.cached(name, serving, lambda: encode(build(), session.protocol)))
 
 
 def on_shards(session: Session, _args: list[bytes]) -> Reply:
     """Return the shards with their slots and nodes."""
     return [
         {
-            b"slots": [slot for first, end in slots for slot in (first, end - 1)],
-            b"nodes": [_node_of_shard(session, shard, each) for each in (shard.master, *shard.replicas)],
+            b"slots": [slot for first, end in shard.slots for slot in (first, end - 1)],
+            b"nodes": [
+                _node_of_shard(session, shard, each) for each in (shard.report.master, *shard.report.replicas)
+            ],
         }
-        for shard, slots in _shards(session)
+        for shard in _shards(session)
     ]
 
 
-def _node_of_shard(session: Session, shard: Report, member: NodeState) -> Reply:
+def _node_of_shard(session: Session, shard: _Shard, member: NodeState) -> Reply:
     node = member.node
     host = node.host.encode()
     health = b"fail" if not member.is_reachable else b"online" if member.is_ready else b"loading"
     return {
-        b"id": _name(shard, member),
+        b"id": shard.name_of(member),
         b"port": node.port_for(is_tls=session.connection.is_tls),
         **({b"tls-port": node.tls_port} if node.tls_port else {}),
         b"ip": host,
         b"endpoint": host,
-        b"role": b"master" if member is shard.master else b"replica",
+        b"role": b"master" if member is shard.report.master else b"replica",
         b"replication-offset": member.offset,
         b"health": health,
     }
@@ -174,40 +227,43 @@ def _node_of_shard(session: Session, shard: Report, member: NodeState) -> Reply:
 
 def on_nodes(session: Session, _args: list[bytes]) -> Reply:
     """Describe all nodes, one per line (redis CLUSTER NODES)."""
+    if session.node.keyspace.ownership is not None and session.node.shards.map.is_removed:
+        return Error(f"ERR {removed_text(session.node.shards.map.own_number)}")
+    status = session.node.status()
     lines = (
         line
-        for shard, slots in _shards(session)
-        for line in _node_lines(session, shard, shard.members, slots)
+        for shard in _shards(session)
+        for line in _node_lines(session, status, shard, shard.report.members)
     )
     return Verbatim("".join(f"{line}\n" for line in lines).encode())
 
 
 def _node_lines(
-    session: Session, shard: Report, members: Iterable[NodeState], slots: SlotRanges = ()
+    session: Session, status: NodeStatus, shard: _Shard, members: Iterable[NodeState]
 ) -> Iterator[str]:
     """Yield `id host:port@peer_port flags master ping-sent pong-received epoch link-state slots`."""
-    status = session.node.status()
+    report = shard.report
     for member in members:
         node = member.node
-        is_master = member is shard.master
-        flags = ["myself"] if (shard.cluster_id, node.node_id) == (status.cluster_id, status.node_id) else []
+        is_master = member is report.master
+        flags = ["myself"] if (report.cluster_id, node.node_id) == (status.cluster_id, status.node_id) else []
         flags.append("master" if is_master else "slave")
         if not member.is_reachable:
             flags.append("fail?")
         if not member.is_voter:
             flags.append("nofailover")
         words = [
-            _name(shard, member).decode(),
+            shard.name_of(member).decode(),
             f"{node.host}:{node.port_for(is_tls=session.connection.is_tls)}@{node.peer_port}",
             ",".join(flags),
-            "-" if is_master else _name(shard, shard.master).decode(),
+            "-" if is_master else shard.name_of(report.master).decode(),
             "0",
             "0",
-            str(shard.term),
+            str(shard.epoch),
             "connected" if member.is_reachable else "disconnected",
         ]
-        if is_master and slots:
-            words += slots_text(slots).split(",")
+        if is_master and shard.slots:
+            words += slots_text(shard.slots).split(",")
         yield " ".join(words)
 
 
@@ -216,19 +272,24 @@ def on_info(session: Session, _args: list[bytes]) -> Reply:
     status = session.node.status()
     raft = status.raft
     shards = _shards(session)
-    assigned = sum(count_slots(slots) for _, slots in shards)
-    own = sum(count_slots(slots) for shard, slots in shards if shard.cluster_id == status.cluster_id)
-    failed = 0 if status.has_leader else own
+    own = next((shard for shard in shards if shard.report.cluster_id == status.cluster_id), None)
+    assigned = sum(count_slots(shard.slots) for shard in shards)
+    failed = 0 if status.has_leader or own is None else count_slots(own.slots)
+    doubtful = sum(
+        count_slots(shard.slots)
+        for shard in shards
+        if shard is not own and not shard.report.master.is_reachable
+    )
     fields: dict[str, object] = {
-        "cluster_state": "ok" if status.has_leader else "fail",
+        "cluster_state": "ok" if status.has_leader and own is not None else "fail",
         "cluster_slots_assigned": assigned,
-        "cluster_slots_ok": assigned - failed,
-        "cluster_slots_pfail": 0,
+        "cluster_slots_ok": assigned - doubtful - failed,
+        "cluster_slots_pfail": doubtful,
         "cluster_slots_fail": failed,
-        "cluster_known_nodes": sum(len(shard.members) for shard, _ in shards),
-        "cluster_size": sum(bool(slots) for _, slots in shards),
-        "cluster_current_epoch": max(shard.term for shard, _ in shards),
-        "cluster_my_epoch": raft.current_term,
+        "cluster_known_nodes": sum(len(shard.report.members) for shard in shards),
+        "cluster_size": sum(bool(shard.slots) for shard in shards),
+        "cluster_current_epoch": max(shard.epoch for shard in shards),
+        "cluster_my_epoch": 0 if own is None else own.epoch,
         "cluster_stats_messages_sent": 0,
         "cluster_stats_messages_received": 0,
         "total_cluster_links_buffer_limit_exceeded": 0,
@@ -326,9 +387,11 @@ def _keys_in(session: Session, slots: range) -> Iterator[Found]:
 def on_replicas(session: Session, args: list[bytes]) -> Reply:
     """Describe the replicas of a master, one per line."""
     shard, member = _member_named(session, args[2])
-    if member is not shard.master:
+    if member is not shard.report.master:
         return _NOT_A_MASTER
-    return [line.encode() for line in _node_lines(session, shard, shard.replicas)]
+    return [
+        line.encode() for line in _node_lines(session, session.node.status(), shard, shard.report.replicas)
+    ]
 
 
 def on_links(session: Session, _args: list[bytes]) -> Reply:
@@ -355,15 +418,11 @@ def on_count_failure_reports(session: Session, args: list[bytes]) -> Reply:
     return 0
 
 
-def _name(shard: Report, member: NodeState) -> bytes:
-    return member_name(shard.cluster_id, member.node.node_id).encode()
-
-
-def _member_named(session: Session, name: bytes) -> tuple[Report, NodeState]:
+def _member_named(session: Session, name: bytes) -> tuple[_Shard, NodeState]:
     """Return the member with this name, and its shard. Raises CommandError if no member has it."""
-    for shard, _ in _shards(session):
-        for member in shard.members:
-            if _name(shard, member) == name.lower():
+    for shard in _shards(session):
+        for member in shard.report.members:
+            if shard.name_of(member) == name.lower():
                 return shard, member
     raise CommandError(_unknown_node(name))
 
@@ -392,6 +451,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         row("cluster|meet", -4, on_meet, "admin stale no_async_loading"),
         row("cluster|forget", 3, on_forget, "admin stale no_async_loading"),
         row("cluster|failover", -2, on_failover, "admin stale no_async_loading"),
+        *MIGRATION_ROWS,
         *CLUSTER_ROWS,
     ),
 )

@@ -27,6 +27,9 @@ from raftkv.server.session.session import NodeView, Session
 from raftkv.server.slots.handover import NOT_SHARDED, Cancel, Create, Leave, Start, Step
 from raftkv.server.slots.table import FIRST_SHARD, Ended, Move, Outgoing, SharedVersion
 
+#: The reason of a move that an operator has cancelled.
+CANCELLED: Final = "it was cancelled"
+
 _LATE: Final = unknown_outcome("no majority confirmed the step in time; it is safe to repeat it")
 NO_LEADER: Final = "it has no leader"
 
@@ -80,13 +83,13 @@ def on_shard(session: Session, args: list[bytes]) -> Reply | Awaited:
             return Error(
                 f"ERR this is shard {number}, which registers by itself; only shard 1 is initialized"
             )
-        return _submit(session, Create(shards.listed_as(FIRST_SHARD)))
+        return submit_step(session, Create(shards.listed_as(FIRST_SHARD)))
     if word == b"initstate" and len(args) == 3:
         return json.encode(init_state_of(session.node))
     if word == b"move" and len(args) > 3:
-        return _submit(session, _read_move(args[3:]))
+        return submit_step(session, _read_move(args[3:]))
     if word == b"remove" and len(args) == 4:
-        return _submit(session, Leave(_read_number(args[3])))
+        return submit_step(session, Leave(_read_number(args[3])))
     if word not in (b"state", b"cancel") or len(args) != 3:
         return SYNTAX_ERROR
     if word == b"cancel":
@@ -95,7 +98,7 @@ def on_shard(session: Session, args: list[bytes]) -> Reply | Awaited:
         return NOT_SHARDED
     if word == b"state":
         return json.encode(shards_state(session.node, is_tls=session.connection.is_tls))
-    return OK if table.outgoing is None else _submit(session, Cancel(table.outgoing.move, "it was cancelled"))
+    return OK if table.outgoing is None else submit_step(session, Cancel(table.outgoing.move, CANCELLED))
 
 
 def _read_number(word: bytes) -> int:
@@ -105,7 +108,12 @@ def _read_number(word: bytes) -> int:
 def _read_move(words: list[bytes]) -> Start:
     target = _read_number(words[0])
     ignores_clocks = words[1:] != [] and words[1].lower() == b"ignoreclocks"
-    slots = list(map(read_slot, words[1 + ignores_clocks :]))
+    return Start(read_ranges(words[1 + ignores_clocks :]), target, ignores_clocks)
+
+
+def read_ranges(words: list[bytes]) -> SlotRanges:
+    """Parse pairs of a first and a last slot. Raises CommandError."""
+    slots = list(map(read_slot, words))
     if not slots or len(slots) % 2:
         raise CommandError(SYNTAX_ERROR)
     ranges = [(first, last + 1) for first, last in zip(slots[::2], slots[1::2], strict=True)]
@@ -114,13 +122,16 @@ def _read_move(words: list[bytes]) -> Start:
             raise CommandError(
                 Error(f"ERR Start slot number {first} is greater than end slot number {end - 1}")
             )
-    return Start(merged(ranges), target, ignores_clocks)
+    return merged(ranges)
 
 
-def _submit(session: Session, step: Step) -> Awaited:
+def submit_step(session: Session, step: Step, *, reply: Reply = None) -> Awaited:
+    """Take a step at the leader. `reply` replaces the step's own, unless that is an error."""
     check_leader(session)
     replies: list[Reply] = []
-    session.node.shards.submit(step, replies.append)
+    session.node.shards.submit(
+        step, lambda own: replies.append(own if reply is None or isinstance(own, Error) else reply)
+    )
     timeout_ms = session.node.settings.config.request_timeout_ms
     return Awaited(lambda: replies[0] if replies else None, lambda: _LATE, timeout_ms)
 

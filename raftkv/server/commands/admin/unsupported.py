@@ -34,8 +34,8 @@ _DEBUG = (
 _HYPERLOGLOG = "it serves the tests of Redis's own code. GET returns the registers of a HyperLogLog"
 _MODULES = "raftkv can't load modules"
 _SLOTS = (
-    "slots belong to shards, not to nodes. Move them with `raftkv shard move`, "
-    "and change a leader with CLUSTER FAILOVER"
+    "a slot always belongs to one shard. Create shards with `raftkv shard init`, move slots with "
+    "`raftkv shard move`, and bring a restored shard back with `raftkv shard repair`"
 )
 _RESET = (
     "a running node can't leave its cluster by itself. Remove it with RAFT REMOVE, then delete its data "
@@ -45,7 +45,7 @@ _EPOCH = "raftkv uses Raft terms instead of epochs, and only elections change th
 _NODES_FILE = "there is no nodes.conf: the members are stored in the Raft log, which is already on disk"
 _REPLICATE = (
     "every node follows the elected leader by itself. Add nodes with RAFT ADD, or without a vote with "
-    "RAFT ADD LEARNER. CLUSTER FAILOVER makes this node the leader"
+    "RAFT ADD LEARNER. CLUSTER FAILOVER makes this node the leader, and `raftkv shard remove` removes a shard"
 )
 
 
@@ -105,7 +105,6 @@ CLUSTER_ROWS: tuple[CommandSpec, ...] = (
     _refused("cluster|addslotsrange", -4, _SLOTS, _OF_CLUSTER),
     _refused("cluster|delslots", -3, _SLOTS, _OF_CLUSTER),
     _refused("cluster|delslotsrange", -4, _SLOTS, _OF_CLUSTER),
-    _refused("cluster|setslot", -4, _SLOTS, _OF_CLUSTER),
     _refused("cluster|flushslots", 2, _SLOTS, _OF_CLUSTER),
     _refused("cluster|replicate", -3, _REPLICATE, _OF_CLUSTER),
     _refused("cluster|reset", -2, _RESET, "admin noscript stale"),

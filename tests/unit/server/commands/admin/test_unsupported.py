@@ -31,7 +31,6 @@ from tests.unit.server.commands.fake_node import ask, open_session
         ("CLUSTER ADDSLOTSRANGE 1 2", "ERR CLUSTER ADDSLOTSRANGE is not supported: ", "raftkv shard move"),
         ("CLUSTER DELSLOTS 1", "ERR CLUSTER DELSLOTS is not supported: ", "raftkv shard move"),
         ("CLUSTER DELSLOTSRANGE 1 2", "ERR CLUSTER DELSLOTSRANGE is not supported: ", "raftkv shard move"),
-        ("CLUSTER SETSLOT 1 STABLE", "ERR CLUSTER SETSLOT is not supported: ", "raftkv shard move"),
         ("CLUSTER FLUSHSLOTS", "ERR CLUSTER FLUSHSLOTS is not supported: ", "raftkv shard move"),
         ("CLUSTER RESET HARD", "ERR CLUSTER RESET is not supported: ", "empty directories"),
         ("CLUSTER REPLICATE x", "ERR CLUSTER REPLICATE is not supported: ", "RAFT ADD LEARNER"),

@@ -1,0 +1,175 @@
+"""The subcommands of CLUSTER with which redis-cli and valkey-cli move slots. Both start an ordinary move.
+
+For each slot, redis-cli sends:
+
+    SETSLOT IMPORTING    to the target     has no effect
+    SETSLOT MIGRATING    to the source     does the whole move before it replies
+    GETKEYSINSLOT        to the source     finds no keys, so no MIGRATE follows
+    SETSLOT NODE         to each master    waits until the node's map agrees
+
+So no slot is ever left open, and `redis-cli --cluster fix` has nothing to do. valkey-cli sends MIGRATESLOTS
+to the source, and then asks GETSLOTMIGRATIONS for the outcome. The name of any node stands for its shard.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from typing import Final
+
+from msgspec import msgpack
+
+from raftkv.server.command_table import Awaited, CommandSpec
+from raftkv.server.commands.admin.membership import check_leader
+from raftkv.server.commands.admin.shard import CANCELLED, read_ranges, submit_step
+from raftkv.server.commands.data.scan import read_slot
+from raftkv.server.commands.specs import row
+from raftkv.server.resp.replies import (
+    OK,
+    SYNTAX_ERROR,
+    CommandError,
+    Error,
+    Reply,
+    printable_at_end,
+    unknown_outcome,
+)
+from raftkv.server.session.session import Session
+from raftkv.server.slots.handover import NOT_SHARDED, Cancel, Start
+from raftkv.server.slots.map import Report
+from raftkv.server.slots.table import Move, SlotTable
+from raftkv.server.status import member_name
+
+#: SETSLOT MIGRATING replies after this time, even if the move has not ended.
+_MOVE_MS_MAX: Final = 600_000
+_STILL_MOVING: Final = unknown_outcome("the move has not ended yet; `raftkv shard list` shows its state")
+_ONE_TARGET: Final = Error("ERR a shard moves slots to one target at a time; name only one NODE")
+#: Redis's and Valkey's texts.
+_INVALID_ACTION: Final = Error("ERR Invalid CLUSTER SETSLOT action or number of arguments. Try CLUSTER HELP")
+_NO_MIGRATION: Final = Error("ERR No migrations ongoing")
+
+
+def on_setslot(session: Session, args: list[bytes]) -> Reply | Awaited:
+    own_number = _table_of(session).shard
+    slot_map = session.node.shards.map
+    slot = read_slot(args[2])
+    # Valkey's TIMEOUT limits a wait for the replicas. Here a majority has stored a step before its reply.
+    words = args[3:-2] if len(args) > 5 and args[-2].lower() == b"timeout" else args[3:]
+    match [words[0].lower(), *words[1:]]:
+        case [b"stable"]:
+            return OK
+        case [b"importing", name]:
+            _shard_of(session, name)
+            is_own = slot_map.owner_of(slot) == own_number
+            return Error(f"ERR I'm already the owner of hash slot {slot}") if is_own else OK
+        case [b"migrating", name]:
+            return _move_and_wait(session, Start(((slot, slot + 1),), _shard_of(session, name)))
+        case [b"node", name]:
+            number = _shard_of(session, name)
+            refusal = Error(
+                f"ERR shard {number} does not own the slot {slot}, and SETSLOT NODE does not move it;"
+                " use `raftkv shard move`, or SETSLOT MIGRATING at its owner"
+            )
+
+            def poll() -> Reply:
+                return OK if slot_map.owner_of(slot) == number else None
+
+            return poll() or Awaited(poll, lambda: refusal, session.node.settings.config.request_timeout_ms)
+    return _INVALID_ACTION
+
+
+def _move_and_wait(session: Session, step: Start) -> Awaited:
+    """Return a reply that waits for the end of a move. An election does not end the wait."""
+    check_leader(session)
+    replies: list[Reply] = []
+    session.node.shards.submit(step, replies.append)
+
+    def poll() -> Reply:
+        if not replies or isinstance(replies[0], Error):
+            return replies[0] if replies else None
+        for ended in _table_of(session).ended:
+            if (ended.move.epoch, ended.move.slots) == (replies[0], step.slots):
+                return Error(f"ERR the slot stays here: {ended.failure}") if ended.failure else OK
+        return None
+
+    return Awaited(poll, lambda: _STILL_MOVING, _MOVE_MS_MAX)
+
+
+def on_migrateslots(session: Session, args: list[bytes]) -> Reply | Awaited:
+    """Begin a move: `SLOTSRANGE first last [first last ...] NODE name`."""
+    _table_of(session)
+    words = [word.lower() for word in args[2:]]
+    if words.count(b"node") > 1:
+        return _ONE_TARGET
+    if (words[0], words[-2]) != (b"slotsrange", b"node"):
+        return SYNTAX_ERROR
+    return submit_step(session, Start(read_ranges(words[1:-2]), _shard_of(session, args[-1])), reply=OK)
+
+
+def on_cancelslotmigrations(session: Session, _args: list[bytes]) -> Reply | Awaited:
+    outgoing = _table_of(session).outgoing
+    check_leader(session)
+    return _NO_MIGRATION if outgoing is None else submit_step(session, Cancel(outgoing.move, CANCELLED))
+
+
+def on_getslotmigrations(session: Session, _args: list[bytes]) -> Reply:
+    """Describe the outgoing moves, newest first, and the incoming one."""
+    table = session.node.shards.map.own_table
+    if table is None:
+        return []
+    reports = _reports(session)
+    masters = {
+        number: member_name(report.cluster_id, report.master.node.node_id).encode()
+        for number, report in reports.items()
+    }
+
+    def describe(move: Move, state: bytes, message: str = "") -> Reply:
+        return {
+            b"name": blake2b(msgpack.encode(move), digest_size=20).hexdigest().encode(),
+            b"operation": b"EXPORT" if move.source == table.shard else b"IMPORT",
+            b"slot_ranges": b" ".join(b"%d-%d" % (first, end - 1) for first, end in move.slots),
+            b"target_node": masters.get(move.target, b""),
+            b"source_node": masters.get(move.source, b""),
+            b"state": state,
+            b"message": message.encode(),
+        }
+
+    moves = []
+    if table.outgoing is not None:
+        state = b"failover-granted" if table.outgoing.is_released else b"replicating"
+        _, obstacle = session.node.shards.move_progress()
+        moves.append(describe(table.outgoing.move, state, obstacle))
+    for ended in reversed(table.ended):
+        state = {"": b"success", CANCELLED: b"cancelled"}.get(ended.failure, b"failed")
+        moves.append(describe(ended.move, state, ended.failure))
+    if table.incoming is not None:  # last, because valkey-cli takes the first item with its slots
+        moves.append(describe(table.incoming, b"receiving-snapshot"))
+    return moves
+
+
+def _table_of(session: Session) -> SlotTable:
+    if (table := session.node.shards.map.own_table) is None:
+        raise CommandError(NOT_SHARDED)
+    return table
+
+
+def _reports(session: Session) -> dict[int, Report]:
+    shards = session.node.shards
+    return {**shards.map.others(), shards.map.own_number: shards.own_report()}
+
+
+def _shard_of(session: Session, name: bytes) -> int:
+    """Return the number of the shard that has a node with this name. Raises CommandError."""
+    for number, report in _reports(session).items():
+        for member in report.members:
+            if member_name(report.cluster_id, member.node.node_id).encode() == name.lower():
+                return number
+    raise CommandError(Error(f"ERR Unknown node {printable_at_end(name)}"))
+
+
+_FLAGS: Final = "admin stale no_async_loading"
+
+MIGRATION_ROWS: tuple[CommandSpec, ...] = (
+    row("cluster|setslot", -4, on_setslot, _FLAGS),
+    row("cluster|migrateslots", -4, on_migrateslots, _FLAGS),
+    row("cluster|getslotmigrations", 2, on_getslotmigrations, _FLAGS),
+    row("cluster|cancelslotmigrations", 2, on_cancelslotmigrations, _FLAGS),
+)
