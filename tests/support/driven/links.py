@@ -115,6 +115,8 @@ class ShardLinks:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._asked: dict[str, _Asked] = {}
+        #: The links that were used, and not dropped.
+        self.open_names: set[str] = set()
         self.on_request: Callable[[Request, OnAnswer], None] | None = None
         #: True while nothing arrives at this node, and nothing leaves it.
         self.is_cut = False
@@ -128,11 +130,13 @@ class ShardLinks:
         self, name: str, address: Address, request: Request, timeout_ms: int, on_answer: OnAnswer
     ) -> None:
         assert name not in self._asked, f"the link {name} waits for an answer"
+        self.open_names.add(name)
         deadline_ns = self._node.clock.ns + timeout_ms * 1_000_000
         self._asked[name] = _Asked(address, encode_message(request), deadline_ns, on_answer)
 
     def drop(self, name: str) -> None:
         assert name not in self._asked, f"the link {name} waits for an answer"
+        self.open_names.discard(name)
 
     @property
     def is_up(self) -> bool:

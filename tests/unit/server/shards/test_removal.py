@@ -37,20 +37,24 @@ def assert_waits(shards: Shards, number: int, reason: str) -> None:
 
 def test_a_removed_shard_says_so_and_the_others_forget_it(caplog: pytest.LogCaptureFixture) -> None:
     shards = Shards(3, nodes_count=1)
+    shards.ask(1, "PUBLISH channel 1")
     remove(shards, 3)
     assert caplog.text.count("shard 3 was removed from the cluster") == 1
     for number in shards.numbers:
         assert [shard["number"] for shard in state_at(shards, number)["shards"]] == [1, 2]
         assert 3 not in shards.leader(number).server.shards.map.reports
-    assert shards.ask(3, "GET t") == [f"MOVED {SLOT} 127.0.0.1:7101"]
+    moved, nodes, info, listed = shards.ask(3, "GET t", "CLUSTER NODES", "CLUSTER INFO", "CLUSTER SHARDS")
+    assert moved == f"MOVED {SLOT} 127.0.0.1:7101"
+    assert nodes.startswith("ERR shard 3 was removed from the cluster")
+    assert {b"cluster_state:fail", b"cluster_known_nodes:2"} <= set(info.split())
+    assert len(listed) == 2
     assert shards.ask(1, "RAFT SHARD REMOVE 3", "RAFT SHARD MOVE 3 0 0") == [
         b"OK",
         "ERR shard 1 knows no shard 3",
     ]
-    requests: list[object] = []
-    shards[3][1].shard_links.on_request = lambda request, _answer: requests.append(request)
-    shards.run(5000)
-    assert requests == []
+    shards.run(1100)
+    shards.ask(1, "PUBLISH channel 2")
+    assert sorted(name.split()[0] for name in shards[1][1].shard_links.open_names) == ["publish", "report"]
 
     twin = Cluster(1, group=4, shard=3, first_shard="127.0.0.1:7101")
     twin.neighbours = shards.clusters
