@@ -8,10 +8,12 @@ import subprocess
 import sys
 from pathlib import Path
 
-from redis import RedisCluster
+from redis import Redis, RedisCluster
 
 from tests.integration.cli.command import raftkv
+from tests.integration.test_up import running
 from tests.support.cluster import CHECKOUT
+from tests.support.ports import free_port_run
 from tests.support.shards import ShardedCluster
 
 KEYS = [f"key{number}" for number in range(300)]
@@ -59,3 +61,35 @@ def test_a_cluster_grows_and_shrinks_although_a_command_is_interrupted(tmp_path:
         assert cluster.run("remove", "3") == "shard 3 is removed; stop its nodes, and delete their data\n"
         assert "shard 3 was removed" in complaint("move", "0", "--to", "3")
         assert client.mget_nonatomic(KEYS) == [key.encode() for key in KEYS]
+
+
+def test_up_adds_shards_to_a_cluster_with_data_and_leaves_removed_ones_out(tmp_path: Path) -> None:
+    port = free_port_run(4)
+    directory = tmp_path / "data"
+    options = "--nodes", "1", "--standalone-port", str(port + 3), "--set", "requirepass=secret"
+
+    def shard(*words: str) -> None:
+        done = raftkv("shard", *words, "--node", f"127.0.0.1:{port}", "--password", "secret", cwd=tmp_path)
+        assert done.returncode == 0, done.stderr
+
+    def client() -> RedisCluster:
+        return RedisCluster(host="127.0.0.1", port=port, password="secret")
+
+    with running(directory, port, *options) as up:
+        up.line_with("Stop with Ctrl-C")
+        client().mset_nonatomic({key: key for key in KEYS})
+    with running(directory, port, *options, "--shards", "2") as up:
+        up.line_with("`raftkv shard init` makes them shard 1")
+        assert Redis(port=port + 3, password="secret").get(KEYS[0]) == KEYS[0].encode()
+        shard("init", "--yes")
+    with running(directory, port, *options, "--shards", "3") as up:
+        up.line_with("shard 1 has 16384, shard 2 has 0, shard 3 has 0; `raftkv shard rebalance` spreads them")
+        shard("rebalance", "--weight", "1=30")
+        shard("remove", "2", "--weight", "3=30")
+        up.line_with("shard 2 was removed; its nodes stop")
+    with running(directory, port, *options) as up:
+        up.line_with(f"Use --nodes 1 --shards 3 --port {port}")
+    with running(directory, port, *options, "--shards", "3") as up:
+        up.line_with("Of the slots, shard 1 has 15360, shard 3 has 1024")
+        assert not any("node 2 started" in line for line in up.seen)
+        assert client().mget_nonatomic(KEYS) == [key.encode() for key in KEYS]

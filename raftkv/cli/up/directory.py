@@ -2,7 +2,7 @@
 
 It contains:
 
-    cluster.json   the number of nodes and the ports; other ones are refused later
+    cluster.json   the nodes, shards and ports; other ones are refused later, except for more shards
     slots.spread   with --shards: exists once each shard has got its share of the slots
     up.lock        locked while a `raftkv up` uses the directory
     cluster.secret the nodes' cluster_secret, created at the first start; nodes that join later need it too
@@ -17,7 +17,7 @@ import json
 import os
 import secrets
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from raftkv.engine.config.addresses import Member
@@ -59,30 +59,44 @@ class NeededPort:
 
 @dataclass(frozen=True, slots=True)
 class ClusterShape:
-    """The number of nodes and the ports of a cluster. Only the optional ports may change between starts."""
+    """The nodes and ports of a cluster. Between starts, shards may be added, and optional ports change."""
 
-    #: At least 1, in all shards together.
+    #: At least 1, in each shard.
     nodes: int
     #: Node 1's port for cluster clients. The other nodes have the next ones. Peer ports are 10000 higher.
     port: int
     #: Node 1's ports by key of `OPTIONAL_PORTS`. The other nodes have the next ones. Missing or 0: none.
     optional_ports: Mapping[str, int] = field(default_factory=dict, compare=False)
-    #: 0 if the cluster is not sharded. Shard 1 has the first nodes, and so on.
+    #: The highest number of a shard, or 0 if there are none. Shard 1 has the first nodes, and so on.
     shards: int = 0
+    #: The shards that `raftkv shard remove` has removed. Their nodes don't run.
+    removed: frozenset[int] = frozenset()
+    #: True if the first nodes have run without shards. Only `raftkv shard init` makes them shard 1.
+    began_unsharded: bool = False
+
+    def groups(self) -> dict[int, tuple[Member, ...]]:
+        """Return the members of each Raft group, by the number of its shard, or by 1."""
+        return {
+            number: tuple(
+                Member(place + 1, HOST, self.port + place)
+                for place in range((number - 1) * self.nodes, number * self.nodes)
+            )
+            for number in range(1, max(1, self.shards) + 1)
+            if number not in self.removed
+        }
 
     def members(self) -> tuple[Member, ...]:
-        """Return the members, ordered by id."""
-        return tuple(Member(node_id, HOST, self.port + node_id - 1) for node_id in range(1, self.nodes + 1))
+        """Return the members of all groups, ordered by id."""
+        return tuple(member for group in self.groups().values() for member in group)
 
-    def groups(self) -> list[tuple[Member, ...]]:
-        """Return the members of each Raft group."""
-        size = self.nodes // (self.shards or 1)
-        return [self.members()[first : first + size] for first in range(0, self.nodes, size)]
+    def last_node_with(self, key: str) -> int:
+        """Return the id of the last node with a kind of optional port. Only HTTP is for all shards."""
+        return self.nodes * max(1, self.shards) if key == "http_port" else self.nodes
 
     def port_of(self, key: str, node_id: int) -> int:
         """Return a node's port for a key of `OPTIONAL_PORTS`, 0 if it has none."""
         first = self.optional_ports.get(key, 0)
-        return first + node_id - 1 if first else 0
+        return first + node_id - 1 if first and node_id <= self.last_node_with(key) else 0
 
     def ports(self) -> list[NeededPort]:
         """Return every port that the nodes need."""
@@ -96,10 +110,25 @@ class ClusterShape:
         return ports
 
     def __str__(self) -> str:
-        last_port = self.port + self.nodes - 1
-        ports = f"port {self.port}" if self.nodes == 1 else f"ports {self.port} to {last_port}"
-        shards = f" in {self.shards} shard{'s' * (self.shards > 1)}" * (self.shards > 0)
-        return f"{self.nodes} node{'s' * (self.nodes > 1)}{shards} on {ports}"
+        last_port = self.members()[-1].port
+        ports = f"port {self.port}" if last_port == self.port else f"ports {self.port} to {last_port}"
+        shards = f"{self.shards} shard{'s' * (self.shards > 1)} of " * (self.shards > 0)
+        return f"{shards}{self.nodes} node{'s' * (self.nodes > 1)} on {ports}"
+
+
+def continued_shape(path: Path, wanted: ClusterShape) -> ClusterShape:
+    """Add to a shape what a cluster directory knows about its shards. Raises ConfigError if it is damaged."""
+    try:
+        saved = _read_cluster_file(path / _CLUSTER_FILE)
+    except (FileNotFoundError, NotADirectoryError):
+        return wanted
+    has_all_shards = max(wanted.groups()) >= max(saved.groups())  # the last ones may have been removed
+    return replace(
+        wanted,
+        shards=max(wanted.shards, saved.shards) if has_all_shards else wanted.shards,
+        removed=saved.removed,
+        began_unsharded=saved.began_unsharded or not saved.shards,
+    )
 
 
 class ClusterDir:
@@ -145,12 +174,24 @@ class ClusterDir:
         The file is written atomically. If the process dies before, the directory still counts as empty.
         """
         unfinished = self.path / _UNFINISHED_FILE
+        shape = self.shape
+        stored: dict[str, object] = {"format": _FORMAT, "nodes": shape.nodes, "port": shape.port}
+        if shape.shards:
+            stored |= {
+                "shards": shape.shards,
+                "removed": sorted(shape.removed),
+                "began_unsharded": shape.began_unsharded,
+            }
         with unfinished.open("w", encoding="utf-8") as file:
-            shards = {"shards": self.shape.shards} if self.shape.shards else {}
-            json.dump({"format": _FORMAT, "nodes": self.shape.nodes, "port": self.shape.port, **shards}, file)
+            json.dump(stored, file)
             file.flush()
             os.fsync(file.fileno())
         unfinished.replace(self.path / _CLUSTER_FILE)
+
+    def remove_shard(self, number: int) -> None:
+        """Never start the nodes of a shard again. Their data stays."""
+        self.shape = replace(self.shape, removed=self.shape.removed | {number})
+        self.save_shape()
 
     def write_configs(self, texts: Mapping[int, str]) -> None:
         """Write each node's configuration, by node id, and the secret if there is none yet.
@@ -174,7 +215,7 @@ class ClusterDir:
         groups = self.shape.groups()
         texts: dict[int, str] = {}
         for own in self.shape.members():
-            number, members = next((number, each) for number, each in enumerate(groups, 1) if own in each)
+            number, members = next((number, each) for number, each in groups.items() if own in each)
             table: dict[str, object] = {
                 "node_id": own.node_id,
                 "bind": HOST,
@@ -185,16 +226,17 @@ class ClusterDir:
                 "cluster_secret_file": str(self.secret_path.absolute()),
                 "members": [{"id": each.node_id, "host": each.host, "port": each.port} for each in members],
             }
-            if self.shape.shards:
+            # With the setting shard, the first nodes would serve nothing until `raftkv shard init`.
+            if number > 1 or (self.shape.shards and not self.shape.began_unsharded):
                 table |= {
                     "shard": number,
-                    "first_shard": ",".join(f"{HOST}:{each.port}" for each in groups[0]),
+                    "first_shard": ",".join(f"{HOST}:{each.port}" for each in groups[1]),
                 }
             for setting in given:
                 if setting.key in table or setting.key.startswith("announce_"):
                     options = ", ".join(["--nodes", "--port", *map(option_of, OPTIONAL_PORTS)])
                     raise ConfigError(f"is set by raftkv up from {options} and --dir", key=setting.key)
-                if setting.key in TLS_PORTS and self.shape.nodes > 1:
+                if setting.key in TLS_PORTS and len(self.shape.members()) > 1:
                     raise ConfigError("can't be the same for several nodes on one machine", key=setting.key)
             config = config_from(table, environ, settings)
             table.update({setting.key: getattr(config, setting.key) for setting in given})
@@ -226,11 +268,14 @@ class ClusterDir:
                     f"{', '.join(strangers[:3])}{' ...' * (len(strangers) > 3)}. Choose another with --dir"
                 ) from None
             return
-        if saved != self.shape:
+        if (saved.nodes, saved.port) != (
+            self.shape.nodes,
+            self.shape.port,
+        ) or saved.shards > self.shape.shards:
             shards = f" --shards {saved.shards}" * (saved.shards > 0)
             raise ConfigError(
                 f"{self.path} was created for {saved}, not for {self.shape}. Use "
-                f"--nodes {len(saved.groups()[0])}{shards} --port {saved.port}, "
+                f"--nodes {saved.nodes}{shards} --port {saved.port}, "
                 "or choose another directory with --dir"
             )
 
@@ -259,7 +304,11 @@ def _read_cluster_file(path: Path) -> ClusterShape:
         if stored["format"] > _FORMAT:
             raise ConfigError(f"{path} has format {stored['format']}, but this raftkv supports {_FORMAT}")
         return ClusterShape(
-            nodes=int(stored["nodes"]), port=int(stored["port"]), shards=int(stored.get("shards", 0))
+            nodes=int(stored["nodes"]),
+            port=int(stored["port"]),
+            shards=int(stored.get("shards", 0)),
+            removed=frozenset(map(int, stored.get("removed", ()))),
+            began_unsharded=bool(stored.get("began_unsharded")),
         )
     except (ValueError, KeyError, TypeError) as fault:
         raise ConfigError(f"{path} is damaged: {fault!r}") from None

@@ -33,6 +33,10 @@ def with_default_ports(shape: ClusterShape, *, reserved: Collection[int]) -> tup
         ("http_port", shape.port + _HTTP_PORT_OFFSET, "no console"),
     )
     notices: list[str] = []
+    if (
+        shape.shards and not shape.began_unsharded
+    ):  # a newcomer would try them first, but they lack database 0
+        shape = replace(shape, optional_ports={"standalone_port": 0, **shape.optional_ports})
     for key, first, loss in defaults:
         if key in shape.optional_ports:
             continue
@@ -41,7 +45,7 @@ def with_default_ports(shape: ClusterShape, *, reserved: Collection[int]) -> tup
                 notices.append(f"{loss}: they need standalone ports")
             continue
         own = {*reserved, *(port.number for port in shape.ports())}
-        for number in range(first, first + shape.nodes):
+        for number in range(first, first + shape.last_node_with(key)):
             if number in own or _bind_failure(number) or _is_used_on_ipv6(number):
                 notices.append(f"{loss}: port {number} is taken; choose others with {option_of(key)}")
                 break

@@ -17,23 +17,29 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 
+from msgspec import json
 from rich.console import Console, Group
 from rich.live import Live
 
 from raftkv.cli import moves
 from raftkv.cli.client import Address, CliFailure
+from raftkv.cli.leader import Leader
 from raftkv.cli.status import ClusterStatus, ask_members, assemble, changes, table_of
-from raftkv.cli.up.directory import DEFAULT_PORT, HOST, TLS_PORTS, ClusterDir, ClusterShape
+from raftkv.cli.up.directory import DEFAULT_PORT, HOST, TLS_PORTS, ClusterDir, ClusterShape, continued_shape
 from raftkv.cli.up.ports import STANDALONE_PORT, refuse_busy_ports, refuse_impossible, with_default_ports
 from raftkv.cli.up.process import NodeProcess
 from raftkv.engine.transport.certificates import read_password
+from raftkv.server.commands.admin.shard import ShardsState
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.config.sources import config_from, read_toml
+from raftkv.server.keyspace.ownership import SlotRanges
+from raftkv.server.slots.table import count_slots
 
 #: Interval at which the nodes are asked for their status.
 POLL_SECONDS = 0.5
 #: Time for each step of spreading the slots. After it, the status is shown, and the rest is tried again.
 _SPREAD_SECONDS = 20
+_ANSWER_SECONDS = 5
 
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
@@ -115,42 +121,85 @@ class Supervisor:
 
     async def _watch(self) -> None:
         """Ask the nodes for their status repeatedly. Print changes, and once how to use the cluster."""
-        shape = self._directory.shape
-        groups = [{each.node_id: self._addresses[each.node_id] for each in group} for group in shape.groups()]
-        before: list[ClusterStatus | None] = [None] * len(groups)
+        before: dict[int, ClusterStatus] = {}
         has_advised = False
         while True:
-            answers = await asyncio.gather(*(ask_members(each, password=self._password) for each in groups))
-            now = list(map(assemble, groups, answers))
-            for number, (old, new) in enumerate(zip(before, now, strict=True), 1):
-                for line in changes(old, new):
+            shape = self._directory.shape
+            groups = {
+                number: {each.node_id: self._addresses[each.node_id] for each in group}
+                for number, group in shape.groups().items()
+            }
+            answers = await asyncio.gather(
+                *(ask_members(each, password=self._password) for each in groups.values())
+            )
+            now = dict(zip(groups, map(assemble, groups.values(), answers), strict=True))
+            for number, status in now.items():
+                for line in changes(before.get(number), status):
                     self._screen.say(f"shard {number}: {line}" if shape.shards else line)
             notes = {node_id: node.note for node_id, node in self._nodes.items() if node.note}
             # A majority may serve before node 1 has started. The advice waits for the node that it names.
-            usable = [node for node in now[0].nodes if node.suffrage != "removed" and node.id not in notes]
-            is_serving = all(each.is_serving for each in now) and usable and usable[0].reachable
-            if is_serving and not has_advised and await self._maybe_spread_slots(usable[0].id):
+            usable = [node for node in now[1].nodes if node.suffrage != "removed" and node.id not in notes]
+            is_serving = all(each.is_serving for each in now.values()) and usable and usable[0].reachable
+            if is_serving and not has_advised and await self._maybe_prepare_shards(usable[0].id, now):
                 has_advised = True
                 self._screen.show(advice(shape, self._config, usable[0].id))
-            self._screen.draw(now, notes)
-            before = list(now)
+            if shape.shards and usable:
+                await self._stop_removed_shards(usable[0].id)
+            self._screen.draw(list(now.values()), notes)
+            before = now
             for node in self._nodes.values():
                 node.rotate_log()
             await asyncio.sleep(POLL_SECONDS)
 
-    async def _maybe_spread_slots(self, node_id: int) -> bool:
-        """Give new shards their slots, through a node of shard 1. Return True once they have them."""
+    async def _maybe_prepare_shards(self, node_id: int, groups: Mapping[int, ClusterStatus]) -> bool:
+        """Spread the slots of a new cluster, through a node of shard 1. Return True once it is ready."""
         directory = self._directory
-        if directory.shape.shards and not directory.spread_path.exists():
+        shape = directory.shape
+        if not shape.shards:
+            return True
+        if not shape.began_unsharded and not directory.spread_path.exists():
             cluster = moves.Cluster(self._addresses[node_id], self._password, timeout_seconds=_SPREAD_SECONDS)
             try:
-                await moves.spread(cluster, directory.shape.shards)
+                await moves.spread(cluster, shape.shards)
             except CliFailure as failure:
                 self._screen.say(f"the slots are not spread yet: {failure}")
                 return False
             directory.spread_path.touch()
-            self._screen.say(f"the slots are spread over {directory.shape.shards} shards")
+        if (first := await self._shards_at(node_id)) is None:
+            if shape.began_unsharded:
+                self._screen.say("the first nodes own all slots; `raftkv shard init` makes them shard 1")
+            return shape.began_unsharded
+
+        def slots_in(state: ShardsState | None) -> dict[int, SlotRanges]:
+            return {shard.number: shard.slots for shard in state.shards if not shard.failure} if state else {}
+
+        # Clients take the map from any node.
+        node_ids = [node.id for group in groups.values() for node in group.nodes if node.reachable]
+        states = await asyncio.gather(*map(self._shards_at, self._addresses.keys() & node_ids))
+        slots = slots_in(first)
+        if not slots.keys() >= groups.keys() or any(slots_in(state) != slots for state in states):
+            return False
+        counts = ", ".join(f"shard {number} has {count_slots(each)}" for number, each in slots.items())
+        hint = "; `raftkv shard rebalance` spreads them" * (not all(slots.values()))
+        self._screen.say(f"the shards are ready. Of the slots, {counts}{hint}")
         return True
+
+    async def _stop_removed_shards(self, node_id: int) -> None:
+        state = await self._shards_at(node_id)
+        for number, members in self._directory.shape.groups().items():
+            if state is not None and number in state.removed:
+                self._screen.say(f"shard {number} was removed; its nodes stop, and will not be started again")
+                self._directory.remove_shard(number)
+                for member in members:
+                    self._nodes[member.node_id].stop()
+
+    async def _shards_at(self, node_id: int) -> ShardsState | None:
+        """Return the shards as a node sees them. None if it does not answer, or is not a shard yet."""
+        node = Leader(self._addresses[node_id], password=self._password, timeout_seconds=_ANSWER_SECONDS)
+        with contextlib.suppress(CliFailure):
+            if isinstance(reply := await node.say("RAFT", "SHARD", "STATE"), str):
+                return json.decode(reply, type=ShardsState)
+        return None
 
     def _on_reload_signal(self) -> None:
         self._screen.say("SIGHUP: the nodes read cluster_secret again")
@@ -180,6 +229,7 @@ def run_up(
     Optional ports that `shape` does not mention get their defaults. `environ` (RAFTKV_*) and `settings`
     (texts by key, which override them) are for every node.
     """
+    shape = continued_shape(path, shape)
     refuse_impossible(shape)
     tls_texts = (settings.get(key, environ.get(f"RAFTKV_{key.upper()}", "")) for key in TLS_PORTS)
     shape, notices = with_default_ports(shape, reserved=[int(text) for text in tls_texts if text.isdecimal()])
@@ -209,20 +259,21 @@ def advice(shape: ClusterShape, config: ServerConfig, node_id: int) -> str:
     sentinel_port = shape.port_of("sentinel_port", node_id)
     http_port = shape.port_of("http_port", node_id)
 
-    def addresses(first: int) -> str:
-        return f"{HOST}:{first}" + f" to {first + shape.nodes - 1}" * (shape.nodes > 1)
+    def addresses(first: int, count: int = shape.nodes) -> str:
+        return f"{HOST}:{first}" + f" to {first + count - 1}" * (count > 1)
 
     lines = [""]
     if standalone_port:
-        lines.append(f"Any Redis client   {addresses(shape.port_of('standalone_port', 1))}")
+        title = "Databases 1 to 15" if shape.shards else "Any Redis client"
+        lines.append(f"{title:18} {addresses(shape.port_of('standalone_port', 1))}")
     if sentinel_port:
         name = config.sentinel_name
         lines.append(f"Sentinel clients   {addresses(shape.port_of('sentinel_port', 1))}, master name {name}")
-    lines.append(f"Cluster clients    {addresses(shape.port)}")
+    lines.append(f"Cluster clients    {addresses(shape.port, shape.members()[-1].node_id)}")
     if http_port:
         lines.append(f"Console            {'https' if config.http_tls else 'http'}://{HOST}:{http_port}/")
 
-    if not standalone_port:
+    if shape.shards or not standalone_port:
         cli = f"redis-cli -c -p {port}"
         client_class = "RedisCluster"
         arguments = [f'host="{HOST}"', f"port={port}"]
