@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from pathlib import Path
-from subprocess import PIPE
+from subprocess import PIPE, Popen
 
 import pytest
-from redis import Redis
+from redis import Redis, RedisCluster
 
 from tests.compat.apps.trial import CLIENTS, KILLS, Trial, on_both_ports
 from tests.support.certificates import Authority
 from tests.support.cluster import CHECKOUT, Cluster
 from tests.support.programs import run
+from tests.support.shards import ShardedCluster
+from tests.support.waiting import SECONDS_MAX
 
 pytestmark = pytest.mark.needs_tool("node")
 
@@ -47,3 +50,30 @@ def test_ioredis_over_tls(tmp_path: Path) -> None:
             run("node", CHECKOUT / "tests/compat/apps/tls.js", tmp_path, node.port, node.standalone_port)
             == "OK hello\n"
         )
+
+
+def test_cluster_clients_count_exactly_while_slots_move(tmp_path: Path) -> None:
+    names = [f"counter{number}" for number in range(200)]
+    with ShardedCluster(tmp_path, 3, node_count=1) as cluster, ExitStack() as stack:
+        cluster.start()
+        port = cluster.nodes[0].port
+        programs = []
+        for library in ("ioredis", "node-redis"):
+            command = [
+                "node",
+                str(CHECKOUT / "tests/compat/apps/counters.js"),
+                library,
+                str(port),
+                str(len(names)),
+            ]
+            program = stack.enter_context(Popen(command, stdin=PIPE, stdout=PIPE, text=True))
+            stack.callback(program.kill)
+            assert program.stdout is not None
+            assert program.stdout.readline() == "counting\n"
+            programs.append(program)
+        cluster.run("rebalance", "--weight", "1=14")
+        cluster.run("remove", "2")
+        outputs = [program.communicate(timeout=SECONDS_MAX)[0] for program in programs]
+        assert [program.returncode for program in programs] == [0, 0]
+        values = RedisCluster(host="127.0.0.1", port=port).mget_nonatomic(names)
+        assert values == [b"%d" % sum(map(int, outputs))] * len(names)

@@ -96,7 +96,7 @@ def _move_and_wait(session: Session, step: Start) -> Awaited:
 def on_migrateslots(session: Session, args: list[bytes]) -> Reply | Awaited:
     """Begin a move: `SLOTSRANGE first last [first last ...] NODE name`."""
     _table_of(session)
-    words = [word.lower() for word in args[2:]]
+    words = [word.lower().rstrip(b"\0") for word in args[2:]]  # valkey-cli 9.1 ends SLOTSRANGE with a NUL
     if words.count(b"node") > 1:
         return _ONE_TARGET
     if (words[0], words[-2]) != (b"slotsrange", b"node"):
