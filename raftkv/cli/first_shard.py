@@ -18,6 +18,7 @@ from raftkv.cli.leader import Leader, MemberRow
 from raftkv.cli.moves import Cluster, OnProgress, init
 from raftkv.engine.config.addresses import name_nodes
 from raftkv.server.commands.admin.first_shard import InitState
+from raftkv.server.keyspace.databases import DATABASE_COUNT
 from raftkv.server.slots.handover import INIT_IN_IMPORT
 from raftkv.server.slots.table import FIRST_SHARD
 
@@ -98,15 +99,13 @@ def explanation_of(found: Survey) -> str:
         "\n".join(textwrap.fill(f"* {each}", _LINE_WIDTH, subsequent_indent="  ") for each in changes),
         textwrap.fill(_clients_text(found), _LINE_WIDTH),
     ]
-    if found.clients_by_host or keys_by_db.get(0):
-        free_db = next((db for db in range(1, 16) if db not in keys_by_db), None)
-        advice = "An application that needs a single server must move to another database first"
-        if free_db is not None:
-            advice += (
-                f": stop it, run `SWAPDB 0 {free_db}` on a standalone port, and start it with a URL that"
-                f" ends in /{free_db}. That takes ALL keys out of database 0, so they are not sharded"
-            )
-        paragraphs.append(textwrap.fill(f"{advice}.", _LINE_WIDTH, break_on_hyphens=False))
+    free_db = next((db for db in range(1, DATABASE_COUNT) if db not in keys_by_db), None)
+    if free_db is not None and (found.clients_by_host or keys_by_db.get(0)):
+        paragraphs.append(
+            "To keep an application working that needs a single server, do this first:\n"
+            f"  stop it, run `SWAPDB 0 {free_db}` on a standalone port, and start it with a URL that ends in"
+            f" /{free_db}.\nThat takes ALL keys out of database 0, so they are not sharded."
+        )
     return "\n\n".join(paragraphs) + "\n"
 
 

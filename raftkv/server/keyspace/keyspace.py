@@ -209,6 +209,8 @@ class Keyspace:
         """Read the `db map` rows again, after something other than `swap` has changed them."""
         self.database_map.reload()
         self.db = self._db
+        if self.ownership is not None and self.ownership.physical_db != self.database_map.of(0):
+            self.reload_slots()  # `flush_all` has undone a SWAPDB from before `raftkv shard init`
 
     def reload_slots(self) -> None:
         """Read the served slots and the version offset again. Expiry and lazy free scan from their starts."""

@@ -131,3 +131,14 @@ def test_a_cluster_client_that_is_blocked_since_before_init_gets_moved() -> None
     shards.init()
     shards.move("t", 1, 2)
     assert texts(popper.replies()) == [f"MOVED {slot_of(b't')} 127.0.0.1:7201"]
+
+
+def test_ownership_follows_database_0_if_a_flush_undoes_an_old_swap() -> None:
+    """The abort of an import flushes in this way."""
+    shards = Shards(1, nodes_count=1, is_initialized=False)
+    ask_in(shards, 0, "SWAPDB 0 5")
+    shards.init()
+    keyspace = shards.leader(1).executor._open_newest()
+    keyspace.flush_all()
+    assert keyspace.ownership is not None
+    assert keyspace.ownership.physical_db == keyspace.database_map.of(0) == 0
