@@ -95,7 +95,7 @@ class ShardsView(Protocol):
         """Return this node's group as an item of the list of shards."""
 
     def failure_of(self, number: int) -> str:
-        """Return why another shard does not report to this node, or "" if it does."""
+        """Return why a shard does not report to this node, or why its own is not registered. Else ""."""
 
     def removals(self) -> dict[int, Unlist | str]:
         """Return for each leaving shard the step that removes it, or why that has to wait."""

@@ -6,6 +6,7 @@ and a silent node is noticed. The next request then goes to another member.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -20,10 +21,14 @@ from raftkv.server.shards.messages import Answer, AskReport, Failed, Links, OnAn
 from raftkv.server.slots.map import Report, SlotMap
 from raftkv.server.slots.table import FIRST_SHARD
 
+log = logging.getLogger(__name__)
+
 _HOLD_NS: Final = 1_000_000_000
 _ANSWER_MS: Final = 3000
 #: The pause after a failure. It grows with each further one, up to `_HOLD_NS`.
 _RETRY_NS: Final = 50_000_000
+#: So many failures in a row are logged. They take longer than an election.
+_LOGGED_FAILURES: Final = 12
 
 
 @dataclass(slots=True)
@@ -147,6 +152,8 @@ class ReportExchange:
                 failure = "" if is_that_shard else "another group of nodes has its address"
         subscription.failure = failure
         if isinstance(answer, Reports) and not failure:
+            if subscription.failures_count >= _LOGGED_FAILURES:
+                log.info("shard %d reports again", number, extra={"event": "shard_reports"})
             subscription.address = address
             subscription.seen = answer.stamp
             subscription.failures_count = 0
@@ -159,6 +166,8 @@ class ReportExchange:
             subscription.address = None
             subscription.seen = None
             subscription.failures_count += 1
+            if subscription.failures_count == _LOGGED_FAILURES:
+                log.warning("shard %d does not report: %s", number, failure, extra={"event": "shard_silent"})
             pause_ns = min(_HOLD_NS, _RETRY_NS * subscription.failures_count)
             subscription.resume_ns = self._group.clock.now_ns() + pause_ns
         self._on_news()

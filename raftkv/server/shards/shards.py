@@ -101,6 +101,8 @@ class Shards:
         #: When the list is checked next. NEVER_NS while a change of it is under way.
         self._listing_ns = 0
         self.move_stats = MoveStats(group.clock.now_ns)
+        #: Why the last attempt to get into the list has failed.
+        self._unlisted_reason = "it has not asked shard 1 yet"
         self._adopt_table()
 
     def add_listener(self, listener: Callable[[], None]) -> None:
@@ -250,6 +252,7 @@ class Shards:
             self._warn_unlisted(answer.reason)
 
     def _warn_unlisted(self, reason: str) -> None:
+        self._unlisted_reason = reason
         text = f"the list of shards lacks this shard, or its current nodes: {reason}"
         self._limited_log.warn("unlisted", text, extra={"event": "shard_unlisted"})
 
@@ -286,7 +289,9 @@ class Shards:
         return self._cache[name][1]
 
     def failure_of(self, number: int) -> str:
-        return self._reports.failure_of(number)
+        if number != self.map.own_number:
+            return self._reports.failure_of(number)
+        return "" if self.map.shard_list.find(number) else f"it is not registered: {self._unlisted_reason}"
 
     def other_reports(self) -> dict[int, Report]:
         reports = self.map.others()

@@ -156,8 +156,8 @@ def shards_state(node: NodeView, *, is_tls: bool) -> ShardsState:
         voters = [each for each in report.members if each.is_voter]
         answering_count = sum(each.is_reachable for each in voters)
         failure = shards.failure_of(number)
-        if number == own_number:
-            failure = "" if status.has_leader else NO_LEADER
+        if number == own_number and not status.has_leader:
+            failure = NO_LEADER
         if number == own_number and status.is_leader:  # it also notices a node that hangs
             heard = status.heard_others(node.settings.config.election_timeout_ms)
             answering_count = sum(each.is_voter for each in (status.myself, *heard))

@@ -1,0 +1,124 @@
+"""Links between the shards of real processes: pub/sub and caches of redis-py, TLS, and wrong secrets."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from redis import RedisCluster
+from redis.cache import CacheConfig
+
+from raftkv.server.keyspace.slots import slot_of
+from tests.integration.cli.command import raftkv
+from tests.support.certificates import Authority, write_private
+from tests.support.cluster import Cluster
+from tests.support.shards import ShardedCluster
+from tests.support.waiting import wait_until
+
+SLOT = str(slot_of(b"t"))
+
+
+def next_message(get_message: Callable[..., Any]) -> tuple[str, Any]:
+    message = wait_until(lambda: get_message(timeout=0.1), "a message")
+    return message["type"], message["data"]
+
+
+def test_redis_py_publishes_and_caches_over_links_with_tls(tmp_path: Path) -> None:
+    settings = Authority(tmp_path / "ca").cluster_settings()
+    with ShardedCluster(tmp_path, 2, node_count=1, settings=settings) as cluster:
+        cluster.start()
+        cluster.run("move", "0", "--to", "2")
+        address: dict[str, Any] = {"host": "127.0.0.1", "port": cluster.nodes[0].port}
+        client = RedisCluster(**address)
+        first, second = (client.get_node("127.0.0.1", node.port) for node in cluster.nodes)
+        for sender, receiver in ((first, second), (second, first)):
+            with client.pubsub(receiver) as listener:
+                listener.subscribe("news")
+                assert next_message(listener.get_message) == ("subscribe", 1)
+                sent = [b"x" * (5 << 20), *(b"%d" % number for number in range(3000))]
+                with client.get_redis_connection(sender).pipeline(transaction=False) as pipeline:
+                    for text in sent:
+                        pipeline.publish("news", text)
+                    pipeline.execute()
+                assert [next_message(listener.get_message)[1] for _ in sent] == sent
+
+        caching = RedisCluster(**address, protocol=3, cache_config=CacheConfig())
+        client.mset({"t": "old", "{t}ballast": "x" * (3 << 20)})
+        for target, owner in (("2", cluster.nodes[1]), ("1", cluster.nodes[0])):
+            old = client.get("t")
+            assert caching.get("t") == old
+            hits = cluster.nodes[0].fields("INFO", "stats"), cluster.nodes[1].fields("INFO", "stats")
+            assert caching.get("t") == old
+            assert [node.fields("INFO", "stats")["keyspace_hits"] for node in cluster.nodes] == [
+                each["keyspace_hits"] for each in hits
+            ]
+            with client.pubsub() as listener:
+                listener.ssubscribe("t")
+                assert next_message(listener.get_sharded_message) == ("ssubscribe", 1)
+                assert client.spublish("t", "hello") == 1
+                assert next_message(listener.get_sharded_message) == ("smessage", b"hello")
+                cluster.run("move", SLOT, "--to", target)
+                assert next_message(listener.get_sharded_message) == ("sunsubscribe", 0)
+            assert client.spublish("t", "nobody listens") == 0
+            assert owner.ask("SET", "t", target) == b"OK"
+            assert caching.get("t") == target.encode()
+        assert client.strlen("{t}ballast") == 3 << 20
+
+
+@pytest.mark.parametrize(
+    ("difference", "reason"),
+    [("ca", "certificate"), ("secret", "cluster_secret"), ("plain", "tls_cluster")],
+)
+def test_a_new_shard_that_does_not_fit_says_why(tmp_path: Path, difference: str, reason: str) -> None:
+    settings = Authority(tmp_path / "ca").cluster_settings()
+    changes = {
+        "ca": Authority(tmp_path / "other").issue(),
+        "secret": {"cluster_secret_file": write_private(tmp_path / "secret", "another-secret-" * 3)},
+        "plain": {"tls_cluster": "no"},
+    }
+    with ShardedCluster(tmp_path, 1, node_count=1, settings=settings) as cluster:
+        cluster.start()
+        first = cluster.nodes[0]
+        own: dict[str, int | str] = {"shard": 2, "first_shard": f"127.0.0.1:{first.port}@{first.peer_port}"}
+        with Cluster(
+            tmp_path / "new", node_count=1, settings={**settings, **changes[difference], **own}
+        ) as new:
+            node = new.start_and_wait()
+
+            def state() -> str:
+                done = raftkv("shard", "list", "--json", "--node", f"127.0.0.1:{node.port}", cwd=tmp_path)
+                return str(json.loads(done.stdout)[0]["state"]) if done.returncode == 0 else ""
+
+            wait_until(lambda: reason in state(), "the reason in the list")
+            print(state())
+            wait_until(lambda: reason in node.log_text().partition("shard 1 does not report")[2], "the log")
+        assert [row["shard"] for row in cluster.listed()] == [1]
+
+
+def test_a_shard_whose_certificate_is_of_another_ca_is_named_until_it_is_right_again(tmp_path: Path) -> None:
+    ca = Authority(tmp_path / "ca")
+    settings = ca.cluster_settings()
+    with ShardedCluster(tmp_path, 2, node_count=1, settings=settings) as cluster:
+        cluster.start()
+        first, second = cluster.nodes
+        config = second.directory / "node.toml"
+        right = config.read_text()
+        other = Authority(tmp_path / "other")
+        other.issue()
+        second.terminate()
+        config.write_text(
+            right.replace(f"{ca.directory}/node.", f"{other.directory}/node.").replace(ca.path, other.path)
+        )
+        second.start()
+        wait_until(lambda: "certificate" in cluster.listed()[1]["state"], "the reason in the list")
+        wait_until(
+            lambda: "certificate" in first.log_text().partition("shard 2 does not report")[2], "the log"
+        )
+        second.terminate()
+        config.write_text(right)
+        second.start()
+        wait_until(lambda: "shard 2 reports again" in first.log_text(), "the link")
+        cluster.run("move", SLOT, "--to", "2")
