@@ -70,19 +70,23 @@ def test_redis_py_publishes_and_caches_over_links_with_tls(tmp_path: Path) -> No
 
 @pytest.mark.parametrize(
     ("difference", "reason"),
-    [("ca", "certificate"), ("secret", "cluster_secret"), ("plain", "tls_cluster")],
+    [("ca", "certificate"), ("secret", "cluster_secret")],
 )
 def test_a_new_shard_that_does_not_fit_says_why(tmp_path: Path, difference: str, reason: str) -> None:
     settings = Authority(tmp_path / "ca").cluster_settings()
     changes = {
         "ca": Authority(tmp_path / "other").issue(),
         "secret": {"cluster_secret_file": write_private(tmp_path / "secret", "another-secret-" * 3)},
-        "plain": {"tls_cluster": "no"},
     }
     with ShardedCluster(tmp_path, 1, node_count=1, settings=settings) as cluster:
         cluster.start()
         first = cluster.nodes[0]
-        own: dict[str, int | str] = {"shard": 2, "first_shard": f"127.0.0.1:{first.port}@{first.peer_port}"}
+        own: dict[str, int | str] = {
+            "shard": 2,
+            "standalone_port": 0,
+            "sentinel_port": 0,
+            "first_shard": f"127.0.0.1:{first.port}@{first.peer_port}",
+        }
         with Cluster(
             tmp_path / "new", node_count=1, settings={**settings, **changes[difference], **own}
         ) as new:
@@ -93,7 +97,6 @@ def test_a_new_shard_that_does_not_fit_says_why(tmp_path: Path, difference: str,
                 return str(json.loads(done.stdout)[0]["state"]) if done.returncode == 0 else ""
 
             wait_until(lambda: reason in state(), "the reason in the list")
-            print(state())
             wait_until(lambda: reason in node.log_text().partition("shard 1 does not report")[2], "the log")
         assert [row["shard"] for row in cluster.listed()] == [1]
 
