@@ -16,7 +16,7 @@ from raftkv.server.acl.users import Users
 from raftkv.server.command_table import READ, SCRIPT, WRITE, CommandSpec, CommandTable, integer_of
 from raftkv.server.commands.admin.imports import IMPORTING, is_refused_in_import
 from raftkv.server.commands.connection.client import parse_timeout_ms
-from raftkv.server.commands.connection.pubsub import MESSAGE_TOO_LONG
+from raftkv.server.commands.connection.pubsub import MESSAGE_TOO_LONG, NO_SHARD_CHANNELS
 from raftkv.server.commands.data.functions import find_function
 from raftkv.server.commands.data.keys import read_database
 from raftkv.server.commands.data.scripting import MAY_WRITE, NO_SCRIPT
@@ -430,6 +430,8 @@ class ScriptRunner:
                 return cast(Reply, spec.handler(None, args))  # these handlers ignore the session
             case name if name.partition(b"|")[0] in _ABOUT_THE_NODE:
                 return self._scripts.ask_node(spec, args, self.user, self.is_standalone)
+            case b"spublish" if self.is_standalone and self._keyspace.ownership is not None:
+                return NO_SHARD_CHANNELS
             case b"publish" | b"spublish":
                 if len(args[1]) + len(args[2]) > MESSAGE_BYTES_MAX:
                     return MESSAGE_TOO_LONG

@@ -28,7 +28,7 @@ from raftkv.server.slots.rules import not_served
 
 MESSAGE_TOO_LONG: Final = Error("ERR the message is longer than 16 MB, nothing was done")
 _NAMES_TOO_LONG: Final = Error("ERR the channels together are longer than 16 MB, nothing was done")
-_ONLY_CLUSTER_PORT: Final = Error(
+NO_SHARD_CHANNELS: Final = Error(
     "ERR a sharded cluster has shard channels only on its cluster ports; use those, or PUBLISH and SUBSCRIBE"
 )
 _TOO_MANY_TO_COUNT: Final = Error(f"ERR this command takes at most {COUNTED_CHANNELS_MAX} channels")
@@ -77,7 +77,7 @@ def _check_shard(session: Session, channel: bytes) -> None:
     if (ownership := session.node.keyspace.ownership) is None:
         return
     if session.is_standalone:
-        raise CommandError(_ONLY_CLUSTER_PORT)
+        raise CommandError(NO_SHARD_CHANNELS)
     if not ownership.has_slot(slot := slot_of(channel)):
         raise CommandError(not_served(slot))
 

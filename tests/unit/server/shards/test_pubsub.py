@@ -196,3 +196,14 @@ def test_a_release_ends_the_subscriptions_of_its_slots_on_all_nodes() -> None:
     shards.move("t", 2, 1)
     assert clients[0].ask("SSUBSCRIBE t") == [[b"ssubscribe", b"t", 1]]
     assert shards.ask(2, "SPUBLISH t 1") == [MOVED_TO_1]
+
+
+def test_the_standalone_port_has_channels_of_all_shards_but_no_shard_channels() -> None:
+    shards = Shards(nodes_count=1)
+    listener = subscriber(shards[2][1])
+    client = shards[1][1].connect_standalone()
+    assert client.ask("SELECT 1", "PUBLISH news 1") == [b"OK", 0]
+    client.send("SSUBSCRIBE t", "SPUBLISH t 1", "EVAL return(redis.call('SPUBLISH','t','1')) 0")
+    shards.run(50)
+    assert ["shard channels only on" in reply for reply in texts(client.replies())] == [True] * 3
+    assert messages(listener) == [b"1"]
