@@ -53,8 +53,10 @@ def overview_of(view: ShardsState, answers: Mapping[int, ShardsState]) -> Overvi
     problems = []
     moves = []
     rows = []
-    for shard in states:
+    for seen, shard in zip(view.shards, states, strict=True):
         faults = _faults_of(shard, newest)
+        if seen.failure and not shard.failure and shard.number != view.own_number:
+            faults.append(f"serves clients, but shard {view.own_number} can't reach it: {seen.failure}")
         sending = _sending(shard, answers.get(shard.number))
         if (awaited := answers.get(FIRST_SHARD, view).leaving.get(shard.number)) is not None:
             sending.append(f"is being removed: {awaited}")
