@@ -138,7 +138,7 @@ Step = (
 class Receipt(Struct, array_like=True):
     """The target's answer to a piece. Like any reply to a write, it leaves only after its entry is stored."""
 
-    #: "busy": it receives another move, or still has old rows of the slots.
+    #: "busy": it receives another move, or is still sending or purging the slots.
     state: Literal["copying", "busy", "done"]
     position: Position | None = None
 
@@ -298,7 +298,7 @@ def take_piece(keyspace: Keyspace, table: SlotTable, piece: Piece) -> Receipt:
     move = piece.move
     if is_done(table, move):
         return Receipt("done")
-    if table.incoming != move and (table.incoming is not None or has_rows(keyspace, move.slots)):
+    if table.incoming != move and _is_busy(keyspace, table, move):
         return Receipt("busy")
     position = read_position(keyspace)
     is_too_early = piece.is_last and keyspace.now_ms < piece.time_ms  # an expired key would come back
@@ -327,6 +327,18 @@ def take_piece(keyspace: Keyspace, table: SlotTable, piece: Piece) -> Receipt:
 def is_done(table: SlotTable, move: Move) -> bool:
     """True if the target has received this move or a later one. It may have passed the slots on since."""
     return table.epoch_of(move.slots) >= move.epoch
+
+
+def _is_busy(keyspace: Keyspace, table: SlotTable, move: Move) -> bool:
+    """True if the copy of a move can't begin yet.
+
+    Slots may be on their way back before this shard has heard that they arrived. `finish` would then lower
+    their epoch, and the shard would take the pieces of their return a second time.
+    """
+    is_leaving = (
+        table.outgoing is not None and merged(move.slots, without=table.outgoing.move.slots) != move.slots
+    )
+    return is_leaving or table.incoming is not None or has_rows(keyspace, move.slots)
 
 
 def has_rows(keyspace: Keyspace, slots: SlotRanges) -> bool:

@@ -294,6 +294,28 @@ def the_end_of_an_earlier_move_does_not_end_this_one() -> None:
     assert_arrives(shards, b"old")
 
 
+def an_empty_slot_that_returns_before_its_move_is_finished_keeps_its_epoch() -> None:
+    """With the lower epoch of the first move, shard 1 would take the pieces of the second again."""
+    shards = Shards(nodes_count=1)
+    gate = Gate(shards, 1)
+    shards.start_move("t", 1, 2)
+    gate.let_pass(holds_last=True)
+    stored = shards.leader(1).server.keyspace
+    released_move = shards.table(1).outgoing
+    assert released_move is not None
+    position = read_position(shards.leader(2).server.keyspace)
+    last = pieces.make_piece(stored, released_move, position, shards.leader(1).core.applied_entries)
+    assert last is not None
+    submit(shards, 2, last)  # its receipt is lost
+    shards.run(10)
+    shards.start_move("t", 2, 1)
+    back = shards.table(2).epoch_of(last.move.slots)
+    shards.run(500)
+    shards.assert_clean()
+    assert shards.owns(1, "t")
+    assert shards.table(1).epoch_of(last.move.slots) == back
+
+
 def a_repeated_piece_does_not_bring_old_rows_back() -> None:
     shards, gate = moving(pieces_count=2)
     shards.ask(1, set_all("new"))
@@ -573,6 +595,10 @@ VARIANTS: list[tuple[Callable[[], None], Change]] = [
     (
         the_end_of_an_earlier_move_does_not_end_this_one,
         (handover.finish, "table.outgoing.move == move", "True"),
+    ),
+    (
+        an_empty_slot_that_returns_before_its_move_is_finished_keeps_its_epoch,
+        (handover._is_busy, "table.outgoing is not None", "False"),
     ),
     (
         a_repeated_piece_does_not_bring_old_rows_back,
