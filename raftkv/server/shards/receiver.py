@@ -12,6 +12,7 @@ from raftkv.server.shards.messages import Failed, OnAnswer, Refused, Taken, Tran
 from raftkv.server.shards.writer import StepWriter
 from raftkv.server.slots.handover import Drop, decode_receipt
 from raftkv.server.slots.map import SlotMap
+from raftkv.server.slots.pieces import growth_bytes
 from raftkv.server.slots.shared import includes
 from raftkv.server.slots.table import Move
 
@@ -77,9 +78,9 @@ class Receiver:
         if self._group.proposals.disk_pressure:
             return Refused("it is short of disk space")
         if limit_bytes := self._settings.config.maxmemory:
-            size_bytes = sum(count.size_bytes for count in self._executor.keyspace.counts_by_db().values())
-            size_bytes += sum(len(key) + len(row) for key, row in transfer.piece.rows.items() if row)
-            if size_bytes > limit_bytes:
+            stored = self._executor.keyspace
+            size_bytes = sum(count.size_bytes for count in stored.counts_by_db().values())
+            if size_bytes + growth_bytes(stored, transfer.piece) > limit_bytes:
                 return Refused("its data would exceed maxmemory")
         return None
 

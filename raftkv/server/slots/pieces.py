@@ -18,6 +18,7 @@ from raftkv.raft.types import COMMAND, Compacted, Entry
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.ownership import SlotRanges, mask_of
+from raftkv.server.keyspace.sizes import size_of
 from raftkv.server.slots.table import Move, Outgoing, Position
 
 #: A piece takes no further row once it has this size.
@@ -116,6 +117,24 @@ def make_piece(
 def is_complete(position: Position, stored: Keyspace) -> bool:
     """True if a copy at this position equals the stored rows."""
     return position.cursor == SCANNED and position.index >= stored.index
+
+
+def growth_bytes(stored: Keyspace, piece: Piece) -> int:
+    """Return what a piece adds to the target's size. The row of a key counts with all its pages."""
+    physical_db = stored.database_map.of(0)
+    grown_bytes = 0
+    for short_key, row in piece.rows.items():
+        if short_key[0] == layout.KEYS:
+            row_key = with_db(short_key, physical_db)
+            grown_bytes += _size_of(row_key, row) - _size_of(row_key, stored.rows.get(row_key))
+    return grown_bytes
+
+
+def _size_of(row_key: bytes, row: bytes | None) -> int:
+    if row is None:
+        return 0
+    kind, expires_ms, _ = layout.unpack_value(row)
+    return size_of(row_key, kind, expires_ms, row[layout.VALUE_OFFSET :])
 
 
 def _changed_keys(
