@@ -1,0 +1,135 @@
+"""Moves slots to a shard with a full disk, a wrong clock or another secret, and again after its repair.
+
+  python -m tests.robustness.chaos.unfit_shards                  every case once
+  python -m tests.robustness.chaos.unfit_shards --only clock
+
+The first move must fail with the reason, and leave all keys at the source. The second must succeed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from pathlib import Path
+
+from tests.integration.cli.command import raftkv
+from tests.robustness.chaos.clocks import JumpingClocks, cluster_lead_seconds
+from tests.robustness.chaos.disks import SmallDisk
+from tests.support import long_run
+from tests.support.cluster import NodeProcess
+from tests.support.shards import ShardedCluster
+from tests.support.waiting import wait_until
+
+_KEYS = [f"{{b}}{number}" for number in range(1000)]
+_VALUE = b"x" * 1000
+#: That of the keys is among them.
+_SLOTS = "3300-3309"
+_SECRET = "a" * 64
+
+
+class Bench:
+    """Two shards of one node each, with keys in the first."""
+
+    def __init__(self, stack: ExitStack, directory: Path) -> None:
+        settings = {"cluster_secret_file": "secret"}
+        self.cluster = ShardedCluster(directory, 2, node_count=1, settings=settings)
+        self.source, self.target = self.cluster.nodes
+        self.disk = SmallDisk(self.target.data_dir, size_bytes=512 << 20)
+        stack.enter_context(closing(self.disk)).open()
+        self.clocks = JumpingClocks(directory)
+        self.target.environment = self.clocks.environment(self.target.node_id)
+        for node in self.cluster.nodes:
+            (node.directory / "secret").touch(mode=0o600)
+            (node.directory / "secret").write_text(_SECRET)
+        stack.enter_context(self.cluster).start()
+        assert self.source.ask("MSET", *(word for key in _KEYS for word in (key, _VALUE))) == b"OK"
+
+    def refused_move(self) -> str:
+        """Try the move. Return the last line of its error."""
+        node = f"127.0.0.1:{self.source.port}"
+        done = raftkv("shard", "move", _SLOTS, "--to", "2", "--node", node, cwd=self.source.directory)
+        assert done.returncode == 1, done.stdout + done.stderr
+        return done.stderr.splitlines()[-1]
+
+    def assert_keys_at(self, owner: NodeProcess, other: NodeProcess) -> None:
+        assert owner.ask("MGET", *_KEYS) == [_VALUE] * len(_KEYS), "keys have changed"
+        wait_until(lambda: other.ask("DBSIZE") == 0, "the other shard to have no keys")
+
+
+@contextmanager
+def full_disk(bench: Bench) -> Iterator[str]:
+    bench.disk.fill(spare_bytes=8 << 20)
+    wait_until(lambda: "[writes_refused]" in bench.target.log_text(), "the target to notice its full disk")
+    yield "shard 2 refuses the slots: it is short of disk space"
+    bench.disk.free()
+    wait_until(lambda: "[writes_accepted]" in bench.target.log_text(), "the target to notice its free disk")
+
+
+@contextmanager
+def wrong_clock(bench: Bench) -> Iterator[str]:
+    """The time of a running shard does not follow its clocks backwards, so the wrong one is ahead."""
+    bench.clocks.jump(bench.target.node_id, seconds=3600)
+    wait_until(lambda: cluster_lead_seconds(bench.target), "the clock to jump")
+    yield "the clocks of the shards 1 and 2 differ by "
+    bench.clocks.jump(bench.target.node_id, seconds=0)
+
+    def is_reset() -> bool:
+        bench.target.ask("RAFT", "CLOCK", "RESET")
+        return cluster_lead_seconds(bench.target) == 0
+
+    wait_until(is_reset, "the time to be set back")
+
+
+@contextmanager
+def other_secret(bench: Bench) -> Iterator[str]:
+    def is_linked() -> bool:
+        return not json.loads(bench.source.ask("RAFT", "SHARD", "STATE"))["shards"][1]["failure"]
+
+    def give(secret: str) -> None:
+        (bench.target.directory / "secret").write_text(secret)
+        bench.target.signal(signal.SIGHUP)
+        wait_until(lambda: is_linked() == (secret == _SECRET), "the link to change")
+
+    give("b" * 64)
+    yield "cluster_secret"
+    give(_SECRET)
+
+
+#: Each spoils the target for the duration of its block, and yields a part of the expected reason.
+CASES: dict[str, Callable[[Bench], AbstractContextManager[str]]] = {
+    "disk": full_disk,
+    "secret": other_secret,
+    "clock": wrong_clock,
+}
+
+
+def main() -> int:
+    """Parse the command line and run. Return 1 if something is wrong."""
+    parser = long_run.parser_of("tests.robustness.chaos.unfit_shards", __doc__, list(CASES))
+    return long_run.main(
+        parser, _work, is_isolated=True, obstacle=lambda: JumpingClocks(Path()).reason_against()
+    )
+
+
+def _work(options: argparse.Namespace, directory: Path) -> bool:
+    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    with ExitStack() as stack:
+        bench = Bench(stack, directory)
+        for name in options.only or CASES:
+            with CASES[name](bench) as reason:
+                error = bench.refused_move()
+                long_run.say(f"{name}: {error}")
+                assert reason in error
+                bench.assert_keys_at(bench.source, bench.target)
+        bench.cluster.run("move", _SLOTS, "--to", "2")
+        bench.assert_keys_at(bench.target, bench.source)
+    return True
+
+
+if __name__ == "__main__":
+    sys.exit(main())
