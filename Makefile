@@ -45,7 +45,7 @@ help:
 	@echo "make test-apps         real applications with backlogs and faults; needs npm, Sidekiq and HAProxy"
 	@echo "make test-robustness   short versions of the long runs, and the limits of memory"
 	@echo "make test-packaging    the wheel, containers, alerts and documentation"
-	@echo "make test-large        import, export and expiry with millions of keys and elements"
+	@echo "make test-large        import, export, expiry and a move with millions of keys and elements"
 	@echo "make soak              the long runs, SECONDS=$(SECONDS) each, from SEED"
 	@echo "make coverage          branch coverage of tests/unit, also in htmlcov/"
 	@echo "make static            format, lint, types and layers; changes nothing"
@@ -69,8 +69,9 @@ test-compat test-robustness: $(VENV)/.installed-dev
 	$(BIN)/python $(PYTEST) tests/$(@:test-%=%)
 
 test-large: $(VENV)/.installed-dev
-	KEYS=1000000 FIELDS=1000000 $(BIN)/python -m pytest -s \
-		tests/integration/cli/transfer/test_round_trip.py tests/integration/test_expiring_fields.py
+	KEYS=1000000 FIELDS=1000000 ELEMENTS=2000000 $(BIN)/python -m pytest -s \
+		tests/integration/cli/transfer/test_round_trip.py tests/integration/test_expiring_fields.py \
+		tests/integration/test_large_slot.py
 
 coverage: $(VENV)/.installed-dev
 	$(BIN)/python $(PYTEST) --cov --cov-report=term --cov-report=html tests/unit
