@@ -74,13 +74,13 @@ def overview_of(view: ShardsState, answers: Mapping[int, ShardsState]) -> Overvi
     up_count = len(rows) - len(failed)
     count = f"{up_count} of {len(rows)} {'shard' if len(rows) == 1 else 'shards'}"
     count += " is up" if up_count == 1 else " are up"
-    if failed:
-        verdict = (
-            f"does not serve in {'shard' if len(failed) == 1 else 'shards'} {', '.join(failed)}: {count}"
-        )
-    elif unlisted_count:
+    if unlisted_count:
         verdict = (
             f"does not serve: shard {view.own_number} is not in the list of shards; read its leader's log"
+        )
+    elif failed:
+        verdict = (
+            f"does not serve in {'shard' if len(failed) == 1 else 'shards'} {', '.join(failed)}: {count}"
         )
     else:
         verdict = f"serves: {count}"
