@@ -106,6 +106,8 @@ soak: $(VENV)/.installed-dev
 	$(BIN)/python -m tests.robustness consistency --seed $(SEED) --seconds $(SECONDS)
 	SEEDS=1 $(BIN)/python -m pytest tests/robustness/consistency/test_run.py -k dropped
 	$(BIN)/python -m tests.robustness transactions --seed $(SEED) --seconds $(SECONDS)
+	$(BIN)/python -m tests.robustness consistency --seed $(SEED) --seconds $(SECONDS) --shards 3
+	$(BIN)/python -m tests.robustness transactions --seed $(SEED) --seconds $(SECONDS) --shards 3
 	$(BIN)/python -m tests.robustness power --seed $(SEED) --seconds $(SECONDS) || test $$? -eq 77  # 77: not on this machine
 	$(BIN)/python -m tests.robustness hostile --seed $(SEED) --seconds $(SECONDS)
 	$(BIN)/python -m tests.robustness mix --seed $(SEED) --seconds $(SECONDS) || test $$? -eq 77

@@ -44,7 +44,7 @@ _SETTINGS: Mapping[str, int | str] = {
     "heartbeat_interval_ms": 100,
     "move_share_percent": 50,
     "flush_bytes_max": 256 << 10,
-    "log_tail_bytes": 512 << 10,
+    "log_tail_bytes": 1 << 20,
     "log_cache_bytes_max": 256 << 10,
 }
 _ELECTION_TIMEOUT_SECONDS = 0.5
