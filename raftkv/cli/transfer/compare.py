@@ -1,7 +1,7 @@
 """`raftkv compare`: finds out whether a Redis, Valkey or Redis Cluster holds the same data as raftkv.
 
-It only reads. For each database, it scans raftkv and compares each key with the source. Then it scans the
-source for keys that raftkv lacks. `differences` compares one key.
+It only reads. For each database, it scans each shard of raftkv and compares each key with the source. Then it
+scans the source for keys that raftkv lacks. `differences` compares one key.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ import asyncio
 import contextlib
 import sys
 from collections import defaultdict
-from collections.abc import AsyncIterator, Iterator, Sequence
-from typing import Any, Final
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from typing import Any, Final, TypeVar
 
 import hiredis
 
@@ -28,9 +28,13 @@ from raftkv.cli.transfer.differences import (
     SourceState,
     only_in,
 )
+from raftkv.cli.transfer.shards import ASK_SHARDS, NO_SHARD, Shard, reachable_node, shards_in
 from raftkv.cli.transfer.source import ANSWER_SECONDS_MAX, Source, SourceClient, masters_of
 from raftkv.engine.offline.findings import OnProgress
+from raftkv.server.keyspace.ownership import ALL_SLOTS, SlotRanges
 from raftkv.server.keyspace.slots import SLOT_COUNT, slot_of
+
+_Owner = TypeVar("_Owner", bound="_Server")
 
 #: Keys that are scanned, and then compared, together.
 _BATCH_COUNT: Final = 1000
@@ -43,10 +47,9 @@ _ERRORS_OF_KEYS: Final = ("WRONGTYPE", "NOGROUP", "ERR no such key", "Existing k
 
 def run_compare(source: Source, node: Address, *, password: str, user: str) -> bool:
     """Print the differences and a verdict. Return True if there are none. Raises CliFailure."""
-    target = _Server(NodeClient(node, password=password, user=user, encoding=None), str(node))
     with progress_bar() as on_progress:
-        comparison = _Comparison(target, on_progress)
-        asyncio.run(comparison.run(source))
+        comparison = _Comparison(password, user, on_progress)
+        asyncio.run(comparison.run(source, node))
     for line in comparison.shown:
         sys.stdout.write(f"{line}\n")
     count = comparison.differences_count
@@ -64,9 +67,10 @@ def _counted(count: int, noun: str) -> str:
 class _Server:
     """A connection to one of the servers. All methods raise CliFailure."""
 
-    def __init__(self, client: NodeClient, name: str) -> None:
+    def __init__(self, client: NodeClient, name: str, slots: Sequence[range]) -> None:
         self.client = client
         self.name = name
+        self.slots = slots
 
     async def ask(self, requests: Sequence[Request]) -> list[Any]:
         """Return the replies to a pipeline, including errors."""
@@ -120,8 +124,7 @@ class _Master(_Server):
     """The source, or one master of a Redis Cluster."""
 
     def __init__(self, source: Source) -> None:
-        super().__init__(SourceClient(source), str(source))
-        self.slots = source.slots or (range(SLOT_COUNT),)
+        super().__init__(SourceClient(source), str(source), source.slots or [range(SLOT_COUNT)])
         self.state = SourceState()
 
     async def probe(self) -> None:
@@ -143,8 +146,9 @@ class _Master(_Server):
 class _Comparison:
     """One run of the comparison, and its results."""
 
-    def __init__(self, target: _Server, on_progress: OnProgress) -> None:
-        self._target = target
+    def __init__(self, password: str, user: str, on_progress: OnProgress) -> None:
+        self._password = password
+        self._user = user
         self._on_progress = on_progress
         self._db = 0
         self.keys_count = 0
@@ -152,45 +156,67 @@ class _Comparison:
         #: The first differences.
         self.shown: list[str] = []
 
-    async def run(self, source: Source) -> None:
-        target = self._target
+    async def run(self, source: Source, node: Address) -> None:
+        given = self._server_at(node, ALL_SLOTS)
         masters = [_Master(each) for each in await masters_of(source)]
         if sum(len(slots) for master in masters for slots in master.slots) != SLOT_COUNT:
             raise CliFailure(f"{source} is part of a Redis Cluster in which some slots have no master")
         with contextlib.ExitStack() as stack:
-            for server in (target, *masters):
+            for server in (given, *masters):
                 stack.callback(server.client.close)
-            if not (cluster_id := await target.cluster_id()):
-                raise CliFailure(f"{target.name} is not a data port of a raftkv node")
+            if not await given.cluster_id():
+                raise CliFailure(f"{given.name} is not a data port of a raftkv node")
+            shards = await _shards_of(given, node)
+            targets = []
+            for shard in shards:
+                address = await reachable_node(shard, password=self._password, user=self._user)
+                targets.append(target := self._server_at(address, shard.slots))
+                stack.callback(target.client.close)
+                await target.ask([(b"READONLY",)])  # so that a follower answers on its cluster port
+            cluster_ids = [await target.cluster_id() for target in targets]
             for master in masters:
-                if await master.cluster_id() == cluster_id:
-                    raise CliFailure(f"{master.name} and {target.name} are nodes of the same cluster")
+                if await master.cluster_id() in cluster_ids:
+                    raise CliFailure(f"{master.name} and {given.name} are nodes of the same cluster")
                 await master.probe()
-            await target.ask([(b"READONLY",)])  # so that a follower answers on its cluster port
-            await self._compare_functions(masters)
-            counts = {server: await server.counts_by_db() for server in (target, *masters)}
-            for db in sorted(set().union(*counts.values())):
-                await self._compare_db(db, masters, {server: counts[server].get(db, 0) for server in counts})
+            for shard, target in zip(shards, targets, strict=True):
+                await self._compare_functions(masters, target, shard.number)
+            theirs = [await master.counts_by_db() for master in masters]
+            ours = [await target.counts_by_db() for target in targets]
+            for db in sorted(set().union(*theirs, *ours)):
+                counts: dict[_Server, int] = {
+                    master: each.get(db, 0) for master, each in zip(masters, theirs, strict=True)
+                }
+                our_count = sum(each.get(db, 0) for each in ours)
+                if db == 0:
+                    await self._compare_db(0, masters, targets, our_count, sum(counts.values()))
+                elif await self._select(db, given, {given: our_count, **counts}):  # it is not sharded
+                    await self._compare_db(db, masters, [given], our_count, sum(counts.values()))
+            if [shard.slots for shard in await _shards_of(given, node)] != [shard.slots for shard in shards]:
+                raise CliFailure("slots have moved in raftkv meanwhile; compare when that is over")
+
+    def _server_at(self, address: Address, slots: SlotRanges) -> _Server:
+        client = NodeClient(address, password=self._password, user=self._user, encoding=None)
+        return _Server(client, str(address), [range(*each) for each in slots])
 
     def _report(self, difference: str) -> None:
         self.differences_count += 1
         if len(self.shown) < _SHOWN_COUNT_MAX:
             self.shown.append(difference)
 
-    async def _compare_functions(self, masters: list[_Master]) -> None:
-        ours = await self._target.libraries()
+    async def _compare_functions(self, masters: list[_Master], target: _Server, number: int) -> None:
+        where = "" if number == NO_SHARD else f"shard {number}: "
+        ours = await target.libraries()
         theirs = {library for master in masters for library in (await master.libraries()).items()}
         for name, code in sorted(theirs):
             if code != ours.get(name):
                 difference = "has other code" if name in ours else only_in(SOURCE)
-                self._report(f"library {quoted(name)} {difference}")
+                self._report(f"{where}library {quoted(name)} {difference}")
         for name in sorted(ours.keys() - dict(theirs).keys()):
-            self._report(f"library {quoted(name)} {only_in(TARGET)}")
+            self._report(f"{where}library {quoted(name)} {only_in(TARGET)}")
 
-    async def _compare_db(self, db: int, masters: list[_Master], counts: dict[_Server, int]) -> None:
-        target = self._target
-        self._db = db
-        for server in counts if db else ():
+    async def _select(self, db: int, target: _Server, counts: dict[_Server, int]) -> bool:
+        """Select a database on all servers. Return False if one lacks it, which is a difference."""
+        for server in counts:
             (reply,) = await server.ask([(b"SELECT", db)])
             if type(reply) is not hiredis.ReplyError:
                 continue
@@ -201,31 +227,37 @@ class _Comparison:
             if counts[server]:
                 raise server.failure((b"SELECT",), reply)
             self._report(f"database {db} {only_in(SOURCE if server is target else TARGET)}")
-            return
+            return False
+        return True
 
-        master_of = {slot: master for master in masters for slots in master.slots for slot in slots}
+    async def _compare_db(
+        self, db: int, masters: list[_Master], targets: list[_Server], our_count: int, their_count: int
+    ) -> None:
+        self._db = db
+        master_of = _by_slot(masters)
         done_count = 0
-        async for keys in target.scan():
-            by_master: defaultdict[_Master, list[bytes]] = defaultdict(list)
-            for key in keys:
-                by_master[master_of[slot_of(key)]].append(key)
-            for master, its_keys in by_master.items():
-                await self._compare_keys(master, its_keys, are_gone_in_target=False)
-            done_count += len(keys)
-            self._on_progress(f"database {db}: comparing", done_count, counts[target])
+        for target in targets:
+            async for keys in target.scan():
+                for master, its_keys in _grouped(keys, master_of):
+                    await self._compare_keys(master, target, its_keys, are_gone_in_target=False)
+                done_count += len(keys)
+                self._on_progress(f"database {db}: comparing", done_count, our_count)
 
+        target_of = _by_slot(targets)
         done_count = 0
         for master in masters:
             async for keys in master.scan():
-                await self._compare_keys(master, keys, are_gone_in_target=True)
+                for target, its_keys in _grouped(keys, target_of):
+                    await self._compare_keys(master, target, its_keys, are_gone_in_target=True)
                 done_count += len(keys)
-                total_count = sum(counts.values()) - counts[target]
-                self._on_progress(f"database {db}: looking for missing keys", done_count, total_count)
+                self._on_progress(f"database {db}: looking for missing keys", done_count, their_count)
 
-    async def _compare_keys(self, master: _Master, keys: list[bytes], *, are_gone_in_target: bool) -> None:
+    async def _compare_keys(
+        self, master: _Master, target: _Server, keys: list[bytes], *, are_gone_in_target: bool
+    ) -> None:
         """Compare those of the keys that raftkv has, or those that it lacks."""
         state = master.state
-        target_times = zip(keys, await self._target.expiries(keys), strict=True)
+        target_times = zip(keys, await target.expiries(keys), strict=True)
         chosen = {key: ms for key, ms in target_times if state.is_gone(ms) == are_gone_in_target}
         keys = list(chosen)
         self.keys_count += len(keys)
@@ -239,11 +271,11 @@ class _Comparison:
         # raftkv answers a run of the same command faster than a mix.
         checks.sort(key=lambda check: check.kind)
         for batch in _within_memory(checks):
-            await self._run_checks(master, batch)
+            await self._run_checks(master, target, batch)
 
-    async def _run_checks(self, master: _Master, checks: list[KeyCheck]) -> None:
+    async def _run_checks(self, master: _Master, target: _Server, checks: list[KeyCheck]) -> None:
         """Run checks side by side. In each round, one pipeline for each server has the requests of all."""
-        servers = master, self._target
+        servers = master, target
         #: Each check that has not ended, with its key and the replies to its last requests.
         running: list[tuple[bytes, Check, Any]] = [(check.key, check.run(), None) for check in checks]
         while running:
@@ -263,6 +295,27 @@ class _Comparison:
                 replies = asked[SOURCE] and next(source_replies), asked[TARGET] and next(target_replies)
                 is_there = NotThere not in replies
                 running.append((key, check, replies if is_there else NotThere))
+
+
+async def _shards_of(given: _Server, node: Address) -> list[Shard]:
+    (reply,) = await given.ask([ASK_SHARDS])
+    if str(reply).startswith("NOPERM") and b"raft_shard:" not in await given.call(b"INFO", b"raft"):
+        return [
+            Shard(NO_SHARD, ALL_SLOTS, (node,))
+        ]  # without shards, the user needs no right to ask for them
+    return shards_in(reply, node)
+
+
+def _by_slot(servers: list[_Owner]) -> dict[int, _Owner]:
+    return {slot: server for server in servers for slots in server.slots for slot in slots}
+
+
+def _grouped(keys: list[bytes], owners: dict[int, _Owner]) -> Iterable[tuple[_Owner, list[bytes]]]:
+    """Return each server with its part of the keys."""
+    by_owner: defaultdict[_Owner, list[bytes]] = defaultdict(list)
+    for key in keys:
+        by_owner[owners[slot_of(key)]].append(key)
+    return by_owner.items()
 
 
 async def _ask_all(servers: Sequence[_Server], pipelines: list[list[Request]]) -> list[list[Any]]:

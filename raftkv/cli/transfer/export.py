@@ -1,6 +1,8 @@
 """`raftkv export`: stores the data of a running node or of a backup as an RDB file for Redis or Valkey.
 
-A node writes the file itself, as its answer to SYNC; see `raftkv.server.export`.
+A node writes the file itself, as its answer to SYNC; see `raftkv.server.export`. So does one node of each
+shard, and their files are joined. Each says first which slots it has. If a move between their checkpoints has
+put a slot into two files or into none, the export begins again.
 """
 
 from __future__ import annotations
@@ -9,49 +11,196 @@ import asyncio
 import contextlib
 import os
 import secrets
+import shutil
 import signal
 import sys
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import astuple, dataclass, field
+from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, BinaryIO, Final
 
 import hiredis
 
+from raftkv.cli.backup_set import opened_shard, read_shards
 from raftkv.cli.client import Address, CliFailure, NodeClient, encode_request
 from raftkv.cli.inspect import progress_bar
-from raftkv.engine.offline.backups import opened_backup
+from raftkv.cli.transfer.rdb_reader import Limits, RdbReader
+from raftkv.cli.transfer.shards import (
+    ASK_SHARDS,
+    NO_SHARD,
+    Shard,
+    is_partition,
+    reachable_node,
+    shards_in,
+    together,
+)
+from raftkv.engine.offline.backups import Backup, opened_backup
+from raftkv.engine.offline.findings import OnProgress
 from raftkv.engine.storage.files import sync_directory
 from raftkv.engine.transport.sockets import failure_text
-from raftkv.server.export.rdb_file import ExportRefused, Loader, OnPart, Progress, write_rdb
+from raftkv.server.export.rdb_file import ExportRefused, Loader, Progress, Share, write_rdb
+from raftkv.server.keyspace.ownership import ALL_SLOTS, SlotRanges
+from raftkv.server.slots.table import FIRST_SHARD
+from raftkv.server.types.rdb import Opcode, checksum_of
 
 _READ_BYTES: Final = 1 << 20
 #: Longest waits for the first part, before which another export may have to end, and for all other replies.
 _BEGIN_SECONDS_MAX: Final = 600.0
 _ANSWER_SECONDS_MAX: Final = 120.0
+_ATTEMPTS_MAX: Final = 10
+_RETRY_SECONDS: Final = 0.5
+#: "REDIS0011", and the opcode END with the checksum.
+_HEADER_BYTES: Final = 9
+_TRAILER_BYTES: Final = 9
+
+
+class _SlotsMoved(Exception):
+    """The files of the shards don't have each slot exactly once."""
+
+
+@dataclass(slots=True)
+class _ShardFile:
+    file: BinaryIO
+    share: Share | None = None
+    progress: Progress = field(default_factory=Progress)
+
+
+class _Output:
+    """Collects the RDB files of the shards. The first is written to the result, and the others join it."""
+
+    def __init__(self, result: BinaryIO, directory: Path, on_progress: OnProgress) -> None:
+        self._result = result
+        self._directory = directory
+        self._on_progress = on_progress
+        self.files: list[_ShardFile] = []
+
+    @contextlib.contextmanager
+    def collecting(self, count: int) -> Iterator[list[_ShardFile]]:
+        """Yield so many empty files, and join them afterwards."""
+        self._result.seek(0)
+        self._result.truncate()
+        with contextlib.ExitStack() as stack:
+            others = [
+                stack.enter_context(tempfile.TemporaryFile(dir=self._directory)) for _ in range(1, count)
+            ]
+            self.files = [_ShardFile(file) for file in (self._result, *others)]
+            yield self.files
+            if others:
+                self._join(others)
+
+    def on_share(self, own: _ShardFile, share: Share) -> None:
+        """Raises _SlotsMoved as soon as all shares are known."""
+        own.share = share
+        shares = [each.share for each in self.files if each.share is not None]
+        if len(shares) < len(self.files):
+            return
+        lacks_databases = shares[0].shard > FIRST_SHARD
+        if lacks_databases or not is_partition(each.slots for each in shares):
+            raise _SlotsMoved
+
+    def on_part(self, own: _ShardFile, part: bytes, progress: Progress) -> None:
+        own.file.write(part)
+        own.progress = progress
+        total = self.progress
+        self._on_progress("exporting keys", total.written_count, total.total_count)
+
+    @property
+    def progress(self) -> Progress:
+        return Progress(*map(sum, zip(*(astuple(each.progress) for each in self.files), strict=True)))
+
+    def _join(self, others: Sequence[BinaryIO]) -> None:
+        """Append the keys of the other files. A database may be selected again, but no library repeated."""
+        result = self._result
+        header, libraries, _ = _outline_of(result)
+        result.seek(-_TRAILER_BYTES, os.SEEK_END)
+        for file in others:
+            its_header, its_libraries, keys_offset = _outline_of(file)
+            header = max(header, its_header)  # the newer formats only add to the older one
+            if its_libraries != libraries:
+                _warn("the shards have different libraries of functions; the file has those of shard 1")
+            if keys_offset is not None:
+                result.write(Opcode.SELECT.to_bytes() + b"\0")
+                file.truncate(file.seek(-_TRAILER_BYTES, os.SEEK_END))
+                file.seek(keys_offset)
+                shutil.copyfileobj(file, result)
+            file.close()  # this frees its space
+        result.write(Opcode.END.to_bytes())
+        size_bytes = result.truncate()
+        result.seek(0)
+        result.write(header)
+        checksum = checksum_of(header)
+        while data := result.read(_READ_BYTES):
+            checksum = checksum_of(data, checksum)
+            self._on_progress("joining the shards", result.tell(), size_bytes)
+        result.write(checksum)
+
+
+def _outline_of(file: BinaryIO) -> tuple[bytes, list[bytes], int | None]:
+    """Return the header of an exported file, its libraries, and the offset of its keys if it has some."""
+    file.seek(0)
+    header = file.read(_HEADER_BYTES)
+    libraries: list[bytes] = []
+    for record in RdbReader(file, "the export", Limits(sys.maxsize, sys.maxsize)).records():
+        if record.key is not None:
+            return header, libraries, record.offset
+        libraries += [command[-1] for command in record.commands]
+    return header, libraries, None
+
+
+def _warn(text: str) -> None:
+    sys.stderr.write(f"raftkv: warning: {text}\n")
 
 
 def export_node(node: Address, target: Path, loader: Loader, *, password: str, user: str) -> None:
     """Export the data of a running cluster. Raises CliFailure."""
-    client = NodeClient(node, password=password, user=user)
+    request = encode_request("REPLCONF", "export", loader)
 
-    async def download(on_part: OnPart) -> None:
-        with contextlib.closing(client):
-            request = encode_request("REPLCONF", "export", loader)
-            (reply,) = await client.ask(request, seconds_max=_ANSWER_SECONDS_MAX)
-            if reply != "OK":
-                raise CliFailure(f"{node} refuses the export, or is no data port of raftkv: {reply}")
+    async def find_shards() -> list[Shard]:
+        with contextlib.closing(NodeClient(node, password=password, user=user, encoding=None)) as client:
+            reply, shards = await client.ask(
+                request, encode_request(*ASK_SHARDS), seconds_max=_ANSWER_SECONDS_MAX
+            )
+        if reply != b"OK":
+            raise CliFailure(f"{node} refuses the export, or is no data port of raftkv: {reply}")
+        if isinstance(shards, hiredis.ReplyError):  # without shards, the user needs no right to ask for them
+            return [Shard(NO_SHARD, ALL_SLOTS, (node,))]
+        return shards_in(shards, node)
+
+    async def download(shard: Shard, output: _Output, own: _ShardFile) -> None:
+        address = await reachable_node(shard, password=password, user=user)
+        with contextlib.closing(NodeClient(address, password=password, user=user)) as client:
+            await client.ask(request, seconds_max=_ANSWER_SECONDS_MAX)
             reader, writer = client.detach()
         try:
             writer.write(encode_request("SYNC"))
-            await _receive(node, reader, on_part)
+            await _receive(address, reader, output, own)
         finally:
             writer.transport.abort()
 
-    _store(target, lambda on_part: asyncio.run(download(on_part)))
+    async def download_all(output: _Output) -> None:
+        for _ in range(_ATTEMPTS_MAX):
+            shards = await find_shards()
+            try:
+                with output.collecting(len(shards)) as files:
+                    await together(
+                        download(shard, output, own) for shard, own in zip(shards, files, strict=True)
+                    )
+                return
+            except _SlotsMoved:
+                if shards[0].number == NO_SHARD:
+                    raise CliFailure(
+                        f"{node} is part of a shard; the user needs the right +raft|shard"
+                    ) from None
+                sys.stderr.write("starting over: slots are moving\n")
+                await asyncio.sleep(_RETRY_SECONDS)
+        raise CliFailure("slots keep moving; export when `raftkv shard list` shows no move")
+
+    _store(target, lambda output: asyncio.run(download_all(output)))
 
 
-async def _receive(node: Address, reader: asyncio.StreamReader, on_part: OnPart) -> None:
+async def _receive(node: Address, reader: asyncio.StreamReader, output: _Output, own: _ShardFile) -> None:
     """Read the answer to SYNC; see `server.export.child`."""
     parser = hiredis.Reader()
     seconds_max = _BEGIN_SECONDS_MAX
@@ -73,31 +222,47 @@ async def _receive(node: Address, reader: asyncio.StreamReader, on_part: OnPart)
                 return
             if not isinstance(reply, list):
                 raise CliFailure(f"{node}: {str(reply).removeprefix('ERR ')}")
-            on_part(reply[0], Progress(*reply[1:]))
+            if own.share is None:
+                output.on_share(own, Share(reply[0], tuple(map(tuple, reply[1]))))
+            else:
+                output.on_part(own, reply[0], Progress(*reply[1:]))
 
 
 def export_backup(path: Path, target: Path, loader: Loader) -> None:
     """Export the data of a backup. Raises CliFailure, BackupDamaged, StorageFailure."""
 
-    def convert(on_part: OnPart) -> None:
+    def convert(backup: Backup, slots: SlotRanges | None, output: _Output, own: _ShardFile) -> None:
         # Copying verifies the files, and unpacks a tar file.
-        with (
-            opened_backup(path) as backup,
-            tempfile.TemporaryDirectory(".part", f"{target.name}.", target.absolute().parent) as state,
-        ):
+        with tempfile.TemporaryDirectory(".part", f"{target.name}.", target.absolute().parent) as state:
             for file in backup.manifest.files:
                 with open(Path(state) / file.name, "wb") as copy:
                     copy.writelines(backup.pieces(file))
             try:
-                write_rdb(Path(state), loader, on_part)
+                write_rdb(
+                    Path(state),
+                    loader,
+                    partial(output.on_share, own),
+                    partial(output.on_part, own),
+                    slots=slots,
+                )
             except ExportRefused as refusal:
                 raise CliFailure(str(refusal)) from None
 
-    _store(target, convert)
+    def convert_all(output: _Output) -> None:
+        shards: Mapping[int, SlotRanges | None] = read_shards(path) or {NO_SHARD: None}
+        try:
+            with output.collecting(len(shards)) as files:
+                for (number, slots), own in zip(sorted(shards.items()), files, strict=True):
+                    with opened_backup(path) if number == NO_SHARD else opened_shard(path, number) as backup:
+                        convert(backup, slots, output, own)
+        except _SlotsMoved:
+            raise CliFailure(f"{path} has only one shard; name a backup of the whole cluster") from None
+
+    _store(target, convert_all)
 
 
-def _store(target: Path, produce: Callable[[OnPart], None]) -> None:
-    """Write the parts of a file. It gets its name only when it is complete and durable."""
+def _store(target: Path, produce: Callable[[_Output], None]) -> None:
+    """Write a file. It gets its name only when it is complete and durable."""
     directory = target.absolute().parent
     if target.exists():
         raise CliFailure(f"{target} already exists; choose another path")
@@ -105,17 +270,10 @@ def _store(target: Path, produce: Callable[[OnPart], None]) -> None:
         raise CliFailure(f"the directory {directory} does not exist")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the unfinished file is deleted
     part_path = target.with_name(f"{target.name}.{secrets.token_hex(4)}.part")
-    last = Progress()
     try:
-        with open(part_path, "xb") as file, progress_bar() as on_progress:
-
-            def on_part(part: bytes, progress: Progress) -> None:
-                nonlocal last
-                last = progress
-                file.write(part)
-                on_progress("exporting keys", progress.written_count, progress.total_count)
-
-            produce(on_part)
+        with open(part_path, "xb+") as file, progress_bar() as on_progress:
+            output = _Output(file, directory, on_progress)
+            produce(output)
             file.flush()
             os.fsync(file.fileno())
             size_bytes = file.tell()
@@ -128,9 +286,9 @@ def _store(target: Path, produce: Callable[[OnPart], None]) -> None:
     finally:
         with contextlib.suppress(OSError):
             part_path.unlink()
-    sys.stdout.write(f"{target}: {last.written_count} keys, {size_bytes} bytes\n")
-    if last.json_count:
-        sys.stderr.write(
-            f"raftkv: warning: {last.json_count} of the keys hold JSON;"
-            " only a server with a JSON module can load this file\n"
+    total = output.progress
+    sys.stdout.write(f"{target}: {total.written_count} keys, {size_bytes} bytes\n")
+    if total.json_count:
+        _warn(
+            f"{total.json_count} of the keys hold JSON; only a server with a JSON module can load this file"
         )

@@ -3,8 +3,9 @@
     master --PSYNC--> `spool` --> `batches` --> `target` --RAFT IMPORT APPLY--> cluster
     file -----------------------> `batches`
 
-An import has a *part* for the file, or for each master. The cluster stores the position of each part together
-with its data, so this process can be killed at any time. The next one continues there.
+An import has a *part* for the file, or for each master. Each shard stores its position in each part together
+with its data, so this process can be killed at any time. The next one continues at the earliest of them, and
+leaves out what a shard has already.
 """
 
 from __future__ import annotations
@@ -17,13 +18,14 @@ import sys
 import time
 from binascii import crc32
 from collections import deque
-from collections.abc import Coroutine, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import dataclass
 from functools import partial
+from itertools import starmap
 from pathlib import Path
 from typing import Any, BinaryIO, Final, TypeVar
 
-from raftkv.cli.client import CliFailure, ConnectionBroken, info_fields, quoted
+from raftkv.cli.client import Address, CliFailure, ConnectionBroken, info_fields, quoted
 from raftkv.cli.transfer.batches import (
     MustStartOver,
     Step,
@@ -35,9 +37,18 @@ from raftkv.cli.transfer.batches import (
     snapshot_steps,
 )
 from raftkv.cli.transfer.rdb_reader import Limits, RdbReader
+from raftkv.cli.transfer.shards import NO_SHARD, Router, Unroutable, together
 from raftkv.cli.transfer.source import Source, SourceClient, masters_of
 from raftkv.cli.transfer.spool import Receiver, Spool
-from raftkv.cli.transfer.target import ImportEnded, Position, PositionMoved, Refused, RunningImport, Target
+from raftkv.cli.transfer.target import (
+    ImportEnded,
+    Position,
+    PositionMoved,
+    Refused,
+    RunningImport,
+    Target,
+    earliest,
+)
 from raftkv.cli.transfer.users import user_commands
 from raftkv.server.commands.admin.imports import HAS_DATA
 from raftkv.server.config.settings import ServerConfig
@@ -70,14 +81,20 @@ class ImportOptions:
     skips_unsupported: bool = False
 
 
-def run(work: Coroutine[Any, Any, _Item], target: Target | None) -> _Item:
-    """Run one of the coroutines of this module. Raises CliFailure, OSError."""
+def run(
+    work: Callable[[Target | None], Coroutine[Any, Any, _Item]],
+    address: Address | None,
+    *,
+    password: str,
+    user: str,
+) -> _Item:
+    """Run `work` with the cluster at `address`, if there is one. Raises CliFailure, OSError."""
 
     async def connected() -> _Item:
-        with contextlib.closing(work), contextlib.closing(target) if target else contextlib.nullcontext():
-            if target:
-                await target.connect()
-            return await work
+        if address is None:
+            return await work(None)
+        with contextlib.closing(await Target.connect(address, password=password, user=user)) as target:
+            return await work(target)
 
     return asyncio.run(connected())
 
@@ -89,16 +106,6 @@ def _say(text: str) -> None:
 
 def _size_text(size_bytes: int) -> str:
     return f"{size_bytes:,} bytes" if size_bytes < 1 << 20 else f"{size_bytes / (1 << 20):,.1f} MB"
-
-
-async def _together(works: Iterable[Coroutine[Any, Any, None]]) -> None:
-    """Run coroutines until all have returned, or raise the first failure."""
-    try:
-        async with asyncio.TaskGroup() as group:
-            for work in works:
-                group.create_task(work)
-    except ExceptionGroup as failures:
-        raise failures.exceptions[0] from None
 
 
 async def _next_of(items: Iterator[_Item]) -> _Item | None:
@@ -153,22 +160,37 @@ class _Part:
     """Imports one file, or the snapshot and the stream of one master."""
 
     def __init__(
-        self, name: str, target: Target, running: RunningImport, options: ImportOptions, limits: Limits
+        self,
+        name: str,
+        target: Target,
+        running: RunningImport,
+        options: ImportOptions,
+        limits: Limits,
+        router: Router,
     ) -> None:
         self._name = name
         self.target = target
         self._running = running
         self._options = options
         self._limits = limits
+        self._router = router
         #: All masters of a Redis Cluster have the same functions.
         self._has_functions = name == _WHOLE or name.startswith("slots-0-")
-        #: As the cluster has it. None before the first batch.
-        self.position = running.positions.get(name)
+        #: As each shard has it. None before its first batch.
+        self._positions = running.positions_of(name)
         self.spool: Spool | None = None
         self.receiver: Receiver | None = None
         #: The size of the snapshot once it is open, and how much of it is verified.
         self.size_bytes = 0
         self.verified_bytes = 0
+
+    @property
+    def position(self) -> Position | None:
+        return earliest(self._positions.values())
+
+    @property
+    def _known_positions(self) -> set[Position]:
+        return set(filter(None, self._positions.values()))
 
     @property
     def has_snapshot(self) -> bool:
@@ -194,20 +216,24 @@ class _Part:
     async def copy_file(self, path: Path) -> None:
         with path.open("rb") as file:
             reader = await self._verified(file, path)
-            if self.position and self.position.history != reader.fingerprint:
+            if any(position.history != reader.fingerprint for position in self._known_positions):
                 raise CliFailure(f"{path} is not the file with which the import has begun")
             if not self.has_snapshot:
                 await self._copy_snapshot(reader)
 
     async def copy_server(self, masters: dict[str, Source]) -> None:
         self.spool = spool = Spool(self._options.directory, self._name, self._running.id)
-        position = self.position
-        if position and position.snapshot and not (spool.replication_id and spool.snapshot_path.exists()):
+        known = self._known_positions
+        if known and not self.has_snapshot and not (spool.replication_id and spool.snapshot_path.exists()):
             raise MustStartOver(f"{spool.snapshot_path} is missing")
-        if position and not position.snapshot and not spool.has(position.offset):
+        if not all(position.snapshot or spool.has(position.offset) for position in known):
+            # After a failover, the master would not know that one shard has writes which it lacks itself.
+            if len(set(self._positions.values())) > 1:
+                raise MustStartOver(f"{self._options.directory} lacks writes that only some shards have")
+            (position,) = known
             spool.begin_stream(position.history, position.offset)
         self.receiver = Receiver(spool, masters[self._name], partial(_current_master, masters, self._name))
-        await _together((self.receiver.run(follows=self._options.follows), self._drain(spool)))
+        await together((self.receiver.run(follows=self._options.follows), self._drain(spool)))
 
     async def _drain(self, spool: Spool) -> None:
         while not spool.replication_id:
@@ -215,7 +241,7 @@ class _Part:
         if not self.has_snapshot:
             with spool.snapshot_path.open("rb") as file:
                 reader = await self._verified(file, spool.snapshot_path)
-                if self.position and self.position.snapshot != reader.fingerprint:
+                if any(each.snapshot not in ("", reader.fingerprint) for each in self._known_positions):
                     raise MustStartOver(f"{spool.snapshot_path} is another snapshot")
                 await self._copy_snapshot(reader)
         spool.snapshot_path.unlink(missing_ok=True)
@@ -290,9 +316,8 @@ class _Part:
         else:
             after = Position(snapshot, history, last.db, last.offset, last.done_count, last.keys_count)
         try:
-            await self.target.apply(self._running.id, self._name, self.position, after, arguments_of(batch))
-            self.position = after
-        except Refused as refusal:
+            await self._apply_shares(self._router.shares_of(batch), after, is_stream=reader is None)
+        except (Refused, Unroutable) as refusal:
             if len(batch) == 1:
                 command = command_text(last.command or [b"RAFT"])
                 place = (
@@ -302,6 +327,23 @@ class _Part:
             # The batch is too much for one write, or one command fails. Its halves show which.
             await self._apply(batch[: len(batch) // 2], reader)
             await self._apply(batch[len(batch) // 2 :], reader)
+
+    async def _apply_shares(self, shares: dict[int, list[Step]], after: Position, *, is_stream: bool) -> None:
+        """Bring each shard to `after`, unless it has come that far. They all work at the same time."""
+
+        async def apply(number: int, steps: list[Step]) -> None:
+            if (before := self._positions[number]) is not None:
+                if before.place >= after.place:
+                    return
+                steps = [step for step in steps if (is_stream, step.offset, step.done_count) > before.place]
+            client = self.target.clients[number]
+            await client.apply(self._running.id, self._name, before, after, arguments_of(steps))
+            self._positions[number] = after
+
+        # A refusal must not cancel the other requests, because their outcome would be unknown.
+        for failure in await asyncio.gather(*starmap(apply, shares.items()), return_exceptions=True):
+            if failure is not None:
+                raise failure
 
 
 def _module_text(module: str) -> str:
@@ -367,9 +409,18 @@ async def copy(source: Path | Source, target: Target, options: ImportOptions) ->
         source.open("rb").close()
     else:
         await _settled_masters(source)  # nothing begins unless the source answers
-    is_new = await target.running_import() is None
-    running = await _begin(source, target, options)
+    found = await target.running_import()
+    if found is None:
+        name = source.name if isinstance(source, Path) else str(source)
+        running = RunningImport(_new_id(), name, options.is_merge, options.follows, {})
+    elif found.is_ending:
+        return await finish(None, target, timeout_seconds=0)
+    else:
+        await _check_same(source, found, options)
+        _say(f"continuing the import of {found.source}")
+        running = found
     try:
+        running = await _begin(target, running)
         if isinstance(source, Source):
             await _copy_users(source, target)
         while True:
@@ -379,16 +430,19 @@ async def copy(source: Path | Source, target: Target, options: ImportOptions) ->
             except PositionMoved:
                 running = await _still_running(target, running)
             except MustStartOver as reason:
-                running = await _start_over(target, running, reason)
+                _say(f"starting over: {reason}")
+                running = await target.reset(running, _new_id())
     except ImportEnded:
         if not options.follows:
             raise
         sys.stdout.write("the import was ended by --finish or --abort\n")
     except (CliFailure, OSError, sqlite3.Error) as failure:
         now = await target.running_import()
-        if now is not None and (now.positions or not is_new):  # another process may be working on it
+        if now is not None and now.id != running.id:  # another process has begun at the same time
+            raise
+        if now is not None and (now.parts or found):  # another process may be working on it
             raise CliFailure(f"{failure}\n{_UNFINISHED}") from None
-        await target.call("RAFT", "IMPORT", "END", running.id)
+        await target.end(running)
         raise CliFailure(f"{failure}\nNo key was imported.") from None
     except asyncio.CancelledError:
         _say(_UNFINISHED)
@@ -397,27 +451,30 @@ async def copy(source: Path | Source, target: Target, options: ImportOptions) ->
         sys.stdout.write(f"imported {keys_count:,} keys from {running.source}\n")
 
 
-async def _begin(source: Path | Source, target: Target, options: ImportOptions) -> RunningImport:
-    """Return the unfinished import of this source, or a new one."""
-    name = source.name if isinstance(source, Path) else str(source)
-    if (running := await target.running_import()) is None:
-        running = RunningImport(_new_id(), name, options.is_merge, options.follows, {})
-        words = ["MERGE"] * options.is_merge + ["FOLLOW"] * options.follows
-        try:
-            await target.call("RAFT", "IMPORT", "BEGIN", running.id, name, *words)
-        except Refused as refusal:
-            if str(refusal) == HAS_DATA.text:
-                raise CliFailure(
-                    "the cluster has keys or functions already. Delete them first, or add --merge,"
-                    " which replaces those that the source has too"
-                ) from None
-            raise
-        return running
-    is_same = running.source == name
+async def _begin(target: Target, running: RunningImport) -> RunningImport:
+    try:
+        running = await target.begin(running)
+    except Refused as refusal:
+        if str(refusal) == HAS_DATA.text:
+            raise CliFailure(
+                "the cluster has keys or functions already. Delete them first, or add --merge,"
+                " which replaces those that the source has too"
+            ) from None
+        raise
+    for number in target.clients.keys() - running.positions.keys():
+        _say(f"shard {number} was added during the import, so it may lack functions of the source")
+    return running
+
+
+async def _check_same(source: Path | Source, running: RunningImport, options: ImportOptions) -> None:
+    """Raise CliFailure unless this source and these options continue the unfinished import."""
+    is_same = running.source == (source.name if isinstance(source, Path) else str(source))
     if not is_same and isinstance(source, Source):  # the same data has another address after a failover
         infos = [await _info(master, "replication") for master in await masters_of(source)]
         known = {info.get(field) for info in infos for field in ("master_replid", "master_replid2")}
-        is_same = any(position.history in known for position in running.positions.values())
+        is_same = any(
+            each.history in known for parts in running.positions.values() for each in parts.values()
+        )
     if not is_same:
         raise CliFailure(
             f"the import of {running.source} is unfinished. Continue that, or give up with --abort"
@@ -427,14 +484,6 @@ async def _begin(source: Path | Source, target: Target, options: ImportOptions) 
             "add --follow to continue it, or --finish to end it" if running.follows else "leave out --follow"
         )
         raise CliFailure(f"the import of {running.source} has begun with other options; {advice}")
-    _say(f"continuing the import of {running.source}")
-    return running
-
-
-async def _start_over(target: Target, running: RunningImport, reason: MustStartOver) -> RunningImport:
-    _say(f"starting over: {reason}")
-    await target.call("RAFT", "IMPORT", "RESET", running.id, new_id := _new_id())
-    return RunningImport(new_id, running.source, running.is_merge, running.follows, {})
 
 
 def _new_id() -> bytes:
@@ -447,10 +496,11 @@ async def _copy_parts(
     """Copy from the positions of `running` on, end the import, and return the number of keys."""
     masters = await _settled_masters(source) if isinstance(source, Source) else {}
     names = list(masters) or [_WHOLE]
-    if not running.positions.keys() <= set(names):
+    if not running.parts <= set(names):
         raise MustStartOver("slots were migrated in the source")
     limits = await target.limits()
-    parts = [_Part(name, target.another(), running, options, limits) for name in names]
+    router = await target.router(running)
+    parts = [_Part(name, target.another(), running, options, limits, router) for name in names]
     has_ended = False
     try:
         with _shown_progress(parts):
@@ -458,11 +508,11 @@ async def _copy_parts(
                 await parts[0].copy_file(source)
             else:
                 works = [part.copy_server(masters) for part in parts]
-                await _together([*works, _watch(target, running)] if options.follows else works)
+                await together([*works, _watch(target, running)] if options.follows else works)
                 if len(masters) > 1 and list(await _settled_masters(source)) != names:
                     raise MustStartOver("slots were migrated in the source")
         await _check_maxmemory(target)
-        await target.call("RAFT", "IMPORT", "END", running.id)
+        await target.end(running)
         has_ended = True
         return sum(part.position.keys_count for part in parts if part.position)
     except ImportEnded:
@@ -476,7 +526,7 @@ async def _copy_parts(
 async def _still_running(target: Target, running: RunningImport) -> RunningImport:
     """Return the import as it is now. Raises ImportEnded."""
     now = await target.running_import()
-    if now is None or now.id != running.id:
+    if now is None or now.id != running.id or now.is_ending:
         raise ImportEnded
     return now
 
@@ -492,12 +542,12 @@ async def _watch(target: Target, running: RunningImport) -> None:
 async def _copy_users(source: Source, target: Target) -> None:
     commands = await user_commands(source, target.user, _say)
     for command in commands:
-        await target.call(*command)
+        await target.first.call(*command)
     if commands:
         _say(f"users copied: {len(commands)}")
     # They may be the cluster's own, so they are not deleted.
     expected = {b"default", target.user.encode(), *(command[2] for command in commands)}
-    if others := sorted(set(await target.call("ACL", "USERS")) - expected):
+    if others := sorted(set(await target.first.call("ACL", "USERS")) - expected):
         _say(f"raftkv keeps users that were not copied now: {', '.join(map(quoted, others))}")
 
 
@@ -508,7 +558,7 @@ async def finish(source: Source | None, target: Target, *, timeout_seconds: floa
     """End the import once the source takes no writes, and the cluster has all. Without `source`, at once."""
     if (running := await target.running_import()) is None:
         raise CliFailure("no import is in progress")
-    if source is not None:
+    if source is not None and not running.is_ending:
         deadline_s = time.monotonic() + timeout_seconds
         last_reason = ""
         while reason := await _reason_to_wait(source, target, running):
@@ -520,19 +570,21 @@ async def finish(source: Source | None, target: Target, *, timeout_seconds: floa
                 _say(f"waiting: {(last_reason := reason)}")
         await _check_maxmemory(target)
         await _copy_users(source, target)
-    await target.call("RAFT", "IMPORT", "END", running.id)
+    await target.end(running)
     sys.stdout.write("the import is finished: clients can write, and keys expire\n")
 
 
 async def _check_maxmemory(target: Target) -> None:
     """Raise CliFailure if the end of the import would evict keys, or leave a cluster that refuses writes."""
-    await target.call("RAFT", "IMPORT", "STATE")  # unlike INFO, this waits until a follower is up to date
-    memory = info_fields((await target.call("INFO", "memory")).decode())
-    if 0 < int(memory["maxmemory"]) < (used_bytes := int(memory["used_memory"])):
-        raise CliFailure(
-            f"the data has {_size_text(used_bytes)} in raftkv, which exceeds maxmemory."
-            " Raise that with CONFIG SET, or accept evictions or -OOM with --finish --force"
-        )
+    for number, client in target.clients.items():
+        await client.call("RAFT", "IMPORT", "STATE")  # unlike INFO, this waits until a follower is up to date
+        memory = info_fields((await client.call("INFO", "memory")).decode())
+        if 0 < int(memory["maxmemory"]) < (used_bytes := int(memory["used_memory"])):
+            where = "raftkv" if number == NO_SHARD else f"shard {number}"
+            raise CliFailure(
+                f"the data has {_size_text(used_bytes)} in {where}, which exceeds maxmemory."
+                " Raise that with CONFIG SET, or accept evictions or -OOM with --finish --force"
+            )
 
 
 async def _reason_to_wait(source: Source, target: Target, running: RunningImport) -> str:
@@ -543,14 +595,14 @@ async def _reason_to_wait(source: Source, target: Target, running: RunningImport
     masters = await _settled_masters(source)
     before = {part: await _info(master, "persistence", "replication") for part, master in masters.items()}
     await asyncio.sleep(_QUIET_SECONDS)
-    positions = (await _still_running(target, running)).positions
-    if not positions.keys() <= masters.keys():
+    running = await _still_running(target, running)
+    if not running.parts <= masters.keys():
         return "the source has other slots than it had; start `raftkv import --follow` again"
     for part, master in masters.items():
         info = before[part]
         if info.get("role") != "master":
             raise CliFailure(f"{master} is a replica, which may lag; give --finish the master")
-        position = positions.get(part)
+        position = earliest(running.positions_of(part).values())
         if position is None or position.snapshot:
             return f"the snapshot of {master} is not imported yet"
         after = await _info(master, "persistence")
@@ -570,8 +622,9 @@ async def abort(target: Target) -> None:
     """End the import, and delete what it has copied unless it merges."""
     if (running := await target.running_import()) is None:
         raise CliFailure("no import is in progress")
-    await target.call("RAFT", "IMPORT", "RESET", running.id, new_id := _new_id())
-    await target.call("RAFT", "IMPORT", "END", new_id)
+    if running.is_ending:
+        raise CliFailure("the import has ended on some shards, where clients can write; run --finish --force")
+    await target.end(await target.reset(running, _new_id()))
     outcome = "the merged keys stay" if running.is_merge else "its keys and functions are deleted"
     sys.stdout.write(f"the import of {running.source} is aborted: {outcome}\n")
 

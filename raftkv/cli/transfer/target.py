@@ -1,12 +1,24 @@
 """Sends RAFT IMPORT to a cluster, and repeats it through the loss of any node.
 
 `server.commands.admin.imports` describes that command. Repeating it does no harm.
+
+Each shard has its own row for the import, with its own positions. The row of the first shard decides: that
+shard begins first, is reset first, and ends last. No batch is sent until all shards have the same id. So the
+rows show which step was interrupted:
+
+    a shard's row                                      the next process
+    has another id                                     resets it
+    is missing, and no shard has a position            begins there
+    is missing otherwise, and the shard has slots      ends the import everywhere
+    is missing otherwise, and it has none              leaves the shard out, because it is new
 """
 
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
+import contextlib
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 import hiredis
@@ -22,6 +34,15 @@ from raftkv.cli.client import (
     encode_request,
 )
 from raftkv.cli.transfer.rdb_reader import Limits
+from raftkv.cli.transfer.shards import (
+    ASK_SHARDS,
+    NO_SHARD,
+    Router,
+    Shard,
+    is_partition,
+    reachable_node,
+    shards_in,
+)
 from raftkv.server.commands.admin.imports import NO_SUCH_IMPORT, OTHER_POSITION
 
 #: Longer than a write may run by default.
@@ -43,6 +64,17 @@ class Position(msgspec.Struct, frozen=True):
     done_count: int
     keys_count: int
 
+    @property
+    def place(self) -> tuple[bool, int, int]:
+        """Rises with each step."""
+        return not self.snapshot, self.offset, self.done_count
+
+
+def earliest(positions: Collection[Position | None]) -> Position | None:
+    """Return the position up to which all shards have a part. None if one of them has nothing."""
+    known = [position for position in positions if position is not None]
+    return min(known, key=lambda position: position.place) if known and len(known) == len(positions) else None
+
 
 @dataclass(frozen=True, slots=True)
 class RunningImport:
@@ -50,8 +82,21 @@ class RunningImport:
     source: str
     is_merge: bool
     follows: bool
-    #: By the name of the part. A part is missing until its first batch is applied.
-    positions: dict[str, Position]
+    #: By the number of each shard that has this id, and then by the name of the part. A part is missing until
+    #: its first batch is applied.
+    positions: dict[int, dict[str, Position]]
+    #: The ids of the shards that have missed a reset.
+    stale_ids: dict[int, bytes] = field(default_factory=dict)
+    #: True if it has ended on some shards. Clients may have written there since.
+    is_ending: bool = False
+
+    @property
+    def parts(self) -> set[str]:
+        """The parts of which some shard has a batch."""
+        return set().union(*self.positions.values())
+
+    def positions_of(self, part: str) -> dict[int, Position | None]:
+        return {number: positions.get(part) for number, positions in self.positions.items()}
 
 
 class Refused(CliFailure):
@@ -67,12 +112,12 @@ class PositionMoved(Exception):
     """Another process has applied a batch. It may be the last one of a process that was killed."""
 
 
-class Target:
-    """A client of a cluster, for one task at a time. It stays with the given node until that fails."""
+class ShardClient:
+    """A client of one Raft group, for one task at a time. It stays with the first node until that fails."""
 
-    def __init__(self, addresses: list[Address], *, password: str, user: str) -> None:
+    def __init__(self, addresses: Sequence[Address], *, password: str, user: str) -> None:
         """With one address, the first failure is final, until `connect` has returned."""
-        self.user = user
+        self._user = user
         self._password = password
         self._given = addresses[0]
         #: The current address comes first.
@@ -82,11 +127,11 @@ class Target:
         self.trouble = ""
 
     def _new_client(self) -> NodeClient:
-        return NodeClient(self._addresses[0], password=self._password, user=self.user, encoding=None)
+        return NodeClient(self._addresses[0], password=self._password, user=self._user, encoding=None)
 
-    def another(self) -> Target:
-        """Return a client of the same cluster, with a connection of its own."""
-        return Target(self._addresses, password=self._password, user=self.user)
+    def another(self) -> ShardClient:
+        """Return a client of the same group, with a connection of its own."""
+        return ShardClient(self._addresses, password=self._password, user=self._user)
 
     async def connect(self) -> None:
         """Learn the members. Raises NodeUnavailable if the given node can't be reached."""
@@ -129,21 +174,13 @@ class Target:
             raise PositionMoved
         raise Refused(str(reply))
 
-    async def limits(self) -> Limits:
-        found = as_map(await self.call("CONFIG", "GET", "proto-max-bulk-len", "command-bytes-max"))
-        return Limits(int(found[b"proto-max-bulk-len"]), int(found[b"command-bytes-max"]))
-
-    async def running_import(self) -> RunningImport | None:
-        if (reply := await self.call("RAFT", "IMPORT", "STATE")) is None:
-            return None
-        import_id, source, is_merge, follows, words = reply
-        positions = {
-            part.decode(): msgspec.json.decode(position, type=Position)
-            for part, position in zip(words[::2], words[1::2], strict=True)
-        }
-        return RunningImport(
-            import_id, source.decode(errors="surrogateescape"), bool(is_merge), bool(follows), positions
-        )
+    async def shards(self) -> list[Shard]:
+        """Return all shards, as the current node knows them."""
+        try:
+            reply = await self.call(*ASK_SHARDS)
+        except Refused as refusal:
+            reply = refusal
+        return shards_in(reply, self._addresses[0])
 
     async def apply(
         self,
@@ -155,3 +192,109 @@ class Target:
     ) -> None:
         positions = (b"" if before is None else msgspec.json.encode(before), msgspec.json.encode(after))
         await self.call(b"RAFT", b"IMPORT", b"APPLY", import_id, part, *positions, *arguments)
+
+
+class Target:
+    """A client of all shards of a cluster, for one task at a time. Its methods raise CliFailure."""
+
+    def __init__(self, clients: dict[int, ShardClient], user: str, shards: list[Shard]) -> None:
+        #: By the number of the shard, in order.
+        self.clients = clients
+        self.first = next(iter(clients.values()))
+        self.user = user
+        self._shards = shards
+
+    @classmethod
+    async def connect(cls, address: Address, *, password: str, user: str) -> Target:
+        """Find the shards. Raises NodeUnavailable if the given node can't be reached."""
+        with contextlib.closing(ShardClient([address], password=password, user=user)) as given:
+            await given.connect()
+            shards = await given.shards()
+        clients = {}
+        for shard in shards:
+            node = await reachable_node(shard, password=password, user=user)
+            clients[shard.number] = (
+                given.another()
+                if shard.number == NO_SHARD
+                else ShardClient([node, *shard.nodes], password=password, user=user)
+            )
+        return cls(clients, user, shards)
+
+    def another(self) -> Target:
+        """Return a client of the same cluster, with connections of its own."""
+        clients = {number: client.another() for number, client in self.clients.items()}
+        return Target(clients, self.user, self._shards)
+
+    def close(self) -> None:
+        for client in self.clients.values():
+            client.close()
+
+    @property
+    def trouble(self) -> str:
+        """Why a request is being repeated, or ""."""
+        return next((client.trouble for client in self.clients.values() if client.trouble), "")
+
+    async def limits(self) -> Limits:
+        names = b"proto-max-bulk-len", b"command-bytes-max"
+        found = [as_map(await client.call("CONFIG", "GET", *names)) for client in self.clients.values()]
+        return Limits(*(min(int(settings[name]) for settings in found) for name in names))
+
+    async def router(self, running: RunningImport) -> Router:
+        """Ask each shard for its slots. They can't change during the import."""
+        slots = {}
+        for number in running.positions:
+            client = self.clients[number]
+            await client.call("RAFT", "IMPORT", "STATE")  # this waits until a follower is up to date
+            slots[number] = next(shard.slots for shard in await client.shards() if shard.number == number)
+        if not is_partition(slots.values()):
+            raise CliFailure("slots have moved to a new shard just now")
+        return Router(slots)
+
+    async def running_import(self) -> RunningImport | None:
+        # The first shard is asked last, so that no other one seems to have missed a reset which is newer.
+        replies = {
+            number: await client.call("RAFT", "IMPORT", "STATE")
+            for number, client in reversed(self.clients.items())
+        }
+        if (first := replies[min(replies)]) is None:
+            return None
+        import_id, source, is_merge, follows, _ = first
+        positions = {}
+        stale_ids = {}
+        for number, reply in sorted(replies.items()):
+            if reply is not None and reply[0] != import_id:
+                stale_ids[number] = reply[0]
+            elif reply is not None:
+                positions[number] = {
+                    part.decode(): msgspec.json.decode(position, type=Position)
+                    for part, position in zip(reply[4][::2], reply[4][1::2], strict=True)
+                }
+        lacks_owner = any(shard.slots and replies[shard.number] is None for shard in self._shards)
+        is_ending = lacks_owner and any(positions.values())
+        name = source.decode(errors="surrogateescape")
+        return RunningImport(import_id, name, bool(is_merge), bool(follows), positions, stale_ids, is_ending)
+
+    async def begin(self, running: RunningImport) -> RunningImport:
+        """Bring the import to the shards that lack its id, and return it as it is then."""
+        positions = dict(running.positions)
+        for number, client in self.clients.items():
+            if number in running.stale_ids:
+                await client.call("RAFT", "IMPORT", "RESET", running.stale_ids[number], running.id)
+            elif number in positions or running.parts:
+                continue
+            else:
+                words = ["MERGE"] * running.is_merge + ["FOLLOW"] * running.follows
+                await client.call("RAFT", "IMPORT", "BEGIN", running.id, running.source, *words)
+            positions[number] = {}
+        return replace(running, positions=positions, stale_ids={})
+
+    async def reset(self, running: RunningImport, new_id: bytes) -> RunningImport:
+        """Forget the positions, and delete what was imported unless it merges. Return the new import."""
+        ids = dict.fromkeys(running.positions, running.id) | running.stale_ids
+        for number in sorted(ids):
+            await self.clients[number].call("RAFT", "IMPORT", "RESET", ids[number], new_id)
+        return replace(running, id=new_id, positions={number: {} for number in sorted(ids)}, stale_ids={})
+
+    async def end(self, running: RunningImport) -> None:
+        for number, client in reversed(self.clients.items()):
+            await client.call("RAFT", "IMPORT", "END", running.stale_ids.get(number, running.id))

@@ -36,7 +36,6 @@ from raftkv.server.resp.parser import Limits
 from raftkv.server.resp.replies import NO_CLUSTER, CommandError, Error, Reply, moved
 from raftkv.server.session.session import NodeView, Session
 from raftkv.server.session.tracking import TrackedKeys
-from raftkv.server.slots.rules import UNSUPPORTED
 
 log = logging.getLogger(__name__)
 
@@ -189,8 +188,6 @@ class ServerContext:
         """Call and count the handler of a LOCAL command."""
         if session.is_standalone and spec.is_of_cluster:
             return NO_CLUSTER
-        if self.executor.keyspace.ownership is not None and spec.name in UNSUPPORTED:
-            return UNSUPPORTED[spec.name]
         if "changes_users" not in spec.traits and is_too_early(session, spec):
             return errors.BEHIND
         outcome: Reply | Sliced | Awaited | LateReply

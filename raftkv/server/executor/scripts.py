@@ -38,7 +38,7 @@ from raftkv.server.lua.interpreter import (
 )
 from raftkv.server.resp.replies import NO_SPACE, OK, OUT_OF_MEMORY, PONG, CommandError, Error, Reply
 from raftkv.server.session.subscriptions import MESSAGE_BYTES_MAX
-from raftkv.server.slots.rules import NON_LOCAL_KEY, shard_refusal, unserved_slot
+from raftkv.server.slots.rules import NON_LOCAL_KEY, import_refusal, shard_refusal, unserved_slot
 from raftkv.server.stats import CallCounts
 
 #: Precedes the request that redis.acl_check_cmd asks about.
@@ -318,8 +318,11 @@ class ScriptRunner:
 
     def _run_imported(self, args: list[bytes]) -> Reply:
         spec = self._commands.resolve(args)
+        keyspace = self._keyspace
         if spec.name == b"select":
-            return self._call_local(spec, args)
+            keyspace.opened.close_all()
+            keyspace.db = read_database(args[1], is_standalone=True)
+            return OK
         if not is_refused_in_import(spec) or spec.is_local or spec.wrapped is not None:
             return Error(f"ERR raftkv can't import the command '{spec.name.decode()}'")
         user = self.user
@@ -327,9 +330,12 @@ class ScriptRunner:
             return Error(f"NOPERM {denial.text(user)}")
         if user.is_restricted and (refusal := user.sort_refusal(spec, args)):
             return refusal
+        ownership = keyspace.ownership
+        if ownership is not None and keyspace.db == 0 and (refusal := import_refusal(ownership, spec, args)):
+            return refusal
         if not self._may_add and spec.adds_data:
             return NO_SPACE
-        return self.run(spec, args) if spec.route is SCRIPT else run_call(self._keyspace, spec, args)
+        return self.run(spec, args) if spec.route is SCRIPT else run_call(keyspace, spec, args)
 
     # -- redis.call -------------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ For redis-cli, FORM is "keys" or "functions". The size is not known at first, so
 For `raftkv export`, FORM is a `Loader`. The answer then consists of replies, so that it can also carry the
 progress, and an error at any point:
 
+    [shard, [[first slot, end] ...]]
     [part of the file, written keys, all keys, written keys with JSON] ... | OK
 """
 
@@ -22,7 +23,7 @@ from pathlib import Path
 from typing import BinaryIO, cast
 
 from raftkv.engine.storage.errors import StorageFailure
-from raftkv.server.export.rdb_file import ExportRefused, Loader, Progress, write_rdb
+from raftkv.server.export.rdb_file import ExportRefused, Loader, Progress, Share, write_rdb
 from raftkv.server.resp.replies import OK, Error, encode
 
 
@@ -31,6 +32,11 @@ def write_answer(checkpoint: Path, form: str, out: BinaryIO) -> None:
     is_marked = form in ("keys", "functions")
     mark = secrets.token_hex(20).encode()
     has_begun = False
+
+    def on_share(share: Share) -> None:
+        if not is_marked:
+            out.write(encode([share.shard, [list(slots) for slots in share.slots]], 2))
+            out.flush()
 
     def on_part(part: bytes, progress: Progress) -> None:
         nonlocal has_begun
@@ -41,7 +47,7 @@ def write_answer(checkpoint: Path, form: str, out: BinaryIO) -> None:
 
     try:
         loader = "redis" if is_marked else cast(Loader, form)
-        write_rdb(checkpoint, loader, on_part, has_keys=form != "functions")
+        write_rdb(checkpoint, loader, on_share, on_part, has_keys=form != "functions")
         out.write(mark if is_marked else encode(OK, 2))
     except ExportRefused as refusal:
         out.write(encode(Error(f"ERR {refusal}"), 2))

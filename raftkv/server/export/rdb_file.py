@@ -8,7 +8,7 @@ Types and values are those of DUMP. Version 11 is the newest that Redis and Valk
 hashes whose fields expire. With those, the file begins with "REDIS0012" or "VALKEY080".
 
 The keyspace is opened at the time 0. So keys and fields that are due are written too, and the server that
-loads the file drops them.
+loads the file drops them. A shard writes only the keys of the slots that it serves.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 from rocksdict import Rdict
 
@@ -30,6 +30,8 @@ from raftkv.server.commands.data.functions import dump_libraries
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.cache import RecordCache
 from raftkv.server.keyspace.keyspace import Keyspace, Lookups
+from raftkv.server.keyspace.ownership import ALL_SLOTS, Ownership, SlotRanges
+from raftkv.server.slots.table import read_table
 from raftkv.server.types.rdb import REDIS_7_2, REDIS_7_4, VALKEY_9, Opcode, PayloadWriter, checksum_of
 
 #: The server that is to load the file. "both" refuses data that the two store in different ways.
@@ -53,14 +55,32 @@ class Progress:
     json_count: int = 0
 
 
+class Share(NamedTuple):
+    """Which keys of database 0 a file has."""
+
+    #: The number of the shard. 0 in a cluster that is not sharded.
+    shard: int
+    slots: SlotRanges
+
+
 #: Gets the next bytes of the file. It may raise OSError.
 OnPart = Callable[[bytes, Progress], None]
 
 
-def write_rdb(state_path: Path, loader: Loader, on_part: OnPart, *, has_keys: bool = True) -> None:
+def write_rdb(
+    state_path: Path,
+    loader: Loader,
+    on_share: Callable[[Share], None],
+    on_part: OnPart,
+    *,
+    has_keys: bool = True,
+    slots: SlotRanges | None = None,
+) -> None:
     """Write the libraries of a state, and its keys. Makes a temporary directory inside of `state_path`.
 
-    Raises ExportRefused before the first part, StorageFailure, and the OSErrors of `on_part`.
+    `slots` replace those that the shard serves, because a backup can count for released slots too.
+    Calls `on_share` before the first part. Raises ExportRefused before both, StorageFailure, and the OSErrors
+    of the callbacks.
     """
     with opened_to_read(
         state_path, state_options(_CACHE_BYTES), what="the state", scratch=state_path
@@ -73,13 +93,15 @@ def write_rdb(state_path: Path, loader: Loader, on_part: OnPart, *, has_keys: bo
             random=Random(),
             timer_ns=time.monotonic_ns,
         )
-        if keyspace.ownership is not None:
-            raise ExportRefused("this is one shard of a cluster, and those can't be exported yet")
         counts = keyspace.counts_by_db() if has_keys else {}
         hashes_count = sum(count.expiring_hashes for count in counts.values())
         if not hashes_count or loader != "both":
             version = REDIS_7_2 if not hashes_count else VALKEY_9 if loader == "valkey" else REDIS_7_4
-            _FileWriter(keyspace, version, on_part).write_all(counts)
+            table = read_table(keyspace)
+            if slots is None:
+                slots = ALL_SLOTS if keyspace.ownership is None else keyspace.ownership.ranges
+            on_share(Share(table.shard if table else 0, slots))
+            _FileWriter(keyspace, slots, version, on_part).write_all(counts)
             return
     raise ExportRefused(
         f"fields expire in {hashes_count} of the hashes, which Redis and Valkey store in different ways;"
@@ -107,8 +129,9 @@ class _ClosedRows:
 class _FileWriter(PayloadWriter):
     """Passes the bytes on in parts, instead of building a payload."""
 
-    def __init__(self, keyspace: Keyspace, version: int, on_part: OnPart) -> None:
+    def __init__(self, keyspace: Keyspace, slots: SlotRanges, version: int, on_part: OnPart) -> None:
         super().__init__(keyspace, is_for_valkey=version == VALKEY_9)
+        self._slots = slots
         self._version = version
         self._on_part = on_part
         self._progress = Progress()
@@ -133,7 +156,10 @@ class _FileWriter(PayloadWriter):
     def _write_keys(self, db: int) -> None:
         keyspace = self._keyspace
         keyspace.db = db
-        for row_key, row in keyspace.rows.scan(*layout.db_range(layout.KEYS, keyspace.database_map.of(db))):
+        rows = keyspace.rows.scan(*layout.db_range(layout.KEYS, keyspace.database_map.of(db)))
+        if self._slots != ALL_SLOTS:
+            rows = Ownership(self._slots, keyspace.database_map.of(0)).visible(rows)
+        for row_key, row in rows:
             kind, expires_ms, _ = layout.unpack_value(row)
             if expires_ms:
                 self.put(Opcode.EXPIRES_MS.to_bytes() + expires_ms.to_bytes(8, "little"))

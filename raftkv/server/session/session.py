@@ -369,7 +369,8 @@ class Session:
     tracker: Tracker | None = None
     #: True after MONITOR.
     is_monitor: bool = False
-    #: What SYNC sends, as chosen with REPLCONF; see `export.child`. "" if nothing was chosen.
+    #: What SYNC sends, as chosen with REPLCONF or CLUSTER NODES; see `export.child`.
+    #: "" if nothing was chosen.
     rdb_form: str = ""
     #: True if no replies are sent (redis CLIENT REPLY OFF).
     is_silent: bool = False

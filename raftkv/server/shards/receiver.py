@@ -75,6 +75,8 @@ class Receiver:
             )
         if not includes(self._executor.shared_version, transfer.shared):
             return Failed("it lacks the newest users and cluster settings; it must reach shard 1")
+        if self._executor.keyspace.is_importing:
+            return Refused("it takes part in an import")
         if self._group.proposals.disk_pressure:
             return Refused("it is short of disk space")
         if limit_bytes := self._settings.config.maxmemory:

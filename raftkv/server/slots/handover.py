@@ -250,6 +250,10 @@ def start(keyspace: Keyspace, table: SlotTable, step: Start) -> Reply:
         return try_again(f"shard {table.shard} is moving the slots {slots_text(move.slots)}; wait for that")
     if read_relocation(keyspace) is not None:
         return Error("ERR shard 1 is still preparing its keys for moves; `raftkv shard init` waits for that")
+    if keyspace.is_importing:
+        return Error(
+            "ERR slots can't move during an import; end that with `raftkv import --finish` or --abort"
+        )
     if missing := merged(step.slots, without=owned_slots(keyspace)):
         return Error(f"ERR shard {table.shard} does not own the slots {slots_text(missing)}")
     if step.target == table.shard:

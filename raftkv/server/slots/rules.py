@@ -6,7 +6,6 @@ not do, because the slot may be released in between.
 
 from __future__ import annotations
 
-from types import MappingProxyType
 from typing import Final
 
 from raftkv.server.command_table import READ, WRITE, CommandSpec, keys_of
@@ -24,19 +23,6 @@ ONLY_CLUSTER_PORT: Final = Error(
 _OF_OTHER_DATABASES: Final = (b"flushall", b"swapdb")
 #: Redis's text.
 NON_LOCAL_KEY: Final = Error("ERR Script attempted to access a non local key in a cluster node")
-
-
-def not_yet(feature: str) -> Error:
-    return Error(f"ERR a sharded cluster does not support {feature} yet; see docs/operate/shards.md")
-
-
-#: By command: the reply of those that would give wrong results with several shards.
-UNSUPPORTED: Final = MappingProxyType(
-    {
-        b"sync": not_yet("exports"),
-        b"raft|import": not_yet("imports"),
-    }
-)
 
 
 def not_served(slot: int) -> Error:
@@ -61,8 +47,6 @@ def shard_refusal(
     The cluster port has checked some of this, but scripts bypass it. A RENAME across slots would leave the
     pages of a collection in the old slot, and the patterns of SORT could read any slot.
     """
-    if spec.name in UNSUPPORTED:
-        return UNSUPPORTED[spec.name]
     if not spec.acl_categories:  # an internal command
         return None
     if db != 0:
@@ -76,3 +60,15 @@ def shard_refusal(
     if len(slots) > 1:
         return CROSS_SLOT
     return next((not_served(slot) for slot in slots if not ownership.has_slot(slot)), None)
+
+
+def import_refusal(ownership: Ownership, spec: CommandSpec, args: list[bytes]) -> Error | None:
+    """Return the error if a shard must not import a command into database 0, else None."""
+    if spec.cluster_refusal is not None and (refusal := spec.cluster_refusal(args)):
+        return refusal
+    slots = set(map(slot_of, keys_of(spec, args)))
+    if len(slots) > 1 and spec.name != b"mset":  # the tool joins SETs, for speed
+        return CROSS_SLOT
+    return (
+        None if all(map(ownership.has_slot, slots)) else Error("ERR another shard has the slot of this key")
+    )

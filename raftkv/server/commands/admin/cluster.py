@@ -230,6 +230,8 @@ def on_nodes(session: Session, _args: list[bytes]) -> Reply:
     if session.node.keyspace.ownership is not None and session.node.shards.map.is_removed:
         return Error(f"ERR {removed_text(session.node.shards.map.own_number)}")
     status = session.node.status()
+    # `redis-cli --cluster backup` sends SYNC next, without REPLCONF. A replica never asks for the nodes.
+    session.rdb_form = session.rdb_form or "keys"
     lines = (
         line
         for shard in _shards(session)

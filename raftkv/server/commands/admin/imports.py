@@ -16,6 +16,9 @@ clients can't write. The source alone decides when a key goes, as a master does 
 An import has a part for each master of the source. APPLY runs commands and moves the part's position in one
 write, and only if the position is still `from`. So no command runs twice. Positions mean nothing to the
 server. Every step may be repeated if its reply was lost.
+
+Each shard has an import of its own, and the tool sends it the commands for its slots. So no slot may move
+from BEGIN to END: BEGIN is refused during a move, and `handover.start` during an import.
 """
 
 from __future__ import annotations
@@ -33,6 +36,7 @@ from raftkv.server.keyspace.functions import all_libraries
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.layout import IMPORT_ROW
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, CommandError, Error, Reply
+from raftkv.server.slots.table import read_table
 
 IMPORTING: Final = Error(
     "ERR clients can only read during an import; the options --finish and --abort of `raftkv import` end it"
@@ -91,6 +95,8 @@ def on_import(host: ImportHost, args: list[bytes]) -> Reply:
         case b"begin", 5 | 6 | 7 if (options := set(map(bytes.lower, args[5:]))) <= {b"merge", b"follow"}:
             if state is not None:
                 return OK if state.id == args[3] else _OTHER_IMPORT
+            if (table := read_table(keyspace)) is not None and (table.outgoing or table.incoming):
+                return Error(f"ERR shard {table.shard} is moving slots; import when that is over")
             is_merge = b"merge" in options
             if not is_merge and (keyspace.counts_by_db() or all_libraries(keyspace.rows)):
                 return HAS_DATA
@@ -148,7 +154,8 @@ def _requests_in(args: list[bytes], first: int) -> Iterator[list[bytes]]:
 def _reset(keyspace: Keyspace, state: ImportState, new_id: bytes) -> None:
     """Forget the positions. Delete what was imported, unless it is mixed with other data."""
     encoded = _encode(ImportState(new_id, state.source, state.is_merge, state.follows))
-    if not state.is_merge:
+    # Without a position, any keys are from a move that ended before its source could begin the import.
+    if state.positions and not state.is_merge:
         keyspace.flush_all()
         for library in all_libraries(keyspace.rows):
             for row_key in library.rows():

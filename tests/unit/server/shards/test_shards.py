@@ -191,8 +191,6 @@ def test_a_move_pauses_for_four_times_as_long_as_its_piece_took(monkeypatch: pyt
     ("request_text", "reason"),
     [
         ("EVAL return(redis.call('SELECT','1')) 0", "not allowed in cluster mode"),
-        ("RAFT IMPORT BEGIN id source", "does not support imports yet"),
-        ("SYNC", "does not support exports yet"),
         ("RAFT SHARD MOVE 1 0 5", "shard 1 owns these slots already"),
         ("RAFT SHARD MOVE 9 0 5", "shard 1 knows no shard 9"),
         ("RAFT SHARD MOVE 2 5 0", "is greater than end slot"),
