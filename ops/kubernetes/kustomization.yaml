@@ -8,8 +8,9 @@ images:
   - {name: raftkv, newName: registry.example.com/raftkv, newTag: 0.1.0}
 
 resources:
-  - nodes.yaml
+  - base
   - network.yaml
+#  - shard2   # a further shard, after `raftkv shard init`
 
 # The name of the Secret includes a hash of its content, so a change restarts the nodes one by one.
 secretGenerator:
@@ -18,5 +19,6 @@ secretGenerator:
 
 components:
 #  - join     # enable this after the first start, so that a node with a lost volume can be replaced
+#  - shard1   # enable this after `raftkv shard init`
 #  - backup   # a daily backup, see docs/operate/members.md
 #  - monitor  # a PodMonitor, which needs the Prometheus Operator

@@ -60,24 +60,24 @@ class Site:
         self.addresses = {name: host.address for name, host in self._hosts.items()}
         self._hosts_file = directory / "hosts"
         self._hosts_file.write_text("".join(f"{ip} {name}\n" for name, ip in self.addresses.items()))
-        self._running: dict[str, subprocess.Popen[bytes]] = {}
+        self._running: dict[tuple[str, str], subprocess.Popen[bytes]] = {}
 
     def add_alias(self, alias: str, name: str) -> None:
         """Give a host another name."""
         with self._hosts_file.open("a") as file:
             file.write(f"{self.addresses[name]} {alias}\n")
 
-    def start(self, name: str, container: Container) -> None:
-        """Start the main program of a host. Its output is that of the test."""
-        self._running[name] = subprocess.Popen(self._command(name, container))
+    def start(self, name: str, container: Container, instance: str = "") -> None:
+        """Start a main program of a host. Its output is that of the test."""
+        self._running[name, instance] = subprocess.Popen(self._command(name, container))
 
     def run(self, name: str, container: Container) -> int:
         """Run another program on a host, and return its exit code."""
         return subprocess.run(self._command(name, container), timeout=SECONDS_MAX).returncode
 
-    def stop(self, name: str) -> int:
+    def stop(self, name: str, instance: str = "") -> int:
         """Send SIGTERM to the first process of the main program, and return its exit code."""
-        process = self._running.pop(name)
+        process = self._running.pop((name, instance))
         os.kill(int(Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text()), signal.SIGTERM)
         return process.wait(SECONDS_MAX)
 

@@ -1,7 +1,7 @@
 """The systemd units, the image, the compose file and the Kubernetes manifests.
 
-Their own tools validate them. Then three nodes are started with the command line, variables and mounts that
-the files describe. `containers` stands in for systemd and the container engine.
+Their own tools validate them. Then nodes are started with the command line, variables and mounts that the
+files describe. `containers` stands in for systemd and the container engine.
 """
 
 from __future__ import annotations
@@ -28,9 +28,11 @@ import pytest
 import yaml
 
 from raftkv import __version__
+from raftkv.cli.backup_set import read_shards
 from raftkv.engine.offline.backups import opened_backup
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.config.sources import config_from
+from raftkv.server.keyspace.slots import slot_of
 from tests.packaging.containers import Container, Site, has_passed_in_namespaces, output_of
 from tests.support.cluster import CHECKOUT
 from tests.support.waiting import SECONDS_MAX, wait_until
@@ -138,18 +140,34 @@ def node_of_backup(directory: Path) -> int:
         return backup.info.node_id
 
 
+def check_two_shards(site: Site, first: tuple[str, int], second: Mapping[str, int], tool: Container) -> None:
+    """Shard 2 registers, and receives a slot with its key. `tool` can run `raftkv shard` on `first`."""
+    name, port = first
+    slot = slot_of(b"key")
+    move = replace(tool, command=[*tool.command, "move", str(slot), "--to", "2"])
+    wait_until(lambda: site.run(name, move) == 0, "a move to shard 2")
+    redirects = {f"MOVED {slot} {host}:{its_port}" for host, its_port in second.items()}
+    with logged_in(site, name, port) as wire:
+        wait_until(lambda: str(wire.call("GET", "key")) in redirects, "a redirection to shard 2")
+    for host, its_port in second.items():
+        with logged_in(site, host, its_port) as wire:
+            assert wire.call("READONLY") == b"OK"
+            wait_until(lambda: wire.call("GET", "key") == b"value", f"the key at {host}")
+
+
 # --- systemd ------------------------------------------------------------------------------------
 
 
-def container_of_unit(name: str, etc: Path, root: Path) -> Container:
-    """Return what systemd would run. `etc` is /etc/raftkv, where the service can only read node.toml."""
+def container_of_unit(name: str, etc: Path, root: Path, instance: str = "node") -> Container:
+    """Return what systemd would run. `etc` is /etc/raftkv, where the service can only read its settings."""
     text = (UNITS / name).read_text().replace("%S", "/var/lib").replace("%d", "/run/credentials")
+    text = text.replace("%i", instance)
     unit = defaultdict(list)
     for key, value in re.findall(r"^(\w+)=(.*)$", text, re.M):
         unit[key].append(value)
     environment = dict(word.split("=", 1) for line in unit["Environment"] for word in shlex.split(line))
     command = re.sub(r"\$\{?(\w+)\}?", lambda found: environment[found[1]], *unit["ExecStart"])
-    read_only = {"/etc/raftkv/node.toml": etc / "node.toml"}
+    read_only = {f"/etc/raftkv/{instance}.toml": etc / f"{instance}.toml"}
     for credential, path in (line.split(":") for line in unit["LoadCredential"]):
         read_only[f"/run/credentials/{credential}"] = etc / Path(path).relative_to("/etc/raftkv")
     volumes = {f"/var/lib/{state}": directory_with(root / state, {}) for state in unit["StateDirectory"]}
@@ -185,7 +203,7 @@ def test_units_run_a_cluster_and_its_backup(request: pytest.FixtureRequest, tmp_
         own = example.replace("node_id = 1", f"node_id = {node_id}")
         files = {**SECRETS, "backup.password": BACKUP_PASSWORD, "node.toml": own}
         etc = directory_with(tmp_path / name / "etc", files)
-        node = container_of_unit("raftkv.service", etc, tmp_path / name)
+        node = container_of_unit("raftkv@.service", etc, tmp_path / name)
         path = Path(f"/run/notify-{node_id}")  # short enough for a socket
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notices:
             notices.bind(str(path))
@@ -203,6 +221,34 @@ def test_units_run_a_cluster_and_its_backup(request: pytest.FixtureRequest, tmp_
     assert site.run(names[2], container_of_unit("raftkv-backup.service", etc, tmp_path)) == 0
     assert node_of_backup(tmp_path / "raftkv-backups") == 3
     assert [site.stop(name) for name in names] == [0, 0, 0]
+
+
+@pytest.mark.needs_tool("bwrap")
+def test_the_unit_runs_two_shards_on_the_same_machines(
+    request: pytest.FixtureRequest, tmp_path: Path
+) -> None:
+    """The first one has a key before it becomes a shard."""
+    if has_passed_in_namespaces(request, tmp_path):
+        return
+    examples = {instance: (UNITS / f"{instance}.toml").read_text() for instance in ("node", "shard2")}
+    first, second = map(tomllib.loads, examples.values())
+    names = [member["host"] for member in first["members"]]
+    site = Site(names, tmp_path)
+    for node_id, name in enumerate(names, start=1):
+        for instance, example in examples.items():
+            own = example.replace("node_id = 1", f"node_id = {node_id}")
+            etc = directory_with(tmp_path / name / "etc", {**SECRETS, f"{instance}.toml": own})
+            node = container_of_unit("raftkv@.service", etc, tmp_path / name, instance)
+            assert node.environment["RAFTKV_DATA_DIR"] == tomllib.loads(own)["data_dir"]
+            site.start(name, node, instance)
+    wait_until_ready(site, dict.fromkeys(names, first["http_port"]))
+    port = first["port"]
+    check_cluster(site, dict.fromkeys(names, port), {name: f"{name}:{port}" for name in names})
+    tool = Container(["/opt/raftkv/bin/raftkv", "shard"], {"RAFTKV_PASSWORD": PASSWORD})
+    assert site.run(names[0], replace(tool, command=[*tool.command, "init", "--yes"])) == 0
+    wait_until_ready(site, dict.fromkeys(names, second["http_port"]))
+    check_two_shards(site, (names[0], port), dict.fromkeys(names, second["port"]), tool)
+    assert {site.stop(name, instance) for name in names for instance in examples} == {0}
 
 
 # --- Docker -------------------------------------------------------------------------------------
@@ -290,27 +336,50 @@ def test_compose_file_runs_a_cluster(request: pytest.FixtureRequest, tmp_path: P
 
 
 def kustomized(directory: Path, *components: str) -> list[dict[str, Any]]:
-    """Return the objects of ops/kubernetes with these components enabled."""
+    """Return the objects of ops/kubernetes with these lines enabled. `shard2/join` is one of the overlay."""
     folder = shutil.copytree(CHECKOUT / "ops/kubernetes", directory / "kubernetes", dirs_exist_ok=True)
     directory_with(folder / "secrets", SECRETS)
-    top = folder / "kustomization.yaml"
     for component in components:
-        directory_with(folder / component / "secrets", {"password": BACKUP_PASSWORD})
-        top.write_text(top.read_text().replace(f"#  - {component}", f"  - {component}"))
+        overlay, _, name = component.rpartition("/")
+        directory_with(folder / name / "secrets", {"password": BACKUP_PASSWORD})
+        file = folder / overlay / "kustomization.yaml"
+        text, count = re.subn(rf"#(  - (\.\./)?{name} )", r"\1", file.read_text())
+        assert count == 1, component
+        file.write_text(text)
     return list(yaml.safe_load_all(output_of("kubectl", "kustomize", folder)))
 
 
-def container_of_pod(pod: dict[str, Any], index: int, objects: list[dict[str, Any]], root: Path) -> Container:
-    """Return what the kubelet would run for the specification of a pod."""
+def spec_of(objects: list[dict[str, Any]], kind: str, name: str) -> Any:
+    (spec,) = (each["spec"] for each in objects if (each["kind"], each["metadata"]["name"]) == (kind, name))
+    return spec
+
+
+def selects(selector: dict[str, Any], labels: dict[str, str]) -> bool:
+    """True if a selector matches a pod. That of a Service consists of labels."""
+    if expressions := selector.get("matchExpressions"):
+        return all(
+            each["operator"] == "In" and labels.get(each["key"]) in each["values"] for each in expressions
+        )
+    return bool(selector.get("matchLabels", selector).items() <= labels.items())
+
+
+def container_of_pod(
+    template: dict[str, Any], name: str, objects: list[dict[str, Any]], root: Path
+) -> Container:
+    """Return what the kubelet would run for the template of a pod."""
+    pod = template["spec"]
+    metadata = template["metadata"]
     (container,) = pod["containers"]
     assert container["image"].endswith(f"/raftkv:{__version__}")
     assert f"{pod['securityContext']['runAsUser']}:{pod['securityContext']['runAsGroup']}" == instruction(
         "USER"
     )
     fields = {
-        "metadata.name": f"raftkv-{index}",
+        "metadata.name": name,
         "metadata.namespace": objects[0]["metadata"]["namespace"],
-        "metadata.labels['apps.kubernetes.io/pod-index']": str(index),
+        "metadata.labels['apps.kubernetes.io/pod-index']": name.rpartition("-")[2],
+        "metadata.labels['raftkv-shard']": metadata["labels"].get("raftkv-shard", ""),
+        "metadata.annotations['raftkv-suffix']": metadata.get("annotations", {}).get("raftkv-suffix", ""),
     }
     environment: dict[str, str] = {}
 
@@ -326,31 +395,27 @@ def container_of_pod(pod: dict[str, Any], index: int, objects: list[dict[str, An
     for mount in container["volumeMounts"]:
         folder = directory_with(root / mount["name"], {})
         if secret := secret_of.get(mount["name"]):
-            for name, data in data_of[secret["secretName"]].items():
-                (folder / name).write_bytes(base64.b64decode(data))
-                (folder / name).chmod(secret.get("defaultMode", 0o644))
+            for key, data in data_of[secret["secretName"]].items():
+                (folder / key).write_bytes(base64.b64decode(data))
+                (folder / key).chmod(secret.get("defaultMode", 0o644))
         (read_only if mount.get("readOnly") else volumes)[mount["mountPath"]] = folder
     arguments = [expanded(word) for word in container.get("args", ())]
     return container_of_image(arguments, environment, volumes=volumes, read_only=read_only)
 
 
-def nodes_of(objects: list[dict[str, Any]], root: Path) -> dict[str, Container]:
-    """Return the containers of the StatefulSet by their names in DNS."""
-    ((metadata, spec),) = (
-        (each["metadata"], each["spec"]) for each in objects if each["kind"] == "StatefulSet"
-    )
-    domain, first = f"{spec['serviceName']}.{metadata['namespace']}.svc", spec["ordinals"]["start"]
-    pod = spec["template"]["spec"]
-    return {
-        f"{metadata['name']}-{index}.{domain}": container_of_pod(pod, index, objects, root / str(index))
-        for index in range(first, first + spec["replicas"])
-    }
+def nodes_of(objects: list[dict[str, Any]], root: Path, name: str = "raftkv") -> dict[str, Container]:
+    """Return the containers of a StatefulSet by their names in DNS."""
+    spec = spec_of(objects, "StatefulSet", name)
+    domain = f"{spec['serviceName']}.{objects[0]['metadata']['namespace']}.svc"
+    first = spec["ordinals"]["start"]
+    pods = [f"{name}-{index}" for index in range(first, first + spec["replicas"])]
+    return {f"{pod}.{domain}": container_of_pod(spec["template"], pod, objects, root / pod) for pod in pods}
 
 
 @pytest.mark.needs_tool("kubectl")
 def test_manifests_are_valid_and_refer_to_each_other(tmp_path: Path) -> None:
     """Kubernetes itself has no schema for the PodMonitor."""
-    objects = kustomized(tmp_path, "join", "backup", "monitor")
+    objects = kustomized(tmp_path, "join", "backup", "monitor", "shard1", "shard2", "shard2/join")
     (tmp_path / "all.yaml").write_text(
         yaml.dump_all(each for each in objects if each["kind"] != "PodMonitor")
     )
@@ -359,10 +424,20 @@ def test_manifests_are_valid_and_refer_to_each_other(tmp_path: Path) -> None:
     specs = {(each["kind"], each["metadata"]["name"]): each.get("spec", each) for each in objects}
     pod = specs["StatefulSet", "raftkv"]["template"]
     port_names = {port["name"] for port in pod["spec"]["containers"][0]["ports"]}
-    for (kind, _), spec in specs.items():
-        if selector := spec.get("selector") or spec.get("podSelector"):
-            assert selector.get("matchLabels", selector) == pod["metadata"]["labels"], kind
-        assert set(re.findall(r'"(?:targetP|p)ort": "(\w+)"', json.dumps(spec))) <= port_names, kind
+    other_pod = specs["StatefulSet", "raftkv-shard2"]["template"]
+    for (kind, name), spec in specs.items():
+        own = other_pod if name.endswith("-shard2") else pod
+        selectors = [spec[key] for key in ("selector", "podSelector") if key in spec]
+        if kind == "StatefulSet":
+            ((rule,),) = own["spec"]["affinity"]["podAntiAffinity"].values()
+            selectors.append(rule["labelSelector"])
+        if (kind, name) == ("NetworkPolicy", "raftkv"):
+            selectors.append(spec["ingress"][0]["from"][0]["podSelector"])
+        for selector in selectors:
+            selected = [each for each in (pod, other_pod) if selects(selector, each["metadata"]["labels"])]
+            assert selected == ([pod, other_pod] if kind in ("NetworkPolicy", "PodMonitor") else [own]), name
+        own_names = {port["name"] for port in own["spec"]["containers"][0]["ports"]}
+        assert set(re.findall(r'"(?:targetP|p)ort": "(\w+)"', json.dumps(spec))) <= own_names, kind
     (container,) = pod["spec"]["containers"]
     for probe in (container[key] for key in container if key.endswith("Probe")):
         assert probe["timeoutSeconds"] * probe["failureThreshold"] * 1000 > ServerConfig().busy_ms_max
@@ -371,6 +446,16 @@ def test_manifests_are_valid_and_refer_to_each_other(tmp_path: Path) -> None:
     assert {port["name"] for port in specs["Service", "raftkv-client"]["ports"]} == port_names
     for key in specs["PodMonitor", "raftkv"]["podMetricsEndpoints"][0]["basicAuth"].values():
         assert key["key"] in specs["Secret", key["name"]]["data"]
+
+
+@pytest.mark.needs_tool("kubectl")
+def test_a_further_shard_changes_no_object_of_the_first(tmp_path: Path) -> None:
+    """So its pods keep running. The new shard must bootstrap, although the first one has `join`."""
+    before = kustomized(tmp_path, "join")
+    after = kustomized(tmp_path, "join", "shard2")
+    assert [each for each in after if not each["metadata"]["name"].endswith("-shard2")] == before
+    for node in nodes_of(after, tmp_path, "raftkv-shard2").values():
+        assert "RAFTKV_MEMBERS" in node.environment
 
 
 @pytest.mark.needs_tool("bwrap")
@@ -403,9 +488,9 @@ def test_manifests_run_a_cluster_and_its_backup(request: pytest.FixtureRequest, 
         wait()
 
     assert site.stop(third) == 0
-    shutil.rmtree(tmp_path / "3/data/raftkv")
+    shutil.rmtree(tmp_path / "raftkv-3/data/raftkv")
     (job,) = (each["spec"]["jobTemplate"]["spec"] for each in objects if each["kind"] == "CronJob")
-    assert site.run("job", container_of_pod(job["template"]["spec"], 0, objects, tmp_path / "job")) == 0
+    assert site.run("job", container_of_pod(job["template"], "job", objects, tmp_path / "job")) == 0
     assert node_of_backup(tmp_path / "job/backups") == 2
 
     assert site.run(third, nodes[third]) == 1
@@ -422,3 +507,43 @@ def test_manifests_run_a_cluster_and_its_backup(request: pytest.FixtureRequest, 
     with logged_in(site, third, port) as wire:
         assert b"raft_node_id:4" in wire.call("INFO", "raft").splitlines()
     assert [site.stop(name) for name in nodes] == [0, 0, 0]
+
+
+@pytest.mark.needs_tool("bwrap")
+@pytest.mark.needs_tool("tini")
+@pytest.mark.needs_tool("kubectl")
+def test_manifests_grow_a_cluster_to_two_shards(request: pytest.FixtureRequest, tmp_path: Path) -> None:
+    """The pods of the new shard are ready without slots. Then one of each shard gets its last settings."""
+    if has_passed_in_namespaces(request, tmp_path):
+        return
+    objects = kustomized(tmp_path, "shard2")
+    first = nodes_of(objects, tmp_path)
+    second = nodes_of(objects, tmp_path, "raftkv-shard2")
+    name = next(iter(first))
+    site = Site([*first, *second, "job"], tmp_path)
+    site.add_alias("raftkv-client.raftkv.svc", name)
+    site.add_alias("raftkv-client-shard2.raftkv.svc", next(iter(second)))
+    for host, container in first.items():
+        site.start(host, container)
+    wait_until_ready(site, dict.fromkeys(first, 8001))
+    check_cluster(site, dict.fromkeys(first, 7001), {host: f"{host}:7001" for host in first})
+    tool = replace(first[name], command=["raftkv", "shard"])
+    assert site.run(name, replace(tool, command=[*tool.command, "init", "--yes"])) == 0
+    for host, container in second.items():
+        site.start(host, container)
+    wait_until_ready(site, dict.fromkeys(second, 8001))
+
+    objects = kustomized(tmp_path, "join", "backup", "shard1", "shard2", "shard2/join")
+    for group in ("raftkv", "raftkv-shard2"):
+        host, container = nodes_of(objects, tmp_path, group).popitem()
+        assert site.stop(host) == 0
+        site.start(host, container)
+        wait_until_ready(site, {host: 8001})
+    check_two_shards(site, (name, 7001), dict.fromkeys(second, 7001), tool)
+
+    add_backup_user(site, name, 7001)
+    job = spec_of(objects, "CronJob", "raftkv-backup")["jobTemplate"]["spec"]["template"]
+    assert site.run("job", container_of_pod(job, "job", objects, tmp_path / "job")) == 0
+    (path,) = (tmp_path / "job/backups").glob("raftkv-*")
+    assert list(read_shards(path) or ()) == [1, 2]
+    assert {site.stop(host) for host in (*first, *second)} == {0}

@@ -1,8 +1,10 @@
-# For a cluster that has formed. Nodes take their id from their volume, and one with an empty volume joins.
+# For a cluster or shard that has formed. Nodes take their id from their volume, and one with an empty volume joins.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:
-  - patch: |-
+  # Each further shard decides for itself. It gets this label after its own components.
+  - target: {kind: StatefulSet, labelSelector: "!raftkv-shard"}
+    patch: |-
       apiVersion: apps/v1
       kind: StatefulSet
       metadata:
@@ -15,9 +17,10 @@ patches:
                 env:
                   # First, because a variable can only refer to those before it.
                   - name: NAMESPACE
+                  - name: SUFFIX
                   - name: POD
                     valueFrom: {fieldRef: {fieldPath: metadata.name}}
-                  - {name: RAFTKV_ANNOUNCE_HOST, value: $(POD).raftkv.$(NAMESPACE).svc}
-                  - {name: RAFTKV_JOIN, value: "raftkv-client.$(NAMESPACE).svc:7001"}
+                  - {name: RAFTKV_ANNOUNCE_HOST, value: $(POD).raftkv$(SUFFIX).$(NAMESPACE).svc}
+                  - {name: RAFTKV_JOIN, value: "raftkv-client$(SUFFIX).$(NAMESPACE).svc:7001"}
                   - {name: RAFTKV_NODE_ID, $patch: delete}
                   - {name: RAFTKV_MEMBERS, $patch: delete}

@@ -4,12 +4,12 @@ metadata:
   name: raftkv
 spec:
   selector:
-    matchLabels: {app.kubernetes.io/name: raftkv}
-  jobLabel: app.kubernetes.io/name
+    matchExpressions: [{key: app.kubernetes.io/name, operator: In, values: [raftkv, raftkv-shard]}]
   podMetricsEndpoints:
     - port: http
       path: /metrics
       interval: 15s
+      relabelings: [{targetLabel: job, replacement: raftkv}]
       basicAuth:
         username: {name: raftkv-monitor, key: username}
         password: {name: raftkv-monitor, key: password}
@@ -20,7 +20,7 @@ metadata:
   name: raftkv-monitor
 spec:
   podSelector:
-    matchLabels: {app.kubernetes.io/name: raftkv}
+    matchExpressions: [{key: app.kubernetes.io/name, operator: In, values: [raftkv, raftkv-shard]}]
   policyTypes: [Ingress]
   ingress:
     - from:

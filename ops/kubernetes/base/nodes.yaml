@@ -29,7 +29,7 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       affinity:
-        # Two nodes on one machine would fail together. Remove this to try raftkv on a single machine.
+        # Two nodes of a group on one machine would fail together. Remove this to try raftkv on one machine.
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
@@ -41,13 +41,16 @@ spec:
           env:
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            # Such as -shard2. It is empty without shards, and in shard 1.
+            - name: SUFFIX
+              valueFrom: {fieldRef: {fieldPath: "metadata.annotations['raftkv-suffix']"}}
             - name: RAFTKV_NODE_ID
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
             - name: RAFTKV_MEMBERS
               value: >-
-                1=raftkv-1.raftkv.$(NAMESPACE).svc:7001,
-                2=raftkv-2.raftkv.$(NAMESPACE).svc:7001,
-                3=raftkv-3.raftkv.$(NAMESPACE).svc:7001
+                1=raftkv$(SUFFIX)-1.raftkv$(SUFFIX).$(NAMESPACE).svc:7001,
+                2=raftkv$(SUFFIX)-2.raftkv$(SUFFIX).$(NAMESPACE).svc:7001,
+                3=raftkv$(SUFFIX)-3.raftkv$(SUFFIX).$(NAMESPACE).svc:7001
             - {name: RAFTKV_BIND, value: 0.0.0.0}
             - {name: RAFTKV_STANDALONE_PORT, value: "6379"}
             - {name: RAFTKV_SENTINEL_PORT, value: "26379"}
