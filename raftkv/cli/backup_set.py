@@ -117,7 +117,8 @@ class SetWriter:
     def read_slots(self, number: int) -> tuple[SlotTable, SlotRanges]:
         """Return the table and the served slots in a shard's backup. Raises BackupDamaged, StorageFailure."""
         path = self._part / name_of(number)
-        with closed_state(path / FILES) as state:
+        # A backup job may have no other directory that it can write to.
+        with closed_state(path / FILES, scratch=self._part.parent) as state:
             row: Any = state.get(SLOT_TABLE_ROW)
             owned: Any = state.get(OWNED_SLOTS_ROW)
         if row is None or (table := decode_table(row)).shard != number:

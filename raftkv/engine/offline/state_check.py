@@ -34,12 +34,12 @@ _CACHE_BYTES: Final = 8 << 20
 RowsCheck = Callable[[Path, Findings, OnProgress], dict[int, int]]
 
 
-def closed_state(path: Path) -> AbstractContextManager[Rdict]:
-    """Open the state at `path` for reading. Opening and reading raise StorageFailure."""
+def closed_state(path: Path, *, scratch: Path | None = None) -> AbstractContextManager[Rdict]:
+    """Open the state at `path` as `opened_to_read` does. Opening and reading raise StorageFailure."""
     options = state_options(_CACHE_BYTES)
     # Open all tables at once, to find out if one is missing.
     options.set_max_open_files(-1)
-    return opened_to_read(path, options, what="the state")
+    return opened_to_read(path, options, what="the state", scratch=scratch)
 
 
 def check_applied(path: Path, findings: Findings) -> AppliedState | None:
