@@ -132,6 +132,8 @@ class Supervisor:
             answers = await asyncio.gather(
                 *(ask_members(each, password=self._password) for each in groups.values())
             )
+            if shape.shards and answers[0] and await self._maybe_stop_removed_shards(min(answers[0])):
+                continue  # their answers would look like an outage
             now = dict(zip(groups, map(assemble, groups.values(), answers), strict=True))
             for number, status in now.items():
                 for line in changes(before.get(number), status):
@@ -143,8 +145,6 @@ class Supervisor:
             if is_serving and not has_advised and await self._maybe_prepare_shards(usable[0].id, now):
                 has_advised = True
                 self._screen.show(advice(shape, self._config, usable[0].id))
-            if shape.shards and usable:
-                await self._stop_removed_shards(usable[0].id)
             self._screen.draw(list(now.values()), notes)
             before = now
             for node in self._nodes.values():
@@ -184,14 +184,16 @@ class Supervisor:
         self._screen.say(f"the shards are ready. Of the slots, {counts}{hint}")
         return True
 
-    async def _stop_removed_shards(self, node_id: int) -> None:
+    async def _maybe_stop_removed_shards(self, node_id: int) -> bool:
         state = await self._shards_at(node_id)
-        for number, members in self._directory.shape.groups().items():
-            if state is not None and number in state.removed:
-                self._screen.say(f"shard {number} was removed; its nodes stop, and will not be started again")
-                self._directory.remove_shard(number)
-                for member in members:
-                    self._nodes[member.node_id].stop()
+        groups = self._directory.shape.groups()
+        removed = sorted(groups.keys() & state.removed) if state else []
+        for number in removed:
+            self._directory.remove_shard(number)
+            self._screen.say(f"shard {number} was removed; its nodes stop, and will not be started again")
+            for member in groups[number]:
+                self._nodes[member.node_id].stop()
+        return bool(removed)
 
     async def _shards_at(self, node_id: int) -> ShardsState | None:
         """Return the shards as a node sees them. None if it does not answer, or is not a shard yet."""
