@@ -218,6 +218,9 @@ class Task:
         context = self.context
         if context.executor.keyspace.ownership is None:
             return (yield from self.write(command)), None
+        table = context.executor.slot_table
+        if table is not None and table.cluster_id != context.node.engine.admission.cluster_id:
+            return errors.CHANGE_BEFORE_REPAIR, None  # the repair would replace it
         sharing = context.node.shards.sharing
         if sharing.is_copier:
             outcome = yield from self._pass_to_first_shard(command)
