@@ -17,6 +17,7 @@ nav:
       - start/quick-start.md
       - start/clients.md
       - start/switch.md
+      - start/grow.md
   - Use:
       - use/guarantees.md
       - use/differences.md

@@ -14,8 +14,8 @@ Any other block needs one of these comments in the line before it:
     <!-- not run: REASON -->
 
 The cluster is a `raftkv up` in a network namespace of its own, where the default ports are free.
-The examples in docs/library need no server, and test_library_reference.py runs them. Those of the page
-"Switch from Redis" need more servers, and test_switch.py runs them.
+The examples in docs/library need no server, and test_library_reference.py runs them. Those of the pages
+"Switch from Redis" and "Grow to four shards" need more servers; test_switch.py and test_grow.py run them.
 """
 
 from __future__ import annotations
@@ -41,6 +41,7 @@ from tests.support.waiting import wait_until
 RUN_LANGUAGES = ("console", "sh", "python")
 SERVER_PAGES = [page for page in PAGES if page.parent.name != "library"]
 SWITCH_PAGE = ROOT / "docs/start/switch.md"
+GROW_PAGE = ROOT / "docs/start/grow.md"
 SECONDS_MAX = 300
 BLOCK = re.compile(r"^(?: *<!-- ([^\n]*) -->\n)? *```(\w*)[^\n]*\n(.*?)^ *```$", re.M | re.S)
 
@@ -166,12 +167,12 @@ def variables() -> dict[str, str]:
 
 
 @contextlib.contextmanager
-def running_cluster(directory: Path) -> Iterator[int]:
-    """Run `raftkv up` without options in a new network namespace. Return its process id."""
+def running_cluster(directory: Path, up: str = "raftkv up") -> Iterator[int]:
+    """Run `raftkv up` in a new network namespace. Return its process id."""
     if reason := reason_against():
         pytest.skip(reason)
     log = directory / "up.log"
-    command = ["unshare", "--map-root-user", "--net", "sh", "-ec", "ip link set lo up; exec raftkv up"]
+    command = ["unshare", "--map-root-user", "--net", "sh", "-ec", f"ip link set lo up; exec {up}"]
     with (
         log.open("w") as output,
         subprocess.Popen(command, cwd=directory, env=variables(), stdout=output, stderr=output) as process,
@@ -222,7 +223,11 @@ def test_each_block_is_run_or_says_why_not(page: Path) -> None:
 @pytest.mark.needs_tool("curl")
 @pytest.mark.parametrize(
     "page",
-    [page for page in SERVER_PAGES if page != SWITCH_PAGE and examples_of(page, *RUN_LANGUAGES)],
+    [
+        page
+        for page in SERVER_PAGES
+        if page not in (SWITCH_PAGE, GROW_PAGE) and examples_of(page, *RUN_LANGUAGES)
+    ],
     ids=name_of,
 )
 def test_examples_work_in_the_order_of_their_page(page: Path, shell: Shell) -> None:
