@@ -17,8 +17,10 @@ These hold in every state:
 * Each write continues from the last committed value of its key, in whichever group that was.
 * Each read that a node may answer returns that value.
 
-A restore may take back only the writes of the restored group. It and its repair are one step here. The model
-omits expiry, versions, counters, the cache, and the map for clients.
+A restore takes a group back to any state that it ever had, also while others wait for their repair. Only the
+slots that the group held may lose writes. They continue from a state that they once had, or empty. The steps
+of the repair are those of `raftkv.server.slots.repair`, and moves go on between them. Any plan that was ever
+made may arrive at any time. The model omits expiry, versions, counters, the cache, and the map for clients.
 """
 
 from __future__ import annotations
@@ -60,6 +62,14 @@ BROKEN = {
     "old_done_accepted": "a 'done' that a group sent before its restore is accepted",
     "source_wins_tie": "at equal epochs, the repair prefers the source of a move to its target",
     "repair_skips_open_move": "the repair gives a restored group the epoch of an open move to it",
+    "import_survives_fence": "a group keeps the copy that it has got from a group before its restore",
+    "survey_before_fence": "the repair uses a table although its group still accepts old messages",
+    "backup_beats_running": "a higher epoch in a backup takes a slot from a running group",
+    "backups_not_compared": "a plan uses the table of only one of the restored groups",
+    "arrival_ignored": "the repair lets a move begin again, although the target has passed a slot on",
+    "lost_slot_not_emptied": "a restored group serves an incomplete copy",
+    "return_before_finish": "a group takes slots back before it has heard that they arrived",
+    "old_plan_accepted": "a group accepts a plan that was made before another restore",
 }
 KEYS_PER_SLOT = 2
 OVERLAY_MAX = 2
@@ -83,6 +93,13 @@ class Export(NamedTuple):
 class Import(NamedTuple):
     move: Move
     position: Position
+    source: int
+
+
+class Claim(NamedTuple):
+    epoch: int
+    has_arrived: bool
+    owner: int
 
 
 class Rows(NamedTuple):
@@ -90,10 +107,28 @@ class Rows(NamedTuple):
     data: tuple[int, ...]
     owned: frozenset[int]
     epochs: tuple[int, ...]
-    #: For each slot, the group to which it went last.
-    heirs: tuple[int | None, ...]
+    #: For each slot: whether the move of its epoch has arrived, and the owner.
+    owners: tuple[tuple[bool, int], ...]
+    #: The number of the group.
+    number: int
+    #: The incarnation of each group whose messages are accepted.
+    listed: tuple[int, ...]
+    #: True from a restore to the end of its repair.
+    is_restored: bool = False
     outgoing: Export | None = None
     incoming: Import | None = None
+
+    @property
+    def served(self) -> frozenset[int]:
+        return frozenset() if self.is_restored else self.owned
+
+    @property
+    def complete(self) -> frozenset[int]:
+        """The slots of which the group has all keys."""
+        return self.owned.union(self.outgoing.move.slots if self.outgoing else ())
+
+    def claim(self, slot: int) -> Claim:
+        return Claim(self.epochs[slot], *self.owners[slot])
 
 
 class Entry(NamedTuple):
@@ -115,6 +150,15 @@ class Piece(NamedTuple):
     end: Position | None
     puts: tuple[tuple[int, int], ...]
     is_last: bool
+    source: int
+
+
+class Plan(NamedTuple):
+    """What a repair tells the restored groups."""
+
+    #: The incarnations for which it was made.
+    listed: tuple[int, ...]
+    claims: tuple[Claim, ...]
 
 
 class Group(NamedTuple):
@@ -124,8 +168,17 @@ class Group(NamedTuple):
     catching_up: int = 0
     #: The log and the overlay of each former leader.
     deposed: tuple[tuple[Log, Log], ...] = ()
-    #: The log before a restore. Only broken variants accept its messages.
-    lost_log: Log = ()
+    #: The log of each incarnation that a restore has replaced.
+    lost_logs: tuple[Log, ...] = ()
+
+    @property
+    def incarnation(self) -> int:
+        return len(self.lost_logs)
+
+    @property
+    def logs(self) -> tuple[Log, ...]:
+        """The log of each incarnation."""
+        return (*self.lost_logs, self.log)
 
     @property
     def stored(self) -> Rows:
@@ -152,9 +205,14 @@ class Budget(NamedTuple):
 
 class World(NamedTuple):
     groups: tuple[Group, ...]
-    #: The last committed value of each key.
-    truth: tuple[int, ...]
+    #: The last committed value of each key. None after a restore, until a group serves the key again.
+    truth: tuple[int | None, ...]
     budget: Budget
+    #: For each group: the incarnation and the state that the repair has last seen.
+    surveys: tuple[tuple[int, Rows] | None, ...]
+    plans: frozenset[Plan] = frozenset()
+    #: True once a group was restored.
+    has_gone_back: bool = False
 
 
 #: The ways in which a step can be taken, each as a description and the next world.
@@ -183,9 +241,10 @@ def moves_in(log: Log) -> set[Move]:
 
 def initial(groups: int, slots: int, budget: Budget) -> World:
     data = (1,) * (slots * KEYS_PER_SLOT)
-    first = Rows(data, frozenset(range(slots)), (0,) * slots, (None,) * slots)
-    other = Rows((0,) * len(data), frozenset(), (0,) * slots, (None,) * slots)
-    return World(tuple(Group((Entry(other if own else first),)) for own in range(groups)), data, budget)
+    first = Rows(data, frozenset(range(slots)), (0,) * slots, ((False, 0),) * slots, 0, (0,) * groups)
+    other = first._replace(data=(0,) * len(data), owned=frozenset())
+    states = [other._replace(number=own) if own else first for own in range(groups)]
+    return World(tuple(Group((Entry(rows),)) for rows in states), data, budget, (None,) * groups)
 
 
 # -- the protocol: pure functions that the product can follow --------------------------------------
@@ -206,7 +265,7 @@ def make_piece(
     entries = () if is_trimmed else log[index:upto]
     has_flush = any(entry.is_flush for entry in entries) and bug != "flush_not_sent"
     if has_flush or (is_trimmed and bug != "trimmed_log_ignored"):
-        return Piece(move, position, None, (), False)
+        return Piece(move, position, None, (), False, rows.number)
     sent = {key for entry in entries for key in entry.changed if key in keys[:cursor]}
     if bug == "deletions_not_sent":
         sent = {key for key in sent if rows.data[key]}
@@ -214,9 +273,8 @@ def make_piece(
     cursor = min(cursor + 1, len(keys))
     has_all = upto >= len(log) or bug == "last_piece_too_early"
     is_last = rows.outgoing.is_released and cursor == len(keys) and has_all
-    return Piece(
-        move, position, (cursor, upto), tuple((key, rows.data[key]) for key in sorted(sent)), is_last
-    )
+    puts = tuple((key, rows.data[key]) for key in sorted(sent))
+    return Piece(move, position, (cursor, upto), puts, is_last, rows.number)
 
 
 def is_done(rows: Rows, move: Move) -> bool:
@@ -232,16 +290,20 @@ def take_piece(rows: Rows, piece: Piece, bug: str) -> Entry | None:
         has_old_rows = any(rows.data[key] for key in keys_of(move.slots))
         if has_old_rows and bug != "import_over_old_rows":
             return None
-    elif rows.incoming.move != move:
+        is_leaving = rows.outgoing and set(rows.outgoing.move.slots) & set(move.slots)
+        if is_leaving and bug != "return_before_finish":
+            return None
+    elif (rows.incoming.move, rows.incoming.source) != (move, piece.source):
         return None
     if piece.start != (rows.incoming and rows.incoming.position) and bug != "no_position_check":
         return None
     if piece.end is None:
         return Entry(rows._replace(incoming=None))
-    rows = rows._replace(data=changed(rows.data, piece.puts), incoming=Import(move, piece.end))
+    rows = rows._replace(data=changed(rows.data, piece.puts), incoming=Import(move, piece.end, piece.source))
     if piece.is_last:
         epochs = changed(rows.epochs, [(slot, move.epoch) for slot in move.slots])
-        rows = rows._replace(owned=rows.owned | set(move.slots), epochs=epochs, incoming=None)
+        owners = changed(rows.owners, [(slot, (True, rows.number)) for slot in move.slots])
+        rows = rows._replace(owned=rows.owned | set(move.slots), epochs=epochs, owners=owners, incoming=None)
     return Entry(rows, tuple(key for key, _ in piece.puts))
 
 
@@ -262,7 +324,7 @@ def with_group(world: World, own: int, group: Group, cost: str = "") -> World:
     budget = world.budget
     if cost:
         budget = budget._replace(**{cost: getattr(budget, cost) - 1})
-    return World(changed(world.groups, [(own, group)]), world.truth, budget)
+    return world._replace(groups=changed(world.groups, [(own, group)]), budget=budget)
 
 
 def propose(world: World, own: int, entry: Entry, cost: str = "") -> World:
@@ -274,6 +336,10 @@ def committed(world: World, own: int, count: int) -> World:
     group = world.groups[own]
     truth = world.truth
     for entry in group.overlay[:count]:
+        for slot in entry.rows.served:
+            if truth[slot * KEYS_PER_SLOT] is None:
+                check_revived(world, entry.rows, slot)
+                truth = changed(truth, [(key, entry.rows.data[key]) for key in keys_of([slot])])
         for key, seen, value in entry.writes:
             if seen != truth[key]:
                 raise Violation(f"a write saw {seen} instead of {truth[key]}")
@@ -295,7 +361,7 @@ def elect(world: World, own: int, _bug: str) -> Choices:
     for count in range(len(old.overlay) + 1):
         after = committed(world, own, count)
         deposed = (*old.deposed, (old.log, old.overlay))
-        new = Group(after.groups[own].log, (), max(1, len(old.log) - 1), deposed, old.lost_log)
+        new = Group(after.groups[own].log, (), max(1, len(old.log) - 1), deposed, old.lost_logs)
         yield f"election, {count} of {len(old.overlay)} entries survive", with_group(after, own, new, "elect")
 
 
@@ -331,20 +397,27 @@ def start(world: World, own: int, bug: str) -> Choices:
             if bug == "epoch_reused"
             else changed(rows.epochs, [(slot, move.epoch) for slot in slots])
         )
+        owners = changed(rows.owners, [(slot, (False, own)) for slot in slots])
         for target in range(len(world.groups)):
             if target != own:
-                entry = Entry(rows._replace(epochs=epochs, outgoing=Export(move, target, False)))
+                export = Export(move, target, False)
+                entry = Entry(rows._replace(epochs=epochs, owners=owners, outgoing=export))
                 yield f"start {move} to {target}", propose(world, own, entry, "start")
 
 
 def release(world: World, own: int, _bug: str) -> Choices:
     """The product waits until little remains to be sent. Safety must not depend on that."""
     rows = world.groups[own].newest
-    if (export := rows.outgoing) and not export.is_released:
+    if (export := rows.outgoing) and not export.is_released and is_answering(world, rows, export):
         after = rows._replace(
             owned=rows.owned - set(export.move.slots), outgoing=export._replace(is_released=True)
         )
         yield "release", propose(world, own, Entry(after))
+
+
+def is_answering(world: World, rows: Rows, export: Export) -> bool:
+    """False if the incarnation that a source accepts as its target has never taken a piece."""
+    return not world.groups[export.target].logs[rows.listed[export.target]][-1].rows.is_restored
 
 
 def cancel(world: World, own: int, bug: str) -> Choices:
@@ -360,15 +433,15 @@ def finish(world: World, own: int, bug: str) -> Choices:
     if not (export := rows.outgoing) or not export.is_released:
         return
     target = world.groups[export.target]
-    answering = target.newest if bug == "done_from_overlay" else target.stored
-    if bug == "old_done_accepted" and target.lost_log:
-        answering = target.lost_log[-1].rows
-    answers = {move for move in moves_in(group.log) if is_done(answering, move)}
+    answering = target.logs[0 if bug == "old_done_accepted" else rows.listed[export.target]][-1].rows
+    if bug == "done_from_overlay":
+        answering = target.newest
+    answers = {move for move in moves_in(group.log) if is_done(answering, move) and not answering.is_restored}
     if export.move in answers or (answers and bug == "any_done_counts"):
         if bug == "epoch_forgotten":
             rows = rows._replace(epochs=changed(rows.epochs, [(slot, 0) for slot in export.move.slots]))
-        heirs = changed(rows.heirs, [(slot, export.target) for slot in export.move.slots])
-        yield "finish", propose(world, own, Entry(rows._replace(outgoing=None, heirs=heirs)))
+        owners = changed(rows.owners, [(slot, (True, export.target)) for slot in export.move.slots])
+        yield "finish", propose(world, own, Entry(rows._replace(outgoing=None, owners=owners)))
 
 
 def drop(world: World, own: int, _bug: str) -> Choices:
@@ -386,73 +459,120 @@ def purge(world: World, own: int, bug: str) -> Choices:
         )
 
 
-def repaired(rows: Rows, own: int, others: list[Rows], bug: str) -> Rows:
-    """Return a group's state after the repair, given its backup and the tables of all other groups."""
-    owned = set()
-    epochs = list(rows.epochs)
-    data = rows.data
-    for slot, own_epoch in enumerate(rows.epochs):
-        epoch = max(other.epochs[slot] for other in others)
-        newest = [other for other in others if other.epochs[slot] == epoch]
-        exports = [other.outgoing for other in newest if other.outgoing and slot in other.outgoing.move.slots]
-        is_elsewhere = any(slot in other.owned for other in newest)
-        is_leaving = rows.outgoing and slot in rows.outgoing.move.slots and bug != "source_wins_tie"
-        if own_epoch > epoch or (own_epoch == epoch and slot in rows.owned and not is_leaving):
-            owned.add(slot)
-        elif (
-            own_epoch < epoch
-            and any(export.target == own for export in exports)
-            and bug != "repair_skips_open_move"
-        ):
-            epochs[slot] = epoch - 1  # the move begins again
-        else:
-            epochs[slot] = epoch
-            if not is_elsewhere and not exports and any(other.heirs[slot] == own for other in newest):
-                owned.add(slot)  # it arrived after the backup, so its keys are lost
-                data = changed(data, [(key, 0) for key in keys_of([slot])])
-    return Rows(data, frozenset(owned), tuple(epochs), rows.heirs)
-
-
 def restore(world: World, own: int, bug: str) -> Choices:
-    """A group goes back to any earlier state. The others refuse its old messages from then on."""
+    """A group goes back to any earlier state, as a new incarnation."""
     lost = world.groups[own]
-    for number, group in enumerate(world.groups):
-        if number != own:
-            world = committed(
-                with_group(world, number, group._replace(catching_up=0)), number, len(group.overlay)
-            )
-            rows = world.groups[number].stored
-            if rows.incoming and rows.incoming.move in moves_in(lost.log) and bug != "old_pieces_accepted":
-                world = committed(propose(world, number, Entry(rows._replace(incoming=None))), number, 1)
-    others = [group.stored for number, group in enumerate(world.groups) if number != own]
-    at_risk = set(lost.stored.owned)
-    if export := lost.stored.outgoing:
-        at_risk.update(() if is_done(world.groups[export.target].stored, export.move) else export.move.slots)
-    for length, entry in enumerate(lost.log, 1):
-        rows = entry.rows if bug == "restored_without_repair" else repaired(entry.rows, own, others, bug)
-        truth = world.truth
-        for slot in at_risk:  # the group's own slots go back to the copy that is left
-            copies = [
-                other
-                for other in others
-                if other.outgoing and slot in other.outgoing.move.slots and other.outgoing.target == own
-            ]
-            left = (
-                rows
-                if slot in rows.owned or not copies
-                else max(copies, key=lambda other: other.epochs[slot])
-            )
-            truth = changed(truth, [(key, left.data[key]) for key in keys_of([slot])])
-        after = with_group(world, own, Group((Entry(rows),), lost_log=lost.log), "restore")
-        yield f"restore to entry {length} of {len(lost.log)}", after._replace(truth=truth)
+    for rows in dict.fromkeys(entry.rows for log in lost.logs for entry in log):
+        entry = Entry(rows._replace(is_restored=bug != "restored_without_repair"))
+        after = with_group(world, own, Group((entry,), lost_logs=lost.logs), "restore")
+        at_risk = set(range(len(rows.epochs))) - safe_slots(after, lost.stored)
+        truth = changed(world.truth, [(key, None) for key in keys_of(at_risk)])
+        yield f"restore to {rows}", after._replace(truth=truth, has_gone_back=True)
 
 
-def senders(group: Group, bug: str) -> Iterator[Log]:
-    """Yield each log that any leader, follower or deposed leader of a group has had at any time."""
-    if bug == "old_pieces_accepted" and group.lost_log:
-        yield group.lost_log
-    for length in range(1, len(group.log) + 1):
-        yield group.log[:length]
+def safe_slots(world: World, lost: Rows) -> set[int]:
+    """Return the slots that running groups serve, or have released in a move that has not arrived."""
+    states = [group.stored for group in world.groups]
+    safe: set[int] = set()
+    for rows in states:
+        safe |= rows.served
+        if (export := rows.outgoing) and not rows.is_restored:
+            claims = [each.claim(slot) for each in (*states, lost) for slot in export.move.slots]
+            if max(claims)[:2] <= (export.move.epoch, False):
+                safe.update(export.move.slots)
+    return safe
+
+
+def recover(world: World, own: int, _bug: str) -> Choices:
+    """A group becomes a new incarnation with all of its log. Then no write may be lost."""
+    lost = world.groups[own]
+    if world.budget.restore and not world.has_gone_back:
+        entry = Entry(lost.stored._replace(is_restored=True))
+        yield "recover", with_group(world, own, Group((entry,), lost_logs=lost.logs), "restore")
+
+
+def fence(world: World, own: int, bug: str) -> Choices:
+    """A group refuses the messages of replaced incarnations from now on."""
+    rows = world.groups[own].newest
+    listed = tuple(group.incarnation for group in world.groups)
+    if listed != rows.listed:
+        is_orphan = rows.incoming and rows.listed[rows.incoming.source] != listed[rows.incoming.source]
+        if rows.is_restored or (is_orphan and bug != "import_survives_fence"):
+            rows = rows._replace(incoming=None)
+        yield "fence", propose(world, own, Entry(rows._replace(listed=listed)))
+
+
+def survey(world: World, own: int, bug: str) -> Choices:
+    """The repair reads a group's table. It makes a plan once all groups have listed each other."""
+    group = world.groups[own]
+    if not any(each.stored.is_restored for each in world.groups):
+        return
+    world = world._replace(surveys=changed(world.surveys, [(own, (group.incarnation, group.stored))]))
+    listed = tuple(each[0] for each in world.surveys if each)
+    states = [each[1] for each in world.surveys if each]
+    is_fenced = all(rows.listed == listed for rows in states) or bug == "survey_before_fence"
+    if len(states) == len(world.groups) and is_fenced and any(rows.is_restored for rows in states):
+        world = world._replace(plans=world.plans | {Plan(listed, decide(states, own, bug))})
+    yield "survey", world
+
+
+def decide(states: list[Rows], last: int, bug: str) -> tuple[Claim, ...]:
+    """Return the claims for the restored groups, given the state of each. `last` was surveyed last."""
+    running = [rows for rows in states if not rows.is_restored]
+    restored = [rows for rows in states if rows.is_restored]
+    exports = [(rows.number, rows.outgoing) for rows in running if rows.outgoing]
+
+    def latest(claims: list[Claim]) -> Claim:
+        if bug == "source_wins_tie":
+            return max(claims, key=lambda claim: (claim.epoch, not claim.has_arrived))
+        return max(claims, key=lambda claim: (claim.epoch, claim.has_arrived))
+
+    def has_arrived(export: Export) -> bool:
+        claims = [rows.claim(slot) for rows in states for slot in export.move.slots]
+        is_passed = any((claim.epoch, claim.has_arrived) > (export.move.epoch, False) for claim in claims)
+        return export.is_released and states[export.target].is_restored and is_passed
+
+    def decide_slot(slot: int) -> Claim:
+        known = [rows.claim(slot) for rows in running]
+        for _, export in exports:
+            if slot in export.move.slots and has_arrived(export) and bug != "arrival_ignored":
+                known.append(Claim(export.move.epoch, True, export.target))
+        if known and not states[(claim := latest(known)).owner].is_restored and bug != "backup_beats_running":
+            is_open = any(
+                slot in export.move.slots and claim == (export.move.epoch, False, source)
+                for source, export in exports
+            )
+            return claim._replace(epoch=claim.epoch - (is_open and bug != "repair_skips_open_move"))
+        compared = [states[last]] if bug == "backups_not_compared" else restored
+        claim = latest(known + [rows.claim(slot) for rows in compared])
+        if states[claim.owner].is_restored or bug == "backup_beats_running":
+            return claim
+        heir = next((rows for rows in restored if slot in rows.complete), restored[0])
+        return Claim(claim.epoch + 1, True, heir.number)
+
+    return tuple(map(decide_slot, range(len(states[0].epochs))))
+
+
+def settle(world: World, own: int, bug: str) -> Choices:
+    """A restored group takes the claims of a plan, and serves again."""
+    group = world.groups[own]
+    rows = group.newest
+    for listed, claims in sorted(world.plans) if rows.is_restored else ():
+        if listed[own] != group.incarnation or (listed != rows.listed and bug != "old_plan_accepted"):
+            continue
+        owned = frozenset(slot for slot, claim in enumerate(claims) if claim.owner == own)
+        if any(rows.data[key] for key in keys_of(owned - rows.complete)) and bug != "lost_slot_not_emptied":
+            continue  # the purge has not ended
+        epochs = tuple(claim.epoch for claim in claims)
+        owners = tuple((claim.has_arrived, claim.owner) for claim in claims)
+        yield "settle", propose(world, own, Entry(Rows(rows.data, owned, epochs, owners, own, rows.listed)))
+
+
+def senders(group: Group, accepted: int, bug: str) -> Iterator[Log]:
+    """Yield each log that any node of a group has had at any time, if its incarnation is the accepted one."""
+    for incarnation, log in enumerate(group.logs):
+        if incarnation == accepted or bug == "old_pieces_accepted":
+            yield from (log[:end] for end in range(1, len(log) + 1) if not log[end - 1].rows.is_restored)
     for log, overlay in (*group.deposed, (group.log, group.overlay)):
         if overlay and bug == "rows_from_overlay":
             yield (*log[:-1], log[-1]._replace(rows=log[-1].rows._replace(data=overlay[-1].rows.data)))
@@ -471,9 +591,10 @@ def deliver(world: World, own: int, bug: str) -> Choices:
     positions = [rows.incoming.position if rows.incoming else None]
     if bug == "no_position_check":
         positions += [None, *(entry.rows.incoming.position for entry in target.log if entry.rows.incoming)]
-    for source in world.groups:
-        for log in senders(source, bug):
-            if not (export := log[-1].rows.outgoing) or export.target != own:
+    for source, accepted in zip(world.groups, rows.listed, strict=True):
+        for log in senders(source, accepted, bug):
+            export = log[-1].rows.outgoing
+            if not export or export.target != own or log[-1].rows.listed[own] != target.incarnation:
                 continue
             for position in positions:
                 choices = [(len(log), False)]
@@ -506,6 +627,7 @@ STEPS: tuple[Step, ...] = (
     deliver,
     restore,
 )
+REPAIR_STEPS: tuple[Step, ...] = (fence, survey, settle)
 
 
 def successors(world: World, own: int, step: Step, bug: str) -> Iterable[tuple[object, World]]:
@@ -513,6 +635,8 @@ def successors(world: World, own: int, step: Step, bug: str) -> Iterable[tuple[o
     if getattr(world.budget, step.__name__, 1) <= 0:
         return ()
     if step not in (commit, elect) and (group.catching_up or len(group.overlay) >= OVERLAY_MAX):
+        return ()
+    if group.newest.is_restored and step not in (commit, elect, purge, restore, recover, *REPAIR_STEPS):
         return ()
     return step(world, own, bug)
 
@@ -540,20 +664,28 @@ def readers(group: Group, bug: str) -> Iterator[tuple[Rows, Rows]]:
 def check(world: World, bug: str) -> None:
     stored = [group.stored for group in world.groups]
     for slot in range(len(stored[0].epochs)):
-        owners = sum(slot in rows.owned for rows in stored)
+        owners = sum(slot in rows.served for rows in stored)
         if owners > 1:
             raise Violation("a slot has two owners")
-        if not owners and not any(rows.outgoing and slot in rows.outgoing.move.slots for rows in stored):
+        if not any(slot in rows.complete or rows.is_restored for rows in stored):
             raise Violation("a slot is lost")
     for group in world.groups:
         for deciding, read in readers(group, bug):
-            for key in keys_of(deciding.owned):
+            for key in keys_of(deciding.served):
                 if read.data[key] != world.truth[key]:
                     raise Violation(f"a read returns {read.data[key]} instead of {world.truth[key]}")
 
 
+def check_revived(world: World, rows: Rows, slot: int) -> None:
+    """After a restore, a slot must continue from a state that it once had, or be empty."""
+    states = [entry.rows for group in world.groups for log in group.logs for entry in log]
+    known = [[each.data[key] for key in keys_of([slot])] for each in states if slot in each.served]
+    if any(values := [rows.data[key] for key in keys_of([slot])]) and values not in known:
+        raise Violation(f"a slot comes back with {values}, which it never had")
+
+
 def check_progress(world: World, bug: str) -> None:
-    """Without further faults, every move must end, every slot must be served, and all garbage must go."""
+    """Without further faults, all repairs and moves must end, and all garbage must go."""
     world = world._replace(budget=Budget())
 
     def run(own: int, entries: Iterable[Entry]) -> None:
@@ -566,14 +698,18 @@ def check_progress(world: World, bug: str) -> None:
         world = committed(with_group(world, own, group._replace(catching_up=0)), own, len(group.overlay))
     for _ in range(60):
         for own in range(len(world.groups)):
-            for step in (release, finish, purge):
-                run(own, [after.groups[own].overlay[-1] for _, after in step(world, own, bug)])
+            for _, after in survey(world, own, bug):
+                world = after
+            for step in (fence, settle, release, finish, purge):
+                run(
+                    own, [after.groups[own].overlay[-1] for _, after in successors(world, own, step, bug)][:1]
+                )
             source = world.groups[own]
             rows = source.stored
             sent = [group.stored.outgoing for group in world.groups]
             if rows.incoming and not any(export and export.move == rows.incoming.move for export in sent):
                 run(own, [Entry(rows._replace(incoming=None))])  # no piece arrives, so it times out
-            if export := rows.outgoing:
+            if (export := rows.outgoing) and not any(group.stored.is_restored for group in world.groups):
                 theirs = world.groups[export.target].stored
                 position = (
                     theirs.incoming.position
@@ -584,7 +720,7 @@ def check_progress(world: World, bug: str) -> None:
                 if piece and (taken := take_piece(theirs, piece, bug)):
                     run(export.target, [taken])
         if not any(
-            rows.outgoing or rows.incoming or garbage(rows, bug)
+            rows.is_restored or rows.outgoing or rows.incoming or garbage(rows, bug)
             for rows in (each.stored for each in world.groups)
         ):
             return
@@ -602,7 +738,7 @@ def exhaustive(world: World) -> int:
         world = queue.pop()
         is_end = True
         for own in range(len(world.groups)):
-            for step in STEPS:
+            for step in (*STEPS, recover, *REPAIR_STEPS):
                 for _, after in successors(world, own, step, ""):
                     is_end = False
                     if (digest := hash(after)) not in seen:
@@ -618,10 +754,30 @@ def random_run(seed: int, bug: str = "") -> Counter[str]:
     """Take random steps, and return how many of each kind were possible. Raises Violation."""
     counts: Counter[str] = Counter()
     chance = random.Random(seed)
-    world = initial(chance.choice((2, 3)), chance.choice((1, 2)), Budget(20, 8, 3, 5, 3, 2, seed % 2, 5))
-    usual = (8, 0.2, 1.5, 0.1, 2, 1, 0.2, 4, 0.1, 4, 8, 0.08)
+    world = initial(
+        chance.choice((2, 3)),
+        chance.choice((1, 2)),
+        Budget(20, 8 + seed % 2 * 4, 3, 5, 3, 2, seed % 2 * 4, 5),
+    )
+    usual = (8, 0.2, 1.5, 0.1, 2, 1, 0.2, 4, 0.1, 4, 8, 0.2)
     weights = [weight * chance.choice((0.2, 1, 1, 3)) for weight in usual]  # each run has its own character
-    for step in chance.choices(STEPS, weights, k=chance.choice((200, 800))):
+    steps = STEPS
+    if world.budget.restore:
+        steps = (*STEPS[:-1], chance.choice((restore, restore, recover)), *REPAIR_STEPS)
+        weights += [chance.choice((0.3, 2, 6)) for _ in REPAIR_STEPS]
+    chosen = chance.choices(steps, weights, k=chance.choice((200, 800)))
+    if world.budget.restore:  # moves come first, so that the backups differ
+        moving = {
+            commit: 8,
+            write: 0.3,
+            start: 2,
+            release: 2,
+            finish: chance.choice((0.05, 0.3, 4)),
+            purge: 4,
+            deliver: 8,
+        }
+        chosen[:0] = chance.choices(list(moving), list(moving.values()), k=chance.randrange(400))
+    for step in chosen:
         own = chance.randrange(len(world.groups))
         if choices := list(successors(world, own, step, bug)):
             _, world = chance.choice(choices)
@@ -657,7 +813,7 @@ def main() -> int:
             (2, 1, Budget(start=2, write=1)),
             (2, 2, Budget(start=1, write=1)),
             (3, 1, Budget(start=2, cancel=1)),
-            (3, 1, Budget(start=2, restore=1)),
+            (2, 1, Budget(start=1, restore=1)),
         ):
             count = exhaustive(initial(groups, slots, budget))
             sys.stdout.write(f"{groups} groups, {slots} slots, {budget}: no violation in {count} states\n")

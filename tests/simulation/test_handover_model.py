@@ -10,40 +10,49 @@ from tests.simulation.handover_model import BROKEN, Budget, exhaustive, first_vi
 
 #: By broken variant: a seed that catches it. `python -m tests.simulation.handover_model broken` finds them.
 SEEDS = {
-    "rows_from_overlay": 1272,
+    "rows_from_overlay": 198,
     "release_from_overlay": 0,
-    "done_from_overlay": 1,
-    "write_checks_store": 12,
-    "read_checks_overlay": 2,
-    "read_checks_on_arrival": 1,
+    "done_from_overlay": 0,
+    "write_checks_store": 36,
+    "read_checks_overlay": 0,
+    "read_checks_on_arrival": 5,
     "new_leader_reads_early": 0,
     "lease_outlives_term": 0,
-    "cancel_after_release": 10,
-    "no_epoch_check": 2,
-    "epoch_forgotten": 1,
-    "epoch_reused": 69,
+    "cancel_after_release": 0,
+    "no_epoch_check": 3,
+    "epoch_forgotten": 5,
+    "epoch_reused": 285,
     "any_done_counts": 9,
     "no_position_check": 8,
-    "sender_lags": 28,
+    "sender_lags": 72,
     "deletions_not_sent": 2,
-    "last_piece_too_early": 15,
-    "trimmed_log_ignored": 9,
-    "flush_not_sent": 45,
+    "last_piece_too_early": 176,
+    "trimmed_log_ignored": 5,
+    "flush_not_sent": 18,
     "flush_keeps_import": 10,
-    "flush_while_released": 12,
-    "import_over_old_rows": 4,
+    "flush_while_released": 10,
+    "import_over_old_rows": 9,
     "purge_while_released": 0,
-    "restored_without_repair": 15,
-    "old_pieces_accepted": 41,
-    "old_done_accepted": 9,
-    "source_wins_tie": 177,
-    "repair_skips_open_move": 9,
+    "restored_without_repair": 17,
+    "old_pieces_accepted": 37,
+    "old_done_accepted": 1,
+    "source_wins_tie": 313,
+    "repair_skips_open_move": 11,
+    "import_survives_fence": 2579,
+    "survey_before_fence": 37,
+    "backup_beats_running": 11,
+    "backups_not_compared": 33,
+    "arrival_ignored": 1475,
+    "lost_slot_not_emptied": 17,
+    "return_before_finish": 7967,
+    "old_plan_accepted": 893,
 }
 
 
 def test_random_runs_finish_moves_without_a_violation() -> None:
     counts = sum(map(random_run, range(40)), Counter[str]())
     assert counts["finish"] > 20
+    assert counts["settle"] > 3
 
 
 def test_no_state_of_a_move_with_a_write_has_a_violation() -> None:
