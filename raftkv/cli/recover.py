@@ -9,7 +9,6 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from raftkv.cli.client import CliFailure
 from raftkv.cli.inspect import facts_of, membership_text, progress_bar
 from raftkv.cli.options import ask_for_confirmation
 from raftkv.engine.offline.check import check_quickly, locked_for_reading
@@ -24,13 +23,12 @@ _CONFIRMATION = "yes, lose them"
 def run_recover(path: Path, *, is_confirmed: bool) -> int:
     """Force a new cluster, and return the exit code. Does not ask if `is_confirmed`.
 
-    Raises CliFailure, DataDirRefused, StorageFailure, OSError.
+    Raises DataDirRefused, StorageFailure, OSError.
     """
     with locked_for_reading(path), progress_bar() as on_progress:
         recovery = plan_recovery(check_quickly(path, on_progress))
         with closed_state(path / read_pointer(path).directory) as state:
-            if state.get(SLOT_TABLE_ROW) is not None:
-                raise CliFailure(f"{path} belongs to a shard, and those can't be recovered yet")
+            is_shard = state.get(SLOT_TABLE_ROW) is not None
     sys.stdout.write("".join(f"{line}\n" for line in warning_of(recovery)))
     sys.stdout.flush()
     if not is_confirmed and not ask_for_confirmation(_CONFIRMATION):
@@ -42,6 +40,8 @@ def run_recover(path: Path, *, is_confirmed: bool) -> int:
         "Start it as before. All other nodes must join as new nodes, with empty data directories:\n"
         "    raftkv serve --join HOST:PORT --data-dir DIR        (HOST:PORT of this node)\n"
     )
+    if is_shard:
+        sys.stdout.write("The shard serves nothing until you run `raftkv shard repair`.\n")
     return 0
 
 

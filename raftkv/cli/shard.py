@@ -36,7 +36,7 @@ _Weights = Annotated[
 ]
 
 app = typer.Typer(
-    add_completion=False, no_args_is_help=True, help="Create, list and remove shards, and move slots."
+    add_completion=False, no_args_is_help=True, help="Create, list, remove and repair shards, and move slots."
 )
 
 
@@ -187,6 +187,62 @@ def remove(
     if is_dry_run and planned is not None:
         last_line = f"would remove shard {number}"
     _write_moves(options, planned or [], last_line, is_dry_run=is_dry_run)
+
+
+@app.command(epilog=EXIT_CODES)
+@with_options(timeout_s=600)
+def repair(
+    options: Options,
+    others: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[HOST:PORT]...", help="A node of each further shard that has new addresses."),
+    ] = None,
+    is_whole: Annotated[
+        bool,
+        typer.Option("--whole-cluster", help="Confirm that all shards were restored, and no other one runs."),
+    ] = False,
+    accepts_loss: Annotated[
+        bool, typer.Option("--accept-loss", help="Serve slots without their keys if no backup has them.")
+    ] = False,
+    is_dry_run: _DryRun = False,
+) -> None:
+    """Let shards serve again that were restored, recovered, or replaced by empty nodes.
+
+    It needs a leader in every shard. After an interruption, run it again.
+    """
+    from raftkv.cli.repair import Effect, Repair, effects_of
+    from raftkv.server.slots.table import slots_text
+
+    addresses = [address_of(each, options.tls) for each in others or ()]
+
+    async def work(cluster: Cluster) -> list[Effect]:
+        job = Repair(cluster, addresses, lambda doing: on_progress(0, 0, doing))
+        surveys = await job.survey()
+        if all(each.is_restored for each in surveys) and not (is_whole or is_dry_run):
+            numbers = ", ".join(str(each.group.number) for each in surveys)
+            raise CliFailure(
+                f"all shards that were found are restored: {numbers}."
+                " None of them would know a shard that was added after the backups. If such a shard still"
+                " runs, name one of its nodes. If not, add --whole-cluster"
+            )
+        return effects_of(surveys) if is_dry_run else await job.run(surveys, accepts_loss=accepts_loss)
+
+    with _shown_progress(options) as on_progress:
+        effects = _run(options, work)
+    lines = [line for effect in effects for line in effect.lines()]
+    outcome = "nothing was changed" if is_dry_run else "all shards serve their slots"
+    rows = [
+        {
+            "shard": effect.number,
+            "kept": slots_text(effect.kept),
+            "given_away": slots_text(effect.given_away),
+            "lost": slots_text(effect.lost),
+        }
+        for effect in effects
+    ]
+    write_result(
+        "\n".join([*lines, outcome]) if effects else "no shard needs a repair", rows, is_json=options.is_json
+    )
 
 
 def _write_moves(options: Options, planned: list[PlannedMove], last_line: str, *, is_dry_run: bool) -> None:

@@ -97,7 +97,14 @@ class Server:
         store = resources.disks.kv_store
         loader = self.loader = Loader(store, settings, resources.loop, clock.now_ns)
         executor = self.executor = Executor(
-            store, table, settings, random=random, timer_ns=clock.now_ns, hooks=hooks, reader=loader
+            store,
+            table,
+            settings,
+            random=random,
+            timer_ns=clock.now_ns,
+            hooks=hooks,
+            reader=loader,
+            cluster_id=resources.identity.cluster_id,
         )
         config = settings.config  # the executor has added the cluster's values
         prefetcher = Prefetcher(store, executor, loader, clock.now_ns)
@@ -309,6 +316,8 @@ class Server:
             return "state lost"
         if self._group.leader_id == NOBODY:
             return "no leader"
+        if self.shards.is_restored:
+            return "waiting for raftkv shard repair"
         if self.shards.sharing.awaits_first_copy:
             return "waiting for the users of shard 1"
         return "" if self._group.is_current else "catching up"

@@ -121,10 +121,6 @@ def test_counters_are_exact_while_slots_move_and_leaders_are_killed(
         cluster.nodes[0].terminate()
         done = raftkv("check", str(cluster.nodes[0].data_dir), cwd=cluster.directory)
         assert done.returncode == 0, done.stdout
-    done = raftkv(
-        "recover", str(first.nodes[0].data_dir), "--force-new-cluster", "--yes", cwd=first.directory
-    )
-    assert "can't be recovered yet" in done.stderr
 
 
 def test_a_shard_with_another_secret_is_not_listed(tmp_path: Path) -> None:

@@ -152,8 +152,8 @@ class Lookup:
             self.update()
             return self.resolve(args)
         spec = self._table.resolve(args)
-        is_state = spec.name == b"raft|shard" and args[2].lower() == b"state"
-        if not ("no_auth" in spec.flags or spec.name in _FOR_NEW_SHARDS or is_state):
+        is_for_tools = spec.name == b"raft|shard" and args[2].lower() in (b"state", b"survey", b"repair")
+        if not ("no_auth" in spec.flags or spec.name in _FOR_NEW_SHARDS or is_for_tools):
             raise CommandError(errors.NEW_SHARD)
         if "no_auth" not in spec.flags and must_authenticate(self._session):
             raise CommandError(errors.NOT_AUTHENTICATED)

@@ -14,7 +14,7 @@ from raftkv.engine.group.group import Group
 from raftkv.server.resp.replies import Error, Reply, cluster_down, moved, try_again
 from raftkv.server.session.session import NodeView, Session
 from raftkv.server.slots.map import report_of
-from raftkv.server.slots.rules import ONLY_CLUSTER_PORT, not_served, unserved_slot
+from raftkv.server.slots.rules import NEEDS_REPAIR, ONLY_CLUSTER_PORT, not_served, unserved_slot
 
 #: Redis's text.
 _NO_OWNER: Final = cluster_down("Hash slot not served")
@@ -74,7 +74,7 @@ class Redirects:
         elif (found := slot_map.report_for(slot_map.owner_of(slot))) is not None:
             report = found
         else:
-            return _NO_OWNER
+            return NEEDS_REPAIR if self._node.shards.is_restored else _NO_OWNER
         node = report.master.node
         return moved(slot, node.host, node.port_for(is_tls=session.connection.is_tls))
 

@@ -66,6 +66,7 @@ from raftkv.server.resp.replies import CommandError, Error, Reply
 from raftkv.server.session.session import Session, split_context
 from raftkv.server.slots.handover import STEP_COMMAND
 from raftkv.server.slots.purge import Purge
+from raftkv.server.slots.repair import REPAIR_COMMAND
 from raftkv.server.slots.rules import shard_refusal
 from raftkv.server.slots.table import read_table, shared_version
 from raftkv.server.stats import CallCounts
@@ -95,6 +96,7 @@ class Executor:
         timer_ns: Callable[[], int] = int,
         hooks: NodeHooks = NO_HOOKS,
         reader: RowReader | None = None,
+        cluster_id: bytes | None = None,
     ) -> None:
         """Continue from the state in the store. With the default `timer_ns`, no time passes.
 
@@ -103,11 +105,13 @@ class Executor:
         self._store = store
         self._reader = reader or store
         self._settings = settings
+        #: That of this node's Raft group.
+        self._cluster_id = cluster_id
         self._random = random
         self._timer_ns = timer_ns
         #: The commands that nodes submit: those of clients, and internal ones.
         self.commands = CommandTable(
-            [*commands, _EXEC, STEP_COMMAND, *setting_writes(settings), *USER_WRITES]
+            [*commands, _EXEC, STEP_COMMAND, REPAIR_COMMAND, *setting_writes(settings), *USER_WRITES]
         )
         self.users = Users()
         self.counts = CallCounts()
@@ -167,9 +171,14 @@ class Executor:
             timer_ns=self._timer_ns,
             is_outdated=is_outdated,
             is_shard=self._settings.config.shard > 0,
+            is_restored=self._is_restored,
         )
         keyspace.advance(applied.index, applied.log_time_ms)
         return keyspace
+
+    def _is_restored(self, keyspace: Keyspace) -> bool:
+        table = read_table(keyspace)
+        return table is not None and table.cluster_id != self._cluster_id
 
     def reload(self) -> None:
         self._open()
@@ -437,7 +446,7 @@ class Executor:
     ) -> list[Reply] | None:
         """Run a READ command's bulk handler on keys. None if they must be read one by one, with `read`."""
         assert spec.bulk_handler is not None, f"{spec.name!r} has no bulk handler"
-        if (ownership := self.keyspace.ownership) is not None and db == 0 and not ownership.has_keys(keys):
+        if (ownership := self.keyspace.ownership) is not None and not ownership.serves(db, keys):
             return None
         try:
             replies = spec.bulk_handler(self.begin_read(db, clock_ms), keys)

@@ -258,7 +258,9 @@ class Runner:
             return []
         if names.count(first[0]) != len(names):
             return []
-        ownership = keyspace.ownership if keyspace.db == 0 else None
+        ownership = keyspace.ownership
+        if ownership and keyspace.db != 0 and not ownership.is_restored:
+            ownership = None
         if ownership is not None and (self.scripts.is_standalone or not ownership.has_keys(columns[0])):
             return []
         rows = keyspace.rows

@@ -111,7 +111,7 @@ class Keyspace:
     # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
     __slots__ = (
         "_counts", "_db", "_elements_first", "_expiries", "_field_expiries", "_is_outdated",
-        "_is_shard", "_lasting_string", "_physical_db",
+        "_is_restored", "_is_shard", "_lasting_string", "_physical_db",
         "_shards", "_version_offset", "cache", "check_script_time", "clock_ms", "database_map", "db_cache",
         "deadline_ns", "events", "history", "index", "is_importing", "is_standalone", "is_writing",
         "lazy_free", "lookups", "mirror", "now_ms", "opened", "ownership", "page_view", "random", "rows",
@@ -129,11 +129,13 @@ class Keyspace:
         timer_ns: Callable[[], int],
         is_outdated: Callable[[bytes], bool] | None = None,
         is_shard: bool = False,
+        is_restored: Callable[[Keyspace], bool] = lambda _keyspace: False,
     ) -> None:
         """Open the state after the log entry `index`.
 
         The stored state needs `is_outdated`, which tells if a row may differ in the newest state. With
-        `is_shard`, a state without a slot table serves no slots instead of all.
+        `is_shard`, a state without a slot table serves no slots instead of all. Neither does a shard's
+        state for which `is_restored` returns True.
         """
         self.rows = pending
         self.cache = cache
@@ -142,6 +144,7 @@ class Keyspace:
         self.timer_ns = timer_ns
         self._is_outdated = is_outdated
         self._is_shard = is_shard
+        self._is_restored = is_restored
         self.database_map = DatabaseMap(pending)
         self.index = index
         self.now_ms = 0
@@ -219,7 +222,8 @@ class Keyspace:
         #: None unless the cluster is sharded. Callers must not use keys of database 0 that it lacks.
         self.ownership: Ownership | None = None
         if owned is not None or self._is_shard:
-            self.ownership = Ownership(decode_ranges(owned) if owned else (), self.database_map.of(0))
+            ranges = decode_ranges(owned) if owned else ()
+            self.ownership = Ownership(ranges, self.database_map.of(0), is_restored=self._is_restored(self))
         mirror = owned and rows.get(layout.MIRROR_ROW)
         #: Two prefixes of page keys. Changes of pages with the first are repeated with the second.
         self.mirror: tuple[bytes, bytes] | None = tuple(unpack(mirror)) if mirror else None
@@ -231,7 +235,7 @@ class Keyspace:
 
     def serves(self, db: int, key: bytes) -> bool:
         """False if the key belongs to another shard. Only database 0 is sharded."""
-        return self.ownership is None or db != 0 or self.ownership.has_keys((key,))
+        return self.ownership is None or self.ownership.serves(db, (key,))
 
     def set_owned(self, slots: SlotRanges) -> None:
         """Serve these slots from now on."""

@@ -39,13 +39,15 @@ def merged(ranges: Iterable[tuple[int, int]], *, without: SlotRanges = ()) -> Sl
 class Ownership:
     """The slots of database 0 that a shard serves in one state. It never changes."""
 
-    __slots__ = ("_mask", "physical_db", "ranges")
+    __slots__ = ("_mask", "is_restored", "physical_db", "ranges")
 
-    def __init__(self, ranges: SlotRanges, physical_db: int) -> None:
-        self.ranges = ranges
+    def __init__(self, ranges: SlotRanges, physical_db: int, *, is_restored: bool = False) -> None:
+        #: True from a restore until the repair. The shard serves nothing meanwhile; see `slots.repair`.
+        self.is_restored = is_restored
+        self.ranges = () if is_restored else ranges
         #: Holds database 0. The other databases are not sharded.
         self.physical_db = physical_db
-        self._mask = mask_of(ranges)
+        self._mask = mask_of(self.ranges)
 
     def has_slot(self, slot: int) -> bool:
         return self._mask[slot] == 1
@@ -53,6 +55,10 @@ class Ownership:
     def has_keys(self, keys: Iterable[bytes]) -> bool:
         """True if the shard serves all of these keys."""
         return all(map(self._mask.__getitem__, map(slot_of, keys)))
+
+    def serves(self, db: int, keys: Iterable[bytes]) -> bool:
+        """Like `has_keys`, in any database."""
+        return self.has_keys(keys) if db == 0 else not self.is_restored
 
     def visible(self, rows: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
         """Return the rows that are not hidden."""

@@ -24,6 +24,7 @@ from raftkv.server.session.subscriptions import PubSubView, Subscriptions
 from raftkv.server.session.tracking import TrackedKeys, Tracker
 from raftkv.server.slots.handover import Step, Unlist
 from raftkv.server.slots.map import Report, SlotMap
+from raftkv.server.slots.repair import RepairStep
 from raftkv.server.slots.shared import Outcome
 from raftkv.server.slots.table import ListedShard
 from raftkv.server.stats import Monitors
@@ -80,6 +81,13 @@ class ShardsView(Protocol):
     @property
     def number(self) -> int:
         """The number of this node's shard, also before it has a slot table. 0 without shards."""
+
+    @property
+    def is_restored(self) -> bool:
+        """True while this node's shard waits for its repair. The map is empty meanwhile."""
+
+    def submit_repair(self, step: RepairStep, on_reply: Callable[[Reply], None]) -> None:
+        """Like `submit`, for a step of `slots.repair`."""
 
     @property
     def sharing(self) -> SharingView:

@@ -18,7 +18,7 @@ from raftkv.server.executor.executor import Executor
 from raftkv.server.resp.replies import Error, Reply
 from raftkv.server.shards.messages import Answer, Failed, Links, Refused, Taken, Transfer
 from raftkv.server.shards.writer import StepWriter
-from raftkv.server.slots.handover import Cancel, Finish, Release
+from raftkv.server.slots.handover import Cancel, Finish, Relayed, Release
 from raftkv.server.slots.map import Report, SlotMap
 from raftkv.server.slots.pieces import SCANNED, Piece, is_complete, make_piece
 from raftkv.server.slots.table import Move, Outgoing, Position, slots_text
@@ -68,6 +68,7 @@ class _Sent:
     piece: Piece
     outgoing: Outgoing
     address: Address
+    target_cluster_id: bytes
     #: True if the piece has left no row and no change to send.
     is_complete: bool
     #: True if it has left changes.
@@ -122,6 +123,7 @@ class Mover:
             piece,
             outgoing,
             _address_in(target, progress),
+            target.cluster_id,
             is_complete=piece.end is not None and is_complete(piece.end, stored),
             is_behind=piece.end is not None and piece.end.index < stored.index,
             began_ns=began_ns,
@@ -144,7 +146,11 @@ class Mover:
                 step = None
             if step is not None:
                 self._is_waiting = True
-                self._writer.submit(step, partial(self._on_step, progress, step))
+                on_reply = partial(self._on_step, progress, step)
+                if isinstance(step, Finish):
+                    self._writer.submit(Relayed(step.move.target, sent.target_cluster_id, step), on_reply)
+                else:
+                    self._writer.submit(step, on_reply)
         self.advance()
 
     def _on_failure(self, progress: Progress, answer: Refused | Failed) -> Cancel | None:

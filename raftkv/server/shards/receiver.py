@@ -10,7 +10,7 @@ from raftkv.server.executor.executor import Executor
 from raftkv.server.resp.replies import Error, Reply
 from raftkv.server.shards.messages import Failed, OnAnswer, Refused, Taken, Transfer
 from raftkv.server.shards.writer import StepWriter
-from raftkv.server.slots.handover import Drop, decode_receipt
+from raftkv.server.slots.handover import Drop, Relayed, decode_receipt
 from raftkv.server.slots.map import SlotMap
 from raftkv.server.slots.pieces import growth_bytes
 from raftkv.server.slots.shared import includes
@@ -55,7 +55,7 @@ class Receiver:
             else:
                 answer(Failed(reply.text if isinstance(reply, Error) else "its reply is invalid"))
 
-        self._writer.submit(piece, on_reply)
+        self._writer.submit(Relayed(piece.move.source, transfer.source_cluster_id, piece), on_reply)
 
     def _refusal(self, transfer: Transfer) -> Refused | Failed | None:
         table = self._executor.slot_table

@@ -51,6 +51,8 @@ from raftkv.server.slots.handover import CopyList, Create, Register, Relocate, S
 from raftkv.server.slots.map import Report, SlotMap, report_of
 from raftkv.server.slots.relocation import read_relocation
 from raftkv.server.slots.removal import claims_without, removed_text
+from raftkv.server.slots.repair import RepairStep, repair_command
+from raftkv.server.slots.rules import NEEDS_REPAIR
 from raftkv.server.slots.table import FIRST_SHARD, ListedShard, ShardList
 
 log = logging.getLogger(__name__)
@@ -73,7 +75,7 @@ class Shards:
         loop: Loop,
         subscribers: Subscribers,
     ) -> None:
-        """Raises DataDirRefused if the state is of another shard, or was restored."""
+        """Raises DataDirRefused if the state is of another shard."""
         settings = node.settings
         self._node = node
         self._group = group
@@ -117,11 +119,6 @@ class Shards:
     def _adopt_table(self) -> None:
         table = self._executor.slot_table
         config = self._node.settings.config
-        if table is not None and table.cluster_id != self._node.engine.admission.cluster_id:
-            reason = "has been restored or recovered, and could serve slots that it has given away since"
-            raise DataDirRefused(
-                Path(config.data_dir), f"shard {table.shard} {reason}; see docs/operate/shards.md"
-            )
         if table is not None and config.shard not in (0, table.shard):
             reason = f"it belongs to shard {table.shard}, but the setting shard is {config.shard}"
             raise DataDirRefused(Path(config.data_dir), reason)
@@ -131,11 +128,17 @@ class Shards:
             raise DataDirRefused(Path(config.data_dir), reason)
         before = self.map.own_table
         self.move_stats.on_table(before, table)
-        self.map.set_own_table(table)
+        # The list of a restored shard may lead to the cluster of which this one is a copy.
+        self.map.set_own_table(None if self.is_restored else table)
         self._has_strays = read_relocation(self._executor.keyspace) is not None
         if table is not None and table.is_removed and not (before and before.is_removed):
             text = f"{removed_text(table.shard)}; stop its nodes, and delete their data"
             log.warning(text, extra={"event": "shard_removed"})
+
+    @property
+    def is_restored(self) -> bool:
+        ownership = self._executor.keyspace.ownership
+        return ownership is not None and ownership.is_restored
 
     def on_tick(self) -> None:
         if self._executor.keyspace.ownership is not None:
@@ -166,6 +169,11 @@ class Shards:
     def _advance(self) -> None:
         if self._executor.keyspace.ownership is None:
             return
+        if self.is_restored:
+            self._limited_log.warn(
+                "restored", NEEDS_REPAIR.text.removeprefix("ERR "), extra={"event": "shard_restored"}
+            )
+            return
         if not self._is_serving_links:
             self._is_serving_links = True
             self._links.serve(self._on_request)
@@ -180,6 +188,8 @@ class Shards:
 
     def _on_request(self, request: Request, answer: OnAnswer) -> None:
         match request:
+            case _ if self.is_restored:
+                answer(Failed("it waits for `raftkv shard repair`"))
             case AskReport():
                 self._reports.on_request(request, answer)
             case Published():
@@ -261,6 +271,9 @@ class Shards:
     def submit(self, step: Step, on_reply: Callable[[Reply], None]) -> None:
         self._writer.submit(step, on_reply)
 
+    def submit_repair(self, step: RepairStep, on_reply: Callable[[Reply], None]) -> None:
+        self._writer.submit_command(repair_command(self.listed_as(self.number), step), 0, on_reply)
+
     def own_report(self) -> Report:
         table = self._executor.slot_table
         if table is not None and table.shard != FIRST_SHARD:
@@ -277,7 +290,8 @@ class Shards:
 
     @property
     def number(self) -> int:
-        return self.map.own_number or self._node.settings.config.shard
+        table = self._executor.slot_table
+        return self._node.settings.config.shard if table is None else table.shard
 
     @property
     def sent_rows_count(self) -> int:

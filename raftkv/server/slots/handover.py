@@ -32,6 +32,7 @@ from raftkv.server.resp.replies import OK, CommandError, Error, Reply, try_again
 from raftkv.server.slots import removal
 from raftkv.server.slots.pieces import Piece, row_ranges, with_db
 from raftkv.server.slots.relocation import begin_relocation, read_relocation, relocate
+from raftkv.server.slots.rules import NEEDS_REPAIR
 from raftkv.server.slots.shared import has_own_rows
 from raftkv.server.slots.table import (
     FIRST_SHARD,
@@ -119,6 +120,14 @@ class Drop(Struct, array_like=True, tag=True):
     move: Move
 
 
+class Relayed(Struct, array_like=True, tag=True):
+    """A step that a message of another shard causes. It is refused if a repair has replaced the sender."""
+
+    sender: int
+    cluster_id: bytes
+    step: Piece | Finish
+
+
 Step = (
     Create
     | Relocate
@@ -132,6 +141,7 @@ Step = (
     | Finish
     | Drop
     | Piece
+    | Relayed
 )
 
 
@@ -155,17 +165,24 @@ def command_of(step: Step) -> list[bytes]:
 def _on_step(keyspace: Keyspace, args: list[bytes]) -> Reply:
     step: Step = _decode_step(args[1])
     table = read_table(keyspace)
+    if keyspace.ownership and keyspace.ownership.is_restored and not isinstance(step, Relocate):
+        return NEEDS_REPAIR
     if isinstance(step, Create):
         return _create(keyspace, table, step.shard)
     if table is None:
         return NOT_SHARDED
+    if isinstance(step, Relayed):
+        sender = table.shard_list.find(step.sender)
+        if sender is None or sender.cluster_id != step.cluster_id:
+            return try_again(f"another group of nodes is shard {step.sender} now")
+        step = step.step
     match step:
         case Relocate():
             relocate(keyspace)
         case Register(shard):
             return _register(keyspace, table, shard)
-        case CopyList(shard_list) if shard_list.revision > table.shard_list.revision:
-            write_table(keyspace, replace(table, shard_list=shard_list))
+        case CopyList(shard_list) if is_successor(shard_list, table.shard_list):
+            write_table(keyspace, with_list(table, shard_list))
         case Leave(number):
             _change_list(keyspace, table, removal.with_leaving(table.shard_list, number))
         case Unlist(number, claims):
@@ -229,6 +246,24 @@ def _register(keyspace: Keyspace, table: SlotTable, shard: ListedShard) -> Reply
         revision = table.shard_list.revision + 1
         _change_list(keyspace, table, replace(table.shard_list, revision=revision, shards=shards))
     return OK
+
+
+def is_successor(new: ShardList, old: ShardList) -> bool:
+    """True if a list is newer, and from the same shard 1. Only a repair may replace that."""
+    first_ids = {first.cluster_id for each in (new, old) if (first := each.find(FIRST_SHARD))}
+    return new.revision > old.revision and len(first_ids) == 1
+
+
+def with_list(table: SlotTable, shard_list: ShardList) -> SlotTable:
+    """Return a table with this list, and without an incoming move from a group that the list replaces.
+
+    The new group may begin an equal move, but the position of the copy is one in the old group's log.
+    """
+    if table.incoming is not None:
+        sources = table.shard_list.find(table.incoming.source), shard_list.find(table.incoming.source)
+        if len({source and source.cluster_id for source in sources}) > 1:
+            table = replace(table, incoming=None)
+    return replace(table, shard_list=shard_list)
 
 
 def _change_list(keyspace: Keyspace, table: SlotTable, shard_list: ShardList) -> None:

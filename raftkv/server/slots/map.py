@@ -146,6 +146,15 @@ class SlotMap:
         self._claims = None
         for number in (self.own_number, *self.shard_list.removed):
             self._reports.pop(number, None)
+        # A repair has replaced these groups. The list in the report of a former shard 1 no longer counts.
+        first = self.own_table.shard_list.find(FIRST_SHARD) if self.own_table else None
+        self._forget_others_than(() if first is None else (first,))
+        self._forget_others_than(self.shard_list.shards)
+
+    def _forget_others_than(self, shards: tuple[ListedShard, ...]) -> None:
+        for shard in shards:
+            if (report := self._reports.get(shard.number)) and report.cluster_id != shard.cluster_id:
+                del self._reports[shard.number]
 
     def add(self, reports: list[Report]) -> None:
         """Keep reports of other shards, unless they are outdated, or of a group that is not that shard."""

@@ -1,43 +1,235 @@
-"""Decides who owns each slot, from tables that were not all read at one moment."""
+"""Lets a shard serve again after `raftkv restore` or `raftkv recover` has taken its log back.
+
+Such a shard is *restored*: its Raft group has a new id, and its table still has the old one. The table may be
+outdated in any way, so the shard serves nothing and talks to no other shard. An empty group that replaces a
+lost shard is treated alike. All other shards are *running*. They go on serving and moving slots meanwhile.
+
+    Survey    every shard shows its table
+    Fence     every shard logs a list with the new ids. From then on it refuses the pieces and receipts of the
+              old groups, so these can neither give nor take a slot
+    Survey    again, because a slot may have arrived just before the fence
+    Settle    each restored shard replaces its claims, and serves the slots that they give to it
+
+`next_steps` depends on nothing but the surveys. So a repair can be interrupted anywhere, and any step may be
+repeated or arrive late. `tests/simulation/handover_model.py` has a model of this.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from itertools import groupby
-from typing import NamedTuple
+from typing import Final
 
-from raftkv.server.keyspace.ownership import SlotRanges, merged
+from msgspec import DecodeError, Struct, json, msgpack
+from msgspec.structs import replace
+
+from raftkv.server.command_table import CommandSpec
+from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.keyspace.ownership import ALL_SLOTS, SlotRanges, merged
 from raftkv.server.keyspace.slots import SLOT_COUNT
-from raftkv.server.slots.table import FIRST_SHARD, Claim, SlotTable
+from raftkv.server.resp.replies import CommandError, Error, Reply, try_again
+from raftkv.server.slots.handover import has_rows, with_list
+from raftkv.server.slots.relocation import begin_relocation, read_relocation
+from raftkv.server.slots.removal import removed_text
+from raftkv.server.slots.shared import SharedCopy, make_copy, replace_shared_rows
+from raftkv.server.slots.table import (
+    FIRST_SHARD,
+    Claim,
+    ListedShard,
+    ShardList,
+    SharedVersion,
+    SlotTable,
+    newest_claims,
+    owned_slots,
+    read_table,
+    shared_version,
+    write_table,
+)
+
+#: The id in the table of an empty group that replaces a lost shard. No group has it.
+_NO_GROUP: Final = b""
 
 
-class _Known(NamedTuple):
-    """A claim for one slot. A later one has a higher `(epoch, has_arrived)`."""
-
-    epoch: int
-    has_arrived: bool
-    owner: int
+class RepairRefused(Exception):
+    """The surveys do not describe one cluster. The text says what to do."""
 
 
-def _newest(claims: Iterable[Claim]) -> list[_Known]:
-    """Return the latest claim for each slot. Among equals, the last one counts."""
-    by_slot = [_Known(-1, has_arrived=False, owner=FIRST_SHARD)] * SLOT_COUNT
-    for claim in sorted(claims, key=lambda claim: (claim.epoch, claim.has_arrived)):
-        known = _Known(claim.epoch, claim.has_arrived, claim.owner)
-        by_slot[claim.first : claim.end] = [known] * (claim.end - claim.first)
-    return by_slot
+class Survey(Struct, frozen=True):
+    """A shard, as its leader has seen it in log order."""
+
+    group: ListedShard
+    table: SlotTable
+    #: The slots that it serves, or has served before its restore.
+    owned: SlotRanges
+    #: The numbers of the other shards that answer it.
+    answering: tuple[int, ...] = ()
+    shared: SharedVersion | None = None
+
+    @property
+    def is_restored(self) -> bool:
+        return self.table.cluster_id != self.group.cluster_id
 
 
-def _claims_of(by_slot: list[_Known]) -> tuple[Claim, ...]:
+class Fence(Struct, tag=True):
+    shard_list: ShardList
+    #: True if the addressee must count as restored, even if it is an empty group.
+    is_restored: bool
+
+
+class Settle(Struct, tag=True):
+    #: By number: the ids of the groups that were surveyed.
+    cluster_ids: dict[int, bytes]
+    claims: tuple[Claim, ...]
+    #: Replaces the users and cluster settings.
+    shared: SharedCopy | None = None
+
+
+class AskSurvey(Struct, tag=True):
+    answering: tuple[int, ...]
+
+
+class AskShared(Struct, tag=True):
+    """Answered with a `SharedCopy`."""
+
+
+RepairStep = AskSurvey | AskShared | Fence | Settle
+
+
+# -- the decisions ------------------------------------------------------------------------------
+
+
+def classified(surveys: Sequence[Survey]) -> list[Survey]:
+    """Return the surveys by number. An empty group that no list has counts as restored."""
+    listed = {shard.cluster_id for each in surveys for shard in each.table.shard_list.shards}
+    return [
+        each
+        if each.is_restored or each.group.cluster_id in listed or each.table.shard_list.shards
+        else replace(each, table=replace(each.table, cluster_id=_NO_GROUP))
+        for each in sorted(surveys, key=lambda each: each.group.number)
+    ]
+
+
+def next_steps(surveys: Sequence[Survey]) -> list[tuple[int, Fence | Settle]]:
+    """Return the steps to take in this order, each with the number of its shard. Empty if all shards run.
+
+    `surveys` are `classified`, one for each shard. After a step that was not taken, and after the last one,
+    new surveys are needed. Raises RepairRefused.
+    """
+    shard_list = new_list(surveys)
+    cluster_ids = _ids_in(shard_list)
+    restored = [each.group.number for each in surveys if each.is_restored]
+    if not restored:
+        return []
+    if all(_ids_in(each.table.shard_list) == cluster_ids for each in surveys):
+        settle = Settle(cluster_ids, new_claims(surveys))
+        return [(number, settle) for number in restored]
+    # An empty group that copied the list from shard 1 would look like a running shard, so it comes before
+    # that. Shard 1 comes before the other running shards, so that they store no list that it refuses.
+    running = [each.group.number for each in surveys if not each.is_restored]
+    return [(number, Fence(shard_list, number in restored)) for number in (*restored, *running)]
+
+
+def known_shards(surveys: Sequence[Survey]) -> ShardList:
+    """Return what the lists of these shards say together. A running shard knows better than a backup."""
+    running = [each.table for each in surveys if not each.is_restored]
+    if running and running[0].shard == FIRST_SHARD:
+        return running[0].shard_list
+    ranked = sorted(surveys, key=lambda each: (not each.is_restored, each.table.shard_list.revision))
+    lists = [each.table.shard_list for each in ranked]
+    removed = {number for each in lists for number in each.removed}
+    by_number = {shard.number: shard for each in lists for shard in each.shards}
+    claims = [claim for each in ([table.shard_list for table in running] or lists) for claim in each.claims]
+    return ShardList(
+        shards=tuple(by_number[number] for number in sorted(by_number.keys() - removed)),
+        leaving=tuple(sorted({number for each in lists for number in each.leaving} - removed)),
+        removed=tuple(sorted(removed)),
+        claims=newest_claims(claims) if claims else (),
+    )
+
+
+def new_list(surveys: Sequence[Survey]) -> ShardList:
+    """Return a list of the surveyed groups that is newer than all of theirs. Raises RepairRefused."""
+    known = known_shards(surveys)
+    by_number = {each.group.number: each for each in surveys}
+    for number in by_number.keys() & known.removed:
+        raise RepairRefused(f"{removed_text(number)}; stop its nodes, and leave them out")
+    for number in sorted({FIRST_SHARD, *(shard.number for shard in known.shards)} - by_number.keys()):
+        raise RepairRefused(
+            f"shard {number} is missing, and a repair needs a leader in every shard. Name one of its nodes"
+            " as an argument. If it has lost its majority, recover it, restore it, or start it empty"
+        )
+    for witness in (each for each in surveys if not each.is_restored):
+        for listed in witness.table.shard_list.shards:
+            found = by_number.get(listed.number)
+            if found is None or found.group.cluster_id == listed.cluster_id:
+                continue
+            if not found.is_restored or listed.number in witness.answering:
+                raise RepairRefused(
+                    f"shard {witness.group.number} works with another group as shard {listed.number}. To"
+                    " replace that group, stop all its nodes. To repair a copy, name only nodes of the copy"
+                )
+    revision = 1 + max(each.table.shard_list.revision for each in surveys)
+    return replace(known, revision=revision, shards=tuple(each.group for each in surveys))
+
+
+def new_claims(surveys: Sequence[Survey]) -> tuple[Claim, ...]:
+    """Return the claims for the restored shards, of which there must be one.
+
+    A slot stays where it is if the running shards say that one of them has it. A backup can't change that: it
+    may be from before an earlier restore, and so have epochs that no longer count. Any other slot goes to the
+    owner that the highest epoch of all names.
+    """
+    running = [each.table for each in surveys if not each.is_restored]
+    running_numbers = {table.shard for table in running}
+    restored = {each.group.number: each for each in surveys if each.is_restored}
+    current = [claim for table in running for claim in (*table.claims, *table.shard_list.claims)]
+    from_backups = [claim for each in restored.values() for claim in each.table.claims]
+    from_backups += known_shards(surveys).claims
+    newest = _by_slot(from_backups + current)
+
+    # A target answers "done" once it has a move's epoch. So it must get that only if the move had arrived.
+    # One slot proves that for all: the old group may have passed on only some of them.
+    open_claims = {}
+    for outgoing in (table.outgoing for table in running if table.outgoing):
+        move = outgoing.move
+        slots = [slot for first, end in move.slots for slot in range(first, end)]
+        had_arrived = any(
+            (newest[slot].epoch, newest[slot].has_arrived) > (move.epoch, False) for slot in slots
+        )
+        if outgoing.is_released and move.target in restored and had_arrived:
+            current += [Claim(first, end, move.epoch, move.target, True) for first, end in move.slots]
+        else:
+            open_claims.update(dict.fromkeys(((slot, move.source) for slot in slots), move.epoch))
+
+    complete = {number: complete_slots(each.table, each.owned) for number, each in restored.items()}
     claims = []
-    first = 0
-    for known, alike in groupby(by_slot):
-        claims.append(Claim(first, first + len(list(alike)), known.epoch, known.owner, known.has_arrived))
-        first = claims[-1].end
-    return tuple(claims)
+    pairs = zip(_by_slot(current), _by_slot(from_backups + current), strict=True)
+    for slot, (known, highest) in enumerate(pairs):
+        if known.owner in running_numbers:
+            is_open = open_claims.get((slot, known.owner)) == known.epoch and not known.has_arrived
+            claim = replace(known, epoch=known.epoch - is_open)
+        elif highest.owner in restored:
+            claim = highest
+        else:  # only the lost logs knew where the slot went from there
+            holders = (number for number, slots in complete.items() if any(a <= slot < b for a, b in slots))
+            claim = Claim(0, 0, highest.epoch + 1, next(holders, min(restored)), True)
+        claims.append(replace(claim, first=slot, end=slot + 1))
+    return newest_claims(claims)
 
 
-def _slots_of(claims: Iterable[Claim], owner: int) -> SlotRanges:
+def shared_source(surveys: Sequence[Survey]) -> int | None:
+    """Return the shard whose users and settings the restored ones take. None if no shard has any.
+
+    A running shard comes first, so that a restore does not bring back a deleted user or an old password.
+    """
+    ranks = [
+        (not each.is_restored, each.group.number == FIRST_SHARD, each.shared.number, each.group.number)
+        for each in surveys
+        if each.shared is not None
+    ]
+    return max(ranks)[-1] if ranks else None
+
+
+def slots_of(claims: Iterable[Claim], owner: int) -> SlotRanges:
     return merged((claim.first, claim.end) for claim in claims if claim.owner == owner)
 
 
@@ -47,7 +239,112 @@ def complete_slots(table: SlotTable, owned: SlotRanges) -> SlotRanges:
 
 
 def slots_by_newest_owner(tables: Sequence[SlotTable]) -> dict[int, SlotRanges]:
-    """Return the slots that the latest claims give to each shard, even to one whose table is missing."""
-    claims = _claims_of(_newest(claim for table in tables for claim in table.claims))
+    """Return the slots that the highest epochs give to each shard, even to one whose table is missing."""
+    claims = newest_claims(claim for table in tables for claim in (*table.claims, *table.shard_list.claims))
     numbers = {table.shard for table in tables} | {claim.owner for claim in claims}
-    return {number: _slots_of(claims, number) for number in sorted(numbers)}
+    return {number: slots_of(claims, number) for number in sorted(numbers)}
+
+
+def _by_slot(claims: list[Claim]) -> list[Claim]:
+    return [claim for claim in newest_claims(claims) for _ in range(claim.first, claim.end)]
+
+
+def _ids_in(shard_list: ShardList) -> dict[int, bytes]:
+    return {shard.number: shard.cluster_id for shard in shard_list.shards}
+
+
+# -- the steps ----------------------------------------------------------------------------------
+
+_decode_request: Final = msgpack.Decoder(tuple[ListedShard, RepairStep]).decode
+
+
+def read_step(text: bytes) -> Fence | Settle:
+    """Decode the JSON of a client. Raises CommandError if no shard could work with the result."""
+    try:
+        step: Fence | Settle = json.decode(text, type=Fence | Settle)
+        msgpack.encode(step)
+    except (DecodeError, OverflowError) as error:
+        raise CommandError(Error(f"ERR invalid step: {error}")) from None
+    claims = step.claims if isinstance(step, Settle) else step.shard_list.claims
+    are_in_range = all(0 <= claim.first < claim.end <= SLOT_COUNT and claim.epoch >= 0 for claim in claims)
+    if isinstance(step, Settle):
+        is_valid = are_in_range and claims == newest_claims(claims)
+    else:
+        is_valid = are_in_range and all(shard.nodes for shard in step.shard_list.shards)
+    if not is_valid:
+        raise CommandError(Error("ERR invalid step: it lacks slots or nodes"))
+    return step
+
+
+def repair_command(group: ListedShard, step: RepairStep) -> list[bytes]:
+    """Return the write that takes a step in this group.
+
+    The reply to a question is JSON. That to `Fence` and `Settle` is 1, or 0 if the step is outdated.
+    """
+    return [REPAIR_COMMAND.name, msgpack.encode((group, step))]
+
+
+def _on_repair(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    group, step = _decode_request(args[1])
+    table = read_table(keyspace)
+    if table is not None:
+        owned = owned_slots(keyspace)
+    elif group.number == FIRST_SHARD:  # it is empty, or from a backup that is older than `shard init`
+        owned = ALL_SLOTS if keyspace.counts_by_db() else ()
+        table = SlotTable(FIRST_SHARD, _NO_GROUP, (Claim(0, SLOT_COUNT, len(owned), FIRST_SHARD),))
+    else:
+        return try_again("the shard has no slot table yet; the log of its leader says why")
+    version = shared_version(keyspace, table)
+    match step:
+        case AskSurvey(answering):
+            is_empty = table.shard == FIRST_SHARD and table.cluster_id == _NO_GROUP and not owned
+            return json.encode(Survey(group, table, owned, answering, None if is_empty else version))
+        case AskShared() if version is not None:
+            return json.encode(make_copy(keyspace, version, is_first=True))
+        case Fence() if _ids_in(step.shard_list).get(table.shard) == group.cluster_id:
+            return int(fence(keyspace, table, owned, step))
+        case Settle() if step.cluster_ids.get(table.shard) == group.cluster_id:
+            return 1 if table.cluster_id == group.cluster_id else settle(keyspace, table, step)
+    return Error("ERR the step is for another group of nodes; run the repair again")
+
+
+#: Only the node submits it: the table of clients lacks it.
+REPAIR_COMMAND: Final = CommandSpec(
+    name=b"\x00repair", arity=2, flags=frozenset({"write"}), handler=_on_repair
+)
+
+
+def fence(keyspace: Keyspace, table: SlotTable, owned: SlotRanges, step: Fence) -> bool:
+    """Store a list unless the shard's own is as new. Return True if the shard has that list now."""
+    if step.shard_list.revision <= table.shard_list.revision:
+        return step.shard_list == table.shard_list
+    if read_table(keyspace) is None:
+        begin_relocation(keyspace)
+    if step.is_restored and not table.shard_list.shards:
+        table = replace(table, cluster_id=_NO_GROUP)
+    if table.cluster_id != _ids_in(step.shard_list)[table.shard]:
+        table = replace(table, incoming=None)  # so that the purge deletes the incomplete copy
+    write_table(keyspace, with_list(table, step.shard_list), owned)
+    return True
+
+
+def settle(keyspace: Keyspace, table: SlotTable, step: Settle) -> Reply:
+    """Make a restored shard a running one. The purge then deletes the slots that it has given away."""
+    if step.cluster_ids != _ids_in(table.shard_list):  # another shard was restored since the surveys
+        return 0
+    if read_relocation(keyspace) is not None:  # the purge would delete the pages of renamed collections
+        return try_again("it completes the work of `raftkv shard init`")
+    owned = slots_of(step.claims, table.shard)
+    if has_rows(keyspace, merged(owned, without=complete_slots(table, owned_slots(keyspace)))):
+        return try_again("it deletes incomplete copies of its lost slots")
+    if step.shared is not None:
+        is_empty = table.cluster_id == _NO_GROUP and not owned_slots(keyspace)
+        replace_shared_rows(keyspace, step.shared, with_functions=is_empty)
+        if table.shard == FIRST_SHARD:
+            keyspace.continue_after(step.shared.version.number)  # its next change must count as newer
+        else:
+            table = replace(table, copied=step.shared.version)
+    cluster_id = step.cluster_ids[table.shard]
+    table = replace(table, cluster_id=cluster_id, claims=step.claims, outgoing=None, incoming=None, ended=())
+    write_table(keyspace, table, owned)
+    return 1

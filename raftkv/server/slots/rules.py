@@ -21,6 +21,10 @@ ONLY_CLUSTER_PORT: Final = Error(
 )
 #: The selected database does not matter to these. Their handlers keep standalone clients from database 0.
 _OF_OTHER_DATABASES: Final = (b"flushall", b"swapdb")
+#: It is no CLUSTERDOWN, which clients would retry and then replace by a text of their own.
+NEEDS_REPAIR: Final = Error(
+    "ERR this shard was restored or recovered, and serves nothing until you run `raftkv shard repair`"
+)
 #: Redis's text.
 NON_LOCAL_KEY: Final = Error("ERR Script attempted to access a non local key in a cluster node")
 
@@ -49,6 +53,8 @@ def shard_refusal(
     """
     if not spec.acl_categories:  # an internal command
         return None
+    if ownership.is_restored:
+        return NEEDS_REPAIR
     if db != 0:
         return None
     if is_standalone:

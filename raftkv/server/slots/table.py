@@ -8,7 +8,8 @@ A cluster without these rows is not sharded.
 
 Invariants:
 * At most one shard serves a slot.
-* A shard's epoch of a slot never falls. It rises when the shard begins to send the slot, or has received it.
+* A shard's epoch of a slot rises when the shard begins to send the slot, or has received it. It falls only in
+  a restore.
 """
 
 from __future__ import annotations
@@ -21,8 +22,8 @@ from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from raftkv.server.keyspace.keyspace import Keyspace
-from raftkv.server.keyspace.layout import CONFIG_VERSION_ROW, POSITION_ROW, SLOT_TABLE_ROW
-from raftkv.server.keyspace.ownership import SlotRanges
+from raftkv.server.keyspace.layout import CONFIG_VERSION_ROW, OWNED_SLOTS_ROW, POSITION_ROW, SLOT_TABLE_ROW
+from raftkv.server.keyspace.ownership import SlotRanges, decode_ranges
 from raftkv.server.keyspace.slots import SLOT_COUNT
 
 #: This shard keeps the list of all shards.
@@ -214,7 +215,10 @@ def write_table(keyspace: Keyspace, table: SlotTable, owned: SlotRanges | None =
 
 
 def owned_slots(keyspace: Keyspace) -> SlotRanges:
+    """Return the slots that a shard serves, or has served before its restore."""
     assert keyspace.ownership is not None, "the cluster is not sharded"
+    if keyspace.ownership.is_restored:
+        return decode_ranges(keyspace.rows.get(OWNED_SLOTS_ROW) or b"")
     return keyspace.ownership.ranges
 
 

@@ -14,7 +14,15 @@ from raftkv.engine.transport.handshake import Address, Endpoint
 from raftkv.engine.version import decode_cluster_version
 from raftkv.raft.codec import encode
 from raftkv.raft.types import EntryId, Message
-from raftkv.server.shards.messages import Answer, Failed, OnAnswer, Request, decode_answer, decode_request
+from raftkv.server.shards.messages import (
+    Answer,
+    Failed,
+    OnAnswer,
+    Request,
+    Transfer,
+    decode_answer,
+    decode_request,
+)
 from raftkv.server.shards.messages import encode as encode_message
 
 if TYPE_CHECKING:
@@ -137,6 +145,12 @@ class ShardLinks:
     def drop(self, name: str) -> None:
         assert name not in self._asked, f"the link {name} waits for an answer"
         self.open_names.discard(name)
+
+    def held_piece(self) -> Transfer:
+        """Return the piece that waits for its answer."""
+        request = decode_request(self._asked["move"].data)
+        assert isinstance(request, Transfer)
+        return request
 
     @property
     def is_up(self) -> bool:

@@ -6,12 +6,17 @@
     RAFT SHARD CANCEL                                       ->  OK
     RAFT SHARD REMOVE number                                ->  OK, once the removal has begun
     RAFT SHARD STATE                                        ->  a `ShardsState` as JSON
+    RAFT SHARD SURVEY                                       ->  a `Survey` as JSON; see `slots.repair`
+    RAFT SHARD SHARED                                       ->  a `SharedCopy` as JSON
+    RAFT SHARD REPAIR json                                  ->  1, or 0 if the `Fence` or `Settle` is outdated
 
 All but STATE and INITSTATE need the leader, and may be repeated if their reply was lost.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from msgspec import Struct, json
@@ -25,6 +30,8 @@ from raftkv.server.keyspace.ownership import SlotRanges, merged
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, CommandError, Error, Reply, unknown_outcome
 from raftkv.server.session.session import NodeView, Session
 from raftkv.server.slots.handover import NOT_SHARDED, Cancel, Create, Leave, Start, Step
+from raftkv.server.slots.repair import AskShared, AskSurvey, RepairStep, read_step
+from raftkv.server.slots.rules import NEEDS_REPAIR
 from raftkv.server.slots.table import FIRST_SHARD, Ended, Move, Outgoing, SharedVersion
 
 #: The reason of a move that an operator has cancelled.
@@ -90,12 +97,14 @@ def on_shard(session: Session, args: list[bytes]) -> Reply | Awaited:
         return submit_step(session, _read_move(args[3:]))
     if word == b"remove" and len(args) == 4:
         return submit_step(session, Leave(_read_number(args[3])))
+    if (word, len(args)) in ((b"survey", 3), (b"shared", 3), (b"repair", 4)):
+        return _on_repair(session, word, args[-1]) if shards.number else NOT_SHARDED
     if word not in (b"state", b"cancel") or len(args) != 3:
         return SYNTAX_ERROR
     if word == b"cancel":
         check_leader(session)
     if table is None:
-        return NOT_SHARDED
+        return NEEDS_REPAIR if shards.is_restored else NOT_SHARDED
     if word == b"state":
         return json.encode(shards_state(session.node, is_tls=session.connection.is_tls))
     return OK if table.outgoing is None else submit_step(session, Cancel(table.outgoing.move, CANCELLED))
@@ -125,13 +134,29 @@ def read_ranges(words: list[bytes]) -> SlotRanges:
     return merged(ranges)
 
 
+def _on_repair(session: Session, word: bytes, text: bytes) -> Awaited:
+    shards = session.node.shards
+    step: RepairStep
+    if word == b"survey":
+        step = AskSurvey(tuple(number for number in shards.map.reports if not shards.failure_of(number)))
+    elif word == b"shared":
+        step = AskShared()
+    else:
+        step = read_step(text)
+    return _awaited(session, partial(shards.submit_repair, step))
+
+
 def submit_step(session: Session, step: Step, *, reply: Reply = None) -> Awaited:
     """Take a step at the leader. `reply` replaces the step's own, unless that is an error."""
+    return _awaited(session, partial(session.node.shards.submit, step), reply)
+
+
+def _awaited(
+    session: Session, submit: Callable[[Callable[[Reply], None]], None], reply: Reply = None
+) -> Awaited:
     check_leader(session)
     replies: list[Reply] = []
-    session.node.shards.submit(
-        step, lambda own: replies.append(own if reply is None or isinstance(own, Error) else reply)
-    )
+    submit(lambda own: replies.append(own if reply is None or isinstance(own, Error) else reply))
     timeout_ms = session.node.settings.config.request_timeout_ms
     return Awaited(lambda: replies[0] if replies else None, lambda: _LATE, timeout_ms)
 
@@ -139,7 +164,7 @@ def submit_step(session: Session, step: Step, *, reply: Reply = None) -> Awaited
 def nodes_of_shards(session: Session) -> Reply:
     """Answer RAFT BACKUP SHARDS, which a user who may only make backups can send."""
     if session.node.shards.map.own_table is None:
-        return b"{}"
+        return NEEDS_REPAIR if session.node.shards.is_restored else b"{}"
     state = shards_state(session.node, is_tls=session.connection.is_tls)
     return json.encode({shard.number: shard.nodes for shard in state.shards})
 

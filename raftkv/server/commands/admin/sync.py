@@ -12,6 +12,7 @@ from raftkv.server.commands.admin.unsupported import NO_STREAM
 from raftkv.server.commands.specs import row
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, Error, Reply
 from raftkv.server.session.session import Session
+from raftkv.server.slots.rules import NEEDS_REPAIR
 
 #: The `Session.rdb_form` that each option and value of REPLCONF requests. "export" is an option of raftkv.
 _FORMS: Final = {
@@ -41,7 +42,7 @@ def on_sync(session: Session, _args: list[bytes]) -> Reply:
     """Check that the client wants only a file. A replica that PSYNC has refused tries SYNC next."""
     if not session.rdb_form:
         return Error(f"ERR SYNC is only supported for redis-cli --rdb, from Redis 6.2 on: {NO_STREAM}")
-    return OK
+    return NEEDS_REPAIR if session.node.shards.is_restored else OK
 
 
 COMMANDS: tuple[CommandSpec, ...] = (

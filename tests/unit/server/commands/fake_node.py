@@ -156,7 +156,7 @@ class FakeNode:
     has_caught_up: bool = True
     reports_loading: bool = False
     pubsub: Any = field(default_factory=lambda: SimpleNamespace(subscriptions=Subscriptions()))
-    shards: Any = field(default_factory=lambda: SimpleNamespace(number=0))
+    shards: Any = field(default_factory=lambda: SimpleNamespace(number=0, is_restored=False))
     monitors: Monitors = field(default_factory=monitors)
     settings: ServerSettings = field(default_factory=lambda: ServerSettings(ServerConfig()))
     commands: CommandTable = TABLE

@@ -542,8 +542,8 @@ VARIANTS: list[tuple[Callable[[], None], Change]] = [
         a_lost_last_piece_is_sent_again,
         (
             Receiver.on_transfer,
-            "self._writer.submit(piece, on_reply)",
-            "self._writer.submit(piece, on_reply); piece.is_last and on_reply(b'\\x91\\xa4done')",
+            "piece), on_reply)",
+            "piece), on_reply); piece.is_last and on_reply(b'\\x91\\xa4done')",
         ),
     ),
     (
@@ -577,7 +577,7 @@ VARIANTS: list[tuple[Callable[[], None], Change]] = [
     (a_read_checks_the_owner_after_its_wait, _NO_READ_CHECK),
     (
         a_read_in_bulk_checks_the_owner_after_its_wait,
-        (Executor.read_keys, "not ownership.has_keys(keys)", "False"),
+        (Executor.read_keys, "not ownership.serves(db, keys)", "False"),
     ),
     (watch_checks_the_owner_after_its_wait, _NO_READ_CHECK),
     (a_deposed_leader_does_not_read_a_slot_that_has_left, _NO_LEASE_CHECK),

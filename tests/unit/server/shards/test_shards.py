@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from dataclasses import replace
 
 import pytest
 
-from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.space import Room
 from raftkv.server.keyspace.slots import slot_of
 from raftkv.server.slots import pieces
@@ -227,12 +225,3 @@ def test_the_number_of_a_shard_is_not_given_to_another_group(caplog: pytest.LogC
     shards.run_until(lambda: "another group of nodes is or was shard 2" in caplog.text, 30_000)
     state = json.loads(shards.ask(1, "RAFT SHARD STATE")[0])
     assert [shard["nodes"] for shard in state["shards"]] == [[["127.0.0.1", 7101]], [["127.0.0.1", 7201]]]
-
-
-def test_a_restored_shard_does_not_start() -> None:
-    cluster = Shards(nodes_count=1)[2]
-    cluster[1].group.applier._request_flush()
-    cluster[1].flush()
-    cluster[1].identity = replace(cluster[1].identity, cluster_id=b"another cluster!")
-    with pytest.raises(DataDirRefused, match="shard 2 has been restored or recovered"):
-        cluster.restart(1)

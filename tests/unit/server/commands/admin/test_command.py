@@ -240,7 +240,7 @@ def test_help_is_written_from_the_docs() -> None:
     assert lines[-6:] == [
         Simple("DIGEST"),
         Simple("    Returns a digest of all data, and the log index that it belongs to."),
-        Simple("BACKUP (BEGIN [STALE]|READ <id> <file> <offset> <length>|END <id> [COMPLETE])"),
+        Simple("BACKUP (SHARDS|BEGIN [STALE]|READ <id> <file> <offset> <length>|END <id> [COMPLETE])"),
         Simple("    Transfers a consistent copy of the state, file by file."),
         Simple("HELP"),
         Simple("    Lists the subcommands."),

@@ -1,0 +1,189 @@
+"""Does the work of `raftkv shard repair`: finds all shards, and sends them the steps of `slots.repair`.
+
+It keeps no state, so it can be interrupted and run again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from msgspec import json, structs
+
+from raftkv.cli.client import Address, CliFailure, NodeUnavailable, PasswordRefused
+from raftkv.cli.leader import Leader
+from raftkv.cli.moves import Cluster
+from raftkv.server.keyspace.ownership import SlotRanges, merged
+from raftkv.server.slots import repair
+from raftkv.server.slots.repair import Fence, RepairRefused, Settle, Survey
+from raftkv.server.slots.shared import SharedCopy
+from raftkv.server.slots.table import ListedShard, count_slots, slots_text
+
+_RANGES_SHOWN_MAX: Final = 12
+
+
+@dataclass(frozen=True, slots=True)
+class Effect:
+    """What the repair does to a restored shard."""
+
+    number: int
+    #: It serves these with the keys that it has.
+    kept: SlotRanges
+    #: It has keys of these, and deletes them, because the slots have another owner by now.
+    given_away: SlotRanges
+    #: It serves these without any keys.
+    lost: SlotRanges
+
+    def lines(self) -> Iterator[str]:
+        yield f"shard {self.number} was restored, recovered or replaced"
+        yield f"  it keeps {_text_of(self.kept)}"
+        if self.given_away:
+            yield f"  it has given away, and deletes its old keys of, {_text_of(self.given_away)}"
+        if self.lost:
+            yield f"  it has LOST ALL KEYS of {_text_of(self.lost)}"
+
+
+def _text_of(slots: SlotRanges) -> str:
+    rest = ",..." * (len(slots) > _RANGES_SHOWN_MAX)
+    count = count_slots(slots)
+    return (
+        f"{count} slot{'s' * (count > 1)}: {slots_text(slots[:_RANGES_SHOWN_MAX])}{rest}"
+        if slots
+        else "no slots"
+    )
+
+
+def effects_of(surveys: Sequence[Survey]) -> list[Effect]:
+    restored = [each for each in surveys if each.is_restored]
+    claims = repair.new_claims(surveys) if restored else ()
+    effects = []
+    for each in restored:
+        owned = repair.slots_of(claims, each.group.number)
+        complete = repair.complete_slots(each.table, each.owned)
+        lost = merged(owned, without=complete)
+        effects.append(
+            Effect(each.group.number, merged(owned, without=lost), merged(complete, without=owned), lost)
+        )
+    return effects
+
+
+class Repair:
+    """One run of the command."""
+
+    def __init__(
+        self, cluster: Cluster, others: Sequence[Address], on_progress: Callable[[str], None]
+    ) -> None:
+        """`others` are nodes of more shards than that of `cluster.address`."""
+        self._cluster = cluster
+        self._named = [cluster.address, *others]
+        self._on_progress = on_progress
+        #: By number: the shards that were found.
+        self._leaders: dict[int, Leader] = {}
+
+    async def survey(self) -> list[Survey]:
+        """Return a survey of each shard. Raises CliFailure, also if the shards can't be repaired."""
+        found: dict[int, Survey] = {}
+        for number, leader in self._leaders.items():
+            found[number] = await _survey(leader)
+        while self._named:
+            await self._add([self._named.pop()], found)
+        while listed := _next_to_ask(repair.classified(list(found.values()))):
+            is_tls = self._cluster.address.tls is not None
+            nodes = [Address(node.host, node.port_for(is_tls=is_tls)) for node in listed.nodes]
+            try:
+                await self._add(nodes, found)
+            except CliFailure as failure:
+                self._on_progress(f"shard {listed.number} is not at its last addresses: {failure}")
+            if listed.number not in found:
+                break
+        surveys = repair.classified(list(found.values()))
+        try:
+            repair.new_list(surveys)
+        except RepairRefused as refusal:
+            raise CliFailure(str(refusal)) from None
+        return surveys
+
+    async def _add(self, nodes: list[Address], found: dict[int, Survey]) -> None:
+        """Survey the shard that has these nodes."""
+        leader = await self._connect(nodes)
+        survey = await _survey(leader)
+        number = survey.group.number
+        if found.setdefault(number, survey).group.cluster_id != survey.group.cluster_id:
+            raise CliFailure(f"two groups of nodes claim to be shard {number}; name only the one that stays")
+        self._leaders[number] = leader
+
+    async def _connect(self, nodes: list[Address]) -> Leader:
+        failures = []
+        for node in nodes:
+            cluster = replace(self._cluster, address=replace(node, tls=self._cluster.address.tls))
+            # An empty group knows only the default user.
+            for user in dict.fromkeys((cluster.user, "default")):
+                leader = replace(cluster, user=user).leader_of()
+                try:
+                    await leader.members()
+                except NodeUnavailable as failure:
+                    failures.append(failure)
+                    if not isinstance(failure, PasswordRefused):
+                        break
+                else:
+                    return leader
+        raise failures[0]
+
+    async def run(self, surveys: list[Survey], *, accepts_loss: bool) -> list[Effect]:
+        """Repair the surveyed shards, and return what was done to them. Raises CliFailure."""
+        done = {}
+        while steps := repair.next_steps(surveys):
+            effects = {effect.number: effect for effect in effects_of(surveys)}
+            for effect in effects.values():
+                if effect.lost and not accepts_loss:
+                    raise CliFailure(
+                        f"shard {effect.number} has no keys of {_text_of(effect.lost)}, which belong to it."
+                        " Restore a newer backup of it, or add --accept-loss to serve them empty"
+                    )
+            source = repair.shared_source(surveys)
+            shared = None
+            if source is not None and isinstance(steps[0][1], Settle):
+                shared = json.decode(str(await _ask(self._leaders[source], "SHARED")), type=SharedCopy)
+            for number, step in steps:
+                if isinstance(step, Fence):
+                    self._on_progress(f"shard {number}: refusing the old nodes of the restored shards")
+                    request = json.encode(step)
+                else:
+                    self._on_progress(f"shard {number}: taking its slots")
+                    request = json.encode(structs.replace(step, shared=shared))
+                if await _ask(self._leaders[number], "REPAIR", request.decode()) != 1:
+                    await self._leaders[number].pause("the list of shards keeps changing")
+                    break
+                if isinstance(step, Settle):
+                    done[number] = effects[number]
+            surveys = await self.survey()
+        return list(done.values())
+
+
+def _next_to_ask(surveys: list[Survey]) -> ListedShard | None:
+    """Return a shard that lacks a survey, with addresses that may be used. None if there is none.
+
+    A shard that was restored onto new addresses may be part of a copy. Its list then leads to the original,
+    which must not be disturbed. So only a list that has the addresses of its own shard counts.
+    """
+    trusted = []
+    for each in surveys:
+        listed = each.table.shard_list.find(each.group.number)
+        before = {(node.host, node.port) for node in listed.nodes} if listed else set()
+        if not each.is_restored or before & {(node.host, node.port) for node in each.group.nodes}:
+            trusted.append(each)
+    numbers = {each.group.number for each in surveys}
+    return next((shard for shard in repair.known_shards(trusted).shards if shard.number not in numbers), None)
+
+
+async def _survey(leader: Leader) -> Survey:
+    return json.decode(str(await _ask(leader, "SURVEY")), type=Survey)
+
+
+async def _ask(leader: Leader, *words: str) -> int | str:
+    while True:
+        await leader.members()
+        if (reply := await leader.say("RAFT", "SHARD", *words)) is not None:
+            return reply
+        await leader.pause("the outcome of a step is unknown")

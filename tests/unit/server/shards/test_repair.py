@@ -1,0 +1,425 @@
+"""The rules by which restored shards serve again. Each scenario fails once the real code breaks its rule."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from msgspec import json, structs
+
+from raftkv.cli.repair import effects_of
+from raftkv.engine.storage.row_store import AppliedState
+from raftkv.raft.types import NOBODY, EntryId, HardState
+from raftkv.server.executor.executor import Executor
+from raftkv.server.keyspace.slots import slot_of
+from raftkv.server.shards.shards import Shards as NodeShards
+from raftkv.server.slots import handover, pieces, repair
+from raftkv.server.slots.handover import CopyList, Finish, Relayed, Step
+from raftkv.server.slots.map import SlotMap
+from raftkv.server.slots.repair import Fence, RepairRefused, Settle, Survey
+from raftkv.server.slots.rules import NEEDS_REPAIR
+from raftkv.server.slots.shared import SharedCopy
+from tests.support.driven.cluster import Cluster, Node
+from tests.support.driven.parts import DrivenDisk, StallingRows
+from tests.support.driven.shards import Gate, Shards
+from tests.unit.server.shards.test_handover import Change, change_code
+
+Backup = tuple[dict[bytes, bytes], AppliedState]
+FILL = "MSET " + " ".join(f"{{t}}{number} old" for number in range(20))
+SLOT = slot_of(b"t")
+ONLY_SLOT = ((SLOT, SLOT + 1),)
+
+
+@pytest.fixture(autouse=True)
+def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pieces, "PIECE_BYTES", 350)
+
+
+def filled(count: int = 2) -> Shards:
+    """Return shards of one node each. The first has 20 keys in the slot of the tag t."""
+    shards = Shards(count, nodes_count=1)
+    shards.ask(1, FILL)
+    return shards
+
+
+def back_up(shards: Shards, number: int) -> Backup:
+    rows = shards.leader(number).rows
+    return dict(rows.rows), rows.applied
+
+
+def restore(shards: Shards, number: int, backup: Backup | None) -> Cluster:
+    """Stop a shard, and start a new group with new addresses in its place. Return the stopped one."""
+    old = shards[number]
+    config = old[1].settings.config
+    new = Cluster(1, group=old.cluster_id[0] + 10, shard=number, first_shard=config.first_shard)
+    if backup is not None:
+        rows = StallingRows()
+        rows.rows = dict(backup[0])
+        rows.applied = replace(backup[1], membership=b"", log_time_ms=0)  # the new clock begins at 0
+        rows.flush()
+        disk = DrivenDisk()
+        disk.boundary = EntryId(rows.applied.term, rows.applied.index)
+        disk.hard_state = HardState(rows.applied.term, NOBODY)
+        new.nodes[1] = Node(new, new[1].settings.config, new[1].identity, number, disk, rows)
+    old[1].is_stopped = True
+    shards.clusters[number - 1] = new
+    new.neighbours = shards.clusters
+    new[1].clock.advance((old[1].clock.ns - new[1].clock.ns) // 1_000_000)
+    shards.run(4000)  # the others notice that the old group is silent, and the new one elects its node
+    return old
+
+
+def surveys_of(shards: Shards) -> list[Survey]:
+    replies = [shards.ask(number, "RAFT SHARD SURVEY")[0] for number in shards.numbers]
+    return repair.classified([json.decode(reply, type=Survey) for reply in replies])
+
+
+def send(shards: Shards, number: int, step: Fence | Settle) -> Any:
+    return shards.ask(number, [b"RAFT", b"SHARD", b"REPAIR", json.encode(step)])[0]
+
+
+def take_steps(shards: Shards, count_max: int = 10) -> None:
+    """Repair as the command does, but as if it were interrupted after each step that has changed a table."""
+    for _ in range(count_max):
+        surveys = surveys_of(shards)
+        steps = repair.next_steps(surveys)
+        if not steps:
+            shards.run(1500)
+            return
+        for number, step in steps:
+            if isinstance(step, Fence):
+                send(shards, number, step)
+                continue
+            source = repair.shared_source(surveys)
+            shared = source and json.decode(shards.ask(source, "RAFT SHARD SHARED")[0], type=SharedCopy)
+            send(shards, number, structs.replace(step, shared=shared or None))
+            break
+
+
+def fence_all(shards: Shards) -> None:
+    take_steps(shards, 1)
+
+
+def submit(shards: Shards, number: int, step: Step) -> None:
+    shards.leader(number).server.shards.submit(step, lambda _reply: None)
+    shards.settle()
+
+
+def owners(shards: Shards, tag: str = "t") -> list[int]:
+    return [number for number in shards.numbers if shards.owns(number, tag)]
+
+
+def values_at(shards: Shards, number: int) -> Any:
+    (reply,) = shards.ask(number, "MGET " + " ".join(f"{{t}}{each}" for each in range(20)))
+    return set(reply) if isinstance(reply, list) else reply
+
+
+def end_of_moves(shards: Shards) -> None:
+    shards.heal()
+    shards.run(3000)
+    assert [shards.table(number).outgoing for number in shards.numbers] == [None] * len(shards.clusters)
+
+
+# -- scenarios ----------------------------------------------------------------------------------
+
+
+def a_restored_shard_never_serves_a_slot_that_it_has_given_away() -> None:
+    shards = filled()
+    shards.ask(1, "SET other kept")
+    backup = back_up(shards, 1)
+    shards.move("t", 1, 2)
+    shards.ask(2, FILL.replace("old", "new"))
+    restore(shards, 1, backup)
+    requests = "GET {t}0", "SET {t}0 x", "GET other", "DBSIZE", "FLUSHALL", f"RAFT SHARD MOVE 2 {SLOT} {SLOT}"
+    assert shards.ask(1, *requests) == [NEEDS_REPAIR.text] * len(requests)
+    assert shards.ask(1, "REPLCONF rdb-only 1", "SYNC") == [b"OK", NEEDS_REPAIR.text]
+    assert shards.leader(1).connect_standalone().ask("SELECT 1", "SET a b")[1].args == (NEEDS_REPAIR.text,)
+    assert [(each.given_away, each.lost) for each in effects_of(surveys_of(shards))] == [(ONLY_SLOT, ())]
+    take_steps(shards)
+    assert shards.ask(1, "GET {t}0", "GET other") == [f"MOVED {SLOT} 127.0.0.1:7201", b"kept"]
+    shards.move("t", 2, 1)
+    assert values_at(shards, 1) == {b"new"}
+    shards.assert_clean()
+
+
+def a_copy_does_not_know_the_original_before_its_repair() -> None:
+    shards = filled()
+    restore(shards, 2, back_up(shards, 2))
+    assert b"7101" not in repr(shards.ask(2, "CLUSTER SLOTS", "CLUSTER NODES", "GET {t}0")).encode()
+    assert shards.leader(2).shard_links.on_request is None
+
+
+def the_newer_of_two_backups_gets_a_slot_that_moved_between_them() -> None:
+    shards = filled(3)
+    backups = {1: back_up(shards, 1), 3: back_up(shards, 3)}
+    shards.move("t", 1, 2)
+    shards.ask(2, FILL.replace("old", "new"))
+    backups[2] = back_up(shards, 2)
+    for number, backup in backups.items():
+        restore(shards, number, backup)
+    take_steps(shards)
+    assert owners(shards) == [2]
+    assert values_at(shards, 2) == {b"new"}
+    shards.assert_clean()
+
+
+def a_slot_that_arrived_after_the_backup_comes_back_without_its_incomplete_copy() -> None:
+    shards = filled()
+    gate = Gate(shards, 1)
+    shards.start_move("t", 1, 2)
+    gate.let_pass(2)
+    backup = back_up(shards, 2)
+    gate.let_pass()
+    assert shards.end_move(1) == ""
+    restore(shards, 2, backup)
+    assert [each.lost for each in effects_of(surveys_of(shards))] == [ONLY_SLOT]
+    take_steps(shards)
+    assert values_at(shards, 2) == {None}
+    shards.assert_clean()
+
+
+def a_released_move_to_a_restored_shard_begins_again() -> None:
+    shards = filled()
+    backup = back_up(shards, 2)
+    gate = Gate(shards, 1)
+    shards.start_move("t", 1, 2)
+    gate.let_pass(holds_last=True)
+    restore(shards, 2, backup)
+    take_steps(shards)
+    end_of_moves(shards)
+    assert values_at(shards, 2) == {b"old"}
+    shards.assert_clean()
+
+
+def a_move_of_which_one_slot_was_passed_on_does_not_begin_again() -> None:
+    shards = filled(3)
+    backup = back_up(shards, 2)
+    gate = Gate(shards, 1)
+    shards.ask(1, f"RAFT SHARD MOVE 2 {SLOT} {SLOT + 1}")
+    gate.let_pass(holds_last=True)
+    held = shards.leader(1).shard_links.held_piece()
+    shards.replay(held)  # the source does not hear the answer
+    shards.move("t", 2, 3)
+    restore(shards, 2, backup)
+    take_steps(shards)
+    end_of_moves(shards)
+    assert owners(shards) == [3]
+    assert shards.leader(2).server.keyspace.ownership.ranges == ((SLOT + 1, SLOT + 2),)  # type: ignore[union-attr]
+
+
+def the_old_group_can_not_give_a_slot() -> None:
+    """Its last piece has passed the receiver's check, and waits behind the fence."""
+    shards = filled()
+    backup = back_up(shards, 1)
+    gate = Gate(shards, 1)
+    shards.start_move("t", 1, 2)
+    gate.let_pass(holds_last=True)
+    held = shards.leader(1).shard_links.held_piece()
+    restore(shards, 1, backup)
+    take_steps(shards)
+    whole = structs.replace(held.piece, start=None)
+    submit(shards, 2, Relayed(1, held.source_cluster_id, whole))
+    assert owners(shards) == [1]
+
+
+def the_old_group_can_not_take_a_slot() -> None:
+    shards = filled()
+    backup = back_up(shards, 2)
+    gate = Gate(shards, 1)
+    shards.start_move("t", 1, 2)
+    gate.let_pass(holds_last=True)
+    held = shards.leader(1).shard_links.held_piece()
+    restore(shards, 2, backup)
+    take_steps(shards)
+    submit(shards, 1, Relayed(2, held.target_cluster_id, Finish(held.piece.move)))
+    end_of_moves(shards)
+    assert owners(shards) == [2]
+
+
+def a_copy_from_the_old_group_is_dropped() -> None:
+    shards = filled()
+    backup = back_up(shards, 1)
+    gate = Gate(shards, 1)
+    shards.start_move("t", 1, 2)
+    gate.let_pass(2)
+    restore(shards, 1, backup)
+    fence_all(shards)
+    assert shards.table(2).incoming is None
+
+
+def the_old_shard_1_does_not_get_back_into_the_map() -> None:
+    shards = filled()
+    old_list = shards.table(1).shard_list
+    old = restore(shards, 1, back_up(shards, 1))
+    take_steps(shards)
+    old[1].is_stopped = False
+    shards.clusters.append(old)
+    submit(shards, 2, CopyList(structs.replace(old_list, revision=100)))
+    shards.run(3000)
+    assert shards.ask(2, "GET {t}0") == [f"MOVED {SLOT} 127.0.0.1:8101"]
+
+
+def a_backup_from_before_an_earlier_restore_takes_no_slot() -> None:
+    shards = filled()
+    early = [back_up(shards, 1), back_up(shards, 2)]
+    shards.move("t", 1, 2)
+    late = back_up(shards, 2)
+    restore(shards, 1, early[0])
+    restore(shards, 2, early[1])
+    take_steps(shards)
+    restore(shards, 2, late)
+    take_steps(shards)
+    assert owners(shards) == [1]
+    shards.move("t", 1, 2)
+    assert values_at(shards, 2) == {b"old"}
+
+
+def a_plan_from_before_another_restore_is_refused() -> None:
+    shards = filled()
+    backup = back_up(shards, 2)
+    restore(shards, 1, back_up(shards, 1))
+    fence_all(shards)
+    ((_, plan),) = repair.next_steps(surveys_of(shards))
+    restore(shards, 2, backup)
+    fence_all(shards)
+    assert send(shards, 1, plan) == 0
+
+
+def an_empty_group_replaces_a_shard_without_a_backup() -> None:
+    shards = filled()
+    shards.move("t", 1, 2)
+    restore(shards, 2, None)
+    assert [each.lost for each in effects_of(surveys_of(shards))] == [ONLY_SLOT]
+    take_steps(shards)
+    assert owners(shards) == [2]
+    assert shards.ask(2, "GET {t}0", "SET {t}0 new") == [None, b"OK"]
+    shards.assert_clean()
+
+
+def an_empty_shard_1_gets_the_users_and_the_list_of_the_others() -> None:
+    shards = filled(3)
+    for _ in range(30):  # the new log will be shorter
+        shards.ask(1, "INCR counter")
+    shards.ask(1, "ACL SETUSER early on")
+    shards.move("t", 1, 3)
+    restore(shards, 1, None)
+    take_steps(shards)
+    assert owners(shards) == [3]
+    assert shards.ask(1, "ACL SETUSER late on") == [b"OK"]
+    shards.run(1000)
+    assert shards.ask(2, "ACL USERS") == [[b"default", b"early", b"late"]]
+    shards.assert_clean()
+
+
+def a_restored_shard_1_lists_no_removed_shard_again() -> None:
+    shards = filled(3)
+    backup = back_up(shards, 1)
+    shards.ask(1, "RAFT SHARD REMOVE 3")
+    shards.run_until(lambda: shards.table(2).shard_list.removed)
+    shards.clusters.pop()
+    restore(shards, 1, backup)
+    assert [each.number for each in repair.known_shards(surveys_of(shards)).shards] == [1, 2]
+    take_steps(shards)
+    assert shards.table(1).shard_list.removed == (3,)
+
+
+_RELAYS_ALL = (handover._on_step, "sender.cluster_id != step.cluster_id", "False")
+
+VARIANTS: list[tuple[Callable[[], None], Change]] = [
+    (
+        a_restored_shard_never_serves_a_slot_that_it_has_given_away,
+        (Executor._is_restored, "table is not None", "False"),
+    ),
+    (
+        a_copy_does_not_know_the_original_before_its_repair,
+        (NodeShards._adopt_table, "None if self.is_restored else table", "table"),
+    ),
+    (
+        the_newer_of_two_backups_gets_a_slot_that_moved_between_them,
+        (repair.new_claims, "for each in restored.values()", "for each in list(restored.values())[:1]"),
+    ),
+    (
+        a_slot_that_arrived_after_the_backup_comes_back_without_its_incomplete_copy,
+        (repair.fence, "replace(table, incoming=None)", "table"),
+    ),
+    (a_released_move_to_a_restored_shard_begins_again, (repair.new_claims, " - is_open", "")),
+    (
+        a_move_of_which_one_slot_was_passed_on_does_not_begin_again,
+        (repair.new_claims, "and had_arrived", "and False"),
+    ),
+    (the_old_group_can_not_give_a_slot, _RELAYS_ALL),
+    (the_old_group_can_not_take_a_slot, _RELAYS_ALL),
+    (a_copy_from_the_old_group_is_dropped, (handover.with_list, "table.incoming is not None", "False")),
+    (the_old_shard_1_does_not_get_back_into_the_map, (handover.is_successor, "len(first_ids) == 1", "True")),
+    (
+        the_old_shard_1_does_not_get_back_into_the_map,
+        (SlotMap._forget_others_than, "del self._reports[shard.number]", "pass"),
+    ),
+    (
+        a_backup_from_before_an_earlier_restore_takes_no_slot,
+        (repair.new_claims, "known.owner in running_numbers", "highest.owner in running_numbers"),
+    ),
+    (
+        a_plan_from_before_another_restore_is_refused,
+        (repair.settle, "step.cluster_ids != _ids_in(table.shard_list)", "False"),
+    ),
+    (an_empty_group_replaces_a_shard_without_a_backup, (repair.fence, "step.is_restored", "False")),
+    (
+        an_empty_shard_1_gets_the_users_and_the_list_of_the_others,
+        (repair.settle, "step.shared is not None", "False"),
+    ),
+    (
+        an_empty_shard_1_gets_the_users_and_the_list_of_the_others,
+        (repair.settle, "keyspace.continue_after(step.shared.version.number)", "pass"),
+    ),
+    (
+        a_restored_shard_1_lists_no_removed_shard_again,
+        (repair.known_shards, "by_number.keys() - removed", "by_number"),
+    ),
+]
+
+
+@pytest.mark.parametrize(
+    ("scenario", "change"), VARIANTS, ids=[scenario.__name__ for scenario, _ in VARIANTS]
+)
+def test_scenario_holds_and_catches_its_broken_rule(
+    scenario: Callable[[], None], change: Change, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    scenario()
+    change_code(monkeypatch, *change)
+    with pytest.raises(AssertionError) as failure:
+        scenario()
+    assert failure.traceback[-1].path.name == "test_repair.py"
+
+
+def test_a_repair_needs_every_shard_that_any_list_has() -> None:
+    shards = filled(3)
+    restore(shards, 1, back_up(shards, 1))
+    with pytest.raises(RepairRefused, match="shard 3 is missing"):
+        repair.next_steps(surveys_of(shards)[:2])
+
+
+def test_a_copy_is_not_repaired_into_a_cluster_whose_own_shard_answers() -> None:
+    shards = filled()
+    original = restore(shards, 2, back_up(shards, 2))
+    original[1].is_stopped = False
+    shards.clusters.append(original)
+    shards.run(3000)
+    replies = [shards.ask(number, "RAFT SHARD SURVEY")[0] for number in (1, 2)]
+    with pytest.raises(RepairRefused, match="shard 1 works with another group as shard 2"):
+        repair.next_steps([json.decode(reply, type=Survey) for reply in replies])
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "nonsense",
+        '{"type":"Settle","cluster_ids":{},"claims":[]}',
+        '{"type":"Settle","cluster_ids":{},"claims":[[0,99999999999,1,1]]}',
+        '{"type":"Fence","shard_list":[9,[[1,"",[]]]],"is_restored":true}',
+    ],
+)
+def test_an_invalid_step_is_refused(text: str) -> None:
+    assert Shards(1, nodes_count=1).ask(1, f"RAFT SHARD REPAIR {text}")[0].startswith("ERR invalid step")
