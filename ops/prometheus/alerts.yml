@@ -44,6 +44,13 @@ groups:
         annotations:
           summary: "The time of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} is {{ $value | humanizeDuration }} ahead of its clocks."
 
+      - alert: RaftkvShardNeedsRepair
+        expr: max by (job, shard) (raftkv_shard_needs_repair) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Shard {{ $labels.shard }} of {{ $labels.job }} was restored, and serves nothing until it is repaired."
+
       - alert: RaftkvReleaseStuck
         expr: max by (job, shard) (raftkv_shard_release_age_seconds) > 10
         labels: {severity: critical}
@@ -78,11 +85,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is not connected to node {{ $labels.To }}, although both run."
 
-      # Only shards that have a leader.
+      # Only shards that have a leader, and need no repair.
       - alert: RaftkvShardLinkDown
         expr: >
           raftkv_shard_reachable == 0
-          and on (job, other) label_replace(raftkv_server_has_leader == 1, "other", "$1", "shard", "(.*)")
+          and on (job, other) label_replace(
+            raftkv_server_has_leader == 1 and raftkv_shard_needs_repair == 0, "other", "$1", "shard", "(.*)"
+          )
         for: 5m
         labels: {severity: warning}
         annotations:

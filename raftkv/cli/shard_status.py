@@ -19,6 +19,7 @@ from raftkv.cli.status import ANSWER_SECONDS_MAX
 from raftkv.server.commands.admin.shard import NO_LEADER, ShardsState, ShardState
 from raftkv.server.shards.overview import Overview, overview_of
 from raftkv.server.slots.handover import NOT_SHARDED
+from raftkv.server.slots.rules import NEEDS_REPAIR
 from raftkv.server.slots.table import slots_text
 
 _STYLES = {"ok": "", "degraded": "yellow", "failed": "red"}
@@ -26,6 +27,10 @@ _STYLES = {"ok": "", "degraded": "yellow", "failed": "red"}
 
 class NotSharded(CliFailure):
     """The node has no slot table."""
+
+
+class NeedsRepair(NotSharded):
+    """The node's slot table was restored, and does not count yet."""
 
 
 async def ask_overview(address: Address, *, password: str, user: str) -> Overview:
@@ -49,6 +54,8 @@ async def _ask_state(address: Address, *, password: str, user: str) -> ShardsSta
         return json.decode(reply, type=ShardsState)
     if str(reply) == NOT_SHARDED.text:
         raise NotSharded(NOT_SHARDED.text.removeprefix("ERR "))
+    if str(reply) == NEEDS_REPAIR.text:
+        raise NeedsRepair(NEEDS_REPAIR.text.removeprefix("ERR "))
     raise NodeUnavailable(str(address), f"does not list the shards: {reply}")
 
 
@@ -60,6 +67,8 @@ async def _ask_shard(
     failures = []
     for group in (addresses[:1], addresses[1:]):
         for answer in await asyncio.gather(*map(ask, group), return_exceptions=True):
+            if isinstance(answer, NeedsRepair):
+                return "it was restored or recovered; run `raftkv shard repair`"
             if isinstance(answer, CliFailure):
                 failures.append(str(answer))
             elif isinstance(answer, BaseException):

@@ -99,6 +99,7 @@ def test_a_backup_while_slots_move_becomes_a_copy_beside_the_original(
         for shard in copy.shards:
             shard.start_and_wait()
         assert "raftkv shard repair" in str(one.ask("GET", KEYS[0]))
+        assert "shard 1 was restored or recovered" in run(one, "status", "--port", str(one.port), code=3)
         repair = "shard", "repair", "--node", address(one)
         assert "shard 2 is missing" in run(one, *repair, "--whole-cluster", code=1)
         assert "name only nodes of the copy" in run(one, *repair, address(second), code=1)

@@ -44,6 +44,7 @@ CLOCK_ERROR = 'raftkv_clock_error_seconds{member="3"}'
 TIME_LEAD = "raftkv_time_lead_seconds"
 RELEASE_AGE = "raftkv_shard_release_age_seconds"
 REACHABLE = 'raftkv_shard_reachable{other="%d"}'
+NEEDS_REPAIR = "raftkv_shard_needs_repair"
 SHARED = "raftkv_shard_shared_version"
 #: The alerts that name no shard: one comes from `up`, and the other concerns the whole cluster.
 WITHOUT_SHARD = ("NodeDown", "MixedVersions")
@@ -184,6 +185,7 @@ FAULTS: dict[str, tuple[Fault, dict[str, int]]] = {
 
 #: Faults of shard 2 that only a sharded cluster can have.
 SHARD_FAULTS: dict[str, tuple[Fault, dict[str, int]]] = {
+    "restored": (lambda _id, _: {NEEDS_REPAIR: 1, SHARED: STALE}, {"ShardNeedsRepair": 1}),
     "short release": (lambda _id, _: {RELEASE_AGE: 0.05}, {}),
     "stuck release": (lambda _id, minutes: {RELEASE_AGE: 11 + 60 * minutes}, {"ReleaseStuck": 0}),
     "link to shard 1": (lambda node_id, _: {REACHABLE % 1: node_id != 2}, {"ShardLinkDown": 5}),
@@ -212,9 +214,11 @@ def two_shards(fault: Fault) -> Scrapes:
 
     def scrapes(minute: int) -> dict[str, tuple[str, Samples]]:
         second = group_with(fault, minute)
-        is_up = any(each and each["raftkv_server_has_leader"] for each in second.values())
+        is_up = any(
+            each and each["raftkv_server_has_leader"] and NEEDS_REPAIR not in each for each in second.values()
+        )
         found: dict[str, tuple[str, Samples]] = {}
-        common = {SHARED: minute, RELEASE_AGE: 0}
+        common = {SHARED: minute, RELEASE_AGE: 0, NEEDS_REPAIR: 0}
         for node_id, samples in second.items():
             found[f"1.{node_id}"] = "1", {**common, REACHABLE % 2: is_up, **healthy(node_id, minute)}
             found[f"2.{node_id}"] = "2", samples and {**common, REACHABLE % 1: 1, **samples}

@@ -88,7 +88,9 @@ def _moving_slots_count(scrape: Scrape) -> int:
     return 0 if table is None or table.outgoing is None else count_slots(table.outgoing.move.slots)
 
 
-def _shared_version(scrape: Scrape) -> int:
+def _shared_version(scrape: Scrape) -> int | None:
+    if scrape.shards.is_restored:  # its version can't be compared with the others
+        return None
     version = shared_version(scrape.keyspace, scrape.table)
     return -1 if version is None else version.number
 
@@ -316,6 +318,11 @@ METRICS: Final = {
     ),
     _SHARDS: (
         Metric("raftkv_shard_slots", "gauge", "Slots that this node's shard serves.", _served_slots_count),
+        Metric(
+            "raftkv_shard_needs_repair", "gauge",
+            "1 if the shard was restored or recovered, and waits for `raftkv shard repair`.",
+            lambda s: s.shards.is_restored,
+        ),
         Metric(
             "raftkv_shard_reachable", "gauge", "1 if the other shard reports to this node, and has a leader.",
             lambda s: {number: not s.shards.failure_of(number) for number in s.shards.map.others()},

@@ -87,10 +87,12 @@ def overview_of(view: ShardsState, answers: Mapping[int, ShardsState]) -> Overvi
     return Overview(not failed and not unlisted_count, verdict, problems, moves, rows)
 
 
-def without_table(number: int) -> Overview:
-    """Return the overview of a node that has the setting `shard`, but no slot table."""
+def without_table(number: int, *, is_restored: bool) -> Overview:
+    """Return the overview of a node that has no slot table yet, or can't use a restored one."""
     advice = "run `raftkv shard init`" if number == FIRST_SHARD else "its leader will make one"
     verdict = f"does not serve: shard {number} has no slot table yet; {advice}"
+    if is_restored:
+        verdict = f"does not serve: shard {number} was restored or recovered; run `raftkv shard repair`"
     return Overview(is_serving=False, verdict=verdict, problems=[], moves=[], shards=[])
 
 

@@ -12,6 +12,7 @@ from raftkv.server.slots.table import SharedVersion
 from tests.support.driven.cluster import Node, three_nodes
 from tests.support.driven.shards import Gate, Shards
 from tests.unit.server.http.test_metrics import scraped
+from tests.unit.server.shards.test_repair import back_up, filled, restore, take_steps
 
 SLOT = slot_of(b"t")
 
@@ -103,3 +104,13 @@ def test_old_users_and_an_unlisted_shard_are_problems() -> None:
         False,
         ["16384 slots belong to no shard that this node knows"],
     )
+
+
+def test_a_restored_shard_reports_that_it_needs_a_repair() -> None:
+    shards = filled()
+    restore(shards, 2, back_up(shards, 2))
+    page = scraped(shards.leader(2))
+    assert page["raftkv_shard_needs_repair", "2"] == 1
+    assert ("raftkv_shard_shared_version", "2") not in page
+    take_steps(shards)
+    assert scraped(shards.leader(2))["raftkv_shard_needs_repair", "2"] == 0
