@@ -39,8 +39,18 @@ from tests.support.wire import AsyncWire, NoAnswer
 STEPS = ("start", "copy", "release", "last piece", "finish")
 _SIDES = ("source", "target")
 _AIMED_FAULTS = ("kill", "pause", "cut off")
-#: These hit any shard at any time, once in each cycle of the aimed ones. Followers then need snapshots.
-_BLIND_FAULTS = ("kill", "kill two", "kill all", "stop", "pause cut off", "transfer", "cut mute", "cut deaf")
+#: These hit any shard at any time, once in each cycle of the aimed ones.
+_BLIND_FAULTS = (
+    "kill",
+    "kill two",
+    "kill all",
+    "stop",
+    "pause cut off",
+    "transfer",
+    "cut mute",
+    "cut deaf",
+    "snapshot",
+)
 
 #: Time between two looks at a leader while a fault is being aimed, and otherwise.
 _AIM_SECONDS = 0.01
@@ -185,6 +195,7 @@ class MoveFaults(Faults):
         self._operator = Operator(cluster, recorder, random.Random(source.getrandbits(64)), slots)
         #: The name of the aimed fault that runs.
         self._aimed_kind = ""
+        self._kinds["snapshot"] = self._force_snapshot
 
     @property
     def kinds(self) -> list[str]:
@@ -248,6 +259,19 @@ class MoveFaults(Faults):
         self._next_victim = None
         self._aimed_kind = ""
 
+    async def _force_snapshot(self) -> None:
+        """Kill a follower, and have the leader drop the log that it needs. A copy may then begin again."""
+        leader = await asyncio.to_thread(self._cluster.wait_for_leader)
+        victim = self._source.choice([node for node in self._cluster.nodes if node is not leader])
+        self._begin("snapshot", [victim])
+        await asyncio.to_thread(victim.kill)
+        for command in ("SNAPSHOT", "COMPACT") * 2:
+            await asyncio.sleep(self._some_seconds() / 2)
+            with contextlib.suppress(NoAnswer):
+                await asyncio.to_thread(leader.ask, "RAFT", command)
+        victim.start()
+        self._recorder.end_fault()
+
     def _begin(self, kind: str, victims: Sequence[NodeProcess]) -> None:
         super()._begin(self._aimed_kind or kind, victims)
         self._operator.note(f"{self._aimed_kind or kind}: nodes {[node.node_id for node in victims]}")
@@ -265,6 +289,8 @@ class MoveFaults(Faults):
         failures = self._operator.failures
         figures.ledger_lines.append(f"{figures.moves_count} moves finished, {failures.total()} cancelled")
         figures.ledger_lines += [f"  {count} times: {reason}" for reason, count in failures.items()]
+        installed_count = sum(node.log_text().count("installed snapshot") for node in self._sharded.nodes)
+        figures.ledger_lines.append(f"{installed_count} snapshots were installed")
         if self.is_complete and figures.moves_count < _MOVES_PER_FAULT_MIN * figures.faults.total():
             self._recorder.complaints.append(f"only {figures.moves_count} moves have finished")
 

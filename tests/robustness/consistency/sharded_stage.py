@@ -37,8 +37,7 @@ from tests.robustness.consistency.workload import Client, named_node
 from tests.support.cluster import Cluster
 from tests.support.wire import error_prefix
 
-#: There are more processes than with one group, so elections get more time. Logs are a few pieces long: a
-#: follower that misses a move needs a snapshot, and a copy that was interrupted sometimes begins again.
+#: There are more processes than with one group, so elections get more time. Logs are a few pieces long.
 _SETTINGS: Mapping[str, int | str] = {
     "election_timeout_ms": 500,
     "heartbeat_interval_ms": 100,
