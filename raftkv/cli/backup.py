@@ -44,7 +44,7 @@ from raftkv.engine.storage.state.manifest import Manifest
 from raftkv.engine.storage.threads import Worker
 from raftkv.raft.types import ProtocolError
 from raftkv.server.config.settings import ServerConfig
-from raftkv.server.keyspace.ownership import merged
+from raftkv.server.keyspace.ownership import minus
 from raftkv.server.slots.repair import complete_slots, slots_by_newest_owner
 from raftkv.server.slots.table import count_slots
 
@@ -219,7 +219,7 @@ class _Job:
             stored.update({number: writer.read_slots(number) for number in due})
             owners = slots_by_newest_owner([table for table, _ in stored.values()])
             complete = {number: complete_slots(*each) for number, each in stored.items()}
-            lacking = {each: merged(slots, without=complete.get(each, ())) for each, slots in owners.items()}
+            lacking = {each: minus(slots, complete.get(each, ())) for each, slots in owners.items()}
             with contextlib.closing(_Download(self, self.node, "")) as download:
                 shards = await download.ask_shards()
             due = {number for number, slots in lacking.items() if slots} | (shards.keys() - stored.keys())

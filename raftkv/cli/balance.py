@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from heapq import heapify, heapreplace
 
-from raftkv.server.keyspace.ownership import SlotRanges, merged
+from raftkv.server.keyspace.ownership import SlotRanges, minus, union
 from raftkv.server.keyspace.slots import SLOT_COUNT
 from raftkv.server.slots.table import count_slots
 
@@ -72,8 +72,8 @@ def _moves_to(owned: Mapping[int, SlotRanges], counts: Mapping[int, int]) -> lis
         source, target = next((pair for pair in pairs if _touch(owned[pair[0]], owned[pair[1]])), pairs[0])
         slots = _take(owned[source], min(surplus[source], -surplus[target]), owned[target])
         moves.append(PlannedMove(source, target, slots))
-        owned[source] = merged(owned[source], without=slots)
-        owned[target] = merged((*owned[target], *slots))
+        owned[source] = minus(owned[source], slots)
+        owned[target] = union(owned[target], slots)
 
 
 def _touch(slots: SlotRanges, others: SlotRanges) -> bool:
@@ -89,4 +89,4 @@ def _take(slots: SlotRanges, count: int, neighbours: SlotRanges) -> SlotRanges:
         length = min(count, end - first)
         taken.append((first, first + length) if first in ends else (end - length, end))
         count -= length
-    return merged(taken)
+    return union(taken)

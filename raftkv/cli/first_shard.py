@@ -29,7 +29,7 @@ _LINE_WIDTH: Final = 100
 
 
 @dataclass(frozen=True, slots=True)
-class Survey:
+class InitPreview:
     """What the cluster knows about the effects of `init`."""
 
     #: The leader's.
@@ -41,7 +41,7 @@ class Survey:
     silent_ids: list[int]
 
 
-async def survey(cluster: Cluster) -> Survey:
+async def preview(cluster: Cluster) -> InitPreview:
     """Ask all nodes. Raises CliFailure, also if the cluster can't become shard 1."""
     leader = cluster.leader_of()
     state = await _ask_leader(leader)
@@ -53,7 +53,7 @@ async def survey(cluster: Cluster) -> Survey:
         raise CliFailure(INIT_IN_IMPORT.text.removeprefix("ERR "))
     members = await leader.members()
     states = await asyncio.gather(*(_ask_member(cluster, member) for member in members))
-    return Survey(
+    return InitPreview(
         state,
         [str(member.address) for member in members],
         sum((Counter(each.clients_by_host) for each in states if each), Counter()),
@@ -80,7 +80,7 @@ async def _ask_member(cluster: Cluster, member: MemberRow) -> InitState | None:
     return json.decode(reply, type=InitState) if isinstance(reply, str) else None
 
 
-def explanation_of(found: Survey) -> str:
+def explanation_of(found: InitPreview) -> str:
     """Return what will change for the cluster's clients, as paragraphs for a terminal."""
     keys_by_db = found.state.keys_by_db
     others_count = sum(count for db, count in keys_by_db.items() if db)
@@ -109,7 +109,7 @@ def explanation_of(found: Survey) -> str:
     return "\n\n".join(paragraphs) + "\n"
 
 
-def _clients_text(found: Survey) -> str:
+def _clients_text(found: InitPreview) -> str:
     clients = found.clients_by_host
     text = "No standalone or Sentinel client has selected database 0 now."
     if clients:

@@ -16,8 +16,8 @@ from msgspec import json
 
 from raftkv.cli.client import Address, CliFailure
 from raftkv.cli.leader import Leader
-from raftkv.server.commands.admin.shard import ShardsState, ShardState
-from raftkv.server.keyspace.ownership import SlotRanges, merged
+from raftkv.server.commands.admin.shard import ClusterView, ShardState
+from raftkv.server.keyspace.ownership import SlotRanges, common, minus, union
 from raftkv.server.keyspace.slots import SLOT_COUNT
 from raftkv.server.slots.removal import removed_text
 from raftkv.server.slots.table import count_slots, slots_text
@@ -53,12 +53,12 @@ class Cluster:
         )
 
 
-async def ask_state(leader: Leader) -> ShardsState:
+async def ask_state(leader: Leader) -> ClusterView:
     """Return all shards as a leader sees them. It is sure only of its own. Raises CliFailure."""
     while True:
         await leader.members()
         if isinstance(reply := await leader.say("RAFT", "SHARD", "STATE"), str):
-            state = json.decode(reply, type=ShardsState)
+            state = json.decode(reply, type=ClusterView)
             if state.is_leader:
                 return state
         await leader.pause("the leader has changed")
@@ -72,7 +72,7 @@ async def init(cluster: Cluster) -> None:
         await leader.pause("the outcome is unknown")
 
 
-def find_shard(state: ShardsState, number: int) -> ShardState:
+def find_shard(state: ClusterView, number: int) -> ShardState:
     """Raises CliFailure if there is no such shard."""
     for shard in state.shards:
         if shard.number == number:
@@ -86,25 +86,21 @@ def find_shard(state: ShardsState, number: int) -> ShardState:
     )
 
 
-def plan(state: ShardsState, slots: SlotRanges, target: int) -> list[tuple[ShardState, SlotRanges]]:
+def plan(state: ClusterView, slots: SlotRanges, target: int) -> list[tuple[ShardState, SlotRanges]]:
     """Return the batches that bring slots to a shard, each with its source. Raises CliFailure."""
     find_shard(state, target)
     batches = []
     for source in state.shards:
         if source.number != target:
             size = BATCH_SLOTS_MAX if source.keys_count or source.failure else SLOT_COUNT
-            batches += [(source, batch) for batch in _batches_of(_common(slots, source.slots), size)]
+            batches += [(source, batch) for batch in _batches_of(common(slots, source.slots), size)]
     return batches
-
-
-def _common(slots: SlotRanges, others: SlotRanges) -> SlotRanges:
-    return merged(slots, without=merged(slots, without=others))
 
 
 def _batches_of(slots: SlotRanges, size: int) -> Iterator[SlotRanges]:
     numbers = [slot for first, end in slots for slot in range(first, end)]
     for first in range(0, len(numbers), size):
-        yield merged((slot, slot + 1) for slot in numbers[first : first + size])
+        yield union((slot, slot + 1) for slot in numbers[first : first + size])
 
 
 async def move(
@@ -118,7 +114,7 @@ async def move(
         leader = cluster.leader_of(find_shard(state, target))
         while True:
             state = await ask_state(leader)
-            missing_count = count_slots(merged(slots, without=find_shard(state, target).slots))
+            missing_count = count_slots(minus(slots, find_shard(state, target).slots))
             if (batches := plan(state, slots, target)) or not missing_count:
                 break
             await leader.pause("the owners of some slots are unknown")
@@ -150,7 +146,7 @@ async def _move_batch(leader: Leader, batch: SlotRanges, words: list[str]) -> As
         for ended in own.ended:
             if (ended.move.epoch, ended.move.slots) == (epoch, batch) and ended.failure:
                 raise CliFailure(f"the slots {slots_text(batch)} stay in shard {own.number}: {ended.failure}")
-        if not (batch := _common(batch, own.slots)):
+        if not (batch := common(batch, own.slots)):
             await asyncio.sleep(_POLL_SECONDS * (epoch is None))  # the plan came from an outdated map
             return
         bounds = chain.from_iterable((str(first), str(end - 1)) for first, end in batch)

@@ -14,7 +14,7 @@ from msgspec import json, structs
 from raftkv.cli.client import Address, CliFailure, NodeUnavailable, PasswordRefused
 from raftkv.cli.leader import Leader
 from raftkv.cli.moves import Cluster
-from raftkv.server.keyspace.ownership import SlotRanges, merged
+from raftkv.server.keyspace.ownership import SlotRanges, minus
 from raftkv.server.slots import repair
 from raftkv.server.slots.repair import Fence, RepairRefused, Settle, Survey
 from raftkv.server.slots.shared import SharedCopy
@@ -61,10 +61,8 @@ def effects_of(surveys: Sequence[Survey]) -> list[Effect]:
     for each in restored:
         owned = repair.slots_of(claims, each.group.number)
         complete = repair.complete_slots(each.table, each.owned)
-        lost = merged(owned, without=complete)
-        effects.append(
-            Effect(each.group.number, merged(owned, without=lost), merged(complete, without=owned), lost)
-        )
+        lost = minus(owned, complete)
+        effects.append(Effect(each.group.number, minus(owned, lost), minus(complete, owned), lost))
     return effects
 
 

@@ -10,8 +10,8 @@ from typing import Final
 from raftkv.cli.balance import PlannedMove, plan_drain, plan_rebalance
 from raftkv.cli.client import CliFailure
 from raftkv.cli.moves import Cluster, OnProgress, ask_state, find_shard, move
-from raftkv.server.commands.admin.shard import ShardsState, ShardState
-from raftkv.server.keyspace.ownership import ALL_SLOTS, merged
+from raftkv.server.commands.admin.shard import ClusterView, ShardState
+from raftkv.server.keyspace.ownership import ALL_SLOTS, union
 from raftkv.server.keyspace.slots import SLOT_COUNT
 from raftkv.server.slots.table import FIRST_SHARD, count_slots, slots_text
 
@@ -25,7 +25,7 @@ def _within(cluster: Cluster, seconds: float) -> Cluster:
     return replace(cluster, timeout_seconds=min(cluster.timeout_seconds, seconds))
 
 
-async def _survey(cluster: Cluster, on_progress: OnProgress) -> ShardsState:
+async def _settled_state(cluster: Cluster, on_progress: OnProgress) -> ClusterView:
     """Return each shard as its own leader sees it, at a time without moves. Raises CliFailure.
 
     A plan from one node's map could be outdated, and would then move too many slots.
@@ -46,7 +46,7 @@ async def _survey(cluster: Cluster, on_progress: OnProgress) -> ShardsState:
         state.shards = await asyncio.gather(*map(own_view, state.shards))
         moving = [shard.outgoing.move for shard in state.shards if shard.outgoing and not shard.failure]
         ranges = tuple(each for shard in state.shards for each in shard.slots)
-        if not moving and count_slots(ranges) == SLOT_COUNT and merged(ranges) == ALL_SLOTS:
+        if not moving and count_slots(ranges) == SLOT_COUNT and union(ranges) == ALL_SLOTS:
             return state
         doing = "waiting for the end of another move"
         if moving:
@@ -62,7 +62,7 @@ async def plan(
 
     `given` has the weights that are not 1.
     """
-    state = await _survey(cluster, on_progress)
+    state = await _settled_state(cluster, on_progress)
     for number in given:
         find_shard(state, number)
     owned = {shard.number: shard.slots for shard in state.shards}
@@ -130,12 +130,12 @@ async def remove(
     while (planned := await plan_removal(cluster, number, weights, on_progress)) is not None:
         await carry_out(cluster, planned, ignores_clocks=ignores_clocks, on_progress=on_progress)
         done += planned
-        if not planned and await _unlist(cluster, number, on_progress):
+        if not planned and await _remove_empty(cluster, number, on_progress):
             break
     return done
 
 
-async def _unlist(cluster: Cluster, number: int, on_progress: OnProgress) -> bool:
+async def _remove_empty(cluster: Cluster, number: int, on_progress: OnProgress) -> bool:
     """Let shard 1 remove an empty shard. Return False if that has slots after all. Raises CliFailure."""
     first = find_shard(await ask_state(cluster.leader_of()), FIRST_SHARD)
     leader = _within(cluster, _CONFIRM_SECONDS).leader_of(first)

@@ -16,7 +16,7 @@ from raftkv.cli.client import CliFailure
 from raftkv.cli.member import EXIT_CODES, Options, with_options, write_result
 from raftkv.cli.options import address_of, ask_for_confirmation, with_password
 from raftkv.engine.config.settings import ConfigError
-from raftkv.server.keyspace.ownership import SlotRanges, merged
+from raftkv.server.keyspace.ownership import SlotRanges, union
 from raftkv.server.keyspace.slots import SLOT_COUNT
 
 if TYPE_CHECKING:
@@ -53,10 +53,12 @@ def init(
     """
     from raftkv.cli import first_shard
 
-    async def survey(cluster: Cluster) -> tuple[Cluster, first_shard.Survey]:
-        return cluster, await first_shard.survey(cluster)  # it has the password, which is asked for only once
+    async def preview(cluster: Cluster) -> tuple[Cluster, first_shard.InitPreview]:
+        return cluster, await first_shard.preview(
+            cluster
+        )  # it has the password, which is asked for only once
 
-    cluster, found = _run(options, survey)
+    cluster, found = _run(options, preview)
     if not found.state.has_table:
         (sys.stderr if options.is_json else sys.stdout).write(first_shard.explanation_of(found) + "\n")
         sys.stdout.flush()
@@ -115,7 +117,7 @@ def move_slots(
         state = _run(options, lambda cluster: moves.ask_state(cluster.leader_of()))
         by_source: dict[int, SlotRanges] = {}
         for source, batch in moves.plan(state, slots, target):
-            by_source[source.number] = merged((*by_source.get(source.number, ()), *batch))
+            by_source[source.number] = union(by_source.get(source.number, ()), batch)
         planned = [PlannedMove(number, target, each) for number, each in by_source.items()]
         last_line = "" if planned else f"shard {target} owns these slots already"
         _write_moves(options, planned, last_line, is_dry_run=True)
@@ -301,7 +303,7 @@ def parse_slots(text: str) -> SlotRanges:
             reason = f"{part!r} is neither a slot from 0 to {SLOT_COUNT - 1}, nor a range such as 0-4095"
             raise ConfigError(reason, source="SLOTS")
         ranges.append((int(found[1]), int(found[2] or found[1]) + 1))
-    return merged(ranges)
+    return union(ranges)
 
 
 def _run(options: Options, work: Callable[[Cluster], Coroutine[None, None, _Outcome]]) -> _Outcome:

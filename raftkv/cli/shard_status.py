@@ -16,7 +16,7 @@ from rich.table import Table
 
 from raftkv.cli.client import Address, CliFailure, NodeUnavailable, ask_once, encode_request
 from raftkv.cli.status import ANSWER_SECONDS_MAX
-from raftkv.server.commands.admin.shard import NO_LEADER, ShardsState, ShardState
+from raftkv.server.commands.admin.shard import NO_LEADER, ClusterView, ShardState
 from raftkv.server.shards.overview import Overview, overview_of
 from raftkv.server.slots.handover import NOT_SHARDED
 from raftkv.server.slots.rules import NEEDS_REPAIR
@@ -41,17 +41,17 @@ async def ask_overview(address: Address, *, password: str, user: str) -> Overvie
     shards = []
     answers = {}
     for shard, answer in zip(view.shards, found, strict=True):
-        if isinstance(answer, ShardsState):
+        if isinstance(answer, ClusterView):
             answers[shard.number] = answer
         shards.append(replace(shard, failure=answer) if isinstance(answer, str) else shard)
     return overview_of(replace(view, shards=shards), answers)
 
 
-async def _ask_state(address: Address, *, password: str, user: str) -> ShardsState:
+async def _ask_state(address: Address, *, password: str, user: str) -> ClusterView:
     request = encode_request("RAFT", "SHARD", "STATE")
     (reply,) = await ask_once(address, request, password=password, user=user, seconds_max=ANSWER_SECONDS_MAX)
     if isinstance(reply, str):
-        return json.decode(reply, type=ShardsState)
+        return json.decode(reply, type=ClusterView)
     if str(reply) == NOT_SHARDED.text:
         raise NotSharded(NOT_SHARDED.text.removeprefix("ERR "))
     if str(reply) == NEEDS_REPAIR.text:
@@ -60,8 +60,8 @@ async def _ask_state(address: Address, *, password: str, user: str) -> ShardsSta
 
 
 async def _ask_shard(
-    shard: ShardState, first: Address, ask: Callable[[Address], Awaitable[ShardsState]]
-) -> ShardsState | str:
+    shard: ShardState, first: Address, ask: Callable[[Address], Awaitable[ClusterView]]
+) -> ClusterView | str:
     """Return the answer of a shard's leader, or why there is none. The map's master is usually that node."""
     addresses = [Address(*node, first.tls) for node in shard.nodes]
     failures = []

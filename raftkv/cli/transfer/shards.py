@@ -18,9 +18,9 @@ from raftkv.cli.transfer.batches import Step
 from raftkv.cli.transfer.rdb_reader import Command
 from raftkv.server.command_table import keys_of
 from raftkv.server.commands import build_table
-from raftkv.server.commands.admin.shard import ShardsState
+from raftkv.server.commands.admin.shard import ClusterView
 from raftkv.server.keyspace.databases import DATABASE_COUNT
-from raftkv.server.keyspace.ownership import ALL_SLOTS, SlotRanges, merged
+from raftkv.server.keyspace.ownership import ALL_SLOTS, SlotRanges, union
 from raftkv.server.keyspace.slots import SLOT_COUNT, slot_of
 from raftkv.server.slots.handover import NOT_SHARDED
 from raftkv.server.slots.table import FIRST_SHARD, count_slots
@@ -48,7 +48,7 @@ def shards_in(reply: object, asked: Address) -> list[Shard]:
             raise CliFailure(f"{asked} does not list its shards: {reply}")
         return [Shard(NO_SHARD, ALL_SLOTS, (asked,))]
     shards = []
-    for shard in json.decode(reply, type=ShardsState).shards:
+    for shard in json.decode(reply, type=ClusterView).shards:
         nodes = [Address(*node, asked.tls) for node in reversed(shard.nodes)]
         nodes.sort(key=lambda node: node != asked)
         shards.append(Shard(shard.number, shard.slots, tuple(nodes)))
@@ -76,7 +76,7 @@ async def reachable_node(shard: Shard, *, password: str, user: str) -> Address:
 def is_partition(shares: Iterable[SlotRanges]) -> bool:
     """True if each slot is in exactly one of the shares."""
     ranges = tuple(each for share in shares for each in share)
-    return count_slots(ranges) == SLOT_COUNT and merged(ranges) == ALL_SLOTS
+    return count_slots(ranges) == SLOT_COUNT and union(ranges) == ALL_SLOTS
 
 
 async def together(works: Iterable[Coroutine[Any, Any, None]]) -> None:

@@ -29,7 +29,7 @@ from raftkv.cli.up.directory import DEFAULT_PORT, HOST, TLS_PORTS, ClusterDir, C
 from raftkv.cli.up.ports import STANDALONE_PORT, refuse_busy_ports, refuse_impossible, with_default_ports
 from raftkv.cli.up.process import NodeProcess
 from raftkv.engine.transport.certificates import read_password
-from raftkv.server.commands.admin.shard import ShardsState
+from raftkv.server.commands.admin.shard import ClusterView
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.config.sources import config_from, read_toml
 from raftkv.server.keyspace.ownership import SlotRanges
@@ -170,7 +170,7 @@ class Supervisor:
                 self._screen.say("the first nodes own all slots; `raftkv shard init` makes them shard 1")
             return shape.began_unsharded
 
-        def slots_in(state: ShardsState | None) -> dict[int, SlotRanges]:
+        def slots_in(state: ClusterView | None) -> dict[int, SlotRanges]:
             return {shard.number: shard.slots for shard in state.shards if not shard.failure} if state else {}
 
         # Clients take the map from any node.
@@ -195,12 +195,12 @@ class Supervisor:
                 self._nodes[member.node_id].stop()
         return bool(removed)
 
-    async def _shards_at(self, node_id: int) -> ShardsState | None:
+    async def _shards_at(self, node_id: int) -> ClusterView | None:
         """Return the shards as a node sees them. None if it does not answer, or is not a shard yet."""
         node = Leader(self._addresses[node_id], password=self._password, timeout_seconds=_ANSWER_SECONDS)
         with contextlib.suppress(CliFailure):
             if isinstance(reply := await node.say("RAFT", "SHARD", "STATE"), str):
-                return json.decode(reply, type=ShardsState)
+                return json.decode(reply, type=ClusterView)
         return None
 
     def _on_reload_signal(self) -> None:

@@ -221,9 +221,9 @@ class Client:
         return self._lookup.has_refused_data
 
     @property
-    def is_early(self) -> bool:
+    def predates_users(self) -> bool:
         """True if it may have logged in to a new shard before that knew its users."""
-        return self._lookup.is_early
+        return self._lookup.predates_users
 
     @property
     def is_changing_users(self) -> bool:

@@ -73,7 +73,7 @@ class Clients:
         to_close = adopt_users(sessions, self.context.group, self.context.unconfirmed_logins)
         for connection in connections:
             connection.client.adopt_user()
-            if connection.session in to_close or connection.client.is_early:
+            if connection.session in to_close or connection.client.predates_users:
                 if connection.client.is_changing_users:
                     connection.session.close()  # it still gets the reply
                 else:

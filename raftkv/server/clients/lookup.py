@@ -30,9 +30,9 @@ class Lookup:
         "common",
         "has_lock_changed",
         "has_refused_data",
-        "is_early",
         "is_locked",
         "known",
+        "predates_users",
         "resolve",
     )
 
@@ -52,7 +52,7 @@ class Lookup:
         #: True once a request was answered with -LOADING.
         self.has_refused_data = False
         #: True if the client has connected to a new shard, and has sent nothing since that knows its users.
-        self.is_early = session.node.shards.sharing.awaits_first_copy
+        self.predates_users = session.node.shards.sharing.awaits_first_copy
         #: The fields of the session that `resolve` and `known` were chosen for.
         self._state: tuple[object, ...] | None = None
         self.update()
@@ -66,7 +66,7 @@ class Lookup:
             session.is_only_subscriber,
             session.connection.is_loading,
             session.user,
-            self.is_early,
+            self.predates_users,
         )
         if state == self._state:
             return
@@ -81,7 +81,7 @@ class Lookup:
             self.has_lock_changed = True
         resolve = self._resolve_allowed if session.user.is_restricted else self._table.resolve
         self.common = _common_allowed(session.user) if session.user.is_restricted else common_command
-        if self.is_early:
+        if self.predates_users:
             self.resolve = self._resolve_early
             self.known = _knows_none
         elif self.is_locked:
@@ -148,7 +148,7 @@ class Lookup:
     def _resolve_early(self, args: list[bytes]) -> CommandSpec:
         """Resolve a request of a client whose login was checked without the users of shard 1."""
         if not self._session.node.shards.sharing.awaits_first_copy:  # `Clients.adopt_users` has let it stay
-            self.is_early = False
+            self.predates_users = False
             self.update()
             return self.resolve(args)
         spec = self._table.resolve(args)

@@ -55,7 +55,7 @@ class Redirects:
         """Return the error if the stored state keeps a client from a slot of its database, else None."""
         if self._node.keyspace.ownership is None or session.db != 0:
             return None
-        if session.has_no_slots:
+        if session.uses_standalone_rules:
             return ONLY_CLUSTER_PORT
         return None if self.is_served(slot) else not_served(slot)
 

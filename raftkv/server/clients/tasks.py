@@ -222,7 +222,7 @@ class Task:
         if table is not None and table.cluster_id != context.node.engine.admission.cluster_id:
             return errors.CHANGE_BEFORE_REPAIR, None  # the repair would replace it
         sharing = context.node.shards.sharing
-        if sharing.is_copier:
+        if sharing.is_further_shard:
             outcome = yield from self._pass_to_first_shard(command)
         else:
             outcome = sharing.outcome_of((yield from self.write(command)))

@@ -415,7 +415,9 @@ class Executor:
                 with suppress(CommandError):
                     db = read_database(args[1], is_standalone=session.is_standalone)
             elif (spec.route is not LOCAL or "watches" in spec.traits) and (
-                error := shard_refusal(ownership, spec, args, db=db, is_standalone=session.has_no_slots)
+                error := shard_refusal(
+                    ownership, spec, args, db=db, is_standalone=session.uses_standalone_rules
+                )
             ):
                 return error
         return None
@@ -485,7 +487,7 @@ class Executor:
         """Within `read_with`, run a command such as EVAL_RO. Return [reply], or None if it needs an entry."""
         scripts = self._make_reader().scripts
         scripts.user = session.user
-        scripts.is_standalone = session.has_no_slots
+        scripts.is_standalone = session.uses_standalone_rules
         try:
             return [scripts.read(spec, args)]
         except NeedsEntry:

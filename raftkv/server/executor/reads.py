@@ -81,7 +81,7 @@ class ReadRunner:
             spec = read.specs[0]
             has_bulk = spec.bulk_handler is not None and len(read.specs) == 1
             may_bulk = has_bulk and session.is_touching and not read.avoids_bulk
-            if is_sharded and session.db == 0 and session.has_no_slots:  # it is refused
+            if is_sharded and session.db == 0 and session.uses_standalone_rules:  # it is refused
                 may_bulk = False
             groups[(spec, session.db, session.protocol) if may_bulk else None].append(read)
 

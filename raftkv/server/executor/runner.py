@@ -42,7 +42,7 @@ from raftkv.server.resp.replies import (
 )
 from raftkv.server.session.session import split_context
 from raftkv.server.slots.rules import shard_refusal
-from raftkv.server.slots.shared import is_copier
+from raftkv.server.slots.shared import is_further_shard
 
 log = logging.getLogger(__name__)
 
@@ -177,7 +177,9 @@ class Runner:
     def _shard_refusal(
         self, ownership: Ownership, spec: CommandSpec, args: list[bytes], db: int
     ) -> Error | None:
-        if spec.name in SHARED_CHANGES and is_copier(self._keyspace):  # the client's node had no table yet
+        if spec.name in SHARED_CHANGES and is_further_shard(
+            self._keyspace
+        ):  # the client's node had no table yet
             return _NOT_FIRST_SHARD
         return shard_refusal(ownership, spec, args, db=db, is_standalone=self.scripts.is_standalone)
 

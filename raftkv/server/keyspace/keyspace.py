@@ -152,7 +152,7 @@ class Keyspace:
         self.reload_import()
         #: True while a WRITE command runs. Rows may change only then.
         self.is_writing = False
-        #: `Session.has_no_slots` of the client whose write runs. The executor sets it.
+        #: `Session.uses_standalone_rules` of the client whose write runs. The executor sets it.
         self.is_standalone = False
         #: By `timer_ns`. After this time, reading a row raises TooSlow.
         self.deadline_ns = NO_DEADLINE

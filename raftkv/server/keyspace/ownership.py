@@ -31,9 +31,19 @@ def mask_of(ranges: Iterable[tuple[int, int]], *, without: SlotRanges = ()) -> b
     return bytes(mask)
 
 
-def merged(ranges: Iterable[tuple[int, int]], *, without: SlotRanges = ()) -> SlotRanges:
-    """Return the slots of any ranges, except those in `without`."""
-    return tuple(found.span() for found in re.finditer(b"\x01+", mask_of(ranges, without=without)))
+def union(*parts: Iterable[tuple[int, int]]) -> SlotRanges:
+    """Return the slots that are in any part. The ranges may overlap, and have any order."""
+    return minus((each for part in parts for each in part), ())
+
+
+def minus(ranges: Iterable[tuple[int, int]], others: SlotRanges) -> SlotRanges:
+    """Return the slots of `ranges` that are not in `others`."""
+    return tuple(found.span() for found in re.finditer(b"\x01+", mask_of(ranges, without=others)))
+
+
+def common(ranges: SlotRanges, others: SlotRanges) -> SlotRanges:
+    """Return the slots that are in both."""
+    return minus(ranges, minus(ranges, others))
 
 
 class Ownership:

@@ -22,7 +22,7 @@ from raftkv.server.keyspace.watch import KeyListeners, Watch
 from raftkv.server.resp.replies import Reply
 from raftkv.server.session.subscriptions import PubSubView, Subscriptions
 from raftkv.server.session.tracking import TrackedKeys, Tracker
-from raftkv.server.slots.handover import Step, Unlist
+from raftkv.server.slots.handover import FinishRemoval, Step
 from raftkv.server.slots.map import Report, SlotMap
 from raftkv.server.slots.repair import RepairStep
 from raftkv.server.slots.shared import Outcome
@@ -37,7 +37,7 @@ _ACL_VERSION_UNIT: Final = 256
 
 
 def split_context(context: int) -> tuple[int, bool, int, int]:
-    """Return the database, `has_no_slots`, the protocol and the ACL version in a `Session.context`."""
+    """Return the database, `uses_standalone_rules`, the protocol and the ACL version of a context."""
     acl_version, rest = divmod(context, _ACL_VERSION_UNIT)
     return rest % _STANDALONE, bool(rest & _STANDALONE), rest // _PROTOCOL_UNIT, acl_version
 
@@ -50,7 +50,7 @@ class SharingView(Protocol):
     """The users and settings of a sharded cluster. `shards.sharing` implements it."""
 
     @property
-    def is_copier(self) -> bool:
+    def is_further_shard(self) -> bool:
         """True in a shard other than shard 1."""
 
     @property
@@ -105,7 +105,7 @@ class ShardsView(Protocol):
     def failure_of(self, number: int) -> str:
         """Return why a shard does not report to this node, or why its own is not registered. Else ""."""
 
-    def removals(self) -> dict[int, Unlist | str]:
+    def removals(self) -> dict[int, FinishRemoval | str]:
         """Return for each leaving shard the step that removes it, or why that has to wait."""
 
     def move_progress(self) -> tuple[int, str]:
@@ -422,14 +422,14 @@ class Session:
         self.user = user
 
     @property
-    def has_no_slots(self) -> bool:
+    def uses_standalone_rules(self) -> bool:
         """True if a shard keeps it from database 0. HTTP may use that, because it can redirect."""
         return self.is_standalone and not (self.is_http and self.db == 0)
 
     @property
     def context(self) -> int:
         """What the leader needs to know to run this client's commands, as one number."""
-        flags = _STANDALONE * self.has_no_slots + _PROTOCOL_UNIT * self.protocol
+        flags = _STANDALONE * self.uses_standalone_rules + _PROTOCOL_UNIT * self.protocol
         return self.db + flags + _ACL_VERSION_UNIT * self.user.acl_version
 
     @property

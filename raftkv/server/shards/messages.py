@@ -25,8 +25,8 @@ class AskReport(Struct, array_like=True, tag=True):
     seen: Stamp | None
 
 
-class Enroll(Struct, array_like=True, tag=True):
-    """Asks shard 1 to list a shard with these nodes. Answered with `Enrolled`."""
+class AskRegistration(Struct, array_like=True, tag=True):
+    """Asks shard 1 to register a shard with these nodes. Answered with `Registered`."""
 
     shard: ListedShard
     #: That of the sender's setting `requirepass`. Empty if it has none.
@@ -86,7 +86,7 @@ class Reports(Struct, array_like=True, tag=True):
     others: list[Report]
 
 
-class Enrolled(Struct, array_like=True, tag=True):
+class Registered(Struct, array_like=True, tag=True):
     """The list has the shard."""
 
 
@@ -112,8 +112,8 @@ class Failed(Struct, array_like=True, tag=True):
     reason: str
 
 
-Request = Published | AskReport | Enroll | Change | AskCopy | Transfer
-Answer = Accepted | Reports | Enrolled | Outcome | SharedCopy | Taken | Refused | Failed
+Request = Published | AskReport | AskRegistration | Change | AskCopy | Transfer
+Answer = Accepted | Reports | Registered | Outcome | SharedCopy | Taken | Refused | Failed
 OnAnswer = Callable[[Answer], None]
 
 encode: Final = msgpack.Encoder().encode

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from raftkv.engine.config.addresses import join_address
-from raftkv.server.commands.admin.shard import ShardsState, ShardState
+from raftkv.server.commands.admin.shard import ClusterView, ShardState
 from raftkv.server.keyspace.slots import SLOT_COUNT
 from raftkv.server.slots.table import FIRST_SHARD, SharedVersion, count_slots, slots_text
 
@@ -46,7 +46,7 @@ class Overview:
     shards: list[ShardSummary]
 
 
-def overview_of(view: ShardsState, answers: Mapping[int, ShardsState]) -> Overview:
+def overview_of(view: ClusterView, answers: Mapping[int, ClusterView]) -> Overview:
     """Judge the shards in one node's `view`. `answers` are those of leaders by shard, and take precedence."""
     states = [_newest_state(each, answers) for each in view.shards]
     newest = next((each.shared for each in states if each.number == FIRST_SHARD), None)
@@ -96,7 +96,7 @@ def without_table(number: int, *, is_restored: bool) -> Overview:
     return Overview(is_serving=False, verdict=verdict, problems=[], moves=[], shards=[])
 
 
-def _newest_state(shard: ShardState, answers: Mapping[int, ShardsState]) -> ShardState:
+def _newest_state(shard: ShardState, answers: Mapping[int, ClusterView]) -> ShardState:
     answer = answers.get(shard.number)
     return shard if answer is None or answer.own is None else answer.own
 
@@ -112,7 +112,7 @@ def _faults_of(shard: ShardState, newest: SharedVersion | None) -> list[str]:
     return faults
 
 
-def _sending(shard: ShardState, answer: ShardsState | None) -> list[str]:
+def _sending(shard: ShardState, answer: ClusterView | None) -> list[str]:
     """Describe a shard's outgoing move, if it has one. Only its leader knows the progress."""
     if shard.outgoing is None:
         return []

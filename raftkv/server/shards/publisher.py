@@ -98,19 +98,19 @@ class Publisher:
             return
         batch = _Batch(messages, sum(_MESSAGE_BYTES + len(channel) + len(text) for channel, text in messages))
         now_ns = self._clock.now_ns()
-        unlisted = set(self._queues)
+        removed = set(self._queues)
         for report in self._map.others().values():
             for member in report.members:
                 node = member.node
                 address = node.peer_host, node.peer_port
                 name = report.cluster_id, node.node_id
                 queue = self._queues.get(name) or self._queues.setdefault(name, _Queue(address))
-                unlisted.discard(name)
+                removed.discard(name)
                 queue.address = address
                 queue.batches.append(batch)
                 queue.size_bytes += batch.size_bytes
                 self._trim(queue, _QUEUE_BYTES_MAX if now_ns >= queue.resume_ns else 0)
-        for name in unlisted:  # the node or its shard was removed
+        for name in removed:  # the node or its shard was removed
             if not (self._queues[name].batches or self._queues[name].sent_bytes):
                 del self._queues[name]
                 self._links.drop(f"publish {name}")

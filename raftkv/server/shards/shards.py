@@ -28,15 +28,15 @@ from raftkv.server.session.session import NodeView, Session
 from raftkv.server.shards.messages import (
     Answer,
     AskCopy,
+    AskRegistration,
     AskReport,
     Change,
-    Enroll,
-    Enrolled,
     Failed,
     Links,
     OnAnswer,
     Published,
     Refused,
+    Registered,
     Request,
     Transfer,
 )
@@ -47,7 +47,7 @@ from raftkv.server.shards.receiver import Receiver
 from raftkv.server.shards.reports import ReportExchange
 from raftkv.server.shards.sharing import Sharing
 from raftkv.server.shards.writer import StepWriter
-from raftkv.server.slots.handover import CopyList, Create, Register, Relocate, Step, Unlist
+from raftkv.server.slots.handover import CopyList, Create, FinishRemoval, Register, Relocate, Step
 from raftkv.server.slots.map import Report, SlotMap, report_of
 from raftkv.server.slots.relocation import read_relocation
 from raftkv.server.slots.removal import claims_without, removed_text
@@ -59,7 +59,7 @@ log = logging.getLogger(__name__)
 
 #: Time between two comparisons of the shard's members with the list.
 _LISTING_NS: Final = 250_000_000
-_ENROLL_MS: Final = 5000
+_REGISTER_MS: Final = 5000
 _LOG_INTERVAL_MS: Final = 10_000
 
 
@@ -104,7 +104,7 @@ class Shards:
         self._listing_ns = 0
         self.move_stats = MoveStats(group.clock.now_ns)
         #: Why the last attempt to get into the list has failed.
-        self._unlisted_reason = "it has not asked shard 1 yet"
+        self._unregistered_reason = "it has not asked shard 1 yet"
         self._adopt_table()
 
     def add_listener(self, listener: Callable[[], None]) -> None:
@@ -201,11 +201,11 @@ class Shards:
                 self.sharing.on_change(request, answer)
             case AskCopy():
                 self.sharing.on_ask_copy(request, answer)
-            case Enroll(shard, digest) if not (
+            case AskRegistration(shard, digest) if not (
                 self.map.shard_list.find(shard.number) or self.sharing.fits_password(digest)
             ):
                 answer(Refused("its requirepass differs from that of shard 1; give all nodes the same"))
-            case Enroll(shard):
+            case AskRegistration(shard):
                 self._writer.submit(Register(shard), lambda reply: answer(_answer_of(reply)))
 
     # -- the list of shards -----------------------------------------------------------------
@@ -228,7 +228,9 @@ class Shards:
         elif number == FIRST_SHARD:
             if listed != own:
                 self._change_list(Register(own))
-            elif step := next((each for each in self.removals().values() if isinstance(each, Unlist)), None):
+            elif step := next(
+                (each for each in self.removals().values() if isinstance(each, FinishRemoval)), None
+            ):
                 self._change_list(step)
         elif number in newest.removed:
             if not table.is_removed:
@@ -237,34 +239,35 @@ class Shards:
             self._change_list(CopyList(newest))
         elif listed != own and (address := self._reports.address_of(FIRST_SHARD)):
             self._listing_ns = NEVER_NS
-            request = Enroll(own, required_digest(self._node))
-            self._links.ask("enroll", address, request, _ENROLL_MS, self._on_listed)
+            request = AskRegistration(own, required_digest(self._node))
+            self._links.ask("register", address, request, _REGISTER_MS, self._on_registered)
         elif listed != own:
-            self._warn_unlisted(f"shard 1 can't be asked: {self._reports.failure_of(FIRST_SHARD)}")
+            self._warn_unregistered(f"shard 1 can't be asked: {self._reports.failure_of(FIRST_SHARD)}")
 
-    def removals(self) -> dict[int, Unlist | str]:
+    def removals(self) -> dict[int, FinishRemoval | str]:
         table = self._executor.slot_table
         if table is None or table.shard != FIRST_SHARD:
             return dict.fromkeys(self.map.shard_list.leaving, "shard 1 has not removed it yet")
         reported = [report.table for report in self.map.reports.values() if report.table]
         found = {number: claims_without(number, table, reported) for number in table.shard_list.leaving}
         return {
-            number: each if isinstance(each, str) else Unlist(number, each) for number, each in found.items()
+            number: each if isinstance(each, str) else FinishRemoval(number, each)
+            for number, each in found.items()
         }
 
     def _change_list(self, step: Step) -> None:
         self._listing_ns = NEVER_NS
-        self._writer.submit(step, lambda reply: self._on_listed(_answer_of(reply)))
+        self._writer.submit(step, lambda reply: self._on_registered(_answer_of(reply)))
 
-    def _on_listed(self, answer: Answer) -> None:
+    def _on_registered(self, answer: Answer) -> None:
         self._listing_ns = self._group.clock.now_ns() + _LISTING_NS
         if isinstance(answer, Refused | Failed):
-            self._warn_unlisted(answer.reason)
+            self._warn_unregistered(answer.reason)
 
-    def _warn_unlisted(self, reason: str) -> None:
-        self._unlisted_reason = reason
+    def _warn_unregistered(self, reason: str) -> None:
+        self._unregistered_reason = reason
         text = f"the list of shards lacks this shard, or its current nodes: {reason}"
-        self._limited_log.warn("unlisted", text, extra={"event": "shard_unlisted"})
+        self._limited_log.warn("unregistered", text, extra={"event": "shard_unregistered"})
 
     # -- for commands -----------------------------------------------------------------------
 
@@ -305,7 +308,9 @@ class Shards:
     def failure_of(self, number: int) -> str:
         if number != self.map.own_number:
             return self._reports.failure_of(number)
-        return "" if self.map.shard_list.find(number) else f"it is not registered: {self._unlisted_reason}"
+        return (
+            "" if self.map.shard_list.find(number) else f"it is not registered: {self._unregistered_reason}"
+        )
 
     def other_reports(self) -> dict[int, Report]:
         reports = self.map.others()
@@ -327,5 +332,5 @@ class Shards:
 
 def _answer_of(reply: Reply) -> Answer:
     if not isinstance(reply, Error):
-        return Enrolled()
+        return Registered()
     return Refused(reply.text.removeprefix("ERR ")) if reply.prefix == "ERR" else Failed(reply.text)

@@ -26,7 +26,7 @@ from raftkv.server.command_table import CommandSpec
 from raftkv.server.config.settings import SHARDS_MAX
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.keyspace import Keyspace
-from raftkv.server.keyspace.ownership import ALL_SLOTS, SlotRanges, merged
+from raftkv.server.keyspace.ownership import ALL_SLOTS, SlotRanges, common, minus, union
 from raftkv.server.keyspace.slots import SLOT_COUNT
 from raftkv.server.resp.replies import OK, CommandError, Error, Reply, try_again
 from raftkv.server.slots import removal
@@ -82,14 +82,14 @@ class CopyList(Struct, array_like=True, tag=True):
     shard_list: ShardList
 
 
-class Leave(Struct, array_like=True, tag=True):
+class BeginRemoval(Struct, array_like=True, tag=True):
     """At shard 1: begins the removal of a shard."""
 
     number: int
 
 
-class Unlist(Struct, array_like=True, tag=True):
-    """At shard 1: ends it, with the result of `removal.claims_without`."""
+class FinishRemoval(Struct, array_like=True, tag=True):
+    """At shard 1: takes the shard off the list, with the result of `removal.claims_without`."""
 
     number: int
     claims: tuple[Claim, ...]
@@ -133,8 +133,8 @@ Step = (
     | Relocate
     | Register
     | CopyList
-    | Leave
-    | Unlist
+    | BeginRemoval
+    | FinishRemoval
     | Start
     | Release
     | Cancel
@@ -183,9 +183,9 @@ def _on_step(keyspace: Keyspace, args: list[bytes]) -> Reply:
             return _register(keyspace, table, shard)
         case CopyList(shard_list) if is_successor(shard_list, table.shard_list):
             write_table(keyspace, with_list(table, shard_list))
-        case Leave(number):
+        case BeginRemoval(number):
             _change_list(keyspace, table, removal.with_leaving(table.shard_list, number))
-        case Unlist(number, claims):
+        case FinishRemoval(number, claims):
             _change_list(keyspace, table, removal.without(table.shard_list, number, claims))
         case Start():
             return start(keyspace, table, step)
@@ -289,7 +289,7 @@ def start(keyspace: Keyspace, table: SlotTable, step: Start) -> Reply:
         return Error(
             "ERR slots can't move during an import; end that with `raftkv import --finish` or --abort"
         )
-    if missing := merged(step.slots, without=owned_slots(keyspace)):
+    if missing := minus(step.slots, owned_slots(keyspace)):
         return Error(f"ERR shard {table.shard} does not own the slots {slots_text(missing)}")
     if step.target == table.shard:
         return Error(f"ERR shard {table.shard} owns these slots already")
@@ -308,7 +308,7 @@ def release(keyspace: Keyspace, table: SlotTable, move: Move) -> None:
     if outgoing is not None and outgoing.move == move and not outgoing.is_released:
         released = replace(outgoing, is_released=True)
         table = replace(table, outgoing=released, releases_count=table.releases_count + 1)
-        write_table(keyspace, table, merged(owned_slots(keyspace), without=move.slots))
+        write_table(keyspace, table, minus(owned_slots(keyspace), move.slots))
 
 
 def cancel(keyspace: Keyspace, table: SlotTable, move: Move, reason: str) -> Reply:
@@ -355,7 +355,7 @@ def take_piece(keyspace: Keyspace, table: SlotTable, piece: Piece) -> Receipt:
     if piece.is_last:
         keyspace.continue_after(piece.version)
         table = replace(table.with_claim(move, table.shard), incoming=None)
-        write_table(keyspace, table, merged((*owned_slots(keyspace), *move.slots)))
+        write_table(keyspace, table, union(owned_slots(keyspace), move.slots))
         return Receipt("done")
     if table.incoming is None:
         write_table(keyspace, replace(table, incoming=move))
@@ -374,9 +374,7 @@ def _is_busy(keyspace: Keyspace, table: SlotTable, move: Move) -> bool:
     Slots may be on their way back before this shard has heard that they arrived. `finish` would then lower
     their epoch, and the shard would take the pieces of their return a second time.
     """
-    is_leaving = (
-        table.outgoing is not None and merged(move.slots, without=table.outgoing.move.slots) != move.slots
-    )
+    is_leaving = table.outgoing is not None and bool(common(move.slots, table.outgoing.move.slots))
     return is_leaving or table.incoming is not None or has_rows(keyspace, move.slots)
 
 

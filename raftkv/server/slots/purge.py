@@ -6,7 +6,7 @@ from typing import Final
 
 from raftkv.engine.storage.overlay import Range
 from raftkv.server.keyspace.keyspace import Keyspace
-from raftkv.server.keyspace.ownership import ALL_SLOTS, Ownership, SlotRanges, merged
+from raftkv.server.keyspace.ownership import ALL_SLOTS, Ownership, SlotRanges, minus
 from raftkv.server.slots.pieces import row_ranges
 from raftkv.server.slots.table import SlotTable, owned_slots, read_table
 
@@ -17,7 +17,7 @@ _READ_BYTES_MAX: Final = 4 << 20
 def abandoned_slots(table: SlotTable, owned: SlotRanges) -> SlotRanges:
     outgoing = table.outgoing.move.slots if table.outgoing else ()
     incoming = table.incoming.slots if table.incoming else ()
-    return merged(ALL_SLOTS, without=(*owned, *outgoing, *incoming))
+    return minus(ALL_SLOTS, (*owned, *outgoing, *incoming))
 
 
 class Purge:

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from raftkv.server.command_table import CommandSpec
 from raftkv.server.keyspace.keyspace import Keyspace
-from raftkv.server.keyspace.ownership import ALL_SLOTS, SlotRanges, merged
+from raftkv.server.keyspace.ownership import ALL_SLOTS, SlotRanges, minus, union
 from raftkv.server.keyspace.slots import SLOT_COUNT
 from raftkv.server.resp.replies import CommandError, Error, Reply, try_again
 from raftkv.server.slots.handover import has_rows, with_list
@@ -230,12 +230,12 @@ def shared_source(surveys: Sequence[Survey]) -> int | None:
 
 
 def slots_of(claims: Iterable[Claim], owner: int) -> SlotRanges:
-    return merged((claim.first, claim.end) for claim in claims if claim.owner == owner)
+    return union((claim.first, claim.end) for claim in claims if claim.owner == owner)
 
 
 def complete_slots(table: SlotTable, owned: SlotRanges) -> SlotRanges:
     """Return the slots of which a shard has all rows. A source keeps them until its move has ended."""
-    return merged((*owned, *(table.outgoing.move.slots if table.outgoing else ())))
+    return union(owned, table.outgoing.move.slots if table.outgoing else ())
 
 
 def slots_by_newest_owner(tables: Sequence[SlotTable]) -> dict[int, SlotRanges]:
@@ -335,7 +335,7 @@ def settle(keyspace: Keyspace, table: SlotTable, step: Settle) -> Reply:
     if read_relocation(keyspace) is not None:  # the purge would delete the pages of renamed collections
         return try_again("it completes the work of `raftkv shard init`")
     owned = slots_of(step.claims, table.shard)
-    if has_rows(keyspace, merged(owned, without=complete_slots(table, owned_slots(keyspace)))):
+    if has_rows(keyspace, minus(owned, complete_slots(table, owned_slots(keyspace)))):
         return try_again("it deletes incomplete copies of its lost slots")
     if step.shared is not None:
         is_empty = table.cluster_id == _NO_GROUP and not owned_slots(keyspace)

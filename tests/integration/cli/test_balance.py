@@ -10,7 +10,7 @@ import pytest
 from raftkv.cli.balance import PlannedMove, plan_drain, plan_rebalance
 from raftkv.cli.shard import parse_weights
 from raftkv.engine.config.settings import ConfigError
-from raftkv.server.keyspace.ownership import ALL_SLOTS, SlotRanges, merged
+from raftkv.server.keyspace.ownership import ALL_SLOTS, SlotRanges, minus, union
 from raftkv.server.keyspace.slots import SLOT_COUNT
 from raftkv.server.slots.table import count_slots
 
@@ -21,9 +21,9 @@ def after(owned: Owned, moves: list[PlannedMove]) -> Owned:
     owned = dict(owned)
     for move in moves:
         assert move.slots
-        assert merged(move.slots, without=owned[move.source]) == ()
-        owned[move.source] = merged(owned[move.source], without=move.slots)
-        owned[move.target] = merged((*owned[move.target], *move.slots))
+        assert minus(move.slots, owned[move.source]) == ()
+        owned[move.source] = minus(owned[move.source], move.slots)
+        owned[move.target] = union(owned[move.target], move.slots)
     return owned
 
 
@@ -67,7 +67,7 @@ def test_an_interrupted_plan_ends_balanced_and_moves_no_more_slots(seed: int) ->
     bounds = [0, *sorted(random.sample(range(1, SLOT_COUNT), 12)), SLOT_COUNT]
     for each in pairwise(bounds):
         number = random.choice(list(owned))
-        owned[number] = merged((*owned[number], each))
+        owned[number] = union(owned[number], [each])
     weights = dict.fromkeys(owned, 1)
     whole = plan_rebalance(owned, weights)
     share, odd_count = divmod(SLOT_COUNT, len(owned))

@@ -75,7 +75,7 @@ def test_status_says_that_a_new_shard_is_not_listed(tmp_path: Path) -> None:
     ) as cluster:
         cluster.start()
         node = cluster.nodes[0]
-        wait_until(lambda: "[shard_unlisted]" in node.log_text(), "the warning")
+        wait_until(lambda: "[shard_unregistered]" in node.log_text(), "the warning")
         code, text = status(node, tmp_path)
         verdict = "does not serve: shard 2 is not in the list of shards; read its leader's log"
         assert (code, text.splitlines()[0]) == (3, verdict)

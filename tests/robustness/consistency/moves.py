@@ -26,7 +26,7 @@ from typing import Any
 
 from msgspec import json
 
-from raftkv.server.commands.admin.shard import ShardsState, ShardState
+from raftkv.server.commands.admin.shard import ClusterView, ShardState
 from raftkv.server.slots.table import Move, slots_text
 from tests.robustness.consistency.faults import Faults
 from tests.robustness.consistency.recorder import Recorder
@@ -137,7 +137,7 @@ class Operator:
     async def _maybe_look(self, node: NodeProcess, wire: AsyncWire) -> bool:
         """Ask a node, and begin a move if there is none. False if it does not lead. Raises NoAnswer."""
         reply = await _call(wire, "RAFT", "SHARD", "STATE")
-        if not isinstance(reply, bytes) or not (state := json.decode(reply, type=ShardsState)).is_leader:
+        if not isinstance(reply, bytes) or not (state := json.decode(reply, type=ClusterView)).is_leader:
             return False
         shard = own_part(state)
         now = time.monotonic()

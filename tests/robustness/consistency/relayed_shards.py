@@ -13,7 +13,7 @@ from raftkv.engine.offline.state_check import closed_state
 from raftkv.engine.storage.rocks import rows_between
 from raftkv.engine.storage.state.installs import read_pointer
 from raftkv.server.check.rows import check_rows
-from raftkv.server.commands.admin.shard import ShardsState, ShardState
+from raftkv.server.commands.admin.shard import ClusterView, ShardState
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.ownership import Ownership, SlotRanges, decode_ranges
 from raftkv.server.keyspace.slots import SLOT_COUNT
@@ -116,16 +116,16 @@ class RelayedShards(Cluster):
             shard.close()
 
 
-def state_at(node: NodeProcess) -> ShardsState | None:
+def state_at(node: NodeProcess) -> ClusterView | None:
     """Return a node's RAFT SHARD STATE, or None if it does not tell it."""
     try:
         reply = node.ask("RAFT", "SHARD", "STATE")
     except NoAnswer:
         return None
-    return json.decode(reply, type=ShardsState) if isinstance(reply, bytes) else None
+    return json.decode(reply, type=ClusterView) if isinstance(reply, bytes) else None
 
 
-def own_part(state: ShardsState) -> ShardState:
+def own_part(state: ClusterView) -> ShardState:
     """Return what a node says about its own shard."""
     return next(shard for shard in state.shards if shard.number == state.own_number)
 

@@ -29,7 +29,9 @@ def init_state_of(node: NodeView) -> InitState:
     hosts = (
         session.connection.address.rpartition(":")[0]
         for session in node.sessions()
-        if session.has_no_slots and session.db == 0 and not (session.sentinel or session.is_subscribed)
+        if session.uses_standalone_rules
+        and session.db == 0
+        and not (session.sentinel or session.is_subscribed)
     )
     return InitState(
         shard=node.shards.map.own_number or node.settings.config.shard,

@@ -5,7 +5,7 @@
     RAFT SHARD MOVE target [IGNORECLOCKS] first last ...    ->  the move's epoch, once it has begun
     RAFT SHARD CANCEL                                       ->  OK
     RAFT SHARD REMOVE number                                ->  OK, once the removal has begun
-    RAFT SHARD STATE                                        ->  a `ShardsState` as JSON
+    RAFT SHARD STATE                                        ->  a `ClusterView` as JSON
     RAFT SHARD SURVEY                                       ->  a `Survey` as JSON; see `slots.repair`
     RAFT SHARD SHARED                                       ->  a `SharedCopy` as JSON
     RAFT SHARD REPAIR json                                  ->  1, or 0 if the `Fence` or `Settle` is outdated
@@ -26,10 +26,10 @@ from raftkv.server.commands.admin.first_shard import init_state_of
 from raftkv.server.commands.admin.membership import check_leader
 from raftkv.server.commands.data.scan import read_slot
 from raftkv.server.commands.specs import row
-from raftkv.server.keyspace.ownership import SlotRanges, merged
+from raftkv.server.keyspace.ownership import SlotRanges, union
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, CommandError, Error, Reply, unknown_outcome
 from raftkv.server.session.session import NodeView, Session
-from raftkv.server.slots.handover import NOT_SHARDED, Cancel, Create, Leave, Start, Step
+from raftkv.server.slots.handover import NOT_SHARDED, BeginRemoval, Cancel, Create, Start, Step
 from raftkv.server.slots.repair import AskShared, AskSurvey, RepairStep, read_step
 from raftkv.server.slots.rules import NEEDS_REPAIR
 from raftkv.server.slots.table import FIRST_SHARD, Ended, Move, Outgoing, SharedVersion
@@ -61,7 +61,7 @@ class ShardState(Struct):
     http_url: str
 
 
-class ShardsState(Struct):
+class ClusterView(Struct):
     """All shards, as one node sees them."""
 
     #: The number of that node's shard.
@@ -96,7 +96,7 @@ def on_shard(session: Session, args: list[bytes]) -> Reply | Awaited:
     if word == b"move" and len(args) > 3:
         return submit_step(session, _read_move(args[3:]))
     if word == b"remove" and len(args) == 4:
-        return submit_step(session, Leave(_read_number(args[3])))
+        return submit_step(session, BeginRemoval(_read_number(args[3])))
     if (word, len(args)) in ((b"survey", 3), (b"shared", 3), (b"repair", 4)):
         return _on_repair(session, word, args[-1]) if shards.number else NOT_SHARDED
     if word not in (b"state", b"cancel") or len(args) != 3:
@@ -131,7 +131,7 @@ def read_ranges(words: list[bytes]) -> SlotRanges:
             raise CommandError(
                 Error(f"ERR Start slot number {first} is greater than end slot number {end - 1}")
             )
-    return merged(ranges)
+    return union(ranges)
 
 
 def _on_repair(session: Session, word: bytes, text: bytes) -> Awaited:
@@ -169,7 +169,7 @@ def nodes_of_shards(session: Session) -> Reply:
     return json.encode({shard.number: shard.nodes for shard in state.shards})
 
 
-def shards_state(node: NodeView, *, is_tls: bool) -> ShardsState:
+def shards_state(node: NodeView, *, is_tls: bool) -> ClusterView:
     """Return the view of a node that has a slot table. `is_tls` selects the ports for clients."""
     shards = node.shards
     status = node.status()
@@ -204,7 +204,7 @@ def shards_state(node: NodeView, *, is_tls: bool) -> ShardsState:
         )
         states.append(state)
     removals = shards.removals()
-    return ShardsState(
+    return ClusterView(
         own_number,
         node.engine.group.is_serving,
         [state for state in states if state.number not in shards.map.shard_list.removed],

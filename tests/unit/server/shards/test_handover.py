@@ -550,8 +550,8 @@ VARIANTS: list[tuple[Callable[[], None], Change]] = [
         a_write_behind_the_release_is_redirected,
         (
             handover.release,
-            "without=move.slots))",
-            "without=move.slots)); keyspace.ownership = type(keyspace.ownership)(ALL_SLOTS, 0)",
+            "(keyspace), move.slots))",
+            "(keyspace), move.slots)); keyspace.ownership = type(keyspace.ownership)(ALL_SLOTS, 0)",
         ),
     ),
     (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from raftkv.server.commands.admin.shard import ShardsState, shards_state
+from raftkv.server.commands.admin.shard import ClusterView, shards_state
 from raftkv.server.http.metrics import render_metrics
 from raftkv.server.keyspace.slots import slot_of
 from raftkv.server.shards.overview import overview_of
@@ -17,7 +17,7 @@ from tests.unit.server.shards.test_repair import back_up, filled, restore, take_
 SLOT = slot_of(b"t")
 
 
-def view_of(node: Node) -> ShardsState:
+def view_of(node: Node) -> ClusterView:
     return shards_state(node.server, is_tls=False)
 
 
@@ -88,7 +88,7 @@ def test_a_shard_is_degraded_without_a_voter_and_down_without_a_majority() -> No
     assert scraped(watcher)["raftkv_shard_reachable", "2", "1"] == 0
 
 
-def test_old_users_and_an_unlisted_shard_are_problems() -> None:
+def test_old_users_and_an_unregistered_shard_are_problems() -> None:
     shards = Shards(nodes_count=1)
     shards.run(1500)
     view = view_of(shards.leader(2))
