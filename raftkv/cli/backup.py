@@ -17,13 +17,13 @@ from pathlib import Path
 from typing import Any, Final
 
 import hiredis
-from msgspec import DecodeError, json
 
 from raftkv import __version__
 from raftkv.cli.backup_set import SetWriter, opened_shard, origin_of_set, read_shards
 from raftkv.cli.client import Address, CliFailure, ConnectionBroken, NodeClient, encode_request
 from raftkv.cli.inspect import progress_bar
 from raftkv.cli.row_texts import time_text
+from raftkv.cli.transfer.shards import ASK_SHARDS, view_in
 from raftkv.engine.offline.backups import (
     Backup,
     BackupInfo,
@@ -265,10 +265,9 @@ class _Download:
 
     async def ask_shards(self) -> _Shards:
         """Return the shards of the node's cluster. Empty if it has none."""
-        try:
-            return json.decode(await self._ask("SHARDS"), type=_Shards)
-        except (DecodeError, TypeError) as error:
-            raise CliFailure(f"{self._node} sent an invalid list of shards: {error}") from None
+        (reply,) = await self._client.ask(encode_request(*ASK_SHARDS), seconds_max=_ANSWER_SECONDS_MAX)
+        view = view_in(reply, self._node)
+        return {} if view is None else {shard.number: shard.nodes for shard in view.shards}
 
     async def run(self, target: Path) -> str:
         """Download a backup, and return a summary."""

@@ -17,7 +17,7 @@ from raftkv.cli.client import CliFailure
 from raftkv.cli.leader import Leader, MemberRow
 from raftkv.cli.moves import Cluster, OnProgress, init
 from raftkv.engine.config.addresses import name_nodes
-from raftkv.server.commands.admin.first_shard import InitState
+from raftkv.server.commands.admin.shard import InitState
 from raftkv.server.keyspace.databases import DATABASE_COUNT
 from raftkv.server.slots.handover import INIT_IN_IMPORT
 from raftkv.server.slots.table import FIRST_SHARD
@@ -62,11 +62,7 @@ async def preview(cluster: Cluster) -> InitPreview:
 
 
 async def _ask_leader(leader: Leader) -> InitState:
-    while True:
-        await leader.members()
-        if isinstance(reply := await leader.say("RAFT", "SHARD", "INITSTATE"), str):
-            return json.decode(reply, type=InitState)
-        await leader.pause("the leader has changed")
+    return json.decode(str(await leader.ask("RAFT", "SHARD", "INITSTATE")), type=InitState)
 
 
 async def _ask_member(cluster: Cluster, member: MemberRow) -> InitState | None:

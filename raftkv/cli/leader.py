@@ -141,6 +141,14 @@ class Leader:
                 self._address = Address(host, int(port))
             await self.pause(text)
 
+    async def ask(self, *words: str) -> int | str:
+        """Like `say`, but find the leader first, and repeat the request until it is answered."""
+        while True:
+            await self.members()
+            if (reply := await self.say(*words)) is not None:
+                return reply
+            await self.pause("the leader has not answered")
+
     async def _ask(self, seconds_max: float, *words: str) -> object:
         (reply,) = await ask_once(
             replace(self._address, tls=self._first.tls),

@@ -56,20 +56,15 @@ class Cluster:
 async def ask_state(leader: Leader) -> ClusterView:
     """Return all shards as a leader sees them. It is sure only of its own. Raises CliFailure."""
     while True:
-        await leader.members()
-        if isinstance(reply := await leader.say("RAFT", "SHARD", "STATE"), str):
-            state = json.decode(reply, type=ClusterView)
-            if state.is_leader:
-                return state
+        state = json.decode(str(await leader.ask("RAFT", "SHARDS")), type=ClusterView)
+        if state.is_leader:
+            return state
         await leader.pause("the leader has changed")
 
 
 async def init(cluster: Cluster) -> None:
     """Make a cluster shard 1, unless it is. Raises CliFailure."""
-    leader = cluster.leader_of()
-    await leader.members()
-    while await leader.say("RAFT", "SHARD", "INIT") is None:
-        await leader.pause("the outcome is unknown")
+    await cluster.leader_of().ask("RAFT", "SHARD", "INIT")
 
 
 def find_shard(state: ClusterView, number: int) -> ShardState:
@@ -82,7 +77,7 @@ def find_shard(state: ClusterView, number: int) -> ShardState:
     numbers = ", ".join(str(shard.number) for shard in state.shards)
     raise CliFailure(
         f"there is no shard {number}, only {numbers}. A new shard needs the settings shard and first_shard,"
-        " and the cluster secret of the others. The log of its leader says why it is not listed"
+        " and the cluster secret of the others. The log of its leader says why it is not registered"
     )
 
 

@@ -142,7 +142,8 @@ class Repair:
             source = repair.shared_source(surveys)
             shared = None
             if source is not None and isinstance(steps[0][1], Settle):
-                shared = json.decode(str(await _ask(self._leaders[source], "SHARED")), type=SharedCopy)
+                reply = await self._leaders[source].ask("RAFT", "SHARD", "SHARED")
+                shared = json.decode(str(reply), type=SharedCopy)
             for number, step in steps:
                 if isinstance(step, Fence):
                     self._on_progress(f"shard {number}: refusing the old nodes of the restored shards")
@@ -150,7 +151,7 @@ class Repair:
                 else:
                     self._on_progress(f"shard {number}: taking its slots")
                     request = json.encode(structs.replace(step, shared=shared))
-                if await _ask(self._leaders[number], "REPAIR", request.decode()) != 1:
+                if await self._leaders[number].ask("RAFT", "SHARD", "REPAIR", request.decode()) != 1:
                     await self._leaders[number].pause("the list of shards keeps changing")
                     break
                 if isinstance(step, Settle):
@@ -176,12 +177,4 @@ def _next_to_ask(surveys: list[Survey]) -> ListedShard | None:
 
 
 async def _survey(leader: Leader) -> Survey:
-    return json.decode(str(await _ask(leader, "SURVEY")), type=Survey)
-
-
-async def _ask(leader: Leader, *words: str) -> int | str:
-    while True:
-        await leader.members()
-        if (reply := await leader.say("RAFT", "SHARD", *words)) is not None:
-            return reply
-        await leader.pause("the outcome of a step is unknown")
+    return json.decode(str(await leader.ask("RAFT", "SHARD", "SURVEY")), type=Survey)

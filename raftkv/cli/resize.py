@@ -11,9 +11,7 @@ from raftkv.cli.balance import PlannedMove, plan_drain, plan_rebalance
 from raftkv.cli.client import CliFailure
 from raftkv.cli.moves import Cluster, OnProgress, ask_state, find_shard, move
 from raftkv.server.commands.admin.shard import ClusterView, ShardState
-from raftkv.server.keyspace.ownership import ALL_SLOTS, union
-from raftkv.server.keyspace.slots import SLOT_COUNT
-from raftkv.server.slots.table import FIRST_SHARD, count_slots, slots_text
+from raftkv.server.slots.table import FIRST_SHARD, count_slots, is_partition, slots_text
 
 #: A shard counts as down if it has no leader for so long.
 _ANSWER_SECONDS: Final = 10
@@ -45,8 +43,7 @@ async def _settled_state(cluster: Cluster, on_progress: OnProgress) -> ClusterVi
         state = await ask_state(leader)
         state.shards = await asyncio.gather(*map(own_view, state.shards))
         moving = [shard.outgoing.move for shard in state.shards if shard.outgoing and not shard.failure]
-        ranges = tuple(each for shard in state.shards for each in shard.slots)
-        if not moving and count_slots(ranges) == SLOT_COUNT and union(ranges) == ALL_SLOTS:
+        if not moving and is_partition(shard.slots for shard in state.shards):
             return state
         doing = "waiting for the end of another move"
         if moving:

@@ -54,9 +54,8 @@ def init(
     from raftkv.cli import first_shard
 
     async def preview(cluster: Cluster) -> tuple[Cluster, first_shard.InitPreview]:
-        return cluster, await first_shard.preview(
-            cluster
-        )  # it has the password, which is asked for only once
+        # `cluster` has the password, which is asked for only once.
+        return cluster, await first_shard.preview(cluster)
 
     cluster, found = _run(options, preview)
     if not found.state.has_table:

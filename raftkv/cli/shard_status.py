@@ -48,7 +48,7 @@ async def ask_overview(address: Address, *, password: str, user: str) -> Overvie
 
 
 async def _ask_state(address: Address, *, password: str, user: str) -> ClusterView:
-    request = encode_request("RAFT", "SHARD", "STATE")
+    request = encode_request("RAFT", "SHARDS")
     (reply,) = await ask_once(address, request, password=password, user=user, seconds_max=ANSWER_SECONDS_MAX)
     if isinstance(reply, str):
         return json.decode(reply, type=ClusterView)

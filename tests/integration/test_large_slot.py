@@ -83,7 +83,7 @@ def move(leader: NodeProcess) -> int:
 
         def ended() -> Any:
             nonlocal rows_count
-            state = json.loads(wire.call("RAFT", "SHARD", "STATE"))
+            state = json.loads(wire.call("RAFT", "SHARDS"))
             rows_count = max(rows_count, state["sent_rows_count"])
             return state["shards"][0]["ended"]
 

@@ -74,9 +74,7 @@ def test_a_backup_while_slots_move_becomes_a_copy_beside_the_original(
     with ThreadPoolExecutor(1) as pool:
         moves = pool.submit(move)
         try:
-            wait_until(
-                lambda: json.loads(first.ask("RAFT", "SHARD", "STATE"))["shards"][0]["ended"][1:], "moves"
-            )
+            wait_until(lambda: json.loads(first.ask("RAFT", "SHARDS"))["shards"][0]["ended"][1:], "moves")
             assert "all slots" in run(first, "backup", backup, "--node", address(second))
             run(first, "backup", series / "raftkv-19700101T000000Z", "--node", address(first))
         finally:

@@ -89,7 +89,7 @@ def test_counters_are_exact_while_slots_move_and_leaders_are_killed(
         return counts
 
     def is_moving(source: Cluster) -> bool:
-        state = json.loads(source.wait_for_leader().ask("RAFT", "SHARD", "STATE"))
+        state = json.loads(source.wait_for_leader().ask("RAFT", "SHARDS"))
         return any(each["outgoing"] for each in state["shards"] if each["number"] == state["own_number"])
 
     with ThreadPoolExecutor(4) as pool:

@@ -299,10 +299,6 @@ class _Comparison:
 
 async def _shards_of(given: _Server, node: Address) -> list[Shard]:
     (reply,) = await given.ask([ASK_SHARDS])
-    if str(reply).startswith("NOPERM") and b"raft_shard:" not in await given.call(b"INFO", b"raft"):
-        return [
-            Shard(NO_SHARD, ALL_SLOTS, (node,))
-        ]  # without shards, the user needs no right to ask for them
     return shards_in(reply, node)
 
 

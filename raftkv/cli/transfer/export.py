@@ -31,7 +31,6 @@ from raftkv.cli.transfer.shards import (
     ASK_SHARDS,
     NO_SHARD,
     Shard,
-    is_partition,
     reachable_node,
     shards_in,
     together,
@@ -41,8 +40,8 @@ from raftkv.engine.offline.findings import OnProgress
 from raftkv.engine.storage.files import sync_directory
 from raftkv.engine.transport.sockets import failure_text
 from raftkv.server.export.rdb_file import ExportRefused, Loader, Progress, Share, write_rdb
-from raftkv.server.keyspace.ownership import ALL_SLOTS, SlotRanges
-from raftkv.server.slots.table import FIRST_SHARD
+from raftkv.server.keyspace.ownership import SlotRanges
+from raftkv.server.slots.table import FIRST_SHARD, is_partition
 from raftkv.server.types.rdb import Opcode, checksum_of
 
 _READ_BYTES: Final = 1 << 20
@@ -164,8 +163,6 @@ def export_node(node: Address, target: Path, loader: Loader, *, password: str, u
             )
         if reply != b"OK":
             raise CliFailure(f"{node} refuses the export, or is no data port of raftkv: {reply}")
-        if isinstance(shards, hiredis.ReplyError):  # without shards, the user needs no right to ask for them
-            return [Shard(NO_SHARD, ALL_SLOTS, (node,))]
         return shards_in(shards, node)
 
     async def download(shard: Shard, output: _Output, own: _ShardFile) -> None:
@@ -189,10 +186,6 @@ def export_node(node: Address, target: Path, loader: Loader, *, password: str, u
                     )
                 return
             except _SlotsMoved:
-                if shards[0].number == NO_SHARD:
-                    raise CliFailure(
-                        f"{node} is part of a shard; the user needs the right +raft|shard"
-                    ) from None
                 sys.stderr.write("starting over: slots are moving\n")
                 await asyncio.sleep(_RETRY_SECONDS)
         raise CliFailure("slots keep moving; export when `raftkv shard list` shows no move")

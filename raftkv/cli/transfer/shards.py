@@ -11,7 +11,7 @@ from collections.abc import Coroutine, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final
 
-from msgspec import json
+from msgspec import DecodeError, json
 
 from raftkv.cli.client import Address, CliFailure, ConnectionBroken, NodeClient, encode_request
 from raftkv.cli.transfer.batches import Step
@@ -20,13 +20,13 @@ from raftkv.server.command_table import keys_of
 from raftkv.server.commands import build_table
 from raftkv.server.commands.admin.shard import ClusterView
 from raftkv.server.keyspace.databases import DATABASE_COUNT
-from raftkv.server.keyspace.ownership import ALL_SLOTS, SlotRanges, union
+from raftkv.server.keyspace.ownership import ALL_SLOTS, SlotRanges
 from raftkv.server.keyspace.slots import SLOT_COUNT, slot_of
 from raftkv.server.slots.handover import NOT_SHARDED
-from raftkv.server.slots.table import FIRST_SHARD, count_slots
+from raftkv.server.slots.table import FIRST_SHARD, is_partition
 
 #: `shards_in` reads its reply.
-ASK_SHARDS: Final = (b"RAFT", b"SHARD", b"STATE")
+ASK_SHARDS: Final = (b"RAFT", b"SHARDS")
 #: The number of a cluster that is not sharded, as in the setting `shard`.
 NO_SHARD: Final = 0
 #: Longer than a node may be busy by default.
@@ -41,14 +41,26 @@ class Shard:
     nodes: tuple[Address, ...]
 
 
+def view_in(reply: object, asked: Address) -> ClusterView | None:
+    """Decode a node's reply to `ASK_SHARDS`. None if the cluster is not sharded. Raises CliFailure."""
+    if str(reply) == NOT_SHARDED.text:  # any user gets this reply
+        return None
+    if str(reply).startswith("NOPERM"):
+        raise CliFailure(f"{asked} is part of a shard, so the user needs the right +raft|shards: {reply}")
+    if not isinstance(reply, bytes):
+        raise CliFailure(f"{asked} does not list its shards: {reply}")
+    try:
+        return json.decode(reply, type=ClusterView)
+    except DecodeError as error:
+        raise CliFailure(f"{asked} sent an invalid list of shards: {error}") from None
+
+
 def shards_in(reply: object, asked: Address) -> list[Shard]:
     """Return the shards by their numbers, from a node's reply to `ASK_SHARDS`. Raises CliFailure."""
-    if not isinstance(reply, bytes):
-        if str(reply) != NOT_SHARDED.text:
-            raise CliFailure(f"{asked} does not list its shards: {reply}")
+    if (view := view_in(reply, asked)) is None:
         return [Shard(NO_SHARD, ALL_SLOTS, (asked,))]
     shards = []
-    for shard in json.decode(reply, type=ClusterView).shards:
+    for shard in view.shards:
         nodes = [Address(*node, asked.tls) for node in reversed(shard.nodes)]
         nodes.sort(key=lambda node: node != asked)
         shards.append(Shard(shard.number, shard.slots, tuple(nodes)))
@@ -71,12 +83,6 @@ async def reachable_node(shard: Shard, *, password: str, user: str) -> Address:
             else:
                 return node
     raise CliFailure(f"no node of shard {shard.number} can be reached from here: {'; '.join(failures)}")
-
-
-def is_partition(shares: Iterable[SlotRanges]) -> bool:
-    """True if each slot is in exactly one of the shares."""
-    ranges = tuple(each for share in shares for each in share)
-    return count_slots(ranges) == SLOT_COUNT and union(ranges) == ALL_SLOTS
 
 
 async def together(works: Iterable[Coroutine[Any, Any, None]]) -> None:

@@ -39,11 +39,11 @@ from raftkv.cli.transfer.shards import (
     NO_SHARD,
     Router,
     Shard,
-    is_partition,
     reachable_node,
     shards_in,
 )
 from raftkv.server.commands.admin.imports import NO_SUCH_IMPORT, OTHER_POSITION
+from raftkv.server.slots.table import is_partition
 
 #: Longer than a write may run by default.
 _ANSWER_SECONDS_MAX: Final = 40.0

@@ -199,7 +199,7 @@ class Supervisor:
         """Return the shards as a node sees them. None if it does not answer, or is not a shard yet."""
         node = Leader(self._addresses[node_id], password=self._password, timeout_seconds=_ANSWER_SECONDS)
         with contextlib.suppress(CliFailure):
-            if isinstance(reply := await node.say("RAFT", "SHARD", "STATE"), str):
+            if isinstance(reply := await node.say("RAFT", "SHARDS"), str):
                 return json.decode(reply, type=ClusterView)
         return None
 

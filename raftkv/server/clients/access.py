@@ -14,6 +14,7 @@ from raftkv.server.commands.specs import row
 from raftkv.server.resp.replies import CommandError, Error
 from raftkv.server.session.auth import find_user, hears_too_much, is_local, with_passwords
 from raftkv.server.session.session import Queued, Session
+from raftkv.server.slots.handover import NOT_SHARDED
 
 #: Time to check subscriptions and waiting reads after a change of rights. That can't pause, so the clients
 #: whose turn comes later are disconnected instead.
@@ -40,6 +41,9 @@ _FAILING: Final = row(
 def check_rights(session: Session, spec: CommandSpec, args: list[bytes]) -> None:
     """Raise CommandError unless the client's user may run the request."""
     if denial := session.user.denial(spec, args):
+        # Backups, imports and exports ask this first. Their users need the right only if there are shards.
+        if spec.name == b"raft|shards" and session.node.keyspace.ownership is None:
+            raise CommandError(NOT_SHARDED)
         note_denial(session, denial, session.user.name)
         raise CommandError(Error(f"NOPERM {denial.text(session.user)}"))
     if session.queued is None and (refusal := session.user.sort_refusal(spec, args)):

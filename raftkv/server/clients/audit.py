@@ -17,15 +17,15 @@ log = logging.getLogger(__name__)
 #: The commands with the flag "admin" that only read. All others are logged, unless they are refused.
 _READS: Final = frozenset(
     b"acl|dryrun acl|getuser acl|list acl|users client|list cluster|count-failure-reports cluster|replicas"
-    b" cluster|slaves config|get latency|doctor latency|graph latency|histogram latency|history"
-    b" latency|latest module|list monitor slowlog|get slowlog|len".split()
+    b" cluster|getslotmigrations cluster|slaves config|get latency|doctor latency|graph latency|histogram"
+    b" latency|history latency|latest module|list monitor slowlog|get slowlog|len".split()
 )
 #: Commands that are only logged with one of these first arguments.
 _CHANGING_WORDS: Final = {
     b"acl|log": {b"reset"},
     b"raft|backup": {b"begin"},
     b"raft|import": {b"begin", b"reset", b"end"},
-    b"raft|shard": {b"init", b"move", b"cancel", b"remove"},
+    b"raft|shard": {b"init", b"move", b"cancel", b"remove", b"repair", b"shared"},
     b"raft|config": {b"reset", b"local"},
 }
 _COMMAND_BYTES_MAX: Final = 512
@@ -86,6 +86,8 @@ def _without_secrets(spec: CommandSpec, args: list[bytes]) -> Iterator[bytes]:
             yield _REDACTED if is_secret else arg
         elif spec.name == b"acl|setuser":
             yield arg[:1] + _REDACTED if arg.startswith((b">", b"<", b"#", b"!")) else arg
+        elif spec.name == b"raft|shard":  # the step of a repair may have the rows of users
+            yield _REDACTED if position and args[0].lower() == b"repair" else arg
         else:
             yield _REDACTED if spec.has_secrets else arg
 

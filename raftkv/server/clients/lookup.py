@@ -16,7 +16,7 @@ from raftkv.server.session.session import Session
 
 #: What a new shard answers besides logins: the requests of probes, `raftkv status` and `raftkv shard list`.
 _FOR_NEW_SHARDS: Final = frozenset(
-    b"ping info role client|setinfo cluster|info cluster|myid cluster|nodes raft|members".split()
+    b"ping info role client|setinfo cluster|info cluster|myid cluster|nodes raft|members raft|shards".split()
 )
 
 
@@ -152,7 +152,7 @@ class Lookup:
             self.update()
             return self.resolve(args)
         spec = self._table.resolve(args)
-        is_for_tools = spec.name == b"raft|shard" and args[2].lower() in (b"state", b"survey", b"repair")
+        is_for_tools = spec.name == b"raft|shard" and args[2].lower() in (b"survey", b"repair")
         if not ("no_auth" in spec.flags or spec.name in _FOR_NEW_SHARDS or is_for_tools):
             raise CommandError(errors.NEW_SHARD)
         if "no_auth" not in spec.flags and must_authenticate(self._session):

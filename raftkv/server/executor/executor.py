@@ -487,7 +487,8 @@ class Executor:
         """Within `read_with`, run a command such as EVAL_RO. Return [reply], or None if it needs an entry."""
         scripts = self._make_reader().scripts
         scripts.user = session.user
-        scripts.is_standalone = session.uses_standalone_rules
+        is_sharded = self.keyspace.ownership is not None
+        scripts.is_standalone = session.uses_standalone_rules if is_sharded else session.is_standalone
         try:
             return [scripts.read(spec, args)]
         except NeedsEntry:

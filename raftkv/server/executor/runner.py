@@ -95,7 +95,10 @@ class Runner:
         """Run the first commands until the entry is full, at least one. Return the replies."""
         keyspace = self._keyspace
         commands = sub_batch.commands
-        db, is_standalone, self._protocol, acl_version = split_context(sub_batch.context)
+        is_sharded = keyspace.ownership is not None
+        db, is_standalone, self._protocol, acl_version = split_context(
+            sub_batch.context, is_sharded=is_sharded
+        )
         if (user := self._users.find(keyspace, acl_version)) is None:
             return [RIGHTS_CHANGED] * len(commands)
         self.scripts.user = user
@@ -177,10 +180,8 @@ class Runner:
     def _shard_refusal(
         self, ownership: Ownership, spec: CommandSpec, args: list[bytes], db: int
     ) -> Error | None:
-        if spec.name in SHARED_CHANGES and is_further_shard(
-            self._keyspace
-        ):  # the client's node had no table yet
-            return _NOT_FIRST_SHARD
+        if spec.name in SHARED_CHANGES and is_further_shard(self._keyspace):
+            return _NOT_FIRST_SHARD  # the client's node had no table yet
         return shard_refusal(ownership, spec, args, db=db, is_standalone=self.scripts.is_standalone)
 
     def _run_once(self, spec: CommandSpec, args: list[bytes]) -> Reply:

@@ -22,7 +22,7 @@ from raftkv.engine.transport.handshake import REPORT, Address, decode_struct
 from raftkv.engine.transport.link import Refused
 from raftkv.raft.types import ProtocolError
 from raftkv.server.commands.admin.info import client_addresses
-from raftkv.server.commands.admin.shard import NO_LEADER, shards_state
+from raftkv.server.commands.admin.shard import NO_LEADER, cluster_view
 from raftkv.server.node_report import NodeReport, Reports
 from raftkv.server.server import Server
 from raftkv.server.shards.overview import overview_of, without_table
@@ -155,7 +155,7 @@ def shards_status(server: Server, own: Mapping[str, Any]) -> dict[str, Any]:
     if server.shards.map.own_table is None:
         overview = without_table(number, is_restored=server.shards.is_restored)
     else:
-        view = shards_state(server, is_tls=False)
+        view = cluster_view(server, is_tls=False)
         # The nodes of this shard have just been asked, so their answers count instead of the map.
         voters = [node for node in own["nodes"] if node["suffrage"] == "voter"]
         asked = partial(

@@ -33,13 +33,18 @@ from raftkv.server.status import Counters, ProcessStatus
 #: `Session.context` is the database plus these.
 _STANDALONE: Final = 16
 _PROTOCOL_UNIT: Final = 32
+_CAN_REDIRECT: Final = 128
 _ACL_VERSION_UNIT: Final = 256
 
 
-def split_context(context: int) -> tuple[int, bool, int, int]:
-    """Return the database, `uses_standalone_rules`, the protocol and the ACL version of a context."""
+def split_context(context: int, *, is_sharded: bool = False) -> tuple[int, bool, int, int]:
+    """Return the database, `is_standalone`, the protocol and the ACL version in a `Session.context`.
+
+    In a shard, the second value is `uses_standalone_rules` instead.
+    """
     acl_version, rest = divmod(context, _ACL_VERSION_UNIT)
-    return rest % _STANDALONE, bool(rest & _STANDALONE), rest // _PROTOCOL_UNIT, acl_version
+    is_standalone = bool(rest & _STANDALONE) and not (is_sharded and rest & _CAN_REDIRECT)
+    return rest % _STANDALONE, is_standalone, rest % _CAN_REDIRECT // _PROTOCOL_UNIT, acl_version
 
 
 class ConfigNotWritten(Exception):
@@ -429,7 +434,9 @@ class Session:
     @property
     def context(self) -> int:
         """What the leader needs to know to run this client's commands, as one number."""
-        flags = _STANDALONE * self.uses_standalone_rules + _PROTOCOL_UNIT * self.protocol
+        flags = _STANDALONE * self.is_standalone + _PROTOCOL_UNIT * self.protocol
+        if self.is_http and self.db == 0:
+            flags += _CAN_REDIRECT
         return self.db + flags + _ACL_VERSION_UNIT * self.user.acl_version
 
     @property

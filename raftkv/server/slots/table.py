@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.layout import CONFIG_VERSION_ROW, OWNED_SLOTS_ROW, POSITION_ROW, SLOT_TABLE_ROW
-from raftkv.server.keyspace.ownership import SlotRanges, decode_ranges
+from raftkv.server.keyspace.ownership import ALL_SLOTS, SlotRanges, decode_ranges, union
 from raftkv.server.keyspace.slots import SLOT_COUNT
 
 #: This shard keeps the list of all shards.
@@ -229,6 +229,12 @@ def read_position(keyspace: Keyspace) -> Position | None:
 
 def count_slots(slots: SlotRanges) -> int:
     return sum(end - first for first, end in slots)
+
+
+def is_partition(shares: Iterable[SlotRanges]) -> bool:
+    """True if each slot is in exactly one of the shares."""
+    ranges = tuple(each for share in shares for each in share)
+    return count_slots(ranges) == SLOT_COUNT and union(ranges) == ALL_SLOTS
 
 
 def slots_text(slots: SlotRanges) -> str:

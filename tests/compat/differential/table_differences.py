@@ -6,7 +6,7 @@ from typing import Final
 
 _OWN_COMMANDS: Final = """
 raft|info raft|members raft|add raft|remove raft|promote raft|replace raft|transfer raft|snapshot raft|compact
-raft|clock raft|config raft|import raft|shard
+raft|clock raft|config raft|import raft|shard raft|shards
 raft|digest raft|backup raft|help
 """
 _FIELD_EXPIRY: Final = """

@@ -17,6 +17,7 @@ from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.storage.errors import SnapshotRefused
 from raftkv.engine.storage.state.snapshots import Snapshot
 from raftkv.raft.types import ProtocolError
+from raftkv.server.slots.handover import NOT_SHARDED
 from tests.integration.cli.command import raftkv
 from tests.support.wire import Decoder, bulk
 from tests.unit.engine.storage.states import snapshot_at
@@ -70,8 +71,8 @@ class Node:
     def _answer(self, request: list[bytes]) -> bytes:
         if request == [b"PING"]:
             return b"+PONG\r\n"
-        if request[2] == b"SHARDS":
-            return bulk(b"{}")
+        if request[1] == b"SHARDS":
+            return f"-{NOT_SHARDED.text}\r\n".encode()
         if request[2] == b"BEGIN":
             if self.refusals_left and request[3:] != [b"STALE"]:
                 self.refusals_left -= 1

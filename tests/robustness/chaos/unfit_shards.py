@@ -88,7 +88,7 @@ def wrong_clock(bench: Bench) -> Iterator[str]:
 @contextmanager
 def other_secret(bench: Bench) -> Iterator[str]:
     def is_linked() -> bool:
-        return not json.loads(bench.source.ask("RAFT", "SHARD", "STATE"))["shards"][1]["failure"]
+        return not json.loads(bench.source.ask("RAFT", "SHARDS"))["shards"][1]["failure"]
 
     def give(secret: str) -> None:
         (bench.target.directory / "secret").write_text(secret)

@@ -1,6 +1,6 @@
 """Moves slots between shards all the time, and aims faults at the steps of these moves.
 
-The leaders are asked for RAFT SHARD STATE in short intervals. A fault is named after the step that a move had
+The leaders are asked for RAFT SHARDS in short intervals. A fault is named after the step that a move had
 last reached when the fault began, and it hits the leader of that move's source or target:
 
   start        the source has begun the move
@@ -136,7 +136,7 @@ class Operator:
 
     async def _maybe_look(self, node: NodeProcess, wire: AsyncWire) -> bool:
         """Ask a node, and begin a move if there is none. False if it does not lead. Raises NoAnswer."""
-        reply = await _call(wire, "RAFT", "SHARD", "STATE")
+        reply = await _call(wire, "RAFT", "SHARDS")
         if not isinstance(reply, bytes) or not (state := json.decode(reply, type=ClusterView)).is_leader:
             return False
         shard = own_part(state)

@@ -117,9 +117,9 @@ class RelayedShards(Cluster):
 
 
 def state_at(node: NodeProcess) -> ClusterView | None:
-    """Return a node's RAFT SHARD STATE, or None if it does not tell it."""
+    """Return a node's RAFT SHARDS, or None if it does not tell it."""
     try:
-        reply = node.ask("RAFT", "SHARD", "STATE")
+        reply = node.ask("RAFT", "SHARDS")
     except NoAnswer:
         return None
     return json.decode(reply, type=ClusterView) if isinstance(reply, bytes) else None

@@ -16,7 +16,7 @@ from raftkv.server.commands.admin.config import on_raft_config
 from raftkv.server.commands.admin.imports import IMPORT_COMMAND
 from raftkv.server.commands.admin.info import Fields, InfoReport, section_text, text_of
 from raftkv.server.commands.admin.membership import admit, awaited, check_leader, check_member, node_id_of
-from raftkv.server.commands.admin.shard import SHARD_COMMAND, nodes_of_shards
+from raftkv.server.commands.admin.shard import SHARD_ROWS
 from raftkv.server.commands.specs import container, row
 from raftkv.server.resp.replies import (
     OK,
@@ -227,7 +227,6 @@ def _described(status: NodeStatus, member: MemberStatus) -> dict[bytes, str | in
 def on_backup(session: Session, args: list[bytes]) -> Reply | Awaited:
     """Let a client copy a consistent state of this node, file by file, while the node serves.
 
-        RAFT BACKUP SHARDS                         ->  JSON: the nodes of each shard, if there are shards
         RAFT BACKUP BEGIN [STALE]                  ->  [id, manifest, cluster id, node id]
         RAFT BACKUP READ id file offset length     ->  the bytes
         RAFT BACKUP END id [COMPLETE]              ->  OK
@@ -238,8 +237,6 @@ def on_backup(session: Session, args: list[bytes]) -> Reply | Awaited:
     COMPLETE tells the node that the client has verified and stored the backup. The metrics show when.
     """
     word = args[2].lower()
-    if word == b"shards" and len(args) == 3:
-        return nodes_of_shards(session)
     if word == b"begin" and [arg.lower() for arg in args[3:]] in ([], [b"stale"]):
         if not session.node.status().has_leader and len(args) == 3:
             return cluster_down(
@@ -272,7 +269,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         row("raft|clock", 3, on_clock, _CHANGE),
         row("raft|config", -2, on_raft_config, "admin noscript loading stale", traits=["changes_config"]),
         IMPORT_COMMAND,
-        SHARD_COMMAND,
+        *SHARD_ROWS,
         row("raft|snapshot", 2, on_snapshot, _CHANGE),
         row("raft|compact", -2, on_compact, _CHANGE),
         row("raft|digest", 2, on_digest, "noscript", "keyspace dangerous"),

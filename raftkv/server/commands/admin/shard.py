@@ -1,20 +1,21 @@
-"""RAFT SHARD: the cluster's side of `raftkv shard`.
+"""RAFT SHARD and RAFT SHARDS: the cluster's side of `raftkv shard`.
 
+    RAFT SHARDS                                             ->  a `ClusterView` as JSON
     RAFT SHARD INIT                                         ->  OK
     RAFT SHARD INITSTATE                                    ->  an `InitState` as JSON
     RAFT SHARD MOVE target [IGNORECLOCKS] first last ...    ->  the move's epoch, once it has begun
     RAFT SHARD CANCEL                                       ->  OK
     RAFT SHARD REMOVE number                                ->  OK, once the removal has begun
-    RAFT SHARD STATE                                        ->  a `ClusterView` as JSON
     RAFT SHARD SURVEY                                       ->  a `Survey` as JSON; see `slots.repair`
     RAFT SHARD SHARED                                       ->  a `SharedCopy` as JSON
     RAFT SHARD REPAIR json                                  ->  1, or 0 if the `Fence` or `Settle` is outdated
 
-All but STATE and INITSTATE need the leader, and may be repeated if their reply was lost.
+All but SHARDS and INITSTATE need the leader, and may be repeated if their reply was lost.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -22,7 +23,6 @@ from typing import Final
 from msgspec import Struct, json
 
 from raftkv.server.command_table import Awaited, integer_of
-from raftkv.server.commands.admin.first_shard import init_state_of
 from raftkv.server.commands.admin.membership import check_leader
 from raftkv.server.commands.data.scan import read_slot
 from raftkv.server.commands.specs import row
@@ -30,6 +30,7 @@ from raftkv.server.keyspace.ownership import SlotRanges, union
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, CommandError, Error, Reply, unknown_outcome
 from raftkv.server.session.session import NodeView, Session
 from raftkv.server.slots.handover import NOT_SHARDED, BeginRemoval, Cancel, Create, Start, Step
+from raftkv.server.slots.relocation import Relocation, read_relocation
 from raftkv.server.slots.repair import AskShared, AskSurvey, RepairStep, read_step
 from raftkv.server.slots.rules import NEEDS_REPAIR
 from raftkv.server.slots.table import FIRST_SHARD, Ended, Move, Outgoing, SharedVersion
@@ -57,7 +58,7 @@ class ShardState(Struct):
     #: The voters that its reporting node is in contact with, including that node.
     answering_count: int
     shared: SharedVersion | None
-    #: That of one node, if possible the master. "" if none has an HTTP port.
+    #: The URL of one node, if possible the master. "" if none has an HTTP port.
     http_url: str
 
 
@@ -81,6 +82,40 @@ class ClusterView(Struct):
         return next((shard for shard in self.shards if shard.number == self.own_number), None)
 
 
+class InitState(Struct):
+    """What `raftkv shard init` asks each node, to explain its effects and show progress."""
+
+    #: By its slot table or its settings. 0 if neither names a shard.
+    shard: int
+    has_table: bool
+    is_importing: bool
+    is_short_of_space: bool
+    keys_by_db: dict[int, int]
+    #: The connections to its standalone ports that have selected database 0, by the client's host.
+    clients_by_host: dict[str, int]
+    relocation: Relocation | None
+
+
+def _init_state_of(node: NodeView) -> InitState:
+    keyspace = node.keyspace
+    hosts = (
+        session.connection.address.rpartition(":")[0]
+        for session in node.sessions()
+        if session.uses_standalone_rules
+        and session.db == 0
+        and not (session.sentinel or session.is_subscribed)
+    )
+    return InitState(
+        shard=node.shards.number,
+        has_table=node.shards.map.own_table is not None,
+        is_importing=keyspace.is_importing,
+        is_short_of_space=bool(node.engine.group.proposals.disk_pressure),
+        keys_by_db={db: count.keys for db, count in keyspace.counts_by_db().items()},
+        clients_by_host=dict(Counter(hosts)),
+        relocation=read_relocation(keyspace),
+    )
+
+
 def on_shard(session: Session, args: list[bytes]) -> Reply | Awaited:
     shards = session.node.shards
     table = shards.map.own_table
@@ -92,21 +127,18 @@ def on_shard(session: Session, args: list[bytes]) -> Reply | Awaited:
             )
         return submit_step(session, Create(shards.listed_as(FIRST_SHARD)))
     if word == b"initstate" and len(args) == 3:
-        return json.encode(init_state_of(session.node))
+        return json.encode(_init_state_of(session.node))
     if word == b"move" and len(args) > 3:
         return submit_step(session, _read_move(args[3:]))
     if word == b"remove" and len(args) == 4:
         return submit_step(session, BeginRemoval(_read_number(args[3])))
     if (word, len(args)) in ((b"survey", 3), (b"shared", 3), (b"repair", 4)):
         return _on_repair(session, word, args[-1]) if shards.number else NOT_SHARDED
-    if word not in (b"state", b"cancel") or len(args) != 3:
+    if word != b"cancel" or len(args) != 3:
         return SYNTAX_ERROR
-    if word == b"cancel":
-        check_leader(session)
+    check_leader(session)
     if table is None:
         return NEEDS_REPAIR if shards.is_restored else NOT_SHARDED
-    if word == b"state":
-        return json.encode(shards_state(session.node, is_tls=session.connection.is_tls))
     return OK if table.outgoing is None else submit_step(session, Cancel(table.outgoing.move, CANCELLED))
 
 
@@ -161,15 +193,14 @@ def _awaited(
     return Awaited(lambda: replies[0] if replies else None, lambda: _LATE, timeout_ms)
 
 
-def nodes_of_shards(session: Session) -> Reply:
-    """Answer RAFT BACKUP SHARDS, which a user who may only make backups can send."""
+def on_shards(session: Session, _args: list[bytes]) -> Reply:
+    """Answer RAFT SHARDS. It is a command of its own, so that a user may read this and change nothing."""
     if session.node.shards.map.own_table is None:
-        return NEEDS_REPAIR if session.node.shards.is_restored else b"{}"
-    state = shards_state(session.node, is_tls=session.connection.is_tls)
-    return json.encode({shard.number: shard.nodes for shard in state.shards})
+        return NEEDS_REPAIR if session.node.shards.is_restored else NOT_SHARDED
+    return json.encode(cluster_view(session.node, is_tls=session.connection.is_tls))
 
 
-def shards_state(node: NodeView, *, is_tls: bool) -> ClusterView:
+def cluster_view(node: NodeView, *, is_tls: bool) -> ClusterView:
     """Return the view of a node that has a slot table. `is_tls` selects the ports for clients."""
     shards = node.shards
     status = node.status()
@@ -216,4 +247,7 @@ def shards_state(node: NodeView, *, is_tls: bool) -> ClusterView:
     )
 
 
-SHARD_COMMAND: Final = row("raft|shard", -3, on_shard, "admin noscript stale no_multi")
+SHARD_ROWS: Final = (
+    row("raft|shard", -3, on_shard, "admin noscript stale no_multi", has_secrets=True),
+    row("raft|shards", 2, on_shards, "noscript loading stale", "dangerous"),
+)

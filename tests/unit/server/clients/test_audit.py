@@ -101,6 +101,25 @@ def test_the_begin_and_end_of_an_import_are_logged_but_not_its_data(
     ]
 
 
+def test_changes_of_shards_are_logged_but_not_the_rows_of_a_repair(
+    node: Node, caplog: pytest.LogCaptureFixture
+) -> None:
+    node.ask("RAFT SHARD INIT")
+    name = node.ask("CLUSTER MYID")[0].decode()
+    step = '{"type":"Fence","shard_list":[1],"is_restored":false,"other":"s3cret"}'
+    node.set(slowlog_slower_than_us=0)
+    logged(caplog)
+    changes = ["RAFT SHARD REMOVE 2", "RAFT SHARD MOVE 2 0 0", f"CLUSTER SETSLOT 0 NODE {name}"]
+    changes += [f"CLUSTER MIGRATESLOTS SLOTSRANGE 0 0 NODE {name}", "RAFT SHARD SHARED"]
+    reads = "RAFT SHARDS", "RAFT SHARD SURVEY", "CLUSTER GETSLOTMIGRATIONS"
+    for request in (*changes, *reads):  # some are not answered yet
+        node.ask(request)
+    node.ask([b"RAFT", b"SHARD", b"REPAIR", step.encode()])
+    shown = [line.partition(" sent ")[2] for line in logged(caplog)]
+    assert shown == [*changes, "RAFT SHARD REPAIR (redacted)"]
+    assert "s3cret" not in str(node.ask("SLOWLOG GET -1"))
+
+
 def test_the_reading_commands_exist_and_are_administrative() -> None:
     specs = [each for spec in build_table() for each in (spec, *spec.subcommands.values())]
     assert {spec.name for spec in specs if "admin" in spec.flags} > audit._READS

@@ -142,3 +142,11 @@ def test_ownership_follows_database_0_if_a_flush_undoes_an_old_swap() -> None:
     keyspace.flush_all()
     assert keyspace.ownership is not None
     assert keyspace.ownership.physical_db == keyspace.database_map.of(0) == 0
+
+
+@pytest.mark.parametrize("command", [b"EVAL", b"EVAL_RO"])
+def test_without_shards_a_script_of_the_http_api_sees_a_standalone_server(command: bytes) -> None:
+    client = single_node().connect_standalone()
+    client.connection.session.is_http = True
+    (info,) = client.ask([command, b"return redis.call('INFO', 'server')", b"0"])
+    assert b"redis_mode:standalone" in info

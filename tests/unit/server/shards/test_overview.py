@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from raftkv.server.commands.admin.shard import ClusterView, shards_state
+from raftkv.server.commands.admin.shard import ClusterView, cluster_view
 from raftkv.server.http.metrics import render_metrics
 from raftkv.server.keyspace.slots import slot_of
 from raftkv.server.shards.overview import overview_of
@@ -18,7 +18,7 @@ SLOT = slot_of(b"t")
 
 
 def view_of(node: Node) -> ClusterView:
-    return shards_state(node.server, is_tls=False)
+    return cluster_view(node.server, is_tls=False)
 
 
 def test_each_series_has_the_label_once_a_cluster_is_a_shard() -> None:

@@ -21,7 +21,7 @@ SLOT = slot_of(b"t")
 
 
 def state_at(shards: Shards, number: int) -> Any:
-    return json.loads(shards.ask(number, "RAFT SHARD STATE")[0])
+    return json.loads(shards.ask(number, "RAFT SHARDS")[0])
 
 
 def remove(shards: Shards, number: int) -> None:

@@ -223,5 +223,5 @@ def test_the_number_of_a_shard_is_not_given_to_another_group(caplog: pytest.LogC
     twin.elect(1)
     shards.clusters.append(twin)
     shards.run_until(lambda: "another group of nodes is or was shard 2" in caplog.text, 30_000)
-    state = json.loads(shards.ask(1, "RAFT SHARD STATE")[0])
+    state = json.loads(shards.ask(1, "RAFT SHARDS")[0])
     assert [shard["nodes"] for shard in state["shards"]] == [[["127.0.0.1", 7101]], [["127.0.0.1", 7201]]]

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import json
+
+from raftkv.server.slots.handover import NOT_SHARDED
+from tests.support.driven.cluster import single_node
 from tests.support.driven.shards import Gate, Shards
 
 
@@ -46,3 +50,18 @@ def test_a_shard_imports_only_commands_within_its_own_slots() -> None:
     )
     cross_slot = "CROSSSLOT Keys in request don't hash to the same slot"
     assert replies == [b"OK", "ERR another shard has the slot of this key", b"OK", cross_slot, b"OK"]
+
+
+def test_only_a_sharded_cluster_requires_a_right_to_list_its_shards() -> None:
+    """Backups, imports and exports ask for the shards first."""
+    node = single_node()
+    client = node.connect()
+    client.ask("ACL SETUSER tool on nopass +raft|backup", "AUTH tool any")
+    assert str(client.ask("RAFT SHARDS")[0]) == NOT_SHARDED.text
+    assert node.ask("ACL LOG") == [[]]
+    node.ask("RAFT SHARD INIT")
+    assert str(client.ask("RAFT SHARDS")[0]).startswith("NOPERM")
+    node.ask("ACL SETUSER tool +raft|shards")
+    view, refusal = client.ask("RAFT SHARDS", "RAFT SHARD SHARED")
+    assert json.loads(view)["own_number"] == 1
+    assert str(refusal).startswith("NOPERM")

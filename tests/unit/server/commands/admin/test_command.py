@@ -10,7 +10,7 @@ from tests.unit.server.commands.fake_node import TABLE, ask, open_session
 
 RAFT_ROWS = [
     *(b"raft|info", b"raft|members", b"raft|add", b"raft|remove", b"raft|promote", b"raft|replace"),
-    *(b"raft|transfer", b"raft|clock", b"raft|config", b"raft|import", b"raft|shard"),
+    *(b"raft|transfer", b"raft|clock", b"raft|config", b"raft|import", b"raft|shard", b"raft|shards"),
     *(b"raft|snapshot", b"raft|compact", b"raft|digest", b"raft|backup", b"raft|help"),
 ]
 
@@ -240,7 +240,7 @@ def test_help_is_written_from_the_docs() -> None:
     assert lines[-6:] == [
         Simple("DIGEST"),
         Simple("    Returns a digest of all data, and the log index that it belongs to."),
-        Simple("BACKUP (SHARDS|BEGIN [STALE]|READ <id> <file> <offset> <length>|END <id> [COMPLETE])"),
+        Simple("BACKUP (BEGIN [STALE]|READ <id> <file> <offset> <length>|END <id> [COMPLETE])"),
         Simple("    Transfers a consistent copy of the state, file by file."),
         Simple("HELP"),
         Simple("    Lists the subcommands."),
