@@ -7,7 +7,6 @@ import subprocess
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
 from pathlib import Path
 from threading import Event
 from typing import Any
@@ -20,48 +19,26 @@ from tests.integration.cli.command import raftkv
 from tests.integration.test_up import running
 from tests.support.cluster import Cluster
 from tests.support.ports import free_port_run
+from tests.support.shards import ShardedCluster
 from tests.support.waiting import SECONDS_MAX, wait_until
-
-ONLY_CLUSTER_PORT = {"standalone_port": 0, "sentinel_port": 0}
 
 
 def shard(cluster: Cluster, *arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run `raftkv shard` with the address of a node that runs."""
+    """Run `raftkv shard` at a node of this shard. Unlike in `ShardedCluster.run`, it may fail."""
     node = cluster.awake()[0]
     return raftkv("shard", *arguments, "--node", f"127.0.0.1:{node.port}", cwd=cluster.directory)
 
 
-def listed(cluster: Cluster) -> list[dict[str, Any]]:
-    done = shard(cluster, "list", "--json")
-    assert done.returncode == 0, done.stderr
-    rows: list[dict[str, Any]] = json.loads(done.stdout)
-    return rows
-
-
-def second_shard(first: Cluster, directory: Path, node_count: int, **settings: str) -> Cluster:
-    addresses = ",".join(f"127.0.0.1:{node.port}@{node.peer_port}" for node in first.nodes)
-    own: dict[str, int | str] = {**ONLY_CLUSTER_PORT, "shard": 2, "first_shard": addresses, **settings}
-    return Cluster(directory, node_count=node_count, settings=own)
-
-
 @pytest.fixture
-def two_shards(tmp_path: Path) -> Iterator[tuple[Cluster, Cluster]]:
+def two_shards(tmp_path: Path) -> Iterator[ShardedCluster]:
     """A cluster that has become shard 1, and an empty second shard."""
-    with ExitStack() as stack:
-        first = stack.enter_context(Cluster(tmp_path / "first"))
-        second = stack.enter_context(second_shard(first, tmp_path / "second", 3))
-        second.start()
-        first.start_and_wait()
-        done = shard(first, "init", "--yes")
-        assert done.returncode == 0, done.stderr
-        wait_until(lambda: [row["state"] for row in listed(first)] == ["ok", "ok"], "shard 2 to register")
-        yield first, second
+    with ShardedCluster(tmp_path, 2) as sharded:
+        sharded.start()
+        yield sharded
 
 
-def test_counters_are_exact_while_slots_move_and_leaders_are_killed(
-    two_shards: tuple[Cluster, Cluster],
-) -> None:
-    first, second = two_shards
+def test_counters_are_exact_while_slots_move_and_leaders_are_killed(two_shards: ShardedCluster) -> None:
+    first, second = two_shards.shards
     client = RedisCluster(host="127.0.0.1", port=first.nodes[0].port)
     with client.pipeline() as pipeline:
         for number in range(4000):
@@ -114,8 +91,8 @@ def test_counters_are_exact_while_slots_move_and_leaders_are_killed(
     assert {name: int(client.get(name) or 0) for name in names} == {name: expected[name] for name in names}
     assert expected.total() > len(names)
     keys_count = 4000 + len(expected) + expected.total()
-    wait_until(lambda: [row["keys"] for row in listed(first)] == [keys_count, 0], "the purge")
-    for cluster in two_shards:
+    wait_until(lambda: [row["keys"] for row in two_shards.listed()] == [keys_count, 0], "the purge")
+    for cluster in two_shards.shards:
         cluster.wait_until_whole()
         cluster.wait_for_equal_digests()
         cluster.nodes[0].terminate()
@@ -123,19 +100,17 @@ def test_counters_are_exact_while_slots_move_and_leaders_are_killed(
         assert done.returncode == 0, done.stdout
 
 
-def test_a_shard_with_another_secret_is_not_listed(tmp_path: Path) -> None:
+def test_a_shard_with_another_secret_is_not_registered(tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_text("a" * 64)
     secret.chmod(0o600)
-    with ExitStack() as stack:
-        first = stack.enter_context(Cluster(tmp_path / "first", node_count=1))
+    settings = {"cluster_secret_file": str(secret)}
+    with ShardedCluster(tmp_path, 2, node_count=1, further_settings=settings) as sharded:
+        first, second = sharded.shards
         first.start_and_wait()
         assert "nothing was changed" in shard(first, "init", "--dry-run").stdout
         assert "has no shards yet" in shard(first, "list").stderr
         assert shard(first, "init", "--yes").returncode == 0
-        second = stack.enter_context(
-            second_shard(first, tmp_path / "second", 1, cluster_secret_file=str(secret))
-        )
         second.start()
 
         def complaint() -> list[str]:

@@ -24,15 +24,22 @@ class ShardedCluster:
         *,
         node_count: int = 3,
         settings: Mapping[str, int | str] | None = None,
+        first_node_count: int | None = None,
+        further_settings: Mapping[str, int | str] | None = None,
         with_http: bool = False,
     ) -> None:
-        """`node_count` is per shard. `settings` are for all nodes."""
-        first = Cluster(directory / "shard-1", node_count=node_count, settings=settings, with_http=with_http)
+        """`node_count` is per shard. `settings` are for all nodes, `further_settings` not for shard 1."""
+        first = Cluster(
+            directory / "shard-1",
+            node_count=first_node_count or node_count,
+            settings=settings,
+            with_http=with_http,
+        )
         addresses = ",".join(f"{node.host.announced}:{node.port}@{node.peer_port}" for node in first.nodes)
         self.shards = [first]
         for number in range(2, shards_count + 1):
             own: dict[str, int | str] = {"shard": number, "first_shard": addresses}
-            own |= {"standalone_port": 0, "sentinel_port": 0, **(settings or {})}
+            own |= {"standalone_port": 0, "sentinel_port": 0, **(settings or {}), **(further_settings or {})}
             shard_dir = directory / f"shard-{number}"
             self.shards.append(Cluster(shard_dir, node_count=node_count, settings=own, with_http=with_http))
 

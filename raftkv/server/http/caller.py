@@ -164,7 +164,7 @@ class Caller(asyncio.Transport):
     @property
     def shard(self) -> int:
         """The number of this node's shard. 0 if the cluster has no shards."""
-        return self.server.shards.map.own_number or self.server.settings.config.shard
+        return self.server.shards.number
 
     def slot_of(self, args: Sequence[bytes]) -> int | None:
         """Return the slot of a command's first key. None if it has no key, or the database is not sharded."""

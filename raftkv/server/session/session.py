@@ -382,8 +382,8 @@ class Session:
     tracker: Tracker | None = None
     #: True after MONITOR.
     is_monitor: bool = False
-    #: What SYNC sends, as chosen with REPLCONF or CLUSTER NODES; see `export.child`.
-    #: "" if nothing was chosen.
+    #: What SYNC sends; see `export.child`. "" if the client may be a replica, which SYNC refuses. REPLCONF
+    #: sets it. So does CLUSTER NODES, the only thing that `redis-cli --cluster backup` sends before its SYNC.
     rdb_form: str = ""
     #: True if no replies are sent (redis CLIENT REPLY OFF).
     is_silent: bool = False

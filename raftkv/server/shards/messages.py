@@ -29,7 +29,7 @@ class AskRegistration(Struct, array_like=True, tag=True):
     """Asks shard 1 to register a shard with these nodes. Answered with `Registered`."""
 
     shard: ListedShard
-    #: That of the sender's setting `requirepass`. Empty if it has none.
+    #: The digest of the sender's setting `requirepass`. Empty if it has none.
     password_digest: bytes
 
 

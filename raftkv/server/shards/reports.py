@@ -56,6 +56,7 @@ class ReportExchange:
         slot_map: SlotMap,
         links: Links,
         *,
+        own_number: Callable[[], int],
         own_report: Callable[[], Report],
         on_news: Callable[[], None],
     ) -> None:
@@ -64,6 +65,7 @@ class ReportExchange:
         self._executor = executor
         self._map = slot_map
         self._links = links
+        self._own_number = own_number
         self._own_report = own_report
         self._on_news = on_news
         self._subscriptions: dict[int, _Subscription] = {}
@@ -101,7 +103,7 @@ class ReportExchange:
             if number in self._subscriptions and not self._subscriptions[number].is_waiting:
                 del self._subscriptions[number]
                 self._links.drop(f"report {number}")
-        own_number = self._map.own_number or self._settings.config.shard
+        own_number = self._own_number()
         for number in sorted(
             {FIRST_SHARD, *(each.number for each in self._map.shard_list.shards)} - {own_number}
         ):

@@ -40,7 +40,6 @@ from raftkv.server.shards.messages import (
     Request,
     Transfer,
 )
-from raftkv.server.shards.move_stats import MoveStats
 from raftkv.server.shards.mover import Mover
 from raftkv.server.shards.publisher import Publisher, Subscribers
 from raftkv.server.shards.receiver import Receiver
@@ -53,7 +52,7 @@ from raftkv.server.slots.relocation import read_relocation
 from raftkv.server.slots.removal import claims_without, removed_text
 from raftkv.server.slots.repair import RepairStep, repair_command
 from raftkv.server.slots.rules import NEEDS_REPAIR
-from raftkv.server.slots.table import FIRST_SHARD, ListedShard, ShardList
+from raftkv.server.slots.table import FIRST_SHARD, ListedShard, ShardList, SlotTable
 
 log = logging.getLogger(__name__)
 
@@ -61,6 +60,31 @@ log = logging.getLogger(__name__)
 _LISTING_NS: Final = 250_000_000
 _REGISTER_MS: Final = 5000
 _LOG_INTERVAL_MS: Final = 10_000
+
+
+class MoveStats:
+    """Follows the stored slot table, to count and time the outgoing moves for the metrics."""
+
+    def __init__(self, clock_ns: Callable[[], int]) -> None:
+        self._clock_ns = clock_ns
+        #: The moves that have ended since the node started, by outcome.
+        self.ended_counts = {"moved": 0, "cancelled": 0}
+        #: When the node stored the release of the outgoing move, or started with it. None without a release.
+        self._released_ns: int | None = None
+
+    @property
+    def release_age_ns(self) -> int:
+        """0 unless the outgoing move is released."""
+        return 0 if self._released_ns is None else self._clock_ns() - self._released_ns
+
+    def on_table(self, old: SlotTable | None, new: SlotTable | None) -> None:
+        if old is not None and new is not None:
+            for ended in set(new.ended) - set(old.ended):
+                self.ended_counts["cancelled" if ended.failure else "moved"] += 1
+        if new is None or new.outgoing is None or not new.outgoing.is_released:
+            self._released_ns = None
+        elif old is None or old.outgoing != new.outgoing:
+            self._released_ns = self._clock_ns()
 
 
 class Shards:
@@ -87,7 +111,14 @@ class Shards:
         self._mover = Mover(settings, group, executor, self.map, links, self._writer)
         self._receiver = Receiver(settings, group, executor, self.map, self._writer)
         self._reports = ReportExchange(
-            settings, group, executor, self.map, links, own_report=self.own_report, on_news=self._advance
+            settings,
+            group,
+            executor,
+            self.map,
+            links,
+            own_number=lambda: self.number,
+            own_report=self.own_report,
+            on_news=self._advance,
         )
         self.sharing = Sharing(
             node, group, executor, self.map, links, writer=self._writer, reports=self._reports
@@ -217,7 +248,7 @@ class Shards:
     def _keep_listed(self) -> None:
         """As the leader, take the next step towards a stored list that has this shard's current members."""
         table = self._executor.slot_table
-        number = self._node.settings.config.shard if table is None else table.shard
+        number = self.number
         own = self.listed_as(number)
         newest = self.map.shard_list
         listed = newest.find(number)

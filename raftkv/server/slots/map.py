@@ -109,7 +109,7 @@ class SlotMap:
     """One node's view of all shards."""
 
     def __init__(self) -> None:
-        #: That of this node's stored state.
+        #: The table in this node's stored state.
         self.own_table: SlotTable | None = None
         #: The newest report of each other shard.
         self._reports: dict[int, Report] = {}

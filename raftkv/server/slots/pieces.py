@@ -46,7 +46,7 @@ class Piece(Struct, array_like=True, tag=True):
     rows: dict[bytes, bytes | None] = {}
     #: True if the target owns the slots after this piece.
     is_last: bool = False
-    #: Those of the source's state. Neither may be higher than the target's once that serves the slots.
+    #: The source's log time and highest version. The target raises its own to these before it serves.
     time_ms: int = 0
     version: int = 0
 

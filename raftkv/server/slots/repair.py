@@ -16,7 +16,7 @@ repeated or arrive late. `tests/simulation/handover_model.py` has a model of thi
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from typing import Final
 
 from msgspec import DecodeError, Struct, json, msgpack
@@ -150,12 +150,12 @@ def new_list(surveys: Sequence[Survey]) -> ShardList:
     """Return a list of the surveyed groups that is newer than all of theirs. Raises RepairRefused."""
     known = known_shards(surveys)
     by_number = {each.group.number: each for each in surveys}
-    for number in by_number.keys() & known.removed:
-        raise RepairRefused(f"{removed_text(number)}; stop its nodes, and leave them out")
-    for number in sorted({FIRST_SHARD, *(shard.number for shard in known.shards)} - by_number.keys()):
+    if removed := by_number.keys() & known.removed:
+        raise RepairRefused(f"{removed_text(min(removed))}; stop its nodes, and leave them out")
+    if missing := {FIRST_SHARD, *(shard.number for shard in known.shards)} - by_number.keys():
         raise RepairRefused(
-            f"shard {number} is missing, and a repair needs a leader in every shard. Name one of its nodes"
-            " as an argument. If it has lost its majority, recover it, restore it, or start it empty"
+            f"shard {min(missing)} is missing, and a repair needs a leader in every shard. Name one of its"
+            " nodes as an argument. If it has lost its majority, recover it, restore it, or start it empty"
         )
     for witness in (each for each in surveys if not each.is_restored):
         for listed in witness.table.shard_list.shards:
@@ -174,21 +174,49 @@ def new_list(surveys: Sequence[Survey]) -> ShardList:
 def new_claims(surveys: Sequence[Survey]) -> tuple[Claim, ...]:
     """Return the claims for the restored shards, of which there must be one.
 
-    A slot stays where it is if the running shards say that one of them has it. A backup can't change that: it
-    may be from before an earlier restore, and so have epochs that no longer count. Any other slot goes to the
-    owner that the highest epoch of all names.
+    1. A slot stays where it is if the running shards say that one of them has it. A backup can't change that:
+       it may be from before an earlier restore, and so have epochs that no longer count.
+    2. Any other slot goes to the owner that the highest epoch of all names, if that is restored.
+    3. Otherwise only the lost logs knew where it went from there. A restored shard gets it at a higher epoch.
     """
     running = [each.table for each in surveys if not each.is_restored]
     running_numbers = {table.shard for table in running}
     restored = {each.group.number: each for each in surveys if each.is_restored}
-    current = [claim for table in running for claim in (*table.claims, *table.shard_list.claims)]
+    complete = {number: complete_slots(each.table, each.owned) for number, each in restored.items()}
+    from_running = [claim for table in running for claim in (*table.claims, *table.shard_list.claims)]
     from_backups = [claim for each in restored.values() for claim in each.table.claims]
     from_backups += known_shards(surveys).claims
-    newest = _by_slot(from_backups + current)
+    arrived, open_epochs = _open_moves(running, restored, from_backups + from_running)
+    running_view = _by_slot(from_running + arrived)
+    overall_view = _by_slot(from_backups + from_running + arrived)
 
-    # A target answers "done" once it has a move's epoch. So it must get that only if the move had arrived.
-    # One slot proves that for all: the old group may have passed on only some of them.
-    open_claims = {}
+    claims = []
+    for slot, (by_running, by_all) in enumerate(zip(running_view, overall_view, strict=True)):
+        if by_running.owner in running_numbers:  # rule 1
+            claim = by_running
+            if open_epochs.get((slot, claim.owner)) == claim.epoch and not claim.has_arrived:
+                # With the move's own epoch, the target would answer "done" although it lacks the rows.
+                claim = replace(claim, epoch=claim.epoch - 1)
+        elif by_all.owner in restored:  # rule 2
+            claim = by_all
+        else:  # rule 3
+            holders = (number for number, slots in complete.items() if any(a <= slot < b for a, b in slots))
+            claim = Claim(0, 0, by_all.epoch + 1, next(holders, min(restored)), True)
+        claims.append(replace(claim, first=slot, end=slot + 1))
+    return newest_claims(claims)
+
+
+def _open_moves(
+    running: list[SlotTable], restored: Container[int], all_claims: list[Claim]
+) -> tuple[list[Claim], dict[tuple[int, int], int]]:
+    """Divide the outgoing moves of the running shards into those that had reached a restored one, and others.
+
+    Return the targets' claims for the former, and the epochs of the latter by slot and source. One slot
+    proves the arrival of all: the old group may have passed on only some of them.
+    """
+    newest = _by_slot(all_claims)
+    arrived = []
+    open_epochs = {}
     for outgoing in (table.outgoing for table in running if table.outgoing):
         move = outgoing.move
         slots = [slot for first, end in move.slots for slot in range(first, end)]
@@ -196,24 +224,10 @@ def new_claims(surveys: Sequence[Survey]) -> tuple[Claim, ...]:
             (newest[slot].epoch, newest[slot].has_arrived) > (move.epoch, False) for slot in slots
         )
         if outgoing.is_released and move.target in restored and had_arrived:
-            current += [Claim(first, end, move.epoch, move.target, True) for first, end in move.slots]
+            arrived += [Claim(first, end, move.epoch, move.target, True) for first, end in move.slots]
         else:
-            open_claims.update(dict.fromkeys(((slot, move.source) for slot in slots), move.epoch))
-
-    complete = {number: complete_slots(each.table, each.owned) for number, each in restored.items()}
-    claims = []
-    pairs = zip(_by_slot(current), _by_slot(from_backups + current), strict=True)
-    for slot, (known, highest) in enumerate(pairs):
-        if known.owner in running_numbers:
-            is_open = open_claims.get((slot, known.owner)) == known.epoch and not known.has_arrived
-            claim = replace(known, epoch=known.epoch - is_open)
-        elif highest.owner in restored:
-            claim = highest
-        else:  # only the lost logs knew where the slot went from there
-            holders = (number for number, slots in complete.items() if any(a <= slot < b for a, b in slots))
-            claim = Claim(0, 0, highest.epoch + 1, next(holders, min(restored)), True)
-        claims.append(replace(claim, first=slot, end=slot + 1))
-    return newest_claims(claims)
+            open_epochs.update({(slot, move.source): move.epoch for slot in slots})
+    return arrived, open_epochs
 
 
 def shared_source(surveys: Sequence[Survey]) -> int | None:
@@ -291,7 +305,8 @@ def _on_repair(keyspace: Keyspace, args: list[bytes]) -> Reply:
         owned = owned_slots(keyspace)
     elif group.number == FIRST_SHARD:  # it is empty, or from a backup that is older than `shard init`
         owned = ALL_SLOTS if keyspace.counts_by_db() else ()
-        table = SlotTable(FIRST_SHARD, _NO_GROUP, (Claim(0, SLOT_COUNT, len(owned), FIRST_SHARD),))
+        epoch = 1 if owned else 0  # an empty group has the lowest, so that other claims win
+        table = SlotTable(FIRST_SHARD, _NO_GROUP, (Claim(0, SLOT_COUNT, epoch, FIRST_SHARD),))
     else:
         return try_again("the shard has no slot table yet; the log of its leader says why")
     version = shared_version(keyspace, table)

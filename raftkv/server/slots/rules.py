@@ -30,7 +30,11 @@ NON_LOCAL_KEY: Final = Error("ERR Script attempted to access a non local key in 
 
 
 def not_served(slot: int) -> Error:
-    """Return the reply to a request for another shard's slot. The client's node turns it into MOVED."""
+    """Return the reply to a request for another shard's slot. The client's node turns it into MOVED.
+
+    The slot is in the text, because a subclass would not survive the way there: the leader packs its replies
+    to forwarded writes, and only the text of an error arrives.
+    """
     return Error(f"{_NOT_SERVED}{slot}")
 
 

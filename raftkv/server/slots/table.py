@@ -125,7 +125,7 @@ class ShardList(Struct, frozen=True, array_like=True):
 class SharedVersion(Struct, frozen=True, array_like=True):
     """Names one state of the shared rows: the users and cluster settings, which only shard 1 changes."""
 
-    #: That of shard 1. A restore changes it, and only numbers with the same id can be compared.
+    #: The id of shard 1. A restore changes it, and only numbers with the same id can be compared.
     cluster_id: bytes
     #: Rises with each change, by any amount.
     number: int

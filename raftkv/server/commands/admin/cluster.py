@@ -17,7 +17,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
 from operator import itemgetter
 from typing import Any
 
@@ -26,13 +25,12 @@ from raftkv.raft.types import FOLLOWER, LEADER, NOBODY, Role
 from raftkv.server.command_table import Awaited, CommandSpec, Sliced, check_count, in_slices, integer_of
 from raftkv.server.commands.admin.membership import admit, awaited, check_leader
 from raftkv.server.commands.admin.migration import MIGRATION_ROWS
+from raftkv.server.commands.admin.topology import KnownShard, known_shards, member_named
 from raftkv.server.commands.admin.unsupported import CLUSTER_ROWS
 from raftkv.server.commands.data.keys import count_present
 from raftkv.server.commands.data.scan import present_keys, read_slot
 from raftkv.server.commands.specs import container, row
-from raftkv.server.config.settings import SHARD_NUMBER_MAX
 from raftkv.server.keyspace.layout import Found
-from raftkv.server.keyspace.ownership import ALL_SLOTS, SlotRanges
 from raftkv.server.keyspace.slots import SLOT_COUNT, slot_of
 from raftkv.server.resp.replies import (
     OK,
@@ -43,10 +41,9 @@ from raftkv.server.resp.replies import (
     Reply,
     Verbatim,
     encode,
-    printable_at_end,
 )
 from raftkv.server.session.session import Session
-from raftkv.server.slots.map import NodeState, Report, report_of
+from raftkv.server.slots.map import NodeState
 from raftkv.server.slots.removal import removed_text
 from raftkv.server.slots.table import count_slots, slots_text
 from raftkv.server.status import member_name, shard_name
@@ -85,7 +82,7 @@ def on_forget(session: Session, args: list[bytes]) -> Reply | Awaited:
         former_ids = range(membership.newest_id, max(0, membership.newest_id - _FORMER_IDS_MAX), -1)
         if any(map(has_name, former_ids)):
             return OK
-        shard, _ = _member_named(session, args[2])
+        shard, _ = member_named(session, args[2])
         return Error(
             f"ERR this node belongs to shard {shard.number}; remove it with `raftkv member remove` at a node "
             f"of that shard, or the whole shard with `raftkv shard remove {shard.number}`"
@@ -134,41 +131,11 @@ def role_name(role: Role) -> str:
     return "leader" if role is LEADER else "follower" if role is FOLLOWER else "candidate"
 
 
-@dataclass(slots=True)
-class _Shard:
-    #: 0 if the cluster is not sharded.
-    number: int
-    report: Report
-    slots: SlotRanges
-
-    @property
-    def epoch(self) -> int:
-        """Its config epoch. As in Redis, it rises with each election, and no two masters have the same."""
-        term = self.report.term
-        return term * (SHARD_NUMBER_MAX + 1) + self.number if self.number else term
-
-    def name_of(self, member: NodeState) -> bytes:
-        return member_name(self.report.cluster_id, member.node.node_id).encode()
-
-
-def _shards(session: Session) -> list[_Shard]:
-    """Return all shards, by number. A cluster that is not sharded counts as one."""
-    own = report_of(session.node.status())
-    if session.node.keyspace.ownership is None:
-        return [_Shard(0, own, ALL_SLOTS)]
-    slot_map = session.node.shards.map
-    slots = slot_map.slots_by_owner()
-    reports = session.node.shards.other_reports()
-    if not slot_map.is_removed:
-        reports[slot_map.own_number] = own
-    return [_Shard(number, reports[number], slots.get(number, ())) for number in sorted(reports)]
-
-
 def on_slots(session: Session, _args: list[bytes]) -> Reply:
     """Return which nodes serve which slots, the master first."""
     is_tls = session.connection.is_tls
     serving = []
-    for shard in _shards(session):
+    for shard in known_shards(session):
         report = shard.report
         # Redis leaves out replicas that have failed, or have no data yet (isReplicaAvailable).
         replicas = [each.node for each in report.replicas if each.is_ready and each.is_reachable]
@@ -205,11 +172,11 @@ def on_shards(session: Session, _args: list[bytes]) -> Reply:
                 _node_of_shard(session, shard, each) for each in (shard.report.master, *shard.report.replicas)
             ],
         }
-        for shard in _shards(session)
+        for shard in known_shards(session)
     ]
 
 
-def _node_of_shard(session: Session, shard: _Shard, member: NodeState) -> Reply:
+def _node_of_shard(session: Session, shard: KnownShard, member: NodeState) -> Reply:
     node = member.node
     host = node.host.encode()
     health = b"fail" if not member.is_reachable else b"online" if member.is_ready else b"loading"
@@ -234,14 +201,14 @@ def on_nodes(session: Session, _args: list[bytes]) -> Reply:
     session.rdb_form = session.rdb_form or "keys"
     lines = (
         line
-        for shard in _shards(session)
+        for shard in known_shards(session)
         for line in _node_lines(session, status, shard, shard.report.members)
     )
     return Verbatim("".join(f"{line}\n" for line in lines).encode())
 
 
 def _node_lines(
-    session: Session, status: NodeStatus, shard: _Shard, members: Iterable[NodeState]
+    session: Session, status: NodeStatus, shard: KnownShard, members: Iterable[NodeState]
 ) -> Iterator[str]:
     """Yield `id host:port@peer_port flags master ping-sent pong-received epoch link-state slots`."""
     report = shard.report
@@ -273,7 +240,7 @@ def on_info(session: Session, _args: list[bytes]) -> Reply:
     """Return the state of the cluster and of Raft. The `cluster_raft_` names are those planned for Valkey."""
     status = session.node.status()
     raft = status.raft
-    shards = _shards(session)
+    shards = known_shards(session)
     own = next((shard for shard in shards if shard.report.cluster_id == status.cluster_id), None)
     assigned = sum(count_slots(shard.slots) for shard in shards)
     failed = 0 if status.has_leader or own is None else count_slots(own.slots)
@@ -388,7 +355,7 @@ def _keys_in(session: Session, slots: range) -> Iterator[Found]:
 
 def on_replicas(session: Session, args: list[bytes]) -> Reply:
     """Describe the replicas of a master, one per line."""
-    shard, member = _member_named(session, args[2])
+    shard, member = member_named(session, args[2])
     if member is not shard.report.master:
         return _NOT_A_MASTER
     return [
@@ -416,21 +383,8 @@ def on_links(session: Session, _args: list[bytes]) -> Reply:
 
 def on_count_failure_reports(session: Session, args: list[bytes]) -> Reply:
     """Return 0 for any member. Nodes hold elections instead of reporting failures of others."""
-    _member_named(session, args[2])
+    member_named(session, args[2])
     return 0
-
-
-def _member_named(session: Session, name: bytes) -> tuple[_Shard, NodeState]:
-    """Return the member with this name, and its shard. Raises CommandError if no member has it."""
-    for shard in _shards(session):
-        for member in shard.report.members:
-            if shard.name_of(member) == name.lower():
-                return shard, member
-    raise CommandError(_unknown_node(name))
-
-
-def _unknown_node(name: bytes) -> Error:
-    return Error(f"ERR Unknown node {printable_at_end(name)}")
 
 
 COMMANDS: tuple[CommandSpec, ...] = (

@@ -21,6 +21,7 @@ from msgspec import msgpack
 from raftkv.server.command_table import Awaited, CommandSpec
 from raftkv.server.commands.admin.membership import check_leader
 from raftkv.server.commands.admin.shard import CANCELLED, read_ranges, submit_step
+from raftkv.server.commands.admin.topology import known_shards, member_named
 from raftkv.server.commands.data.scan import read_slot
 from raftkv.server.commands.specs import row
 from raftkv.server.resp.replies import (
@@ -29,14 +30,11 @@ from raftkv.server.resp.replies import (
     CommandError,
     Error,
     Reply,
-    printable_at_end,
     unknown_outcome,
 )
 from raftkv.server.session.session import Session
 from raftkv.server.slots.handover import NOT_SHARDED, Cancel, Start
-from raftkv.server.slots.map import Report
 from raftkv.server.slots.table import Move, SlotTable
-from raftkv.server.status import member_name
 
 #: SETSLOT MIGRATING replies after this time, even if the move has not ended.
 _MOVE_MS_MAX: Final = 600_000
@@ -115,11 +113,7 @@ def on_getslotmigrations(session: Session, _args: list[bytes]) -> Reply:
     table = session.node.shards.map.own_table
     if table is None:
         return []
-    reports = _reports(session)
-    masters = {
-        number: member_name(report.cluster_id, report.master.node.node_id).encode()
-        for number, report in reports.items()
-    }
+    masters = {shard.number: shard.name_of(shard.report.master) for shard in known_shards(session)}
 
     def describe(move: Move, state: bytes, message: str = "") -> Reply:
         return {
@@ -151,18 +145,9 @@ def _table_of(session: Session) -> SlotTable:
     return table
 
 
-def _reports(session: Session) -> dict[int, Report]:
-    shards = session.node.shards
-    return {**shards.map.others(), shards.map.own_number: shards.own_report()}
-
-
 def _shard_of(session: Session, name: bytes) -> int:
     """Return the number of the shard that has a node with this name. Raises CommandError."""
-    for number, report in _reports(session).items():
-        for member in report.members:
-            if member_name(report.cluster_id, member.node.node_id).encode() == name.lower():
-                return number
-    raise CommandError(Error(f"ERR Unknown node {printable_at_end(name)}"))
+    return member_named(session, name)[0].number
 
 
 _FLAGS: Final = "admin stale no_async_loading"

@@ -39,7 +39,11 @@ def on_replconf(session: Session, args: list[bytes]) -> Reply:
 
 
 def on_sync(session: Session, _args: list[bytes]) -> Reply:
-    """Check that the client wants only a file. A replica that PSYNC has refused tries SYNC next."""
+    """Check that the client wants only a file. A replica that PSYNC has refused tries SYNC next.
+
+    The client shows that with REPLCONF, or with CLUSTER NODES: `redis-cli --cluster backup` sends that before
+    SYNC, and a replica never does.
+    """
     if not session.rdb_form:
         return Error(f"ERR SYNC is only supported for redis-cli --rdb, from Redis 6.2 on: {NO_STREAM}")
     return NEEDS_REPAIR if session.node.shards.is_restored else OK

@@ -22,9 +22,10 @@ from tests.integration.cli.transfer.importing import (
     url_of,
 )
 from tests.integration.cli.transfer.samples import EXPIRING_FIELDS, LATE_MS, LIBRARY, all_types, write
-from tests.integration.test_shards import listed, second_shard, shard
+from tests.integration.test_shards import shard
 from tests.support.cluster import Cluster
 from tests.support.programs import running_redis
+from tests.support.shards import ShardedCluster
 from tests.support.waiting import SECONDS_MAX, wait_until
 from tests.support.wire import NoAnswer, Wire, ask
 
@@ -38,15 +39,10 @@ _SECOND_SLOTS = "1000-6999,11000-13999"
 def running_shards(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Cluster, Cluster]]:
     """Shard 1 has one node, and shard 2 has three."""
     directory = tmp_path_factory.mktemp("shards")
-    with (
-        Cluster(directory / "first", node_count=1) as first,
-        second_shard(first, directory / "second", 3) as second,
-    ):
-        second.start()
-        first.start_and_wait()
-        assert shard(first, "init", "--yes").returncode == 0
-        wait_until(lambda: [row["state"] for row in listed(first)] == ["ok", "ok"], "shard 2 to register")
-        assert shard(first, "move", _SECOND_SLOTS, "--to", "2").returncode == 0
+    with ShardedCluster(directory, 2, first_node_count=1) as sharded:
+        sharded.start()
+        sharded.run("move", _SECOND_SLOTS, "--to", "2")
+        first, second = sharded.shards
         yield first, second
 
 

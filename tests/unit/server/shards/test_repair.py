@@ -344,10 +344,10 @@ VARIANTS: list[tuple[Callable[[], None], Change]] = [
         a_slot_that_arrived_after_the_backup_comes_back_without_its_incomplete_copy,
         (repair.fence, "replace(table, incoming=None)", "table"),
     ),
-    (a_released_move_to_a_restored_shard_begins_again, (repair.new_claims, " - is_open", "")),
+    (a_released_move_to_a_restored_shard_begins_again, (repair.new_claims, "claim.epoch - 1", "claim.epoch")),
     (
         a_move_of_which_one_slot_was_passed_on_does_not_begin_again,
-        (repair.new_claims, "and had_arrived", "and False"),
+        (repair._open_moves, "and had_arrived", "and False"),
     ),
     (the_old_group_can_not_give_a_slot, _RELAYS_ALL),
     (the_old_group_can_not_take_a_slot, _RELAYS_ALL),
@@ -359,7 +359,7 @@ VARIANTS: list[tuple[Callable[[], None], Change]] = [
     ),
     (
         a_backup_from_before_an_earlier_restore_takes_no_slot,
-        (repair.new_claims, "known.owner in running_numbers", "highest.owner in running_numbers"),
+        (repair.new_claims, "by_running.owner in running_numbers", "by_all.owner in running_numbers"),
     ),
     (
         a_plan_from_before_another_restore_is_refused,
