@@ -23,6 +23,10 @@ class AskReport(Struct, array_like=True, tag=True):
 
     #: None in the first request to a node. It then also passes on its reports of all other shards.
     seen: Stamp | None
+    #: In a request to shard 1: its id in the sender's list, if that has one.
+    first_id: bytes = b""
+    #: The report of shard 1, if its leader asks a shard that has an outdated list.
+    first: Report | None = None
 
 
 class AskRegistration(Struct, array_like=True, tag=True):

@@ -2,6 +2,9 @@
 
 That node holds the request until its leader, table or users change, or for a second. So news arrives at once,
 and a silent node is noticed. The next request then goes to another member.
+
+A shard may have new addresses on all nodes. It registers them, so the others find them in the list. If it is
+shard 1, they can't ask for that list. Its leader notices their old one, and brings them its report.
 """
 
 from __future__ import annotations
@@ -71,6 +74,8 @@ class ReportExchange:
         self._subscriptions: dict[int, _Subscription] = {}
         #: The held requests of other nodes, each with its deadline. Every link has at most one.
         self._held: list[tuple[AskReport, OnAnswer, int]] = []
+        #: The id that another shard has last expected when it asked this node as shard 1. Empty if none has.
+        self.expected_first_id = b""
 
     def failure_of(self, number: int) -> str:
         """Return why another shard does not report, or "" if it does."""
@@ -111,13 +116,34 @@ class ReportExchange:
             if subscription.is_waiting or now_ns < subscription.resume_ns:
                 continue
             if address := subscription.address or self._choose(number, subscription.failures_count):
-                subscription.is_waiting = True
-                on_answer = partial(self._on_answer, number, address)
-                self._links.ask(
-                    f"report {number}", address, AskReport(subscription.seen), _ANSWER_MS, on_answer
-                )
+                self._ask(number, subscription, address)
+
+    def _ask(self, number: int, subscription: _Subscription, address: Address) -> None:
+        request = AskReport(subscription.seen)
+        if number == FIRST_SHARD and (listed := self._map.shard_list.find(FIRST_SHARD)):
+            request.first_id = listed.cluster_id
+        elif subscription.address and (leader := self._leader_with_old_list(number)):
+            request.first = self._own_report()
+            address = leader
+        subscription.is_waiting = True
+        on_answer = partial(self._on_answer, number, address)
+        self._links.ask(f"report {number}", address, request, _ANSWER_MS, on_answer)
+
+    def _leader_with_old_list(self, number: int) -> Address | None:
+        """As the leader of shard 1, return the address of another shard's leader if its list is old."""
+        report = self._map.reports.get(number)
+        if self._map.own_number != FIRST_SHARD or not self._group.is_serving or not (report and report.table):
+            return None
+        leader = report.master.node
+        is_old = report.table.shard_list.revision < self._map.shard_list.revision
+        return (leader.peer_host, leader.peer_port) if is_old else None
 
     def on_request(self, request: AskReport, answer: OnAnswer) -> None:
+        self.expected_first_id = request.first_id or self.expected_first_id
+        first = request.first
+        known = self._map.shard_list.find(FIRST_SHARD)
+        if first and first.table and known and known != first.table.shard_list.find(FIRST_SHARD):
+            self._map.add([first])  # it has other nodes, which this one may be unable to ask
         self._held.append((request, answer, self._group.clock.now_ns() + _HOLD_NS))
         self.advance()
 
@@ -136,10 +162,11 @@ class ReportExchange:
             first = self._settings.config.node_id % max(1, len(replicas))
             members = (*replicas[first:], *replicas[:first], report.master)
             addresses += [(each.node.peer_host, each.node.peer_port) for each in members]
+        if (listed := self._map.shard_list.find(number)) is not None:  # it may be newer than the report
+            addresses += [(node.peer_host, node.peer_port) for node in listed.nodes]
         if number == FIRST_SHARD:
-            addresses += [
-                each for each in self._settings.config.first_shard_addresses if each not in addresses
-            ]
+            addresses += self._settings.config.first_shard_addresses
+        addresses = list(dict.fromkeys(addresses))
         return addresses[failures_count % len(addresses)] if addresses else None
 
     def _on_answer(self, number: int, address: Address, answer: Answer) -> None:
