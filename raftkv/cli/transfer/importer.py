@@ -41,6 +41,7 @@ from raftkv.cli.transfer.shards import NO_SHARD, Router, Unroutable, together
 from raftkv.cli.transfer.source import Source, SourceClient, masters_of
 from raftkv.cli.transfer.spool import Receiver, Spool
 from raftkv.cli.transfer.target import (
+    ForeignImport,
     ImportEnded,
     Position,
     PositionMoved,
@@ -556,7 +557,15 @@ async def _copy_users(source: Source, target: Target) -> None:
 
 async def finish(source: Source | None, target: Target, *, timeout_seconds: float) -> None:
     """End the import once the source takes no writes, and the cluster has all. Without `source`, at once."""
-    if (running := await target.running_import()) is None:
+    try:
+        running = await target.running_import()
+    except ForeignImport:
+        if source is not None:
+            raise
+        await target.end_all()
+        sys.stdout.write("the imports of all shards are finished: clients can write, and keys expire\n")
+        return
+    if running is None:
         raise CliFailure("no import is in progress")
     if source is not None and not running.is_ending:
         deadline_s = time.monotonic() + timeout_seconds

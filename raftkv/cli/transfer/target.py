@@ -7,7 +7,8 @@ shard begins first, is reset first, and ends last. No batch is sent until all sh
 rows show which step was interrupted:
 
     a shard's row                                      the next process
-    has another id                                     resets it
+    has another id of the same import                  resets it
+    is of another import, which a restore brings back  stops; only `--finish --force` ends that
     is missing, and no shard has a position            begins there
     is missing otherwise, and the shard has slots      ends the import everywhere
     is missing otherwise, and it has none              leaves the shard out, because it is new
@@ -97,6 +98,22 @@ class RunningImport:
 
     def positions_of(self, part: str) -> dict[int, Position | None]:
         return {number: positions.get(part) for number, positions in self.positions.items()}
+
+
+def _first_id(import_id: bytes) -> bytes:
+    """Return the id with which an import has begun. Each reset gives it another suffix."""
+    return import_id.partition(b"-")[0]
+
+
+class ForeignImport(CliFailure):
+    """A shard has the row of an import that the first shard does not have."""
+
+    def __init__(self, number: int, source: bytes) -> None:
+        super().__init__(
+            f"shard {number} is in the middle of another import, from {source.decode(errors='replace')}."
+            " A backup that was made during an import causes this."
+            " `raftkv import --finish --force` ends the imports of all shards, and keeps their keys"
+        )
 
 
 class Refused(CliFailure):
@@ -250,12 +267,27 @@ class Target:
             raise CliFailure("slots have moved to a new shard just now")
         return Router(slots)
 
+    async def _import_states(self) -> dict[int, Any]:
+        """Return each shard's reply to RAFT IMPORT STATE. Raises ForeignImport."""
+        suspects: set[tuple[int, bytes]] = set()
+        while True:
+            # The first shard is asked last, so that no other one seems to have missed a reset which is newer.
+            replies = {
+                number: await client.call("RAFT", "IMPORT", "STATE")
+                for number, client in reversed(self.clients.items())
+            }
+            ids = {number: _first_id(reply[0]) for number, reply in replies.items() if reply is not None}
+            foreign = {(number, each) for number, each in ids.items() if each != ids.get(min(replies))}
+            if not foreign:
+                return replies
+            if confirmed := foreign & suspects:
+                number, _ = min(confirmed)
+                raise ForeignImport(number, replies[number][1])
+            suspects = foreign  # the import may have ended between the questions
+
     async def running_import(self) -> RunningImport | None:
-        # The first shard is asked last, so that no other one seems to have missed a reset which is newer.
-        replies = {
-            number: await client.call("RAFT", "IMPORT", "STATE")
-            for number, client in reversed(self.clients.items())
-        }
+        """Return the import of the first shard, or None. Raises ForeignImport."""
+        replies = await self._import_states()
         if (first := replies[min(replies)]) is None:
             return None
         import_id, source, is_merge, follows, _ = first
@@ -288,8 +320,9 @@ class Target:
             positions[number] = {}
         return replace(running, positions=positions, stale_ids={})
 
-    async def reset(self, running: RunningImport, new_id: bytes) -> RunningImport:
+    async def reset(self, running: RunningImport, suffix: bytes) -> RunningImport:
         """Forget the positions, and delete what was imported unless it merges. Return the new import."""
+        new_id = _first_id(running.id) + b"-" + suffix
         ids = dict.fromkeys(running.positions, running.id) | running.stale_ids
         for number in sorted(ids):
             await self.clients[number].call("RAFT", "IMPORT", "RESET", ids[number], new_id)
@@ -298,3 +331,9 @@ class Target:
     async def end(self, running: RunningImport) -> None:
         for number, client in reversed(self.clients.items()):
             await client.call("RAFT", "IMPORT", "END", running.stale_ids.get(number, running.id))
+
+    async def end_all(self) -> None:
+        """End whatever import each shard has."""
+        for client in reversed(self.clients.values()):
+            if (state := await client.call("RAFT", "IMPORT", "STATE")) is not None:
+                await client.call("RAFT", "IMPORT", "END", state[0])

@@ -336,3 +336,36 @@ def test_a_shard_that_cannot_be_reached_is_named(
     second.start()
     assert [done.returncode for done in outcomes] == [1, 2, 1]
     assert all("no node of shard 2 can be reached" in done.stderr for done in outcomes)
+
+
+@pytest.mark.parametrize("has_other_import", [False, True])
+def test_an_import_that_a_restore_has_left_on_one_shard_never_costs_its_keys(
+    shards: tuple[Cluster, Cluster], source: int, tmp_path: Path, has_other_import: bool
+) -> None:
+    first, second = (cluster.wait_for_leader().port for cluster in shards)
+    apply = "RAFT", "IMPORT", "APPLY", "old", "part", "", '{"snapshot":""}', 3, "SET", "b", "1"
+    write(second, ["RAFT IMPORT BEGIN old yesterday FOLLOW", apply])
+    write(first, ["RAFT IMPORT BEGIN new today MERGE"] if has_other_import else ["PING"])
+    for arguments in (["--abort"], [url_of(source), "--merge"], [url_of(source), "--finish"]):
+        done = _run(tmp_path, first, "import", *arguments)
+        assert done.returncode == 1
+        assert "shard 2 is in the middle of another import, from yesterday" in done.stderr
+        assert ask(second, "GET", "b") == b"1"
+    assert _run(tmp_path, first, "import", "--finish", "--force").returncode == 0
+    assert [ask(first, "INCR", "a"), ask(second, "INCR", "b")] == [1, 2]
+
+
+def test_a_shard_that_has_missed_a_reset_is_aborted_with_the_others(
+    shards: tuple[Cluster, Cluster], tmp_path: Path
+) -> None:
+    first, second = (cluster.wait_for_leader().port for cluster in shards)
+    write(first, ["RAFT IMPORT BEGIN old-reset source"])
+    write(
+        second,
+        [
+            "RAFT IMPORT BEGIN old source",
+            ("RAFT", "IMPORT", "APPLY", "old", "p", "", "x", 3, "SET", "b", "5"),
+        ],
+    )
+    assert _run(tmp_path, first, "import", "--abort").returncode == 0
+    assert ask(second, "INCR", "b") == 1
