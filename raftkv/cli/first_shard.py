@@ -19,7 +19,7 @@ from raftkv.cli.moves import Cluster, OnProgress, init
 from raftkv.engine.config.addresses import name_nodes
 from raftkv.server.commands.admin.shard import InitState
 from raftkv.server.keyspace.databases import DATABASE_COUNT
-from raftkv.server.slots.handover import INIT_IN_IMPORT
+from raftkv.server.slots.handover import INIT_IN_IMPORT, INIT_OF_REPLACEMENT
 from raftkv.server.slots.table import FIRST_SHARD
 
 _ANSWER_SECONDS: Final = 2.0
@@ -49,6 +49,8 @@ async def preview(cluster: Cluster) -> InitPreview:
         raise CliFailure(
             f"this is shard {state.shard}, which registers by itself; only shard 1 is initialized"
         )
+    if state.replaces_first_shard:
+        raise CliFailure(INIT_OF_REPLACEMENT.text.removeprefix("ERR "))
     if state.is_importing and not state.has_table:
         raise CliFailure(INIT_IN_IMPORT.text.removeprefix("ERR "))
     members = await leader.members()

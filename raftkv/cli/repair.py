@@ -34,6 +34,8 @@ class Effect:
     given_away: SlotRanges
     #: It serves these without any keys.
     lost: SlotRanges
+    #: True if its backup was made during `raftkv import`.
+    is_importing: bool
 
     def lines(self) -> Iterator[str]:
         yield f"shard {self.number} was restored, recovered or replaced"
@@ -42,6 +44,9 @@ class Effect:
             yield f"  it has given away, and deletes its old keys of, {_text_of(self.given_away)}"
         if self.lost:
             yield f"  it has LOST ALL KEYS of {_text_of(self.lost)}"
+        if self.is_importing:
+            yield "  its data is from the middle of an import, so its clients can only read"
+            yield "  continue that import, or keep the data as it is with `raftkv import --finish --force`"
 
 
 def _text_of(slots: SlotRanges) -> str:
@@ -62,7 +67,8 @@ def effects_of(surveys: Sequence[Survey]) -> list[Effect]:
         owned = repair.slots_of(claims, each.group.number)
         complete = repair.complete_slots(each.table, each.owned)
         lost = minus(owned, complete)
-        effects.append(Effect(each.group.number, minus(owned, lost), minus(complete, owned), lost))
+        given_away = minus(complete, owned)
+        effects.append(Effect(each.group.number, minus(owned, lost), given_away, lost, each.is_importing))
     return effects
 
 

@@ -238,6 +238,7 @@ def repair(
             "kept": slots_text(effect.kept),
             "given_away": slots_text(effect.given_away),
             "lost": slots_text(effect.lost),
+            "is_importing": effect.is_importing,
         }
         for effect in effects
     ]

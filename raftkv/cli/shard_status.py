@@ -19,7 +19,7 @@ from raftkv.cli.status import ANSWER_SECONDS_MAX
 from raftkv.server.commands.admin.shard import NO_LEADER, ClusterView, ShardState
 from raftkv.server.shards.overview import Overview, overview_of
 from raftkv.server.slots.handover import NOT_SHARDED
-from raftkv.server.slots.rules import NEEDS_REPAIR
+from raftkv.server.slots.rules import NEEDS_REPAIR, NO_TABLE
 from raftkv.server.slots.table import slots_text
 
 _STYLES = {"ok": "", "degraded": "yellow", "failed": "red"}
@@ -52,8 +52,8 @@ async def _ask_state(address: Address, *, password: str, user: str) -> ClusterVi
     (reply,) = await ask_once(address, request, password=password, user=user, seconds_max=ANSWER_SECONDS_MAX)
     if isinstance(reply, str):
         return json.decode(reply, type=ClusterView)
-    if str(reply) == NOT_SHARDED.text:
-        raise NotSharded(NOT_SHARDED.text.removeprefix("ERR "))
+    if str(reply) in (NOT_SHARDED.text, NO_TABLE.text):
+        raise NotSharded(str(reply).removeprefix("ERR "))
     if str(reply) == NEEDS_REPAIR.text:
         raise NeedsRepair(NEEDS_REPAIR.text.removeprefix("ERR "))
     raise NodeUnavailable(str(address), f"does not list the shards: {reply}")

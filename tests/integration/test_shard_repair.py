@@ -129,7 +129,13 @@ def test_one_shard_comes_back_from_an_old_backup_by_recovery_and_empty(
     run(second, "restore", tmp_path / "backup", "--config", "node.toml")
     cluster.shards[1].start_and_wait()
     assert json.loads(run(first, *repair, "--dry-run", "--json")) == [
-        {"shard": 2, "kept": "8192-15999", "given_away": "16000-16383", "lost": "0-299"}
+        {
+            "shard": 2,
+            "kept": "8192-15999",
+            "given_away": "16000-16383",
+            "lost": "0-299",
+            "is_importing": False,
+        }
     ]
     assert "add --accept-loss" in run(first, *repair, code=1)
     assert "LOST ALL KEYS of 300 slots: 0-299" in run(first, *repair, "--accept-loss")

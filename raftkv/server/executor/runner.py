@@ -41,7 +41,7 @@ from raftkv.server.resp.replies import (
     try_again,
 )
 from raftkv.server.session.session import split_context
-from raftkv.server.slots.rules import shard_refusal
+from raftkv.server.slots.rules import NO_TABLE, shard_refusal
 from raftkv.server.slots.shared import is_further_shard
 
 log = logging.getLogger(__name__)
@@ -180,6 +180,8 @@ class Runner:
     def _shard_refusal(
         self, ownership: Ownership, spec: CommandSpec, args: list[bytes], db: int
     ) -> Error | None:
+        if spec.name in SHARED_CHANGES and not ownership.has_table:
+            return NO_TABLE
         if spec.name in SHARED_CHANGES and is_further_shard(self._keyspace):
             return _NOT_FIRST_SHARD  # the client's node had no table yet
         return shard_refusal(ownership, spec, args, db=db, is_standalone=self.scripts.is_standalone)
@@ -262,7 +264,7 @@ class Runner:
         if names.count(first[0]) != len(names):
             return []
         ownership = keyspace.ownership
-        if ownership and keyspace.db != 0 and not ownership.is_restored:
+        if ownership and keyspace.db != 0 and ownership.is_serving:
             ownership = None
         if ownership is not None and (self.scripts.is_standalone or not ownership.has_keys(columns[0])):
             return []

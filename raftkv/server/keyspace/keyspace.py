@@ -223,7 +223,12 @@ class Keyspace:
         self.ownership: Ownership | None = None
         if owned is not None or self._is_shard:
             ranges = decode_ranges(owned) if owned else ()
-            self.ownership = Ownership(ranges, self.database_map.of(0), is_restored=self._is_restored(self))
+            self.ownership = Ownership(
+                ranges,
+                self.database_map.of(0),
+                has_table=owned is not None,
+                is_restored=self._is_restored(self),
+            )
         mirror = owned and rows.get(layout.MIRROR_ROW)
         #: Two prefixes of page keys. Changes of pages with the first are repeated with the second.
         self.mirror: tuple[bytes, bytes] | None = tuple(unpack(mirror)) if mirror else None

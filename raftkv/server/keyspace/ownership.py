@@ -49,12 +49,18 @@ def common(ranges: SlotRanges, others: SlotRanges) -> SlotRanges:
 class Ownership:
     """The slots of database 0 that a shard serves in one state. It never changes."""
 
-    __slots__ = ("_mask", "is_restored", "physical_db", "ranges")
+    __slots__ = ("_mask", "has_table", "is_restored", "is_serving", "physical_db", "ranges")
 
-    def __init__(self, ranges: SlotRanges, physical_db: int, *, is_restored: bool = False) -> None:
+    def __init__(
+        self, ranges: SlotRanges, physical_db: int, *, has_table: bool = True, is_restored: bool = False
+    ) -> None:
+        #: False in a group that only has the setting `shard`. It may replace a shard whose data is lost.
+        self.has_table = has_table
         #: True from a restore until the repair. The shard serves nothing meanwhile; see `slots.repair`.
         self.is_restored = is_restored
-        self.ranges = () if is_restored else ranges
+        #: False if the shard serves nothing, in any database.
+        self.is_serving = has_table and not is_restored
+        self.ranges = ranges if self.is_serving else ()
         #: Holds database 0. The other databases are not sharded.
         self.physical_db = physical_db
         self._mask = mask_of(self.ranges)
@@ -68,7 +74,7 @@ class Ownership:
 
     def serves(self, db: int, keys: Iterable[bytes]) -> bool:
         """Like `has_keys`, in any database."""
-        return self.has_keys(keys) if db == 0 else not self.is_restored
+        return self.has_keys(keys) if db == 0 else self.is_serving
 
     def visible(self, rows: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
         """Return the rows that are not hidden."""

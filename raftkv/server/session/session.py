@@ -91,6 +91,10 @@ class ShardsView(Protocol):
     def is_restored(self) -> bool:
         """True while this node's shard waits for its repair. The map is empty meanwhile."""
 
+    @property
+    def replaces_first_shard(self) -> bool:
+        """True if this node has no slot table, and other shards have asked it for another group's report."""
+
     def submit_repair(self, step: RepairStep, on_reply: Callable[[Reply], None]) -> None:
         """Like `submit`, for a step of `slots.repair`."""
 

@@ -9,6 +9,7 @@ from typing import Literal
 from raftkv.engine.config.addresses import join_address
 from raftkv.server.commands.admin.shard import ClusterView, ShardState
 from raftkv.server.keyspace.slots import SLOT_COUNT
+from raftkv.server.slots.rules import INIT_OR_REPAIR
 from raftkv.server.slots.table import FIRST_SHARD, SharedVersion, count_slots, slots_text
 
 
@@ -89,7 +90,7 @@ def overview_of(view: ClusterView, answers: Mapping[int, ClusterView]) -> Overvi
 
 def without_table(number: int, *, is_restored: bool) -> Overview:
     """Return the overview of a node that has no slot table yet, or can't use a restored one."""
-    advice = "run `raftkv shard init`" if number == FIRST_SHARD else "its leader will make one"
+    advice = INIT_OR_REPAIR if number == FIRST_SHARD else "its leader will make one"
     verdict = f"does not serve: shard {number} has no slot table yet; {advice}"
     if is_restored:
         verdict = f"does not serve: shard {number} was restored or recovered; run `raftkv shard repair`"

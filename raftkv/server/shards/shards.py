@@ -171,6 +171,11 @@ class Shards:
         ownership = self._executor.keyspace.ownership
         return ownership is not None and ownership.is_restored
 
+    @property
+    def replaces_first_shard(self) -> bool:
+        expected_id = self._reports.expected_first_id
+        return self._executor.slot_table is None and expected_id not in (b"", self._node.status().cluster_id)
+
     def on_tick(self) -> None:
         if self._executor.keyspace.ownership is not None:
             self._advance()

@@ -57,7 +57,14 @@ from raftkv.server.slots.table import (
 #: Number of ended moves that a table remembers.
 _ENDED_MAX: Final = 16
 
-NOT_SHARDED: Final = Error("ERR this cluster has no shards yet; run `raftkv shard init`")
+NOT_SHARDED: Final = Error(
+    "ERR this cluster has no shards yet; run `raftkv shard init`. But if it replaces a lost shard 1, give its"
+    " nodes the setting `shard = 1`, and run `raftkv shard repair`"
+)
+INIT_OF_REPLACEMENT: Final = Error(
+    "ERR other shards know another group at these addresses as shard 1; run `raftkv shard repair` to replace"
+    " it. For a new cluster, first stop those shards, and restart these nodes"
+)
 INIT_IN_IMPORT: Final = Error(
     "ERR an import is in progress; finish or abort it before the cluster becomes a shard"
 )

@@ -63,6 +63,7 @@ class Survey(Struct, frozen=True):
     #: The numbers of the other shards that answer it.
     answering: tuple[int, ...] = ()
     shared: SharedVersion | None = None
+    is_importing: bool = False
 
     @property
     def is_restored(self) -> bool:
@@ -233,10 +234,17 @@ def _open_moves(
 def shared_source(surveys: Sequence[Survey]) -> int | None:
     """Return the shard whose users and settings the restored ones take. None if no shard has any.
 
-    A running shard comes first, so that a restore does not bring back a deleted user or an old password.
+    A running shard comes first, so that a restore does not bring back a deleted user or an old password. A
+    backup from before `shard init` comes last, because any other shard has copied its users since.
     """
     ranks = [
-        (not each.is_restored, each.group.number == FIRST_SHARD, each.shared.number, each.group.number)
+        (
+            not each.is_restored,
+            each.table.cluster_id != _NO_GROUP,
+            each.group.number == FIRST_SHARD,
+            each.shared.number,
+            each.group.number,
+        )
         for each in surveys
         if each.shared is not None
     ]
@@ -303,7 +311,8 @@ def _on_repair(keyspace: Keyspace, args: list[bytes]) -> Reply:
     table = read_table(keyspace)
     if table is not None:
         owned = owned_slots(keyspace)
-    elif group.number == FIRST_SHARD:  # it is empty, or from a backup that is older than `shard init`
+    elif group.number == FIRST_SHARD:
+        # Without a table it takes no writes. So any keys are from a backup that is older than `shard init`.
         owned = ALL_SLOTS if keyspace.counts_by_db() else ()
         epoch = 1 if owned else 0  # an empty group has the lowest, so that other claims win
         table = SlotTable(FIRST_SHARD, _NO_GROUP, (Claim(0, SLOT_COUNT, epoch, FIRST_SHARD),))
@@ -313,7 +322,8 @@ def _on_repair(keyspace: Keyspace, args: list[bytes]) -> Reply:
     match step:
         case AskSurvey(answering):
             is_empty = table.shard == FIRST_SHARD and table.cluster_id == _NO_GROUP and not owned
-            return json.encode(Survey(group, table, owned, answering, None if is_empty else version))
+            shared = None if is_empty else version
+            return json.encode(Survey(group, table, owned, answering, shared, keyspace.is_importing))
         case AskShared() if version is not None:
             return json.encode(make_copy(keyspace, version, is_first=True))
         case Fence() if _ids_in(step.shard_list).get(table.shard) == group.cluster_id:

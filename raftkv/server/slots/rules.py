@@ -25,6 +25,11 @@ _OF_OTHER_DATABASES: Final = (b"flushall", b"swapdb")
 NEEDS_REPAIR: Final = Error(
     "ERR this shard was restored or recovered, and serves nothing until you run `raftkv shard repair`"
 )
+#: The remedies for a shard 1 without a slot table. `init` would take the slots of other shards as well.
+INIT_OR_REPAIR: Final = (
+    "run `raftkv shard init` if the cluster is new, or `raftkv shard repair` if this replaces a lost shard 1"
+)
+NO_TABLE: Final = Error(f"ERR this shard has no slot table yet, and serves nothing; {INIT_OR_REPAIR}")
 #: Redis's text.
 NON_LOCAL_KEY: Final = Error("ERR Script attempted to access a non local key in a cluster node")
 
@@ -47,6 +52,13 @@ def unserved_slot(reply: Reply) -> int | None:
     return int(digits) if is_slot else None
 
 
+def refusal_of_all(ownership: Ownership | None) -> Error | None:
+    """Return the error if a shard serves nothing at all, else None."""
+    if ownership is None or ownership.is_serving:
+        return None
+    return NEEDS_REPAIR if ownership.is_restored else NO_TABLE
+
+
 def shard_refusal(
     ownership: Ownership, spec: CommandSpec, args: list[bytes], *, db: int, is_standalone: bool
 ) -> Error | None:
@@ -57,8 +69,8 @@ def shard_refusal(
     """
     if not spec.acl_categories:  # an internal command
         return None
-    if ownership.is_restored:
-        return NEEDS_REPAIR
+    if not ownership.is_serving:
+        return refusal_of_all(ownership)
     if db != 0:
         return None
     if is_standalone:

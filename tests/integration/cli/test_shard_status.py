@@ -63,7 +63,10 @@ def test_status_says_that_shard_1_waits_for_init(tmp_path: Path) -> None:
     settings = {"shard": 1, "standalone_port": 0, "sentinel_port": 0}
     with Cluster(tmp_path, node_count=1, settings=settings) as cluster:
         code, text = status(cluster.start_and_wait(), tmp_path)
-        verdict = "does not serve: shard 1 has no slot table yet; run `raftkv shard init`"
+        verdict = (
+            "does not serve: shard 1 has no slot table yet; run `raftkv shard init` if the cluster is new,"
+            " or `raftkv shard repair` if this replaces a lost shard 1"
+        )
         assert (code, text.splitlines()[0]) == (3, verdict)
 
 

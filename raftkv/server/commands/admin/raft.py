@@ -30,6 +30,7 @@ from raftkv.server.resp.replies import (
     unknown_outcome,
 )
 from raftkv.server.session.session import Session
+from raftkv.server.slots.rules import NO_TABLE, refusal_of_all
 from raftkv.server.status import member_name
 
 _KEEP_NEGATIVE = Error("ERR value is out of range, must be positive")
@@ -242,6 +243,8 @@ def on_backup(session: Session, args: list[bytes]) -> Reply | Awaited:
             return cluster_down(
                 "this node has no contact to a leader, so its data may be old; use another node"
             )
+        if refusal_of_all(session.node.keyspace.ownership) is NO_TABLE:  # it may have lost all its data
+            return NO_TABLE
         return session.node.begin_backup(session)
     if word == b"read" and len(args) == 7:
         offset = integer_of(args[5])

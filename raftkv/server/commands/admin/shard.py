@@ -29,10 +29,18 @@ from raftkv.server.commands.specs import row
 from raftkv.server.keyspace.ownership import SlotRanges, union
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, CommandError, Error, Reply, unknown_outcome
 from raftkv.server.session.session import NodeView, Session
-from raftkv.server.slots.handover import NOT_SHARDED, BeginRemoval, Cancel, Create, Start, Step
+from raftkv.server.slots.handover import (
+    INIT_OF_REPLACEMENT,
+    NOT_SHARDED,
+    BeginRemoval,
+    Cancel,
+    Create,
+    Start,
+    Step,
+)
 from raftkv.server.slots.relocation import Relocation, read_relocation
 from raftkv.server.slots.repair import AskShared, AskSurvey, RepairStep, read_step
-from raftkv.server.slots.rules import NEEDS_REPAIR
+from raftkv.server.slots.rules import refusal_of_all
 from raftkv.server.slots.table import FIRST_SHARD, Ended, Move, Outgoing, SharedVersion
 
 #: The reason of a move that an operator has cancelled.
@@ -88,6 +96,7 @@ class InitState(Struct):
     #: By its slot table or its settings. 0 if neither names a shard.
     shard: int
     has_table: bool
+    replaces_first_shard: bool
     is_importing: bool
     is_short_of_space: bool
     keys_by_db: dict[int, int]
@@ -108,6 +117,7 @@ def _init_state_of(node: NodeView) -> InitState:
     return InitState(
         shard=node.shards.number,
         has_table=node.shards.map.own_table is not None,
+        replaces_first_shard=node.shards.replaces_first_shard,
         is_importing=keyspace.is_importing,
         is_short_of_space=bool(node.engine.group.proposals.disk_pressure),
         keys_by_db={db: count.keys for db, count in keyspace.counts_by_db().items()},
@@ -125,6 +135,8 @@ def on_shard(session: Session, args: list[bytes]) -> Reply | Awaited:
             return Error(
                 f"ERR this is shard {number}, which registers by itself; only shard 1 is initialized"
             )
+        if shards.replaces_first_shard:
+            return INIT_OF_REPLACEMENT
         return submit_step(session, Create(shards.listed_as(FIRST_SHARD)))
     if word == b"initstate" and len(args) == 3:
         return json.encode(_init_state_of(session.node))
@@ -138,7 +150,7 @@ def on_shard(session: Session, args: list[bytes]) -> Reply | Awaited:
         return SYNTAX_ERROR
     check_leader(session)
     if table is None:
-        return NEEDS_REPAIR if shards.is_restored else NOT_SHARDED
+        return refusal_of_all(session.node.keyspace.ownership) or NOT_SHARDED
     return OK if table.outgoing is None else submit_step(session, Cancel(table.outgoing.move, CANCELLED))
 
 
@@ -196,7 +208,7 @@ def _awaited(
 def on_shards(session: Session, _args: list[bytes]) -> Reply:
     """Answer RAFT SHARDS. It is a command of its own, so that a user may read this and change nothing."""
     if session.node.shards.map.own_table is None:
-        return NEEDS_REPAIR if session.node.shards.is_restored else NOT_SHARDED
+        return refusal_of_all(session.node.keyspace.ownership) or NOT_SHARDED
     return json.encode(cluster_view(session.node, is_tls=session.connection.is_tls))
 
 

@@ -12,7 +12,7 @@ from raftkv.server.commands.admin.unsupported import NO_STREAM
 from raftkv.server.commands.specs import row
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, Error, Reply
 from raftkv.server.session.session import Session
-from raftkv.server.slots.rules import NEEDS_REPAIR
+from raftkv.server.slots.rules import refusal_of_all
 
 #: The `Session.rdb_form` that each option and value of REPLCONF requests. "export" is an option of raftkv.
 _FORMS: Final = {
@@ -46,7 +46,7 @@ def on_sync(session: Session, _args: list[bytes]) -> Reply:
     """
     if not session.rdb_form:
         return Error(f"ERR SYNC is only supported for redis-cli --rdb, from Redis 6.2 on: {NO_STREAM}")
-    return NEEDS_REPAIR if session.node.shards.is_restored else OK
+    return refusal_of_all(session.node.keyspace.ownership) or OK
 
 
 COMMANDS: tuple[CommandSpec, ...] = (

@@ -13,6 +13,7 @@ from raftkv.cli.repair import effects_of
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.raft.types import NOBODY, EntryId, HardState
 from raftkv.server.executor.executor import Executor
+from raftkv.server.keyspace.ownership import ALL_SLOTS, minus
 from raftkv.server.keyspace.slots import slot_of
 from raftkv.server.shards.shards import Shards as NodeShards
 from raftkv.server.slots import handover, pieces, repair
@@ -23,7 +24,7 @@ from raftkv.server.slots.rules import NEEDS_REPAIR
 from raftkv.server.slots.shared import SharedCopy
 from tests.support.driven.cluster import Cluster, Node
 from tests.support.driven.parts import DrivenDisk, StallingRows
-from tests.support.driven.shards import Gate, Shards
+from tests.support.driven.shards import Gate, Shards, texts
 from tests.unit.server.shards.test_handover import Change, change_code
 
 Backup = tuple[dict[bytes, bytes], AppliedState]
@@ -49,25 +50,33 @@ def back_up(shards: Shards, number: int) -> Backup:
     return dict(rows.rows), rows.applied
 
 
-def restore(shards: Shards, number: int, backup: Backup | None) -> Cluster:
-    """Stop a shard, and start a new group with new addresses in its place. Return the stopped one."""
+def restore(shards: Shards, number: int, backup: Backup | None, *, keeps_addresses: bool = False) -> Cluster:
+    """Stop a shard, and start a new group in its place. Return the stopped one."""
     old = shards[number]
     config = old[1].settings.config
-    new = Cluster(1, group=old.cluster_id[0] + 10, shard=number, first_shard=config.first_shard)
-    if backup is not None:
+    new = Cluster(
+        len(old.nodes),
+        group=old.cluster_id[0] + 10,
+        shard=number,
+        first_shard=config.first_shard,
+        requirepass=config.requirepass,
+    )
+    for node_id, node in new.nodes.items():
         rows = StallingRows()
-        rows.rows = dict(backup[0])
-        rows.applied = replace(backup[1], membership=b"", log_time_ms=0)  # the new clock begins at 0
-        rows.flush()
         disk = DrivenDisk()
-        disk.boundary = EntryId(rows.applied.term, rows.applied.index)
-        disk.hard_state = HardState(rows.applied.term, NOBODY)
-        new.nodes[1] = Node(new, new[1].settings.config, new[1].identity, number, disk, rows)
-    old[1].is_stopped = True
+        if backup is not None:
+            rows.rows = dict(backup[0])
+            rows.applied = replace(backup[1], membership=b"", log_time_ms=0)  # the new clock begins at 0
+            rows.flush()
+            disk.boundary = EntryId(rows.applied.term, rows.applied.index)
+            disk.hard_state = HardState(rows.applied.term, NOBODY)
+        config = (old[node_id] if keeps_addresses else node).settings.config
+        new.nodes[node_id] = Node(new, replace(config, shard=number), node.identity, number, disk, rows)
+        new[node_id].clock.advance((old[1].clock.ns - new[node_id].clock.ns) // 1_000_000)
+        old[node_id].is_stopped = True
     shards.clusters[number - 1] = new
     new.neighbours = shards.clusters
-    new[1].clock.advance((old[1].clock.ns - new[1].clock.ns) // 1_000_000)
-    shards.run(4000)  # the others notice that the old group is silent, and the new one elects its node
+    shards.run(4000)  # the others notice that the old group is silent, and the new one elects a node
     return old
 
 
@@ -252,7 +261,12 @@ def a_copy_from_the_old_group_is_dropped() -> None:
 def the_old_shard_1_does_not_get_back_into_the_map() -> None:
     shards = filled()
     old_list = shards.table(1).shard_list
-    old = restore(shards, 1, back_up(shards, 1))
+    backup = back_up(shards, 1)
+    for _ in range(30):  # the report of the old group will seem newer
+        shards.ask(1, "INCR counter")
+    shards[1].restart(1)
+    shards.run(4000)
+    old = restore(shards, 1, backup)
     take_steps(shards)
     old[1].is_stopped = False
     shards.clusters.append(old)
@@ -423,3 +437,75 @@ def test_a_copy_is_not_repaired_into_a_cluster_whose_own_shard_answers() -> None
 )
 def test_an_invalid_step_is_refused(text: str) -> None:
     assert Shards(1, nodes_count=1).ask(1, f"RAFT SHARD REPAIR {text}")[0].startswith("ERR invalid step")
+
+
+def test_an_empty_shard_1_serves_nothing_before_its_repair() -> None:
+    """A key would make it look like a backup, and an empty backup or export would replace good ones."""
+    shards = filled()
+    shards.move("t", 1, 2)
+    restore(shards, 1, None)
+    requests: list[str | list[bytes]] = [
+        *("DBSIZE", "SCAN 0", "FLUSHALL", "RAFT SHARDS", "RAFT IMPORT BEGIN id source"),
+        *("ACL SETUSER app on", "CONFIG SET maxmemory 1gb", "RAFT BACKUP BEGIN STALE"),
+        [b"FUNCTION", b"LOAD", b"#!lua name=l\nredis.register_function('f', function() return 1 end)"],
+    ]
+    replies = shards.ask(1, *requests) + shards.ask(1, "REPLCONF rdb-only 1", "SYNC")[1:]
+    client = shards.leader(1).connect_standalone()
+    client.ask("SELECT 1")
+    for batch in (["SET a 1"], ["set a 1", "set b 1"], ["GET a"], ["get a", "get b"], ["BLPOP a 0"]):
+        replies += texts(client.ask(*batch))
+    assert replies == [replies[0]] * (len(requests) + 8)
+    assert "`raftkv shard init`" in replies[0]
+    assert "`raftkv shard repair`" in replies[0]
+    assert [each.lost for each in effects_of(surveys_of(shards))] == [minus(ALL_SLOTS, ONLY_SLOT)]
+
+
+def test_an_empty_shard_1_that_the_others_ask_for_refuses_init() -> None:
+    shards = filled()
+    shards.move("t", 1, 2)
+    restore(shards, 1, None, keeps_addresses=True)
+    assert shards.ask(1, "RAFT SHARD INIT")[0].startswith("ERR other shards know another group")
+    take_steps(shards)
+    assert owners(shards) == [2]
+    assert shards.ask(1, "RAFT SHARD INIT") == [b"OK"]
+
+
+def test_a_backup_from_before_init_keeps_its_slots_but_not_its_users() -> None:
+    shards = Shards(nodes_count=1, is_initialized=False)
+    shards.ask(1, FILL, "SET other kept", "ACL SETUSER early on")
+    early = back_up(shards, 1)
+    shards.init()
+    shards.ask(1, "ACL DELUSER early", "ACL SETUSER late on")
+    shards.run(500)
+    shards.move("t", 1, 2)
+    shards.ask(2, FILL.replace("old", "new"))
+    restore(shards, 2, back_up(shards, 2))
+    restore(shards, 1, early)
+    assert [each.lost for each in effects_of(surveys_of(shards))] == [(), ()]
+    take_steps(shards)
+    assert values_at(shards, 2) == {b"new"}
+    assert shards.ask(1, "GET other", "ACL USERS") == [b"kept", [b"default", b"late"]]
+    shards.assert_clean()
+
+
+def test_shards_of_three_nodes_with_a_password_are_repaired(monkeypatch: pytest.MonkeyPatch) -> None:
+    ask = Shards.ask
+    monkeypatch.setattr(Shards, "ask", lambda own, number, *rest: ask(own, number, "AUTH secret", *rest)[1:])
+    shards = Shards(requirepass="secret")
+    shards.ask(1, FILL, "ACL SETUSER app on")
+    shards.move("t", 1, 2)
+    restore(shards, 2, back_up(shards, 2))
+    restore(shards, 1, None)
+    take_steps(shards)
+    assert values_at(shards, 2) == {b"old"}
+    assert shards.ask(1, "ACL SETUSER late on", "ACL USERS") == [b"OK", [b"app", b"default", b"late"]]
+    assert ask(shards, 1, "GET other")[0].startswith("NOAUTH")
+    shards.assert_clean()
+
+
+def test_the_repair_says_that_a_backup_is_from_the_middle_of_an_import() -> None:
+    shards = filled()
+    shards.ask(2, "RAFT IMPORT BEGIN id source")
+    restore(shards, 2, back_up(shards, 2))
+    (effect,) = effects_of(surveys_of(shards))
+    assert "`raftkv import --finish --force`" in list(effect.lines())[-1]

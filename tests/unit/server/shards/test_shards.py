@@ -10,6 +10,7 @@ import pytest
 from raftkv.engine.storage.space import Room
 from raftkv.server.keyspace.slots import slot_of
 from raftkv.server.slots import pieces
+from raftkv.server.slots.rules import NO_TABLE
 from tests.support.driven.cluster import Cluster, single_node
 from tests.support.driven.shards import Gate, Shards, texts
 
@@ -213,7 +214,7 @@ def test_the_standalone_port_refuses_database_0_after_init() -> None:
 
 def test_a_group_that_was_started_as_shard_1_serves_nothing_before_init() -> None:
     replies = texts(single_node(shard=1).ask("SET a 1", "GET a"))
-    assert replies == ["CLUSTERDOWN Hash slot not served"] * 2
+    assert replies == [NO_TABLE.text] * 2
 
 
 def test_the_number_of_a_shard_is_not_given_to_another_group(caplog: pytest.LogCaptureFixture) -> None:
