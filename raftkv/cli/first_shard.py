@@ -91,6 +91,7 @@ def explanation_of(found: InitPreview) -> str:
         f"The databases 1 to 15 ({_counted(others_count, 'key')}) stay on the standalone and Sentinel"
         " ports of these nodes, and work as before. FLUSHALL only flushes the databases of its port.",
         "Once slots move, the HTTP API redirects requests for their keys with the status 307.",
+        "Restricted users of raftkv status, backup, import, export and compare also need +raft|shards.",
     ]
     paragraphs = [
         "This cluster becomes shard 1, without a restart. That can't be undone. For its clients:",
