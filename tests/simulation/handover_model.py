@@ -51,6 +51,7 @@ BROKEN = {
     "sender_lags": "a node sends a piece although it has not applied the position's index",
     "deletions_not_sent": "a piece omits deleted rows",
     "last_piece_too_early": "a piece is marked as the last one although changes remain",
+    "release_index_too_low": "the copy counts as complete one entry before the release",
     "trimmed_log_ignored": "a piece skips entries that the log no longer has",
     "flush_not_sent": "a piece skips a FLUSHALL of the source",
     "flush_keeps_import": "FLUSHALL at the target keeps the position of the import",
@@ -87,7 +88,12 @@ class Move(NamedTuple):
 class Export(NamedTuple):
     move: Move
     target: int
-    is_released: bool
+    #: The length of the log with the entry of the release. 0 before the release.
+    release_index: int = 0
+
+    @property
+    def is_released(self) -> bool:
+        return self.release_index > 0
 
 
 class Import(NamedTuple):
@@ -261,7 +267,8 @@ def make_piece(
     cursor, index = position or (0, len(log))
     if index > len(log) and bug != "sender_lags":
         return None
-    upto = max(upto, index)
+    last_index = rows.outgoing.release_index or len(log)
+    upto = max(min(upto, last_index), index)
     entries = () if is_trimmed else log[index:upto]
     has_flush = any(entry.is_flush for entry in entries) and bug != "flush_not_sent"
     if has_flush or (is_trimmed and bug != "trimmed_log_ignored"):
@@ -271,7 +278,7 @@ def make_piece(
         sent = {key for key in sent if rows.data[key]}
     sent.update(key for key in keys[cursor : cursor + 1] if rows.data[key])  # a scan sees no absent keys
     cursor = min(cursor + 1, len(keys))
-    has_all = upto >= len(log) or bug == "last_piece_too_early"
+    has_all = upto >= last_index or bug == "last_piece_too_early"
     is_last = rows.outgoing.is_released and cursor == len(keys) and has_all
     puts = tuple((key, rows.data[key]) for key in sorted(sent))
     return Piece(move, position, (cursor, upto), puts, is_last, rows.number)
@@ -400,19 +407,27 @@ def start(world: World, own: int, bug: str) -> Choices:
         owners = changed(rows.owners, [(slot, (False, own)) for slot in slots])
         for target in range(len(world.groups)):
             if target != own:
-                export = Export(move, target, False)
+                export = Export(move, target)
                 entry = Entry(rows._replace(epochs=epochs, owners=owners, outgoing=export))
                 yield f"start {move} to {target}", propose(world, own, entry, "start")
 
 
-def release(world: World, own: int, _bug: str) -> Choices:
+def release(world: World, own: int, bug: str) -> Choices:
     """The product waits until little remains to be sent. Safety must not depend on that."""
-    rows = world.groups[own].newest
-    if (export := rows.outgoing) and not export.is_released and is_answering(world, rows, export):
-        after = rows._replace(
-            owned=rows.owned - set(export.move.slots), outgoing=export._replace(is_released=True)
-        )
-        yield "release", propose(world, own, Entry(after))
+    group = world.groups[own]
+    rows = group.newest
+    if not (export := rows.outgoing) or export.is_released or not is_answering(world, rows, export):
+        return
+
+    def released_at(index: int) -> Rows:
+        released = export._replace(release_index=index - (bug == "release_index_too_low"))
+        return rows._replace(owned=rows.owned - set(export.move.slots), outgoing=released)
+
+    newest_index = len(group.log) + len(group.overlay)
+    yield "release", propose(world, own, Entry(released_at(newest_index + 1)))
+    if group.overlay and group.overlay[-1].writes:
+        overlay = (*group.overlay[:-1], group.overlay[-1]._replace(rows=released_at(newest_index)))
+        yield "release in the entry of a write", with_group(world, own, group._replace(overlay=overlay))
 
 
 def is_answering(world: World, rows: Rows, export: Export) -> bool:
@@ -598,7 +613,7 @@ def deliver(world: World, own: int, bug: str) -> Choices:
                 continue
             for position in positions:
                 choices = [(len(log), False)]
-                if position and position[1] < len(log):
+                if position and position[1] < (export.release_index or len(log)):
                     choices += [(position[1] + 1, False)] + [(len(log), True)] * bool(world.budget.drop)
                 for upto, is_trimmed in choices:
                     piece = make_piece(log, position, upto, bug, is_trimmed)

@@ -10,8 +10,8 @@ from tests.simulation.handover_model import BROKEN, Budget, exhaustive, first_vi
 
 #: By broken variant: a seed that catches it. `python -m tests.simulation.handover_model broken` finds them.
 SEEDS = {
-    "rows_from_overlay": 198,
-    "release_from_overlay": 0,
+    "rows_from_overlay": 384,
+    "release_from_overlay": 44,
     "done_from_overlay": 0,
     "write_checks_store": 36,
     "read_checks_overlay": 0,
@@ -20,14 +20,15 @@ SEEDS = {
     "lease_outlives_term": 0,
     "cancel_after_release": 0,
     "no_epoch_check": 3,
-    "epoch_forgotten": 5,
+    "epoch_forgotten": 14,
     "epoch_reused": 285,
     "any_done_counts": 9,
     "no_position_check": 8,
     "sender_lags": 72,
     "deletions_not_sent": 2,
     "last_piece_too_early": 176,
-    "trimmed_log_ignored": 5,
+    "release_index_too_low": 7,
+    "trimmed_log_ignored": 2,
     "flush_not_sent": 18,
     "flush_keeps_import": 10,
     "flush_while_released": 10,

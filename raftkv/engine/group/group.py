@@ -20,10 +20,11 @@ from raftkv.engine.group.reads import Read, Reads
 from raftkv.engine.group.state_machine import GroupCallbacks, StateMachine
 from raftkv.engine.group.ticker import NOW_NS, REST_NS_MAX, Ticker
 from raftkv.engine.group.transitions import Transitions
+from raftkv.engine.storage.log.protocols import AnyGroupLog
 from raftkv.engine.storage.threads import Loop
 from raftkv.engine.transport.transport import Transport
 from raftkv.raft.core import RaftCore
-from raftkv.raft.driver import Driver, DurableLog
+from raftkv.raft.driver import Driver
 from raftkv.raft.liveness import stalled_ns_of
 from raftkv.raft.membership import MembershipChange, decode_membership
 from raftkv.raft.types import (
@@ -54,6 +55,7 @@ class Group:
     __slots__ = (
         "_announced_ns",
         "_driver",
+        "_durable_log",
         "_expiry",
         "_has_deferred_apply",
         "_has_only_reads",
@@ -93,7 +95,7 @@ class Group:
         group_id: int,
         settings: RuntimeSettings,
         core: RaftCore,
-        durable_log: DurableLog,
+        durable_log: AnyGroupLog,
         machine: StateMachine,
         make_callbacks: Callable[[Group], GroupCallbacks],
         links: Transport,
@@ -116,6 +118,7 @@ class Group:
         """
         self.group_id = group_id
         self.core = core
+        self._durable_log = durable_log
         self.machine = machine
         self.clock = clock
         self.ticker = Ticker(clock)
@@ -275,6 +278,11 @@ class Group:
     def written_bytes(self) -> int:
         """Size in bytes of the rows that were stored since the start."""
         return self.machine.stored_bytes()
+
+    @property
+    def logged_bytes(self) -> int:
+        """Size in bytes of the entries that were written to the log since the start."""
+        return self._durable_log.appended_bytes
 
     @property
     def has_peers(self) -> bool:

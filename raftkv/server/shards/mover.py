@@ -12,6 +12,7 @@ from functools import partial
 from typing import Final
 
 from raftkv.engine.group.group import Group
+from raftkv.engine.storage.space import DiskPressure
 from raftkv.engine.transport.handshake import Address
 from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.executor.executor import Executor
@@ -20,12 +21,12 @@ from raftkv.server.shards.messages import Answer, Failed, Links, Refused, Taken,
 from raftkv.server.shards.writer import StepWriter
 from raftkv.server.slots.handover import Cancel, Finish, Relayed, Release
 from raftkv.server.slots.map import Report, SlotMap
-from raftkv.server.slots.pieces import SCANNED, Piece, is_complete, make_piece
+from raftkv.server.slots.pieces import LOG_BYTES, SCANNED, Piece, is_complete, is_full, make_piece
 from raftkv.server.slots.table import Move, Outgoing, Position, slots_text
 
 log = logging.getLogger(__name__)
 
-#: After the scan, the slots are released with this many pieces, even if changes remain.
+#: After the scan, the slots are released after this many pieces full of changes, even if more remain.
 _CATCH_UP_PIECES_MAX: Final = 10
 #: A move that is not released is cancelled after more restarts, or if the target takes no piece for so long.
 _RESTARTS_MAX: Final = 3
@@ -47,6 +48,8 @@ class Progress:
     move: Move
     #: When the target last answered with a receipt, by `DeadlineClock`.
     heard_ns: int
+    #: `Group.logged_bytes` when the last piece was made.
+    logged_bytes: int
     position: Position | None = None
     rows_count: int = 0
     #: Why the last piece was not taken. "" if it was.
@@ -57,7 +60,7 @@ class Progress:
     failures_count: int = 0
     #: The node that has answered last. It is probably still the leader.
     address: Address | None = None
-    #: Nothing is sent before this time.
+    #: Nothing is sent before this time, unless the log grows fast. It might be trimmed past the position.
     resume_ns: int = 0
 
 
@@ -109,14 +112,23 @@ class Mover:
             return
         outgoing = table.outgoing
         if self.progress is None or self.progress.move != outgoing.move:
-            self.progress = Progress(outgoing.move, heard_ns=group.deadline_clock.now_ns)
+            self.progress = Progress(outgoing.move, group.deadline_clock.now_ns, group.logged_bytes)
         progress = self.progress
         began_ns = group.clock.now_ns()
         target = self._map.report_for(outgoing.move.target)
-        if self._is_waiting or began_ns < progress.resume_ns or target is None:
+        grown_bytes = group.logged_bytes - progress.logged_bytes
+        is_pausing = began_ns < progress.resume_ns and grown_bytes < LOG_BYTES
+        if self._is_waiting or is_pausing or target is None:
             return
+        progress.logged_bytes += grown_bytes
+        if group.proposals.disk_pressure is DiskPressure.FULL and not outgoing.is_released:
+            # It can neither release nor cancel. Without pieces, the target soon takes other moves again.
+            progress.obstacle = f"the disks of shard {table.shard} are full"
+            return
+        # The pieces must gain on the log. Reading the new entries costs far less than writing them did.
+        log_bytes_max = LOG_BYTES + 2 * grown_bytes
         stored = self._executor.keyspace
-        piece = make_piece(stored, outgoing, progress.position, group.core.applied_entries)
+        piece = make_piece(stored, outgoing, progress.position, group.core.applied_entries, log_bytes_max)
         if piece is None:  # a newer leader has sent pieces
             return
         sent = _Sent(
@@ -124,7 +136,7 @@ class Mover:
             outgoing,
             _address_in(target, progress),
             target.cluster_id,
-            is_complete=piece.end is not None and is_complete(piece.end, stored),
+            is_complete=piece.end is not None and is_complete(piece.end, stored, outgoing),
             is_behind=piece.end is not None and piece.end.index < stored.index,
             began_ns=began_ns,
             began_ms=group.now_ms(),
@@ -208,7 +220,7 @@ class Mover:
         self.sent_rows_count += len(sent.piece.rows)
         if sent.outgoing.is_released:
             return None
-        progress.catch_up_count += receipt.position.cursor == SCANNED
+        progress.catch_up_count += receipt.position.cursor == SCANNED and is_full(sent.piece)
         if sent.is_complete or progress.catch_up_count > _CATCH_UP_PIECES_MAX:
             progress.resume_ns = 0
             return Release(move)

@@ -316,7 +316,7 @@ def start(keyspace: Keyspace, table: SlotTable, step: Start) -> Reply:
 def release(keyspace: Keyspace, table: SlotTable, move: Move) -> None:
     outgoing = table.outgoing
     if outgoing is not None and outgoing.move == move and not outgoing.is_released:
-        released = replace(outgoing, is_released=True)
+        released = replace(outgoing, release_index=keyspace.index)
         table = replace(table, outgoing=released, releases_count=table.releases_count + 1)
         write_table(keyspace, table, minus(owned_slots(keyspace), move.slots))
 

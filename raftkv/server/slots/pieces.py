@@ -25,8 +25,8 @@ from raftkv.server.slots.table import Move, Outgoing, Position
 PIECE_BYTES: Final = 256 << 10
 #: What a row counts besides its bytes. This bounds the target's work for a piece of short rows.
 _ROW_BYTES: Final = 64
-#: One piece covers entries of about this size, however few of their rows it needs.
-_LOG_BYTES_MAX: Final = 2 << 20
+#: While the log does not grow, one piece covers entries of about this size, however few rows it needs.
+LOG_BYTES: Final = 2 << 20
 #: The tables whose rows belong to a slot. The rows of expiry times follow from those of the keys.
 _TABLES: Final = (layout.KEYS, layout.ELEMENTS, layout.LAZY_FREE)
 #: The cursor after the last row.
@@ -71,9 +71,16 @@ def _without_db(row_key: bytes) -> bytes:
 
 
 def make_piece(
-    stored: Keyspace, outgoing: Outgoing, start: Position | None, read_log: ReadLog
+    stored: Keyspace,
+    outgoing: Outgoing,
+    start: Position | None,
+    read_log: ReadLog,
+    log_bytes_max: int = LOG_BYTES,
 ) -> Piece | None:
-    """Return the piece for the target's position. None if this node has not applied the log that far."""
+    """Return the piece for the target's position. None if this node has not applied the log that far.
+
+    The piece covers no further entry once those that it covers have the size `log_bytes_max`.
+    """
     move = outgoing.move
     position = start or Position(b"", stored.index)
     if position.index + bool(position.logged_key) > stored.index:
@@ -87,7 +94,7 @@ def make_piece(
     logged_key = position.logged_key
     size_bytes = 0
     try:
-        for short_key in _changed_keys(stored, move, position, read_log):
+        for short_key in _changed_keys(stored, outgoing, position, read_log, log_bytes_max):
             if short_key is None:
                 index += 1
                 logged_key = b""
@@ -110,13 +117,23 @@ def make_piece(
         size_bytes += len(row_key) + len(row) + _ROW_BYTES
 
     end = Position(cursor, index, logged_key)
-    is_last = outgoing.is_released and is_complete(end, stored)
+    is_last = outgoing.is_released and is_complete(end, stored, outgoing)
     return Piece(move, start, end, rows, is_last, stored.now_ms, stored.version)
 
 
-def is_complete(position: Position, stored: Keyspace) -> bool:
+def is_complete(position: Position, stored: Keyspace, outgoing: Outgoing) -> bool:
     """True if a copy at this position equals the stored rows."""
-    return position.cursor == SCANNED and position.index >= stored.index
+    return position.cursor == SCANNED and position.index >= _last_index(stored, outgoing)
+
+
+def _last_index(stored: Keyspace, outgoing: Outgoing) -> int:
+    """Return the last entry that may have changed the slots. So no load can keep a released move open."""
+    return outgoing.release_index or stored.index
+
+
+def is_full(piece: Piece) -> bool:
+    """True if a piece has no room for another row."""
+    return sum(len(key) + len(row or b"") + _ROW_BYTES for key, row in piece.rows.items()) >= PIECE_BYTES
 
 
 def growth_bytes(stored: Keyspace, piece: Piece) -> int:
@@ -138,7 +155,7 @@ def _size_of(row_key: bytes, row: bytes | None) -> int:
 
 
 def _changed_keys(
-    stored: Keyspace, move: Move, position: Position, read_log: ReadLog
+    stored: Keyspace, outgoing: Outgoing, position: Position, read_log: ReadLog, room_bytes: int
 ) -> Iterator[bytes | None]:
     """Yield the keys of the copied rows that entries change after a position, and None after each entry.
 
@@ -146,12 +163,12 @@ def _changed_keys(
     """
     physical_db = stored.database_map.of(0)
     table_starts = [bytes((table, physical_db)) for table in _TABLES]
-    is_moving = mask_of(move.slots)
+    is_moving = mask_of(outgoing.move.slots)
+    last_index = _last_index(stored, outgoing)
     index = position.index
     sent_key = position.logged_key
-    room_bytes = _LOG_BYTES_MAX
-    while index < stored.index and room_bytes > 0:
-        for entry in read_log(index + 1, room_bytes)[: stored.index - index]:
+    while index < last_index and room_bytes > 0:
+        for entry in read_log(index + 1, min(room_bytes, LOG_BYTES))[: last_index - index]:
             changes = decode_payload(entry.payload).changes if entry.kind is COMMAND else Changes()
             if changes.has_cleared and any(
                 first <= start < end for first, end in changes.ranges for start in table_starts

@@ -45,8 +45,13 @@ class Outgoing(Struct, frozen=True, array_like=True):
     move: Move
     #: True if it goes on although the clocks of the two shards differ.
     ignores_clocks: bool = False
-    #: True once the source has stopped serving the slots. This is never undone.
-    is_released: bool = False
+    #: The entry with which the source has stopped serving the slots. 0 until then. This is never undone.
+    #: Earlier writes of that entry may change the slots' rows. No later entry does, until the move ends.
+    release_index: int = 0
+
+    @property
+    def is_released(self) -> bool:
+        return self.release_index > 0
 
 
 class Ended(Struct, frozen=True, array_like=True):

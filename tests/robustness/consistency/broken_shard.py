@@ -10,13 +10,13 @@ from collections.abc import Iterator
 from raftkv.cli.main import main
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.slots import pieces
-from raftkv.server.slots.table import Move, Position
+from raftkv.server.slots.table import Outgoing, Position
 
 
 def no_changed_keys(
-    stored: Keyspace, move: Move, position: Position, read_log: pieces.ReadLog
+    stored: Keyspace, outgoing: Outgoing, position: Position, read_log: pieces.ReadLog, room_bytes: int
 ) -> Iterator[bytes | None]:
-    del move, read_log
+    del outgoing, read_log, room_bytes
     yield from [None] * (stored.index - position.index)
 
 

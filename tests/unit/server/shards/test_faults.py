@@ -6,7 +6,9 @@ from collections.abc import Callable
 
 import pytest
 
+from raftkv.engine.storage.space import Room
 from raftkv.server.keyspace.slots import slot_of
+from raftkv.server.shards import mover, receiver
 from raftkv.server.slots import pieces
 from tests.support.driven.cluster import Cluster
 from tests.support.driven.shards import Gate, Shards, texts
@@ -123,6 +125,75 @@ def test_a_move_goes_on_from_the_stored_rows(
     assert shards.end_move(1) == ""
     assert shards.ask(2, "MGET " + " ".join(KEYS)) == [[b"new"] * len(KEYS)]
     shards.assert_clean()
+
+
+def write_elsewhere(shards: Shards, megabytes: int) -> None:
+    for _ in range(megabytes):
+        shards.ask(1, [b"SET", b"other", bytes(1 << 20)])
+
+
+def test_a_move_keeps_up_with_heavy_writes_to_other_slots() -> None:
+    shards = Shards(nodes_count=1)
+    shards.ask(1, "SET t 1")
+    gate = Gate(shards, 1)
+    shards.start_move("t", 1, 2)
+    for _ in range(4):
+        write_elsewhere(shards, 4)
+        gate.let_pass(1)
+    assert shards.owns(2, "t")
+
+
+def test_slots_are_not_released_while_the_copy_is_far_behind_in_the_log(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(mover, "_CATCH_UP_PIECES_MAX", 1)
+    monkeypatch.setattr(pieces, "PIECE_BYTES", 1)
+    shards = Shards(nodes_count=1)
+    shards.ask(1, "MSET {t}0 1 {t}1 1")
+    gate = Gate(shards, 1)
+    shards.start_move("t", 1, 2)
+    gate.let_pass(1)
+    shards[2][1].shard_links.is_cut = True
+    gate.let_pass()
+    write_elsewhere(shards, 10)
+    shards.run(100)
+    shards[2][1].shard_links.is_cut = False
+    assert shards.end_move(1) == ""
+    assert sum(each.is_released for each in gate.passed) == 1
+
+
+def test_a_growing_log_ends_the_pause_between_two_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pieces, "PIECE_BYTES", 1)
+    shards = Shards(nodes_count=1, move_share_percent=1)
+    shards.ask(1, *(f"SET {key} 1" for key in KEYS))
+    gate = Gate(shards, 1)
+    shards.start_move("t", 1, 2)
+    shards.run(100)
+    gate.let_pass()
+    assert len(gate.passed) == 1
+    write_elsewhere(shards, 3)
+    shards.run(20)
+    assert len(gate.passed) > 1
+
+
+def test_a_source_with_a_full_disk_does_not_keep_other_moves_from_its_target(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(receiver, "_IDLE_NS_MAX", 500_000_000)
+    shards = Shards(3, nodes_count=1)
+    shards.move("u", 1, 3)
+    shards.ask(1, "SET t 1")
+    gate = Gate(shards, 1)
+    shards.start_move("t", 1, 2)
+    room = shards[1][1].room
+    shards[1][1].room = Room(free_bytes=1 << 20, disk_bytes=200 << 30)
+    shards.run_until(lambda: shards[1][1].group.proposals.disk_pressure)
+    gate.let_pass()
+    assert shards.table(2).incoming is not None
+    shards.move("u", 3, 2)
+    shards[1][1].room = room
+    assert shards.end_move(1) == ""
+    assert shards.ask(2, "GET t") == [b"1"]
 
 
 def test_a_target_evicts_nothing_for_a_collection_that_it_has_no_room_for(

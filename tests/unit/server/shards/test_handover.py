@@ -353,6 +353,33 @@ def all_changes_arrive_before_the_target_serves() -> None:
     assert_arrives(shards, b"new")
 
 
+def writes_in_the_entry_of_the_release_arrive() -> None:
+    shards, _ = moving(pieces_count=4)
+    source = shards.leader(1)
+    index = source.server.keyspace.index
+    source.server.shards._writer.submit_command(set_all("new").encode().split(), 0, lambda _reply: None)
+    submit(shards, 1, Release(outgoing(shards)))
+    shards.settle()
+    assert source.server.keyspace.index == index + 1
+    assert_arrives(shards, b"new")
+
+
+def a_released_move_needs_no_later_entry() -> None:
+    shards, gate = moving(pieces_count=4)
+    shards.ask(1, set_all("new"))
+    submit(shards, 1, Release(outgoing(shards)))
+    shards.run(10)
+    submit(shards, 2, Drop(outgoing(shards)))
+    source = shards.leader(1)
+    source.core._state.log._cache_bytes_max = 0
+    for _ in range(15):  # the log is trimmed before each piece
+        shards.ask(1, "SET other 1")
+        source.connect().send("RAFT COMPACT")
+        source.flush()
+        gate.let_pass(1)
+    assert values_at(shards, 2) == {b"new"}
+
+
 def edits_of_long_rows_follow_the_copied_rows() -> None:
     shards = Shards(nodes_count=1)
     shards.ask(1, [b"SET", b"{t}long", b"a" * 2000])
@@ -535,7 +562,8 @@ VARIANTS: list[tuple[Callable[[], None], Change]] = [
         (
             Mover.advance,
             "outgoing = table.outgoing",
-            f"outgoing = {_NEWEST_TABLE}.outgoing or table.outgoing",
+            f"newest = {_NEWEST_TABLE}.outgoing or table.outgoing; outgoing = Outgoing("
+            "newest.move, release_index=min(newest.release_index, self._executor.keyspace.index))",
         ),
     ),
     (
@@ -611,8 +639,10 @@ VARIANTS: list[tuple[Callable[[], None], Change]] = [
     ),
     (
         all_changes_arrive_before_the_target_serves,
-        (pieces.make_piece, "is_complete(end, stored)", "cursor == SCANNED"),
+        (pieces.make_piece, "is_complete(end, stored, outgoing)", "cursor == SCANNED"),
     ),
+    (writes_in_the_entry_of_the_release_arrive, (handover.release, "keyspace.index", "keyspace.index - 1")),
+    (a_released_move_needs_no_later_entry, (pieces._last_index, "outgoing.release_index or ", "")),
     (edits_of_long_rows_follow_the_copied_rows, (pieces._changed_keys, "in changes.splices", "in ()")),
     (
         the_copy_begins_again_if_the_log_was_trimmed,
