@@ -205,10 +205,25 @@ class Executor:
         limit_bytes = self._eviction.limit_bytes
         if self._newest is None or self._newest.sizes.total_bytes <= limit_bytes:
             return False
+        return not self._may_evict and self._data_bytes > limit_bytes
+
+    def has_room_for(self, size_bytes: int) -> bool:
+        """True if this leader can add so much data within `maxmemory`, if need be by evicting keys."""
+        newest = self._open_newest()
+        limit_bytes = self._eviction.limit_bytes
+        is_stuck = newest.sizes.total_bytes > limit_bytes and not self._eviction.has_work
+        kept_bytes = 0 if self._may_evict and not is_stuck else self._data_bytes
+        return kept_bytes + size_bytes <= limit_bytes
+
+    @property
+    def _may_evict(self) -> bool:
         policy = self._settings.config.maxmemory_policy
         counts = self.keyspace.counts_by_db().values()
-        may_evict = any(count.expiring for count in counts) if "volatile" in policy else "allkeys" in policy
-        return not may_evict and sum(count.size_bytes for count in counts) > limit_bytes
+        return any(count.expiring for count in counts) if "volatile" in policy else "allkeys" in policy
+
+    @property
+    def _data_bytes(self) -> int:
+        return sum(count.size_bytes for count in self.keyspace.counts_by_db().values())
 
     def stored_bytes(self) -> int:
         return self._store.written_bytes

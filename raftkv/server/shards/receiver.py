@@ -79,10 +79,9 @@ class Receiver:
             return Refused("it takes part in an import")
         if self._group.proposals.disk_pressure:
             return Refused("it is short of disk space")
-        if limit_bytes := self._settings.config.maxmemory:
-            stored = self._executor.keyspace
-            size_bytes = sum(count.size_bytes for count in stored.counts_by_db().values())
-            if size_bytes + growth_bytes(stored, transfer.piece) > limit_bytes:
+        if self._settings.config.maxmemory:
+            size_bytes = growth_bytes(self._executor.keyspace, transfer.piece)
+            if not self._executor.has_room_for(size_bytes):
                 return Refused("its data would exceed maxmemory")
         return None
 

@@ -196,6 +196,27 @@ def test_a_source_with_a_full_disk_does_not_keep_other_moves_from_its_target(
     assert shards.ask(2, "GET t") == [b"1"]
 
 
+@pytest.mark.parametrize(
+    ("policy", "size_bytes", "is_taken"),
+    [("allkeys-lru", 500, True), ("allkeys-lru", 2000, False), ("volatile-lru", 500, False)],
+    ids=["it evicts", "the slot alone is too large", "no key may go"],
+)
+def test_a_full_cache_takes_slots_if_it_can_evict_keys_for_them(
+    policy: str, size_bytes: int, is_taken: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pieces, "PIECE_BYTES", 1)
+    shards = Shards(nodes_count=1)
+    shards.move("u", 1, 2)
+    shards.ask(1, *(f"SET {key} {'x' * size_bytes}" for key in KEYS))
+    shards[2][1].set(maxmemory=20_000, maxmemory_policy=policy)
+    shards.ask(2, *(f"SET {{u}}{number} {'x' * 500}" for number in range(50)))
+    shards.start_move("t", 1, 2)
+    assert shards.end_move(1) == (
+        "" if is_taken else "shard 2 refuses the slots: its data would exceed maxmemory"
+    )
+    assert shards.ask(2 if is_taken else 1, "EXISTS " + " ".join(KEYS)) == [len(KEYS)]
+
+
 def test_a_target_evicts_nothing_for_a_collection_that_it_has_no_room_for(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
