@@ -158,6 +158,7 @@ class Server:
         )
         self.clients = Clients(context)
         self.shards.add_listener(context.on_slots_changed)
+        self.shards.add_listener(lambda: self.clients.adopt_shard(self.shards.number))
         self.tracked = context.tracked
         self.quorum_loss = QuorumLossDetector(self._group, config)
         self._starvation = StarvationDetector(self._group)

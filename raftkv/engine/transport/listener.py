@@ -84,6 +84,10 @@ class Callbacks:
     on_refused: Callable[[int, RefusalCode, str], None]
 
 
+#: The reason for refusing a call before the application has asked for calls.
+NO_CALLERS = "this node does not accept callers"
+
+
 class Listener:
     """Owns the open port and all accepted connections."""
 
@@ -192,7 +196,7 @@ class Listener:
 
     def _on_call(self, connection: IncomingConnection, question: Question) -> bytes | PeerRefusal:
         if self.make_caller_protocol is None:
-            return PeerRefusal("this node does not accept callers")
+            return PeerRefusal(NO_CALLERS)
         if len(self._callers) >= self.limits.callers_max:
             self.log_problem(connection, "refused: too many callers")
             return PeerRefusal(f"this node has its maximum of {self.limits.callers_max} callers")

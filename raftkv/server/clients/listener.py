@@ -57,6 +57,7 @@ class Clients:
         self._reading_end_ns: int | None = None
         #: Set when the last connection is gone while closing.
         self._emptied = asyncio.Event()
+        self._shard_number = context.node.shards.number
         self.accepted_count = 0
         self.rejected_count = 0
 
@@ -65,6 +66,15 @@ class Clients:
         self.context.adopt(config)
         for connection in self._connections.values():
             connection.adopt_limits()
+
+    def adopt_shard(self, number: int) -> None:
+        """Close the standalone and Sentinel connections of a node that finds itself in a further shard."""
+        if number == self._shard_number:
+            return
+        self._shard_number = number
+        for connection in list(self._connections.values()):
+            if connection.session.is_at_wrong_shard:
+                connection.kill()
 
     def adopt_users(self, names: set[bytes]) -> None:
         """Apply changes of these users to their connections."""

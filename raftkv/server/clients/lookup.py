@@ -67,10 +67,16 @@ class Lookup:
             session.connection.is_loading,
             session.user,
             self.predates_users,
+            session.is_at_wrong_shard,
         )
         if state == self._state:
             return
         self._state = state
+        if session.is_at_wrong_shard:
+            self.resolve = _refuse_at_wrong_shard
+            self.known = _knows_none
+            self.common = common_command
+            return
         if session.sentinel is not None:
             self.resolve = self._resolve_sentinel
             self.known = _knows_none
@@ -152,7 +158,7 @@ class Lookup:
             self.update()
             return self.resolve(args)
         spec = self._table.resolve(args)
-        is_for_tools = spec.name == b"raft|shard" and args[2].lower() in (b"survey", b"repair")
+        is_for_tools = spec.name == b"raft|shard" and args[2].lower() in (b"survey", b"repair", b"initstate")
         if not ("no_auth" in spec.flags or spec.name in _FOR_NEW_SHARDS or is_for_tools):
             raise CommandError(errors.NEW_SHARD)
         if "no_auth" not in spec.flags and must_authenticate(self._session):
@@ -169,6 +175,10 @@ class Lookup:
         elif "no_auth" not in spec.flags:
             raise CommandError(errors.NOT_AUTHENTICATED)
         return self._unless_loading(spec)
+
+
+def _refuse_at_wrong_shard(_args: list[bytes]) -> CommandSpec:
+    raise CommandError(errors.WRONG_SHARD)
 
 
 def _check_while_subscribed(spec: CommandSpec) -> None:

@@ -491,9 +491,6 @@ def _check_shard(config: ServerConfig) -> None:
         raise ConfigError(f"must be set, so that shard {config.shard} can register", key="first_shard")
     if addresses and not config.shard:
         raise ConfigError("must be set together with first_shard", key="shard")
-    for key in ("standalone_port", "tls_standalone_port"):
-        if config.shard > 1 and getattr(config, key):
-            raise ConfigError("must be 0: only shard 1 has standalone and Sentinel ports", key=key)
 
 
 def _check_script_time(config: ServerConfig) -> None:

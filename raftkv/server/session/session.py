@@ -431,6 +431,12 @@ class Session:
         self.user = user
 
     @property
+    def is_at_wrong_shard(self) -> bool:
+        """True for a client of a standalone or Sentinel port of another shard than shard 1."""
+        has_such_port = self.sentinel is not None or (self.is_standalone and not self.is_http)
+        return has_such_port and self.node.shards.sharing.is_further_shard
+
+    @property
     def uses_standalone_rules(self) -> bool:
         """True if a shard keeps it from database 0. HTTP may use that, because it can redirect."""
         return self.is_standalone and not (self.is_http and self.db == 0)

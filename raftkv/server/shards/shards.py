@@ -20,6 +20,7 @@ from raftkv.engine.group.group import Group
 from raftkv.engine.group.ticker import NEVER_NS, NOW_NS
 from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.threads import Loop
+from raftkv.engine.transport.listener import NO_CALLERS
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.server.executor.executor import Executor
 from raftkv.server.resp.replies import Error, Reply
@@ -60,6 +61,10 @@ log = logging.getLogger(__name__)
 _LISTING_NS: Final = 250_000_000
 _REGISTER_MS: Final = 5000
 _LOG_INTERVAL_MS: Final = 10_000
+_NUMBER_IS_TAKEN: Final = (
+    "these nodes serve nothing, because another group is listed with this number; choose a new number, or run"
+    " `raftkv shard repair` if they replace that group"
+)
 
 
 class MoveStats:
@@ -136,6 +141,8 @@ class Shards:
         self.move_stats = MoveStats(group.clock.now_ns)
         #: Why the last attempt to get into the list has failed.
         self._unregistered_reason = "it has not asked shard 1 yet"
+        #: The number of the shard when the settings were last checked.
+        self._checked_number = 0
         self._adopt_table()
 
     def add_listener(self, listener: Callable[[], None]) -> None:
@@ -149,14 +156,7 @@ class Shards:
 
     def _adopt_table(self) -> None:
         table = self._executor.slot_table
-        config = self._node.settings.config
-        if table is not None and config.shard not in (0, table.shard):
-            reason = f"it belongs to shard {table.shard}, but the setting shard is {config.shard}"
-            raise DataDirRefused(Path(config.data_dir), reason)
-        has_standalone = config.standalone_port or config.tls_standalone_port
-        if table is not None and table.shard != FIRST_SHARD and has_standalone:
-            reason = f"it belongs to shard {table.shard}, and only shard 1 has standalone and Sentinel ports"
-            raise DataDirRefused(Path(config.data_dir), reason)
+        self._check_settings()
         before = self.map.own_table
         self.move_stats.on_table(before, table)
         # The list of a restored shard may lead to the cluster of which this one is a copy.
@@ -165,6 +165,30 @@ class Shards:
         if table is not None and table.is_removed and not (before and before.is_removed):
             text = f"{removed_text(table.shard)}; stop its nodes, and delete their data"
             log.warning(text, extra={"event": "shard_removed"})
+
+    def _check_settings(self) -> None:
+        """Warn once about settings that do not fit the shard. Raises DataDirRefused.
+
+        A node that joins may vote before it has the table, so it must not stop because of that table. An
+        initial member with another number was given the wrong directory.
+        """
+        config = self._node.settings.config
+        number = self.number
+        warnings = []
+        if config.shard not in (0, number):
+            reason = f"belongs to shard {number}, but the setting shard is {config.shard}"
+            if not config.join:
+                raise DataDirRefused(Path(config.data_dir), f"it {reason}")
+            warnings.append(f"this node {reason}; correct or delete that setting")
+        if number > FIRST_SHARD and (config.standalone_port or config.tls_standalone_port):
+            warnings.append(
+                f"this is shard {number}, and only shard 1 serves standalone and Sentinel clients;"
+                " those ports of this node answer with an error"
+            )
+        if number != self._checked_number:
+            self._checked_number = number
+            for text in warnings:
+                log.warning(text, extra={"event": "shard_settings"})
 
     @property
     def is_restored(self) -> bool:
@@ -278,7 +302,10 @@ class Shards:
             request = AskRegistration(own, required_digest(self._node))
             self._links.ask("register", address, request, _REGISTER_MS, self._on_registered)
         elif listed != own:
-            self._warn_unregistered(f"shard 1 can't be asked: {self._reports.failure_of(FIRST_SHARD)}")
+            failure = self._reports.failure_of(FIRST_SHARD)
+            if listed is None and failure.endswith(NO_CALLERS):
+                failure += "; if that cluster has never been sharded, run `raftkv shard init` there"
+            self._warn_unregistered(f"shard 1 can't be asked: {failure}")
 
     def removals(self) -> dict[int, FinishRemoval | str]:
         table = self._executor.slot_table
@@ -344,9 +371,10 @@ class Shards:
     def failure_of(self, number: int) -> str:
         if number != self.map.own_number:
             return self._reports.failure_of(number)
-        return (
-            "" if self.map.shard_list.find(number) else f"it is not registered: {self._unregistered_reason}"
-        )
+        listed = self.map.shard_list.find(number)
+        if listed is None:
+            return f"it is not registered: {self._unregistered_reason}"
+        return "" if listed.cluster_id == self.listed_as(number).cluster_id else _NUMBER_IS_TAKEN
 
     def other_reports(self) -> dict[int, Report]:
         reports = self.map.others()

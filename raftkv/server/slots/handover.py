@@ -245,7 +245,10 @@ def _register(keyspace: Keyspace, table: SlotTable, shard: ListedShard) -> Reply
         return Error(f"ERR this is shard {table.shard}; first_shard must have the addresses of shard 1")
     listed = table.shard_list.find(shard.number)
     if listed is not None and listed.cluster_id != shard.cluster_id:
-        return Error(f"ERR another group of nodes is or was shard {shard.number}; choose a new number")
+        return Error(
+            f"ERR another group of nodes is or was shard {shard.number}; choose a new number, or run"
+            " `raftkv shard repair` if this group replaces that one"
+        )
     if shard.number in table.shard_list.removed:
         return Error(f"ERR {removal.removed_text(shard.number)}")
     if listed is None and len(table.shard_list.shards) >= SHARDS_MAX:

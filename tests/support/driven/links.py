@@ -11,6 +11,7 @@ from raftkv.engine.group.group import Group
 from raftkv.engine.status import ClientPorts, TransferStatus
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.transport.handshake import Address, Endpoint
+from raftkv.engine.transport.listener import NO_CALLERS
 from raftkv.engine.version import decode_cluster_version
 from raftkv.raft.codec import encode
 from raftkv.raft.types import EntryId, Message
@@ -174,8 +175,11 @@ class ShardLinks:
     def _send(self, asked: _Asked, request: Request) -> None:
         nodes = (node for cluster in self._node.cluster.neighbours for node in cluster.nodes.values())
         other = next((node for node in nodes if node.peer_address == asked.address), None)
-        if other is None or other.shard_links.on_request is None or not other.shard_links.is_up:
+        if other is None or not other.shard_links.is_up:
             asked.answer = Failed("Connection refused")
+            return
+        if other.shard_links.on_request is None:
+            asked.answer = Failed(NO_CALLERS)
             return
 
         def on_answer(answer: Answer) -> None:

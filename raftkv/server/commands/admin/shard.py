@@ -131,7 +131,7 @@ def on_shard(session: Session, args: list[bytes]) -> Reply | Awaited:
     table = shards.map.own_table
     word = args[2].lower()
     if word == b"init" and len(args) == 3:
-        if (number := session.node.settings.config.shard) > FIRST_SHARD:
+        if (number := shards.number) > FIRST_SHARD:
             return Error(
                 f"ERR this is shard {number}, which registers by itself; only shard 1 is initialized"
             )

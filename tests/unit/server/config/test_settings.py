@@ -139,13 +139,10 @@ def test_every_key_can_be_set_by_each_source(setting: Setting) -> None:
     assert by_table == by_environment == by_flag
 
 
-def test_a_shard_needs_the_nodes_of_the_first_one_and_has_no_standalone_port() -> None:
+def test_a_shard_needs_the_nodes_of_the_first_one() -> None:
     assert "first_shard: must be set, so that shard 2 can register" in refusal({"shard": 2})
     assert "first_shard: has an address that" in refusal({"shard": 2, "first_shard": "nowhere"})
     assert "shard: must be set together with first_shard" in refusal({"first_shard": "127.0.0.1:7101"})
-    assert "standalone_port: must be 0" in refusal(
-        {"shard": 2, "first_shard": "127.0.0.1:7101", "standalone_port": 7400}
-    )
 
 
 def test_a_sentinel_port_needs_a_port_to_name_and_a_name_of_one_word() -> None:

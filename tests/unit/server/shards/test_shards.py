@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
+from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.space import Room
 from raftkv.server.keyspace.slots import slot_of
 from raftkv.server.slots import pieces
@@ -212,6 +213,61 @@ def test_the_standalone_port_refuses_database_0_after_init() -> None:
     assert node.ask("SET a 1", "GET a") == [b"OK", b"1"]
 
 
+def test_standalone_and_sentinel_ports_of_a_further_shard_name_shard_1(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    shards = Shards(nodes_count=1, with_sentinel=True)
+    node = shards.leader(2)
+    assert caplog.text.count("only shard 1 serves standalone and Sentinel clients") == 1
+    refusal = (
+        "ERR this node is not in shard 1; only the nodes of shard 1 serve standalone and Sentinel clients"
+    )
+    assert texts(node.connect_standalone().ask("PING", "SELECT 1", "SET a 1", "FLUSHALL")) == [refusal] * 4
+    assert texts(node.connect_sentinel().ask("SENTINEL GET-MASTER-ADDR-BY-NAME mymaster")) == [refusal]
+    assert shards.leader(1).connect_standalone().ask("PING") == [b"PONG"]
+    shards.move("t", 1, 2)
+    assert "standalone" not in shards.ask(2, "DEL a b")[0]
+
+
+@pytest.mark.parametrize("setting", [0, 1, 3])
+def test_a_node_that_joins_belongs_to_the_shard_of_its_group(
+    setting: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    shards = Shards(nodes_count=1, with_sentinel=True)
+    shards.move("t", 1, 2)
+    first_shard = "127.0.0.1:7101" if setting else ""
+    shards[2][1].set(shard=setting, first_shard=first_shard, join="invitation")
+    shards[2].tell_addresses()
+    shards[2].add_newcomer(7202)
+    shards[2].cut.add((1, 2))
+    shards[2][1].connect().send("RAFT ADD 127.0.0.1 7202")
+    shards[2].run_until(lambda: 2 in shards[2].nodes)
+    joiner = shards[2][2]
+    early = joiner.connect_standalone()
+    shards.heal()
+    shards.run_until(lambda: 2 in joiner.core.committed_membership.voters)
+    assert early.connection.session.is_closing
+    assert "not in shard 1" in texts(joiner.connect_standalone().ask("PING"))[0]
+    assert (f"the setting shard is {setting}" in caplog.text) == (setting != 0)
+    assert shards.ask(2, "RAFT TRANSFER 2") == [2]
+    assert shards.ask(2, "SET t 1") == [b"OK"]
+    shards.move("t", 2, 1)
+
+
+def test_an_initial_member_refuses_the_directory_of_another_shard() -> None:
+    shards = Shards(nodes_count=1)
+    node = shards.leader(2)
+    node.set(shard=3)
+    with pytest.raises(DataDirRefused, match="it belongs to shard 2, but the setting shard is 3"):
+        node.server.shards.on_table_stored()
+
+
+def test_a_shard_that_starts_before_init_says_so(caplog: pytest.LogCaptureFixture) -> None:
+    shards = Shards(nodes_count=1, is_initialized=False)
+    shards.run_until(lambda: "run `raftkv shard init`" in caplog.text, 30_000)
+    assert json.loads(shards.ask(2, "RAFT SHARD INITSTATE")[0])["shard"] == 2
+
+
 def test_a_group_that_was_started_as_shard_1_serves_nothing_before_init() -> None:
     replies = texts(single_node(shard=1).ask("SET a 1", "GET a"))
     assert replies == [NO_TABLE.text] * 2
@@ -224,5 +280,7 @@ def test_the_number_of_a_shard_is_not_given_to_another_group(caplog: pytest.LogC
     twin.elect(1)
     shards.clusters.append(twin)
     shards.run_until(lambda: "another group of nodes is or was shard 2" in caplog.text, 30_000)
+    own = json.loads(twin[1].ask("RAFT SHARDS")[0])["shards"][1]
+    assert "another group is listed with this number; choose a new number, or run" in own["failure"]
     state = json.loads(shards.ask(1, "RAFT SHARDS")[0])
     assert [shard["nodes"] for shard in state["shards"]] == [[["127.0.0.1", 7101]], [["127.0.0.1", 7201]]]
