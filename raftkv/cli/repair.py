@@ -11,7 +11,7 @@ from typing import Final
 
 from msgspec import json, structs
 
-from raftkv.cli.client import Address, CliFailure, NodeUnavailable, PasswordRefused
+from raftkv.cli.client import Address, CliFailure, ConnectionBroken, NodeUnavailable, PasswordRefused
 from raftkv.cli.leader import Leader
 from raftkv.cli.moves import Cluster
 from raftkv.server.keyspace.ownership import SlotRanges, minus
@@ -84,6 +84,10 @@ class Repair:
         self._on_progress = on_progress
         #: By number: the shards that were found.
         self._leaders: dict[int, Leader] = {}
+        #: By number: the addresses that have led to them. Those that the members announce may differ.
+        self._addresses: dict[int, list[Address]] = {}
+        #: Only used for pauses. `_leaders` are replaced, and their timeouts then begin again.
+        self._timer = cluster.leader_of()
 
     async def survey(self) -> list[Survey]:
         """Return a survey of each shard. Raises CliFailure, also if the shards can't be repaired."""
@@ -98,6 +102,11 @@ class Repair:
             try:
                 await self._add(nodes, found)
             except CliFailure as failure:
+                if _has_answered(failure):
+                    raise CliFailure(
+                        f"shard {listed.number} can't be asked: {failure}\nAll shards must accept the same"
+                        " user and password. If the shard has new addresses, name one of them"
+                    ) from None
                 self._on_progress(f"shard {listed.number} is not at its last addresses: {failure}")
             if listed.number not in found:
                 break
@@ -116,6 +125,7 @@ class Repair:
         if found.setdefault(number, survey).group.cluster_id != survey.group.cluster_id:
             raise CliFailure(f"two groups of nodes claim to be shard {number}; name only the one that stays")
         self._leaders[number] = leader
+        self._addresses[number] = nodes
 
     async def _connect(self, nodes: list[Address]) -> Leader:
         failures = []
@@ -132,7 +142,7 @@ class Repair:
                         break
                 else:
                     return leader
-        raise failures[0]
+        raise next(filter(_has_answered, failures), failures[0])
 
     async def run(self, surveys: list[Survey], *, accepts_loss: bool) -> list[Effect]:
         """Repair the surveyed shards, and return what was done to them. Raises CliFailure."""
@@ -157,13 +167,32 @@ class Repair:
                 else:
                     self._on_progress(f"shard {number}: taking its slots")
                     request = json.encode(structs.replace(step, shared=shared))
-                if await self._leaders[number].ask("RAFT", "SHARD", "REPAIR", request.decode()) != 1:
-                    await self._leaders[number].pause("the list of shards keeps changing")
+                    done[number] = effects[number]  # now, because the reply may be lost
+                if not await self._send(number, request):
+                    await self._timer.pause(f"shard {number} does not confirm its step")
                     break
-                if isinstance(step, Settle):
-                    done[number] = effects[number]
             surveys = await self.survey()
         return list(done.values())
+
+    async def _send(self, number: int, step: bytes) -> bool:
+        """Send a step once. Return False if it was outdated, or if its outcome is unknown.
+
+        A shard that takes the users of the others may close the connection, and need another login.
+        """
+        leader = self._leaders[number]
+        members = await leader.members()
+        try:
+            reply = await leader.say("RAFT", "SHARD", "REPAIR", step.decode())
+        except ConnectionBroken:
+            reply = None
+        addresses = [*self._addresses[number], *(member.address for member in members)]
+        self._leaders[number] = await self._connect(addresses)
+        return reply == 1
+
+
+def _has_answered(failure: CliFailure) -> bool:
+    """True if a server runs at the address, but refuses this program."""
+    return isinstance(failure, NodeUnavailable) and not isinstance(failure, ConnectionBroken)
 
 
 def _next_to_ask(surveys: list[Survey]) -> ListedShard | None:
