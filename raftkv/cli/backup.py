@@ -165,6 +165,8 @@ def run_restore(path: Path, config: ServerConfig) -> None:
         on_bytes = partial(on_progress, "restoring")
         restore(backup, Path(config.data_dir), config.node_id, members, on_bytes)
         manifest = backup.manifest
+    if shards is not None:
+        sys.stdout.write(f"restored shard {config.shard}\n")
     names = ", ".join(str(node_id) for node_id, _ in members)
     sys.stdout.write(
         f"{config.data_dir}: node {config.node_id} of a new cluster of nodes {names}, with the state after"

@@ -92,12 +92,15 @@ def test_a_backup_while_slots_move_becomes_a_copy_beside_the_original(
     with ShardedCluster(tmp_path / "copy", 2, node_count=1) as copy:
         one, two = copy.nodes
         assert "name one with" in run(one, "restore", backup, "--config", "node.toml", code=1)
-        run(one, "restore", backup, "--config", "node.toml", "--shard", "1")
+        assert "node.toml has shard = 2" in run(
+            two, "restore", backup, "--config", "node.toml", "--shard", "1", code=2
+        )
+        assert "restored shard 1" in run(one, "restore", backup, "--config", "node.toml", "--shard", "1")
         assert "raftkv shard repair" in run(two, "restore", backup, "--config", "node.toml")
         for shard in copy.shards:
             shard.start_and_wait()
         assert "raftkv shard repair" in str(one.ask("GET", KEYS[0]))
-        assert "shard 1 was restored or recovered" in run(one, "status", "--port", str(one.port), code=3)
+        assert "shard 1 was restored or recovered" in run(one, "status", "--node", address(one), code=3)
         repair = "shard", "repair", "--node", address(one)
         assert "shard 2 is missing" in run(one, *repair, "--whole-cluster", code=1)
         assert "name only nodes of the copy" in run(one, *repair, address(second), code=1)
@@ -155,3 +158,25 @@ def test_one_shard_comes_back_from_an_old_backup_by_recovery_and_empty(
     cluster.shards[1].start_and_wait()
     run(first, *repair, "--accept-loss")
     assert values_of(cluster) == {key: value if value == b"new" else None for key, value in expected.items()}
+
+
+def test_a_repair_names_a_refused_password_and_outlasts_the_copy_of_the_users(tmp_path: Path) -> None:
+    with ShardedCluster(tmp_path, 2, node_count=1) as cluster:
+        cluster.start()
+        cluster.run("move", "0-9", "--to", "2")
+        first, second = cluster.nodes
+        repair = "shard", "repair", "--accept-loss", "--node", address(first)
+        assert first.ask("ACL", "SETUSER", "default", "-keys") == b"OK"
+        second.kill()
+        shutil.rmtree(second.data_dir)
+        config = second.directory / "node.toml"
+        settings = config.read_text()
+        config.write_text('requirepass = "another password"\n' + settings)
+        cluster.shards[1].start()
+        wait_until(lambda: "requires a password" in run(first, *repair, code=1), "shard 2 to listen")
+        assert "is missing" not in run(first, *repair, code=1)
+
+        second.kill()
+        config.write_text(settings)
+        cluster.shards[1].start_and_wait()
+        assert "LOST ALL KEYS of 10 slots: 0-9" in run(first, *repair)

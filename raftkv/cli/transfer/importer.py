@@ -51,7 +51,6 @@ from raftkv.cli.transfer.target import (
     earliest,
 )
 from raftkv.cli.transfer.users import user_commands
-from raftkv.server.commands.admin.imports import HAS_DATA
 from raftkv.server.config.settings import ServerConfig
 
 _Item = TypeVar("_Item")
@@ -453,15 +452,7 @@ async def copy(source: Path | Source, target: Target, options: ImportOptions) ->
 
 
 async def _begin(target: Target, running: RunningImport) -> RunningImport:
-    try:
-        running = await target.begin(running)
-    except Refused as refusal:
-        if str(refusal) == HAS_DATA.text:
-            raise CliFailure(
-                "the cluster has keys or functions already. Delete them first, or add --merge,"
-                " which replaces those that the source has too"
-            ) from None
-        raise
+    running = await target.begin(running)
     for number in target.clients.keys() - running.positions.keys():
         _say(f"shard {number} was added during the import, so it may lack functions of the source")
     return running

@@ -43,7 +43,7 @@ from raftkv.cli.transfer.shards import (
     reachable_node,
     shards_in,
 )
-from raftkv.server.commands.admin.imports import NO_SUCH_IMPORT, OTHER_POSITION
+from raftkv.server.commands.admin.imports import HAS_DATA, NO_SUCH_IMPORT, OTHER_POSITION
 from raftkv.server.slots.table import is_partition
 
 #: Longer than a write may run by default.
@@ -316,7 +316,16 @@ class Target:
                 continue
             else:
                 words = ["MERGE"] * running.is_merge + ["FOLLOW"] * running.follows
-                await client.call("RAFT", "IMPORT", "BEGIN", running.id, running.source, *words)
+                try:
+                    await client.call("RAFT", "IMPORT", "BEGIN", running.id, running.source, *words)
+                except Refused as refusal:
+                    if str(refusal) != HAS_DATA.text:
+                        raise
+                    owner = f"shard {number}" if len(self.clients) > 1 else "the cluster"
+                    raise CliFailure(
+                        f"{owner} has keys or functions already; `INFO keyspace` there lists the databases."
+                        " Delete them first, or add --merge, which replaces those that the source has too"
+                    ) from None
             positions[number] = {}
         return replace(running, positions=positions, stale_ids={})
 

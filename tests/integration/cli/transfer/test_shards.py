@@ -205,7 +205,7 @@ def test_an_import_that_one_shard_refuses_leaves_none_behind(
     first, second = shards
     write(second.wait_for_leader().port, ["SET b 1"])
     done = _run(tmp_path, first.wait_for_leader().port, "import", url_of(source))
-    assert "the cluster has keys or functions already" in done.stderr
+    assert "shard 2 has keys or functions already" in done.stderr
     assert ask(first.wait_for_leader().port, "SET", "a", "1") == b"OK"
     assert ask(second.wait_for_leader().port, "GET", "b") == b"1"
 
