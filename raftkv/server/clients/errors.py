@@ -28,9 +28,6 @@ EXPIRY_UNSETTLED: Final = outage(try_again("could not determine in time whether 
 #: The standalone port's reply while the node is unavailable. Redis's clients wait and retry.
 LOADING: Final = loading("this node has no leader or is far behind it, nothing was done")
 NEW_SHARD: Final = loading("this new shard has not copied the users of shard 1 yet, nothing was done")
-WRONG_SHARD: Final = Error(
-    "ERR this node is not in shard 1; only the nodes of shard 1 serve standalone and Sentinel clients"
-)
 USERS_IN_MULTI: Final = Error(
     "ERR a sharded cluster can't change users inside a transaction; send the command outside of MULTI"
 )

@@ -13,6 +13,7 @@ from raftkv.server.command_table import LOCAL, CommandSpec, CommandTable
 from raftkv.server.resp.replies import CommandError
 from raftkv.server.session.auth import must_authenticate
 from raftkv.server.session.session import Session
+from raftkv.server.slots.rules import ONLY_FIRST_SHARD
 
 #: What a new shard answers besides logins: the requests of probes, `raftkv status` and `raftkv shard list`.
 _FOR_NEW_SHARDS: Final = frozenset(
@@ -178,7 +179,7 @@ class Lookup:
 
 
 def _refuse_at_wrong_shard(_args: list[bytes]) -> CommandSpec:
-    raise CommandError(errors.WRONG_SHARD)
+    raise CommandError(ONLY_FIRST_SHARD)
 
 
 def _check_while_subscribed(spec: CommandSpec) -> None:

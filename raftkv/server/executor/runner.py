@@ -41,7 +41,7 @@ from raftkv.server.resp.replies import (
     try_again,
 )
 from raftkv.server.session.session import split_context
-from raftkv.server.slots.rules import NO_TABLE, shard_refusal
+from raftkv.server.slots.rules import NO_TABLE, ONLY_FIRST_SHARD, shard_refusal
 from raftkv.server.slots.shared import is_further_shard
 
 log = logging.getLogger(__name__)
@@ -101,6 +101,8 @@ class Runner:
         )
         if (user := self._users.find(keyspace, acl_version)) is None:
             return [RIGHTS_CHANGED] * len(commands)
+        if is_sharded and is_standalone and is_further_shard(keyspace):  # the client's node had no table yet
+            return [ONLY_FIRST_SHARD] * len(commands)
         self.scripts.user = user
         self.scripts.is_standalone = keyspace.is_standalone = is_standalone
         if keyspace.db != db:

@@ -19,6 +19,9 @@ _NOT_SERVED: Final = try_again("nothing was done, because this shard does not se
 ONLY_CLUSTER_PORT: Final = Error(
     "ERR database 0 is sharded; use the databases 1 to 15 here, or a cluster client with the cluster port"
 )
+ONLY_FIRST_SHARD: Final = Error(
+    "ERR this node is not in shard 1; only the nodes of shard 1 serve standalone and Sentinel clients"
+)
 #: The selected database does not matter to these. Their handlers keep standalone clients from database 0.
 _OF_OTHER_DATABASES: Final = (b"flushall", b"swapdb")
 #: It is no CLUSTERDOWN, which clients would retry and then replace by a text of their own.

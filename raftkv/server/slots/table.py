@@ -195,6 +195,11 @@ def _claims_of(by_slot: list[tuple[int, int, bool]]) -> tuple[Claim, ...]:
     return tuple(claims)
 
 
+class _TableStart(Struct, array_like=True):
+    shard: int
+
+
+_decode_start: Final = msgpack.Decoder(_TableStart).decode
 decode_table: Final = msgpack.Decoder(SlotTable).decode
 decode_position: Final = msgpack.Decoder(Position).decode
 
@@ -209,6 +214,12 @@ def shared_version(keyspace: Keyspace, table: SlotTable | None) -> SharedVersion
     if table is None or table.shard != FIRST_SHARD:
         return None if table is None else table.copied
     return SharedVersion(table.cluster_id, int.from_bytes(keyspace.rows.get(CONFIG_VERSION_ROW) or b""))
+
+
+def read_shard_number(keyspace: Keyspace) -> int:
+    """Return 0 if there is no table. Requests call this, so it decodes only the first field."""
+    row = keyspace.rows.get(SLOT_TABLE_ROW)
+    return 0 if row is None else _decode_start(row).shard
 
 
 def write_table(keyspace: Keyspace, table: SlotTable, owned: SlotRanges | None = None) -> None:

@@ -10,8 +10,11 @@ import pytest
 from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.space import Room
 from raftkv.server.keyspace.slots import slot_of
+from raftkv.server.resp.replies import Reply
+from raftkv.server.session.session import Session
+from raftkv.server.shards.writer import StepWriter
 from raftkv.server.slots import pieces
-from raftkv.server.slots.rules import NO_TABLE
+from raftkv.server.slots.rules import NO_TABLE, ONLY_FIRST_SHARD
 from tests.support.driven.cluster import Cluster, single_node
 from tests.support.driven.shards import Gate, Shards, texts
 
@@ -252,6 +255,18 @@ def test_a_node_that_joins_belongs_to_the_shard_of_its_group(
     assert shards.ask(2, "RAFT TRANSFER 2") == [2]
     assert shards.ask(2, "SET t 1") == [b"OK"]
     shards.move("t", 2, 1)
+
+
+def test_a_further_shard_stores_nothing_for_a_standalone_client() -> None:
+    """A node that joins may forward such a write before it knows its shard. No client could read it later."""
+    shards = Shards(nodes_count=1)
+    leader = shards.leader(2)
+    session = Session(0, leader.connect().connection.session.node, db=1, is_standalone=True)
+    replies: list[Reply] = []
+    writer = StepWriter(leader.group, leader.loop, session)
+    writer.submit_command([b"SET", b"a", b"1"], session.context, replies.append)
+    shards.run_until(lambda: bool(replies))
+    assert replies == [ONLY_FIRST_SHARD]
 
 
 def test_an_initial_member_refuses_the_directory_of_another_shard() -> None:
