@@ -15,9 +15,11 @@ from raftkv.server.session.auth import must_authenticate
 from raftkv.server.session.session import Session
 from raftkv.server.slots.rules import ONLY_FIRST_SHARD
 
-#: What a new shard answers besides logins: the requests of probes, `raftkv status` and `raftkv shard list`.
+#: What a new shard answers besides logins: the requests of probes, `raftkv status` and `raftkv shard list`,
+#: and those that set up a connection. Redis answers these while it loads, so clients don't repeat them.
 _FOR_NEW_SHARDS: Final = frozenset(
-    b"ping info role client|setinfo cluster|info cluster|myid cluster|nodes raft|members raft|shards".split()
+    b"ping info role cluster|info cluster|myid cluster|nodes raft|members raft|shards"
+    b" client|setinfo client|tracking readonly".split()
 )
 
 
