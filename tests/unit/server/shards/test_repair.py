@@ -22,6 +22,7 @@ from raftkv.server.slots.map import SlotMap
 from raftkv.server.slots.repair import Fence, RepairRefused, Settle, Survey
 from raftkv.server.slots.rules import NEEDS_REPAIR
 from raftkv.server.slots.shared import SharedCopy
+from raftkv.server.slots.table import newest_claims
 from tests.support.driven.cluster import Cluster, Node
 from tests.support.driven.parts import DrivenDisk, StallingRows
 from tests.support.driven.shards import Gate, Shards, texts
@@ -168,6 +169,24 @@ def the_newer_of_two_backups_gets_a_slot_that_moved_between_them() -> None:
     backups[2] = back_up(shards, 2)
     for number, backup in backups.items():
         restore(shards, number, backup)
+    take_steps(shards)
+    assert owners(shards) == [2]
+    assert values_at(shards, 2) == {b"new"}
+    shards.assert_clean()
+
+
+def a_backup_from_the_middle_of_a_move_does_not_take_the_slot_from_the_target() -> None:
+    """Both backups name the same epoch."""
+    shards = filled()
+    gate = Gate(shards, 1)
+    shards.start_move("t", 1, 2)
+    shards.run_until(lambda: shards.table(1).outgoing)
+    backup = back_up(shards, 1)
+    gate.let_pass()
+    end_of_moves(shards)
+    shards.ask(2, FILL.replace("old", "new"))
+    restore(shards, 2, back_up(shards, 2))
+    restore(shards, 1, backup)
     take_steps(shards)
     assert owners(shards) == [2]
     assert values_at(shards, 2) == {b"new"}
@@ -353,6 +372,10 @@ VARIANTS: list[tuple[Callable[[], None], Change]] = [
     (
         the_newer_of_two_backups_gets_a_slot_that_moved_between_them,
         (repair.new_claims, "for each in restored.values()", "for each in list(restored.values())[:1]"),
+    ),
+    (
+        a_backup_from_the_middle_of_a_move_does_not_take_the_slot_from_the_target,
+        (newest_claims, "(claim.epoch, claim.has_arrived)", "(claim.epoch, not claim.has_arrived)"),
     ),
     (
         a_slot_that_arrived_after_the_backup_comes_back_without_its_incomplete_copy,
