@@ -196,7 +196,7 @@ def _has_answered(failure: CliFailure) -> bool:
 
 
 def _next_to_ask(surveys: list[Survey]) -> ListedShard | None:
-    """Return a shard that lacks a survey, with addresses that may be used. None if there is none.
+    """Return the next shard to survey, and its addresses. None if no other shard may be asked.
 
     A shard that was restored onto new addresses may be part of a copy. Its list then leads to the original,
     which must not be disturbed. So only a list that has the addresses of its own shard counts.

@@ -62,7 +62,7 @@ async def _ask_state(address: Address, *, password: str, user: str) -> ClusterVi
 async def _ask_shard(
     shard: ShardState, first: Address, ask: Callable[[Address], Awaitable[ClusterView]]
 ) -> ClusterView | str:
-    """Return the answer of a shard's leader, or why there is none. The map's master is usually that node."""
+    """Ask a shard's leader, usually the map's master. Return its answer, or the reason for the failure."""
     addresses = [Address(*node, first.tls) for node in shard.nodes]
     failures = []
     for group in (addresses[:1], addresses[1:]):

@@ -259,7 +259,7 @@ def initial(groups: int, slots: int, budget: Budget) -> World:
 def make_piece(
     log: Log, position: Position | None, upto: int, bug: str, is_trimmed: bool = False
 ) -> Piece | None:
-    """Return the piece for a position, with the changes of log[index:upto]. None if there is none."""
+    """Return the piece for a position, with the changes of log[index:upto]. None if no piece is due."""
     rows = log[-1].rows
     assert rows.outgoing is not None
     move = rows.outgoing.move

@@ -48,6 +48,7 @@ _READ_BYTES: Final = 1 << 20
 #: Longest waits for the first part, before which another export may have to end, and for all other replies.
 _BEGIN_SECONDS_MAX: Final = 600.0
 _ANSWER_SECONDS_MAX: Final = 120.0
+#: How often the export of several shards begins, if slots move meanwhile.
 _ATTEMPTS_MAX: Final = 10
 _RETRY_SECONDS: Final = 0.5
 #: "REDIS0011", and the opcode END with the checksum.

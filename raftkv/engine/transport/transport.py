@@ -356,7 +356,7 @@ class Transport:
     def send_question(
         self, address: Address, kind: int, question: bytes, on_answer: Callable[[bytes | str], None]
     ) -> None:
-        """Ask in the background. `on_answer` gets the answer, or the reason why there is none as text."""
+        """Ask in the background. `on_answer` gets the answer, or a text that says why it failed."""
 
         async def converse() -> None:
             try:

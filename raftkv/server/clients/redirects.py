@@ -65,7 +65,7 @@ class Redirects:
         return not self.is_served(slot) and slot_map.owner_of(slot) == slot_map.own_number != 0
 
     def to_owner(self, session: Session, slot: int) -> Error:
-        """Return the MOVED to the master of a slot, or the reason why there is none."""
+        """Return MOVED with a slot's master, or another error if the slot is in transit or has no owner."""
         if self.is_in_transit(slot):
             return _STILL_MOVING
         slot_map = self._node.shards.map

@@ -7,6 +7,7 @@ time. Each message is preceded by its length in 4 bytes.
 from __future__ import annotations
 
 import asyncio
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
 from typing import Final, cast
@@ -35,7 +36,7 @@ from raftkv.server.shards.messages import (
 _LENGTH_BYTES: Final = 4
 
 
-class _Connection(asyncio.Protocol):
+class _Connection(asyncio.Protocol, ABC):
     """Splits a stream into messages."""
 
     def __init__(self) -> None:
@@ -65,8 +66,9 @@ class _Connection(asyncio.Protocol):
             self._received = bytearray()
             self.on_message(bytes(memoryview(received)[_LENGTH_BYTES:]))
 
+    @abstractmethod
     def on_message(self, body: bytes) -> None:
-        raise NotImplementedError
+        """Handle a complete message. Raises ProtocolError."""
 
 
 class _Outgoing(_Connection):

@@ -62,7 +62,7 @@ class _Queue:
     address: Address
     batches: deque[_Batch] = field(default_factory=deque)
     size_bytes: int = 0
-    #: The size of the request under way. 0 if there is none.
+    #: The size of the pending request. 0 while the link is idle.
     sent_bytes: int = 0
     resume_ns: int = 0
 

@@ -177,7 +177,7 @@ class SlotTable(Struct, frozen=True, array_like=True):
 
 
 def newest_claims(claims: Iterable[Claim]) -> tuple[Claim, ...]:
-    """Return the claim with the highest epoch for each slot. The owner is 0 where there is none."""
+    """Return the claim with the highest epoch for each slot. A slot without a claim gets the owner 0."""
     by_slot = [(-1, 0, False)] * SLOT_COUNT
     # Only the two ends of one move can name different owners at the same epoch. The target is right.
     for claim in sorted(claims, key=lambda claim: (claim.epoch, claim.has_arrived)):

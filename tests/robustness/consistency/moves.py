@@ -135,7 +135,7 @@ class Operator:
             await asyncio.sleep(_LOOK_SECONDS / 2)
 
     async def _maybe_look(self, node: NodeProcess, wire: AsyncWire) -> bool:
-        """Ask a node, and begin a move if there is none. False if it does not lead. Raises NoAnswer."""
+        """Ask a node, and begin a move unless one is open. False if it does not lead. Raises NoAnswer."""
         reply = await _call(wire, "RAFT", "SHARDS")
         if not isinstance(reply, bytes) or not (state := json.decode(reply, type=ClusterView)).is_leader:
             return False
