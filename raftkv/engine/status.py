@@ -146,7 +146,7 @@ class SaveStatus:
 
 @dataclass(slots=True)
 class HealthStatus:
-    """The condition of a node's disk and clock."""
+    """The condition of a node's disk, state and clock."""
 
     #: Free space on the data directory's disk, at most a second old, and the minimum for writes.
     free_bytes: int = 0
@@ -157,6 +157,12 @@ class HealthStatus:
     #: True if an fsync hangs, or did recently. Such a node does not lead.
     is_disk_stalled: bool = False
     disk_stalls_count: int = 0
+    #: True if this node's fsyncs stay far slower than those of a majority.
+    is_disk_slow: bool = False
+    #: True if the group has entries, but has committed none for some seconds, as far as this node knows.
+    is_commit_stalled: bool = False
+    #: Why this node's state is damaged. Empty if no damage is known. A damaged node still votes.
+    damage: str = ""
     #: True if the clock can be trusted for leases.
     is_clock_trusted: bool = True
     clock_faults_count: int = 0
