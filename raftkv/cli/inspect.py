@@ -21,7 +21,8 @@ from raftkv.engine.offline.log_check import ClosedLog, closed_log
 from raftkv.engine.offline.state_check import closed_state
 from raftkv.engine.storage.directory import read_identity
 from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted, StorageFailure
-from raftkv.engine.storage.log.store import check_write_ahead_log
+from raftkv.engine.storage.log.integrity import check_integrity
+from raftkv.engine.storage.log.store import log_options
 from raftkv.engine.storage.state.installs import read_pointer
 from raftkv.engine.storage.state.store import APPLIED_KEY, applied_of
 from raftkv.engine.version import UnknownClusterVersion, decode_cluster_version
@@ -103,6 +104,12 @@ def report_lines(report: Report) -> Iterator[str]:
         yield f"note: {note}"
     for finding in report.findings:
         yield f"DAMAGED {finding.part}: {finding.text}"
+    if any(finding.part in ("log", "IDENTITY", "STATE") for finding in report.findings):
+        node_id = "ID" if report.identity is None else report.identity.node_id
+        yield (
+            f"remedy: move the directory away, and replace the node (`raftkv serve --join HOST:PORT"
+            f" --join-in-place-of {node_id}`). If it is the only node, restore a backup"
+        )
     yield (
         "no damage found"
         if report.is_intact
@@ -168,7 +175,7 @@ def run_log(
                 is_intact = is_intact and not isinstance(entry, LogCorrupted)
                 write(*describe(entry, has_rows=has_rows))
         try:
-            check_write_ahead_log(log_path)
+            check_integrity(log_path, log_options())
         except LogCorrupted as fault:
             # RocksDB took the damage for the end of the log, which hides the entries after it.
             write({"damaged": fault.detail}, [f"DAMAGED: {fault.detail}"])

@@ -54,8 +54,6 @@ log = logging.getLogger(__name__)
 
 #: Seconds between two regular ticks.
 TICK_SECONDS: Final = TICK_NS / 1e9
-#: Nanoseconds between two marks in the log of how far it was synced.
-_MARK_NS: Final = 100_000_000
 #: Maximum seconds to wait for a new leader when a leader stops.
 _HANDOVER_SECONDS: Final = 2.0
 #: Maximum seconds to wait for pending writes when a node stops.
@@ -194,7 +192,6 @@ class Launcher:
         self._kv_store = stack.enter_context(
             closing(self._environment.open_state(data_dir.state_path, is_new, config))
         )
-        self._marked_ns = 0
         self._tick_timer: asyncio.TimerHandle | None = None
 
     @property
@@ -354,10 +351,7 @@ class Launcher:
         ticker.tick()
 
     def _tick(self, on_tick: Callable[[], None]) -> None:
-        now_ns = self._environment.clock.now_ns()
-        if now_ns - self._marked_ns >= _MARK_NS:
-            self._marked_ns = now_ns
-            self._log_store.mark_synced()
+        self._log_store.mark_synced()
         on_tick()
 
     def _set_tick_timer(self, ticker: Ticker, wait_ns: int) -> None:

@@ -112,6 +112,7 @@ class Compactor:
         # Not in small steps while a follower catches up, because freeing the space takes work.
         if index >= self._log.first_index and index == self._droppable_index(index):
             self._drop_to(index)
+        self._reclaimer.submit(self._disks.log_store.sync_mark)
         # Also retries what failed earlier for lack of space.
         self._reclaimer.submit(self._disks.log_store.reclaim)
         if is_short or self._is_group_short():

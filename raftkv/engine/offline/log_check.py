@@ -18,8 +18,9 @@ from rocksdict import Rdict
 from raftkv.engine.group.batch import CorruptEntry, decode_payload
 from raftkv.engine.offline.findings import Findings, OnProgress
 from raftkv.engine.storage.errors import LogCorrupted, StorageFailure
-from raftkv.engine.storage.log.rows import LogKeys, boundary_of, entry_of, hard_state_of, index_of
-from raftkv.engine.storage.log.store import GROUP_ID, check_write_ahead_log, log_options
+from raftkv.engine.storage.log.integrity import check_integrity
+from raftkv.engine.storage.log.rows import COUNT_KEY, LogKeys, boundary_of, entry_of, hard_state_of, index_of
+from raftkv.engine.storage.log.store import GROUP_ID, log_options
 from raftkv.engine.storage.rocks import opened_to_read, rows_between
 from raftkv.raft.membership import decode_membership
 from raftkv.raft.types import COMMAND, EMPTY, MEMBERSHIP, Entry, EntryId, HardState, ProtocolError
@@ -94,22 +95,24 @@ class ClosedLog:
         """Yield the keys of rows that don't belong to this group."""
         for first, end in ((b"", self._keys.entries_first), (self._keys.entries_end, None)):
             for key, _ in rows_between(self._database, first, end):
-                if key not in (self._keys.hard_state, self._keys.boundary):
+                if key not in (self._keys.hard_state, self._keys.boundary, COUNT_KEY):
                     yield key
 
 
 @contextmanager
-def closed_log(path: Path, group_id: int = GROUP_ID) -> Iterator[ClosedLog]:
-    """Open the log at `path` for reading. Opening and reading raise StorageFailure."""
-    with opened_to_read(path, log_options(), what="the Raft log") as database:
+def closed_log(
+    path: Path, group_id: int = GROUP_ID, cut: dict[str, int] | None = None
+) -> Iterator[ClosedLog]:
+    """Open the log at `path` for reading, with the `cut` of `check_integrity`. Raises StorageFailure."""
+    with opened_to_read(path, log_options(), what="the Raft log", cut=cut) as database:
         yield ClosedLog(database, group_id)
 
 
 def check_log(path: Path, findings: Findings, on_progress: OnProgress) -> LogSummary | None:
     """Read the whole log at `path`, and return its summary. If it is damaged: None, with findings added."""
     try:
-        check_write_ahead_log(path)
-        with closed_log(path) as log:
+        cut = check_integrity(path, log_options())
+        with closed_log(path, cut=cut) as log:
             for key in log.foreign_rows():
                 findings.add(PART, f"unknown row with the key {key[:40].hex()}")
             check = _LogCheck(log, findings)
@@ -119,7 +122,7 @@ def check_log(path: Path, findings: Findings, on_progress: OnProgress) -> LogSum
                     on_progress(PART, count, 0)
             return None if findings.has(PART) else check.summary
     except LogCorrupted as fault:
-        findings.add(PART, _text_of(fault))
+        findings.add(PART, fault.summary)
     except StorageFailure as failure:
         findings.add(PART, f"it can't be read: {failure.cause}")
     return None
@@ -138,7 +141,7 @@ class _LogCheck:
 
     def check_entry(self, entry: Entry | LogCorrupted) -> None:
         if isinstance(entry, LogCorrupted):
-            self._add(_text_of(entry))
+            self._add(entry.summary)
             if entry.index is not None:
                 self._check_index(entry.index)
             return
@@ -173,7 +176,3 @@ class _LogCheck:
         elif index < expected:
             self._add(f"entry {index} exists, although all up to {self.summary.boundary.index} were dropped")
         self.summary.last_index = max(index, self.summary.last_index)
-
-
-def _text_of(fault: LogCorrupted) -> str:
-    return fault.detail if fault.index is None else f"entry {fault.index}: {fault.detail}"

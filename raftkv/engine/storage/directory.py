@@ -349,6 +349,8 @@ def check_format_is_known(path: Path) -> None:
     if (path / "FORMAT").exists():
         read_format(path)
         return
+    if (path / "IDENTITY").exists() and (path / "log").exists():
+        raise DataDirRefused(path, "its FORMAT file is missing: copy it from another node")
     foreign = sorted(entry.name for entry in path.iterdir() if entry.name not in _LEFTOVERS)
     if foreign:
         raise DataDirRefused(

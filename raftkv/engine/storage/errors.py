@@ -30,8 +30,11 @@ class LogCorrupted(StorageFailure):
         super().__init__(
             "reading the Raft log",
             f"the log is damaged{where}: {detail}. Entries that this node acknowledged may be lost, so it"
-            f" must not vote. Check the disk, and keep the directory for inspection",
+            f" must not vote. Check the disk, move the data directory away, and replace the node. If it is"
+            f" the only node, restore a backup",
         )
+        #: The damage and its place, without the advice.
+        self.summary = detail if index is None else f"entry {index}: {detail}"
         self.index = index
         self.detail = detail
 

@@ -24,6 +24,8 @@ _FORMAT = re.compile(r"raftkv 7, level ([0-9]+), needs raftkv (.+)")
 _DEVELOPMENT_FORMAT = re.compile(
     rb"raftkv ([1-3]|4, level [2-5], needs raftkv 0\.[2-5]\.0|[56], level 1, .+)\s*"
 )
+#: A damaged line can look like that of another release, so each refusal ends with this advice.
+_IF_DAMAGED = "If no other release has used the directory, FORMAT is damaged: copy it from another node"
 
 
 def refuse_development_format(path: Path) -> None:
@@ -34,7 +36,7 @@ def refuse_development_format(path: Path) -> None:
             path,
             "it was written by a development build from before raftkv 0.1.0, whose format no release reads;"
             " nothing was changed. Use an empty directory. To keep the data, run that build on this"
-            " directory, and copy the keys to a new cluster with a client",
+            f" directory, and copy the keys to a new cluster with a client. {_IF_DAMAGED}",
         )
 
 
@@ -49,9 +51,11 @@ def read_format(path: Path) -> int:
     match = _FORMAT.fullmatch(found)
     version = int(match[1]) if match else 0
     if match and version > newest_cluster_version():
-        raise DataDirRefused(path, str(UnknownClusterVersion(version, match[2])))
+        raise DataDirRefused(path, f"{UnknownClusterVersion(version, match[2])}. {_IF_DAMAGED}")
     if version < FIRST_CLUSTER_VERSION or found != _line_of(version):
-        raise DataDirRefused(path, f"raftkv {__version__} does not support its FORMAT {found[:80]!r}")
+        raise DataDirRefused(
+            path, f"raftkv {__version__} does not support its FORMAT {found[:80]!r}. {_IF_DAMAGED}"
+        )
     return version
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -37,6 +38,8 @@ _ROW_OVERHEAD_BYTES = 16
 SLACK_BYTES = 1 << 20
 _CORRUPTION_TEXT = "Corruption: "
 _NO_DATABASE_TEXT = "there is no database at "
+#: RocksDB's errors for a missing file, and for a sector that can't be read.
+_LOST_FILE = re.compile(r"IO error: (No such file or directory|While (pread|reading) .*Input/output error)")
 #: Prefix of the temporary directories that `opened_to_read` makes. A killed process leaves one behind.
 VIEW_PREFIX = "0."
 _WRITTEN_BY_READERS = frozenset({"LOCK", "LOG", "rocksdict-config.json"})
@@ -99,13 +102,13 @@ def open_database(path: Path, options: Options, *, create: bool, what: str) -> R
 
 @contextmanager
 def opened_to_read(
-    path: Path, options: Options, *, what: str, scratch: Path | None = None
+    path: Path, options: Options, *, what: str, scratch: Path | None = None, cut: dict[str, int] | None = None
 ) -> Iterator[Rdict]:
     """Open a closed database for reading, without changing any of its files.
 
     RocksDB gets a temporary directory of links to the files. It is made in `scratch`, with a name that begins
     with VIEW_PREFIX, or in the system's temporary directory if `scratch` is None. A node passes `scratch`,
-    because it can't rely on space elsewhere.
+    because it can't rely on space elsewhere. Of each file named in `cut`, RocksDB sees only so many bytes.
 
     The block must drop all iterators and other objects of the database before it ends. Errors of rocksdict,
     and OSErrors outside the block, are raised as StorageFailure. The block's other exceptions pass unchanged.
@@ -115,7 +118,11 @@ def opened_to_read(
         # Even a read-only open writes files: rocksdict its configuration, RocksDB its diagnostic log.
         with TemporaryDirectory(prefix=VIEW_PREFIX, dir=scratch) as view:
             for name in os.listdir(path):
-                if name not in _WRITTEN_BY_READERS:
+                if cut and name in cut:
+                    with open(path / name, "rb") as file:
+                        Path(view, name).write_bytes(file.read(cut[name]))
+                # rocksdict would use the stored options, which have no checksum.
+                elif name not in _WRITTEN_BY_READERS and not name.startswith("OPTIONS-"):
                     os.symlink((path / name).absolute(), Path(view) / name)
             database = Rdict(view, options, access_type=AccessType.read_only())
             try:
@@ -164,7 +171,8 @@ def is_corruption(failure: Exception) -> bool:
 
 def is_data_lost(failure: Exception) -> bool:
     """True if durable data is damaged or missing. False if it could not be read."""
-    is_missing = isinstance(failure, StorageFailure) and str(failure.cause).startswith(_NO_DATABASE_TEXT)
+    cause = str(failure.cause) if isinstance(failure, StorageFailure) else ""
+    is_missing = cause.startswith(_NO_DATABASE_TEXT) or _LOST_FILE.match(cause) is not None
     return is_missing or isinstance(failure, LogCorrupted) or is_corruption(failure)
 
 

@@ -309,7 +309,9 @@ def test_each_step_of_a_restore_outlives_a_loss_of_power_before_the_next(
         "fsync .",
         "KvStore.flush",
         "fsync .",  # for the log's directory
+        *replaced("log/SYNCED"),
         "LogStore.sync",
+        "fsync log/SYNCED",
         "fsync ..",  # for the new directory itself
         *replaced("IDENTITY"),
         "unlink RESTORING",

@@ -1,26 +1,23 @@
 """Damages the end of a stopped node's Raft log, like a crash or like a failing disk.
 
 A write that was torn by a crash leaves the beginning of a record after the last complete one. It was not
-reported as durable, so the node has to drop it. A flipped bit in a record that a later mark reports as synced
+reported as durable, so the node has to drop it. A flipped bit in a record that the file SYNCED covers
 damages entries that the node may have acknowledged, so it has to refuse to start.
-
-Whole records that are missing at the end are neither: a node can't distinguish them from records that were
-never written. raftkv does not protect against disks that lose synced data.
 """
 
 from __future__ import annotations
 
 import random
 from collections.abc import Iterator
-from itertools import takewhile
 from pathlib import Path
 
-from raftkv.engine.storage.log.sync_markers import synced_sequence
+from raftkv.engine.storage.log.integrity import read_synced_count
+from raftkv.engine.storage.log.rows import COUNT_KEY, count_row
 
 #: RocksDB's write-ahead log: no record crosses the end of a block. A header has the crc32c, length and type.
 _BLOCK_BYTES = 32 << 10
 _HEADER_BYTES = 7
-_FULL, _FIRST = 1, 2
+_FULL = 1
 
 
 def newest_log(data_dir: Path) -> Path:
@@ -49,16 +46,9 @@ def flip_bit(log: Path, source: random.Random) -> int | None:
     Return its position, or None if no part is known to be synced.
     """
     content = bytearray(log.read_bytes())
-    synced = synced_sequence(log)
-
-    def is_synced(record: tuple[int, int]) -> bool:
-        pos = record[0] + _HEADER_BYTES
-        return (
-            content[pos - 1] not in (_FULL, _FIRST)
-            or int.from_bytes(content[pos : pos + 8], "little") <= synced
-        )
-
-    records = [each for each in takewhile(is_synced, _records(content)) if each[1]]
+    row = count_row(read_synced_count(log.parent))
+    synced_end = content.find(COUNT_KEY + bytes([len(row)]) + row)  # the last row of the last synced batch
+    records = [(pos, length) for pos, length in _records(content) if length and pos < synced_end]
     if not records:
         return None
     pos, length = source.choice(records)

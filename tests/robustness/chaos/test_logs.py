@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.engine.storage.errors import LogCorrupted
 from tests.robustness.chaos import logs
-from tests.unit.engine.storage.log.test_sync_markers import (
+from tests.unit.engine.storage.log.test_integrity import (
     ENTRY_COUNT,
     copy,
     entries_of,

@@ -127,6 +127,9 @@ class DrivenDisk(MemoryLog):
     def size_bytes(self) -> int:
         return 1000
 
+    def sync_mark(self) -> None:
+        """Do nothing: there are no files."""
+
     def reclaim(self) -> None:
         """Do nothing: the log uses no disk space."""
 

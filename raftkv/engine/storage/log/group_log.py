@@ -132,7 +132,7 @@ class GroupLog:
     def reclaim(self) -> None:
         """Give back the disk space of the dropped entries; see `LogStore.reclaim`."""
         first_index = self.first_index
-        with log_failures("compacting the Raft log"):
+        with self._writes.noting_damage("compacting the Raft log"):
             self._database.compact_range(self._keys.entries_first, self._keys.entry(first_index))
         self._reclaimed_index = first_index
 
@@ -167,7 +167,7 @@ class GroupLog:
         assert first < end <= self.last_index + 1, f"entries [{first}, {end}) of {self.last_index}"
         entries: list[Entry] = []
         size = 0
-        with log_failures("reading the Raft log"):
+        with self._writes.noting_damage("reading the Raft log"):
             iterator = self._database.iter(self._bounds)
             iterator.seek(self._keys.entry(first))
             for index in range(first, end):

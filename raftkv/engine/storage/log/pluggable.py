@@ -196,6 +196,9 @@ class BufferedLog:
     def mark_synced(self) -> None:
         """Do nothing: it is up to the storage to notice that it has lost a write."""
 
+    def sync_mark(self) -> None:
+        """Do nothing, like `mark_synced`."""
+
     def reclaim(self) -> None:
         """Delete dropped entries from the storage, even if nothing else is written. Raises StorageFailure."""
         with self._write_lock:

@@ -34,6 +34,9 @@ class AnyLogStore(Protocol):
     def mark_synced(self) -> None:
         """Record how far the log was synced, so that a later start notices a loss. Raises StorageFailure."""
 
+    def sync_mark(self) -> None:
+        """Make that record durable. Blocks; may run on a thread. Raises StorageFailure."""
+
     def reclaim(self) -> None:
         """Give back the disk space of dropped entries. Blocks; may run on a thread. Raises StorageFailure."""
 

@@ -12,6 +12,8 @@
     | 4        | 1    |                   | 4     | 8            | 8           |
     +----------+------+                   +-------+--------------+-------------+
 
+One row belongs to no group. Its key is 0xffffffff, and it has a crc32 and the count of `integrity` (8 bytes).
+
 RocksDB has checksums for its blocks and its write-ahead log. The row's own checksum also covers the time that
 the row spends in memory.
 """
@@ -25,6 +27,7 @@ from raftkv.engine.storage.errors import LogCorrupted
 from raftkv.raft.codec import decode_entry, encode_entry
 from raftkv.raft.types import Entry, EntryId, HardState, ProtocolError
 
+COUNT_KEY = b"\xff\xff\xff\xff"
 _HARD_STATE_TABLE = b"\x00"
 _ENTRY_TABLE = b"\x01"
 _BOUNDARY_TABLE = b"\x02"
@@ -96,6 +99,21 @@ def boundary_row(boundary: EntryId) -> bytes:
 def boundary_of(row: bytes | None) -> EntryId:
     """Decode the row of the boundary, None if no entry was ever dropped. Raises LogCorrupted."""
     return EntryId(0, 0) if row is None else EntryId(*_pair_of(row, "the last entry that was dropped"))
+
+
+def count_row(count: int) -> bytes:
+    """Encode a number of operations with its checksum."""
+    return _with_checksum(count.to_bytes(8, "big"))
+
+
+def count_of(row: bytes | None) -> int:
+    """Decode what `count_row` returned, or None if nothing was ever written. Raises LogCorrupted."""
+    if row is None:
+        return 0
+    body = _checked(row)
+    if body is None or len(body) != 8:
+        raise LogCorrupted(None, "the row that counts its writes is damaged")
+    return int.from_bytes(body, "big")
 
 
 def _pair_of(row: bytes, what: str) -> tuple[int, int]:

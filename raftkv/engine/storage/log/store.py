@@ -3,7 +3,7 @@
 A write is durable once a `sync` that began after it has returned.
 
 Invariant: synced writes are read back, or opening or reading raises LogCorrupted. Writes that a crash hit
-before the end of their sync are dropped silently. `sync_markers` tells the two cases apart.
+before the end of their sync are dropped silently. `integrity` tells the two cases apart.
 """
 
 from __future__ import annotations
@@ -15,15 +15,16 @@ from typing import Final
 
 from rocksdict import DBRecoveryMode, Options
 
-from raftkv.engine.storage.errors import LogCorrupted, StorageFailure
+from raftkv.engine.storage.errors import disk_failures
+from raftkv.engine.storage.files import replace_file, sync_file
 from raftkv.engine.storage.log.group_log import GroupLog
-from raftkv.engine.storage.log.sync_markers import synced_sequence
+from raftkv.engine.storage.log.integrity import SYNCED_FILE, check_integrity
+from raftkv.engine.storage.log.rows import count_row
 from raftkv.engine.storage.log.writes import LogWrites, log_failures
 from raftkv.engine.storage.rocks import (
     SLACK_BYTES,
     directory_bytes,
     open_database,
-    opened_to_read,
     rows_fit,
     shared_options,
 )
@@ -44,18 +45,23 @@ _LEVEL_0_STOP_FILES = 1 << 20
 
 
 class LogStore(LogWrites):
-    """The log database. Only `sync` and `reclaim` may be called on other threads than the owner's."""
+    """The log database. Other threads than the owner's may call only `sync`, `sync_mark` and `reclaim`."""
 
     def __init__(self, path: Path, *, create: bool) -> None:
         """Open the database. If it doesn't exist, make it if `create` is set.
 
-        Raises LogCorrupted if synced writes are missing from the write-ahead log, StorageFailure.
+        Raises LogCorrupted if synced writes are missing or damaged, StorageFailure.
         """
         if not create and (path / "CURRENT").exists():
-            check_write_ahead_log(path, scratch=path.parent)
+            cut = check_integrity(path, log_options(), scratch=path.parent)
+            with disk_failures("dropping the unsynced end of the Raft log"):
+                for name, length in cut.items():
+                    os.truncate(path / name, length)
+                    sync_file(path / name)
         with log_failures("opening the Raft log"):
-            super().__init__(open_database(path, log_options(), create=create, what="the Raft log"))
-        self._path = path
+            super().__init__(open_database(path, log_options(), create=create, what="the Raft log"), path)
+            if create:
+                replace_file(path / SYNCED_FILE, count_row(0))
         self._groups: dict[int, GroupLog] = {}
 
     def group(self, group_id: int) -> GroupLog:
@@ -75,7 +81,7 @@ class LogStore(LogWrites):
         if not logs:
             return
         # The entries that are left are rewritten. If that fills the disk, the next write stops the node.
-        with log_failures("measuring the Raft log"):
+        with self.noting_damage("measuring the Raft log"):
             room_bytes = shutil.disk_usage(self._path).free - SLACK_BYTES
             if self.size_bytes() > room_bytes and not rows_fit(self.database, room_bytes):
                 return
@@ -91,13 +97,15 @@ class LogStore(LogWrites):
         try:
             if self.failure is None:
                 self.sync()
+                self.mark_synced()
+                self.sync_mark()
         finally:
             with log_failures("closing the Raft log"):
                 self.database.close()
 
 
 def log_options() -> Options:
-    """Return the log database's options. `check_write_ahead_log` must run before it is opened with them."""
+    """Return the log database's options. `check_integrity` must run before it is opened with them."""
     options = shared_options(block_cache_bytes=_BLOCK_CACHE_BYTES, open_files_max=_OPEN_FILES_MAX)
     # Recovers the writes before the first damaged record. These may be fewer than were synced: 500 of 1,000
     # synced entries after one flipped byte. (This mode also rules out `recycle_log_file_num`.)
@@ -108,29 +116,3 @@ def log_options() -> Options:
     options.set_level_zero_slowdown_writes_trigger(_LEVEL_0_STOP_FILES)
     options.set_level_zero_stop_writes_trigger(_LEVEL_0_STOP_FILES)
     return options
-
-
-def check_write_ahead_log(path: Path, scratch: Path | None = None) -> None:
-    """Check a closed log, without changing it. Refuse it if fewer writes can be recovered than were synced.
-
-    `scratch`: see `opened_to_read`. Raises LogCorrupted, StorageFailure.
-    """
-    try:
-        # Not `glob`, which finds nothing, instead of failing, in a directory that can't be read.
-        files = [path / name for name in os.listdir(path) if name.endswith(".log")]
-        if not files:
-            raise LogCorrupted(None, f"there is no write-ahead log at {path}")
-        synced = max(map(synced_sequence, files))
-    except FileNotFoundError as error:
-        raise LogCorrupted(None, f"there is no write-ahead log at {path}") from error
-    except OSError as error:
-        raise StorageFailure(f"reading the write-ahead log at {path}", error) from error
-    with (
-        log_failures("reading the Raft log"),
-        opened_to_read(path, log_options(), what="the Raft log", scratch=scratch) as database,
-    ):
-        recovered = database.latest_sequence_number()
-    if recovered < synced:
-        raise LogCorrupted(
-            None, f"the write-ahead log at {path} was synced up to write {synced}, but ends at {recovered}"
-        )

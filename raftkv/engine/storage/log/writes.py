@@ -2,39 +2,54 @@
 
 from __future__ import annotations
 
+import logging
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 from rocksdict import Rdict, WriteBatch, WriteOptions
 
 from raftkv.engine.storage.errors import LogCorrupted, StorageFailure, disk_failures, failure_of
-from raftkv.engine.storage.log.sync_markers import marker_key
-from raftkv.engine.storage.rocks import is_corruption
+from raftkv.engine.storage.files import replace_file
+from raftkv.engine.storage.log.integrity import DAMAGED_FILE, SYNCED_FILE
+from raftkv.engine.storage.log.rows import COUNT_KEY, count_of, count_row
+from raftkv.engine.storage.rocks import is_data_lost
+
+log = logging.getLogger(__name__)
 
 
 class LogWrites:
-    """Writes to the log's database until the first failure.
+    """Writes to the log's database until the first failure, and keeps the records that `integrity` checks.
 
     A failed write or fsync leaves an unknown state on the disk, and a retry might report success falsely.
     """
 
-    def __init__(self, database: Rdict) -> None:
+    def __init__(self, database: Rdict, path: Path) -> None:
         self.database = database
+        self._path = path
+        self._synced_path = str(path / SYNCED_FILE)
         self._options = WriteOptions()
         #: The first failure, of any thread.
         self.failure: StorageFailure | None = None
-        #: The log was synced up to this sequence number. Set by the thread that syncs.
-        self._synced = 0
-        #: The same, according to the newest marker in the log.
-        self._marked = 0
+        #: Number of operations in the database. Rises only after their batch was written.
+        self._written_count = count_of(database.get(COUNT_KEY))
+        #: How many of them a sync of this process has covered. Set by the thread that syncs.
+        self._synced_count = 0
+        #: The count that was last written to SYNCED, and the last one that is durable there.
+        self._marked_count = 0
+        self._durably_marked_count = 0
 
     def write(self, batch: WriteBatch) -> None:
         """Write a batch without syncing it. Raises StorageFailure."""
         self._raise_failure()
+        count = self._written_count + len(batch) + 1
+        batch.put(COUNT_KEY, count_row(count))
         try:
             self.database.write(batch, self._options)
         except Exception as error:
             raise self._failed("writing the Raft log", error) from error
+        self._written_count = count
 
     def sync(self) -> None:
         """Make everything durable that was written before the call. Blocks, but releases the GIL.
@@ -42,20 +57,62 @@ class LogWrites:
         Raises StorageFailure. After any failed sync or write, every call raises that first failure.
         """
         self._raise_failure()
+        count = self._written_count
         try:
-            sequence = self.database.latest_sequence_number()
             self.database.flush_wal(True)
         except Exception as error:
             raise self._failed("fsync of the Raft log", error) from error
-        self._synced = sequence
+        self._synced_count = count
 
     def mark_synced(self) -> None:
-        """Record in the log how far it was synced. The node calls this every 0.1 s. Raises StorageFailure."""
-        if self._synced != self._marked:
-            self._marked = self._synced
-            batch = WriteBatch(raw_mode=True)
-            batch.delete(marker_key(self._marked))
-            self.write(batch)
+        """Write to SYNCED how far the log was synced. Called at each tick. Raises StorageFailure."""
+        self._raise_failure()
+        count = self._synced_count
+        if count <= self._marked_count:
+            return
+        try:
+            descriptor = self._open_synced_file()
+            try:
+                os.pwrite(descriptor, count_row(count), 0)
+            finally:
+                os.close(descriptor)
+        except OSError as error:
+            raise self._failed(f"writing {self._synced_path}", error) from error
+        self._marked_count = count
+
+    def sync_mark(self) -> None:
+        """Make SYNCED durable, if it has changed. Blocks, but releases the GIL. Raises StorageFailure."""
+        count = self._marked_count
+        if count == self._durably_marked_count:
+            return
+        with disk_failures(f"fsync of {self._synced_path}"):
+            descriptor = self._open_synced_file()
+            try:
+                os.fsync(descriptor)
+            finally:
+                os.close(descriptor)
+        self._durably_marked_count = count
+
+    def _open_synced_file(self) -> int:
+        """Return a new descriptor, so that the next mark restores the file if it was deleted."""
+        return os.open(self._synced_path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
+
+    @contextmanager
+    def noting_damage(self, action: str) -> Iterator[None]:
+        """Like `log_failures`. After LogCorrupted the log refuses all writes, and can't be opened again."""
+        try:
+            with log_failures(action):
+                yield
+        except LogCorrupted as damage:
+            self._note_damage(damage)
+            raise
+
+    def _note_damage(self, damage: LogCorrupted) -> None:
+        self.failure = self.failure or damage
+        try:
+            replace_file(self._path / DAMAGED_FILE, f"{damage.summary}\n".encode())
+        except OSError as error:
+            log.warning("can't note the damage in %s: %s", self._path, error)
 
     def _raise_failure(self) -> None:
         if self.failure is not None:
@@ -65,17 +122,19 @@ class LogWrites:
         """Return the first failure, which is this one if there was none before."""
         failure = failure_of(action, error)
         assert isinstance(failure, StorageFailure), f"{action}: a write stalled, although stalled writes wait"
+        if is_data_lost(failure):  # RocksDB reports here what a compaction has found
+            self._note_damage(LogCorrupted(None, str(error)))
         self.failure = self.failure or failure
         return self.failure
 
 
 @contextmanager
 def log_failures(action: str) -> Iterator[None]:
-    """Translate exceptions as `disk_failures` does, but to LogCorrupted if RocksDB found damage."""
+    """Translate exceptions as `disk_failures` does, but to LogCorrupted if files are damaged or missing."""
     try:
         with disk_failures(action):
             yield
     except StorageFailure as failure:
-        if is_corruption(failure):
+        if is_data_lost(failure) and not isinstance(failure, LogCorrupted):
             raise LogCorrupted(None, str(failure.cause)) from failure
         raise

@@ -87,6 +87,9 @@ class Group:
     def kept_log_bytes_max(self) -> int:
         return self.log_bytes_max
 
+    def sync_mark(self) -> None:
+        """Do nothing: there are no files."""
+
     def reclaim(self) -> None:
         self.reclaims_count += 1
 

@@ -107,7 +107,7 @@ def test_a_directory_of_a_newer_cluster_version_is_refused_with_the_release_that
     """The directory does not change."""
     (tmp_path / "FORMAT").write_text("raftkv 7, level 99, needs raftkv 9.9.9\n")
     (tmp_path / "something-new").write_text("x")
-    assert refusal_of(tmp_path) == str(UnknownClusterVersion(99, "9.9.9"))
+    assert refusal_of(tmp_path).startswith(str(UnknownClusterVersion(99, "9.9.9")))
     assert not (tmp_path / "LOCK").exists()
 
 
@@ -117,6 +117,17 @@ def test_a_directory_of_a_newer_cluster_version_is_refused_with_the_release_that
 def test_a_format_file_of_something_else_is_refused(tmp_path: Path, content: str) -> None:
     (tmp_path / "FORMAT").write_text(content)
     assert refusal_of(tmp_path).startswith(f"raftkv {__version__} does not support its FORMAT")
+
+
+def test_a_damaged_or_missing_format_file_is_refused_with_the_remedy(tmp_path: Path) -> None:
+    """One flipped bit can name another release, or a development build."""
+    (tmp_path / "log").mkdir()
+    (tmp_path / "IDENTITY").touch()
+    assert refusal_of(tmp_path) == "its FORMAT file is missing: copy it from another node"
+    line = b"raftkv 7, level 1, needs raftkv 0.1.0"
+    for bit in range(8 * len(line)):
+        (tmp_path / "FORMAT").write_bytes((int.from_bytes(line) ^ 1 << bit).to_bytes(len(line)))
+        assert refusal_of(tmp_path).endswith("FORMAT is damaged: copy it from another node")
 
 
 def test_a_directory_of_something_else_is_refused(tmp_path: Path) -> None:

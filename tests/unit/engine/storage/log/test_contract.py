@@ -87,7 +87,7 @@ def test_log_is_what_was_written_and_a_crash_loses_only_unsynced_writes(
                 place.store.sync()
                 place.store.mark_synced()
                 synced = deepcopy((model, hard_state))
-            # RocksDB may keep any part of its unsynced writes; test_sync_markers.py covers its crashes.
+            # RocksDB may keep any part of its unsynced writes; test_integrity.py covers its crashes.
             if event == "crash" and kind != "rocksdb":
                 place.reopen(is_crash=True)
                 model, hard_state = deepcopy(synced)

@@ -1,21 +1,27 @@
-"""Reading a write-ahead log that was torn by a crash, or damaged afterwards."""
+"""Opening a log that was torn by a crash, or damaged afterwards."""
 
 from __future__ import annotations
 
+import os
 import random
 import shutil
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import closing, nullcontext
 from pathlib import Path
 
 import pytest
 from rocksdict import Options, Rdict
 
+from raftkv.engine.offline.findings import Findings
+from raftkv.engine.offline.log_check import check_log
 from raftkv.engine.storage.errors import LogCorrupted, StorageFailure
-from raftkv.engine.storage.log.store import LogStore, check_write_ahead_log
-from raftkv.engine.storage.log.sync_markers import synced_sequence
-from raftkv.raft.types import COMMAND, Entry, HardState
+from raftkv.engine.storage.log.integrity import check_integrity
+from raftkv.engine.storage.log.rows import count_row
+from raftkv.engine.storage.log.store import LogStore, log_options
+from raftkv.raft.types import COMMAND, Entry, EntryId, HardState
+from tests.support.file_damage import KINDS, damage_file
 
 ENTRY_COUNT = 1000
 HARD_STATE = HardState(3, 2)
@@ -133,7 +139,7 @@ def test_flipped_byte_in_what_was_synced_is_refused_and_left_as_it_is(
     killed_log: Path, tmp_path: Path
 ) -> None:
     """An acknowledged entry has a wrong checksum, so the node must not vote."""
-    size = records_of(wal_of(killed_log))[-2]
+    size = records_of(wal_of(killed_log))[-1]
     rng = random.Random(1)
     for number, pos in enumerate([size // 2, *(rng.randrange(size) for _ in range(25))]):
         damaged = Path(shutil.copytree(killed_log, tmp_path / str(number)))
@@ -145,23 +151,6 @@ def test_flipped_byte_in_what_was_synced_is_refused_and_left_as_it_is(
         assert wal_of(damaged).read_bytes() == before, f"byte {pos}"
 
 
-@pytest.mark.parametrize("mask", [0x01, 0x80, 0xFF])
-def test_a_marker_is_found_behind_any_damaged_byte_of_the_last_block(copy: Path, mask: int) -> None:
-    """Also after a damaged length of a row or record."""
-    wal = wal_of(copy)
-    wal.write_bytes(wal.read_bytes()[-(wal.stat().st_size % 32768) :])  # no earlier block has a marker then
-    *_, mark, _ = records_of(wal)
-    synced = synced_sequence(wal)
-    assert synced > 0
-    missed = []
-    for pos in range(mark - 600, mark):  # several records
-        flip(wal, pos, mask)
-        if synced_sequence(wal) != synced:
-            missed.append(pos)
-        flip(wal, pos, mask)
-    assert missed == []
-
-
 @pytest.mark.parametrize("mask", [0x80, 0xFF, 0x40])
 @pytest.mark.parametrize("place", [0, 0.5, 1])
 def test_record_whose_length_was_damaged_is_no_torn_one(copy: Path, place: float, mask: int) -> None:
@@ -170,7 +159,7 @@ def test_record_whose_length_was_damaged_is_no_torn_one(copy: Path, place: float
     It silently dropped all later records.
     """
     wal = wal_of(copy)
-    _, *synced, _, _ = records_of(wal)  # the first record continues one of the previous block
+    _, *synced, _ = records_of(wal)  # the first record continues one of the previous block
     flip(wal, synced[round(place * (len(synced) - 1))] + 5, mask)
     with pytest.raises(LogCorrupted, match="must not vote"):
         entries_of(copy)
@@ -200,13 +189,14 @@ def test_torn_last_record_is_dropped_and_all_before_it_is_there(killed_log: Path
 
 
 def test_log_torn_anywhere_is_a_prefix_and_grows_again(killed_log: Path, tmp_path: Path) -> None:
-    """Power loss: whatever part of the end is missing, the rest has no gap and can be appended to."""
+    """Power loss: whatever unsynced end is missing, the rest has no gap and can be appended to."""
     size = wal_of(killed_log).stat().st_size
     rng = random.Random(2)
     for cut in [0, *(rng.randrange(size - 200) for _ in range(12))]:
         torn = Path(shutil.copytree(killed_log, tmp_path / str(cut)))
         with open(wal_of(torn), "r+b") as file:
             file.truncate(size - cut)
+        (torn / "SYNCED").write_bytes(count_row(0))
         left = len(entries_of(torn))
         store = LogStore(torn, create=False)
         store.group(0).append(HARD_STATE, [Entry(3, left + 1, COMMAND, b"next")])
@@ -226,13 +216,7 @@ def other_log(path: Path) -> bytes:
     return content
 
 
-def forged_marks(_: Path) -> bytes:
-    """Return records that claim that everything was synced, at any possible start of a block."""
-    payload = bytes(8) + b"\x01\0\0\0" + b"\0\x0c" + b"\xff" * 12
-    return (bytes(4) + len(payload).to_bytes(2, "little") + b"\x01" + payload) * 6000
-
-
-@pytest.mark.parametrize("make_value", [other_log, forged_marks, lambda _: bytes(200_000)])
+@pytest.mark.parametrize("make_value", [other_log, lambda _: bytes(200_000)])
 def test_loss_of_power_is_no_damage_whatever_clients_store(
     tmp_path: Path, make_value: Callable[[Path], bytes]
 ) -> None:
@@ -284,8 +268,147 @@ def test_directory_that_can_not_be_listed_is_no_damage(tmp_path: Path) -> None:
     path = tmp_path / "log"
     path.write_bytes(b"")
     with pytest.raises(StorageFailure) as refused:
-        check_write_ahead_log(path)
+        check_integrity(path, log_options())
     assert not isinstance(refused.value, LogCorrupted)
     path.unlink()
     with pytest.raises(LogCorrupted, match="there is no write-ahead log"):
-        check_write_ahead_log(path)
+        check_integrity(path, log_options())
+
+
+def assert_refused(path: Path) -> None:
+    """Assert that both the start and the check report damage."""
+    with pytest.raises(LogCorrupted, match=r"must not vote.* replace the node"):
+        entries_of(path)
+    assert check_log(path, Findings(), lambda *_: None) is None
+
+
+def crash(store: LogStore, path: Path) -> Path:
+    """Sync and mark the log at `path`. Return a copy of it as a kill would leave it."""
+    store.sync()
+    store.mark_synced()
+    # RocksDB deletes write-ahead logs on a thread, some time after their flush.
+    flushed = [wal.name for wal in sorted(path.glob("*.log"))[:-1]]
+    return Path(shutil.copytree(path, path.with_name("crashed"), ignore=lambda *_: flushed))
+
+
+@pytest.mark.parametrize("kept_part", [0, 0.5, 0.998])
+def test_log_that_has_lost_its_synced_end_is_refused(copy: Path, kept_part: float) -> None:
+    """The write-ahead log alone looks as it does after a loss of power."""
+    os.truncate(wal_of(copy), int(wal_of(copy).stat().st_size * kept_part))
+    assert_refused(copy)
+
+
+@pytest.mark.parametrize("change", ["vote", "conflict", "snapshot"])
+def test_write_that_does_not_lengthen_the_log_is_missed_only_if_lost(tmp_path: Path, change: str) -> None:
+    """The last index would miss the vote, and take the two shorter logs for damaged."""
+    path = tmp_path / "log"
+    with closing(LogStore(path, create=True)) as store:
+        group = store.group(0)
+        group.append(HardState(4, 0), expected(300))
+        store.sync()
+        store.mark_synced()
+        size = wal_of(path).stat().st_size
+        if change == "vote":
+            group.append(HardState(4, 1), [])
+        elif change == "conflict":
+            group.append(None, [Entry(4, 2, COMMAND, b"")])
+        else:
+            group.reset(EntryId(4, 7))
+        crashed = crash(store, path)
+    assert check_integrity(crashed, log_options()) == {}
+    os.truncate(wal_of(crashed), size)
+    assert_refused(crashed)
+
+
+def test_table_that_the_manifest_has_forgotten_is_missed(tmp_path: Path) -> None:
+    """The end of the log is there, and the indexes have no gap. But a replaced entry would come back."""
+    path = tmp_path / "log"
+    with closing(LogStore(path, create=True)) as store:
+        group = store.group(0)
+        group.append(HARD_STATE, [Entry(2, 1, COMMAND, b"replaced")])
+        store.database.flush()
+        (manifest,) = path.glob("MANIFEST-*")
+        size = manifest.stat().st_size
+        group.append(None, expected(1))
+        store.database.flush()
+        group.append(None, expected(2)[1:])
+        crashed = crash(store, path)
+    os.truncate(crashed / manifest.name, size)
+    assert_refused(crashed)
+
+
+@pytest.mark.parametrize("is_synced", [True, False])
+@pytest.mark.parametrize("resumes_in", ["block", "file"])
+def test_gap_is_damage_only_among_synced_writes(copy: Path, resumes_in: str, is_synced: bool) -> None:
+    """Unsynced pages reach the disk in any order, and RocksDB replays the records after such a gap."""
+    wal = wal_of(copy)
+    content = wal.read_bytes()
+    *_, lost, following, _ = records_of(wal)
+    if resumes_in == "block":
+        wal.write_bytes(content[:lost] + bytes(-lost % 32768) + content[following:])
+    else:
+        wal.write_bytes(content[:lost])
+        wal.with_stem("000099").write_bytes(content[following:])
+    if is_synced:
+        assert_refused(copy)
+        return
+    (copy / "SYNCED").write_bytes(count_row(3 * (ENTRY_COUNT - 2)))  # each batch has three rows
+    for _ in range(2):
+        assert entries_of(copy) == expected(ENTRY_COUNT - 2)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_damage_to_any_file_is_refused_or_loses_nothing(tmp_path: Path, kind: str) -> None:
+    """The log does not depend on RocksDB's lock, id, stored options and diagnostic log."""
+    path = tmp_path / "log"
+    with closing(LogStore(path, create=True)) as store:
+        store.group(0).append(HARD_STATE, expected(1000))
+        store.database.flush()
+        store.group(0).append(None, expected(1010)[1000:])
+        crashed = crash(store, path)
+    for name in sorted(os.listdir(crashed)):
+        damaged = Path(shutil.copytree(crashed, tmp_path / f"damaged-{name}"))
+        damage_file(damaged / name, kind, random.Random(1))
+        if name.endswith((".log", ".sst")) or name.startswith(("CURRENT", "MANIFEST", "SYNCED")):
+            with pytest.raises(LogCorrupted):
+                check_integrity(damaged, log_options())
+            assert_refused(damaged)
+        else:
+            assert entries_of(damaged) == expected(1010), name
+
+
+@pytest.mark.parametrize("finder", ["read", "compaction"])
+def test_damage_that_a_running_node_finds_is_remembered(tmp_path: Path, finder: str) -> None:
+    """The next read may succeed, but the disk has returned wrong bytes once."""
+    path = tmp_path / "log"
+    store = LogStore(path, create=True)
+    group = store.group(0)
+    group.append(HARD_STATE, expected(3000))
+    store.database.flush()
+    (table,) = path.glob("*.sst")
+    flip(table, table.stat().st_size // 2)
+    if finder == "read":
+        with pytest.raises(LogCorrupted, match="replace the node"):
+            group.read(1, 3001, 1 << 30)
+    else:
+        group.compact(10)
+        store.reclaim()
+    with pytest.raises(LogCorrupted, match="replace the node"):
+        group.append(HardState(4, 1), [])
+    flip(table, table.stat().st_size // 2)
+    with pytest.raises(LogCorrupted) if finder == "compaction" else nullcontext():
+        store.close()
+    with pytest.raises(LogCorrupted, match=r"checksum mismatch.*noted in .*DAMAGED"):
+        entries_of(path)
+
+
+def test_mark_names_only_writes_that_a_sync_has_covered(tmp_path: Path) -> None:
+    """Otherwise a loss of power would look like damage. The mark also restores a deleted file."""
+    with closing(LogStore(tmp_path, create=True)) as store:
+        store.group(0).append(HARD_STATE, [])
+        store.sync()
+        store.group(0).append(None, expected(5))
+        (tmp_path / "SYNCED").unlink()
+        store.mark_synced()
+        assert (tmp_path / "SYNCED").read_bytes() == count_row(2)
+    assert (tmp_path / "SYNCED").read_bytes() == count_row(8)
