@@ -49,7 +49,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Shard {{ $labels.shard }} of {{ $labels.job }} was restored, and serves nothing until it is repaired."
+          summary: "Shard {{ $labels.shard }} of {{ $labels.job }} is restored, outdated or replaced, and serves nothing."
 
       - alert: RaftkvReleaseStuck
         expr: max by (job, shard) (raftkv_shard_release_age_seconds) > 10

@@ -18,32 +18,51 @@ from raftkv.server.keyspace.ownership import SlotRanges, minus
 from raftkv.server.slots import repair
 from raftkv.server.slots.repair import Fence, RepairRefused, Settle, Survey
 from raftkv.server.slots.shared import SharedCopy
-from raftkv.server.slots.table import ListedShard, count_slots, slots_text
+from raftkv.server.slots.table import ListedShard, Proof, count_slots, slots_text
 
 _RANGES_SHOWN_MAX: Final = 12
 
 
 @dataclass(frozen=True, slots=True)
 class Effect:
-    """What the repair does to a restored shard."""
+    """What the repair does to a restored or stopped shard."""
 
     number: int
     #: It serves these with the keys that it has.
     kept: SlotRanges
     #: It has keys of these, and deletes them, because the slots have another owner by now.
     given_away: SlotRanges
-    #: It serves these without any keys.
+    #: It serves these without the keys that the cluster had in them.
     lost: SlotRanges
     #: True if its backup was made during `raftkv import`.
     is_importing: bool
+    #: Why it has stopped. None if it has not, and so took no writes beside another owner.
+    proof: Proof | None
+
+    def losses(self) -> Iterator[str]:
+        """Yield a sentence for each loss that the operator must accept."""
+        shard = f"shard {self.number}"
+        if self.lost:
+            yield f"{shard} lacks the keys of {_text_of(self.lost)}, which belong to it"
+        if self.proof and self.given_away:
+            yield f"{shard} may have taken writes beside the owner of {_text_of(self.given_away)}"
+        if self.proof and self.proof.kind == "replaced":
+            yield f"{shard} lacks the writes of the group that had replaced it"
 
     def lines(self) -> Iterator[str]:
-        yield f"shard {self.number} was restored, recovered or replaced"
+        cause = self.proof.text if self.proof else "was restored, recovered or replaced"
+        yield f"shard {self.number} {cause}"
         yield f"  it keeps {_text_of(self.kept)}"
-        if self.given_away:
+        if self.proof and self.proof.kind == "replaced":
+            yield "  it takes the place of that group, and LOSES THE WRITES that the group took"
+        if self.given_away and self.proof:
+            yield f"  it DELETES ITS KEYS, with any writes as a second owner, of {_text_of(self.given_away)}"
+        elif self.given_away:
             yield f"  it has given away, and deletes its old keys of, {_text_of(self.given_away)}"
         if self.lost:
             yield f"  it has LOST ALL KEYS of {_text_of(self.lost)}"
+        if self.lost and self.proof and self.proof.kind == "duplicate":
+            yield "  in these slots it keeps only the keys that were written to these nodes"
         if self.is_importing:
             yield "  its data is from the middle of an import, so its clients can only read"
             yield "  continue that import, or keep the data as it is with `raftkv import --finish --force`"
@@ -66,9 +85,12 @@ def effects_of(surveys: Sequence[Survey]) -> list[Effect]:
     for each in restored:
         owned = repair.slots_of(claims, each.group.number)
         complete = repair.complete_slots(each.table, each.owned)
-        lost = minus(owned, complete)
+        is_duplicate = each.table.stop_kind == "duplicate" and len(surveys) > 1
+        lost = owned if is_duplicate else minus(owned, complete)
+        kept = minus(owned, lost)
+        proof = each.table.stop.proof if each.table.stop else None
         given_away = minus(complete, owned)
-        effects.append(Effect(each.group.number, minus(owned, lost), given_away, lost, each.is_importing))
+        effects.append(Effect(each.group.number, kept, given_away, lost, each.is_importing, proof))
     return effects
 
 
@@ -149,12 +171,10 @@ class Repair:
         done = {}
         while steps := repair.next_steps(surveys):
             effects = {effect.number: effect for effect in effects_of(surveys)}
-            for effect in effects.values():
-                if effect.lost and not accepts_loss:
-                    raise CliFailure(
-                        f"shard {effect.number} has no keys of {_text_of(effect.lost)}, which belong to it."
-                        " Restore a newer backup of it, or add --accept-loss to serve them empty"
-                    )
+            losses = [text for effect in effects.values() for text in effect.losses()]
+            if losses and not accepts_loss:
+                advice = "Bring back newer data of the shard, or add --accept-loss to give up these keys"
+                raise CliFailure("\n".join([*losses, advice]))
             source = repair.shared_source(surveys)
             shared = None
             if source is not None and isinstance(steps[0][1], Settle):

@@ -203,11 +203,12 @@ def repair(
         typer.Option("--whole-cluster", help="Confirm that all shards were restored, and no other one runs."),
     ] = False,
     accepts_loss: Annotated[
-        bool, typer.Option("--accept-loss", help="Serve slots without their keys if no backup has them.")
+        bool,
+        typer.Option("--accept-loss", help="Give up keys that no backup has, or that a second owner has."),
     ] = False,
     is_dry_run: _DryRun = False,
 ) -> None:
-    """Let shards serve again that were restored, recovered, or replaced by empty nodes.
+    """Let shards serve again that were restored, recovered or replaced, or have stopped as outdated.
 
     It needs a leader in every shard. After an interruption, run it again.
     """
@@ -222,7 +223,7 @@ def repair(
         if all(each.is_restored for each in surveys) and not (is_whole or is_dry_run):
             numbers = ", ".join(str(each.group.number) for each in surveys)
             raise CliFailure(
-                f"all shards that were found are restored: {numbers}."
+                f"all shards that were found are restored or stopped: {numbers}."
                 " None of them would know a shard that was added after the backups. If such a shard still"
                 " runs, name one of its nodes. If not, add --whole-cluster"
             )
@@ -239,6 +240,7 @@ def repair(
             "given_away": slots_text(effect.given_away),
             "lost": slots_text(effect.lost),
             "is_importing": effect.is_importing,
+            "stopped_as": effect.proof and effect.proof.kind,
         }
         for effect in effects
     ]

@@ -19,18 +19,19 @@ from raftkv.cli.status import ANSWER_SECONDS_MAX
 from raftkv.server.commands.admin.shard import NO_LEADER, ClusterView, ShardState
 from raftkv.server.shards.overview import Overview, overview_of
 from raftkv.server.slots.handover import NOT_SHARDED
-from raftkv.server.slots.rules import NEEDS_REPAIR, NO_TABLE
+from raftkv.server.slots.rules import NO_TABLE, repair_advice, repair_reason_in
 from raftkv.server.slots.table import slots_text
 
 _STYLES = {"ok": "", "degraded": "yellow", "failed": "red"}
 
 
 class NotSharded(CliFailure):
-    """The node has no slot table."""
+    """The node has no slot table, or one that does not count before a repair."""
 
-
-class NeedsRepair(NotSharded):
-    """The node's slot table was restored, and does not count yet."""
+    def __init__(self, error_text: str) -> None:
+        super().__init__(error_text.removeprefix("ERR "))
+        #: "" if it has no table.
+        self.repair_reason = repair_reason_in(error_text)
 
 
 async def ask_overview(address: Address, *, password: str, user: str) -> Overview:
@@ -52,10 +53,8 @@ async def _ask_state(address: Address, *, password: str, user: str) -> ClusterVi
     (reply,) = await ask_once(address, request, password=password, user=user, seconds_max=ANSWER_SECONDS_MAX)
     if isinstance(reply, str):
         return json.decode(reply, type=ClusterView)
-    if str(reply) in (NOT_SHARDED.text, NO_TABLE.text):
-        raise NotSharded(str(reply).removeprefix("ERR "))
-    if str(reply) == NEEDS_REPAIR.text:
-        raise NeedsRepair(NEEDS_REPAIR.text.removeprefix("ERR "))
+    if str(reply) in (NOT_SHARDED.text, NO_TABLE.text) or repair_reason_in(str(reply)):
+        raise NotSharded(str(reply))
     raise NodeUnavailable(str(address), f"does not list the shards: {reply}")
 
 
@@ -67,8 +66,8 @@ async def _ask_shard(
     failures = []
     for group in (addresses[:1], addresses[1:]):
         for answer in await asyncio.gather(*map(ask, group), return_exceptions=True):
-            if isinstance(answer, NeedsRepair):
-                return "it was restored or recovered; run `raftkv shard repair`"
+            if isinstance(answer, NotSharded) and answer.repair_reason:
+                return f"it {repair_advice(answer.repair_reason)}"
             if isinstance(answer, CliFailure):
                 failures.append(str(answer))
             elif isinstance(answer, BaseException):

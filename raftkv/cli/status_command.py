@@ -27,13 +27,13 @@ def run_status(address: Address, *, password: str, user: str, is_json: bool) -> 
         return status.is_serving
 
     # These import much of the server, which takes a while.
-    from raftkv.cli.shard_status import NeedsRepair, NotSharded, ask_overview, show_shards
+    from raftkv.cli.shard_status import NotSharded, ask_overview, show_shards
     from raftkv.server.shards.overview import without_table
 
     try:
         overview = asyncio.run(ask_overview(address, password=password, user=user))
     except NotSharded as failure:
-        overview = without_table(status.shard, is_restored=isinstance(failure, NeedsRepair))
+        overview = without_table(status.shard, repair_reason=failure.repair_reason)
     if is_json:
         fields = status.as_json() | {"shard_verdict": status.verdict} | asdict(overview)
         sys.stdout.write(json.dumps(fields, indent=2) + "\n")

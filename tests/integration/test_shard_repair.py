@@ -138,6 +138,7 @@ def test_one_shard_comes_back_from_an_old_backup_by_recovery_and_empty(
             "given_away": "16000-16383",
             "lost": "0-299",
             "is_importing": False,
+            "stopped_as": None,
         }
     ]
     assert "add --accept-loss" in run(first, *repair, code=1)
@@ -180,3 +181,29 @@ def test_a_repair_names_a_refused_password_and_outlasts_the_copy_of_the_users(tm
         config.write_text(settings)
         cluster.shards[1].start_and_wait()
         assert "LOST ALL KEYS of 10 slots: 0-9" in run(first, *repair)
+
+
+def test_a_shard_on_an_old_volume_stops_and_is_repaired_only_with_consent(
+    cluster: ShardedCluster, tmp_path: Path
+) -> None:
+    first, second = cluster.nodes
+    repair = "shard", "repair", "--node", address(second)
+    first.terminate()
+    shutil.copytree(first.data_dir, tmp_path / "volume", ignore=shutil.ignore_patterns("RESERVE"))
+    cluster.shards[0].start_and_wait()
+    cluster.run("move", "0-299", "--to", "2")
+    set_all(cluster, "new")
+    with client_of(cluster) as client:
+        expected = {key: b"old" if 300 <= client.keyslot(key) < 8192 else b"new" for key in KEYS}
+    first.kill()
+    shutil.rmtree(first.data_dir)
+    shutil.move(tmp_path / "volume", first.data_dir)
+    first.start()
+    wait_until(lambda: "[shard_needs_repair]" in first.log_text(), "shard 1 to stop")
+    for node in cluster.nodes:
+        assert "is outdated: " in run(first, "status", "--node", address(node), code=3)
+    assert "writes beside the owner of 300 slots: 0-299" in run(first, *repair, code=1)
+    assert "this shard is outdated" in str(first.ask("DBSIZE"))
+    assert "DELETES ITS KEYS" in run(first, *repair, "--accept-loss")
+    cluster.run("move", "0-299", "--to", "1")
+    assert values_of(cluster) == expected

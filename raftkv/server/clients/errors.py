@@ -31,9 +31,6 @@ NEW_SHARD: Final = loading("this new shard has not copied the users of shard 1 y
 USERS_IN_MULTI: Final = Error(
     "ERR a sharded cluster can't change users inside a transaction; send the command outside of MULTI"
 )
-CHANGE_BEFORE_REPAIR: Final = Error(
-    "ERR this shard was restored or recovered; run `raftkv shard repair` before you change users or settings"
-)
 TOO_LARGE: Final = Error(
     "ERR the request is larger than command-bytes-max, nothing was done; send it in parts"
 )

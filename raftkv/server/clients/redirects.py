@@ -14,7 +14,13 @@ from raftkv.engine.group.group import Group
 from raftkv.server.resp.replies import Error, Reply, cluster_down, moved, try_again
 from raftkv.server.session.session import NodeView, Session
 from raftkv.server.slots.map import report_of
-from raftkv.server.slots.rules import NEEDS_REPAIR, ONLY_CLUSTER_PORT, not_served, unserved_slot
+from raftkv.server.slots.rules import (
+    ONLY_CLUSTER_PORT,
+    needs_repair,
+    not_served,
+    refusal_of_all,
+    unserved_slot,
+)
 
 #: Redis's text.
 _NO_OWNER: Final = cluster_down("Hash slot not served")
@@ -53,8 +59,11 @@ class Redirects:
 
     def refusal(self, session: Session, slot: int) -> Error | None:
         """Return the error if the stored state keeps a client from a slot of its database, else None."""
-        if self._node.keyspace.ownership is None or session.db != 0:
+        ownership = self._node.keyspace.ownership
+        if ownership is None:
             return None
+        if session.db != 0:
+            return refusal_of_all(ownership)
         if session.uses_standalone_rules:
             return ONLY_CLUSTER_PORT
         return None if self.is_served(slot) else not_served(slot)
@@ -74,7 +83,8 @@ class Redirects:
         elif (found := slot_map.report_for(slot_map.owner_of(slot))) is not None:
             report = found
         else:
-            return NEEDS_REPAIR if self._node.shards.is_restored else _NO_OWNER
+            reason = self._node.shards.repair_reason
+            return needs_repair(reason) if reason else _NO_OWNER
         node = report.master.node
         return moved(slot, node.host, node.port_for(is_tls=session.connection.is_tls))
 

@@ -171,14 +171,14 @@ class Executor:
             timer_ns=self._timer_ns,
             is_outdated=is_outdated,
             is_shard=self._settings.config.shard > 0,
-            is_restored=self._is_restored,
+            repair_reason=self._repair_reason,
         )
         keyspace.advance(applied.index, applied.log_time_ms)
         return keyspace
 
-    def _is_restored(self, keyspace: Keyspace) -> bool:
+    def _repair_reason(self, keyspace: Keyspace) -> str:
         table = read_table(keyspace)
-        return table is not None and table.cluster_id != self._cluster_id
+        return "" if table is None else table.repair_reason(self._cluster_id or b"")
 
     def reload(self) -> None:
         self._open()

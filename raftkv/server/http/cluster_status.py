@@ -153,7 +153,7 @@ def shards_status(server: Server, own: Mapping[str, Any]) -> dict[str, Any]:
     """Return the fields that shards add to /v1/status, or change in it. `own` is its `cluster_status`."""
     number = server.shards.number
     if server.shards.map.own_table is None:
-        overview = without_table(number, is_restored=server.shards.is_restored)
+        overview = without_table(number, repair_reason=server.shards.repair_reason)
     else:
         view = cluster_view(server, is_tls=False)
         # The nodes of this shard have just been asked, so their answers count instead of the map.

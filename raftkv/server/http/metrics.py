@@ -320,7 +320,7 @@ METRICS: Final = {
         Metric("raftkv_shard_slots", "gauge", "Slots that this node's shard serves.", _served_slots_count),
         Metric(
             "raftkv_shard_needs_repair", "gauge",
-            "1 if the shard was restored or recovered, and waits for `raftkv shard repair`.",
+            "1 if the shard waits for `raftkv shard repair`: it was restored, or is outdated or replaced.",
             lambda s: s.shards.is_restored,
         ),
         Metric(

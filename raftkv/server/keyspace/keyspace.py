@@ -111,7 +111,7 @@ class Keyspace:
     # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
     __slots__ = (
         "_counts", "_db", "_elements_first", "_expiries", "_field_expiries", "_is_outdated",
-        "_is_restored", "_is_shard", "_lasting_string", "_physical_db",
+        "_is_shard", "_lasting_string", "_physical_db", "_repair_reason",
         "_shards", "_version_offset", "cache", "check_script_time", "clock_ms", "database_map", "db_cache",
         "deadline_ns", "events", "history", "index", "is_importing", "is_standalone", "is_writing",
         "lazy_free", "lookups", "mirror", "now_ms", "opened", "ownership", "page_view", "random", "rows",
@@ -129,13 +129,13 @@ class Keyspace:
         timer_ns: Callable[[], int],
         is_outdated: Callable[[bytes], bool] | None = None,
         is_shard: bool = False,
-        is_restored: Callable[[Keyspace], bool] = lambda _keyspace: False,
+        repair_reason: Callable[[Keyspace], str] = lambda _keyspace: "",
     ) -> None:
         """Open the state after the log entry `index`.
 
         The stored state needs `is_outdated`, which tells if a row may differ in the newest state. With
         `is_shard`, a state without a slot table serves no slots instead of all. Neither does a shard's
-        state for which `is_restored` returns True.
+        state for which `repair_reason` returns a text.
         """
         self.rows = pending
         self.cache = cache
@@ -144,7 +144,7 @@ class Keyspace:
         self.timer_ns = timer_ns
         self._is_outdated = is_outdated
         self._is_shard = is_shard
-        self._is_restored = is_restored
+        self._repair_reason = repair_reason
         self.database_map = DatabaseMap(pending)
         self.index = index
         self.now_ms = 0
@@ -227,7 +227,7 @@ class Keyspace:
                 ranges,
                 self.database_map.of(0),
                 has_table=owned is not None,
-                is_restored=self._is_restored(self),
+                repair_reason=self._repair_reason(self),
             )
         mirror = owned and rows.get(layout.MIRROR_ROW)
         #: Two prefixes of page keys. Changes of pages with the first are repeated with the second.

@@ -49,17 +49,19 @@ def common(ranges: SlotRanges, others: SlotRanges) -> SlotRanges:
 class Ownership:
     """The slots of database 0 that a shard serves in one state. It never changes."""
 
-    __slots__ = ("_mask", "has_table", "is_restored", "is_serving", "physical_db", "ranges")
+    __slots__ = ("_mask", "has_table", "is_restored", "is_serving", "physical_db", "ranges", "repair_reason")
 
     def __init__(
-        self, ranges: SlotRanges, physical_db: int, *, has_table: bool = True, is_restored: bool = False
+        self, ranges: SlotRanges, physical_db: int, *, has_table: bool = True, repair_reason: str = ""
     ) -> None:
         #: False in a group that only has the setting `shard`. It may replace a shard whose data is lost.
         self.has_table = has_table
-        #: True from a restore until the repair. The shard serves nothing meanwhile; see `slots.repair`.
-        self.is_restored = is_restored
+        #: Why the shard waits for a repair, such as "was restored or recovered". "" if it does not.
+        self.repair_reason = repair_reason
+        #: True from a restore or a stop until the repair. It serves nothing meanwhile; see `slots.repair`.
+        self.is_restored = bool(repair_reason)
         #: False if the shard serves nothing, in any database.
-        self.is_serving = has_table and not is_restored
+        self.is_serving = has_table and not repair_reason
         self.ranges = ranges if self.is_serving else ()
         #: Holds database 0. The other databases are not sharded.
         self.physical_db = physical_db

@@ -92,6 +92,10 @@ class ShardsView(Protocol):
         """True while this node's shard waits for its repair. The map is empty meanwhile."""
 
     @property
+    def repair_reason(self) -> str:
+        """Why the shard waits for its repair, to follow the words "this shard". "" if it does not."""
+
+    @property
     def replaces_first_shard(self) -> bool:
         """True if this node has no slot table, and other shards have asked it for another group's report."""
 

@@ -12,7 +12,7 @@ from raftkv.server.slots.handover import Receipt
 from raftkv.server.slots.map import Report
 from raftkv.server.slots.pieces import Piece
 from raftkv.server.slots.shared import Outcome, SharedCopy
-from raftkv.server.slots.table import ListedShard, SharedVersion
+from raftkv.server.slots.table import ListedShard, SharedVersion, SlotTable
 
 #: Term, leader, revision of the table, and version of the shared rows. A report is news if one has changed.
 Stamp = tuple[int, int, int, SharedVersion | None]
@@ -27,6 +27,10 @@ class AskReport(Struct, array_like=True, tag=True):
     first_id: bytes = b""
     #: The report of shard 1, if its leader asks a shard that has an outdated list.
     first: Report | None = None
+    #: The sender's table, in its first request and after a change. The addressee may not know the sender.
+    witness: SlotTable | None = None
+    #: In a request to shard 1: True if none of its nodes has answered for some seconds.
+    has_lost_first: bool = False
 
 
 class AskRegistration(Struct, array_like=True, tag=True):
@@ -88,6 +92,8 @@ class Reports(Struct, array_like=True, tag=True):
     stamp: Stamp | None
     own: Report | None
     others: list[Report]
+    #: The node's table with the ids in its list, if the request had a witness or the stamp has changed.
+    witness: SlotTable | None = None
 
 
 class Registered(Struct, array_like=True, tag=True):

@@ -106,7 +106,7 @@ class Mover:
     def advance(self) -> None:
         """Send the next piece, if one is due."""
         group = self._group
-        table = self._executor.slot_table
+        table = self._map.own_table
         if table is None or table.outgoing is None or table.is_removed or not group.is_serving:
             self.progress = None
             return
@@ -116,9 +116,10 @@ class Mover:
         progress = self.progress
         began_ns = group.clock.now_ns()
         target = self._map.report_for(outgoing.move.target)
+        target_id = self._map.shard_list.id_of(outgoing.move.target)
         grown_bytes = group.logged_bytes - progress.logged_bytes
         is_pausing = began_ns < progress.resume_ns and grown_bytes < LOG_BYTES
-        if self._is_waiting or is_pausing or target is None:
+        if self._is_waiting or is_pausing or target is None or target_id is None:
             return
         progress.logged_bytes += grown_bytes
         if group.proposals.disk_pressure is DiskPressure.FULL and not outgoing.is_released:
@@ -135,7 +136,7 @@ class Mover:
             piece,
             outgoing,
             _address_in(target, progress),
-            target.cluster_id,
+            target_id,
             is_complete=piece.end is not None and is_complete(piece.end, stored, outgoing),
             is_behind=piece.end is not None and piece.end.index < stored.index,
             began_ns=began_ns,
@@ -143,7 +144,7 @@ class Mover:
         )
         version = self._executor.cluster_version
         shared = self._executor.shared_version
-        request = Transfer(table.cluster_id, target.cluster_id, version, outgoing.is_released, piece, shared)
+        request = Transfer(table.cluster_id, target_id, version, outgoing.is_released, piece, shared)
         timeout_ms = _ANSWER_MS + sum(len(row or b"") for row in piece.rows.values()) // _BYTES_PER_MS
         self._is_waiting = True
         self._links.ask("move", sent.address, request, timeout_ms, partial(self._on_answer, progress, sent))

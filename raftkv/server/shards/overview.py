@@ -9,7 +9,7 @@ from typing import Literal
 from raftkv.engine.config.addresses import join_address
 from raftkv.server.commands.admin.shard import ClusterView, ShardState
 from raftkv.server.keyspace.slots import SLOT_COUNT
-from raftkv.server.slots.rules import INIT_OR_REPAIR
+from raftkv.server.slots.rules import INIT_OR_REPAIR, repair_advice
 from raftkv.server.slots.table import FIRST_SHARD, SharedVersion, count_slots, slots_text
 
 
@@ -88,12 +88,12 @@ def overview_of(view: ClusterView, answers: Mapping[int, ClusterView]) -> Overvi
     return Overview(not failed and not unlisted_count, verdict, problems, moves, rows)
 
 
-def without_table(number: int, *, is_restored: bool) -> Overview:
-    """Return the overview of a node that has no slot table yet, or can't use a restored one."""
+def without_table(number: int, *, repair_reason: str) -> Overview:
+    """Return the overview of a node that has no slot table yet, or whose shard waits for its repair."""
     advice = INIT_OR_REPAIR if number == FIRST_SHARD else "its leader will make one"
     verdict = f"does not serve: shard {number} has no slot table yet; {advice}"
-    if is_restored:
-        verdict = f"does not serve: shard {number} was restored or recovered; run `raftkv shard repair`"
+    if repair_reason:
+        verdict = f"does not serve: shard {number} {repair_advice(repair_reason)}"
     return Overview(is_serving=False, verdict=verdict, problems=[], moves=[], shards=[])
 
 

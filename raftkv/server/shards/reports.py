@@ -5,6 +5,9 @@ and a silent node is noticed. The next request then goes to another member.
 
 A shard may have new addresses on all nodes. It registers them, so the others find them in the list. If it is
 shard 1, they can't ask for that list. Its leader notices their old one, and brings them its report.
+
+Both sides also show each other their tables, at first and after each change, whichever groups they are.
+That is how an outdated or replaced shard finds out; see `slots.proofs`.
 """
 
 from __future__ import annotations
@@ -20,9 +23,11 @@ from raftkv.engine.transport.handshake import Address
 from raftkv.raft.types import NOBODY
 from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.executor.executor import Executor
+from raftkv.server.shards.examiner import Examiner
 from raftkv.server.shards.messages import Answer, AskReport, Failed, Links, OnAnswer, Reports, Stamp
 from raftkv.server.slots.map import Report, SlotMap
-from raftkv.server.slots.table import FIRST_SHARD
+from raftkv.server.slots.proofs import as_witness
+from raftkv.server.slots.table import FIRST_SHARD, SlotTable
 
 log = logging.getLogger(__name__)
 
@@ -41,9 +46,13 @@ class _Subscription:
     #: The node that has sent the last report, and its stamp. None after a failure.
     address: Address | None = None
     seen: Stamp | None = None
+    #: The table that this node had at its last request.
+    shown: SlotTable | None = None
     is_waiting: bool = False
     resume_ns: int = 0
     failures_count: int = 0
+    #: The failures since a node of that shard has last answered, even without a leader.
+    absences_count: int = 0
     #: The reason for the last failure. "" after a report.
     failure: str = "it has not answered yet"
     #: The nodes that did not answer when they were asked, since the last report.
@@ -59,6 +68,7 @@ class ReportExchange:
         slot_map: SlotMap,
         links: Links,
         *,
+        examiner: Examiner,
         own_number: Callable[[], int],
         own_report: Callable[[], Report],
         on_news: Callable[[], None],
@@ -68,6 +78,7 @@ class ReportExchange:
         self._executor = executor
         self._map = slot_map
         self._links = links
+        self._examiner = examiner
         self._own_number = own_number
         self._own_report = own_report
         self._on_news = on_news
@@ -102,7 +113,9 @@ class ReportExchange:
                 continue
             if stamp is not None and own is None:
                 own = self._own_report()
-            answer(Reports(stamp, own, list(self._map.reports.values()) if request.seen is None else []))
+            others = list(self._map.reports.values()) if request.seen is None else []
+            has_news = request.witness is not None or request.seen != stamp
+            answer(Reports(stamp, own, others, self._witness() if has_news else None))
 
         for number in self._map.shard_list.removed:
             if number in self._subscriptions and not self._subscriptions[number].is_waiting:
@@ -118,10 +131,24 @@ class ReportExchange:
             if address := subscription.address or self._choose(number, subscription.failures_count):
                 self._ask(number, subscription, address)
 
+    def refuse_held(self, failure: Failed) -> None:
+        while self._held:
+            _, answer, _ = self._held.pop()
+            answer(failure)
+
+    def _witness(self) -> SlotTable | None:
+        return self._map.own_table and as_witness(self._map.own_table)
+
     def _ask(self, number: int, subscription: _Subscription, address: Address) -> None:
         request = AskReport(subscription.seen)
+        if subscription.seen is None or subscription.shown is not self._map.own_table:
+            subscription.shown = self._map.own_table
+            request.witness = self._witness()
+            if (report := self._map.reports.get(number)) and report.table:  # that shard may be down
+                self._examiner.on_witness(report.table)
         if number == FIRST_SHARD and (listed := self._map.shard_list.find(FIRST_SHARD)):
             request.first_id = listed.cluster_id
+            request.has_lost_first = subscription.absences_count >= _LOGGED_FAILURES
         elif subscription.address and (leader := self._leader_with_old_list(number)):
             request.first = self._own_report()
             address = leader
@@ -140,6 +167,8 @@ class ReportExchange:
 
     def on_request(self, request: AskReport, answer: OnAnswer) -> None:
         self.expected_first_id = request.first_id or self.expected_first_id
+        if request.witness is not None:
+            self._examiner.on_witness(request.witness, has_lost_first=request.has_lost_first)
         first = request.first
         known = self._map.shard_list.find(FIRST_SHARD)
         if first and first.table and known and known != first.table.shard_list.find(FIRST_SHARD):
@@ -172,12 +201,22 @@ class ReportExchange:
     def _on_answer(self, number: int, address: Address, answer: Answer) -> None:
         subscription = self._subscriptions[number]
         subscription.is_waiting = False
+        ownership = self._executor.keyspace.ownership
+        if ownership is not None and ownership.is_restored:  # it has stopped since the request
+            del self._subscriptions[number]
+            return
         failure = answer.reason if isinstance(answer, Failed) else "it has no leader, or no slot table yet"
+        subscription.absences_count += 1
         if isinstance(answer, Reports):
+            table = answer.witness or (answer.own and answer.own.table)
+            if table and table.cluster_id == self._map.shard_list.id_of(number):
+                subscription.absences_count = 0
+            for witness in filter(None, (answer.witness, *(report.table for report in answer.others))):
+                self._examiner.on_witness(witness)
             self._map.add([answer.own, *answer.others] if answer.own else answer.others)
             if answer.own is not None:
                 known = self._map.reports.get(number)
-                is_that_shard = known is not None and known.cluster_id == answer.own.cluster_id
+                is_that_shard = known is not None and known.listed_id == answer.own.listed_id
                 failure = "" if is_that_shard else "another group of nodes has its address"
         subscription.failure = failure
         if isinstance(answer, Reports) and not failure:

@@ -26,6 +26,7 @@ from raftkv.server.executor.executor import Executor
 from raftkv.server.resp.replies import Error, Reply
 from raftkv.server.session.auth import required_digest
 from raftkv.server.session.session import NodeView, Session
+from raftkv.server.shards.examiner import Examiner
 from raftkv.server.shards.messages import (
     Answer,
     AskCopy,
@@ -52,7 +53,7 @@ from raftkv.server.slots.map import Report, SlotMap, report_of
 from raftkv.server.slots.relocation import read_relocation
 from raftkv.server.slots.removal import claims_without, removed_text
 from raftkv.server.slots.repair import RepairStep, repair_command
-from raftkv.server.slots.rules import NEEDS_REPAIR
+from raftkv.server.slots.rules import needs_repair, repair_advice
 from raftkv.server.slots.table import FIRST_SHARD, ListedShard, ShardList, SlotTable
 
 log = logging.getLogger(__name__)
@@ -115,12 +116,14 @@ class Shards:
         self._writer = StepWriter(group, loop, Session(0, node, last_command=b"raft|shard"))
         self._mover = Mover(settings, group, executor, self.map, links, self._writer)
         self._receiver = Receiver(settings, group, executor, self.map, self._writer)
+        self._examiner = Examiner(group, executor, self._writer, node.random_bytes)
         self._reports = ReportExchange(
             settings,
             group,
             executor,
             self.map,
             links,
+            examiner=self._examiner,
             own_number=lambda: self.number,
             own_report=self.own_report,
             on_news=self._advance,
@@ -192,8 +195,12 @@ class Shards:
 
     @property
     def is_restored(self) -> bool:
+        return bool(self.repair_reason)
+
+    @property
+    def repair_reason(self) -> str:
         ownership = self._executor.keyspace.ownership
-        return ownership is not None and ownership.is_restored
+        return "" if ownership is None else ownership.repair_reason
 
     @property
     def replaces_first_shard(self) -> bool:
@@ -229,27 +236,31 @@ class Shards:
     def _advance(self) -> None:
         if self._executor.keyspace.ownership is None:
             return
-        if self.is_restored:
-            self._limited_log.warn(
-                "restored", NEEDS_REPAIR.text.removeprefix("ERR "), extra={"event": "shard_restored"}
-            )
-            return
+        self._mover.advance()
+        if reason := self.repair_reason:
+            text = needs_repair(reason).text.removeprefix("ERR ")
+            self._limited_log.warn("repair", text, extra={"event": "shard_needs_repair"})
+            self._reports.refuse_held(Failed(f"it {repair_advice(reason)}"))
+        else:
+            self._talk_to_shards()
+        for listener in self._listeners:
+            listener()
+
+    def _talk_to_shards(self) -> None:
         if not self._is_serving_links:
             self._is_serving_links = True
             self._links.serve(self._on_request)
-        self._mover.advance()
+        self._examiner.advance()
         self._receiver.advance()
         self._reports.advance()
         self.sharing.advance()
         if self._group.is_serving and self._group.clock.now_ns() >= self._listing_ns:
             self._keep_listed()
-        for listener in self._listeners:
-            listener()
 
     def _on_request(self, request: Request, answer: OnAnswer) -> None:
         match request:
             case _ if self.is_restored:
-                answer(Failed("it waits for `raftkv shard repair`"))
+                answer(Failed(f"it {repair_advice(self.repair_reason)}"))
             case AskReport():
                 self._reports.on_request(request, answer)
             case Published():
@@ -272,7 +283,9 @@ class Shards:
 
     def listed_as(self, number: int) -> ListedShard:
         report = report_of(self._node.status())
-        return ListedShard(number, report.cluster_id, tuple(each.node for each in report.members))
+        table = self._executor.slot_table
+        cluster_id = report.cluster_id if table is None else table.id_in(report.cluster_id)
+        return ListedShard(number, cluster_id, tuple(each.node for each in report.members))
 
     def _keep_listed(self) -> None:
         """As the leader, take the next step towards a stored list that has this shard's current members."""

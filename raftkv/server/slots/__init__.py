@@ -4,6 +4,7 @@ Start with `table`, which is what a shard stores. `handover` has the steps that 
 the rows. `purge` deletes the rows of slots that have left. `rules` says which requests a shard refuses, and
 `map` combines the tables of all shards for clients.
 
-`removal` decides when a shard may be removed, and `repair` lets a restored shard serve again. `relocation`
-prepares the renamed collections of a new shard 1 for moves. `shared` has the users and cluster settings.
+`removal` decides when a shard may be removed. `proofs` stops an outdated or replaced shard, and `repair`
+lets a stopped or restored shard serve again. `relocation` prepares the renamed collections of a new shard 1
+for moves. `shared` has the users and cluster settings.
 """

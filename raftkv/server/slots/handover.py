@@ -14,7 +14,7 @@ its copy at any time, because the source keeps its rows until it has heard "done
 arrive late. `tests/simulation/handover_model.py` is a model of this protocol.
 
 The steps that create a table and change its list of shards are here too: `Create`, `Register`, `CopyList`,
-`BeginRemoval` and `FinishRemoval`.
+`BeginRemoval` and `FinishRemoval`. So is `Examine`, with which an outdated shard stops.
 """
 
 from __future__ import annotations
@@ -34,8 +34,9 @@ from raftkv.server.keyspace.slots import SLOT_COUNT
 from raftkv.server.resp.replies import OK, CommandError, Error, Reply, try_again
 from raftkv.server.slots import removal
 from raftkv.server.slots.pieces import Piece, row_ranges, with_db
+from raftkv.server.slots.proofs import NEW_MS, find_proof
 from raftkv.server.slots.relocation import begin_relocation, read_relocation, relocate
-from raftkv.server.slots.rules import NEEDS_REPAIR
+from raftkv.server.slots.rules import needs_repair
 from raftkv.server.slots.shared import has_own_rows
 from raftkv.server.slots.table import (
     FIRST_SHARD,
@@ -45,8 +46,11 @@ from raftkv.server.slots.table import (
     Move,
     Outgoing,
     Position,
+    Proof,
     ShardList,
     SlotTable,
+    Stop,
+    group_id_of,
     owned_slots,
     read_position,
     read_table,
@@ -105,6 +109,19 @@ class FinishRemoval(Struct, array_like=True, tag=True):
     claims: tuple[Claim, ...]
 
 
+class Examine(Struct, array_like=True, tag=True):
+    """Stops the shard if another table proves that it must; see `slots.proofs`."""
+
+    witness: SlotTable
+    has_lost_first: bool
+    #: Random bytes for the shard's next id.
+    id_suffix: bytes = b""
+
+    def proof_in(self, keyspace: Keyspace, table: SlotTable, now_ms: int) -> Proof | None:
+        owned = owned_slots(keyspace)
+        return find_proof(table, owned, self.witness, has_lost_first=self.has_lost_first, now_ms=now_ms)
+
+
 class Start(Struct, array_like=True, tag=True):
     slots: SlotRanges
     target: int
@@ -145,6 +162,7 @@ Step = (
     | CopyList
     | BeginRemoval
     | FinishRemoval
+    | Examine
     | Start
     | Release
     | Cancel
@@ -176,7 +194,7 @@ def _on_step(keyspace: Keyspace, args: list[bytes]) -> Reply:
     step: Step = _decode_step(args[1])
     table = read_table(keyspace)
     if keyspace.ownership and keyspace.ownership.is_restored and not isinstance(step, Relocate):
-        return NEEDS_REPAIR
+        return needs_repair(keyspace.ownership.repair_reason)
     if isinstance(step, Create):
         return _create(keyspace, table, step.shard)
     if table is None:
@@ -197,6 +215,8 @@ def _on_step(keyspace: Keyspace, args: list[bytes]) -> Reply:
             _change_list(keyspace, table, removal.with_leaving(table.shard_list, number))
         case FinishRemoval(number, claims):
             _change_list(keyspace, table, removal.without(table.shard_list, number, claims))
+        case Examine():
+            examine(keyspace, table, step)
         case Start():
             return start(keyspace, table, step)
         case Release(move):
@@ -234,7 +254,8 @@ def _create(keyspace: Keyspace, table: SlotTable | None, shard: ListedShard) -> 
     is_first = shard.number == FIRST_SHARD
     claims = (Claim(0, SLOT_COUNT, int(is_first), FIRST_SHARD),)
     shard_list = ShardList(1, (shard,)) if is_first else ShardList()
-    table = SlotTable(shard.number, shard.cluster_id, claims, shard_list)
+    new_until_ms = keyspace.now_ms + NEW_MS if is_first else 0
+    table = SlotTable(shard.number, shard.cluster_id, claims, shard_list, new_until_ms=new_until_ms)
     write_table(keyspace, table, ALL_SLOTS if is_first else ())
     begin_relocation(keyspace)
     return OK
@@ -253,6 +274,8 @@ def _register(keyspace: Keyspace, table: SlotTable, shard: ListedShard) -> Reply
         return Error(f"ERR {removal.removed_text(shard.number)}")
     if listed is None and len(table.shard_list.shards) >= SHARDS_MAX:
         return Error(f"ERR the cluster has {SHARDS_MAX} shards already, which is the limit")
+    if listed is None:
+        table = replace(table, new_until_ms=0)
     if listed != shard:
         by_number = {each.number: each for each in (*table.shard_list.shards, shard)}
         shards = tuple(by_number[number] for number in sorted(by_number))
@@ -276,7 +299,7 @@ def with_list(table: SlotTable, shard_list: ShardList) -> SlotTable:
         sources = table.shard_list.find(table.incoming.source), shard_list.find(table.incoming.source)
         if len({source and source.cluster_id for source in sources}) > 1:
             table = replace(table, incoming=None)
-    return replace(table, shard_list=shard_list)
+    return replace(table, shard_list=shard_list, new_until_ms=0)
 
 
 def _change_list(keyspace: Keyspace, table: SlotTable, shard_list: ShardList) -> None:
@@ -397,6 +420,13 @@ def has_rows(keyspace: Keyspace, slots: SlotRanges) -> bool:
 
 
 # -- both ---------------------------------------------------------------------------------------
+
+
+def examine(keyspace: Keyspace, table: SlotTable, step: Examine) -> None:
+    """Stop serving if there is a proof. The shard keeps all its rows, and waiting clients see a release."""
+    if (proof := step.proof_in(keyspace, table, keyspace.now_ms)) is not None:
+        stop = Stop(proof, group_id_of(table.cluster_id) + step.id_suffix)
+        write_table(keyspace, replace(table, stop=stop, releases_count=table.releases_count + 1))
 
 
 def flush_shard(keyspace: Keyspace) -> None:

@@ -24,6 +24,8 @@ from raftkv.server.slots.table import (
     ShardNode,
     SharedVersion,
     SlotTable,
+    claims_in,
+    group_id_of,
     newest_claims,
 )
 from raftkv.server.status import master_of
@@ -43,6 +45,7 @@ class NodeState(Struct, frozen=True, array_like=True):
 class Report(Struct, frozen=True, array_like=True):
     """A shard, as one of its nodes sees it."""
 
+    #: The id of its Raft group. The table has the id that counts in the list of shards.
     cluster_id: bytes
     term: int
     applied_index: int
@@ -55,6 +58,10 @@ class Report(Struct, frozen=True, array_like=True):
     size_bytes: int = 0
     #: It lags unless this includes the version of shard 1. None until it has copied the shared rows.
     shared: SharedVersion | None = None
+
+    @property
+    def listed_id(self) -> bytes | None:
+        return None if self.table is None else self.table.cluster_id
 
     @property
     def master(self) -> NodeState:
@@ -100,9 +107,8 @@ def _http_url_of(member: MemberStatus) -> str:
 
 def _silent_report(shard: ListedShard) -> Report:
     """Return what stands for a shard that has not reported since this node started."""
-    return Report(
-        shard.cluster_id, 0, 0, 0, tuple(NodeState(node, is_reachable=False) for node in shard.nodes)
-    )
+    members = tuple(NodeState(node, is_reachable=False) for node in shard.nodes)
+    return Report(group_id_of(shard.cluster_id), 0, 0, 0, members)
 
 
 class SlotMap:
@@ -140,6 +146,8 @@ class SlotMap:
 
     def set_own_table(self, table: SlotTable | None) -> None:
         self.own_table = table
+        if table is None:
+            self._reports.clear()
         self._on_table_changed()
 
     def _on_table_changed(self) -> None:
@@ -153,7 +161,7 @@ class SlotMap:
 
     def _forget_others_than(self, shards: tuple[ListedShard, ...]) -> None:
         for shard in shards:
-            if (report := self._reports.get(shard.number)) and report.cluster_id != shard.cluster_id:
+            if (report := self._reports.get(shard.number)) and report.listed_id != shard.cluster_id:
                 del self._reports[shard.number]
 
     def add(self, reports: list[Report]) -> None:
@@ -164,7 +172,7 @@ class SlotMap:
 
     def _add(self, number: int, report: Report) -> None:
         listed = self.shard_list.find(number)
-        is_genuine = number == FIRST_SHARD if listed is None else listed.cluster_id == report.cluster_id
+        is_genuine = number == FIRST_SHARD if listed is None else listed.cluster_id == report.listed_id
         known = self._reports.get(number)
         is_outdated = known and (known.term, known.applied_index) > (report.term, report.applied_index)
         if is_genuine and not is_outdated:
@@ -203,6 +211,5 @@ class SlotMap:
         """Return the newest claim that this node knows for each slot, in order."""
         if self._claims is None:
             tables = (self.own_table, *(report.table for report in self._reports.values()))
-            known = {claim for table in tables if table for claim in table.claims}
-            self._claims = newest_claims(known.union(self.shard_list.claims))
+            self._claims = newest_claims([*self.shard_list.claims, *claims_in(filter(None, tables))])
         return self._claims

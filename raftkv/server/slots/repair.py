@@ -2,7 +2,8 @@
 
 Such a shard is *restored*: its Raft group has a new id, and its table still has the old one. The table may be
 outdated in any way, so the shard serves nothing and talks to no other shard. An empty group that replaces a
-lost shard is treated alike. All other shards are *running*. They go on serving and moving slots meanwhile.
+lost shard is treated alike, and so is a shard that has stopped (`slots.proofs`). All other shards are
+*running*. They go on serving and moving slots meanwhile.
 
     Survey    every shard shows its table
     Fence     every shard logs a list with the new ids. From then on it refuses the pieces and receipts of the
@@ -30,14 +31,17 @@ from raftkv.server.resp.replies import CommandError, Error, Reply, try_again
 from raftkv.server.slots.handover import has_rows, with_list
 from raftkv.server.slots.relocation import begin_relocation, read_relocation
 from raftkv.server.slots.removal import removed_text
-from raftkv.server.slots.shared import SharedCopy, make_copy, replace_shared_rows
+from raftkv.server.slots.shared import SharedCopy, has_functions, make_copy, replace_shared_rows
 from raftkv.server.slots.table import (
     FIRST_SHARD,
     Claim,
     ListedShard,
+    Replacement,
     ShardList,
     SharedVersion,
     SlotTable,
+    claims_in,
+    group_id_of,
     newest_claims,
     owned_slots,
     read_table,
@@ -163,13 +167,33 @@ def new_list(surveys: Sequence[Survey]) -> ShardList:
             found = by_number.get(listed.number)
             if found is None or found.group.cluster_id == listed.cluster_id:
                 continue
+            if found.table.stop_kind in ("replaced", "duplicate") and listed.number in witness.answering:
+                raise RepairRefused(
+                    f"another group of nodes serves as shard {listed.number}, and needs no repair. Shut down"
+                    " the nodes that you have named for that shard. Their data has any writes that they took"
+                )
             if not found.is_restored or listed.number in witness.answering:
                 raise RepairRefused(
                     f"shard {witness.group.number} works with another group as shard {listed.number}. To"
                     " replace that group, stop all its nodes. To repair a copy, name only nodes of the copy"
                 )
     revision = 1 + max(each.table.shard_list.revision for each in surveys)
-    return replace(known, revision=revision, shards=tuple(each.group for each in surveys))
+    shards = tuple(each.group for each in surveys)
+    return replace(known, revision=revision, shards=shards, replaced=_replacements(surveys, revision))
+
+
+def _replacements(surveys: Sequence[Survey], revision: int) -> tuple[Replacement, ...]:
+    """Return the earlier replacements, and those of a list with this revision.
+
+    Only the lists of running shards count. The groups in a backup's list may be the original of a copy.
+    """
+    lists = [each.table.shard_list for each in surveys if not each.is_restored]
+    ids = {each.group.number: each.group.cluster_id for each in surveys}
+    found = [replacement for each in lists for replacement in each.replaced]
+    for shard in (shard for each in lists for shard in each.shards):
+        if ids.get(shard.number) not in (None, shard.cluster_id):
+            found.append(Replacement(shard.cluster_id, revision))
+    return tuple(dict.fromkeys(found))
 
 
 def new_claims(surveys: Sequence[Survey]) -> tuple[Claim, ...]:
@@ -184,7 +208,7 @@ def new_claims(surveys: Sequence[Survey]) -> tuple[Claim, ...]:
     running_numbers = {table.shard for table in running}
     restored = {each.group.number: each for each in surveys if each.is_restored}
     complete = {number: complete_slots(each.table, each.owned) for number, each in restored.items()}
-    from_running = [claim for table in running for claim in (*table.claims, *table.shard_list.claims)]
+    from_running = [claim for table in running for claim in table.shard_list.claims] + claims_in(running)
     from_backups = [claim for each in restored.values() for claim in each.table.claims]
     from_backups += known_shards(surveys).claims
     arrived, open_epochs = _open_moves(running, restored, from_backups + from_running)
@@ -221,9 +245,7 @@ def _open_moves(
     for outgoing in (table.outgoing for table in running if table.outgoing):
         move = outgoing.move
         slots = [slot for first, end in move.slots for slot in range(first, end)]
-        had_arrived = any(
-            (newest[slot].epoch, newest[slot].has_arrived) > (move.epoch, False) for slot in slots
-        )
+        had_arrived = any(newest[slot].rank > (move.epoch, False) for slot in slots)
         if outgoing.is_released and move.target in restored and had_arrived:
             arrived += [Claim(first, end, move.epoch, move.target, True) for first, end in move.slots]
         else:
@@ -235,12 +257,13 @@ def shared_source(surveys: Sequence[Survey]) -> int | None:
     """Return the shard whose users and settings the restored ones take. None if no shard has any.
 
     A running shard comes first, so that a restore does not bring back a deleted user or an old password. A
-    backup from before `shard init` comes last, because any other shard has copied its users since.
+    backup from before `shard init` comes last, because any other shard has copied its users since. So does
+    a duplicate shard 1, which never had them.
     """
     ranks = [
         (
             not each.is_restored,
-            each.table.cluster_id != _NO_GROUP,
+            each.table.cluster_id != _NO_GROUP and each.table.stop_kind != "duplicate",
             each.group.number == FIRST_SHARD,
             each.shared.number,
             each.group.number,
@@ -311,6 +334,8 @@ def _on_repair(keyspace: Keyspace, args: list[bytes]) -> Reply:
     table = read_table(keyspace)
     if table is not None:
         owned = owned_slots(keyspace)
+        # The shard may have stopped since the step was submitted.
+        group = replace(group, cluster_id=table.id_in(group_id_of(group.cluster_id)))
     elif group.number == FIRST_SHARD:
         # Without a table it takes no writes. So any keys are from a backup that is older than `shard init`.
         owned = ALL_SLOTS if keyspace.counts_by_db() else ()
@@ -364,12 +389,13 @@ def settle(keyspace: Keyspace, table: SlotTable, step: Settle) -> Reply:
         return try_again("it deletes incomplete copies of its lost slots")
     if step.shared is not None:
         is_empty = table.cluster_id == _NO_GROUP and not owned_slots(keyspace)
-        replace_shared_rows(keyspace, step.shared, with_functions=is_empty)
+        is_new = table.stop_kind == "duplicate" and not has_functions(keyspace)
+        replace_shared_rows(keyspace, step.shared, with_functions=is_empty or is_new)
         if table.shard == FIRST_SHARD:
             keyspace.continue_after(step.shared.version.number)  # its next change must count as newer
         else:
             table = replace(table, copied=step.shared.version)
     cluster_id = step.cluster_ids[table.shard]
     table = replace(table, cluster_id=cluster_id, claims=step.claims, outgoing=None, incoming=None, ended=())
-    write_table(keyspace, table, owned)
+    write_table(keyspace, replace(table, stop=None), owned)
     return 1

@@ -25,9 +25,8 @@ ONLY_FIRST_SHARD: Final = Error(
 #: The selected database does not matter to these. Their handlers keep standalone clients from database 0.
 _OF_OTHER_DATABASES: Final = (b"flushall", b"swapdb")
 #: It is no CLUSTERDOWN, which clients would retry and then replace by a text of their own.
-NEEDS_REPAIR: Final = Error(
-    "ERR this shard was restored or recovered, and serves nothing until you run `raftkv shard repair`"
-)
+_REPAIR_START: Final = "ERR this shard "
+_REPAIR_END: Final = "; it serves nothing until you run `raftkv shard repair`"
 #: The remedies for a shard 1 without a slot table. `init` would take the slots of other shards as well.
 INIT_OR_REPAIR: Final = (
     "run `raftkv shard init` if the cluster is new, or `raftkv shard repair` if this replaces a lost shard 1"
@@ -55,11 +54,26 @@ def unserved_slot(reply: Reply) -> int | None:
     return int(digits) if is_slot else None
 
 
+def needs_repair(reason: str) -> Error:
+    """Return the reply of a shard with this `Ownership.repair_reason`."""
+    return Error(_REPAIR_START + reason + _REPAIR_END)
+
+
+def repair_reason_in(text: str) -> str:
+    """Undo `needs_repair`. Return "" for the text of any other error."""
+    return text.removeprefix(_REPAIR_START).removesuffix(_REPAIR_END) if text.endswith(_REPAIR_END) else ""
+
+
+def repair_advice(reason: str) -> str:
+    """Return what a status says about a shard that needs a repair, without a subject."""
+    return f"{reason}; run `raftkv shard repair`"
+
+
 def refusal_of_all(ownership: Ownership | None) -> Error | None:
     """Return the error if a shard serves nothing at all, else None."""
     if ownership is None or ownership.is_serving:
         return None
-    return NEEDS_REPAIR if ownership.is_restored else NO_TABLE
+    return needs_repair(ownership.repair_reason) if ownership.is_restored else NO_TABLE
 
 
 def shard_refusal(

@@ -16,11 +16,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import groupby
-from typing import Final
+from typing import Final, Literal
 
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
+from raftkv.engine.transport.handshake import CLUSTER_ID_BYTES
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.layout import CONFIG_VERSION_ROW, OWNED_SLOTS_ROW, POSITION_ROW, SLOT_TABLE_ROW
 from raftkv.server.keyspace.ownership import ALL_SLOTS, SlotRanges, decode_ranges, union
@@ -28,6 +29,10 @@ from raftkv.server.keyspace.slots import SLOT_COUNT
 
 #: This shard keeps the list of all shards.
 FIRST_SHARD: Final = 1
+#: The `repair_reason` of a table in another Raft group than its own.
+RESTORED: Final = "was restored or recovered"
+
+ProofKind = Literal["outdated", "replaced", "duplicate"]
 
 
 class Move(Struct, frozen=True, array_like=True):
@@ -86,6 +91,11 @@ class Claim(Struct, frozen=True, array_like=True):
     #: True if the move of this epoch has reached its target. Until then, its source is the owner here.
     has_arrived: bool = False
 
+    @property
+    def rank(self) -> tuple[int, bool]:
+        """Higher for a later claim. Both ends of a move have the same epoch, and the target is right."""
+        return self.epoch, self.has_arrived
+
 
 class ShardNode(Struct, frozen=True, array_like=True):
     """The addresses of a member of a shard."""
@@ -107,9 +117,35 @@ class ShardNode(Struct, frozen=True, array_like=True):
 
 class ListedShard(Struct, frozen=True, array_like=True):
     number: int
-    #: The id of its Raft group. A group with another id never gets this number.
+    #: The id of its Raft group, with a suffix if it has ever stopped. Only a repair changes it.
     cluster_id: bytes
     nodes: tuple[ShardNode, ...]
+
+
+def group_id_of(cluster_id: bytes) -> bytes:
+    """Return the id of a shard's Raft group, given the shard's id in a list or table."""
+    return cluster_id[:CLUSTER_ID_BYTES]
+
+
+class Replacement(Struct, frozen=True, array_like=True):
+    """A repair has taken an id off the list, in this revision of the list."""
+
+    cluster_id: bytes
+    revision: int
+
+
+class Proof(Struct, frozen=True, array_like=True):
+    """Why a shard must stop. `slots.proofs` explains the kinds."""
+
+    kind: ProofKind
+    #: Continues the words "this shard".
+    text: str
+
+
+class Stop(Struct, frozen=True, array_like=True):
+    proof: Proof
+    #: The shard's id from now on. Its old id may stand for two histories, whose messages must not count.
+    next_id: bytes
 
 
 class ShardList(Struct, frozen=True, array_like=True):
@@ -122,6 +158,11 @@ class ShardList(Struct, frozen=True, array_like=True):
     removed: tuple[int, ...] = ()
     #: What the remaining shards knew at the last removal. They never name a removed shard.
     claims: tuple[Claim, ...] = ()
+    replaced: tuple[Replacement, ...] = ()
+
+    def id_of(self, number: int) -> bytes | None:
+        listed = self.find(number)
+        return None if listed is None else listed.cluster_id
 
     def find(self, number: int) -> ListedShard | None:
         return next((shard for shard in self.shards if shard.number == number), None)
@@ -142,7 +183,7 @@ class SharedVersion(Struct, frozen=True, array_like=True):
 
 class SlotTable(Struct, frozen=True, array_like=True):
     shard: int
-    #: The Raft group that has made the table. A restored group has another id.
+    #: The id under which the shard has last served. A restored or stopped shard has another one: `id_in`.
     cluster_id: bytes
     #: They cover all slots, in order.
     claims: tuple[Claim, ...]
@@ -156,6 +197,25 @@ class SlotTable(Struct, frozen=True, array_like=True):
     revision: int = 0
     #: The version of this shard's copy of the shared rows. None in shard 1, and before the first copy.
     copied: SharedVersion | None = None
+    #: Set from the entry in which the shard has stopped until its repair.
+    stop: Stop | None = None
+    #: The log time until which shard 1 may turn out to be a duplicate. 0 once it has listed another shard.
+    new_until_ms: int = 0
+
+    @property
+    def stop_kind(self) -> ProofKind | None:
+        return None if self.stop is None else self.stop.proof.kind
+
+    def id_in(self, group_id: bytes) -> bytes:
+        """Return the id of the shard, if the Raft group with this id has the table."""
+        own_id = self.cluster_id if self.stop is None else self.stop.next_id
+        return own_id if group_id_of(own_id) == group_id else group_id
+
+    def repair_reason(self, group_id: bytes) -> str:
+        """Return why this Raft group must not serve with the table, or "" if it may."""
+        if self.stop is not None:
+            return self.stop.proof.text
+        return "" if self.id_in(group_id) == self.cluster_id else RESTORED
 
     @property
     def is_removed(self) -> bool:
@@ -176,11 +236,19 @@ class SlotTable(Struct, frozen=True, array_like=True):
         return replace(self, claims=_claims_of(by_slot))
 
 
+def claims_in(tables: Iterable[SlotTable]) -> list[Claim]:
+    """Return the claims of these tables, with those last in which a shard names itself.
+
+    So these win a tie in `newest_claims`. Only the moves of an outdated shard can cause one.
+    """
+    found = [(claim.owner == table.shard, claim) for table in tables for claim in table.claims]
+    return [claim for _, claim in sorted(dict.fromkeys(found), key=lambda each: each[0])]
+
+
 def newest_claims(claims: Iterable[Claim]) -> tuple[Claim, ...]:
     """Return the claim with the highest epoch for each slot. A slot without a claim gets the owner 0."""
     by_slot = [(-1, 0, False)] * SLOT_COUNT
-    # Only the two ends of one move can name different owners at the same epoch. The target is right.
-    for claim in sorted(claims, key=lambda claim: (claim.epoch, claim.has_arrived)):
+    for claim in sorted(claims, key=lambda claim: claim.rank):
         fields = claim.epoch, claim.owner, claim.has_arrived
         by_slot[claim.first : claim.end] = [fields] * (claim.end - claim.first)
     return _claims_of(by_slot)

@@ -45,7 +45,7 @@ from raftkv.server.resp.replies import (
 from raftkv.server.session.session import Session
 from raftkv.server.slots.map import NodeState
 from raftkv.server.slots.removal import removed_text
-from raftkv.server.slots.table import count_slots, slots_text
+from raftkv.server.slots.table import RESTORED, count_slots, slots_text
 from raftkv.server.status import member_name, shard_name
 
 #: Redis's texts.
@@ -249,8 +249,10 @@ def on_info(session: Session, _args: list[bytes]) -> Reply:
         for shard in shards
         if shard is not own and not shard.report.master.is_reachable
     )
+    has_stopped = session.node.shards.is_restored and session.node.shards.repair_reason != RESTORED
+    is_ok = status.has_leader and own is not None and not has_stopped
     fields: dict[str, object] = {
-        "cluster_state": "ok" if status.has_leader and own is not None else "fail",
+        "cluster_state": "ok" if is_ok else "fail",
         "cluster_slots_assigned": assigned,
         "cluster_slots_ok": assigned - doubtful - failed,
         "cluster_slots_pfail": doubtful,

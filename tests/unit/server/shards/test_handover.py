@@ -27,6 +27,7 @@ from raftkv.server.keyspace.scan import KeyScans
 from raftkv.server.keyspace.slots import slot_of
 from raftkv.server.keyspace.watch import guard_of
 from raftkv.server.resp.replies import NULL_ARRAY
+from raftkv.server.shards.examiner import Examiner
 from raftkv.server.shards.mover import Mover
 from raftkv.server.shards.receiver import Receiver
 from raftkv.server.slots import handover, pieces, purge, rules
@@ -542,6 +543,8 @@ def a_release_breaks_a_watch_even_if_the_slot_returns() -> None:
 #: A function, a part of its source, and what replaces that part.
 Change = tuple[Callable[..., Any], str, str]
 
+#: Some broken rules make a shard stop itself, which would hide what they do to the data.
+NEVER_STOPS: Change = (Examiner._contradicts, "table is None", "True")
 _NEWEST = "self._executor._open_newest()"
 _NEWEST_TABLE = f"__import__('raftkv').server.slots.table.read_table({_NEWEST})"
 _NO_LEASE_CHECK = Group.has_lease, "return not", "return self.is_leader or not"
@@ -707,6 +710,7 @@ def test_scenario_holds_and_catches_its_broken_rule(
 ) -> None:
     scenario()
     change_code(monkeypatch, *change)
+    change_code(monkeypatch, *NEVER_STOPS)
     with pytest.raises(AssertionError) as failure:
         scenario()
     assert failure.traceback[-1].path.name == "test_handover.py"

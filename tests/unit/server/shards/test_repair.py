@@ -20,17 +20,18 @@ from raftkv.server.slots import handover, pieces, repair
 from raftkv.server.slots.handover import CopyList, Finish, Relayed, Step
 from raftkv.server.slots.map import SlotMap
 from raftkv.server.slots.repair import Fence, RepairRefused, Settle, Survey
-from raftkv.server.slots.rules import NEEDS_REPAIR
+from raftkv.server.slots.rules import needs_repair
 from raftkv.server.slots.shared import SharedCopy
-from raftkv.server.slots.table import newest_claims
+from raftkv.server.slots.table import RESTORED, newest_claims
 from tests.support.driven.cluster import Cluster, Node
 from tests.support.driven.parts import DrivenDisk, StallingRows
 from tests.support.driven.shards import Gate, Shards, texts
-from tests.unit.server.shards.test_handover import Change, change_code
+from tests.unit.server.shards.test_handover import NEVER_STOPS, Change, change_code
 
 Backup = tuple[dict[bytes, bytes], AppliedState]
 FILL = "MSET " + " ".join(f"{{t}}{number} old" for number in range(20))
 SLOT = slot_of(b"t")
+NEEDS_REPAIR = needs_repair(RESTORED)
 ONLY_SLOT = ((SLOT, SLOT + 1),)
 
 
@@ -144,6 +145,7 @@ def a_restored_shard_never_serves_a_slot_that_it_has_given_away() -> None:
     restore(shards, 1, backup)
     requests = "GET {t}0", "SET {t}0 x", "GET other", "DBSIZE", "FLUSHALL", f"RAFT SHARD MOVE 2 {SLOT} {SLOT}"
     assert shards.ask(1, *requests) == [NEEDS_REPAIR.text] * len(requests)
+    assert shards.ask(1, "ACL SETUSER reader on", "CONFIG SET maxmemory 1gb") == [NEEDS_REPAIR.text] * 2
     assert shards.ask(1, "REPLCONF rdb-only 1", "SYNC") == [b"OK", NEEDS_REPAIR.text]
     assert shards.leader(1).connect_standalone().ask("SELECT 1", "SET a b")[1].args == (NEEDS_REPAIR.text,)
     assert [(each.given_away, each.lost) for each in effects_of(surveys_of(shards))] == [(ONLY_SLOT, ())]
@@ -363,7 +365,7 @@ _RELAYS_ALL = (handover._on_step, "sender.cluster_id != step.cluster_id", "False
 VARIANTS: list[tuple[Callable[[], None], Change]] = [
     (
         a_restored_shard_never_serves_a_slot_that_it_has_given_away,
-        (Executor._is_restored, "table is not None", "False"),
+        (Executor._repair_reason, "table is None", "True"),
     ),
     (
         a_copy_does_not_know_the_original_before_its_repair,
@@ -375,7 +377,7 @@ VARIANTS: list[tuple[Callable[[], None], Change]] = [
     ),
     (
         a_backup_from_the_middle_of_a_move_does_not_take_the_slot_from_the_target,
-        (newest_claims, "(claim.epoch, claim.has_arrived)", "(claim.epoch, not claim.has_arrived)"),
+        (newest_claims, "claim.rank", "(claim.epoch, not claim.has_arrived)"),
     ),
     (
         a_slot_that_arrived_after_the_backup_comes_back_without_its_incomplete_copy,
@@ -426,6 +428,7 @@ def test_scenario_holds_and_catches_its_broken_rule(
 ) -> None:
     scenario()
     change_code(monkeypatch, *change)
+    change_code(monkeypatch, *NEVER_STOPS)
     with pytest.raises(AssertionError) as failure:
         scenario()
     assert failure.traceback[-1].path.name == "test_repair.py"
