@@ -90,6 +90,12 @@ def excuse_followers(state: RaftState, stalled_ns: int) -> None:
         progress.excused_ns = min(silent_since_ns(leader, progress) + stalled_ns, state.now_ns)
 
 
+def is_active(state: RaftState, progress: Progress) -> bool:
+    """True if the follower was heard within an election timeout."""
+    heard_ns = progress.heard_ns
+    return heard_ns is not None and state.now_ns - heard_ns < state.election_timeout_ns
+
+
 def silent_since_ns(leader: LeaderState, progress: Progress) -> int:
     """Return the time from which check-quorum counts a follower's silence."""
     return max(_heard_ns(leader, progress), progress.excused_ns)

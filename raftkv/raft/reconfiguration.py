@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from raftkv.raft.liveness import is_active
 from raftkv.raft.log import RaftLog
 from raftkv.raft.membership import (
     ChangeDeferred,
@@ -34,7 +35,7 @@ from raftkv.raft.membership import (
 )
 from raftkv.raft.progress import REPLICATE, Progress
 from raftkv.raft.state import LeaderState, MembershipAt, RaftState, new_progress
-from raftkv.raft.transfer import transfer_leadership
+from raftkv.raft.transfer import active_voters, hand_over
 from raftkv.raft.types import LEADER, MEMBERSHIP, Entry, EntryId, NotLeader, ProposalDropped
 
 #: Number of election timeouts for which a removed node is told of its removal.
@@ -148,7 +149,7 @@ def on_committed(state: RaftState) -> None:
     if state.memberships[-1].index > state.log.commit_index:
         return
     if state.node_id not in state.membership.voters:
-        _maybe_hand_over(state, leader)
+        hand_over(state, active_voters(state))
     elif state.membership.is_joint:
         _append(state, leader, leave_joint(state.membership))
 
@@ -162,15 +163,9 @@ def on_leader_tick(state: RaftState) -> None:
     if state.memberships[-1].index > state.log.commit_index:
         return
     if state.node_id not in state.membership.voters:
-        _maybe_hand_over(state, leader)
+        hand_over(state, active_voters(state))
     elif state.membership.staged:
         _maybe_promote(state, leader)
-
-
-def is_active(state: RaftState, progress: Progress) -> bool:
-    """True if the follower was heard within an election timeout."""
-    heard_ns = progress.heard_ns
-    return heard_ns is not None and state.now_ns - heard_ns < state.election_timeout_ns
 
 
 def _may_start_change(state: RaftState, leader: LeaderState) -> bool:
@@ -229,30 +224,6 @@ def _maybe_promote(state: RaftState, leader: LeaderState) -> None:
             except (ChangeRefused, ProposalDropped):
                 continue
             return
-
-
-def _maybe_hand_over(state: RaftState, leader: LeaderState) -> None:
-    """Transfer leadership to the most up-to-date of the reachable new voters.
-
-    A node that didn't take over may be unable to, so the next attempt asks another one. Clients are served in
-    the pause between attempts.
-    """
-    if leader.transfer is not None or state.now_ns < leader.next_successor_ns:
-        return
-    candidates = [
-        progress
-        for progress in leader.progresses.values()
-        if progress.node_id in state.membership.voters and is_active(state, progress)
-    ]
-    if not candidates:
-        return
-    asked = leader.successors_asked
-    if all(progress.node_id in asked for progress in candidates):
-        asked.clear()
-    chosen = max(candidates, key=lambda each: (each.node_id not in asked, each.match_index, -each.node_id))
-    asked.add(chosen.node_id)
-    leader.next_successor_ns = state.now_ns + 2 * state.election_timeout_ns
-    transfer_leadership(state, chosen.node_id)
 
 
 def _names(node_ids: Iterable[int]) -> str:

@@ -24,6 +24,7 @@ from raftkv.raft.types import (
     EntryId,
     EntryKind,
     EntryTooLarge,
+    Handicap,
     Heartbeat,
     HeartbeatReply,
     Message,
@@ -149,6 +150,7 @@ def on_heartbeat_reply(state: RaftState, msg: HeartbeatReply) -> None:
         return  # a late reply from a removed member
     progress.heard_ns = state.now_ns
     read_index.on_round_ack(state, progress, msg.round)
+    progress.handicap = msg.handicap
     patience_ns = state.election_timeout_ns // 2 + (progress.inflights.bytes >> 20) * TRANSFER_NS_PER_MB
     if progress.is_waiting and state.now_ns - progress.waiting_since_ns >= patience_ns:
         if progress.state is REPLICATE:
@@ -281,7 +283,8 @@ def on_heartbeat(state: RaftState, msg: Heartbeat) -> None:
     on_leader_time(state, msg.sender)
     lost_state.check_heartbeat(state, msg)
     state.log.commit_to(msg.leader_commit)
-    reply = HeartbeatReply(state.current_term, state.node_id, msg.sender, msg.round)
+    handicap = state.handicap if state.may_lead else Handicap.BARRED
+    reply = HeartbeatReply(state.current_term, state.node_id, msg.sender, msg.round, handicap=handicap)
     _round_ack_outbox(state).append(reply)
 
 

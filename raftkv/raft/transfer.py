@@ -5,12 +5,19 @@ campaigns at once, without a pre-vote, and the voters don't reject it for having
 new leader after an election timeout, the old one continues.
 
 After its first TimeoutNow the leader never uses a lease again in its term: the message may arrive late.
+
+Each follower reports its `Handicap`. A leader with a handicap hands over to a follower with a smaller one, as
+soon as that follower has caught up. Handicaps are totally ordered, so nodes with equal or different faults
+never take turns. A node with a severe handicap still campaigns if no other node wins, because it may be the
+only one with the newest entries. It then leads just long enough to pass them on.
 """
 
 from __future__ import annotations
 
+from raftkv.raft.liveness import is_active
+from raftkv.raft.progress import Progress
 from raftkv.raft.state import RaftState, Transfer
-from raftkv.raft.types import LEADER, NOBODY, NotLeader, TimeoutNow, TransferRequest
+from raftkv.raft.types import LEADER, NOBODY, Handicap, NotLeader, TimeoutNow, TransferRequest
 
 
 def transfer_leadership(state: RaftState, to: int) -> None:
@@ -28,7 +35,7 @@ def request_leadership(state: RaftState) -> None:
     """Ask the leader to transfer leadership to this node. Raises NotLeader(NOBODY) if none is known."""
     if state.leader_id == NOBODY:
         raise NotLeader(NOBODY)
-    if state.role is not LEADER and state.may_lead:
+    if state.role is not LEADER and state.accepts_transfer:
         request = TransferRequest(state.current_term, state.node_id, state.leader_id)
         state.outbox.messages.append(request)
 
@@ -49,8 +56,49 @@ def maybe_send_timeout_now(state: RaftState) -> None:
     state.outbox.messages.append(TimeoutNow(state.current_term, state.node_id, transfer.to))
 
 
-def maybe_give_up_transfer(state: RaftState) -> None:
-    """Abandon the transfer at its deadline, and accept proposals again."""
+def on_leader_tick(state: RaftState) -> None:
+    """Abandon a transfer that is overdue or refused. Start one if a follower would be a better leader."""
     leader = state.leading()
-    if leader.transfer is not None and state.now_ns >= leader.transfer.deadline_ns:
-        leader.transfer = None
+    if (transfer := leader.transfer) is not None:
+        is_refused = (leader.progresses[transfer.to].handicap or 0) >= Handicap.NOT_APPLYING
+        if is_refused or state.now_ns >= transfer.deadline_ns:
+            leader.transfer = None
+    if state.handicap:
+        needed_index = max(state.log.commit_index, leader.term_start_index)
+        hand_over(state, [each for each in better_voters(state) if each.match_index >= needed_index])
+
+
+def active_voters(state: RaftState) -> list[Progress]:
+    """Leader: return the followers that respond, and that vote in the newest membership."""
+    return [
+        progress
+        for progress in state.leading().progresses.values()
+        if progress.node_id in state.membership.voters and is_active(state, progress)
+    ]
+
+
+def better_voters(state: RaftState) -> list[Progress]:
+    """Leader: return the active voters that are known to have a smaller handicap than this node."""
+    voters = active_voters(state)
+    return [each for each in voters if each.handicap is not None and each.handicap < state.handicap]
+
+
+def hand_over(state: RaftState, candidates: list[Progress]) -> None:
+    """Transfer leadership to the best of these followers, unless the last attempt is too recent.
+
+    A node that didn't take over may be unable to, so the next attempt asks another one. Clients are served in
+    the pause between attempts.
+    """
+    leader = state.leading()
+    if not candidates or leader.transfer is not None or state.now_ns < leader.next_successor_ns:
+        return
+    asked = leader.successors_asked
+    if all(progress.node_id in asked for progress in candidates):
+        asked.clear()
+    chosen = min(
+        candidates,
+        key=lambda each: (each.node_id in asked, each.handicap or 0, -each.match_index, each.node_id),
+    )
+    asked.add(chosen.node_id)
+    leader.next_successor_ns = state.now_ns + 2 * state.election_timeout_ns
+    transfer_leadership(state, chosen.node_id)

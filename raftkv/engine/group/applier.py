@@ -75,6 +75,8 @@ class Applier:
         self._note_flush()
         #: True from the time the store refuses rows until it accepts them again.
         self.is_stalled = False
+        #: True from `stall` until a snapshot has replaced the state.
+        self.awaits_snapshot = False
 
     @property
     def has_unanswered(self) -> bool:
@@ -123,6 +125,7 @@ class Applier:
     def stall(self) -> None:
         """Apply nothing, and so run no reads, until the store accepts rows again."""
         self.is_stalled = True
+        self.awaits_snapshot = True
 
     def give_up_overdue(self, now_ns: int) -> None:
         """Answer the clients whose deadline has passed by `DeadlineClock`. They may submit more requests."""
@@ -137,6 +140,7 @@ class Applier:
         """
         self._to_apply.clear()
         self.is_stalled = False
+        self.awaits_snapshot = False
         self._note_flush()
         results = self.results
         self.results = []

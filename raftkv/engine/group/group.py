@@ -303,9 +303,9 @@ class Group:
         ]
         timeout_ms = self._settings.config.election_timeout_ms
 
-        def rank(peer: PeerStatus) -> tuple[bool, int]:
+        def rank(peer: PeerStatus) -> tuple[bool, int, int]:
             is_responding = peer.heard_ms_ago is not None and peer.heard_ms_ago < timeout_ms
-            return is_responding, peer.match_index
+            return is_responding and peer.state != "snapshot", -peer.handicap, peer.match_index
 
         successor = max(peers, key=rank)
         self.core.transfer_leadership(successor.node_id, now_ns)

@@ -6,8 +6,8 @@ follower as its successor. It doesn't campaign or accept leadership until the di
 the event loop itself hangs, for instance in a write, this code doesn't run: see `watchdog`.
 
 **The node has a backlog** of committed entries, for instance after a long absence. It can win an election,
-but can't serve until it has applied them. So it leads just long enough to pass its log on, and steps down.
-It campaigns again once it has caught up, or if no other node wins: it may be alone with the newest entries.
+but can't serve until it has applied them. So it leads just long enough to pass its log on. The same holds for
+a node whose **state is dropped or damaged**. Both have a `Handicap`, on which `raft.transfer` acts.
 
 **The disk is nearly full**: see `disk_space`.
 
@@ -27,14 +27,12 @@ from raftkv.engine.health.clock_drift import ClockDriftDetector, Fault
 from raftkv.engine.health.disk_space import DiskSpaceMonitor
 from raftkv.engine.health.stalls import DiskStallDetector
 from raftkv.engine.status import HealthStatus
-from raftkv.raft.types import NOBODY
+from raftkv.raft.types import Handicap
 
 log = logging.getLogger(__name__)
 
 #: How long a new leader may take to apply its backlog before it steps down.
 _BACKLOG_NS: Final = 2_000_000_000
-#: After this many election timeouts without a leader, it campaigns again despite its backlog.
-_LEADERLESS_TIMEOUTS: Final = 4
 
 
 class HealthMonitor:
@@ -49,10 +47,11 @@ class HealthMonitor:
         self._clock_drift = clock_drift
         self._was_stalled = False
         self._was_trusted = True
-        #: When a leader was last known, and since when this node has been a leader with a backlog.
-        self._had_leader_ns = self._backlog_since_ns = group.clock.now_ns()
-        #: After stepping down because of a backlog: the index to apply before it campaigns again. Else 0.
+        #: Since when this node has been a leader with a backlog.
+        self._backlog_since_ns = group.clock.now_ns()
+        #: After a backlog was found: the index that ends it. Else 0.
         self._awaited_index = 0
+        group.core.set_handicap(self._handicap())
 
     def on_tick(self) -> None:
         """Check everything. Called before the group's tick, which relies on the clock. Raises ClockBroken."""
@@ -64,6 +63,14 @@ class HealthMonitor:
             self._on_stall_changed()
         self._check_backlog(now_ns)
         self._space_monitor.on_tick()
+        self._group.core.set_handicap(self._handicap())
+
+    def _handicap(self) -> Handicap:
+        """Return the worst reason why this node should not lead."""
+        group = self._group
+        if group.applier.awaits_snapshot or group.core.last_applied < self._awaited_index:
+            return Handicap.NOT_APPLYING
+        return Handicap.NONE
 
     @property
     def tick_due_ns(self) -> int:
@@ -131,21 +138,12 @@ class HealthMonitor:
     def _check_backlog(self, now_ns: int) -> None:
         group = self._group
         core = self._group.core
-        if core.leader_id != NOBODY:
-            self._had_leader_ns = now_ns
-        if not core.is_leader_with_backlog:
+        if not core.is_leader_with_backlog or core.last_applied < self._awaited_index:
             self._backlog_since_ns = now_ns
         elif now_ns - self._backlog_since_ns > _BACKLOG_NS and group.has_peers:
             log.warning(
-                "stepping down: %d committed entries are not applied yet",
+                "handing over leadership: %d committed entries are not applied yet",
                 core.commit_index - core.last_applied,
                 extra={"event": "backlog"},
             )
             self._awaited_index = core.commit_index
-            core.step_down(now_ns)
-            group.wake()
-        is_needed = now_ns - self._had_leader_ns > _LEADERLESS_TIMEOUTS * core.election_timeout_ns
-        if self._awaited_index and (core.last_applied >= self._awaited_index or is_needed):
-            self._awaited_index = 0
-            if not self._disk.is_stalled:
-                core.allow_leadership()

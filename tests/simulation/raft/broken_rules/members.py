@@ -259,7 +259,7 @@ def any_change_is_begun(monkeypatch: pytest.MonkeyPatch) -> type[Process]:
 
 def leader_that_goes_stays(monkeypatch: pytest.MonkeyPatch) -> type[Process]:
     """A leader that is not a new voter transfers its leadership. Otherwise the change never ends."""
-    monkeypatch.setattr(reconfiguration, "_maybe_hand_over", lambda *_: None)
+    monkeypatch.setattr(reconfiguration, "hand_over", lambda *_: None)
     return Process
 
 

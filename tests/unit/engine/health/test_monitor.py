@@ -189,6 +189,44 @@ def test_if_all_nodes_have_a_backlog_the_first_to_catch_up_leads() -> None:
     assert serving_node(cluster) is cluster[3]
 
 
+def lose_state(node: Node) -> None:
+    """Let a node apply nothing more, as if its state were dropped or damaged."""
+    node.rows.is_stalled = True
+    node.group.applier.stall()
+    node.tick()
+
+
+def test_a_leader_without_a_state_hands_over_at_once_to_a_node_that_has_one() -> None:
+    cluster = three_nodes()
+    lose_state(cluster[2])
+    cluster.run(200)
+    lose_state(cluster[1])
+    cluster.run(20)
+    assert (cluster.leader, cluster[3].core.current_term) == (cluster[3], 2)
+
+
+def test_a_transfer_to_a_node_without_a_state_delays_writes_for_one_tick() -> None:
+    cluster = three_nodes()
+    lose_state(cluster[2])
+    cluster.run(200)
+    cluster[1].group.transfer_to(2)
+    cluster.run(20)
+    assert cluster[1].ask("SET a 1") == [b"OK"]
+    assert cluster[1].group.hand_over() == 3
+
+
+@pytest.mark.parametrize(("is_alone_with_entry", "term"), [(False, 2), (True, 3)])
+def test_a_node_without_a_state_leads_only_to_pass_on_entries(is_alone_with_entry: bool, term: int) -> None:
+    cluster = three_nodes()
+    lose_state(cluster[2])
+    if is_alone_with_entry:
+        cluster.cut.add((1, 3))
+    assert cluster[1].ask("INCR a") == [1]
+    cluster[1].is_stopped = True
+    assert serving_node(cluster).ask("GET a") == [b"1"]
+    assert cluster[3].core.current_term == term
+
+
 # -- disks that fill up --------------------------------------------------------------------------
 
 

@@ -38,7 +38,7 @@ FROZEN = {
     " prev_log_checksum",
     "AppendEntriesReply": "term sender to round is_success match_index conflict_index conflict_term clock_us",
     "Heartbeat": "term sender to leader_commit round term_start_index time_ms",
-    "HeartbeatReply": "term sender to round clock_us",
+    "HeartbeatReply": "term sender to round clock_us handicap",
     "TimeoutNow": "term sender to",
     "TransferRequest": "term sender to",
     "Forward": "term sender to incarnation number payload",
