@@ -17,6 +17,13 @@ groups:
         annotations:
           summary: "{{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} does not serve: no node knows a leader, or none answers."
 
+      - alert: RaftkvNothingCommitted
+        expr: max by (job, shard) (raftkv_commit_stalled and raftkv_server_is_leader == 1) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} has a leader, but commits no writes."
+
       - alert: RaftkvWritesRefused
         expr: raftkv_writes_refused == 1
         for: 1m
@@ -57,12 +64,40 @@ groups:
         annotations:
           summary: "Shard {{ $labels.shard }} of {{ $labels.job }} released slots {{ $value | humanizeDuration }} ago, and their move has not ended."
 
-      - alert: RaftkvNoMajorityToSpare
-        expr: max by (job, shard) (raftkv_voters_heard) <= floor(max by (job, shard) (raftkv_voters > 2) / 2) + 1
+      - alert: RaftkvNoFailureToSpare
+        expr: max by (job, shard) (raftkv_survivable_failures and raftkv_voters > 2) == 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} has only {{ $value }} voters that answer, and none to spare."
+          summary: "{{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} would not survive one more failure."
+
+      - alert: RaftkvDegraded
+        expr: max by (job, shard) (raftkv_health) < 2
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} has had a problem for an hour. `raftkv status` names it."
+
+      # A damaged node can't check the login of Prometheus, so the leader reports it too. The range outlasts the healing.
+      - alert: RaftkvStateDamaged
+        expr: >
+          max by (job, shard) (max_over_time(raftkv_member_damaged[30m]) or max_over_time(raftkv_state_damaged[30m])) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "A node of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} has found damage in its state. Check its disk."
+
+      - alert: RaftkvDiskSlow
+        expr: raftkv_disk_slow + raftkv_disk_stalled > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} hangs, or is far slower than those of the other nodes."
+
+      - alert: RaftkvClientsRefused
+        expr: increase(redis_rejected_connections_total{job=~"raftkv.*"}[5m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has reached maxclients, and refuses connections."
 
       - alert: RaftkvNodeDown
         expr: up{job=~"raftkv.*"} == 0

@@ -40,6 +40,14 @@ class ConnectionBroken(NodeUnavailable):
     """The connection failed. The request can be repeated over a new one."""
 
 
+class TooManyClients(ConnectionBroken):
+    """The node has refused the connection, because it has reached `maxclients`."""
+
+
+class UsersNotLoaded(NodeUnavailable):
+    """The node can't check the login, because it has not caught up or is damaged."""
+
+
 @dataclass(frozen=True, slots=True)
 class Address:
     """The address of a node for clients."""
@@ -169,13 +177,21 @@ class NodeClient:
             parser.feed(received)
             while (reply := parser.gets()) is not False:
                 replies.append(reply)
-                if isinstance(reply, hiredis.ReplyError) and str(reply).startswith(("NOAUTH", "WRONGPASS")):
-                    verb = "requires a" if str(reply).startswith("NOAUTH") else "refuses the"
-                    raise PasswordRefused(str(self._address), f"{verb} password: {reply}")
-                is_login = len(replies) <= len(login)
-                if isinstance(reply, hiredis.ReplyError) and (is_login or str(reply).startswith("NOPERM")):
-                    raise NodeUnavailable(str(self._address), f"refuses the user: {reply}")
+                if isinstance(reply, hiredis.ReplyError):
+                    self._check_admission(str(reply), is_login=len(replies) <= len(login))
         return replies[len(login) :]
+
+    def _check_admission(self, error: str, *, is_login: bool) -> None:
+        """Raise NodeUnavailable if an error reply refuses the connection or its user."""
+        address = str(self._address)
+        if error.startswith("ERR max number of clients"):
+            raise TooManyClients(address, "has reached maxclients, and refuses new connections")
+        if error.startswith(("NOAUTH", "WRONGPASS")):
+            verb = "requires a" if error.startswith("NOAUTH") else "refuses the"
+            raise PasswordRefused(address, f"{verb} password: {error}")
+        if is_login or error.startswith("NOPERM"):
+            failure = UsersNotLoaded if error.startswith("LOADING") else NodeUnavailable
+            raise failure(address, f"refuses the user: {error}")
 
 
 async def ask_once(

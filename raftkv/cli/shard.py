@@ -85,14 +85,16 @@ def list_shards(options: Options) -> None:
     """List the shards with their health, slots, sizes and moves."""
     from rich.console import Console
 
-    from raftkv.cli.shard_status import ask_overview, show_shards
+    from raftkv.cli.shard_status import ask_overview, table_of_shards
 
     overview = _run(options, lambda each: ask_overview(each.address, password=each.password, user=each.user))
     if options.is_json:
         write_result("", list(map(asdict, overview.shards)), is_json=True)
     else:
         console = Console(highlight=False, markup=False, width=None if sys.stdout.isatty() else 1000)
-        show_shards(console, overview)
+        console.print(table_of_shards(overview))
+        if lines := [*overview.problems, *overview.moves]:
+            console.print("", *lines, sep="\n", soft_wrap=True)
 
 
 @app.command("move", epilog=EXIT_CODES)

@@ -1,4 +1,4 @@
-"""Asks the leaders of all shards for their state, and shows it, for `raftkv status` and `raftkv shard list`.
+"""Asks the nodes of all shards for their state, and shows it, for `raftkv status` and `raftkv shard list`.
 
 Unlike the commands that change shards, it waits for no leader: a shard without one is reported as down.
 """
@@ -6,20 +6,20 @@ Unlike the commands that change shards, it waits for no leader: a shard without 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 
 from msgspec import json
-from msgspec.structs import replace
-from rich.console import Console
 from rich.table import Table
 
 from raftkv.cli.client import Address, CliFailure, NodeUnavailable, ask_once, encode_request
-from raftkv.cli.status import ANSWER_SECONDS_MAX
-from raftkv.server.commands.admin.shard import NO_LEADER, ClusterView, ShardState
-from raftkv.server.shards.overview import Overview, overview_of
+from raftkv.cli.status import ANSWER_SECONDS_MAX, ask_cluster, ask_group
+from raftkv.engine.config.addresses import parse_address
+from raftkv.server.commands.admin.shard import ClusterView, ShardState
+from raftkv.server.monitoring.verdict import GroupStatus, NodeSummary
+from raftkv.server.shards.overview import Overview, judge_shard, overview_of
 from raftkv.server.slots.handover import NOT_SHARDED
-from raftkv.server.slots.rules import NO_TABLE, repair_advice, repair_reason_in
+from raftkv.server.slots.rules import NO_TABLE, repair_reason_in
 from raftkv.server.slots.table import slots_text
 
 _STYLES = {"ok": "", "degraded": "yellow", "failed": "red"}
@@ -34,18 +34,39 @@ class NotSharded(CliFailure):
         self.repair_reason = repair_reason_in(error_text)
 
 
-async def ask_overview(address: Address, *, password: str, user: str) -> Overview:
-    """Ask the node at `address` for the shards, then ask each of them. Raises CliFailure."""
+async def ask_overview(
+    address: Address, own: GroupStatus | None = None, *, password: str, user: str
+) -> Overview:
+    """Ask the node at `address` for the shards, then ask all their nodes. Raises CliFailure.
+
+    `own` is the status of that node's shard, if the caller has it already.
+    """
     ask = partial(_ask_state, password=password, user=user)
-    view = await ask(address)
-    found = await asyncio.gather(*(_ask_shard(shard, address, ask) for shard in view.shards))
-    shards = []
+    own = own or await ask_cluster(address, password=password, user=user)
+
+    def address_of(node: NodeSummary) -> Address:
+        host, port, _ = parse_address(node.address, for_clients=True)
+        return Address(host, port, address.tls)
+
+    # A damaged node has no slot table.
+    sound = [node for node in own.nodes if node.role and not node.damage]
+    view = await ask(address_of(sound[0]) if sound and any(node.damage for node in own.nodes) else address)
+    groups = {view.own_number: own}
     answers = {}
-    for shard, answer in zip(view.shards, found, strict=True):
-        if isinstance(answer, ClusterView):
-            answers[shard.number] = answer
-        shards.append(replace(shard, failure=answer) if isinstance(answer, str) else shard)
-    return overview_of(replace(view, shards=shards), answers)
+
+    async def ask_shard(shard: ShardState) -> None:
+        if shard.number not in groups:
+            addresses = [Address(*node, address.tls) for node in shard.nodes]
+            reports, refusals = await ask_group(addresses, password=password, user=user, tls=address.tls)
+            groups[shard.number] = judge_shard(shard, reports, refusals)
+        group = groups[shard.number]
+        if group.serves_reads:
+            leader = next(node for node in group.nodes if node.id == group.leader)
+            with suppress(CliFailure):  # only the progress of its move is missing then
+                answers[shard.number] = await ask(address_of(leader))
+
+    await asyncio.gather(*map(ask_shard, view.shards))
+    return overview_of(view, groups, answers)
 
 
 async def _ask_state(address: Address, *, password: str, user: str) -> ClusterView:
@@ -58,34 +79,10 @@ async def _ask_state(address: Address, *, password: str, user: str) -> ClusterVi
     raise NodeUnavailable(str(address), f"does not list the shards: {reply}")
 
 
-async def _ask_shard(
-    shard: ShardState, first: Address, ask: Callable[[Address], Awaitable[ClusterView]]
-) -> ClusterView | str:
-    """Ask a shard's leader, usually the map's master. Return its answer, or the reason for the failure."""
-    addresses = [Address(*node, first.tls) for node in shard.nodes]
-    failures = []
-    for group in (addresses[:1], addresses[1:]):
-        for answer in await asyncio.gather(*map(ask, group), return_exceptions=True):
-            if isinstance(answer, NotSharded) and answer.repair_reason:
-                return f"it {repair_advice(answer.repair_reason)}"
-            if isinstance(answer, CliFailure):
-                failures.append(str(answer))
-            elif isinstance(answer, BaseException):
-                raise answer
-            elif answer.own_number != shard.number:
-                failures.append(f"a node of shard {answer.own_number} has its address")
-            elif answer.is_leader:
-                return answer
-    if len(failures) == len(addresses):
-        return f"none of its nodes answers; {failures[0]}"
-    return f"{NO_LEADER}; {len(addresses) - len(failures)} of its {len(addresses)} nodes can be asked"
-
-
-def show_shards(console: Console, overview: Overview) -> None:
-    """Print a table of the shards, and a line for each problem and each move."""
+def table_of_shards(overview: Overview) -> Table:
     table = Table("shard", "health", box=None, pad_edge=False)
     table.add_column("leader", no_wrap=True)
-    for column in ("voters", "keys", "size", "slots"):
+    for column in ("voters", "survives", "keys", "size", "slots"):
         table.add_column(column, justify="right", no_wrap=True)
     table.add_column("ranges", overflow="fold")
     for row in overview.shards:
@@ -94,12 +91,11 @@ def show_shards(console: Console, overview: Overview) -> None:
             row.health,
             row.leader or "-",
             "-" if row.answering_count is None else f"{row.answering_count} of {row.voters_count}",
+            "-" if row.health == "failed" else str(row.survivable_failures),
             "-" if row.keys is None else f"{row.keys:,}",
             "-" if row.bytes is None else f"{row.bytes / (1 << 20):,.1f} MB",
             str(row.slots_count),
             " ".join(slots_text(((first, last + 1),)) for first, last in row.slots),
             style=_STYLES[row.health],
         )
-    console.print(table)
-    if lines := [*overview.problems, *overview.moves]:
-        console.print("", *lines, sep="\n", soft_wrap=True)
+    return table

@@ -108,6 +108,8 @@ class MemberStatus:
     #: The newest cluster version that it can apply, and its release. 0 and "" while it is not connected.
     cluster_version: int = 0
     release: str = ""
+    #: True if it asks this node for a snapshot, because its state is damaged.
+    is_damaged: bool = False
     #: True if its data differed from the majority's when the leader last compared them.
     has_other_data: bool = False
     #: How far its clock is ahead of the majority's time. None unless this node leads and hears it.
@@ -169,8 +171,10 @@ class HealthStatus:
 
     @property
     def disk_state(self) -> str:
-        """The state of the disk in one word: "stalled", "short" of space, or "ok"."""
-        return "stalled" if self.is_disk_stalled else "short" if self.is_short_of_space else "ok"
+        """The state of the disk in one word: "stalled", "short" of space, "slow" or "ok"."""
+        if self.is_disk_stalled:
+            return "stalled"
+        return "short" if self.is_short_of_space else "slow" if self.is_disk_slow else "ok"
 
 
 @dataclass(slots=True)
@@ -207,6 +211,11 @@ class NodeStatus:
     def is_leader(self) -> bool:
         """True if this node is that leader."""
         return self.raft.leader_id == self.node_id
+
+    @property
+    def is_removed(self) -> bool:
+        """True if this node was a member, and is none any more according to its own log."""
+        return self.node_id <= self.membership.newest_id and self.myself.suffrage is STRANGER
 
     @property
     def myself(self) -> MemberStatus:

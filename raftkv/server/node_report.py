@@ -1,6 +1,6 @@
-"""Describes this node to the others, so that the HTTP port of any node can show the whole cluster.
+"""Gives this node's report and recent activity to the others, so that any HTTP port can show the cluster.
 
-A report travels as the answer to a QUESTION of the peer protocol, so it can have at most 16 KB.
+Each travels as the answer to a QUESTION of the peer protocol, so it can have at most 16 KB.
 """
 
 from __future__ import annotations
@@ -11,12 +11,13 @@ from typing import Final
 
 import msgspec
 
-from raftkv import __version__
 from raftkv.engine.transport.handshake import REPORT
-from raftkv.raft.types import FOLLOWER, LEADER
+from raftkv.server.commands.admin.report import node_report
 from raftkv.server.server import Server
 from raftkv.server.stats import BOUNDS_NS
 
+#: The question for the `Activity`. An empty question asks for the `NodeReport`.
+ACTIVITY: Final = b"activity"
 #: Five minutes.
 _SAMPLES_MAX: Final = 300
 _SLOW_COUNT_MAX: Final = 10
@@ -43,37 +44,12 @@ class SlowRequest(msgspec.Struct):
     text: str
 
 
-class NodeReport(msgspec.Struct):
-    """The state of a node, as it sees itself. Later releases may add fields that have defaults."""
+class Activity(msgspec.Struct):
+    """The recent requests of a node's clients, for the console."""
 
     node_id: int
     cluster_id: bytes
-    release: str
     time_ms: int
-    #: "leader", "follower" or "candidate".
-    role: str
-    term: int
-    #: True if it leads, and takes requests.
-    is_serving: bool
-    has_lost_state: bool
-    commit_index: int
-    applied_index: int
-    #: See `HealthStatus`.
-    disk: str
-    disk_free_bytes: int
-    is_refusing_writes: bool
-    #: If it leads: the members whose data differ from the majority's.
-    differing: list[int]
-    #: If it leads: see `ClockSkewDetector`.
-    clock_errors_ms: dict[int, int]
-    time_lead_ms: int
-    #: Number of keys in all databases.
-    keys_count: int
-    #: Size of the state and the log on disk.
-    data_bytes: int
-    #: Resident memory of the process.
-    memory_bytes: int
-    clients_count: int
     samples: list[Sample]
     slow: list[SlowRequest]
 
@@ -87,7 +63,10 @@ class Reports:
         self._sampled_ns = server.clock.now_ns()
         #: The histograms of reads and writes at that time; see `Histogram.cumulated`.
         self._reads = self._writes = [0] * (len(BOUNDS_NS) + 1)
-        server.engine.links.answer_questions(REPORT, lambda _question: msgspec.msgpack.encode(self.own()))
+        server.engine.links.answer_questions(REPORT, self._on_question)
+
+    def _on_question(self, question: bytes) -> bytes:
+        return msgspec.msgpack.encode(self.activity() if question == ACTIVITY else node_report(self.server))
 
     def on_second(self) -> None:
         """Take a sample."""
@@ -116,32 +95,12 @@ class Reports:
             )
         )
 
-    def own(self) -> NodeReport:
+    def activity(self) -> Activity:
         server = self.server
-        core = server.engine.group.core
-        health = server.engine.health.status()
-        process = server.process()
-        return NodeReport(
+        return Activity(
             node_id=server.settings.config.node_id,
             cluster_id=server.engine.admission.cluster_id,
-            release=__version__,
             time_ms=server.clock.wall_ms(),
-            role={LEADER: "leader", FOLLOWER: "follower"}.get(core.role, "candidate"),
-            term=core.current_term,
-            is_serving=core.is_serving,
-            has_lost_state=core.has_lost_state,
-            commit_index=core.commit_index,
-            applied_index=core.last_applied,
-            disk=health.disk_state,
-            disk_free_bytes=health.free_bytes,
-            is_refusing_writes=health.is_refusing_writes,
-            differing=sorted(server.corruption_check.differing),
-            clock_errors_ms=server.engine.skew.errors_ms,
-            time_lead_ms=server.engine.skew.lead_ms,
-            keys_count=sum(count.keys for count in server.keyspace.counts_by_db().values()),
-            data_bytes=process.state_bytes + process.log_bytes,
-            memory_bytes=process.memory_bytes,
-            clients_count=server.clients.connected_count,
             samples=list(self._samples),
             slow=[
                 SlowRequest(

@@ -315,8 +315,13 @@ class Server:
             return "not a member"
         if self._group.core.has_lost_state:
             return "state lost"
+        health = self.engine.health.status()
+        if health.damage:
+            return "state damaged"
         if self._group.leader_id == NOBODY:
             return "no leader"
+        if health.is_commit_stalled:
+            return "nothing is committed"
         if self.shards.is_restored:
             return "waiting for raftkv shard repair"
         if self.shards.sharing.awaits_first_copy:
@@ -376,6 +381,10 @@ class Server:
 
     def sessions(self) -> Iterable[Session]:
         return self.clients.sessions()
+
+    @property
+    def clients_count(self) -> int:
+        return self.clients.connected_count
 
     def has_client(self, client_id: int) -> bool:
         return client_id in self.pubsub.push_buffers

@@ -53,7 +53,7 @@ def test_a_node_on_an_old_copy_never_votes_again_and_can_be_replaced(cluster: Cl
     assert (old.raft()["raft_state"], old.raft()["raft_leader_id"]) == ("lost", "-1")
     shown = " ".join(raftkv("status", "--port", str(leader.port), cwd=cluster.directory).stdout.split())
     assert (
-        f"serves: 2 of 3 voters answer; node {old.node_id} lost acknowledged writes and must be replaced"
+        f"serves: 2 of 3 voters answer survives no more failures node {old.node_id} has lost acknowledged"
         in shown
     )
 

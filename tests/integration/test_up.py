@@ -186,16 +186,14 @@ def test_status_shows_the_addresses_for_applications_and_the_usage(tmp_path: Pat
             assert (status["addresses"], status["sentinel_name"]) == (addresses, "mymaster")
             assert 0 < status["nodes"][0]["data_bytes"] < status["nodes"][0]["memory_bytes"]
         lines = raftkv("status", "--port", str(port), cwd=tmp_path).stdout.splitlines()
-        assert lines[1:3] == [
+        assert lines[: lines.index("")][-2:] == [
             f"standalone  {' '.join(standalone)}",
             f"Sentinel    {' '.join(sentinel)}, master name mymaster",
         ]
         header = [" ".join(line.split()) for line in lines].index("node keys data on disk memory clients")
         assert lines[header + 1].split()[:2] == ["1", "3"]
         assert lines[header + 3].split() == ["3", "-", "-", "-", "-"]
-        assert raftkv("status", "--port", str(port + 3), cwd=tmp_path).stderr == (
-            f"raftkv: {standalone[0]} is a standalone port: ask the node's port for cluster clients\n"
-        )
+        assert f"127.0.0.1:{port + 1} " in raftkv("status", "--port", str(port + 3), cwd=tmp_path).stdout
 
 
 def test_nodes_import_nothing_from_the_working_directory(tmp_path: Path) -> None:
@@ -251,6 +249,7 @@ def test_killed_node_stays_down_with_no_restart(tmp_path: Path) -> None:
         gap = up.status()["nodes"][victim["id"] - 1]
         known = {"id": victim["id"], "address": victim["address"], "reachable": False}
         known |= {"suffrage": "voter", "has_other_data": False, "has_lost_state": False}
+        known |= {"state": "unreachable", "is_cut_off": False, "is_commit_stalled": False}
         del gap["clock_error_ms"]  # the leader keeps the last reading for a while
         assert gap == dict.fromkeys(gap) | known
         assert up.stop() == 0

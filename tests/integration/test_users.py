@@ -13,7 +13,7 @@ from tests.support.wire import error_prefix
 def test_an_operator_who_is_locked_out_gets_back_in(tmp_path: Path) -> None:
     with Cluster(tmp_path, node_count=1) as cluster:
         node = cluster.start_and_wait()
-        node.ask("ACL", "SETUSER", "viewer", "on", ">secret", "+info", "+cluster")
+        node.ask("ACL", "SETUSER", "viewer", "on", ">secret", "+raft|info")
         node.ask("ACL", "SETUSER", "default", "reset")
         assert error_prefix(node.ask("PING")) == "NOAUTH"
         raftkv = (sys.executable, "-m", "raftkv")

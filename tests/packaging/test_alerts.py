@@ -41,6 +41,9 @@ CONNECTED = 'raftkv_network_peer_connected{To="%d"}'
 LAG = 'raftkv_follower_lag_entries{To="%d"}'
 MISMATCH = 'raftkv_digest_mismatch{member="3"}'
 CLOCK_ERROR = 'raftkv_clock_error_seconds{member="3"}'
+HEALTH = "raftkv_health"
+SURVIVABLE = "raftkv_survivable_failures"
+REJECTED = "redis_rejected_connections_total"
 TIME_LEAD = "raftkv_time_lead_seconds"
 RELEASE_AGE = "raftkv_shard_release_age_seconds"
 REACHABLE = 'raftkv_shard_reachable{other="%d"}'
@@ -67,7 +70,11 @@ def healthy(node_id: int, minute: int) -> dict[str, float]:
         "raftkv_server_has_leader": 1,
         "raftkv_writes_refused": 0,
         "raftkv_voters": 3,
-        "raftkv_voters_heard": 3,
+        "raftkv_server_is_leader": node_id == 1,
+        "raftkv_disk_slow": 0,
+        "raftkv_disk_stalled": 0,
+        REJECTED: 0,
+        **({HEALTH: 2, SURVIVABLE: 1} if node_id == 1 else {}),
         "raftkv_disk_size_bytes": 100 * GB,
         "raftkv_disk_free_bytes": 20 * GB,
         "raftkv_disk_free_min_bytes": GB,
@@ -91,7 +98,7 @@ def healthy(node_id: int, minute: int) -> dict[str, float]:
 
 def without_node_3(node_id: int, minutes: int) -> Samples:
     lag = {LAG % 3: 1000 * minutes} if node_id == 1 else {}
-    return None if node_id == 3 else {CONNECTED % 3: 0, "raftkv_voters_heard": 2, **lag}
+    return None if node_id == 3 else {CONNECTED % 3: 0, SURVIVABLE: 0, **lag}
 
 
 def rolling_upgrade(node_id: int, minutes: int) -> Samples:
@@ -116,7 +123,7 @@ def rolling_upgrade(node_id: int, minutes: int) -> Samples:
     if is_new:
         samples |= {"process_start_time_seconds": 240 * node_id, BUILD % 1: STALE, BUILD % 2: 1, BACKUP: 0}
     if down_id:
-        samples |= {CONNECTED % down_id: 0, "raftkv_voters_heard": 2}
+        samples |= {CONNECTED % down_id: 0, SURVIVABLE: 0, HEALTH: 1}
         samples |= {LAG % down_id: 1000 * (minutes % 4)}
     elif minutes < 12:  # the scrape meets an election
         samples["raftkv_server_has_leader"] = 0
@@ -128,9 +135,19 @@ FAULTS: dict[str, tuple[Fault, dict[str, int]]] = {
     "no leader": (lambda _id, _: {"raftkv_server_has_leader": 0}, {"NoLeader": 1}),
     "one node is cut off": (lambda node_id, _: {"raftkv_server_has_leader": node_id != 3}, {}),
     "all are down": (lambda _id, _: None, {"NoLeader": 1, "NodeDown": 5}),
-    "one is down": (without_node_3, {"NodeDown": 5, "NoMajorityToSpare": 10}),
-    "only two voters": (lambda _id, _: {"raftkv_voters": 2, "raftkv_voters_heard": 2}, {}),
-    "four of five voters": (lambda _id, _: {"raftkv_voters": 5, "raftkv_voters_heard": 4}, {}),
+    "one is down": (without_node_3, {"NodeDown": 5, "NoFailureToSpare": 10}),
+    "only two voters": (lambda _id, _: {"raftkv_voters": 2, SURVIVABLE: 0}, {}),
+    "four of five voters": (lambda _id, _: {"raftkv_voters": 5, SURVIVABLE: 1}, {}),
+    "no commits": (lambda _id, _: {"raftkv_commit_stalled": 1}, {"NothingCommitted": 1}),
+    "forgotten import": (lambda _id, _: {HEALTH: 1}, {"Degraded": 60}),
+    "damage that heals": (
+        lambda _id, minutes: {'raftkv_member_damaged{member="3"}': minutes == 0},
+        {"StateDamaged": 0},
+    ),
+    "damage that no leader reports": (lambda _id, _: {"raftkv_state_damaged": 1}, {"StateDamaged": 0}),
+    "one slower disk": (lambda node_id, _: {"raftkv_disk_slow": node_id == 3}, {"DiskSlow": 5}),
+    "hanging disk": (lambda node_id, _: {"raftkv_disk_stalled": node_id == 3}, {"DiskSlow": 5}),
+    "maxclients": (lambda _id, minutes: {REJECTED: minutes + 1}, {"ClientsRefused": 0}),
     "crash loop": (
         lambda node_id, minutes: {"process_start_time_seconds": minutes + 1} if node_id == 3 else {},
         {"NodeRestartsOften": 3},

@@ -15,6 +15,7 @@ import signal
 import sys
 import time
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
 from msgspec import json
@@ -24,7 +25,7 @@ from rich.live import Live
 from raftkv.cli import moves
 from raftkv.cli.client import Address, CliFailure
 from raftkv.cli.leader import Leader
-from raftkv.cli.status import ClusterStatus, ask_members, assemble, changes, table_of
+from raftkv.cli.status import ask_group, changes, table_of
 from raftkv.cli.up.directory import DEFAULT_PORT, HOST, TLS_PORTS, ClusterDir, ClusterShape, continued_shape
 from raftkv.cli.up.ports import STANDALONE_PORT, refuse_busy_ports, refuse_impossible, with_default_ports
 from raftkv.cli.up.process import NodeProcess
@@ -33,6 +34,7 @@ from raftkv.server.commands.admin.shard import ClusterView
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.config.sources import config_from, read_toml
 from raftkv.server.keyspace.ownership import SlotRanges
+from raftkv.server.monitoring.verdict import REFUSAL_MARKS, GroupStatus, NodeSummary, judge
 from raftkv.server.slots.table import count_slots
 
 #: Interval at which the nodes are asked for their status.
@@ -60,7 +62,7 @@ class Screen:
         """Write text without markup or wrapping."""
         self._console.print(text, markup=False, highlight=False, soft_wrap=True)
 
-    def draw(self, groups: list[ClusterStatus], notes: dict[int, str]) -> None:
+    def draw(self, groups: list[GroupStatus], notes: dict[int, str]) -> None:
         """Update the table of each Raft group, if there is a terminal."""
         if self.live is not None:
             self.live.update(Group(*(table_of(each, notes=notes) for each in groups)), refresh=True)
@@ -121,7 +123,7 @@ class Supervisor:
 
     async def _watch(self) -> None:
         """Ask the nodes for their status repeatedly. Print changes, and once how to use the cluster."""
-        before: dict[int, ClusterStatus] = {}
+        before: dict[int, GroupStatus] = {}
         has_advised = False
         while True:
             shape = self._directory.shape
@@ -129,19 +131,17 @@ class Supervisor:
                 number: {each.node_id: self._addresses[each.node_id] for each in group}
                 for number, group in shape.groups().items()
             }
-            answers = await asyncio.gather(
-                *(ask_members(each, password=self._password) for each in groups.values())
-            )
-            if shape.shards and answers[0] and await self._maybe_stop_removed_shards(min(answers[0])):
+            now = dict(zip(groups, await asyncio.gather(*map(self._ask_group, groups.values())), strict=True))
+            answering = [node.id for node in now[1].nodes if node.reachable]
+            if shape.shards and answering and await self._maybe_stop_removed_shards(answering[0]):
                 continue  # their answers would look like an outage
-            now = dict(zip(groups, map(assemble, groups.values(), answers), strict=True))
             for number, status in now.items():
                 for line in changes(before.get(number), status):
                     self._screen.say(f"shard {number}: {line}" if shape.shards else line)
             notes = {node_id: node.note for node_id, node in self._nodes.items() if node.note}
             # A majority may serve before node 1 has started. The advice waits for the node that it names.
             usable = [node for node in now[1].nodes if node.suffrage != "removed" and node.id not in notes]
-            is_serving = all(each.is_serving for each in now.values()) and usable and usable[0].reachable
+            is_serving = all(each.serves_reads for each in now.values()) and usable and usable[0].reachable
             if is_serving and not has_advised and await self._maybe_prepare_shards(usable[0].id, now):
                 has_advised = True
                 self._screen.show(advice(shape, self._config, usable[0].id))
@@ -151,7 +151,21 @@ class Supervisor:
                 node.rotate_log()
             await asyncio.sleep(POLL_SECONDS)
 
-    async def _maybe_prepare_shards(self, node_id: int, groups: Mapping[int, ClusterStatus]) -> bool:
+    async def _ask_group(self, addresses: Mapping[int, Address]) -> GroupStatus:
+        """Return the status of a group, with a row for exactly these nodes."""
+        reports, refusals = await ask_group(addresses.values(), password=self._password)
+        status = judge(reports, refusals)
+        known = {node.id: node for node in status.nodes}
+        nodes = []
+        for node_id, address in addresses.items():
+            refusal = refusals.get(str(address))
+            unknown = NodeSummary(node_id, str(address), suffrage="removed" if status.leader else None)
+            if refusal is not None:
+                unknown = replace(unknown, state=REFUSAL_MARKS[refusal], reachable=True, refusal=refusal)
+            nodes.append(known.get(node_id, unknown))
+        return replace(status, nodes=nodes)
+
+    async def _maybe_prepare_shards(self, node_id: int, groups: Mapping[int, GroupStatus]) -> bool:
         """Spread the slots of a new cluster, through a node of shard 1. Return True once it is ready."""
         directory = self._directory
         shape = directory.shape

@@ -18,7 +18,7 @@ from raftkv.server.slots.rules import ONLY_FIRST_SHARD
 #: What a new shard answers besides logins: the requests of probes, `raftkv status` and `raftkv shard list`,
 #: and those that set up a connection. Redis answers these while it loads, so clients don't repeat them.
 _FOR_NEW_SHARDS: Final = frozenset(
-    b"ping info role cluster|info cluster|myid cluster|nodes raft|members raft|shards"
+    b"ping info role cluster|info cluster|myid cluster|nodes raft|info raft|members raft|shards"
     b" client|setinfo client|tracking readonly".split()
 )
 

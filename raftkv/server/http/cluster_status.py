@@ -1,4 +1,4 @@
-"""Combines the reports of all nodes into the status of the cluster, for /v1/status and the console.
+"""Fetches the reports of all nodes, and has them judged, for /v1/status, the console and the metrics.
 
 The other nodes are asked only when a request needs the status, and at most about once a second.
 """
@@ -8,36 +8,52 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress
 from dataclasses import asdict
-from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Generic, TypeVar
 
-from msgspec.structs import replace
-
-from raftkv.engine.config.addresses import join_address
-from raftkv.engine.status import SKEW_MS_MAX, STRANGER, NodeStatus
 from raftkv.engine.transport.handshake import REPORT, Address, decode_struct
 from raftkv.engine.transport.link import Refused
 from raftkv.raft.types import ProtocolError
-from raftkv.server.commands.admin.info import client_addresses
-from raftkv.server.commands.admin.shard import NO_LEADER, cluster_view
-from raftkv.server.node_report import NodeReport, Reports
+from raftkv.server.commands.admin.report import node_report
+from raftkv.server.commands.admin.shard import ClusterView, cluster_view
+from raftkv.server.monitoring.report import NodeReport
+from raftkv.server.monitoring.verdict import GroupStatus, judge
+from raftkv.server.node_report import ACTIVITY, Activity, Reports
 from raftkv.server.server import Server
-from raftkv.server.shards.overview import overview_of, without_table
+from raftkv.server.shards.overview import judge_shard, overview_of, sharded_status, without_table
 
-#: Longest wait for a report, and the time for which the reports are cached.
+#: Longest wait for an answer, and the time for which the answers are cached.
 _ASK_SECONDS: Final = 0.9
+#: So many other shards are asked at a time, and per `_ASK_SECONDS`. Each question needs a connection.
+_ASKED_SHARDS_MAX: Final = 16
 _EVENTS_MAX: Final = 50
 _EVENT_CHARS_MAX: Final = 400
-#: A node that has not applied this many committed entries is named in the verdict.
-_LAG_MAX: Final = 1000
-#: The fields of a node's report that the status repeats.
-_REPORTED: Final = (
-    *("role", "term", "applied_index", "disk", "disk_free_bytes", "release"),
-    *("keys_count", "data_bytes", "memory_bytes", "clients_count"),
-)
+
+_Result = TypeVar("_Result")
+_Answer = TypeVar("_Answer", NodeReport, Activity)
+
+
+class _Shared(Generic[_Result]):
+    """Lets all requests within some time use the result of one task."""
+
+    def __init__(self) -> None:
+        self._task: asyncio.Task[_Result] | None = None
+        self._started_at = 0.0
+
+    async def get(
+        self, fetch: Callable[[], Coroutine[None, None, _Result]], seconds: float = _ASK_SECONDS
+    ) -> _Result:
+        now = asyncio.get_running_loop().time()
+        if self._task is None or (self._task.done() and now >= self._started_at + seconds):
+            self._task = asyncio.create_task(fetch())
+            self._started_at = now
+        return await asyncio.shield(self._task)  # other requests may wait for it too
+
+    def cancel(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
 
 
 class StatusCollector(logging.Handler):
@@ -46,14 +62,15 @@ class StatusCollector(logging.Handler):
     def __init__(self) -> None:
         super().__init__(logging.INFO)
         self._events: deque[dict[str, object]] = deque(maxlen=_EVENTS_MAX)
-        self._asking: asyncio.Task[dict[int, NodeReport]] | None = None
-        self._asked_at = 0.0
+        self._group: _Shared[GroupStatus] = _Shared()
+        self._shards: _Shared[tuple[ClusterView, dict[int, GroupStatus]]] = _Shared()
+        self._activities: _Shared[list[Activity]] = _Shared()
         logging.getLogger("raftkv").addHandler(self)
 
     def close(self) -> None:
         logging.getLogger("raftkv").removeHandler(self)
-        if self._asking is not None:
-            self._asking.cancel()
+        for shared in (self._group, self._shards, self._activities):
+            shared.cancel()
         super().close()
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -64,120 +81,68 @@ class StatusCollector(logging.Handler):
         """Return the newest log lines, the oldest of them first."""
         return list(self._events)
 
-    async def reports(self, reports: Reports) -> dict[int, NodeReport]:
-        """Return the reports of this node and of the members that answer, by id."""
-        now = asyncio.get_running_loop().time()
-        if self._asking is None or (self._asking.done() and now >= self._asked_at + _ASK_SECONDS):
-            self._asking = asyncio.create_task(_collect(reports.server, reports.own()))
-            self._asked_at = now
-        return await asyncio.shield(self._asking)  # other requests may wait for it too
+    async def group_status(self, server: Server) -> GroupStatus:
+        """Return the verdict on this node's own group."""
+
+        async def fetch() -> GroupStatus:
+            others = await _ask_all(server, _peers_of(server), b"", NodeReport)
+            return judge([node_report(server), *others], {})
+
+        return await self._group.get(fetch)
+
+    async def status(self, server: Server) -> dict[str, Any]:
+        """Return the object of /v1/status."""
+        own = await self.group_status(server)
+        if not own.shard:
+            return asdict(own)
+        if server.shards.map.own_table is None:
+            return sharded_status(own, without_table(own, repair_reason=server.shards.repair_reason))
+        seconds = _ASK_SECONDS * max(1, len(server.shards.map.reports) / _ASKED_SHARDS_MAX)
+        view, others = await self._shards.get(lambda: _ask_shards(server), seconds)
+        answers = {view.own_number: view} if view.is_leader else {}
+        return sharded_status(own, overview_of(view, {**others, view.own_number: own}, answers))
+
+    async def activities(self, reports: Reports) -> list[Activity]:
+        """Return the activity of this node, and of the members that answer."""
+
+        async def fetch() -> list[Activity]:
+            own = reports.activity()
+            others = await _ask_all(reports.server, _peers_of(reports.server), ACTIVITY, Activity)
+            return [own, *(each for each in others if each.cluster_id == own.cluster_id)]
+
+        return await self._activities.get(fetch)
 
 
-async def _collect(server: Server, own: NodeReport) -> dict[int, NodeReport]:
-    addresses = server.engine.address_book.peer_addresses(server.engine.group.core.membership.member_ids)
-    others = await asyncio.gather(*(_ask(server, address) for address in addresses.values()))
-    return {each.node_id: each for each in (*others, own) if each and each.cluster_id == own.cluster_id}
+def _peers_of(server: Server) -> Iterable[Address]:
+    return server.engine.address_book.peer_addresses(server.engine.group.core.membership.member_ids).values()
 
 
-async def _ask(server: Server, address: Address) -> NodeReport | None:
-    """Return the report of the node at an address, or None if it gives none. Its link logs the reason."""
-    with suppress(OSError, Refused, ProtocolError):
-        async with asyncio.timeout(_ASK_SECONDS):
-            return decode_struct(NodeReport, await server.engine.links.ask_address(address, b"", kind=REPORT))
-    return None
+async def _ask_shards(server: Server) -> tuple[ClusterView, dict[int, GroupStatus]]:
+    """Return this node's view of the shards, and the verdicts on the other shards by number."""
+    view = cluster_view(server, is_tls=False)
+    known = server.shards.map.others()
+    groups = {}
+    pending = (shard for shard in view.shards if shard.number != view.own_number)
+
+    async def ask_pending() -> None:
+        for shard in pending:
+            addresses = [(each.node.peer_host, each.node.peer_port) for each in known[shard.number].members]
+            groups[shard.number] = judge_shard(shard, await _ask_all(server, addresses, b"", NodeReport), {})
+
+    await asyncio.gather(*(ask_pending() for _ in range(_ASKED_SHARDS_MAX)))
+    return view, groups
 
 
-def cluster_status(
-    status: NodeStatus, reports: Mapping[int, NodeReport], *, sentinel_name: str
-) -> dict[str, Any]:
-    """Return the object of /v1/status. `status` is this node's, and `reports` include its own."""
-    term = max(report.term for report in reports.values())
-    leader = next((each for each in reports.values() if each.is_serving and each.term == term), None)
-    nodes = []
-    problems = []
-    for member in status.members:
-        node_id = member.node_id
-        report = reports.get(member.node_id)
-        lag = max(0, leader.commit_index - report.applied_index) if leader and report else None
-        nodes.append(
-            {
-                "id": node_id,
-                "address": join_address(member.host, member.port),
-                "suffrage": "removed" if member.suffrage is STRANGER else member.suffrage.value,
-                "reachable": report is not None,
-                "lag": lag,
-                **{name: report and getattr(report, name) for name in _REPORTED},
-            }
-        )
-        clock_error_ms = leader.clock_errors_ms.get(node_id, 0) if leader else 0
-        symptoms = {
-            "does not answer": report is None,
-            "has lost its state, and must be replaced": report is not None and report.has_lost_state,
-            "is not a member": member.suffrage is STRANGER,
-            f"is {lag} entries behind": lag is not None and lag > _LAG_MAX,
-            "is short of disk space": report is not None and report.disk == "short",
-            "has a disk that does not respond": report is not None and report.disk == "stalled",
-            "has other data than the majority": leader is not None and node_id in leader.differing,
-            "has a wrong clock": abs(clock_error_ms) > SKEW_MS_MAX,
-        }
-        problems += [f"node {node_id} {text}" for text, holds in symptoms.items() if holds]
-    if leader is not None and leader.time_lead_ms > SKEW_MS_MAX:
-        problems.append(f"the cluster's time is {leader.time_lead_ms / 1000:.0f} s ahead of the clocks")
+async def _ask_all(
+    server: Server, addresses: Iterable[Address], question: bytes, kind: type[_Answer]
+) -> list[_Answer]:
+    """Return the answers of the nodes that give one. The links log why the others don't."""
 
-    voters = [member.node_id for member in status.members if member.is_voter]
-    answering_count = sum(voter in reports and not reports[voter].has_lost_state for voter in voters)
-    # A leader that has lost the majority notices that only after an election timeout.
-    serves = leader is not None and 2 * answering_count > len(voters)
-    verdict = "does not serve"
-    if leader is not None and serves:
-        verdict = "serves only reads" if leader.is_refusing_writes else "serves"
-    elif 2 * answering_count > len(voters):
-        problems.insert(0, "no leader is elected")
-    addresses = client_addresses(status)
-    return {
-        "verdict": f"{verdict}: {answering_count} of {len(voters)} voters answer",
-        "health": "failed" if verdict != "serves" else "degraded" if problems else "ok",
-        "problems": problems,
-        "cluster_id": status.cluster_id.hex(),
-        "node_id": status.node_id,
-        "term": term,
-        "leader": leader.node_id if leader and serves else None,
-        "cluster_version": status.cluster_version,
-        "addresses": addresses,
-        "sentinel_name": sentinel_name if addresses.keys() & {"sentinel", "tls_sentinel"} else None,
-        "nodes": nodes,
-    }
+    async def ask(address: Address) -> _Answer | None:
+        with suppress(OSError, Refused, ProtocolError):
+            async with asyncio.timeout(_ASK_SECONDS):
+                answer = await server.engine.links.ask_address(address, question, kind=REPORT)
+            return decode_struct(kind, answer)
+        return None
 
-
-def shards_status(server: Server, own: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the fields that shards add to /v1/status, or change in it. `own` is its `cluster_status`."""
-    number = server.shards.number
-    if server.shards.map.own_table is None:
-        overview = without_table(number, repair_reason=server.shards.repair_reason)
-    else:
-        view = cluster_view(server, is_tls=False)
-        # The nodes of this shard have just been asked, so their answers count instead of the map.
-        voters = [node for node in own["nodes"] if node["suffrage"] == "voter"]
-        asked = partial(
-            replace,
-            failure="" if own["leader"] else NO_LEADER,
-            voters_count=len(voters),
-            answering_count=sum(node["reachable"] for node in voters),
-        )
-        view = replace(view, shards=[asked(each) if each.number == number else each for each in view.shards])
-        overview = overview_of(view, {number: view} if view.is_leader else {})
-
-    problems = overview.problems + [f"in shard {number}, {text}" for text in own["problems"]]
-    verdict = overview.verdict
-    if overview.is_serving and own["health"] == "failed":
-        verdict = f"serves only reads in shard {number}"
-    is_failed = not overview.is_serving or own["health"] == "failed"
-    return {
-        "verdict": verdict,
-        "health": "failed" if is_failed else "degraded" if problems else "ok",
-        "problems": problems,
-        "shard": number,
-        "shard_verdict": own["verdict"],
-        "shards": list(map(asdict, overview.shards)),
-        "moves": overview.moves,
-    }
+    return [each for each in await asyncio.gather(*map(ask, addresses)) if each is not None]

@@ -19,6 +19,7 @@ from typing import Any, Final, Literal
 from raftkv import __version__
 from raftkv.server.config.settings import REDIS_VERSION
 from raftkv.server.keyspace.scripts import scripts_info
+from raftkv.server.monitoring.verdict import GroupStatus
 from raftkv.server.server import Server, resident_bytes
 from raftkv.server.slots.table import count_slots, shared_version
 from raftkv.server.stats import BOUNDS_NS, Histogram
@@ -33,8 +34,9 @@ _FAILURES: Final = ("UNKNOWN", "TRYAGAIN", "CLUSTERDOWN", "LOADING", "MISCONF")
 class Scrape:
     """The sources of the metrics. Those that several metrics need are read once."""
 
-    def __init__(self, server: Server) -> None:
+    def __init__(self, server: Server, verdict: GroupStatus | None) -> None:
         self.server = server
+        self.verdict = verdict
         self.status = server.status()
         self.raft = self.status.raft
         self.others = [member for member in self.status.members if member.node_id != self.status.node_id]
@@ -100,6 +102,18 @@ _SHARDS: Final = "Shards"
 
 #: By the heading in the documentation.
 METRICS: Final = {
+    "Verdict": (
+        Metric(
+            "raftkv_health", "gauge",
+            "As in `raftkv status`: 2 is ok, 1 degraded, and 0 failed. Only the leader has it.",
+            lambda s: None if s.verdict is None else ("failed", "degraded", "ok").index(s.verdict.health),
+        ),
+        Metric(
+            "raftkv_survivable_failures", "gauge",
+            "How many more nodes may fail without stopping reads or writes. Only the leader has it.",
+            lambda s: None if s.verdict is None else s.verdict.survivable_failures,
+        ),
+    ),
     "Node": (
         Metric(
             "raftkv_build_info", "gauge",
@@ -113,6 +127,11 @@ METRICS: Final = {
             "raftkv_state_lost", "gauge",
             "1 if this node has lost writes that it acknowledged, and must be replaced.",
             lambda s: s.raft.has_lost_state,
+        ),
+        Metric(
+            "raftkv_state_damaged", "gauge",
+            "1 if the state of this node is damaged, until a snapshot has replaced it.",
+            lambda s: bool(s.health.damage),
         ),
         Metric("redis_up", "gauge", "Always 1.", lambda _: 1),
         Metric(
@@ -213,6 +232,11 @@ METRICS: Final = {
             "Times that this node has learned of a new leader, including the first one.",
             lambda s: s.server.engine.group.proposals.leaders_count,
         ),
+        Metric(
+            "raftkv_commit_stalled", "gauge",
+            "1 if entries wait, but this node has seen no commit for some seconds.",
+            lambda s: s.health.is_commit_stalled,
+        ),
         Metric("raftkv_term", "gauge", "The current term.", lambda s: s.raft.current_term),
         Metric(
             "raftkv_voters", "gauge", "Members that vote.",
@@ -237,6 +261,12 @@ METRICS: Final = {
             "raftkv_digest_mismatch", "gauge",
             "1 if the data of the member differs from that of the majority. Only the leader has it.",
             lambda s: {each.node_id: each.has_other_data for each in s.status.members if s.status.is_leader},
+            ("member",),
+        ),
+        Metric(
+            "raftkv_member_damaged", "gauge",
+            "1 if the state of the member is damaged. Only the leader has it.",
+            lambda s: None if s.verdict is None else {each.id: bool(each.damage) for each in s.verdict.nodes},
             ("member",),
         ),
         Metric(
@@ -311,6 +341,14 @@ METRICS: Final = {
             "1 if an fsync hangs, or did recently.", lambda s: s.health.is_disk_stalled,
         ),
         Metric(
+            "raftkv_disk_slow", "gauge",
+            "1 if the fsyncs stay far slower than those of a majority.", lambda s: s.health.is_disk_slow,
+        ),
+        Metric(
+            "raftkv_importing", "gauge",
+            "1 while clients can't write because of an import.", lambda s: s.keyspace.is_importing,
+        ),
+        Metric(
             "raftkv_backup_last_success_timestamp_seconds", "gauge",
             "Unix time at which a backup from this node was last completed. 0 if none was since its start.",
             lambda s: s.server.backups.completed_s,
@@ -369,9 +407,9 @@ METRICS: Final = {
 }  # fmt: skip
 
 
-def render_metrics(server: Server) -> bytes:
-    """Return the page, in version 0.0.4 of the format."""
-    scrape = Scrape(server)
+def render_metrics(server: Server, verdict: GroupStatus | None = None) -> bytes:
+    """Return the page, in version 0.0.4 of the format. Only a leader passes the `verdict` on its group."""
+    scrape = Scrape(server, verdict)
     lines: list[str] = []
     shard = server.shards.number
     for heading, metrics in METRICS.items():

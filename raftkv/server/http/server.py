@@ -32,7 +32,7 @@ from raftkv.engine.transport.acceptor import AcceptLimits, Acceptor, bind_socket
 from raftkv.server.clients.listener import backlog
 from raftkv.server.http.api import HEADERS, ROUTES, ApiHandler, json_response
 from raftkv.server.http.caller import Caller, Elsewhere, HttpRefusal
-from raftkv.server.http.cluster_status import StatusCollector, cluster_status, shards_status
+from raftkv.server.http.cluster_status import StatusCollector
 from raftkv.server.http.connections import (
     DISCARD_SECONDS,
     HTTP_CONNECTIONS_MAX,
@@ -206,7 +206,13 @@ class _Site:
         if not server.settings.config.http_metrics_open:
             async with self._logged_in(request) as caller:
                 caller.check(b"info")
-        return web.Response(body=render_metrics(server), headers={"Content-Type": _METRICS_TYPE})
+        verdict = None
+        if server.engine.group.is_leader:
+            verdict = await self._collector.group_status(server)
+            await _connection_of(request).take_turn()
+        return web.Response(
+            body=render_metrics(self._server(), verdict), headers={"Content-Type": _METRICS_TYPE}
+        )
 
     # -- the API ----------------------------------------------------------------------------
 
@@ -235,21 +241,21 @@ class _Site:
         caller.check(b"raft", b"info")
         if self._node.reports is None:
             raise HttpRefusal("TRYAGAIN this node is stopping")
-        reports = await self._collector.reports(self._node.reports)
-        await caller.http.take_turn()  # many requests may have waited for the same reports
-        server = caller.server
-        status = cluster_status(server.status(), reports, sentinel_name=server.settings.config.sentinel_name)
-        if server.shards.number:
-            status |= shards_status(server, status)
-        if request.path == "/v1/console":
+        if request.path == "/v1/status":
+            status = await self._collector.status(caller.server)
+        else:
+            status, activities = await asyncio.gather(
+                self._collector.status(caller.server), self._collector.activities(self._node.reports)
+            )
+            status["node_id"] = caller.server.settings.config.node_id
             status["user"] = caller.session.user.name.decode(errors="replace")
             status["activity"] = [
-                {"id": each.node_id, "time_ms": each.time_ms, "samples": each.samples}
-                for each in reports.values()
+                {"id": each.node_id, "time_ms": each.time_ms, "samples": each.samples} for each in activities
             ]
             if caller.may(b"slowlog", b"get"):  # both show other users' keys or addresses
-                status["slow"] = {each.node_id: each.slow for each in reports.values()}
+                status["slow"] = {each.node_id: each.slow for each in activities}
                 status["events"] = self._collector.events()
+        await caller.http.take_turn()  # many requests may have waited for the same reports
         return json_response(status)
 
 

@@ -204,6 +204,10 @@ class NodeView(Protocol):
     def sessions(self) -> Iterable[Session]:
         """Return all clients' sessions, oldest first."""
 
+    @property
+    def clients_count(self) -> int:
+        """Number of client connections."""
+
     def has_client(self, client_id: int) -> bool:
         """True if this client is connected."""
 

@@ -15,8 +15,9 @@ import pytest
 
 from raftkv.cli.client import Address, NodeUnavailable, PasswordRefused
 from raftkv.cli.options import given_password
-from raftkv.cli.status import ClusterStatus, ask_cluster, changes, table_of
+from raftkv.cli.status import ask_cluster, changes, table_of
 from raftkv.engine.config.settings import ConfigError
+from raftkv.server.monitoring.verdict import GroupStatus
 from tests.integration.cli.command import environment, raftkv
 from tests.integration.cli.test_status import cluster, node, places_of, replies_of
 from tests.support.ports import free_port_run
@@ -36,15 +37,15 @@ async def guarded(passwords: Mapping[int, bytes], places: Mapping[int, Address])
     """Yield nodes that require their passwords. The first one is the leader (redis AUTH)."""
 
     async def serve(node_id: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        request = await reader.readuntil(b"CLUSTER NODES\r\n")
+        request = await reader.readuntil(b"RAFT INFO JSON\r\n")
         role = "leader" if node_id == 1 else "follower"
         replies = replies_of(node_id, dict(places), role=role, leader=1)
         if not request.startswith(b"*"):
-            replies = [NO_AUTH] * 4
+            replies = [NO_AUTH]
         elif request.startswith(auth(passwords[node_id])):
             replies = [b"+OK\r\n", *replies]
         else:
-            replies = [WRONG] + [NO_AUTH] * 4
+            replies = [WRONG, NO_AUTH]
         writer.writelines(replies)
         writer.close()
 
@@ -58,11 +59,11 @@ async def guarded(passwords: Mapping[int, bytes], places: Mapping[int, Address])
         yield
 
 
-def look_at(passwords: Mapping[int, bytes], password: str) -> ClusterStatus:
+def look_at(passwords: Mapping[int, bytes], password: str) -> GroupStatus:
     """Return the status that a client with this password gets."""
     places = places_of(len(passwords))
 
-    async def ask() -> ClusterStatus:
+    async def ask() -> GroupStatus:
         async with guarded(passwords, places):
             return await ask_cluster(places[1], password=password)
 
@@ -93,7 +94,7 @@ def test_a_member_with_another_password_is_not_called_unreachable() -> None:
     """The node replies, but its row has no figures."""
     status = look_at({1: b"secret", 2: b"other"}, "secret")
     row = status.nodes[1]
-    assert (row.reachable, row.role, row.is_refusing) == (True, None, True)
+    assert (row.reachable, row.role, row.refusal) == (True, None, "password")
     assert changes(None, status)[1] == "node 2 refuses the password"
     assert "password refused" in list(table_of(status, notes={}).columns[2].cells)
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.integration.cli.command import raftkv
+from tests.integration.http.client import fetch
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.ports import free_ports
 from tests.support.shards import ShardedCluster
@@ -20,7 +21,7 @@ def status(node: NodeProcess, cwd: Path, *options: str) -> tuple[int, str]:
 
 
 def test_status_shows_a_shard_without_a_leader_and_one_without_nodes(tmp_path: Path) -> None:
-    with ShardedCluster(tmp_path, 2, node_count=2) as cluster:
+    with ShardedCluster(tmp_path, 2, node_count=2, with_http=True) as cluster:
         cluster.start_and_spread()
         first, second = cluster.shards
         leader = second.wait_for_leader()
@@ -28,7 +29,7 @@ def test_status_shows_a_shard_without_a_leader_and_one_without_nodes(tmp_path: P
         code, text = status(first.nodes[0], tmp_path)
         lines = [" ".join(line.split()) for line in text.splitlines()]
         assert (code, lines[0]) == (0, "serves: 2 of 2 shards are up")
-        assert f"2 ok 127.0.0.1:{leader.port} 2 of 2 1 0.0 MB 8192 8192-16383" in lines
+        assert f"2 ok 127.0.0.1:{leader.port} 2 of 2 0 1 0.0 MB 8192 8192-16383" in lines
         assert "shard 1 serves: 2 of 2 voters answer" in lines
         assert cluster.run("list") in text
         members = raftkv("member", "list", "--node", f"127.0.0.1:{leader.port}", cwd=tmp_path)
@@ -43,14 +44,21 @@ def test_status_shows_a_shard_without_a_leader_and_one_without_nodes(tmp_path: P
 
         leader.terminate()
         (survivor,) = second.awake()
-        state = "is down: it has no leader; 1 of its 2 nodes can be asked"
+        state = f"is down: 1 of 2 voters answers; node {leader.node_id} does not answer"
         wait_until(lambda: second_row(first.nodes[0])["state"] == state, "the end of its leadership")
         assert second_row(survivor)["state"] == state
+
+        def is_like_api() -> bool:
+            printed = json.loads(status(first.nodes[0], tmp_path, "--json")[1])
+            served = fetch(first.nodes[0].http_port, "GET", "/v1/status").json
+            return bool(printed | {"nodes": None} == served | {"nodes": None})
+
+        wait_until(is_like_api, "the same status over HTTP")
         survivor.kill()
         assert isinstance(first.wait_for_leader().ask("RAFT", "SHARD", "MOVE", 2, 0, 9), int)
         code, text = status(first.nodes[0], tmp_path)
         assert (code, text.splitlines()[0]) == (3, "does not serve in shard 2: 1 of 2 shards is up")
-        assert "\nshard 2 is down: none of its nodes answers; 127.0.0.1:" in text
+        assert "\nshard 2 is down: none of its nodes answers\n" in text
         assert "\nshard 1 sends the slots 0-9 to shard 2: " in text
 
         checked = raftkv("check", str(leader.data_dir), cwd=tmp_path)

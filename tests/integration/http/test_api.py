@@ -291,7 +291,7 @@ def test_health_and_errors_from_the_start_to_the_loss_of_the_majority(tmp_path: 
         assert (refused.status, refused.headers["Retry-After"]) == (503, "1")
         assert call("POST", "/v1/commands", ["EVAL", "return 1", 0]).status == 503
         status = call("GET", "/v1/status").json
-        assert (status["health"], status["verdict"]) == ("failed", "does not serve: 1 of 2 voters answer")
+        assert (status["health"], status["verdict"]) == ("failed", "does not serve: 1 of 2 voters answers")
         assert status["problems"] == ["node 2 does not answer"]
         assert [call("GET", path).status for path in ("/livez", "/metrics")] == [200, 200]
         assert first.terminate() == 0

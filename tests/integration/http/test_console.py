@@ -70,11 +70,13 @@ def test_new_leader_is_shown_without_a_reload(page: Page, tmp_path: Path) -> Non
         expect(page.locator("#verdict")).to_have_text("The cluster serves: 3 of 3 voters answer")
         expect(page.locator("#sharded")).to_be_hidden()
         expect(page.locator("#throughput figcaption")).to_contain_text(re.compile(r"writes \d"))
+        expect(page.locator("#survives")).to_have_text("It survives 1 more failure.")
         old.kill()
         expect(page.locator("#verdict")).to_have_text("The cluster serves: 2 of 3 voters answer")
         expect(page.locator("#problems")).to_have_text(f"Node {old.node_id} does not answer.")
+        expect(page.locator("#survives")).to_have_text("It survives no more failures.")
         rows = page.locator("#nodes tr")
-        expect(rows.nth(old.node_id - 1)).to_contain_text("no answer")
+        expect(rows.nth(old.node_id - 1)).to_contain_text("unreachable")
         expect(rows.filter(has_text="leader")).to_have_count(1)
         expect(page.locator("#throughput .election")).not_to_have_count(0)
         expect(page.locator("#events")).to_contain_text("term")
@@ -85,7 +87,7 @@ def test_new_leader_is_shown_without_a_reload(page: Page, tmp_path: Path) -> Non
                 assert page.evaluate("document.documentElement.scrollWidth") <= width
                 page.screenshot(path=tmp_path / f"console-{scheme}-{width}.png", full_page=True)
         other.kill()
-        expect(page.locator("#verdict")).to_have_text("The cluster does not serve: 1 of 3 voters answer")
+        expect(page.locator("#verdict")).to_have_text("The cluster does not serve: 1 of 3 voters answers")
         visit.check()
         assert visit.urls.count(visit.origin) == 1
         watched.kill()
@@ -170,6 +172,7 @@ def test_shards_are_shown_with_their_moves_and_link_to_each_other(page: Page, tm
                 "ok",
                 f"127.0.0.1:{second.port}",
                 "1 of 1",
+                "0",
                 "1",
                 re.compile("B$"),
                 "5,461",
@@ -201,7 +204,7 @@ def test_login(page: Page, tmp_path: Path) -> None:
         expect(page.locator("main")).to_be_hidden()
         page.get_by_label("Password").fill("sésame")
         page.keyboard.press("Enter")
-        expect(page.locator("#verdict")).to_have_text("The cluster serves: 1 of 1 voters answer")
+        expect(page.locator("#verdict")).to_have_text("The cluster serves: 1 of 1 voter answers")
         assert page.context.cookies() == []
         page.get_by_role("button", name="Log out").click()
         expect(page.get_by_label("Password")).to_be_visible()

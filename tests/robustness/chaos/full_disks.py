@@ -132,7 +132,9 @@ def _is_at_rest(node: NodeProcess) -> bool:
 def _short_count(cluster: Cluster) -> int:
     """Return for how many nodes `raftkv status` shows disk pressure."""
     command = [sys.executable, "-m", "raftkv", "status", "--port", str(cluster.nodes[0].port)]
-    return subprocess.run(command, capture_output=True, text=True, check=True).stdout.count("disk short")
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode in (0, 3), done.stderr
+    return done.stdout.count("disk short")
 
 
 def _fill_and_free(bench: Bench, free: Callable[[], None]) -> str:

@@ -5,9 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from raftkv.server.commands.admin.report import node_report
+from raftkv.server.commands.admin.shard import ClusterView
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.slots import SLOT_COUNT, slot_of
 from raftkv.server.shards.messages import Request, Transfer
+from raftkv.server.shards.overview import Overview, judge_shard, overview_of
 from raftkv.server.slots.table import SlotTable
 from tests.support.driven.cluster import Cluster, Node
 from tests.support.executor import check_all_rows
@@ -203,3 +206,12 @@ class Shards:
                 elif row_key[0] in (layout.EXPIRES, layout.FIELDS):
                     assert not ownership.hides(row_key, layout.EXPIRES_SLOT_OFFSET)
         assert sorted(owned) == list(range(SLOT_COUNT))
+
+
+def overview_in(shards: Shards, view: ClusterView, answers: dict[int, ClusterView]) -> Overview:
+    """Judge the shards in a node's view by the reports of all nodes."""
+    groups = {}
+    for shard in view.shards:
+        reports = [node_report(node.server) for node in shards[shard.number].nodes.values()]
+        groups[shard.number] = judge_shard(shard, reports, {})
+    return overview_of(view, groups, answers)

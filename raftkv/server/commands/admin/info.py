@@ -7,14 +7,12 @@ clients or monitoring tools read them.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import asdict
 from functools import cached_property
 from types import MappingProxyType
 from typing import Final
 
 from raftkv import __version__
-from raftkv.engine.config.addresses import join_address
-from raftkv.engine.status import STRANGER, VOTER, MemberStatus, NodeStatus
+from raftkv.engine.status import VOTER, MemberStatus, NodeStatus
 from raftkv.raft.types import NOBODY
 from raftkv.server.commands.admin.cluster import role_name
 from raftkv.server.commands.admin.imports import import_state
@@ -55,19 +53,6 @@ def clients_bytes(node: NodeView) -> int:
     return sum(
         session.connection.input_bytes + session.connection.output_bytes for session in node.sessions()
     )
-
-
-def client_addresses(status: NodeStatus) -> dict[str, list[str]]:
-    """Return the members' HOST:PORT by field of `ClientPorts`, for the ports for Redis clients that exist.
-
-    Members that are down are included if they have connected since this node started.
-    """
-    addresses: dict[str, list[str]] = {}
-    for member in status.members:
-        for kind, port in asdict(member.ports).items():
-            if port and kind not in ("http", "https") and member.suffrage is not STRANGER:
-                addresses.setdefault(kind, []).append(join_address(member.host, port))
-    return addresses
 
 
 def human_size(size_bytes: int) -> str:
@@ -327,8 +312,8 @@ def _raft(report: InfoReport) -> Fields:
     yield "raft_node_id", status.node_id
     if number := report.node.shards.number:
         yield "raft_shard", number
-    was_removed = status.node_id <= status.membership.newest_id and status.myself.suffrage is STRANGER
-    yield "raft_state", "lost" if raft.has_lost_state else "removed" if was_removed else "up"
+    state = "removed" if status.is_removed else "damaged" if health.damage else "up"
+    yield "raft_state", "lost" if raft.has_lost_state else state
     yield "raft_role", role_name(raft.role)
     yield "raft_is_voting", "yes" if status.myself.is_voter and not raft.has_lost_state else "no"
     yield "raft_leader_id", -1 if raft.leader_id == NOBODY else raft.leader_id
@@ -343,11 +328,6 @@ def _raft(report: InfoReport) -> Fields:
             yield f"raft_node{member.node_id}", _raft_node(status, member)
     yield "raft_cluster_version", status.cluster_version
     yield "raft_cluster_version_held_back_by", status.held_back_by
-    addresses = client_addresses(status)
-    for kind, listed in addresses.items():
-        yield f"raft_{kind}_addresses", ",".join(listed)
-    if addresses.keys() & {"sentinel", "tls_sentinel"}:
-        yield "raft_sentinel_name", report.config.sentinel_name
     yield "raft_cluster_secret", status.cluster_secret
     yield "raft_tls_cluster", report.config.tls_cluster
     yield "raft_plain_links", status.plain_links_count
@@ -358,6 +338,7 @@ def _raft(report: InfoReport) -> Fields:
     yield "raft_commit_index", raft.commit_index
     yield "raft_last_applied_index", raft.last_applied
     yield "raft_persisted_index", raft.persisted_index
+    yield "raft_commit_stalled", int(health.is_commit_stalled)
     yield "raft_disk", health.disk_state
     # Leases tolerate this much drift between the clocks of two nodes. Without trust, reads use ReadIndex.
     yield "raft_lease_drift_percent", report.config.clock_drift_percent

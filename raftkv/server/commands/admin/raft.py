@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from msgspec import json
+
 from raftkv.engine.snapshots.backups import READ_BYTES_MAX
 from raftkv.engine.status import MemberStatus, NodeStatus, Operation
 from raftkv.raft.types import NOBODY
@@ -16,6 +18,7 @@ from raftkv.server.commands.admin.config import on_raft_config
 from raftkv.server.commands.admin.imports import IMPORT_COMMAND
 from raftkv.server.commands.admin.info import Fields, InfoReport, section_text, text_of
 from raftkv.server.commands.admin.membership import admit, awaited, check_leader, check_member, node_id_of
+from raftkv.server.commands.admin.report import node_report
 from raftkv.server.commands.admin.shard import SHARD_ROWS
 from raftkv.server.commands.specs import container, row
 from raftkv.server.resp.replies import (
@@ -122,8 +125,14 @@ def on_compact(session: Session, args: list[bytes]) -> Reply | Awaited:
     return awaited(session, operation, late=_FLUSHING, timeout_ms=0)
 
 
-def on_info(session: Session, _args: list[bytes]) -> Reply:
-    """Return INFO's section on Raft, then the membership, the log and the snapshot transfers."""
+def on_info(session: Session, args: list[bytes]) -> Reply:
+    """Return INFO's section on Raft, then the membership, the log and the snapshot transfers.
+
+    With JSON, return the node's `NodeReport` instead.
+    """
+    if len(args) > 2:
+        is_json = len(args) == 3 and args[2].lower() == b"json"
+        return json.encode(node_report(session.node, session)) if is_json else SYNTAX_ERROR
     report = InfoReport(session)
     sections = {
         "Membership": _membership(report.status),
@@ -262,7 +271,7 @@ _CHANGE = "admin noscript stale no_multi"
 COMMANDS: tuple[CommandSpec, ...] = (
     container(
         "raft",
-        row("raft|info", 2, on_info, "noscript stale", "dangerous"),
+        row("raft|info", -2, on_info, "noscript loading stale", "dangerous"),
         row("raft|members", 2, on_members, "noscript stale", "dangerous"),
         row("raft|add", -4, on_add, _CHANGE),
         row("raft|remove", 3, on_remove, _CHANGE),

@@ -62,9 +62,8 @@ class ShardState(Struct):
     outgoing: Outgoing | None
     incoming: Move | None
     ended: tuple[Ended, ...]
-    voters_count: int
-    #: The voters that its reporting node is in contact with, including that node.
-    answering_count: int
+    #: Of its Raft group, in hex digits.
+    cluster_id: str
     shared: SharedVersion | None
     #: The URL of one node, if possible the master. "" if none has an HTTP port.
     http_url: str
@@ -221,14 +220,9 @@ def cluster_view(node: NodeView, *, is_tls: bool) -> ClusterView:
     states = []
     for number, report in sorted({**shards.map.others(), own_number: shards.own_report()}.items()):
         nodes = [each.node for each in (report.master, *report.replicas)]
-        voters = [each for each in report.members if each.is_voter]
-        answering_count = sum(each.is_reachable for each in voters)
         failure = shards.failure_of(number)
         if number == own_number and not status.has_leader:
             failure = NO_LEADER
-        if number == own_number and status.is_leader:  # it also notices a node that hangs
-            heard = status.heard_others(node.settings.config.election_timeout_ms)
-            answering_count = sum(each.is_voter for each in (status.myself, *heard))
         table = report.table
         state = ShardState(
             number,
@@ -240,8 +234,7 @@ def cluster_view(node: NodeView, *, is_tls: bool) -> ClusterView:
             outgoing=table.outgoing if table else None,
             incoming=table.incoming if table else None,
             ended=table.ended if table else (),
-            voters_count=len(voters),
-            answering_count=answering_count,
+            cluster_id=report.cluster_id.hex(),
             shared=report.shared,
             http_url=next((each.http_url for each in nodes if each.http_url), ""),
         )

@@ -7,10 +7,12 @@ const main = document.querySelector("main");
 const sentences = (texts) => texts.map((text) => `${text[0].toUpperCase()}${text.slice(1)}.`).join(" ");
 const timeOf = (ms) => new Date(ms).toLocaleTimeString("en-GB");
 
-function showVerdict(health, verdict, details) {
+function showVerdict(health, verdict, details, survives = "", notes = "") {
   byId("summary").className = `card wide ${health}`;
   fill(byId("verdict"), verdict);
+  fill(byId("survives"), survives);
   fill(byId("problems"), details);
+  fill(byId("notes"), notes);
   document.title = health === "ok" ? "raftkv" : `raftkv: ${verdict}`;
 }
 
@@ -37,12 +39,13 @@ function showShards({ shard: own, shards = [], moves = [] }) {
   const rows = shards.map((each) => {
     const isLinked = each.console && each.shard !== own;
     const name = isLinked ? Object.assign(make("a", "", `shard ${each.shard}`), { href: each.console }) : `shard ${each.shard}`;
-    const isUp = each.health !== "failed";
+    const isUp = each.leader !== null;
     return row(
       ["kind", name, " ", make("small", "", each.shard === own ? "this one" : "")],
       [each.health, each.health],
       ["extra", each.leader ?? "–"],
       ["number", isUp ? `${each.answering_count} of ${each.voters_count}` : "–"],
+      ["number extra", each.health === "failed" ? "–" : each.survivable_failures],
       ["number", each.keys?.toLocaleString("en") ?? "–"],
       ["number extra", isUp ? showBytes(each.bytes) : "–"],
       ["number", each.slots_count.toLocaleString("en")],
@@ -57,16 +60,15 @@ function showShards({ shard: own, shards = [], moves = [] }) {
 
 function showNodes(view) {
   const rows = view.nodes.map((node) => {
-    const role = !node.reachable ? "no answer" : node.suffrage === "voter" ? node.role : node.suffrage;
+    const isOut = !node.reachable || node.damage || node.has_lost_state || node.is_cut_off;
     return row(
       ["", `${node.id} `, make("small", "", node.id === view.node_id ? "this one" : "")],
-      [!node.reachable ? "failed" : node.id === view.leader ? "leader" : "", role],
+      [isOut ? "failed" : node.id === view.leader ? "leader" : "", node.state],
       ["number", node.lag?.toLocaleString("en") ?? "–"],
       ["number", node.keys_count?.toLocaleString("en") ?? "–"],
       ["number extra", node.reachable ? showBytes(node.data_bytes) : "–"],
       !node.reachable ? ["number", "–"]
-        : node.disk === "ok" ? ["number", showBytes(node.disk_free_bytes)]
-        : ["number failed", `${node.disk}, ${showBytes(node.disk_free_bytes)}`],
+        : [node.disk === "short" ? "number failed" : "number", showBytes(node.disk_free_bytes)],
       ["number extra", node.reachable ? showBytes(node.memory_bytes) : "–"],
       ["number extra", node.clients_count?.toLocaleString("en") ?? "–"],
       ["extra", node.address],
@@ -150,7 +152,9 @@ async function refresh() {
   setTimeout(() => own === round && !document.hidden && refresh(), began + 1000 - performance.now());
   if (error?.status) return showVerdict("degraded", "The state of the cluster is not known", error.message);
   if (error) return showVerdict("failed", "This node does not answer", "The cluster may still serve. Try the console of another node.");
-  showVerdict(view.health, `The cluster ${view.verdict}`, sentences(view.problems));
+  const count = view.survivable_failures;
+  const survives = view.is_serving ? `It survives ${count || "no"} more ${count === 1 ? "failure" : "failures"}.` : "";
+  showVerdict(view.health, `The cluster ${view.verdict}`, sentences(view.problems), survives, sentences(view.notes));
   const shard = view.shard ? `shard ${view.shard} · ` : "";
   fill(byId("about"), `${shard}cluster ${view.cluster_id.slice(0, 8)} · node ${view.node_id} · user ${view.user}`);
   showShards(view);

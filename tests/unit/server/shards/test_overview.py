@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from raftkv.engine.storage.space import Room
 from raftkv.server.commands.admin.shard import ClusterView, cluster_view
 from raftkv.server.http.metrics import render_metrics
 from raftkv.server.keyspace.slots import slot_of
-from raftkv.server.shards.overview import overview_of
 from raftkv.server.slots.table import SharedVersion
 from tests.support.driven.cluster import Node, three_nodes
-from tests.support.driven.shards import Gate, Shards
+from tests.support.driven.shards import Gate, Shards, overview_in
 from tests.unit.server.http.test_metrics import scraped
 from tests.unit.server.shards.test_repair import back_up, filled, restore, take_steps
 
@@ -52,7 +52,7 @@ def test_metrics_follow_moves() -> None:
     shards.run(1000)
     assert round(scraped(follower)["raftkv_shard_release_age_seconds", "1"] - before, 3) == 1
     view = view_of(leader)
-    assert overview_of(view, {1: view}).moves == [
+    assert overview_in(shards, view, {1: view}).moves == [
         f"shard 1 has released the slots {SLOT} to shard 2: 3 rows sent"
     ]
 
@@ -70,22 +70,33 @@ def test_a_shard_is_degraded_without_a_voter_and_down_without_a_majority() -> No
     shards = Shards()
     watcher = shards[1][2]
     shards.run(1500)
-    assert overview_of(view_of(watcher), {}).verdict == "serves: 2 of 2 shards are up"
+    assert overview_in(shards, view_of(watcher), {}).verdict == "serves: 2 of 2 shards are up"
     assert scraped(watcher)["raftkv_shard_reachable", "2", "1"] == 1
 
     shards[2].isolate(3)
     shards.run(3000)
-    overview = overview_of(view_of(watcher), {2: view_of(shards.leader(2))})
+    overview = overview_in(shards, view_of(watcher), {2: view_of(shards.leader(2))})
     assert (overview.is_serving, overview.shards[1].health) == (True, "degraded")
-    assert "shard 2 has only 2 of 3 voters that answer" in overview.problems
+    assert "in shard 2, node 3 has no contact with the leader" in overview.problems
+    assert [each.survivable_failures for each in overview.shards] == [1, 0]
+    assert overview.survivable_failures == 0
 
     shards[2].isolate(2)
     shards.run(5000)
     for node in (watcher, shards[2][1]):
-        overview = overview_of(view_of(node), {})
+        overview = overview_in(shards, view_of(node), {})
         assert overview.verdict == "does not serve in shard 2: 1 of 2 shards is up"
         assert (overview.is_serving, overview.shards[1].leader) == (False, None)
     assert scraped(watcher)["raftkv_shard_reachable", "2", "1"] == 0
+
+
+def test_full_disks_of_another_shard_are_a_failure() -> None:
+    shards = Shards(nodes_count=1)
+    shards.leader(2).room = Room(free_bytes=200 << 20, disk_bytes=200 << 30)
+    shards.run(1500)
+    overview = overview_in(shards, view_of(shards.leader(1)), {})
+    assert overview.verdict == "serves only reads in shard 2: 2 of 2 shards are up"
+    assert (overview.health, overview.is_serving, overview.serves_reads) == ("failed", False, True)
 
 
 def test_old_users_and_an_unregistered_shard_are_problems() -> None:
@@ -96,10 +107,10 @@ def test_old_users_and_an_unregistered_shard_are_problems() -> None:
     assert first.shared is not None
     newer = replace(first, shared=SharedVersion(first.shared.cluster_id, first.shared.number + 1))
     current = replace(second, shared=first.shared)
-    assert overview_of(replace(view, shards=[first, current]), {}).problems == []
-    overview = overview_of(replace(view, shards=[newer, current]), {})
+    assert overview_in(shards, replace(view, shards=[first, current]), {}).problems == []
+    overview = overview_in(shards, replace(view, shards=[newer, current]), {})
     assert (overview.is_serving, overview.problems) == (True, ["shard 2 lacks the newest users and settings"])
-    overview = overview_of(replace(view, shards=[second]), {})
+    overview = overview_in(shards, replace(view, shards=[second]), {})
     assert (overview.is_serving, overview.problems) == (
         False,
         ["16384 slots belong to no shard that this node knows"],
@@ -112,5 +123,7 @@ def test_a_restored_shard_reports_that_it_needs_a_repair() -> None:
     page = scraped(shards.leader(2))
     assert page["raftkv_shard_needs_repair", "2"] == 1
     assert ("raftkv_shard_shared_version", "2") not in page
+    problems = overview_in(shards, view_of(shards.leader(1)), {}).problems
+    assert problems[0].startswith("shard 2 is down: it was restored or recovered; run `raftkv shard repair`")
     take_steps(shards)
     assert scraped(shards.leader(2))["raftkv_shard_needs_repair", "2"] == 0

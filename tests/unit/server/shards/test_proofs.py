@@ -12,7 +12,6 @@ from raftkv.cli.repair import effects_of
 from raftkv.server.commands.admin.shard import cluster_view
 from raftkv.server.keyspace.ownership import ALL_SLOTS, minus
 from raftkv.server.shards.messages import AskReport
-from raftkv.server.shards.overview import overview_of
 from raftkv.server.shards.reports import ReportExchange
 from raftkv.server.slots import handover, pieces, proofs, repair
 from raftkv.server.slots.handover import Examine
@@ -20,7 +19,7 @@ from raftkv.server.slots.repair import RepairRefused
 from raftkv.server.slots.rules import needs_repair
 from raftkv.server.slots.table import SlotTable
 from tests.support.driven.cluster import Cluster
-from tests.support.driven.shards import Gate, Shards, texts
+from tests.support.driven.shards import Gate, Shards, overview_in, texts
 from tests.unit.server.shards.test_handover import Change, change_code
 from tests.unit.server.shards.test_repair import (
     FILL,
@@ -384,7 +383,7 @@ def test_all_nodes_of_a_stopped_shard_tell_their_clients_and_work_again_after_th
         assert texts(node.ask("READONLY", "GET other")) == [b"OK", needs_repair(reason).text]
         assert b"cluster_state:fail" in node.ask("CLUSTER INFO")[0]
         assert node.server.unready_reason() == "waiting for raftkv shard repair"
-    overview = overview_of(cluster_view(shards.leader(2).server, is_tls=False), {})
+    overview = overview_in(shards, cluster_view(shards.leader(2).server, is_tls=False), {})
     assert not overview.is_serving
     assert overview.problems == [f"shard 1 is down: it {reason}; run `raftkv shard repair`"]
 

@@ -149,6 +149,7 @@ def test_raft_section_has_redisrafts_names() -> None:
         "raft_commit_index": "90",
         "raft_last_applied_index": "90",
         "raft_persisted_index": "95",
+        "raft_commit_stalled": "0",
         "raft_disk": "ok",
         "raft_cluster_secret": "none",
         "raft_tls_cluster": "no",

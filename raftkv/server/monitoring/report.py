@@ -1,0 +1,105 @@
+"""What a node says about itself and its group, so that `verdict` can judge the group.
+
+The command line gets a report from RAFT INFO JSON. Other nodes get it as the answer to a QUESTION of the peer
+protocol, which has room for 16 KB. Later releases may add fields that have defaults.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+
+class MemberReport(Struct, array_like=True):
+    """A member, as the reporting node sees it. The fields are those of `MemberStatus`."""
+
+    node_id: int
+    host: str
+    port: int
+    #: Its ports for applications in the order of `ADDRESS_KINDS`. 0 for a port that it does not have.
+    ports: tuple[int, ...]
+    suffrage: str
+
+    # Only the leader knows the rest.
+
+    #: True if it has answered within an election timeout.
+    is_heard: bool
+    #: True if it has asked for a snapshot to replace its damaged state.
+    is_damaged: bool
+    has_other_data: bool
+    snapshot_percent: int | None
+    clock_error_ms: int | None
+
+
+#: The fields of `ClientPorts` that applications use, with their names for people.
+ADDRESS_KINDS = {
+    "standalone": "standalone",
+    "tls_standalone": "standalone, TLS",
+    "sentinel": "Sentinel",
+    "tls_sentinel": "Sentinel, TLS",
+    "tls": "cluster, TLS",
+}
+
+
+class NodeReport(Struct):
+    node_id: int
+    #: In hex digits.
+    cluster_id: str
+    #: 0 in a cluster without shards.
+    shard: int
+    release: str
+    pid: int
+
+    #: "leader", "follower" or "candidate".
+    role: str
+    term: int
+    leader_id: int | None
+    #: True if it serves as the leader, or has caught up with its leader.
+    is_current: bool
+    commit_index: int
+    applied_index: int
+    last_index: int
+
+    #: These include the node itself, also if it was removed.
+    members: list[MemberReport]
+    #: The voters, and in a joint membership also the old voters. Each list needs a majority.
+    quorums: list[tuple[int, ...]]
+    is_removed: bool
+    #: See `NodeStatus`.
+    cluster_version: int
+    cluster_version_held_back_by: str
+    time_lead_ms: int
+
+    #: True if it has lost entries or votes, and therefore does not vote.
+    has_lost_state: bool
+    #: See `HealthStatus`.
+    damage: str
+    disk: str
+    disk_free_bytes: int
+    is_refusing_writes: bool
+    is_commit_stalled: bool
+    #: Why its shard waits for a repair, and the remedy, to follow the word "it". Otherwise "".
+    repair_advice: str
+    #: What `raftkv import` reads. None without an import.
+    import_source: str | None
+
+    #: Number of keys in all databases.
+    keys_count: int
+    #: Size of the state and the log on disk.
+    data_bytes: int
+    #: Resident memory of the process.
+    memory_bytes: int
+    #: Number of client connections, without the one that has asked for this report.
+    clients_count: int
+    clients_max: int
+
+    #: The settings of Raft's timing, by name.
+    timing: dict[str, int]
+    sentinel_name: str
+    #: True if it has a cluster_secret, but also accepts nodes without it.
+    is_open: bool
+    #: Number of its connections to and from other nodes that have no TLS. None if `tls_cluster` is off.
+    plain_links: int | None
+
+    @property
+    def myself(self) -> MemberReport:
+        return next(member for member in self.members if member.node_id == self.node_id)

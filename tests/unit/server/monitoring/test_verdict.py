@@ -1,0 +1,219 @@
+"""The verdict on a group, made from the replies of real servers to RAFT INFO JSON."""
+
+from __future__ import annotations
+
+from dataclasses import replace as replace_field
+from itertools import permutations
+from typing import Any
+
+import pytest
+from msgspec import json
+from msgspec.structs import replace
+
+from raftkv.server.commands.admin.report import node_report
+from raftkv.server.http.metrics import render_metrics
+from raftkv.server.monitoring.report import NodeReport
+from raftkv.server.monitoring.verdict import GroupStatus, judge
+from tests.support.driven.cluster import Cluster, three_nodes
+
+SERVES = "serves: 3 of 3 voters answer"
+DAMAGED = {"damage": "bad block", "is_current": False}
+IS_DAMAGED = "is damaged, and serves nothing until a sound leader has healed it"
+
+
+def reports_of(cluster: Cluster) -> list[NodeReport]:
+    running = [node for node in cluster.nodes.values() if not node.is_stopped]
+    return [json.decode(node.ask("RAFT INFO JSON")[0], type=NodeReport) for node in running]
+
+
+def gist(status: GroupStatus) -> tuple[str, str, int, list[str]]:
+    return status.verdict, status.health, status.survivable_failures, status.problems
+
+
+@pytest.fixture(scope="module")
+def healthy() -> list[NodeReport]:
+    """The reports of the nodes 1 to 3. Node 1 leads."""
+    return reports_of(three_nodes())
+
+
+def changed(reports: list[NodeReport], changes: dict[int, dict[str, Any]]) -> list[NodeReport]:
+    return [replace(each, **changes.get(each.node_id, {})) for each in reports]
+
+
+def with_member(report: NodeReport, node_id: int, **changes: Any) -> NodeReport:
+    members = [replace(each, **changes) if each.node_id == node_id else each for each in report.members]
+    return replace(report, members=members)
+
+
+def test_full_disks_are_a_failure() -> None:
+    cluster = three_nodes()
+    assert gist(judge(reports_of(cluster), {})) == (SERVES, "ok", 1, [])
+    for node in cluster.nodes.values():
+        node.room = replace_field(node.room, free_bytes=200 << 20)
+    cluster.run(1500)
+    assert str(cluster[1].ask("SET a 1")[0]).startswith("MISCONF")
+    status = judge(reports_of(cluster), {})
+    problems = [f"node {node_id} is short of disk space" for node_id in (1, 2, 3)]
+    assert gist(status) == ("serves only reads: 3 of 3 voters answer", "failed", 0, problems)
+    assert (status.is_serving, status.serves_reads) == (False, True)
+
+
+def test_an_import_degrades_the_cluster() -> None:
+    cluster = three_nodes()
+    cluster[1].ask("RAFT IMPORT BEGIN x dump.rdb MERGE")
+    status = judge(reports_of(cluster), {})
+    assert gist(status) == (
+        SERVES,
+        "degraded",
+        1,
+        ["clients can't write until the import of dump.rdb has ended"],
+    )
+    lines = render_metrics(cluster[1].server, status).splitlines()
+    assert {b"raftkv_health 1", b"raftkv_survivable_failures 1", b"raftkv_importing 1"} <= set(lines)
+
+
+def test_a_voter_that_answers_but_is_cut_off_is_not_spare() -> None:
+    cluster = three_nodes()
+    cluster.isolate(3)
+    cluster.run(1500)
+    problems = ["node 3 has no contact with the leader"]
+    assert gist(judge(reports_of(cluster), {})) == (SERVES, "degraded", 0, problems)
+    cluster[2].is_stopped = cluster[3].is_stopped = True
+    assert judge(reports_of(cluster), {}).verdict == "does not serve: 1 of 3 voters answers"
+
+
+def test_a_leader_at_maxclients_gets_the_same_verdict_with_and_without_its_report() -> None:
+    """The command line is refused like any client. Other nodes ask at the peer port."""
+    cluster = three_nodes(clients_max=1)
+    assert judge(reports_of(cluster), {}).health == "ok", "the connection that asks does not count"
+    cluster = three_nodes(clients_max=1)
+    cluster[1].connect()
+    reports = [node_report(node.server) for node in cluster.nodes.values()]
+    by_peers = judge(reports, {})
+    by_client = judge(reports[1:], {by_peers.nodes[0].address: "maxclients"})
+    problems = ["node 1 has reached maxclients, and refuses new connections"]
+    assert gist(by_peers) == gist(by_client) == (SERVES, "degraded", 1, problems)
+    assert by_peers.nodes[0].state == by_client.nodes[0].state == "leader, at maxclients"
+
+
+@pytest.mark.parametrize(
+    ("changes", "survivable", "mark", "problem"),
+    [
+        (DAMAGED, 1, "DAMAGED", f"{IS_DAMAGED}: bad block"),
+        ({"disk": "slow"}, 1, "disk slow", "has a far slower disk than the others"),
+        ({"disk": "stalled"}, 0, "disk stalled", "has a disk that does not respond"),
+        ({"disk": "short", "is_refusing_writes": True}, 0, "disk short", "is short of disk space"),
+        ({"is_commit_stalled": True}, 0, "no commits", "waits for entries that are not being committed"),
+        ({"applied_index": -1999}, 1, "behind", "is 2000 entries behind"),
+    ],
+)
+def test_a_fault_of_one_follower_degrades_the_cluster(
+    healthy: list[NodeReport], changes: dict[str, Any], survivable: int, mark: str, problem: str
+) -> None:
+    status = judge(changed(healthy, {1: {"commit_index": 1}, 3: changes}), {})
+    assert gist(status) == (SERVES, "degraded", survivable, [f"node 3 {problem}"])
+    assert status.nodes[2].state == f"follower, {mark}"
+
+
+@pytest.mark.parametrize(
+    ("changes", "reason"),
+    [
+        ({1: {"is_commit_stalled": True}}, "the leader, node 1, commits nothing"),
+        ({1: DAMAGED}, "the leader, node 1, is not ready"),
+        ({1: DAMAGED, 2: DAMAGED, 3: DAMAGED}, "no voter with a sound state answers"),
+        ({3: {"term": 9, "role": "candidate", "leader_id": None}}, "no leader is elected"),
+        ({1: {"role": "follower", "leader_id": None}}, "no leader is elected"),
+    ],
+)
+def test_the_reason_for_an_outage_does_not_depend_on_the_node_that_was_asked(
+    healthy: list[NodeReport], changes: dict[int, dict[str, Any]], reason: str
+) -> None:
+    for reports in permutations(changed(healthy, changes)):
+        assert gist(judge(reports, {}))[:3] == (
+            f"does not serve: {reason}; 3 of 3 voters answer",
+            "failed",
+            0,
+        )
+
+
+def test_a_silent_leader_does_not_serve(healthy: list[NodeReport]) -> None:
+    verdict = "does not serve: the leader, node 1, does not answer; 2 of 3 voters answer"
+    assert judge(healthy[1:], {}).verdict == verdict
+    assert judge([*healthy[1:], replace(healthy[0], cluster_id="ff")], {}).verdict == verdict
+
+
+def test_a_node_that_lost_its_state_is_no_voter(healthy: list[NodeReport]) -> None:
+    status = judge(changed(healthy, {3: {"has_lost_state": True, "term": 9, "leader_id": None}}), {})
+    problems = ["node 3 has lost acknowledged writes, does not vote, and must be replaced"]
+    assert gist(status) == ("serves: 2 of 3 voters answer", "degraded", 0, problems)
+
+
+def test_the_leader_names_faults_that_the_nodes_do_not_report(healthy: list[NodeReport]) -> None:
+    """A damaged node has no users, so it can't check a login."""
+    leader = with_member(healthy[0], 2, has_other_data=True, clock_error_ms=-5000)
+    leader = with_member(leader, 3, is_damaged=True, snapshot_percent=37)
+    status = judge([leader, healthy[1]], {judge(healthy, {}).nodes[2].address: "loading"})
+    states = ["leader", "follower, DATA DIFFER, clock -5 s", "DAMAGED, loading, snapshot 37 %"]
+    assert [node.state for node in status.nodes] == states
+    assert gist(status)[:3] == (SERVES, "degraded", 0)
+
+
+def test_a_removed_node_is_shown_as_one() -> None:
+    cluster = three_nodes()
+    cluster.isolate(3)
+    cluster[1].ask("RAFT REMOVE 3")
+    cluster.run(200)
+    status = judge(reports_of(cluster)[::-1], {})
+    assert gist(status) == ("serves: 2 of 2 voters answer", "degraded", 0, ["node 3 is not a member"])
+    assert status.nodes[2].state == "removed"
+
+
+def test_different_timing_is_only_a_note(healthy: list[NodeReport]) -> None:
+    status = judge(changed(healthy, {2: {"timing": healthy[1].timing | {"election_timeout_ms": 5000}}}), {})
+    usual = healthy[0].timing["election_timeout_ms"]
+    assert gist(status) == (SERVES, "ok", 1, [])
+    assert status.notes == [
+        f"the nodes differ in election_timeout_ms, which is safe: {usual} on nodes 1 and 3; 5000 on node 2"
+    ]
+
+
+@pytest.mark.parametrize(
+    ("quorums", "down", "damaged", "survivable"),
+    [
+        ([(1,)], (), (), 0),
+        ([(1, 2)], (), (), 0),
+        ([(1, 2, 3)], (4, 5), (), 1),
+        ([(1, 2, 3)], (3,), (), 0),
+        ([(1, 2, 3)], (), (2, 3), 0),
+        ([(1, 2, 3, 4)], (), (), 1),
+        ([(1, 2, 3, 4, 5)], (), (), 2),
+        ([(1, 2, 3, 4, 5)], (4, 5), (), 0),
+        ([(1, 2, 3, 4, 5)], (), (3, 4, 5), 1),
+        ([(1, 2, 3, 4, 5), (1, 2, 3)], (), (), 1),
+        ([(1, 4, 5), (1, 2, 3)], (3,), (), 0),
+        ([(1, 4, 5), (1, 2, 3)], (2, 3), (), None),
+    ],
+)
+def test_survivable_failures_need_each_majority_and_a_sound_voter(
+    healthy: list[NodeReport],
+    quorums: list[tuple[int, ...]],
+    down: tuple[int, ...],
+    damaged: tuple[int, ...],
+    survivable: int | None,
+) -> None:
+    """Of five members, those in no quorum are learners. None stands for a group that does not serve."""
+    leader, follower, _ = healthy
+    suffrages = dict.fromkeys(quorums[-1], "outgoing") | dict.fromkeys(quorums[0], "voter")
+    members = [
+        replace(
+            leader.myself, node_id=each, suffrage=suffrages.get(each, "learner"), is_heard=each not in down
+        )
+        for each in range(1, 6)
+    ]
+    reports = [
+        replace(leader if each == 1 else follower, node_id=each, members=members, quorums=quorums)
+        for each in range(1, 6)
+        if each not in down
+    ]
+    status = judge(changed(reports, dict.fromkeys(damaged, DAMAGED)), {})
+    assert (status.survivable_failures if status.is_serving else None) == survivable
