@@ -17,9 +17,10 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path, PurePosixPath
+from tempfile import TemporaryDirectory
 from typing import IO, Any, Final
 
-from raftkv.engine.storage.errors import disk_failures
+from raftkv.engine.storage.errors import StorageFailure, disk_failures
 from raftkv.engine.storage.files import (
     decode_fields,
     encode_fields,
@@ -27,8 +28,10 @@ from raftkv.engine.storage.files import (
     replace_file,
     sync_directory,
 )
+from raftkv.engine.storage.rocks import is_data_lost
 from raftkv.engine.storage.state.incoming import IncomingSnapshot
 from raftkv.engine.storage.state.manifest import DIGEST_BYTES, MANIFEST_BYTES_MAX, Manifest, SnapshotFile
+from raftkv.engine.storage.state.verify import verify_table
 from raftkv.raft.types import ProtocolError
 
 #: Progress callback: (bytes done, bytes in total).
@@ -230,16 +233,29 @@ def _backup_of(path: Path, open_file: Callable[[str], IO[bytes]]) -> Backup:
 
 
 def verify_backup(backup: Backup, on_bytes: OnBytes) -> list[str]:
-    """Read the whole backup, and return a description of each damaged file. Empty if it is intact."""
+    """Read the whole backup, and return a description of each damaged file. Empty if it is intact.
+
+    RocksDB can't read inside a tar file. So one file at a time is copied to the system's temporary
+    directory. Raises OSError or StorageFailure if that directory can't be used.
+    """
     faults = []
     done = 0
     for file in backup.manifest.files:
         try:
-            for piece in backup.pieces(file):
-                done += len(piece)
-                on_bytes(done, backup.manifest.size_bytes)
+            with TemporaryDirectory() as scratch, open(Path(scratch, file.name), "wb") as copy:
+                for piece in backup.pieces(file):
+                    copy.write(piece)
+                    done += len(piece)
+                    on_bytes(done, backup.manifest.size_bytes)
+                copy.flush()
+                if file.is_table:
+                    verify_table(Path(copy.name), scratch=Path(scratch))
         except BackupDamaged as fault:
             faults.append(fault.reason)
+        except StorageFailure as failure:
+            if not is_data_lost(failure):
+                raise
+            faults.append(str(failure))
     return faults
 
 

@@ -24,6 +24,7 @@ from raftkv.engine.storage.files import sync_directory
 from raftkv.engine.storage.log.store import GROUP_ID, LogStore
 from raftkv.engine.storage.row_store import CLUSTER_VERSION_ROW, AppliedState
 from raftkv.engine.storage.state.store import KvStore
+from raftkv.engine.storage.state.verify import verify_tables
 from raftkv.engine.version import UnknownClusterVersion
 from raftkv.raft.types import NOBODY, EntryId, HardState
 
@@ -40,6 +41,7 @@ def restore(
     with closing(DataDir.begin_restore(path, node_id)) as data_dir:
         state_path = path / "state"
         _copy_files(backup, state_path, on_bytes)
+        verify_tables(state_path, scratch=path)
         last = _remove_members(backup, state_path, data_dir)
         with closing(LogStore(path / "log", create=True)) as log_store:
             group_log = log_store.group(GROUP_ID)

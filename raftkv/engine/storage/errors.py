@@ -39,6 +39,20 @@ class LogCorrupted(StorageFailure):
         self.detail = detail
 
 
+class StateDamaged(StorageFailure):
+    """The state is damaged, and is marked as such on the disk. The log and the votes are not affected.
+
+    The exception may interrupt any work. So the node starts again, and then heals; see `state.healing`.
+    """
+
+    def __init__(self, reason: str) -> None:
+        super().__init__("reading the state", reason)
+        self.reason = reason
+
+    def __str__(self) -> str:
+        return f"the state is damaged: {self.reason}"
+
+
 class WriteStalled(Exception):
     """The database refuses writes until it has flushed. Nothing was written, so the call can be repeated."""
 
@@ -76,11 +90,21 @@ class DataDirRefused(Exception):
 
 
 class SnapshotRefused(Exception):
-    """A snapshot can't be used: the disk has no room for it, or its rows contradict its manifest."""
+    """A snapshot can't be used: the disk has no room for it, it is damaged, or it is not needed."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"the snapshot can't be used: {reason}")
         self.reason = reason
+
+
+class SnapshotDamaged(SnapshotRefused):
+    """The files of a snapshot are damaged, probably at the sender already."""
+
+    #: The beginning of the reason, by which the sender recognizes this refusal.
+    TEXT = "it is damaged"
+
+    def __init__(self, detail: str) -> None:
+        super().__init__(f"{self.TEXT}: {detail}")
 
 
 class NoRoomForSnapshot(SnapshotRefused):

@@ -20,12 +20,19 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from raftkv.engine.storage.errors import NoRoomForSnapshot, SnapshotRefused, StorageFailure, disk_failures
+from raftkv.engine.storage.errors import (
+    NoRoomForSnapshot,
+    SnapshotDamaged,
+    SnapshotRefused,
+    StorageFailure,
+    disk_failures,
+)
 from raftkv.engine.storage.files import remove_tree, replace_file, sync_directory, sync_file
-from raftkv.engine.storage.rocks import opened_to_read
+from raftkv.engine.storage.rocks import is_data_lost, opened_to_read
 from raftkv.engine.storage.row_store import CLUSTER_VERSION_ROW
 from raftkv.engine.storage.state.manifest import Manifest, SnapshotFile, digest_of
 from raftkv.engine.storage.state.store import APPLIED_KEY, applied_of, state_options
+from raftkv.engine.storage.state.verify import verify_tables
 from raftkv.raft.types import ProtocolError
 
 _MANIFEST_FILE = "manifest"
@@ -139,8 +146,8 @@ class IncomingSnapshot:
         """Verify all files and make them durable. Return the names of damaged files.
 
         Nothing may be missing. Damaged files are deleted, so they are missing again. Raises SnapshotRefused
-        if files arrive damaged again and again, or if the rows hold another state than the manifest says;
-        StorageFailure.
+        if files arrive damaged again and again, if they were damaged at the sender, or if the rows hold
+        another state than the manifest says; StorageFailure.
         """
         assert self.missing_bytes == 0, f"{self.missing_bytes} bytes are missing"
         with disk_failures(self._action):
@@ -148,7 +155,7 @@ class IncomingSnapshot:
             if damaged:
                 self._damages += 1
                 if self._damages == _DAMAGES_MAX:
-                    raise SnapshotRefused(f"files arrived damaged {_DAMAGES_MAX} times: {', '.join(damaged)}")
+                    raise SnapshotDamaged(f"files arrived damaged {_DAMAGES_MAX} times: {', '.join(damaged)}")
                 return damaged
             for directory in (self.files_path, self.path, self._incoming_path, self._incoming_path.parent):
                 sync_directory(directory)
@@ -204,27 +211,28 @@ class IncomingSnapshot:
     def _verify(self, file: SnapshotFile) -> bool:
         """Make a file durable. True if its digest is right, else the file is deleted."""
         path = self.files_path / file.name
-        sync_file(path)
-        if file.name in self._verified:
-            return True
-        if digest_of(path) != file.digest:
-            path.unlink()
+        if not path.exists() or (file.name not in self._verified and digest_of(path) != file.digest):
+            path.unlink(missing_ok=True)
+            self._verified.discard(file.name)
             self._sizes[file.name] = 0
             return False
+        sync_file(path)
         self._verified.add(file.name)
         return True
 
     def _check_state(self) -> None:
-        """Check that the rows hold the state that the manifest names, since the log will begin after it."""
+        """Verify all blocks, and check that the rows hold the state that the manifest names."""
         try:
             # What a killed process leaves in `incoming/` is removed by the next attempt or start.
+            verify_tables(self.files_path, scratch=self._incoming_path)
             with opened_to_read(
                 self.files_path, state_options(1 << 20), what="the state", scratch=self._incoming_path
             ) as database:
                 applied = applied_of(database.get(APPLIED_KEY))
                 self.cluster_version = database.get(CLUSTER_VERSION_ROW)
         except StorageFailure as failure:
-            raise SnapshotRefused(str(failure)) from failure
+            refusal = SnapshotDamaged if is_data_lost(failure) else SnapshotRefused
+            raise refusal(str(failure)) from failure
         manifest = self.manifest
         found = (applied.index, applied.term, applied.log_time_ms, applied.membership)
         if found != (manifest.index, manifest.term, manifest.log_time_ms, manifest.membership):

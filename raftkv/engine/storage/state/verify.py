@@ -1,0 +1,52 @@
+"""Verifies RocksDB's checksums of all blocks in table files.
+
+The digests of a snapshot only prove that a copy equals its source. These checksums were computed when the
+table was written, so they also reveal damage that the source had already.
+
+rocksdict does not offer RocksDB's `VerifyChecksum`. A scan of the database is no substitute: it holds the
+GIL, reads no filters, and skips the blocks of deleted ranges, which a later compaction does read. RocksDB's
+repair tool reads every block of each table, without the GIL, and sets a table aside if that fails. So this
+module runs the tool on a temporary directory that has only a link to the table. The table is never changed.
+"""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final
+
+from rocksdict import BlockBasedOptions, Options, Rdict
+
+from raftkv.engine.storage.errors import StorageFailure, disk_failures
+from raftkv.engine.storage.rocks import VIEW_PREFIX
+
+#: The line in the tool's diagnostic log that says why a table was set aside.
+_REASON: Final = re.compile(r"Table #\d+: ignoring (.*)")
+
+
+def verify_table(path: Path, *, scratch: Path) -> None:
+    """Read all blocks of a table file. Blocks, but releases the GIL. Makes a directory in `scratch`.
+
+    Raises StorageFailure. `is_data_lost` tells whether the table is at fault.
+    """
+    action = f"verifying {path.name}"
+    options = Options(raw_mode=True)
+    table_options = BlockBasedOptions()
+    table_options.set_bloom_filter(10, False)  # filters are only read if the options have one
+    options.set_block_based_table_factory(table_options)
+    with disk_failures(action), TemporaryDirectory(prefix=VIEW_PREFIX, dir=scratch) as view:
+        link = Path(view, path.name)
+        link.symlink_to(path.absolute())
+        Rdict.repair(view, options)
+        reason = _REASON.search(Path(view, "LOG").read_text(errors="replace"))
+        if reason is not None:
+            raise StorageFailure(action, reason[1].replace(f"{view}/", ""))
+        if not link.is_symlink():  # a full disk may have cut the diagnostic log short
+            raise StorageFailure(action, "RocksDB can't read it, and gives no reason")
+
+
+def verify_tables(directory: Path, *, scratch: Path) -> None:
+    """Call `verify_table` for each table of a closed database."""
+    for path in sorted(directory.glob("*.sst")):
+        verify_table(path, scratch=scratch)
