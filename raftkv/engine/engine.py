@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from random import Random
@@ -20,9 +21,11 @@ from raftkv.engine.group.state_machine import GroupCallbacks, StateMachine
 from raftkv.engine.group.ticker import NOW_NS
 from raftkv.engine.health.clock_drift import ClockDriftDetector, Reference
 from raftkv.engine.health.clock_skew import ClockSkewDetector
+from raftkv.engine.health.corruption_check import CorruptionCheck
 from raftkv.engine.health.disk_space import DiskSpaceMonitor
 from raftkv.engine.health.lost_state import LostStateDetector
 from raftkv.engine.health.monitor import HealthMonitor
+from raftkv.engine.health.scrubber import Scrubber
 from raftkv.engine.health.stalls import DiskStallDetector
 from raftkv.engine.membership import changes
 from raftkv.engine.membership.address_book import AddressBook
@@ -30,15 +33,19 @@ from raftkv.engine.membership.admission import Admission
 from raftkv.engine.snapshots.manager import SnapshotManager
 from raftkv.engine.status import Operation, Succeeded
 from raftkv.engine.storage.directory import Identity
+from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.log.protocols import AnyGroupLog
 from raftkv.engine.storage.log.store import GROUP_ID
 from raftkv.engine.storage.space import Disks
+from raftkv.engine.storage.state.damage import DAMAGED_FILE
 from raftkv.engine.storage.threads import Loop
 from raftkv.engine.transport.transport import Transport
 from raftkv.engine.version import FIRST_CLUSTER_VERSION, encode_cluster_version
 from raftkv.raft.core import RaftCore
 from raftkv.raft.membership import decode_membership
 from raftkv.raft.types import COMMAND, AppendEntries, EntryId, Heartbeat, HeartbeatReply, Message, RequestVote
+
+log = logging.getLogger(__name__)
 
 _Work = Callable[[], None]
 
@@ -130,7 +137,16 @@ class Engine:
             prepare_cluster_version=disks.data_dir.prepare_cluster_version,
         )
         group = self.group
-        if disks.kv_store.is_dropped:
+        if disks.kv_store.damage:
+            self._check_damage()
+            core.stop_applying()
+            log.error(
+                "the state is damaged: %s. This node votes, but serves nothing until a leader has sent it a"
+                " snapshot. Check its disk",
+                disks.kv_store.damage,
+                extra={"event": "state_damaged"},
+            )
+        if disks.kv_store.is_dropped or disks.kv_store.damage:
             group.applier.stall()
         snapshots.attach(group)
         self.address_book = AddressBook(config, lambda: core.membership)
@@ -143,9 +159,13 @@ class Engine:
         )
         disk_space = DiskSpaceMonitor(group, disks.space, group_log, send_snapshot=snapshots.maybe_send_to)
         self.admission.on_members()
-        self.health = HealthMonitor(group, disk_stalls, disk_space, clock_drift)
+        self.health = HealthMonitor(group, disk_stalls, disk_space, clock_drift, disks.kv_store)
         self.skew = ClockSkewDetector(group)
         self.lost_state = LostStateDetector(group, disks.data_dir, config)
+        self.corruption_check = CorruptionCheck(
+            group=group, address_book=self.address_book, disks=disks, links=links
+        )
+        self._scrubber = Scrubber(disks, clock, loop)
 
     def on_messages(self, _sender: int, messages: list[Message]) -> None:
         """Handle a peer's messages. Raises ProtocolError, HistoryDiverged, StorageFailure."""
@@ -173,18 +193,34 @@ class Engine:
 
     def on_tick(self) -> None:
         """Run the timers of all components. The `Ticker` calls it. Raises ClockBroken, StorageFailure."""
+        self._check_damage()
         self.health.on_tick()
         self.group.on_tick()
         self.skew.on_tick()
         self.lost_state.on_tick()
         self.snapshots.on_tick()
         self.compactor.on_tick()
+        self.corruption_check.on_tick()
+        self._scrubber.on_tick()
+
+    def _check_damage(self) -> None:
+        """Raise StateDamaged if damage was just found, and DataDirRefused if no other voter can heal it."""
+        store = self.disks.kv_store
+        if store.recorder.found is not None:
+            raise store.recorder.found
+        if store.damage and self.group.core.membership.voter_ids == {self.settings.config.node_id}:
+            raise DataDirRefused(
+                self.disks.data_dir.path,
+                f"its state is damaged ({store.damage}), and this node is the only voter, so it can't heal."
+                f" Check the disk, move the directory away, and restore a backup. Without a backup, delete"
+                f" {self.disks.data_dir.state_path / DAMAGED_FILE} to read the data that is left",
+            )
 
     def tick_due_ns(self) -> int:
         """Return when a component next needs a tick."""
         if self.snapshots.is_active:
             return NOW_NS
-        return min(self.health.tick_due_ns, self.group.tick_due_ns())
+        return min(self.health.tick_due_ns, self.group.tick_due_ns(), self.corruption_check.tick_due_ns)
 
     # -- changes of the cluster, which only the leader can make ------------------------------
 

@@ -36,6 +36,7 @@ from raftkv.engine.snapshots.limits import TransferLimits
 from raftkv.engine.snapshots.manager import SnapshotManager
 from raftkv.engine.storage.directory import NO_ID, DataDir, Identity
 from raftkv.engine.storage.errors import DataDirRefused
+from raftkv.engine.storage.healing import open_state
 from raftkv.engine.storage.log.protocols import AnyLogStore
 from raftkv.engine.storage.log.store import GROUP_ID, LogStore
 from raftkv.engine.storage.space import Disks, DiskSpace, clear_leftovers, room_for_state
@@ -189,9 +190,13 @@ class Launcher:
         is_new = identity.cluster_id is None and not identity.restored
         clear_leftovers(data_dir)
         self._log_store = stack.enter_context(closing(self._environment.open_log(data_dir.log_path, is_new)))
-        self._kv_store = stack.enter_context(
-            closing(self._environment.open_state(data_dir.state_path, is_new, config))
+        self._kv_store = open_state(
+            data_dir,
+            self._log_store.group(GROUP_ID).boundary,
+            lambda path, create: self._environment.open_state(path, create, config),
+            is_new=is_new,
         )
+        stack.callback(self._kv_store.close)
         self._tick_timer: asyncio.TimerHandle | None = None
 
     @property
@@ -282,6 +287,7 @@ class Launcher:
         environment = self._environment
         transport = self._transport
         group_log = self._log_store.group(GROUP_ID)
+        data_dir.save_members(self._kv_store.applied)
         recover_log(group_log, self._kv_store.applied, data_dir.installed)
         space = DiskSpace(lambda: room_for_state(data_dir, self._kv_store), settings)
         disks = Disks(data_dir, self._log_store, self._kv_store, space)

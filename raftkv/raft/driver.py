@@ -3,8 +3,9 @@
 The safety of Raft depends on the order of these steps:
 
 1. Write the hard state and entries to the log, without fsync, before the next call into the core.
-2. If there is a snapshot: sync the log, durably replace the state, then reset the log. The term is synced
-   first, because the log must not begin after an entry of a later term than the hard state's.
+2. If there is a snapshot: sync the log, durably replace the state, then reset the log unless it is kept.
+   The term is synced first, because the log must not begin after an entry of a later term than the hard
+   state's.
 3. Send `messages`.
 4. Request an fsync. After an fsync that STARTED after the write: report the hard state and entries to the
    core as durable, and send `messages_after_persist`.
@@ -86,6 +87,7 @@ class Driver:
             yield "log synced"
             self._install_state(ready.snapshot)
             yield "state installed"
+        if ready.snapshot is not None and not ready.keeps_log:
             # If a crash undoes this, the next start does it again: the state knows what was installed.
             self._log.reset(ready.snapshot)
             yield "log reset"

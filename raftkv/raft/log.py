@@ -49,6 +49,7 @@ class RaftLog:
         "accepted_index",
         "applying_index",
         "commit_index",
+        "is_applying",
         "last_applied",
         "last_index",
         "last_term",
@@ -78,6 +79,8 @@ class RaftLog:
         #: The last entry handed out for applying.
         self.applying_index = applied.index
         self.last_applied = applied.index
+        #: False while the state machine can't apply entries, until a snapshot has replaced its state.
+        self.is_applying = True
         self._check_cursors()
 
     @property
@@ -98,7 +101,8 @@ class RaftLog:
     @property
     def has_committed(self) -> bool:
         """True if `take_committed` would return entries."""
-        return self.applying_index < self.commit_index and self.applying_index < self.persisted_index
+        index = self.applying_index
+        return index < self.commit_index and index < self.persisted_index and self.is_applying
 
     def term_at(self, index: int) -> int:
         """Return the term of the entry at `index`, 0 for index 0. Raises Compacted."""
@@ -188,7 +192,19 @@ class RaftLog:
         self._writes.clear()
         self.last_index = self.accepted_index = self.persisted_index = snapshot.index
         self.last_term = snapshot.term
-        self.commit_index = self.applying_index = self.last_applied = snapshot.index
+        self.resume_applying(snapshot.index)
+
+    def stop_applying(self) -> None:
+        """Hand out no committed entries until `resume_applying` or `restore`."""
+        self.is_applying = False
+
+    def resume_applying(self, index: int) -> None:
+        """Continue after a snapshot that ends at `index`. Its entries count as durable and applied."""
+        self.is_applying = True
+        self.persisted_index = max(self.persisted_index, index)
+        self.commit_index = max(self.commit_index, index)
+        self.applying_index = self.last_applied = index
+        self._check_cursors()
 
     def take_unaccepted(self) -> list[Entry]:
         """Return the entries to write next, and mark them as accepted."""
@@ -206,7 +222,7 @@ class RaftLog:
         has at least one entry if any is due.
         """
         end = min(self.commit_index, self.persisted_index) + 1
-        if self.applying_index + 1 >= end:
+        if self.applying_index + 1 >= end or not self.is_applying:
             return []
         entries = self.entries(self.applying_index + 1, end, bytes_max)
         self.applying_index = entries[-1].index
@@ -234,6 +250,8 @@ class RaftLog:
             return False
         self.persisted_index = write.durable_index
         self._check_cursors()
+        if not self.is_applying and self._cache_bytes > self._cache_bytes_max:
+            self._trim(self.persisted_index)
         return True
 
     def commit_to(self, index: int) -> None:
@@ -248,7 +266,7 @@ class RaftLog:
         self.last_applied = index
         self._check_cursors()
         if self._cache_bytes > self._cache_bytes_max:
-            self._trim()
+            self._trim(index)
 
     def _cut_at_conflict(self, entries: list[Entry]) -> list[Entry]:
         """Truncate the log at the first conflict with `entries`. Return the entries that are missing here."""
@@ -275,10 +293,10 @@ class RaftLog:
             write.durable_index = min(write.durable_index, self.last_index)
         self._check_cursors()
 
-    def _trim(self) -> None:
-        """Evict old applied entries until 7/8 of the limit is used, so that not every call has to evict."""
+    def _trim(self, index: int) -> None:
+        """Evict entries up to `index` until 7/8 of the limit is used, so that not every call has to evict."""
         wanted_bytes = self._cache_bytes_max * 7 // 8
-        droppable = min(self.last_applied, self.accepted_index) + 1 - self._cache_first
+        droppable = index + 1 - self._cache_first
         count = 0
         while count < droppable and self._cache_bytes > wanted_bytes:
             self._cache_bytes -= len(self._cache[count].payload) + ENTRY_OVERHEAD_BYTES

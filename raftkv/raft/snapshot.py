@@ -46,18 +46,30 @@ def restore(state: RaftState, snapshot: EntryId, membership: Membership) -> bool
 
     If the log has the snapshot's last entry, only the commit index changes: later entries may have been
     acknowledged and must stay. Otherwise the log is too short or conflicts with the snapshot, and is dropped.
+
+    A node without a usable state (`RaftCore.stop_applying`) installs the snapshot in both cases. It keeps its
+    log in the first case too:
+
+    1. The leader makes a snapshot at entry 10. Then it commits entry 11, which only this follower has too.
+    2. The follower installs the snapshot, and the leader fails.
+    3. If the follower had dropped its log, the third node could be elected without entry 11.
     """
     log = state.log
     if snapshot.term > state.current_term or state.role is LEADER or state.has_lost_state:
         return False
     is_news = snapshot.index > log.commit_index
     is_missing = is_news and not log.has_entry(index=snapshot.index, term=snapshot.term)
+    replaces_only_state = not log.is_applying and log.last_applied <= snapshot.index <= log.accepted_index
     if is_news:
         state.is_commit_confirmed = False
     if is_missing:
         log.restore(snapshot)
         reconfiguration.on_restored(state, snapshot.index, membership)
         state.outbox.snapshot = snapshot
+    elif replaces_only_state:
+        log.resume_applying(snapshot.index)
+        state.outbox.snapshot = snapshot
+        state.outbox.keeps_log = True
     else:
         log.commit_to(snapshot.index)
     if state.leader_id not in (NOBODY, state.node_id):
@@ -65,4 +77,4 @@ def restore(state: RaftState, snapshot: EntryId, membership: Membership) -> bool
         state.outbox.messages_after_persist.append(
             AppendEntriesReply(state.current_term, state.node_id, state.leader_id, 0, True, snapshot.index)
         )
-    return is_missing
+    return is_missing or replaces_only_state

@@ -26,8 +26,11 @@ from raftkv.engine.group.batch import Changes as EntryChanges
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.pending import BATCH_COMMANDS_MAX
 from raftkv.engine.group.state_machine import GroupCallbacks
+from raftkv.engine.storage.digest import PendingDigest, digest_in_steps
+from raftkv.engine.storage.errors import WriteStalled
 from raftkv.engine.storage.overlay import Overlay
 from raftkv.engine.storage.row_store import AppliedState, RowStore
+from raftkv.engine.storage.state.store import KvStore
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.engine.version import FIRST_CLUSTER_VERSION
 from raftkv.raft.types import EntryId
@@ -42,8 +45,10 @@ from raftkv.replica.errors import (
     error_reply,
 )
 from raftkv.replica.rows import (
+    EXPIRIES_END,
     EXPIRIES_FIRST,
     EXPIRY_PREFIX_BYTES,
+    FIELDS_FIRST,
     TABLE_MARK,
     Changes,
     RowView,
@@ -79,6 +84,7 @@ class LibraryMachine(GroupCallbacks):
     def reload(self) -> None:
         """Continue from the state in the store: at the start, and after a snapshot has replaced it."""
         self.applied = self._store.applied
+        self.digest_to_compare: PendingDigest | None = None
 
     def is_write_stopped(self) -> bool:
         """True if the row store takes no writes now."""
@@ -211,6 +217,12 @@ class RowMachine(LibraryMachine):
         if layer is None:
             layer = overlay.layer_from(changes.ranges, changes.puts, changes.splices)
         overlay.unstored.add(layer.puts, layer.ranges)
+
+    def apply_empty(self, entry_id: EntryId) -> None:
+        """Apply an entry without commands, and set `digest_to_compare`."""
+        super().apply_empty(entry_id)
+        rows = self._overlay.unstored.scan(FIELDS_FIRST, EXPIRIES_END)
+        self.digest_to_compare = PendingDigest(entry_id.index, digest_in_steps(rows))
 
     def replies_in(self, answer: Answer) -> list[Any]:
         """Return the replies that the leader has logged with the entry."""
@@ -346,7 +358,9 @@ class StateMachine(Protocol):
 class ByteMachine(LibraryMachine):
     """Runs a StateMachine. From time to time it stores a snapshot, so that the log can be dropped."""
 
-    def __init__(self, machine: StateMachine, store: RowStore, config: EngineConfig) -> None:
+    _store: KvStore
+
+    def __init__(self, machine: StateMachine, store: KvStore, config: EngineConfig) -> None:
         self._machine = machine
         self._config = config
         #: The commands of the entry that is being made, and the results of the one that was applied last.
@@ -359,7 +373,7 @@ class ByteMachine(LibraryMachine):
         """Restore the user's machine from the stored snapshot, if there is one."""
         super().reload()
         snapshot = b"".join([chunk for _, chunk in self._store.scan(_CHUNKS_FIRST, _CHUNKS_END)])
-        if self.applied.index:
+        if self.applied.index and not self._store.damage:
             self._machine.restore(snapshot)
         elif not isinstance(self._machine.snapshot(), bytes):  # otherwise all replicas would stop much later
             raise Stopped(f"{type(self._machine).__name__}.snapshot must return bytes")
@@ -424,3 +438,12 @@ class ByteMachine(LibraryMachine):
         self._store.write(chunks, [(_CHUNKS_FIRST, _CHUNKS_END)], self.applied)
         self._note_snapshot(snapshot)
         return 1
+
+    def maybe_store_all(self) -> bool:
+        """Store a snapshot now. Return False if the store is stalled."""
+        self._commands_left = 0
+        try:
+            self.store()
+        except WriteStalled:
+            return False
+        return True

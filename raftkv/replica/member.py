@@ -24,6 +24,7 @@ from raftkv.engine.group.ticker import Interval
 from raftkv.engine.launcher import Environment, Launcher
 from raftkv.engine.status import Failed, Operation, Succeeded, Waiting, suffrage_of
 from raftkv.engine.storage.directory import Identity, read_identity
+from raftkv.engine.storage.errors import StateDamaged
 from raftkv.engine.storage.log.memory import MemoryLog
 from raftkv.engine.storage.log.pluggable import BufferedLog, LogStorage
 from raftkv.engine.storage.log.sqlite import SqliteLog
@@ -47,6 +48,7 @@ from raftkv.replica.settings import ReplicaConfig, address_of, make_config, memb
 log = logging.getLogger(__name__)
 
 _NOT_TAKEN_TEXT = "the leader has changed, or is overloaded"
+DAMAGED_TEXT = "the state of this replica is damaged, and it waits for a snapshot"
 
 #: Events that a slow reader of `events` may have left. Older ones are dropped.
 _EVENTS_MAX: Final = 1000
@@ -203,20 +205,27 @@ class ClusterMember(ABC):
             await asyncio.shield(self._task)
 
     async def _run(self) -> None:
+        """Run the engine until the replica stops. Start it again whenever it has found its state damaged."""
         try:
-            async with AsyncExitStack() as stack:
-                starting = asyncio.create_task(self._start(stack))
-                try:
-                    await self._ended.wait()
-                finally:
-                    if os.getpid() != self._pid:
-                        # A forked child must not close the parent's files and sockets. The attribute is never
-                        # read: it keeps the garbage collector from closing them.
-                        self._inherited = stack.pop_all()
-                starting.cancel()
-                await asyncio.wait([starting])
+            while self._end is None:
+                self._ended.clear()
+                await self._run_engine()
         except Exception as error:  # noqa: BLE001 - closing a failed disk fails again
             self._fail(error)
+
+    async def _run_engine(self) -> None:
+        async with AsyncExitStack() as stack:
+            starting = asyncio.create_task(self._start(stack))
+            try:
+                await self._ended.wait()
+            finally:
+                if os.getpid() != self._pid:
+                    # A forked child must not close the parent's files and sockets. The attribute is never
+                    # read: it keeps the garbage collector from closing them.
+                    self._inherited = stack.pop_all()
+            starting.cancel()
+            await asyncio.wait([starting])
+        await asyncio.sleep(0)  # handle the last failures of this engine's threads before the next one starts
 
     async def _start(self, stack: AsyncExitStack) -> None:
         try:
@@ -254,12 +263,33 @@ class ClusterMember(ABC):
             self._fail(error)
 
     def _fail(self, error: BaseException) -> None:
+        if isinstance(error, StateDamaged) and self._directory is not None:  # a log in memory would be lost
+            self._start_again(error)
+            return
         reason = str(error) or type(error).__name__
         if self._is_listening.is_set():  # otherwise `async with` raises it
             log.critical("the replica stops: %s", reason, exc_info=None if type(error) is Stopped else error)
         if self._end is None:
             self._cause = error
         self._stop(reason)
+
+    def _start_again(self, damage: StateDamaged) -> None:
+        """End the engine, so that `_run` starts one that heals the state. Waits go on with the new engine."""
+        if self._ended.is_set():
+            return
+        log.error("the replica starts again: %s", damage)
+        if self._is_started:
+            self._launcher.loop.is_running = False
+        self._is_started = False
+        for future in self._writes.values():
+            _resolve(future, error_reply(OutcomeUnknown(DAMAGED_TEXT)))
+        self._writes.clear()
+        self._ended.set()
+
+    @property
+    def _has_state(self) -> bool:
+        """True if the engine runs, and its state is not damaged."""
+        return self._is_started and not self._engine.disks.kv_store.damage
 
     def _stop(self, reason: str) -> None:
         """Refuse all calls from now on, including those that wait."""
@@ -347,6 +377,8 @@ class ClusterMember(ABC):
             is_behind = self._is_started and self._engine.group.leader_id != NOBODY
             raise NotDone("this replica has not caught up yet" if is_behind else "no leader is known")
         self._check()
+        if not self._has_state:
+            raise NotDone(DAMAGED_TEXT)
 
     # -- writes and reads -------------------------------------------------------------------
 
@@ -425,6 +457,12 @@ class ClusterMember(ABC):
             if each.node_id in membership.member_ids
         )
 
+    @property
+    def _serving_term(self) -> int | None:
+        """The current term if this replica serves as the leader, else None."""
+        core = self._engine.group.core
+        return core.current_term if self._is_started and core.is_serving else None
+
     async def lead(self, work: Callable[[int], Awaitable[_Result]]) -> _Result:
         """Run `work(term)` whenever this replica leads, and cancel it when leadership ends.
 
@@ -434,13 +472,12 @@ class ClusterMember(ABC):
         """
         while True:
             await self._until(lambda: self._engine.group.is_serving)
-            core = self._engine.group.core
-            if not core.is_serving:
+            if (term := self._serving_term) is None:
                 continue
-            task = asyncio.ensure_future(work(term := core.current_term))
+            task = asyncio.ensure_future(work(term))
             task.add_done_callback(lambda _task: self._engine.group.ticker.on_input())
             try:
-                await self._until(lambda: task.done() or not core.is_serving or core.current_term != term)  # noqa: B023 - awaited here
+                await self._until(lambda: task.done() or self._serving_term != term)  # noqa: B023 - awaited here
             finally:
                 has_returned = task.done()
                 task.cancel()
@@ -538,14 +575,17 @@ class ClusterMember(ABC):
 
     async def _serve_change(self, *words: bytes) -> bytes:
         self._check()
-        if not self._engine.group.is_leader:
+        if not (self._is_started and self._engine.group.is_leader):
             raise NotDone("the leader has changed")
         operation = self._begin_change(words)
+        engine = self._engine
         outcome = None
 
         def is_decided() -> bool:
             nonlocal outcome
-            self._engine.group.ticker.on_input()  # an operation needs regular ticks
+            if self._engine is not engine:
+                return True
+            engine.group.ticker.on_input()  # an operation needs regular ticks
             outcome = operation()
             return isinstance(outcome, Succeeded | Failed)
 

@@ -18,7 +18,7 @@ from raftkv.raft.types import NOBODY
 from raftkv.replica.client import Commands
 from raftkv.replica.errors import RESULT, CommandFailed, NotDone, Refusal, error_reply, result_in
 from raftkv.replica.machines import ByteMachine, RowMachine, StateMachine
-from raftkv.replica.member import ClusterMember, OpenLog
+from raftkv.replica.member import DAMAGED_TEXT, ClusterMember, OpenLog
 from raftkv.replica.rpc import APPLY, READ, WaitForRoom
 from raftkv.replica.settings import arguments_in
 from raftkv.replica.state import Command, P, R, S
@@ -126,7 +126,7 @@ class Replica(ClusterMember, Commands[S]):
     def read_stale(self, function: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Like `read`, but at once and without a majority, so the result may be arbitrarily old.
 
-        Raises NotDone until the cluster is bootstrapped or joined.
+        Raises NotDone until the cluster is bootstrapped or joined, and while a damaged state heals.
         """
         self._check()
         if not self._is_started:
@@ -144,11 +144,13 @@ class Replica(ClusterMember, Commands[S]):
         return lambda state: function(state, *args, **kwargs)
 
     def _read_local(self, function: Callable[[S], R]) -> tuple[R, bool]:
+        if not self._has_state:
+            raise NotDone(DAMAGED_TEXT)
         try:
             return self._machine.read(function, self._engine.group.now_ms())
         except RowStoreFailure as failure:
             self._fail(failure)
-            raise self._stopped() from failure
+            raise NotDone(DAMAGED_TEXT) if self._end is None else self._stopped() from failure
 
     # -- watching ---------------------------------------------------------------------------
 
@@ -175,8 +177,10 @@ class Replica(ClusterMember, Commands[S]):
         watched = self._watched.setdefault(key, _Watched(bound))
         watched.watchers_count += 1
         try:
-            if watched.index != self._engine.group.core.last_applied or watched.uses_now:
+            index = self._engine.group.core.last_applied
+            if watched.index != index or watched.uses_now:
                 self._refresh(watched)
+            await self._until(lambda: watched.index >= index)  # only a damaged state makes this wait
             while watched.failure is None:
                 version = watched.version
                 yield watched.value  # type: ignore[misc]  # it is the function's result
@@ -193,14 +197,19 @@ class Replica(ClusterMember, Commands[S]):
         for watched in self._watched.values():
             if watched.due_ns(group.core.last_applied) <= now_ns:
                 self._refresh(watched)
-        super()._on_tick()
+        if self._is_started:  # a watched function may have met damage
+            super()._on_tick()
 
     def _tick_due_ns(self) -> int:
         index = self._engine.group.core.last_applied
         return min([super()._tick_due_ns(), *(each.due_ns(index) for each in self._watched.values())])
 
     def _refresh(self, watched: _Watched) -> None:
-        watched.index = self._engine.group.core.last_applied
+        index = self._engine.group.core.last_applied
+        if not self._has_state or index < watched.index:  # a healed state may be older at first
+            return
+        former_index = watched.index
+        watched.index = index
         watched.called_ns = self._engine.group.clock.now_ns()
         try:
             value, watched.uses_now = self._read_local(watched.function)
@@ -209,6 +218,9 @@ class Replica(ClusterMember, Commands[S]):
             watched.value = value
             watched.failure = None
         except Exception as failure:  # noqa: BLE001 - the watchers get it
+            if not self._has_state:
+                watched.index = former_index  # call it again once the state has healed
+                return
             watched.failure = failure
         watched.version += 1
 
@@ -240,6 +252,8 @@ class Replica(ClusterMember, Commands[S]):
                 reply = error_reply(refusal)
         except BaseException as error:  # noqa: BLE001 - a bug of the user must not stop the replica
             self._check()
+            if not self._has_state:
+                raise NotDone(DAMAGED_TEXT) from None
             return self._machine.failure_reply(name, error)
         if len(reply) > self._config.command_bytes_max:
             raise CommandFailed("the result exceeds command_bytes_max")

@@ -1,6 +1,7 @@
 """Runs one node from start to stop: starts the engine, handles signals, and listens for clients.
 
 A bug or a failed disk ends the process at once, because the node could no longer guarantee its answers.
+After damage of the state, the process starts itself again.
 """
 
 from __future__ import annotations
@@ -10,11 +11,12 @@ import logging
 import os
 import signal
 import socket
+import sys
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, closing
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NoReturn
 
 from raftkv import __version__
 from raftkv.engine.config.addresses import join_address
@@ -23,7 +25,7 @@ from raftkv.engine.health.clock_drift import ClockBroken
 from raftkv.engine.health.watchdog import Watchdog
 from raftkv.engine.launcher import Environment, Launcher
 from raftkv.engine.snapshots.backups import Backups
-from raftkv.engine.storage.errors import DataDirRefused
+from raftkv.engine.storage.errors import DataDirRefused, StateDamaged
 from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.engine.transport.acceptor import bind_socket
 from raftkv.engine.transport.network import TcpNetwork
@@ -104,7 +106,8 @@ class RunningNode:
         if serve_http and not await self._unless_stopped(stack.enter_async_context(serve_http(self))):
             return
         environment = Environment(network=self.network)
-        launcher = Launcher(self._config, self.secrets, stack, on_failure=_die, environment=environment)
+        on_failure = partial(self._on_failure, asyncio.get_running_loop())
+        launcher = Launcher(self._config, self.secrets, stack, on_failure=on_failure, environment=environment)
         sockets: dict[int, socket.socket] = {}
 
         async def enter() -> None:
@@ -196,6 +199,12 @@ class RunningNode:
         task.result()
         return True
 
+    def _on_failure(self, loop: asyncio.AbstractEventLoop, error: BaseException) -> None:
+        """Handle an exception of the engine, on any thread."""
+        if not isinstance(error, StateDamaged) or self._stop.is_set():
+            _die(error)
+        loop.call_soon_threadsafe(start_again, error, self._watchdog)
+
     def _on_tick(self, server: Server) -> None:
         now_ns = server.clock.now_ns()
         interval_ns = _IDLE_SETUP_NS if server.engine.group.ticker.rested_ns else _SETUP_NS
@@ -222,7 +231,20 @@ class RunningNode:
         self._watchdog.on_tick(due_ns, core.current_term, core.leader_id)
 
 
-def _die(error: BaseException) -> None:
+def start_again(damage: StateDamaged, watchdog: Watchdog) -> NoReturn:
+    """Replace this process by a new run of the same command, which heals the state.
+
+    For the data and the clients this is like a crash. The process id stays, so no supervisor is needed.
+    """
+    log.error("the node starts again: %s", damage, extra={"event": "state_damaged"})
+    try:
+        watchdog.close()
+        os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
+    except OSError as failure:
+        _die(failure)
+
+
+def _die(error: BaseException) -> NoReturn:
     """Exit at once, from any thread, without sending anything more. The files on disk stay consistent."""
     if isinstance(
         error, RowStoreFailure | DataDirRefused | ClockBroken | UnknownClusterVersion | HistoryDiverged

@@ -14,14 +14,14 @@ from pathlib import Path
 from raftkv.engine.health.watchdog import Watchdog
 from raftkv.engine.membership.join import JoinRefused
 from raftkv.engine.storage.directory import NO_ID, read_identity
-from raftkv.engine.storage.errors import DataDirRefused, StorageFailure
+from raftkv.engine.storage.errors import DataDirRefused, StateDamaged, StorageFailure
 from raftkv.engine.storage.rocks import is_data_lost
 from raftkv.engine.storage.threads import SWITCH_INTERVAL_SECONDS
 from raftkv.server.clients.listener import room_for_clients
 from raftkv.server.commands.modules import load_commands
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.config.sources import kubernetes_variables
-from raftkv.server.lifecycle import RunningNode, ServeHttp
+from raftkv.server.lifecycle import RunningNode, ServeHttp, start_again
 from raftkv.server.monitoring.logs import LogOutput
 
 log = logging.getLogger(__name__)
@@ -54,6 +54,8 @@ def run_node(
             return runner.run(RunningNode(config, output, config_path, watchdog).run(serve_http))
     except JoinRefused as refusal:
         log.critical("this node can't join the cluster: %s", refusal, extra={"event": "fatal"})
+    except StateDamaged as damage:
+        start_again(damage, watchdog)
     except (StorageFailure, DataDirRefused) as failure:
         log.critical("stopped: %s", failure, extra={"event": "fatal"})
         if advice := advice_on(failure, config):

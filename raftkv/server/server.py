@@ -18,7 +18,6 @@ from raftkv.engine.engine import Engine, Resources
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.ticker import NOW_NS
 from raftkv.engine.health.busy import StarvationDetector
-from raftkv.engine.health.corruption_check import CorruptionCheck
 from raftkv.engine.health.quorum_loss import QuorumLossDetector
 from raftkv.engine.membership.upgrade import raise_cluster_version
 from raftkv.engine.snapshots.backups import Backups
@@ -133,13 +132,6 @@ class Server:
             )
             if port
         }
-        self.corruption_check = CorruptionCheck(
-            group=group,
-            source=executor,
-            address_book=engine.address_book,
-            health=engine.health,
-            links=links,
-        )
         self.shards: Shards = Shards(self, group, executor, shard_links, resources.loop, pubsub)
         pubsub.on_published = self.shards.publisher.publish
         # Made here, because the sessions of clients refer to this object.
@@ -187,7 +179,6 @@ class Server:
         self._was_current = self.has_caught_up
         self.engine.on_tick()
         self._starvation.on_tick()
-        self.corruption_check.on_tick()
         self.backups.on_tick()
         self.pubsub.on_tick()
         self.callbacks.used_keys.on_tick(self.engine.links)
@@ -200,7 +191,7 @@ class Server:
         """Return when a component next needs a tick."""
         if self.pubsub.needs_ticks:
             return NOW_NS
-        due_ns = min(self.engine.tick_due_ns(), self.corruption_check.tick_due_ns, self.clients.tick_due_ns)
+        due_ns = min(self.engine.tick_due_ns(), self.clients.tick_due_ns)
         return min(due_ns, self.shards.tick_due_ns)
 
     def on_second(self) -> None:
@@ -229,6 +220,10 @@ class Server:
         return self._was_current or (self._group.is_current and not self.shards.sharing.awaits_first_copy)
 
     @property
+    def is_damaged(self) -> bool:
+        return bool(self.engine.disks.kv_store.damage)
+
+    @property
     def reports_loading(self) -> bool:
         return self.clients.context.is_unavailable or not self.has_caught_up
 
@@ -252,6 +247,8 @@ class Server:
         """What this node does or waits for, in a few words."""
         if self._group.core.has_lost_state:
             return "has lost its state: replace it"
+        if self.is_damaged:
+            return "has a damaged state: waiting for a snapshot"
         return "removed from the cluster" if self.engine.admission.is_removed else self.quorum_loss.summary
 
     def status(self) -> NodeStatus:
@@ -272,7 +269,7 @@ class Server:
             status.ports = self.engine.links.client_ports.get(node_id, NO_PORTS)
             status.replaces = replaced.get(node_id, NOBODY)
             status.snapshot = transfers.get(node_id)
-            status.has_other_data = node_id in self.corruption_check.differing
+            status.has_other_data = node_id in self.engine.corruption_check.differing
             status.clock_error_ms = self.engine.skew.errors_ms.get(node_id)
             if node_id == config.node_id:
                 status.cluster_version = own_cluster_version(config.cluster_version_max)

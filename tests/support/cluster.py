@@ -108,6 +108,7 @@ class _ForkedProcess:
 
 def _run_raftkv(arguments: Sequence[str], environment: Mapping[str, str], output: Path) -> None:
     """Do the same in a forked process as `python -m raftkv` in a new one."""
+    sys.orig_argv = [sys.executable, "-m", "raftkv", *arguments]  # a damaged node starts itself again
     from raftkv.__main__ import main
 
     os.chdir(output.parent)

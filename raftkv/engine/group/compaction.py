@@ -191,6 +191,7 @@ class Compactor:
         return index
 
     def _drop_to(self, index: int) -> None:
-        if index >= self._log.first_index:
+        if index >= self._log.first_index and not self._disks.kv_store.damage:
             log.debug("dropping the log up to index %d", index)
+            self._disks.data_dir.save_members(self._disks.kv_store.applied)
             self._log.compact(index)

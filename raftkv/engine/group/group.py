@@ -345,10 +345,11 @@ class Group:
     # -- events -----------------------------------------------------------------------------
 
     def offer_snapshot(self, entry_id: EntryId, membership: bytes) -> bool:
-        """Install a received snapshot if it is newer than the state. Return True if it was installed."""
+        """Install a received snapshot if this node needs it. Return True if it was installed."""
         if self._is_stopped:
             return False
         members = decode_membership(membership) if membership else None
+        self._advance()  # the log must have all entries that it may keep
         is_news = self.core.restore(entry_id, members)
         self._advance()
         self.wake()

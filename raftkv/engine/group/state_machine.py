@@ -11,6 +11,7 @@ from typing import Any, Protocol
 
 from raftkv.engine.group.batch import Answer, Changes, Payload, SubBatch
 from raftkv.engine.group.forwarding import BatchResult
+from raftkv.engine.storage.digest import PendingDigest
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.raft.types import EntryId
 
@@ -25,6 +26,9 @@ class StateMachine(Protocol):
 
     #: The last applied entry, even if its rows are not stored yet. The core's `last_applied` is stored.
     applied: AppliedState
+    #: The digest of the rows after the newest EMPTY entry. None after a start or a snapshot, and always if
+    #: the rows of replicas can't be compared.
+    digest_to_compare: PendingDigest | None
 
     @property
     def droppable_rows(self) -> tuple[bytes, bytes] | None:
@@ -155,6 +159,13 @@ class GroupCallbacks:
 
     def continue_long_reads(self) -> None:
         """Run long reads for one time slice."""
+
+    def maybe_store_all(self) -> bool:
+        """Bring the store up to the last applied entry, if `store` lets it lag. False if that has to wait.
+
+        A damaged follower can only use a snapshot that reaches the beginning of its own log.
+        """
+        return True
 
     def on_snapshot(self) -> None:
         """Handle the replacement of the state by a snapshot."""

@@ -5,6 +5,8 @@
                                                  and computes their digest slowly
       asks for the newest digest            ->   answers with the digest and its index
       compares the digests of one index
+      returns a digest that a majority      ->   marks its state as damaged, and heals
+        contradicts
 
 The first entry of a leader's term is an EMPTY one, too, and also starts a digest. Equal entries produce equal
 rows. So if digests differ, a node applied an entry differently, or a disk or memory changed its data.
@@ -16,15 +18,15 @@ import logging
 from collections import Counter
 from collections.abc import Set
 from functools import partial
-from typing import Final, Protocol
+from typing import Final
 
 import msgspec
 
 from raftkv.engine.group.group import Group
 from raftkv.engine.group.ticker import NEVER_NS
-from raftkv.engine.health.monitor import HealthMonitor
 from raftkv.engine.membership.address_book import AddressBook
 from raftkv.engine.storage.digest import PendingDigest
+from raftkv.engine.storage.space import Disks
 from raftkv.engine.transport.handshake import DIGEST, decode_struct
 from raftkv.engine.transport.transport import Transport
 from raftkv.raft.types import EMPTY, ProtocolError
@@ -49,14 +51,6 @@ class Digest(msgspec.Struct, frozen=True, array_like=True):
     index: int
 
 
-class DigestSource(Protocol):
-    """A state machine whose replicas can be compared."""
-
-    @property
-    def digest_to_compare(self) -> PendingDigest | None:
-        """The digest of the rows after the newest EMPTY entry. None after a start or a snapshot."""
-
-
 class CorruptionCheck:
     """Computes this node's digests and, while it leads, compares them with those of the other nodes."""
 
@@ -64,19 +58,17 @@ class CorruptionCheck:
         self,
         *,
         group: Group,
-        source: DigestSource,
         address_book: AddressBook,
-        health: HealthMonitor,
+        disks: Disks,
         links: Transport,
     ) -> None:
         self._group = group
-        self._source = source
         self._address_book = address_book
-        self._health = health
+        self._disks = disks
         self._links = links
         links.answer_questions(DIGEST, self.on_question)
         self._now_ns = group.clock.now_ns
-        #: The last digest that was taken from the source, and the same while it is being computed.
+        #: The last digest that was taken from the state machine, and the same while it is being computed.
         self._taken: PendingDigest | None = None
         self._work: PendingDigest | None = None
         #: When its computation began, and when the next step is due.
@@ -93,15 +85,20 @@ class CorruptionCheck:
         #: Without new entries, the next comparison starts no earlier than this.
         self._idle_next_ns = 0
         self._differing: set[int] = set()
+        #: The index at which a majority has contradicted this node's digest, or 0.
+        self._wrong_index = 0
 
     @property
     def differing(self) -> Set[int]:
         """The nodes whose data differs from the majority's, if this node leads and has found any."""
         return self._differing if self._group.is_leader else frozenset()
 
-    def on_question(self, _question: bytes) -> bytes:
-        """Answer the leader with the newest digest."""
-        return msgspec.msgpack.encode(self._newest)
+    def on_question(self, question: bytes) -> bytes:
+        """Answer the leader with the newest digest. The question is empty, or a digest that is wrong."""
+        answer = msgspec.msgpack.encode(self._newest)
+        if question == answer:
+            self._wrong_index = self._newest.index
+        return answer
 
     @property
     def tick_due_ns(self) -> int:
@@ -109,9 +106,12 @@ class CorruptionCheck:
         return NEVER_NS if self._work is None else self._resume_ns
 
     def on_tick(self) -> None:
-        """Continue the current digest and, as the leader, the comparison."""
+        """Continue the current digest and, as the leader, the comparison. Raises StateDamaged."""
+        if self._wrong_index:
+            reason = f"its rows after entry {self._wrong_index} differ from those of the majority"
+            raise self._disks.kv_store.recorder.mark(reason)
         now_ns = self._now_ns()
-        if (digest := self._source.digest_to_compare) is not self._taken:
+        if (digest := self._group.machine.digest_to_compare) is not self._taken:
             # Drop an older digest that is not finished. The other nodes do the same.
             self._taken = self._work = digest
             self._began_ns = now_ns
@@ -123,7 +123,7 @@ class CorruptionCheck:
 
     def _compute_step(self, work: PendingDigest, now_ns: int) -> None:
         # The view keeps compacted files on disk. They must not cause writes to be refused.
-        disk = self._health.status()
+        disk = self._disks.space
         if disk.free_bytes < 2 * disk.free_bytes_min:
             work.steps.close()
             self._work = None
@@ -156,7 +156,7 @@ class CorruptionCheck:
                     self._links.send_question(
                         addresses[node_id], DIGEST, b"", partial(self._on_answer, node_id)
                     )
-        elif self._work is None and now_ns >= self._next_ns:
+        elif self._taken is not None and self._work is None and now_ns >= self._next_ns:
             if self._group.core.last_index == index and now_ns < self._idle_next_ns:
                 return
             self._next_ns = now_ns + _PAUSE_NS
@@ -178,10 +178,15 @@ class CorruptionCheck:
         found = self._found
         members = self._group.core.membership.member_ids
         self._compared_index = self._newest.index
-        digest, count = Counter(found.values()).most_common(1)[0]
-        has_majority = 2 * count > len(members)
+        # Only voters count. Learners that copied their state from a wrong node would side with it.
+        voters = self._group.core.membership.voter_ids
+        votes = Counter(digest for node_id, digest in found.items() if node_id in voters)
+        digest = max(found.values(), key=votes.__getitem__)
+        has_majority = 2 * votes[digest] > len(voters)
         differing = {node_id for node_id, other in found.items() if other != digest}
-        if differing and not has_majority:
+        if has_majority:
+            self._report_wrong(members & differing)
+        elif differing:
             differing = set(found)
         # A differing node stays marked until it agrees with a majority.
         differing |= (self._differing & members) - (found.keys() if has_majority else set())
@@ -191,10 +196,19 @@ class CorruptionCheck:
         names = ", ".join(map(str, sorted(differing)))
         verdict = "all nodes have the same data again"
         if differing and has_majority:
-            verdict = f"the data of node {names} differs from the majority; run `raftkv member replace`"
+            verdict = f"the data of node {names} differs from the majority, and will be replaced"
         elif differing:
             verdict = f"the data of nodes {names} differs, and no majority agrees"
         level = logging.ERROR if differing else logging.INFO
         event = "data_differ" if differing else "data_same"
         fields = {"event": event, "index": self._compared_index, "differing": sorted(differing)}
         log.log(level, "entry %d: %s", self._compared_index, verdict, extra=fields)
+
+    def _report_wrong(self, node_ids: frozenset[int]) -> None:
+        """Tell these nodes that their digest is wrong. The next comparison repeats a lost message."""
+        if self._address_book.node_id in node_ids:
+            self._wrong_index = self._newest.index
+        for node_id, address in self._address_book.peer_addresses(node_ids).items():
+            if node_id in node_ids:
+                wrong = msgspec.msgpack.encode(Digest(self._found[node_id], self._newest.index))
+                self._links.send_question(address, DIGEST, wrong, lambda _answer: None)

@@ -27,6 +27,7 @@ from raftkv.engine.health.clock_drift import ClockDriftDetector, Fault
 from raftkv.engine.health.disk_space import DiskSpaceMonitor
 from raftkv.engine.health.stalls import DiskStallDetector
 from raftkv.engine.status import HealthStatus
+from raftkv.engine.storage.state.store import KvStore
 from raftkv.raft.types import Handicap
 
 log = logging.getLogger(__name__)
@@ -39,9 +40,15 @@ class HealthMonitor:
     """Monitors one node's disk and clock for its group."""
 
     def __init__(
-        self, group: Group, disk: DiskStallDetector, space: DiskSpaceMonitor, clock_drift: ClockDriftDetector
+        self,
+        group: Group,
+        disk: DiskStallDetector,
+        space: DiskSpaceMonitor,
+        clock_drift: ClockDriftDetector,
+        store: KvStore,
     ) -> None:
         self._group = group
+        self._store = store
         self._disk = disk
         self._space_monitor = space
         self._clock_drift = clock_drift
@@ -89,6 +96,7 @@ class HealthMonitor:
             is_refusing_writes=bool(self._group.proposals.disk_pressure),
             is_disk_stalled=self._disk.is_stalled,
             disk_stalls_count=self._disk.stalls_count,
+            damage=self._store.damage,
             is_clock_trusted=self._clock_drift.is_trusted,
             clock_faults_count=self._clock_drift.faults_count,
         )

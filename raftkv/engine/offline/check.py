@@ -14,7 +14,7 @@ from pathlib import Path
 
 from raftkv.engine.offline.findings import Finding, Findings, OnProgress
 from raftkv.engine.offline.log_check import LogSummary, check_log
-from raftkv.engine.offline.state_check import RowsCheck, check_applied
+from raftkv.engine.offline.state_check import RowsCheck, check_applied, check_tables
 from raftkv.engine.storage.directory import Identity, check_format_is_known, lock_file, read_identity
 from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted
 from raftkv.engine.storage.format_file import refuse_development_format
@@ -28,7 +28,7 @@ from raftkv.engine.storage.state.installs import (
     received_in,
     unfinished_install,
 )
-from raftkv.engine.storage.state.recovery import recover_log
+from raftkv.engine.storage.state.recovery import lost_rows_text, recover_log
 
 
 @dataclass(slots=True)
@@ -101,6 +101,7 @@ class _DirectoryCheck:
             self._check_incoming()
             if check_rows is not None and report.applied is not None:
                 report.keys = check_rows(self._state_path, self._findings, self._on_progress)
+                check_tables(self._state_path, self._findings, self._on_progress)
         report.findings = self._findings.all()
         return report
 
@@ -150,6 +151,9 @@ class _DirectoryCheck:
 
     def _compare(self, log: LogSummary, applied: AppliedState) -> None:
         """Check that the log fits to the state."""
+        if text := lost_rows_text(applied, log.boundary, self._report.pointer.installed):
+            self._findings.add("state", text)
+            return
         try:
             recover_log(log, applied, self._report.pointer.installed)
         except LogCorrupted as fault:

@@ -16,6 +16,7 @@ from raftkv.engine.offline.findings import Findings, OnProgress
 from raftkv.engine.storage.errors import StorageFailure
 from raftkv.engine.storage.rocks import opened_to_read
 from raftkv.engine.storage.row_store import AppliedState
+from raftkv.engine.storage.state.damage import DAMAGED_FILE, read_damage
 from raftkv.engine.storage.state.store import (
     APPLIED_KEY,
     DROPPED_KEY,
@@ -23,6 +24,7 @@ from raftkv.engine.storage.state.store import (
     applied_of,
     state_options,
 )
+from raftkv.engine.storage.state.verify import verify_table
 from raftkv.raft.membership import decode_membership
 from raftkv.raft.types import ProtocolError
 
@@ -45,6 +47,8 @@ def closed_state(path: Path, *, scratch: Path | None = None) -> AbstractContextM
 def check_applied(path: Path, findings: Findings) -> AppliedState | None:
     """Return how far the log was applied to the state at `path`, None if that can't be read."""
     try:
+        if reason := read_damage(path):
+            findings.add(PART, f"the node has marked it as damaged, in {path.name}/{DAMAGED_FILE}: {reason}")
         with closed_state(path) as database:
             applied = applied_of(database.get(APPLIED_KEY))
             if database.get(DROPPED_KEY) is not None:
@@ -58,3 +62,15 @@ def check_applied(path: Path, findings: Findings) -> AppliedState | None:
     else:
         return applied
     return None
+
+
+def check_tables(path: Path, findings: Findings, on_progress: OnProgress) -> None:
+    """Verify all blocks of the state at `path`, including those that a scan of the rows does not read."""
+    with closed_state(path) as database:  # a crash may have left other, incomplete tables
+        names = sorted(table["name"].lstrip("/") for table in database.live_files())
+    for done, name in enumerate(names, 1):
+        try:
+            verify_table(path / name, scratch=None)
+        except StorageFailure as failure:
+            findings.add(PART, str(failure))
+        on_progress("tables", done, len(names))

@@ -95,6 +95,8 @@ class Backups:
             raise BackupError("another backup is being created")
         if self._snapshot is not None and not self._has_left():
             raise BackupInUse("there is a backup already")
+        if self._disks.kv_store.damage:
+            raise BackupError("the state of this node is damaged; back up another node")
         if self._disks.kv_store.applied.index == 0:
             raise BackupError("there is nothing to back up yet")
         if self._disks.space.is_short:
@@ -167,6 +169,8 @@ class Backups:
         # The snapshot is gone already if the client took over a minute to verify and store its copy.
         if is_complete and backup_id == self._newest_id:
             self.completed_s = self._clock.wall_ms() // 1000
+        elif backup_id == self._newest_id:
+            self._disks.kv_store.suspect()  # the client may have rejected the files
         if self._snapshot is None or _id_of(self._snapshot) != backup_id:
             raise BackupError(_NO_SUCH_BACKUP)
         self._sender.on_message(_CLIENT, Done(self._snapshot.manifest.snapshot_id))

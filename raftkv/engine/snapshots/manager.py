@@ -11,6 +11,8 @@ another snapshot.
 If a transfer fails, a new snapshot is made after a pause that doubles each time. The old one would keep
 deleted data on both disks. The follower keeps the tables that it has received, and that are in the new one
 too. A follower without room for a snapshot drops its own data if that helps; see `_make_room`.
+
+A node with a damaged state gives no snapshots, and asks its leader for one; see `storage.healing`.
 """
 
 from __future__ import annotations
@@ -24,20 +26,28 @@ from typing import Final
 from raftkv.engine.config.addresses import name_nodes
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.group import Group
+from raftkv.engine.group.ticker import Interval
 from raftkv.engine.snapshots.limits import TransferLimits
-from raftkv.engine.snapshots.messages import Chunk, Offer, Refuse, decode, encode
+from raftkv.engine.snapshots.messages import Chunk, Offer, Refuse, Request, decode, encode
 from raftkv.engine.snapshots.receiver import SnapshotReceiver
 from raftkv.engine.snapshots.sender import SnapshotSender
 from raftkv.engine.status import TransferStatus
-from raftkv.engine.storage.errors import NoRoomForSnapshot, SnapshotRefused, StorageFailure, WriteStalled
+from raftkv.engine.storage.errors import (
+    NoRoomForSnapshot,
+    SnapshotDamaged,
+    SnapshotRefused,
+    StorageFailure,
+    WriteStalled,
+)
 from raftkv.engine.storage.log.protocols import AnyGroupLog
+from raftkv.engine.storage.rocks import directory_bytes
 from raftkv.engine.storage.space import Disks
 from raftkv.engine.storage.state.incoming import IncomingSnapshot
 from raftkv.engine.storage.state.manifest import Manifest
 from raftkv.engine.storage.state.snapshots import Snapshot, make_snapshot
 from raftkv.engine.storage.threads import Loop
 from raftkv.raft.membership import decode_membership
-from raftkv.raft.types import EntryId, ProtocolError
+from raftkv.raft.types import NOBODY, EntryId, ProtocolError
 
 log = logging.getLogger(__name__)
 
@@ -45,6 +55,8 @@ log = logging.getLogger(__name__)
 #: is multiplied by the seconds that making the snapshot took, so that a leader does not do that all the time.
 _PAUSE_SECONDS: Final = 1.0
 _PAUSE_SECONDS_MAX: Final = 8.0
+#: A damaged follower repeats its Request each second. It counts as damaged for this long after each.
+_REQUEST_NS: Final = 3_000_000_000
 
 
 class SnapshotManager:
@@ -66,6 +78,10 @@ class SnapshotManager:
         self._group_log = group_log
         self._clock = clock
         self._loop = loop
+        self._send = send
+        self._second = Interval(clock, 1)
+        #: Damaged follower -> the time of its last Request.
+        self._requests_ns: dict[int, int] = {}
         #: Makes, reads and removes snapshots.
         self.outgoing = loop.start_worker("snapshot-out")
         self._incoming = loop.start_worker("snapshot-in")
@@ -119,6 +135,12 @@ class SnapshotManager:
         """True while a snapshot is sent or received, or a follower catches up after one."""
         return bool(self._snapshot or self._waiting or self._catch_ups or self._receiver.progress())
 
+    @property
+    def damaged_followers(self) -> set[int]:
+        """The followers that have lately asked this node for a snapshot, because their state is damaged."""
+        since_ns = self._clock.now_ns() - _REQUEST_NS
+        return {node_id for node_id, asked_ns in self._requests_ns.items() if asked_ns > since_ns}
+
     def progress(self) -> dict[int, TransferStatus]:
         """Return the state of the current transfers, by the receiving node."""
         incoming = self._receiver.progress()
@@ -127,6 +149,9 @@ class SnapshotManager:
     def on_tick(self) -> None:
         """Retry and repeat what is due, and drop what is not needed any more."""
         self._receiver.on_tick()
+        leader_id = self._group.leader_id if self._disks.kv_store.damage else NOBODY
+        if leader_id not in (NOBODY, self._node_id) and self._second.maybe_advance():
+            self._send(leader_id, encode(Request()))
         if not (self._snapshot or self._waiting or self._catch_ups):
             return  # the usual case
         group = self._group
@@ -149,8 +174,11 @@ class SnapshotManager:
             return  # there is a new leader, which will check if this node still needs a snapshot
         if isinstance(message, Offer | Chunk | Refuse):
             self._receiver.on_message(sender, message)
-        else:
+        elif not isinstance(message, Request):
             self._sender.on_message(sender, message)
+        elif self._group.is_serving and sender in self._group.core.peers:
+            self._requests_ns[sender] = self._clock.now_ns()
+            self.maybe_send_to(sender)
 
     # -- sending ----------------------------------------------------------------------------
 
@@ -170,7 +198,7 @@ class SnapshotManager:
 
     def _serve_waiting(self) -> None:
         """Offer the snapshot to the followers that wait for one. Make a new one if necessary and possible."""
-        if not self._waiting or self._made_from is not None:
+        if not self._waiting or self._made_from is not None or self._disks.kv_store.damage:
             return
         group = self._group
         snapshot = self._snapshot
@@ -192,6 +220,8 @@ class SnapshotManager:
                 for node_id in sorted(waiting):
                     self._sender.offer(node_id, snapshot, term=group.core.current_term)
         elif self._sender.is_idle and not self._disks.space.is_full:
+            if self._waiting & self.damaged_followers and not group.callbacks.maybe_store_all():
+                return  # the next tick tries again
             self._remove()
             self._made_from = self._disks.kv_store.applied.index
             self._begun_ns = self._clock.now_ns()
@@ -220,6 +250,7 @@ class SnapshotManager:
             fields = {"event": "snapshot_sent", "index": index, "to": [node_id]}
             log.info("sent snapshot %d to node %d", index, node_id, extra=fields)
             self._pauses.pop(node_id, None)
+            self._requests_ns.pop(node_id, None)
             self._catch_ups.begin(
                 node_id, has_index=index, goal_index=group.commit_index, now_ns=self._clock.now_ns()
             )
@@ -230,6 +261,8 @@ class SnapshotManager:
         pause = self._pauses.get(node_id, _PAUSE_SECONDS)
         self._pauses[node_id] = min(2 * pause, _PAUSE_SECONDS_MAX)
         self._was_too_large = str(reason).startswith(NoRoomForSnapshot.TEXT)
+        if isinstance(reason, StorageFailure) or reason.startswith(SnapshotDamaged.TEXT):
+            self._disks.kv_store.suspect()
         self._paused.add(node_id)
 
         def end_pause() -> None:
@@ -255,9 +288,10 @@ class SnapshotManager:
             raise SnapshotRefused(str(garbage)) from None
         if manifest.snapshot_id != offer.snapshot_id:
             raise SnapshotRefused("its manifest names another snapshot")
-        if manifest.index <= self._group.commit_index:
-            raise SnapshotRefused(f"the receiver has entry {manifest.index} already")
         disks = self._disks
+        index_min = disks.kv_store.applied.index if disks.kv_store.damage else self._group.commit_index + 1
+        if manifest.index < index_min:
+            raise SnapshotRefused(f"the receiver has entry {manifest.index} already")
 
         def open_files() -> IncomingSnapshot:
             try:
@@ -269,9 +303,17 @@ class SnapshotManager:
                         reserved_bytes=disks.space.floor_bytes // 2,
                     )
             except NoRoomForSnapshot as refusal:
-                self._loop.call_soon_threadsafe(
-                    partial(self._make_room, manifest.entry_id, refusal.lacking_bytes)
-                )
+                if not disks.kv_store.damage:
+                    self._loop.call_soon_threadsafe(
+                        partial(self._make_room, manifest.entry_id, refusal.lacking_bytes)
+                    )
+                elif refusal.lacking_bytes <= directory_bytes(disks.data_dir.state_path):
+                    # The leader has verified its snapshot, so a sound copy exists.
+                    log.warning(
+                        "deleting the damaged state to make room for a snapshot",
+                        extra={"event": "state_dropped"},
+                    )
+                    disks.data_dir.remove_damaged_tables()
                 raise
 
         return open_files
@@ -336,7 +378,10 @@ class SnapshotManager:
         assert received is not None, "no snapshot was received"
         assert received.manifest.entry_id == entry_id, f"received another snapshot than {entry_id}"
         disks.data_dir.install_state(received)
+        if disks.kv_store.damage:
+            log.info("a snapshot has replaced the damaged state", extra={"event": "state_healed"})
         close_old = disks.kv_store.switch_to(disks.data_dir.state_path)
+        disks.data_dir.save_members(disks.kv_store.applied)
         disks.space.sample()
 
         def remove_old_state() -> None:

@@ -1,6 +1,7 @@
 """The messages of a snapshot transfer, and their encoding.
 
     leader                                          follower
+                                               <-   Request        its state is damaged (optional)
       Offer     the files, with their digests  ->
                                                <-   ChunkRequest   a range of one file
       Chunk     the bytes of that range        ->
@@ -22,6 +23,7 @@ Between nodes, each is the body of one frame on the snapshot channel. All number
     Refuse         5   reason
     Decline        6   reason
     Done           7
+    Request        8   with a snapshot id of zeros
 
 File names are text here. Manifests and snapshot ids are opaque bytes.
 """
@@ -126,7 +128,14 @@ class Done:
     snapshot_id: bytes
 
 
-SnapshotMessage = Offer | ChunkRequest | Chunk | KeepAlive | Refuse | Decline | Done
+@dataclass(slots=True)
+class Request:
+    """The follower needs a snapshot whatever its log has, because its state is damaged."""
+
+    snapshot_id: bytes = bytes(SNAPSHOT_ID_BYTES)
+
+
+SnapshotMessage = Request | Offer | ChunkRequest | Chunk | KeepAlive | Refuse | Decline | Done
 #: Sends a message to a node. False if the link did not accept it.
 Send = Callable[[int, SnapshotMessage], bool]
 
@@ -161,6 +170,9 @@ def encode(message: SnapshotMessage) -> bytes:
             rest = (reason[:REASON_CHARS_MAX].encode(),)
         case Done():
             kind = 7
+            rest = ()
+        case Request():
+            kind = 8
             rest = ()
     return b"".join((_HEAD.pack(kind, message.snapshot_id), *rest))
 
@@ -201,6 +213,8 @@ def _decode_rest(kind: int, snapshot_id: bytes, rest: memoryview) -> SnapshotMes
             return Decline(snapshot_id, _reason_of(rest))
         case 7 if not rest:
             return Done(snapshot_id)
+        case 8 if not rest:
+            return Request(snapshot_id)
     raise ProtocolError(f"snapshot message of unknown kind {kind} or with trailing bytes")
 
 

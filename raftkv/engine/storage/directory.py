@@ -7,6 +7,7 @@
     state/      the rows (`state.store`), until a snapshot is installed
     state-<n>/  the rows after the n-th snapshot was installed
     STATE       the name of the current state directory (`state.installs`)
+    MEMBERS     JSON: a copy of the state's membership, for use while the state is damaged
     incoming/   snapshots that are being received (`state.incoming`)
     RESTORING   exists while a backup is being restored into the directory (`offline.restore`)
     snapshots/  snapshots that this process made (`state.snapshots`)
@@ -42,6 +43,7 @@ from raftkv.engine.storage.files import (
     sync_directory,
 )
 from raftkv.engine.storage.format_file import read_format, refuse_development_format, write_format
+from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.state.incoming import IncomingSnapshot
 from raftkv.engine.storage.state.installs import (
     INCOMING,
@@ -75,6 +77,7 @@ _RESERVE = "RESERVE"
 _RESERVE_BYTES = 64 << 20
 _RESERVE_DISK_SHARE = 8
 _COMMITTED = "COMMITTED"
+_MEMBERS = "MEMBERS"
 _LOST = "LOST"
 _DIVERGED = "DIVERGED"
 #: If any of these, or a state directory, exists without IDENTITY, then IDENTITY was lost.
@@ -138,6 +141,8 @@ class DataDir:
                 self.committed = _read_committed(path)
                 self.lost = _read_mark(path / _LOST)
                 self.diverged = _read_mark(path / _DIVERGED)
+                #: What `save_members` has stored. None if the file is missing or damaged.
+                self.members = _read_members(path)
                 clean_up(path, self._pointer)
                 _keep_others_out(path)
             except BaseException:
@@ -234,6 +239,25 @@ class DataDir:
             finally:
                 os.close(descriptor)
 
+    def save_members(self, applied: AppliedState) -> None:
+        """Durably copy the membership of the state, if it has changed. Raises StorageFailure.
+
+        Call this before entries are dropped from the log. Then the copy and the log together always give the
+        current membership.
+        """
+        if self.members is not None and self.members.membership == applied.membership:
+            return
+        fields = {"index": applied.index, "term": applied.term, "membership": applied.membership.hex()}
+        with disk_failures(f"saving {self.path / _MEMBERS}"):
+            replace_file(self.path / _MEMBERS, encode_fields(fields))
+        self.members = applied
+
+    def remove_damaged_tables(self) -> None:
+        """Delete the tables of a damaged state, and keep its mark. Blocks. Raises StorageFailure."""
+        with disk_failures(f"removing the damaged state in {self.path}"):
+            for table in self.state_path.glob("*.sst"):
+                table.unlink()
+
     def mark_lost(self, reason: str) -> None:
         """Durably note that the node must never vote again. Raises StorageFailure."""
         self._mark(_LOST, reason)
@@ -315,6 +339,18 @@ def _read_committed(path: Path) -> EntryId | None:
     try:
         content = (path / _COMMITTED).read_bytes()
         return decode_fields(content, lambda fields: EntryId(int(fields["term"]), int(fields["index"])))
+    except (FileNotFoundError, ValueError):
+        return None
+
+
+def _read_members(path: Path) -> AppliedState | None:
+    """Return the content of MEMBERS. None if the file is missing or damaged. Raises OSError."""
+
+    def decode(fields: dict[str, Any]) -> AppliedState:
+        return AppliedState(fields["index"], fields["term"], membership=bytes.fromhex(fields["membership"]))
+
+    try:
+        return decode_fields((path / _MEMBERS).read_bytes(), decode)
     except (FileNotFoundError, ValueError):
         return None
 

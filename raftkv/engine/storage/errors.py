@@ -42,7 +42,7 @@ class LogCorrupted(StorageFailure):
 class StateDamaged(StorageFailure):
     """The state is damaged, and is marked as such on the disk. The log and the votes are not affected.
 
-    The exception may interrupt any work. So the node starts again, and then heals; see `state.healing`.
+    The exception may interrupt any work. So the node starts again, and then heals; see `healing`.
     """
 
     def __init__(self, reason: str) -> None:

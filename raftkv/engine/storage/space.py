@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import IntEnum
 from pathlib import Path
@@ -27,7 +28,7 @@ from typing import Final
 
 from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.storage.directory import DataDir
-from raftkv.engine.storage.errors import disk_failures
+from raftkv.engine.storage.errors import StateDamaged, disk_failures
 from raftkv.engine.storage.log.protocols import AnyLogStore
 from raftkv.engine.storage.rocks import SLACK_BYTES
 from raftkv.engine.storage.state.store import KvStore
@@ -102,7 +103,8 @@ def clear_leftovers(data_dir: DataDir) -> None:
         for path in (data_dir.log_path, state_path):
             for file in path.glob("LOG*"):
                 file.unlink()
-    KvStore(state_path, create=False).close()  # a running store deletes files later, on a thread
+    with suppress(StateDamaged):  # the state is marked now, and `open_state` handles that
+        KvStore(state_path, create=False).close()  # a running store deletes files later, on a thread
 
 
 class DiskSpace:

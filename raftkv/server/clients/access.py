@@ -78,7 +78,8 @@ def is_too_early(session: Session, spec: CommandSpec) -> bool:
     """True if a LOCAL command must not run yet, because this node has just started and may lack users.
 
     Pub/sub always waits. An administrative command waits only if its client is remote and needs no password,
-    because operators need these commands most when there is no leader.
+    because operators need these commands most when there is no leader. A damaged node knows no stored
+    password, so it trusts no client with them.
     """
     if session.node.has_caught_up or session.sentinel is not None:
         return False
@@ -87,7 +88,8 @@ def is_too_early(session: Session, spec: CommandSpec) -> bool:
     if session.user is DEFAULT_USER and session.node.settings.config.reset_default_user:
         return False
     if "admin" in spec.flags or "lists_keys" in spec.traits:
-        return with_passwords(session.node, session.user).is_nopass and not is_local(session)
+        is_stranger = with_passwords(session.node, session.user).is_nopass and not is_local(session)
+        return is_stranger or session.node.is_damaged
     return "pubsub" in spec.acl_categories
 
 

@@ -151,7 +151,6 @@ class Executor:
         self._unstored: list[tuple[Layer, Changes]] = []
         #: True if one of them was not made on this node's newest state. Storing it drops its cached records.
         self._is_cache_stale = False
-        #: See `DigestSource`.
         self.digest_to_compare: PendingDigest | None = None
         self.users.load_all(self.keyspace)
         load_settings(self._settings, self.keyspace)

@@ -23,6 +23,8 @@ log = logging.getLogger(__name__)
 
 #: The node empties the pipe once per tick, so this allows 100 MB per second.
 PIPE_BYTES: Final = 1 << 20
+#: Longest wait for the exit code of the child, before it is killed.
+_EXIT_SECONDS: Final = 1.0
 
 
 class Exports:
@@ -77,6 +79,10 @@ class Exports:
 
     def _clean_up(self) -> None:
         if self._child is not None:
+            # A child that has failed may have met damage. Its pipe is closed, so any other ends soon too.
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                if self._child.wait(_EXIT_SECONDS) > 0:
+                    self._disks.kv_store.suspect()
             self._child.kill()
             self._child.wait()
         if self._checkpoint is not None:

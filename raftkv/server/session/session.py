@@ -171,6 +171,10 @@ class NodeView(Protocol):
         """True if this node has been up to date at some time since its start, and has the cluster's users."""
 
     @property
+    def is_damaged(self) -> bool:
+        """True while this node waits for a snapshot to replace its damaged state, including its users."""
+
+    @property
     def reports_loading(self) -> bool:
         """True if this node has not served since its start, or has been unable to for `leader_wait_ms`."""
 

@@ -199,6 +199,9 @@ class Directory:
     def note_committed(self, entry_id: EntryId) -> None:
         self.committed = entry_id
 
+    def save_members(self, _applied: AppliedState) -> None:
+        """Do nothing: these nodes can't heal."""
+
     def mark_lost(self, reason: str) -> None:
         self.lost = reason
 
@@ -234,6 +237,7 @@ class Copies:
     #: No log entry is kept for a transfer.
     needed_index = None
     is_active = False
+    damaged_followers: frozenset[int] = frozenset()
 
     def __init__(self, node: Node) -> None:
         self._node = node

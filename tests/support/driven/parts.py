@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from raftkv.engine.storage.errors import StateDamaged
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.raft.types import Entry, HardState
 from raftkv.server.clients.connection import Connection
@@ -138,6 +139,16 @@ class DrivenDisk(MemoryLog):
         self.appended_bytes += sum(len(entry.payload) for entry in entries)
 
 
+class Recorder:
+    """Replaces `DamageRecorder`."""
+
+    found: StateDamaged | None = None
+
+    def mark(self, reason: str) -> StateDamaged:
+        self.found = StateDamaged(reason)
+        return self.found
+
+
 class StallingRows(MemoryRows):
     """Rows in memory. With `will_stall`, the next write starts a write stall. `on_write` can delay writes."""
 
@@ -147,6 +158,8 @@ class StallingRows(MemoryRows):
         self.on_write: Callable[[], object] = lambda: None
         self.durable_index = 0
         self.is_dropped = False
+        self.damage = ""
+        self.recorder = Recorder()
         self._flushed: tuple[dict[bytes, bytes], AppliedState] = {}, self.applied
         #: The keys of the rows that count as being only on the disk. `on_wait` gets one when it is read.
         self.cold: set[bytes] = set()
@@ -174,6 +187,12 @@ class StallingRows(MemoryRows):
     @property
     def is_flushed(self) -> bool:
         return self.durable_index == self.applied.index
+
+    def take_suspicion(self) -> bool:
+        return False
+
+    def file_checks(self) -> list[Callable[[], None]]:
+        return [lambda: None]
 
     def unflushed_bytes(self) -> int:
         return 0

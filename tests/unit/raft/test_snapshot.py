@@ -8,10 +8,12 @@ import pytest
 
 from raftkv.raft.membership import Membership
 from raftkv.raft.types import (
+    COMMAND,
     FOLLOWER,
     LEADER,
     AppendEntries,
     AppendEntriesReply,
+    Entry,
     EntryId,
     HardState,
     Heartbeat,
@@ -378,3 +380,23 @@ def test_a_node_that_the_snapshot_does_not_name_knows_that_it_left() -> None:
     node.settle()
     node.tick_after(TIMEOUT_MS)
     assert node.core.role is FOLLOWER
+
+
+def test_a_node_without_a_state_keeps_no_more_entries_in_memory_than_others() -> None:
+    """Healing a large state takes long, and the node stores entries all that time."""
+    node = follower([1], log_cache_bytes_max=0)
+    node.core.stop_applying()
+    term = node.core.current_term
+    entries = [Entry(term, index, COMMAND, b"x") for index in range(2, 10)]
+    node.step(
+        AppendEntries(
+            term, 2, 1, round=0, prev_log_index=1, prev_log_term=1, leader_commit=9, entries=entries
+        )
+    )
+    node.settle()
+    assert (node.core.commit_index, node.core.last_applied) == (9, 0)
+    assert node.core._state.log._cache == []
+    assert node.core.restore(EntryId(term, 7), None)
+    ready = node.core.ready()
+    assert ready.keeps_log
+    assert [entry.index for entry in ready.committed_entries] == [8, 9]

@@ -34,6 +34,8 @@ FIRST_STATE = "state"
 POINTER_FILE = "STATE"
 INCOMING = "incoming"
 SNAPSHOTS = "snapshots"
+#: The empty state on which a node runs while its own is damaged. Each start removes it, like the views.
+PLACEHOLDER = f"{VIEW_PREFIX}placeholder"
 _INSTALLED = re.compile(r"state-([1-9][0-9]{0,17})", re.ASCII)
 
 
@@ -95,7 +97,7 @@ def install(data_dir: Path, pointer: StatePointer, incoming: IncomingSnapshot) -
 def remove_old_states(data_dir: Path, pointer: StatePointer) -> None:
     """Delete the states that came before the current one. They must be closed. Raises OSError."""
     for name in os.listdir(data_dir):
-        if 0 <= state_number(name) < state_number(pointer.directory):
+        if name == PLACEHOLDER or 0 <= state_number(name) < state_number(pointer.directory):
             remove_tree(data_dir / name)
 
 

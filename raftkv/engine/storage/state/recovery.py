@@ -48,6 +48,18 @@ def recover_log(group_log: RecoverableLog, applied: AppliedState, installed: Ent
         )
 
 
+def lost_rows_text(applied: AppliedState, boundary: EntryId, installed: EntryId | None) -> str:
+    """Return a description if the state is older than it once was on the disk, else "".
+
+    RocksDB opens an older state without an error if its list of tables has lost its end. The log's
+    `boundary` and the `installed` snapshot both name entries that were durable in the state.
+    """
+    durable_index = max(boundary.index, installed.index if installed else 0)
+    if applied.index >= durable_index:
+        return ""
+    return f"it ends with entry {applied.index}, but had entry {durable_index} before"
+
+
 def _holds(group_log: RecoverableLog, entry_id: EntryId) -> bool:
     """True if this is an entry of the log or its boundary, so that the log can continue after it."""
     is_there = group_log.boundary.index <= entry_id.index <= group_log.last_index

@@ -15,6 +15,7 @@ from raftkv.engine.storage.errors import StorageFailure, disk_failures
 from raftkv.engine.storage.files import remove_tree
 from raftkv.engine.storage.state.manifest import Manifest, SnapshotFile, digest_of, is_snapshot_file
 from raftkv.engine.storage.state.store import KvStore, read_applied
+from raftkv.engine.storage.state.verify import verify_tables
 from raftkv.raft.types import ProtocolError
 
 
@@ -72,9 +73,15 @@ def make_checkpoint(kv_store: KvStore, snapshots_path: Path) -> Path:
 
 
 def make_snapshot(kv_store: KvStore, snapshots_path: Path) -> Snapshot:
-    """Like `make_checkpoint`, and read all files to compute their digests. An entry must be applied."""
+    """Like `make_checkpoint`, then verify all files and compute their digests. An entry must be applied.
+
+    The receiver verifies the files too. But it may have to delete its own data before it can receive them,
+    and relies on this check then. Raises StateDamaged if the files are damaged.
+    """
     path = make_checkpoint(kv_store, snapshots_path)
     try:
+        with kv_store.recorder.watching("verifying the snapshot"):
+            verify_tables(path, scratch=snapshots_path)
         # Read the copy's own index: the store has applied more entries since.
         applied = read_applied(path)
         assert applied.index > 0, "there is nothing to make a snapshot of"

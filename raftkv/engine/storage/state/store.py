@@ -16,6 +16,7 @@ It has a second one, 0x00 "dropped", if the state is incomplete; see `drop_rows`
 Invariants:
 * `durable_index` <= the applied index that would survive a crash now.
 * A write that raises has changed nothing. The store keeps none of its rows, so the caller must.
+* A failure that proves damage marks the state, and is raised as StateDamaged. A marked state is never opened.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ import struct
 import threading
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import pairwise
 from operator import itemgetter
 from pathlib import Path
@@ -43,16 +45,19 @@ from rocksdict import (
     WriteOptions,
 )
 
-from raftkv.engine.storage.errors import StorageFailure, disk_failures, failure_of
+from raftkv.engine.storage.errors import StateDamaged, StorageFailure, disk_failures
 from raftkv.engine.storage.rocks import (
     SLACK_BYTES,
     directory_bytes,
+    is_data_lost,
     open_database,
     opened_to_read,
     rows_fit,
     shared_options,
 )
 from raftkv.engine.storage.row_store import AppliedState
+from raftkv.engine.storage.state.damage import DamageRecorder, read_damage
+from raftkv.engine.storage.state.verify import verify_table
 
 #: Rows that are not flushed take at most four of these: one being filled, three being flushed.
 WRITE_BUFFER_BYTES = 64 << 20
@@ -127,8 +132,11 @@ class KvStore:
         self._scans: weakref.WeakSet[Scan | RowView] = weakref.WeakSet()
         self._is_stopping = threading.Event()
         self._failure: StorageFailure | None = None
+        self._is_suspect = False
 
     def _open(self, path: Path, *, create: bool) -> None:
+        if reason := read_damage(path):
+            raise StateDamaged(reason)
         options = self._options or state_options(*self._sizes)
         has_room = True
         if (path / "CURRENT").exists():
@@ -137,7 +145,12 @@ class KvStore:
                 has_room = shutil.disk_usage(path).free > directory_bytes(path)
         if not has_room:
             options.set_disable_auto_compactions(True)
-        self._database = open_database(path, options, create=create, what="the state")
+        recorder = DamageRecorder(path)
+        with recorder.watching("opening the state"):
+            self._database = open_database(path, options, create=create, what="the state")
+        self.recorder = recorder
+        #: Empty, unless this store is the placeholder of a damaged state: then the reason for the damage.
+        self.damage = ""
         self._path = path
         self._does_compact = has_room
         #: How far the log was applied: what the newest write carried.
@@ -159,7 +172,7 @@ class KvStore:
         try:
             value: bytes | None = self._database.get(row_key)
         except Exception as error:
-            raise failure_of("reading the state", error) from error
+            raise self.recorder.on_error("reading the state", error) from error
         return value
 
     def is_in_memory(self, row_key: bytes) -> bool:
@@ -178,7 +191,7 @@ class KvStore:
             database = self._database
             self._loads.append(database)
         try:
-            with disk_failures("reading the state"):
+            with self.recorder.watching("reading the state"):
                 database.get(list(row_keys))  # only a `get` of a list releases the GIL
         finally:
             with self._load_ended:
@@ -192,14 +205,14 @@ class KvStore:
         until it is closed or garbage-collected. This method and the iterator raise StorageFailure.
         """
         with disk_failures("reading the state"):
-            scan = Scan(self._database, max(first, _OWN_TABLE_END), end)
+            scan = Scan(self._database, self.recorder, max(first, _OWN_TABLE_END), end)
         self._scans.add(scan)
         return scan
 
     def view(self) -> Callable[[bytes], bytes | None]:
         """Return a `get` for the rows as they are now. This method and the function raise StorageFailure."""
         with disk_failures("reading the state"):
-            view = RowView(self._database)
+            view = RowView(self._database, self.recorder)
         self._scans.add(view)
         return view.get
 
@@ -233,7 +246,7 @@ class KvStore:
         try:
             self._database.write(batch, self._write_options)
         except Exception as error:
-            failure = failure_of("writing the state", error)
+            failure = self.recorder.on_error("writing the state", error)
             if isinstance(failure, StorageFailure):
                 self._failure = failure
             raise failure from error
@@ -251,9 +264,16 @@ class KvStore:
         self.write({DROPPED_KEY: b""}, [(first, end)], self.applied)
         self.is_dropped = True
 
+    def become_placeholder(self, applied: AppliedState, damage: str) -> None:
+        """Let this new, empty store stand in for a damaged state, until `switch_to`; see `healing`."""
+        self.applied = applied
+        self.damage = damage
+
     def is_write_stopped(self) -> bool:
         """True if nothing may be written now. If not, the next write may still raise WriteStalled."""
-        return self.is_dropped or bool(self._database.property_int_value("rocksdb.is-write-stopped"))
+        if self.is_dropped or self.damage:
+            return True
+        return bool(self._database.property_int_value("rocksdb.is-write-stopped"))
 
     def flush(self) -> None:
         """Make everything durable that was written before the call. Blocks, but releases the GIL.
@@ -277,7 +297,8 @@ class KvStore:
                 self._database.flush()
                 self._flushed_sequence = sequence
         except Exception as error:
-            self._failure = StorageFailure("flushing the state", error)
+            failure = StorageFailure("flushing the state", error)
+            self._failure = self.recorder.mark(str(failure)) if is_data_lost(failure) else failure
             raise self._failure from error
         # Two threads may flush at the same time, and end in either order.
         self.durable_index = max(self.durable_index, applied_index)
@@ -320,7 +341,7 @@ class KvStore:
         `stop_waiting`, or before a step without room. A step runs if it leaves `keep_free_bytes` free, or if
         all live rows fit into half of the free space. Raises StorageFailure.
         """
-        with self.compacting, disk_failures("compacting the state"):
+        with self.compacting, self.recorder.watching("compacting the state"):
             database = self._database
             sequence = self._flushed_sequence
             if sequence == self._compacted_sequence and not self._has_room_to_retry():
@@ -357,12 +378,61 @@ class KvStore:
         `read_applied` returns the copy's applied index. RocksDB flushes before it copies, and holds the GIL
         meanwhile. So this method flushes twice before, which leaves few rows. Blocks. Raises StorageFailure.
         """
+        if self.damage:
+            raise StorageFailure("copying the state", f"it is damaged: {self.damage}")
         self.flush()
         self.flush()
-        with disk_failures(f"making a checkpoint at {path}"), self._flushing:
-            Checkpoint(self._database).create_checkpoint(str(path))
+        durable_index = self.durable_index
+        with self.recorder.watching(f"making a checkpoint at {path}"):
+            with self._flushing:
+                Checkpoint(self._database).create_checkpoint(str(path))
+            _verify_table_list(path, durable_index)
         if self.get(DROPPED_KEY) is not None:
             raise StorageFailure(f"making a checkpoint at {path}", DROPPED_TEXT)
+
+    def suspect(self) -> None:
+        """Ask for a check of all files soon, because a copy of them was unusable. Thread-safe."""
+        self._is_suspect = True
+
+    def take_suspicion(self) -> bool:
+        """Return True once after calls of `suspect`."""
+        if not self._is_suspect:
+            return False
+        self._is_suspect = False
+        return True
+
+    def file_checks(self) -> list[Callable[[], None]]:
+        """Return jobs for a thread that together verify all current files. They raise StorageFailure.
+
+        The jobs keep no file alive. A job ignores a failure if RocksDB has replaced its files meanwhile.
+        """
+        path = self._path
+        recorder = self.recorder
+
+        def is_live(name: str) -> bool:
+            with self._flushing:
+                return self._path == path and name in self._table_names()
+
+        def check_table(name: str) -> None:
+            try:
+                verify_table(path / name, scratch=path.parent)
+            except StorageFailure as failure:
+                if is_live(name):
+                    raise recorder.on_error("verifying the state", failure) from None
+
+        def check_table_list() -> None:
+            names = set(path.glob("*"))
+            try:
+                _verify_table_list(path, self.durable_index)
+            except StorageFailure as failure:
+                if self._path == path and set(path.glob("*")) == names:
+                    raise recorder.on_error("verifying the state", failure) from None
+
+        return [check_table_list, *(partial(check_table, name) for name in self._table_names())]
+
+    def _table_names(self) -> list[str]:
+        with disk_failures("listing the tables of the state"):
+            return [table["name"].lstrip("/") for table in self._database.live_files()]
 
     def switch_to(self, path: Path) -> Callable[[], None]:
         """Switch to the existing store at `path`. Return a function that closes the old one, for a thread.
@@ -412,8 +482,12 @@ class KvStore:
     def close(self) -> None:
         """Flush and close the database. No other thread may be using it. Raises StorageFailure."""
         self._cut_scans_off()
-        with disk_failures("closing the state"):
-            self._database.close()
+        try:
+            with self.recorder.watching("closing the state"):
+                self._database.close()
+        except StorageFailure:
+            if self.recorder.found is None:  # the rows of a damaged state are not needed any more
+                raise
 
     def _cut_scans_off(self) -> None:
         """End all scans and views. One that is still referenced would keep the database open and locked."""
@@ -444,10 +518,11 @@ class Scan(Iterator[tuple[bytes, bytes]]):
     wrong: iterators of rocksdict's snapshots show later writes, and `items()` ends at a damaged block.
     """
 
-    __slots__ = ("__weakref__", "_is_cut_off", "_iterator", "_options")
+    __slots__ = ("__weakref__", "_is_cut_off", "_iterator", "_options", "_recorder")
 
-    def __init__(self, database: Rdict, first: bytes, end: bytes | None) -> None:
+    def __init__(self, database: Rdict, recorder: DamageRecorder, first: bytes, end: bytes | None) -> None:
         """Begin the scan. Raises rocksdict's exceptions."""
+        self._recorder = recorder
         self._options = ReadOptions()
         if end is not None:
             self._options.set_iterate_upper_bound(max(first, end))
@@ -465,7 +540,7 @@ class Scan(Iterator[tuple[bytes, bytes]]):
         row_key = iterator.key()
         if row_key is None:
             self._iterator = None
-            with disk_failures("reading the state"):
+            with self._recorder.watching("reading the state"):
                 iterator.status()
             raise StopIteration
         row = row_key, iterator.value()
@@ -484,9 +559,10 @@ class RowView:
     An iterator would be slower: it uses no Bloom filters, and copies the next key for each missing row.
     """
 
-    __slots__ = ("__weakref__", "_snapshot")
+    __slots__ = ("__weakref__", "_recorder", "_snapshot")
 
-    def __init__(self, database: Rdict) -> None:
+    def __init__(self, database: Rdict, recorder: DamageRecorder) -> None:
+        self._recorder = recorder
         self._snapshot: Snapshot | None = database.snapshot()
 
     def get(self, row_key: bytes) -> bytes | None:
@@ -498,12 +574,20 @@ class RowView:
         except Exception as error:
             if error.args == ("key not found",):  # rocksdict has no type for it
                 return None
-            raise failure_of("reading the state", error) from error
+            raise self._recorder.on_error("reading the state", error) from error
         return value
 
     def cut_off(self) -> None:
         """Release RocksDB's snapshot because the store closes."""
         self._snapshot = None
+
+
+def _verify_table_list(path: Path, durable_index: int) -> None:
+    """Raise StorageFailure unless RocksDB's list of tables gives a state that includes this entry."""
+    index = read_applied(path).index
+    if index < durable_index:
+        detail = f"Corruption: its files end with entry {index}, but had entry {durable_index} before"
+        raise StorageFailure(f"reading the state at {path}", detail)
 
 
 def read_applied(path: Path) -> AppliedState:

@@ -7,6 +7,9 @@ rocksdict does not offer RocksDB's `VerifyChecksum`. A scan of the database is n
 GIL, reads no filters, and skips the blocks of deleted ranges, which a later compaction does read. RocksDB's
 repair tool reads every block of each table, without the GIL, and sets a table aside if that fails. So this
 module runs the tool on a temporary directory that has only a link to the table. The table is never changed.
+
+RocksDB never reports damage in one small block, the index of a table's filters. It sees the wrong checksum
+and works without the filters, so no row is affected.
 """
 
 from __future__ import annotations
@@ -25,10 +28,11 @@ from raftkv.engine.storage.rocks import VIEW_PREFIX
 _REASON: Final = re.compile(r"Table #\d+: ignoring (.*)")
 
 
-def verify_table(path: Path, *, scratch: Path) -> None:
-    """Read all blocks of a table file. Blocks, but releases the GIL. Makes a directory in `scratch`.
+def verify_table(path: Path, *, scratch: Path | None) -> None:
+    """Read all blocks of a table file. Waits for the disk, but releases the GIL.
 
-    Raises StorageFailure. `is_data_lost` tells whether the table is at fault.
+    `scratch` is as for `opened_to_read`. Raises StorageFailure, and `is_data_lost` tells whether the table
+    is at fault.
     """
     action = f"verifying {path.name}"
     options = Options(raw_mode=True)

@@ -37,6 +37,7 @@ from raftkv.server.session.session import Queued, ReplyMode, Session
 _NO_SUCH_PROTOCOL = Error("NOPROTO unsupported protocol version")
 _PROTOCOL_NOT_AN_INTEGER = Error("ERR Protocol version is not an integer or out of range")
 _WRONG_PASSWORD = Error("WRONGPASS invalid username-password pair or user is disabled.")
+_UNKNOWN_USERS = loading("this node may not know the user or its password yet")
 _NO_PASSWORD_SET = Error(
     "ERR AUTH <password> called without any password configured for the default user. "
     "Are you sure your configuration is correct?"
@@ -116,7 +117,7 @@ def on_auth(session: Session, args: list[bytes]) -> Reply:
     if _is_open_sentinel(session):
         return OK
     if len(args) == 2 and with_passwords(session.node, default_user(session.node)).is_nopass:
-        return _NO_PASSWORD_SET
+        return _UNKNOWN_USERS if session.node.is_damaged else _NO_PASSWORD_SET
     user = DEFAULT_USER.name if len(args) == 2 else args[1]
     return OK if _authenticate(session, user, args[-1]) else _WRONG_PASSWORD
 
@@ -130,8 +131,8 @@ def _authenticate(session: Session, name: bytes, password: bytes) -> bool:
     """Authenticate the client if the password is right. A wrong one does not log it out."""
     user = find_user(session.node, name)
     if user is None or not accepts(session, user, password):
-        if name != DEFAULT_USER.name and not session.node.has_caught_up:
-            raise CommandError(loading("this node may not know the user or its password yet"))
+        if session.node.is_damaged or (name != DEFAULT_USER.name and not session.node.has_caught_up):
+            raise CommandError(_UNKNOWN_USERS)
         note_denial(session, Denial("auth", b"AUTH"), name)
         session.node.note_failed_login(session.connection.address, user)
         return False

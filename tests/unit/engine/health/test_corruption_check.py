@@ -8,6 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from raftkv.engine.health import corruption_check
+from raftkv.engine.storage.errors import StateDamaged
 from raftkv.engine.storage.space import Room
 from raftkv.raft.types import EMPTY
 from raftkv.server.keyspace.layout import key_row, pack_value
@@ -27,10 +28,10 @@ def compared(cluster: Cluster) -> set[int]:
     leader = cluster.elect(leader.node_id % 2 + 1)
     cluster.run_until(
         lambda: (
-            leader.server.corruption_check._compared_index == leader.server.corruption_check._newest.index > 0
+            leader.engine.corruption_check._compared_index == leader.engine.corruption_check._newest.index > 0
         )
     )
-    return set(leader.server.corruption_check.differing)
+    return set(leader.engine.corruption_check.differing)
 
 
 def filled_cluster() -> Cluster:
@@ -46,27 +47,24 @@ def test_equal_replicas_are_found_equal() -> None:
     assert compared(filled_cluster()) == set()
 
 
-def test_the_majority_tells_which_node_differs() -> None:
-    """INFO raft names the node as long as the leader stays the same."""
-    cluster = filled_cluster()
-    spoil(cluster, 3)
-    assert compared(cluster) == {3}
-    (text,) = cluster[2].ask("INFO raft")
-    assert "raft_differing_nodes:3" in text.decode().splitlines()
-
-
-def test_the_leader_may_be_the_one_that_differs() -> None:
+@pytest.mark.parametrize("node_id", [2, 3], ids=["leader", "follower"])
+def test_a_node_that_differs_from_the_majority_is_damaged(node_id: int) -> None:
     """The majority decides, not the leader."""
     cluster = filled_cluster()
-    spoil(cluster, 2)
-    assert compared(cluster) == {2}
+    spoil(cluster, node_id)
+    cluster.elect(2)
+    with pytest.raises(StateDamaged, match="differ from those of the majority"):
+        cluster.run(10_000)
+    assert [each.node_id for each in cluster.nodes.values() if each.rows.recorder.found] == [node_id]
+    assert cluster[2].engine.corruption_check.differing == {node_id}
 
 
 def test_without_a_majority_all_are_named() -> None:
-    """It is unknown which node is right."""
+    """It is unknown which node is right, so each keeps its state."""
     cluster = filled_cluster()
     spoil(cluster, 1, 2)
     assert compared(cluster) == {1, 2, 3}
+    cluster.run(1000)
 
 
 def test_the_leader_compares_again_and_again(
@@ -79,15 +77,14 @@ def test_the_leader_compares_again_and_again(
     leader, first = cluster[1], cluster[1].core.last_index + 1
     row_key = key_row(0, b"k")
     row = cluster[3].rows.rows[row_key]
-    spoil(cluster, 3)
-    cluster.run_until(lambda: leader.server.corruption_check.differing == {3}, 30_000)
-    cluster[3].rows.rows[row_key] = row
-    cluster.run_until(lambda: not leader.server.corruption_check.differing, 30_000)
+    spoil(cluster, 2, 3)
+    cluster.run_until(lambda: leader.engine.corruption_check.differing, 30_000)
+    cluster[2].rows.rows[row_key] = cluster[3].rows.rows[row_key] = row
+    cluster.run_until(lambda: not leader.engine.corruption_check.differing, 30_000)
     entries = leader.disk.read(first, leader.core.last_index + 1, 1 << 20)
     assert {entry.kind for entry in entries} == {EMPTY}
     assert [record.message for record in caplog.records] == [
-        f"entry {entries[-2].index}: the data of node 3 differs from the majority;"
-        " run `raftkv member replace`",
+        f"entry {entries[-2].index}: the data of nodes 1, 2, 3 differs, and no majority agrees",
         f"entry {entries[-1].index}: all nodes have the same data again",
     ]
 
@@ -109,7 +106,7 @@ def test_a_digest_takes_a_hundredth_of_the_time(monkeypatch: pytest.MonkeyPatch)
     cluster[1].group.wake()
     index = cluster[1].core.last_index
     began_ns = node.clock.ns
-    cluster.run_until(lambda: node.server.corruption_check._newest.index == index)
+    cluster.run_until(lambda: node.engine.corruption_check._newest.index == index)
     assert 0.7 * 2000 * row_ns * 100 < node.clock.ns - began_ns < 1.5 * 2000 * row_ns * 100
 
 
@@ -117,26 +114,26 @@ def test_a_disk_with_little_room_ends_a_digest() -> None:
     """Its view keeps deleted files on the disk, which must not cause refused writes."""
     cluster = filled_cluster()
     node = cluster[2]
-    newest = node.server.corruption_check._newest
+    newest = node.engine.corruption_check._newest
     node.room = Room(free_bytes=300 << 20, disk_bytes=200 << 30)
     cluster.run(1000)
     assert not node.engine.health.status().is_refusing_writes
     cluster[1].core.propose(b"", EMPTY)
     cluster[1].group.wake()
     cluster.run(1000)
-    assert node.server.corruption_check._newest == newest
-    assert node.server.corruption_check._work is None
+    assert node.engine.corruption_check._newest == newest
+    assert node.engine.corruption_check._work is None
 
 
 def test_a_leader_without_answers_does_not_clear_its_own_mark() -> None:
     """It logged that all nodes had the same data again."""
     cluster = filled_cluster()
-    spoil(cluster, 2)
-    assert compared(cluster) == {2}
-    check = cluster[2].server.corruption_check
+    spoil(cluster, 1, 2)
+    assert compared(cluster) == {1, 2, 3}
+    check = cluster[2].engine.corruption_check
     check._found = {2: check._newest.digest}
     check._compare()
-    assert set(check.differing) == {2}
+    assert set(check.differing) == {1, 2, 3}
 
 
 def test_a_long_comparison_is_repeated_rarely_until_something_is_written(
@@ -148,7 +145,7 @@ def test_a_long_comparison_is_repeated_rarely_until_something_is_written(
     cluster = filled_cluster()
     leader = cluster[1]
     leader.ask(*(f"SET {number} v" for number in range(2000)))
-    check = leader.server.corruption_check
+    check = leader.engine.corruption_check
     written_index = leader.core.last_index
     cluster.run_until(lambda: check._compared_index > written_index)
     cluster.run(300)

@@ -111,7 +111,7 @@ def only_copy_is_not_replaced_by_a_snapshot() -> None:
         cluster[node_id].disk.compact(cluster[node_id].core.last_applied)
         log = cluster[node_id].core._state.log
         log._cache_bytes_max = 0
-        log._trim()
+        log._trim(log.last_applied)
     cluster.restart(1)
     require_that_node_1_stops_and_keeps_its_log(cluster)
 

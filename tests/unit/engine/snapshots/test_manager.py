@@ -15,8 +15,10 @@ import pytest
 from raftkv.engine.snapshots.manager import CatchUps, SnapshotManager
 from raftkv.engine.snapshots.messages import Decline, Offer, decode, encode
 from raftkv.engine.storage.directory import DataDir
+from raftkv.engine.storage.errors import StateDamaged
 from raftkv.engine.storage.log.store import LogStore
 from raftkv.engine.storage.space import Disks
+from raftkv.engine.storage.state import snapshots
 from raftkv.engine.storage.state.manifest import Manifest
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.raft.driver import Driver
@@ -25,7 +27,7 @@ from tests.support.clock import MILLISECOND, DrivenClock
 from tests.unit.engine.snapshots.rig import LIMITS, Jobs
 from tests.unit.engine.storage.durable_calls import recorded, replaced
 from tests.unit.engine.storage.installing import IDENTITY
-from tests.unit.engine.storage.states import MEMBERSHIP, fill, holds
+from tests.unit.engine.storage.states import MEMBERSHIP, fill, flip_bit, holds, largest_table
 
 TERM = 2
 
@@ -303,7 +305,7 @@ def test_snapshot_that_came_takes_the_place_of_state_and_log(
         for _ in driver.carry_out(Ready(snapshot=snapshot)):
             pass
     assert (calls[0], calls[1].split()[0]) == ("LogStore.sync", "rename")
-    assert calls[-3:] == replaced("STATE")
+    assert calls[-6:] == replaced("STATE") + replaced("MEMBERS")
     assert (follower.log.boundary, follower.log.last_index) == (snapshot, 20)
     assert holds(follower.kv_store, 20)
     follower.jobs.run()
@@ -359,3 +361,45 @@ def test_who_left_is_waited_for_no_more(catch_ups: CatchUps) -> None:
 def test_another_leader_sees_to_its_own(catch_ups: CatchUps) -> None:
     catch_ups.update({}, MILLISECOND)
     assert catch_ups.needed_index is None
+
+
+def test_a_damaged_state_is_not_offered(sides: tuple[Side, Side]) -> None:
+    """A follower without room deletes its own data because of an offer."""
+    leader, _ = sides
+    flip_bit(largest_table(leader.data_dir.state_path))
+    leader.manager.send_to(2)
+    with pytest.raises(StateDamaged, match="checksum mismatch"):
+        leader.jobs.run()
+    assert leader.sent == []
+
+
+@pytest.mark.parametrize("has_matching_digests", [True, False])
+def test_a_follower_rejects_damage_that_the_leader_missed_and_the_leader_suspects_its_files(
+    sides: tuple[Side, Side], monkeypatch: pytest.MonkeyPatch, has_matching_digests: bool
+) -> None:
+    """The bit flips after the leader's check, and before or after it computes the digests."""
+    leader, follower = sides
+    table = largest_table(leader.data_dir.state_path)
+    if has_matching_digests:
+        monkeypatch.setattr(snapshots, "verify_tables", lambda *_, **__: flip_bit(table))
+    leader.manager.send_to(2)
+    leader.jobs.run()
+    if not has_matching_digests:
+        flip_bit(table)
+    exchange_all(leader, follower)
+    assert follower.offered == []
+    assert leader.kv_store.take_suspicion()
+
+
+@pytest.mark.parametrize("does_it_help", [True, False])
+def test_damaged_tables_make_way_for_a_snapshot_only_if_it_fits_then(
+    sides: tuple[Side, Side], monkeypatch: pytest.MonkeyPatch, does_it_help: bool
+) -> None:
+    leader, follower = sides
+    follower.kv_store.become_placeholder(follower.kv_store.applied, "a test")
+    follower.space.floor_bytes = 0 if does_it_help else 1 << 30
+    leader.manager.send_to(2)
+    leader.jobs.run()
+    monkeypatch.setattr(shutil, "disk_usage", lambda _path: SimpleNamespace(free=1000))
+    exchange_all(leader, follower)
+    assert any(follower.data_dir.state_path.glob("*.sst")) is not does_it_help

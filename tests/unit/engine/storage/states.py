@@ -49,3 +49,17 @@ def send(snapshot: Snapshot, incoming: IncomingSnapshot, *, chunk_bytes: int = 1
         assert incoming.write(part.name, part.offset, snapshot.read(part.name, part.offset, length))
         count += 1
     return count
+
+
+def largest_table(directory: Path) -> Path:
+    return max(directory.glob("*.sst"), key=lambda path: path.stat().st_size)
+
+
+def flip_bit(path: Path, position: int | None = None) -> None:
+    """Flip a bit in place, by default after a third of the file. A second call undoes that."""
+    with open(path, "r+b") as file:
+        position = path.stat().st_size // 3 if position is None else position
+        file.seek(position)
+        (byte,) = file.read(1)
+        file.seek(position)
+        file.write(bytes([byte ^ 4]))

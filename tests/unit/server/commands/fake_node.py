@@ -167,6 +167,7 @@ class FakeNode:
     is_stopping: bool = False
     resets: int = 0
     rewrites: int = 0
+    is_damaged: bool = False
     backups: FakeBackups = field(default_factory=lambda: FakeBackups())
     #: Actions on other clients: the action, and the client's id.
     control: list[tuple[str, int]] = field(default_factory=list)

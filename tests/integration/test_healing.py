@@ -1,0 +1,108 @@
+"""Real nodes with a flipped bit in their state."""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing, suppress
+from pathlib import Path
+
+import pytest
+
+from tests.integration.cli.command import raftkv
+from tests.support.cluster import Cluster, NodeProcess
+from tests.support.wire import NoAnswer, Wire
+from tests.unit.engine.storage.states import flip_bit, largest_table
+
+KEYS = [f"key:{number}" for number in range(300)]
+
+
+def fill(cluster: Cluster) -> bytes:
+    """Write all keys to the tables of all nodes. Return their digest."""
+    with closing(Wire(cluster.wait_for_leader().standalone_port)) as wire:
+        for key in KEYS:
+            assert wire.call("SET", key, os.urandom(1000)) == b"OK"
+    digest = cluster.wait_for_equal_digests()
+    for node in cluster.nodes:
+        node.ask("RAFT", "COMPACT")
+    return digest
+
+
+def damage(node: NodeProcess) -> None:
+    flip_bit(largest_table(node.data_dir / "state"))
+
+
+def read_all(node: NodeProcess) -> None:
+    with suppress(NoAnswer):
+        node.ask("RAFT", "DIGEST")
+
+
+def wait_until_healed(cluster: Cluster, node: NodeProcess) -> None:
+    cluster.wait_for(lambda: "has replaced the damaged state" in node.log_text(), "the healing")
+
+
+@pytest.mark.parametrize("reader", ["command", "export"])
+def test_a_leader_heals_without_a_supervisor(cluster: Cluster, tmp_path: Path, reader: str) -> None:
+    """An export reads in a child process."""
+    digest = fill(cluster)
+    node = cluster.wait_for_leader()
+    damage(node)
+    if reader == "command":
+        read_all(node)
+    else:
+        raftkv("export", "a.rdb", "--from", f"127.0.0.1:{node.port}", cwd=tmp_path)
+        cluster.wait_for(lambda: "a copy of the state has failed" in node.log_text(), "the check")
+    wait_until_healed(cluster, node)
+    cluster.wait_until_whole()
+    assert cluster.wait_for_equal_digests() == digest
+    assert node.terminate() == 0
+    assert raftkv("check", str(node.data_dir), cwd=tmp_path).returncode == 0
+
+
+def test_a_damaged_node_does_not_displace_the_good_backup(cluster: Cluster, tmp_path: Path) -> None:
+    fill(cluster)
+    node = cluster.followers()[0]
+    backups = tmp_path / "backups"
+    backups.mkdir()
+    arguments = ("backup", "--node", f"127.0.0.1:{node.port}", "--keep", "1", str(backups))
+    assert raftkv(*arguments, cwd=tmp_path).returncode == 0
+    good = next(backups.glob("raftkv-*Z")).rename(backups / "raftkv-20200101T000000Z")
+    damage(node)
+    assert raftkv(*arguments, cwd=tmp_path).returncode == 1
+    assert list(backups.glob("raftkv-*Z")) == [good]
+    wait_until_healed(cluster, node)
+
+
+def test_a_damaged_node_neither_rejects_stored_passwords_nor_obeys_strangers(cluster: Cluster) -> None:
+    """It can't read its users."""
+    fill(cluster)
+    leader = cluster.wait_for_leader()
+    node, other = cluster.followers()
+    assert leader.ask("ACL", "SETUSER", "default", "resetpass", ">secret") == b"OK"
+    for each in cluster.nodes:
+        each.kill()
+    (node.data_dir / "state" / "CURRENT").unlink()
+    node.start()
+    cluster.wait_for(node.raft, "the start")
+    for request in (("AUTH", "secret"), ("SHUTDOWN",)):
+        assert "LOADING" in str(node.ask(*request))
+    leader.start()
+    other.start()
+    wait_until_healed(cluster, node)
+    assert "NOAUTH" in str(node.ask("GET", KEYS[0]))
+    assert node.ask("AUTH", "secret") == b"OK"
+
+
+def test_a_sole_voter_stops_keeps_its_files_and_names_the_remedy(tmp_path: Path) -> None:
+    with Cluster(tmp_path, node_count=1) as cluster:
+        node = cluster.start_and_wait()
+        fill(cluster)
+        damage(node)
+        table = largest_table(node.data_dir / "state")
+        node.expect_end()
+        read_all(node)
+        assert node.wait_for_end() == 1
+        node.start()
+        assert node.wait_for_end() == 1
+        assert node.log_text().count("restore a backup") == 2
+        assert table.exists()
+        assert "state/DAMAGED" in raftkv("check", str(node.data_dir), cwd=tmp_path).stdout

@@ -1,0 +1,299 @@
+"""A replica with a damaged state heals, and harms no other. Time is virtual, and the files are real."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+from raftkv.engine.storage.state import incoming, snapshots
+from raftkv.engine.storage.state.damage import read_damage
+from raftkv.raft import snapshot
+from raftkv.replica import NotDone, OutcomeUnknown, Replica, State, Table, command
+from raftkv.replica.testing import SimulatedCluster, Simulation
+from tests.unit.engine.storage.states import flip_bit, largest_table
+from tests.unit.replica.bank import until
+
+pytestmark = pytest.mark.raftkv_seeds(1)
+
+PAGES_COUNT = 100
+
+
+class Book(State):
+    pages: Table[int, bytes]
+    count: int = 0
+
+    @command
+    def fill(self) -> None:
+        self.pages.update({number: Random(number).randbytes(1000) for number in range(PAGES_COUNT)})
+
+    @command
+    def add(self) -> int:
+        self.count += 1
+        return self.count
+
+    @command
+    def check(self) -> int:
+        return self.checked_count()
+
+    def checked_count(self) -> int:
+        assert all(self.pages[number] == Random(number).randbytes(1000) for number in range(PAGES_COUNT))
+        return self.count
+
+
+Cluster = SimulatedCluster[Replica[Book]]
+
+
+def state_of(replica: Any) -> Path:
+    return Path(replica._engine.disks.data_dir.state_path)
+
+
+async def drop_logs(cluster: SimulatedCluster[Any]) -> None:
+    await asyncio.sleep(1)
+    for replica in cluster:
+        await until(replica._engine.compact(0))
+        replica._engine.disks.log_store.sync()
+
+
+async def filled(simulation: Simulation, size: int = 3, **settings: Any) -> tuple[Cluster, list[int]]:
+    """Return a cluster whose data is only in tables, and its ids with the leader first."""
+    cluster = await simulation.start(Book, size, **settings)
+    leader = await cluster.leader()
+    await cluster[leader].apply(Book.fill)
+    await drop_logs(cluster)
+    return cluster, sorted(cluster.ids, key=lambda number: number != leader)
+
+
+async def healed(cluster: SimulatedCluster[Any], number: int) -> None:
+    await until(lambda: state_of(cluster[number]).name != "state")
+    await cluster[number].ready()
+    assert not read_damage(state_of(cluster[number]))
+
+
+async def lose_state(cluster: SimulatedCluster[Any], number: int) -> None:
+    await cluster.crash(number)
+    (state_of(cluster[number]) / "CURRENT").unlink()
+    await cluster.restart(number)
+
+
+def cut_table_list(state: Path) -> None:
+    (file,) = state.glob("MANIFEST-*")
+    os.truncate(file, file.stat().st_size - 100)
+
+
+DAMAGES: dict[str, Callable[[Path], None]] = {
+    "table cut": lambda state: os.truncate(largest_table(state), 1000),
+    "table deleted": lambda state: largest_table(state).unlink(),
+    "list of tables cut": cut_table_list,
+    "all deleted": shutil.rmtree,
+}
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+async def test_a_state_that_was_damaged_during_a_stop_heals(simulation: Simulation, damage: str) -> None:
+    cluster, (_, victim, _) = await filled(simulation)
+    await cluster.crash(victim)
+    DAMAGES[damage](state_of(cluster[victim]))
+    tables = set(state_of(cluster[victim]).glob("*.sst"))
+    await cluster.restart(victim)
+    assert set(state_of(cluster[victim]).glob("*.sst")) == tables
+    with pytest.raises(NotDone, match="damaged"):
+        cluster[victim].read_stale(Book.checked_count)
+    await healed(cluster, victim)
+    assert await cluster[victim].read(Book.checked_count) == 0
+
+
+async def test_a_leader_whose_command_meets_damage_heals_and_its_watchers_go_on(
+    simulation: Simulation,
+) -> None:
+    cluster, (leader, other, _) = await filled(simulation)
+    counts = cluster[leader].watch(lambda book: book.count)
+    assert await anext(counts) == 0
+    flip_bit(largest_table(state_of(cluster[leader])))
+    with pytest.raises(OutcomeUnknown):
+        await cluster[leader].apply(Book.check)
+    await healed(cluster, leader)
+    await cluster[other].apply(Book.add)
+    assert await anext(counts) == 1
+
+
+async def test_a_read_that_meets_damage_can_be_repeated(simulation: Simulation) -> None:
+    cluster, (_, victim, _) = await filled(simulation)
+    flip_bit(largest_table(state_of(cluster[victim])))
+    with pytest.raises(NotDone, match="damaged"):
+        await cluster[victim].read(Book.checked_count)
+    await cluster[victim].ready()
+    assert await cluster[victim].read(Book.checked_count) == 0
+
+
+@pytest.mark.parametrize("is_suspected", [False, True])
+async def test_damage_that_no_read_meets_is_found(simulation: Simulation, is_suspected: bool) -> None:
+    """All blocks are in the cache. After a rejected copy the check begins at once."""
+    cluster, (_, victim, _) = await filled(simulation)
+    await cluster[victim].read(Book.checked_count)
+    flip_bit(largest_table(state_of(cluster[victim])))
+    if is_suspected:
+        cluster[victim]._engine.disks.kv_store.suspect()
+    async with asyncio.timeout(10 if is_suspected else 70):
+        await healed(cluster, victim)
+
+
+async def test_a_replica_with_other_rows_than_the_majority_heals(simulation: Simulation) -> None:
+    cluster, (leader, victim, other) = await filled(simulation)
+    store = cluster[victim]._engine.disks.kv_store
+    store.write({list(store.scan(b"", None))[-1][0]: None}, [], store.applied)
+    await cluster[leader].transfer_leadership(other)
+    await healed(cluster, victim)
+    assert await cluster[victim].read(Book.checked_count) == 0
+
+
+async def snapshot_from_a_damaged_leader(simulation: Simulation) -> None:
+    cluster, (leader, away, _) = await filled(simulation, log_cache_bytes_max=1024)
+    await cluster.crash(away)
+    for _ in range(20):
+        await cluster[leader].apply(Book.add)
+    await drop_logs(cluster)
+    flip_bit(largest_table(state_of(cluster[leader])))
+    await cluster.restart(away)
+    await cluster[away].ready()
+    assert cluster[away].read_stale(Book.checked_count) == 20
+    await healed(cluster, leader)
+
+
+def test_damage_does_not_travel_in_a_snapshot() -> None:
+    Simulation(1).run(snapshot_from_a_damaged_leader)
+
+
+def test_a_build_that_verifies_no_copies_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in (snapshots, incoming):
+        monkeypatch.setattr(module, "verify_tables", lambda *_, **__: None)
+    with pytest.raises(NotDone, match="damaged"):
+        Simulation(1).run(snapshot_from_a_damaged_leader)
+
+
+async def acknowledge_while_healing(simulation: Simulation) -> None:
+    """The damaged replica makes the majority for a write after its snapshot. Then the leader fails."""
+    cluster, (leader, victim, other) = await filled(simulation)
+    await cluster[leader].apply(Book.add)
+    await lose_state(cluster, victim)
+    receiver = cluster[victim]._engine.snapshots._receiver
+    install = receiver._on_complete
+    received: list[incoming.IncomingSnapshot] = []
+    receiver._on_complete = received.append
+    await until(lambda: received)
+    await cluster.crash(other)
+    assert await cluster[leader].apply(Book.add) == 2
+    await cluster.crash(leader)
+    install(received[0])
+    await asyncio.sleep(3)
+    await cluster.restart(victim)
+    await cluster.restart(other)
+    await cluster[other].ready()
+    assert await cluster[other].read(Book.checked_count) == 2, "an acknowledged write is lost"
+
+
+def test_healing_keeps_the_entries_after_the_snapshot() -> None:
+    Simulation(1).run(acknowledge_while_healing)
+
+
+def test_a_build_that_drops_the_log_when_it_heals_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    restore = snapshot.restore
+
+    def restore_and_drop_log(state: Any, *arguments: Any) -> bool:
+        is_needed = restore(state, *arguments)
+        state.outbox.keeps_log = False
+        return is_needed
+
+    monkeypatch.setattr(snapshot, "restore", restore_and_drop_log)
+    with pytest.raises(AssertionError, match="an acknowledged write is lost"):
+        Simulation(1).run(acknowledge_while_healing)
+
+
+async def test_a_damaged_replica_leads_to_pass_on_entries_that_no_sound_one_has(
+    simulation: Simulation,
+) -> None:
+    """It must know that the fourth member was removed, although its log no longer says so."""
+    cluster, (leader, victim, other, removed) = await filled(simulation, 4)
+    await cluster.crash(removed)
+    await cluster[leader].remove(removed)
+    await drop_logs(cluster)
+    await cluster.crash(other)
+    assert await cluster[leader].apply(Book.add) == 1
+    await cluster.crash(leader)
+    await lose_state(cluster, victim)
+    await cluster.restart(other)
+    await healed(cluster, victim)
+    assert await cluster.leader() == other
+    assert await cluster[victim].read(Book.checked_count) == 1
+
+
+async def test_damaged_states_are_kept_until_a_sound_replica_returns(simulation: Simulation) -> None:
+    cluster, (sound, *victims) = await filled(simulation)
+    await cluster.crash(sound)
+    tables = [largest_table(state_of(cluster[victim])) for victim in victims]
+    for victim in victims:
+        await lose_state(cluster, victim)
+    await asyncio.sleep(10)
+    assert all(table.exists() for table in tables)
+    await cluster.restart(sound)
+    for victim in victims:
+        await healed(cluster, victim)
+    assert not any(table.exists() for table in tables)
+
+
+async def test_healing_amid_crashes_and_cuts_loses_no_write(simulation: Simulation) -> None:
+    cluster, (_, victim, _) = await filled(simulation)
+    acknowledged: list[int] = []
+
+    async def write(replica: Replica[Book]) -> None:
+        while True:
+            with suppress(NotDone, OutcomeUnknown):
+                acknowledged.append(await replica.apply(Book.add))
+            await asyncio.sleep(0.2)
+
+    cluster.run(write)
+    async with cluster.faults():
+        for _ in range(6):
+            await asyncio.sleep(3)
+            if cluster[victim] in cluster and cluster[victim]._has_state:
+                cluster[victim]._engine.disks.kv_store.recorder.mark("a test")
+    await asyncio.sleep(10)
+    assert len(set(acknowledged)) == len(acknowledged)
+    assert max(acknowledged) <= await cluster[victim].read(Book.checked_count)
+
+
+class Tape:
+    def __init__(self) -> None:
+        self.content = b""
+
+    def apply(self, data: bytes, _time_ms: int) -> None:
+        self.content += data
+
+    def snapshot(self) -> bytes:
+        return b"tape" + self.content
+
+    def restore(self, data: bytes) -> None:
+        assert data.startswith(b"tape")
+        self.content = data[4:]
+
+
+@pytest.mark.parametrize("count", [1, 60])
+async def test_a_byte_replica_heals_whether_or_not_a_snapshot_was_stored(
+    simulation: Simulation, count: int
+) -> None:
+    cluster = await simulation.start_bytes(Tape)
+    leader = await cluster.leader()
+    for _ in range(count):
+        await cluster[leader].propose(b"x")
+    await drop_logs(cluster)
+    victim = leader % 3 + 1
+    await lose_state(cluster, victim)
+    await healed(cluster, victim)
+    assert cluster[victim]._state_machine.snapshot() == b"tape" + b"x" * count
