@@ -21,7 +21,7 @@ from typing import Final
 
 from raftkv.raft.progress import Progress
 from raftkv.raft.quorum import joint_value
-from raftkv.raft.state import LeaderState, RaftState
+from raftkv.raft.state import NS_PER_MS, LeaderState, RaftState
 from raftkv.raft.types import NOBODY, Busy
 
 #: A longer time between two ticks means that the process was busy or stopped.
@@ -33,6 +33,23 @@ _COUNTED_NS: Final = 50_000_000
 def stalled_ns_of(tick_gap_ns: int) -> int:
     """Return the `stalled_ns` of `RaftCore.tick`, given the time since the previous tick."""
     return tick_gap_ns - _COUNTED_NS if tick_gap_ns > _LATE_TICK_NS else 0
+
+
+def shortest_timeout_ns(state: RaftState) -> int:
+    """Return this node's election timeout. At a leader, return a follower's if that is shorter."""
+    timeout_ms = state.config.election_timeout_ms
+    for progress in state.leader.progresses.values() if state.leader is not None else ():
+        if 0 < progress.election_timeout_ms < timeout_ms:
+            timeout_ms = progress.election_timeout_ms
+    return timeout_ms * NS_PER_MS
+
+
+def heartbeat_interval_ns(state: RaftState) -> int:
+    """Return the time between two heartbeats. It is shortened for a follower with a shorter timeout."""
+    timeout_ns = shortest_timeout_ns(state)
+    if timeout_ns < state.election_timeout_ns:
+        return min(state.heartbeat_interval_ns, timeout_ns // 5)
+    return state.heartbeat_interval_ns
 
 
 def tick_due_ns(state: RaftState) -> int:
@@ -50,8 +67,8 @@ def tick_due_ns(state: RaftState) -> int:
     if state.leader_id == NOBODY or log.commit_index < log.last_index or awaits_busy_peer(state):
         return 0
     silence_ns_max = state.election_timeout_ns - _LATE_TICK_NS
-    interval_ns = state.heartbeat_interval_ns
-    skipped_ns = max(0, min(interval_ns, 2 * state.election_timeout_ns // 5 - interval_ns))
+    interval_ns = heartbeat_interval_ns(state)
+    skipped_ns = max(0, min(interval_ns, 2 * shortest_timeout_ns(state) // 5 - interval_ns))
     if leader is None:
         # Only until the next heartbeat is overdue, because the watchdog notices long work by a missing tick.
         return state.leader_message_ns + min((interval_ns + skipped_ns) * 5 // 4, silence_ns_max)
@@ -64,7 +81,8 @@ def tick_due_ns(state: RaftState) -> int:
         if progress.match_index < log.last_index:
             skipped_ns = 0
         heard[node_id] = silent_since_ns(leader, progress)
-    return min(leader.heartbeat_due_ns + skipped_ns, joint_value(heard, state.halves) + silence_ns_max)
+    heartbeat_due_ns = leader.heartbeat_sent_ns + interval_ns + skipped_ns
+    return min(heartbeat_due_ns, joint_value(heard, state.halves) + silence_ns_max)
 
 
 def on_busy_leader(state: RaftState, msg: Busy) -> None:

@@ -10,17 +10,30 @@ sender still followed this leader at some time after that.
   `election`). So there is no other leader until the START of the round plus that timeout, minus the clock
   drift. Counting from the arrival of the reply would be wrong by the time that the reply took.
 
+The members may have different settings, as during a rolling restart. So each acknowledgement names its
+sender's timeout and drift, and the lease uses the shortest timeout and the largest drift. That alone would
+not be enough:
+
+1. A follower with a timeout of 5 s acknowledges a round.
+2. It restarts with a timeout of 0.5 s, and knows neither the round nor its former timeout.
+3. It votes after 0.5 s, while the leader still relies on 5 s.
+
+So no lease is longer than the constant `lease_ms_max`, and every restarted node waits for that long.
+
 `replication` puts the rounds into messages.
 """
 
 from __future__ import annotations
 
+from raftkv.raft.liveness import shortest_timeout_ns
 from raftkv.raft.progress import Progress
 from raftkv.raft.quorum import joint_value
-from raftkv.raft.state import LeaderState, PendingRead, RaftState
+from raftkv.raft.state import NS_PER_MS, LeaderState, PendingRead, RaftState
 from raftkv.raft.types import (
     LEADER,
     NOBODY,
+    AppendEntriesReply,
+    HeartbeatReply,
     NotLeader,
     ProtocolError,
     ReadIndexReply,
@@ -39,14 +52,16 @@ def begin_round(state: RaftState) -> None:
         _advance_quorum_round(state, leader)
 
 
-def on_round_ack(state: RaftState, progress: Progress, round_number: int) -> None:
-    """Record that a follower acknowledged all rounds up to `round_number`. Raises ProtocolError."""
-    if round_number <= progress.acked_round:
+def on_round_ack(state: RaftState, progress: Progress, msg: AppendEntriesReply | HeartbeatReply) -> None:
+    """Record that a follower acknowledged all rounds up to `msg.round`. Raises ProtocolError."""
+    if msg.round <= progress.acked_round:
         return
     leader = state.leading()
-    if round_number > leader.round:
-        raise ProtocolError(f"node {progress.node_id} acknowledged round {round_number} of {leader.round}")
-    progress.acked_round = round_number
+    if msg.round > leader.round:
+        raise ProtocolError(f"node {progress.node_id} acknowledged round {msg.round} of {leader.round}")
+    progress.acked_round = msg.round
+    progress.election_timeout_ms = msg.election_timeout_ms
+    progress.clock_drift_percent = msg.clock_drift_percent
     _advance_quorum_round(state, leader)
 
 
@@ -154,8 +169,15 @@ def _advance_quorum_round(state: RaftState, leader: LeaderState) -> None:
     starts = leader.round_starts
     while starts and starts[0][0] <= quorum_round:
         _, start_ns = starts.popleft()
-        leader.lease_end_ns = start_ns + state.lease_ns
+        leader.lease_end_ns = start_ns + _lease_ns(state)
     _release_reads(state, leader)
+
+
+def _lease_ns(state: RaftState) -> int:
+    """Return for how long after its start an acknowledged round keeps other nodes from becoming leader."""
+    promise_ns = min(shortest_timeout_ns(state), state.config.lease_ms_max * NS_PER_MS)
+    drifts = [progress.clock_drift_percent for progress in state.leading().progresses.values()]
+    return promise_ns * (100 - max([state.config.clock_drift_percent, *drifts])) // 100
 
 
 def _release_reads(state: RaftState, leader: LeaderState) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raftkv.raft import lost_state, read_index, reconfiguration
+from raftkv.raft import liveness, lost_state, read_index, reconfiguration
 from raftkv.raft.election import on_leader_time
 from raftkv.raft.progress import PROBE, REPLICATE, Progress
 from raftkv.raft.quorum import joint_value
@@ -98,8 +98,8 @@ def send_heartbeats(state: RaftState) -> None:
 def on_leader_tick(state: RaftState) -> None:
     """Start a round of heartbeats if one is due. Otherwise send idle followers the commit index."""
     leader = state.leading()
-    if state.now_ns >= leader.heartbeat_due_ns:
-        leader.heartbeat_due_ns = state.now_ns + state.heartbeat_interval_ns
+    if state.now_ns - leader.heartbeat_sent_ns >= liveness.heartbeat_interval_ns(state):
+        leader.heartbeat_sent_ns = state.now_ns
         read_index.begin_round(state)
         send_heartbeats(state)
         return
@@ -126,7 +126,7 @@ def on_append_entries_reply(state: RaftState, msg: AppendEntriesReply) -> None:
     if progress is None:
         return  # a late reply from a removed member
     progress.heard_ns = state.now_ns
-    read_index.on_round_ack(state, progress, msg.round)
+    read_index.on_round_ack(state, progress, msg)
     if msg.match_index > state.log.last_index:
         raise ProtocolError(f"node {msg.sender} acknowledges entry {msg.match_index}, which was never sent")
     if msg.is_success:
@@ -149,7 +149,7 @@ def on_heartbeat_reply(state: RaftState, msg: HeartbeatReply) -> None:
     if progress is None:
         return  # a late reply from a removed member
     progress.heard_ns = state.now_ns
-    read_index.on_round_ack(state, progress, msg.round)
+    read_index.on_round_ack(state, progress, msg)
     progress.handicap = msg.handicap
     patience_ns = state.election_timeout_ns // 2 + (progress.inflights.bytes >> 20) * TRANSFER_NS_PER_MB
     if progress.is_waiting and state.now_ns - progress.waiting_since_ns >= patience_ns:
@@ -269,9 +269,10 @@ def on_append_entries(state: RaftState, msg: AppendEntries) -> None:
     match_index = msg.prev_log_index + len(msg.entries)
     log.commit_to(min(msg.leader_commit, match_index))
     # Wait for the disk even if nothing was appended: an earlier copy may still be on its way there.
-    state.outbox.messages_after_persist.append(
-        AppendEntriesReply(state.current_term, state.node_id, msg.sender, msg.round, True, match_index)
-    )
+    reply = AppendEntriesReply(state.current_term, state.node_id, msg.sender, msg.round, True, match_index)
+    reply.election_timeout_ms = state.config.election_timeout_ms
+    reply.clock_drift_percent = state.config.clock_drift_percent
+    state.outbox.messages_after_persist.append(reply)
 
 
 def on_heartbeat(state: RaftState, msg: Heartbeat) -> None:
@@ -284,7 +285,15 @@ def on_heartbeat(state: RaftState, msg: Heartbeat) -> None:
     lost_state.check_heartbeat(state, msg)
     state.log.commit_to(msg.leader_commit)
     handicap = state.handicap if state.may_lead else Handicap.BARRED
-    reply = HeartbeatReply(state.current_term, state.node_id, msg.sender, msg.round, handicap=handicap)
+    reply = HeartbeatReply(
+        state.current_term,
+        state.node_id,
+        msg.sender,
+        msg.round,
+        election_timeout_ms=state.config.election_timeout_ms,
+        clock_drift_percent=state.config.clock_drift_percent,
+        handicap=handicap,
+    )
     _round_ack_outbox(state).append(reply)
 
 
@@ -316,6 +325,8 @@ def _reject(state: RaftState, msg: AppendEntries) -> None:
             msg.prev_log_index,
             conflict_index,
             conflict_term,
+            election_timeout_ms=state.config.election_timeout_ms,
+            clock_drift_percent=state.config.clock_drift_percent,
         )
     )
 

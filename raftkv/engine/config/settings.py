@@ -106,9 +106,9 @@ class EngineConfig:
     )
     data_dir: str = _setting("./raftkv-data", Text(), "data directory; created if missing")
 
-    # -- Raft's timing, the same on every member --
+    # -- Raft's timing, in which the members may differ --
 
-    #: A leader's lease lasts less than one election timeout.
+    #: A leader's lease lasts less than the shortest election timeout of all members.
     election_timeout_ms: int = _setting(
         500,
         Integer(50, 10 * _MINUTE_MS),

@@ -461,7 +461,7 @@ class Group:
 
     def _announce_busy(self, now_ns: int) -> None:
         """As the leader, tell the followers once per heartbeat that their requests have to wait."""
-        if now_ns - self._announced_ns > self._settings.config.heartbeat_interval_ms * 1_000_000:
+        if now_ns - self._announced_ns > self.core.heartbeat_interval_ns:
             self._announced_ns = now_ns
             self.core.announce_busy()
 

@@ -45,6 +45,8 @@ _LENGTH: Final = struct.Struct("=Q")
 _RUN_NS_MIN: Final = 50_000
 #: Work that hardly uses a processor, such as endless slow reads, may last this many times `busy_ms_max`.
 _SLOW_WORK_FACTOR: Final = 10
+#: Longest time between two checks. The peers may have a shorter election timeout than this node.
+_INTERVAL_NS_MAX: Final = 50_000_000
 #: Lower limit for `loop_stall_ms`. A shorter time could pass between two ticks.
 _LOOP_STALL_MS_MIN: Final = 1000
 
@@ -198,7 +200,7 @@ def _pop_setup(received: bytearray) -> WatchdogSetup | None:
 async def _watch(parent_id: int, config: EngineConfig, memory: mmap.mmap, setups: socket.socket) -> None:
     """Run the watchdog until the parent closes `setups`, or has to be killed."""
     task = Path(f"/proc/{parent_id}/task/{parent_id}")
-    interval_ns = config.heartbeat_interval_ms * 1_000_000 // 2
+    interval_ns = min(config.heartbeat_interval_ms * 1_000_000 // 2, _INTERVAL_NS_MAX)
     sender = BusySender()
     stall: Stall | None = None
     seen_ns = 0

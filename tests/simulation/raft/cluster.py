@@ -84,6 +84,7 @@ class Cluster:
             initial_members,
             election_timeout_ms=profile.election_timeout_ms,
             heartbeat_interval_ms=profile.election_timeout_ms // 5,
+            lease_ms_max=profile.election_timeout_ms,
             busy_ms_max=profile.election_timeout_ms * 8,
             clock_drift_percent=profile.clock_drift_percent,
             **profile.core_limits,

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from raftkv.raft.core import RaftCore
 from raftkv.raft.membership import AddMember, MoveMembers, PromoteLearner, RemoveMember
-from raftkv.raft.types import LEADER, NOBODY, Busy
+from raftkv.raft.types import LEADER, NOBODY, Busy, Handicap
 from tests.simulation.raft.process import STOP_POINTS, Call, Change, Compact, Transfer
 
 if TYPE_CHECKING:
@@ -218,6 +218,21 @@ class Faults:
         """Make a node believe for some time that its disk does not respond."""
         node.receive(Call(RaftCore.step_down))
         self._cluster.timeline.after(self._draw_ns(20, 400), lambda: node.receive(Call(_stand_again)))
+
+    def _handicap(self, node: Node) -> None:
+        """Give a node any handicap. The mild ones outlast `end`, because the group must serve with them."""
+        handicap = Handicap(self._rng.randrange(Handicap.BARRED))
+        node.receive(Call(lambda core, _: core.set_handicap(handicap)))
+        if handicap is Handicap.NOT_APPLYING:
+            recover = Call(lambda core, _: core.set_handicap(Handicap.NONE))
+            self._cluster.timeline.after(self._draw_ns(100, 1000), lambda: node.receive(recover))
+
+    def _change_timing(self, node: Node) -> None:
+        """Restart a node with a shorter or longer election timeout, which it keeps after `end`."""
+        profile = self._cluster.profile
+        timeout_ms = profile.election_timeout_ms * self._rng.choice((40, 70, 100, 300)) // 100
+        node.set_timing(timeout_ms, profile.clock_drift_percent + self._rng.choice((0, 20)))
+        self._crash(node)
 
     def _distrust_clock(self, node: Node) -> None:
         """Make a node believe for some time that its clock is wrong."""

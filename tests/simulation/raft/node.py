@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from typing import Protocol
 
 from raftkv.raft.core import RaftCore
@@ -117,6 +118,15 @@ class Node:
             self.node_id, f"starts incarnation {self.incarnation} at {self.state.applied}"
         )
         self._schedule_tick(self.incarnation)
+
+    def set_timing(self, election_timeout_ms: int, clock_drift_percent: int) -> None:
+        """Change the settings for the next start."""
+        self._config = replace(
+            self._config,
+            election_timeout_ms=election_timeout_ms,
+            heartbeat_interval_ms=election_timeout_ms // 5,
+            clock_drift_percent=clock_drift_percent,
+        )
 
     def crash(self, kept_count: int | None = None) -> None:
         """Kill the process, and lose all writes that are not durable except for the first `kept_count`."""

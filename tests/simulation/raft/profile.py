@@ -33,6 +33,8 @@ FAULT_WEIGHTS: tuple[tuple[str, int], ...] = (
     ("transfer", 6),
     ("campaign", 3),
     ("step_down", 3),
+    ("handicap", 4),
+    ("change_timing", 6),
     ("drift", 2),
     ("distrust_clock", 2),
     ("compact", 8),

@@ -75,6 +75,14 @@ BY_SCENARIO = (
     ),
     ByScenario(leases.lease_runs_from_the_answer, scenarios.SLOW_ANSWER, LinearizableReads),
     ByScenario(leases.busy_extends_the_lease, scenarios.BUSY_KEEPS_A_DEPOSED_LEADER, LinearizableReads),
+    ByScenario(leases.lease_follows_own_settings, scenarios.SHORTER_TIMEOUT, LinearizableReads),
+    ByScenario(leases.lease_follows_own_settings, scenarios.MORE_DRIFT, LinearizableReads),
+    ByScenario(leases.lease_has_no_maximum, scenarios.TIMEOUT_IS_LOWERED, LinearizableReads),
+    ByScenario(leases.quiet_start_follows_the_new_timeout, scenarios.TIMEOUT_IS_LOWERED, LinearizableReads),
+    ByScenario(
+        leases.restarted_node_campaigns_at_once, scenarios.RESTARTED_VOTER_CAMPAIGNS, LinearizableReads
+    ),
+    ByScenario(leases.heartbeats_follow_own_settings, scenarios.SHORTER_TIMEOUT, None),
     ByScenario(leases.busy_is_ignored, scenarios.NODES_COMPUTE_FOR_LONG, None),
     ByScenario(leases.busy_counts_forever, scenarios.LEADER_COMPUTES_FOREVER, None),
     ByScenario(leases.lease_ignores_drift, scenarios.DRIFTING_CLOCKS, LinearizableReads),

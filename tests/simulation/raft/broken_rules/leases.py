@@ -9,7 +9,7 @@ import pytest
 from raftkv.raft import core, election, liveness, read_index, replication
 from raftkv.raft.core import RaftCore
 from raftkv.raft.state import LeaderState, RaftState
-from raftkv.raft.types import LEADER, Busy
+from raftkv.raft.types import LEADER, Busy, HeartbeatReply
 from tests.simulation.raft.process import Input, Process, StopPoint, process_with
 
 
@@ -21,7 +21,7 @@ def lease_runs_from_the_answer(monkeypatch: pytest.MonkeyPatch) -> type[Process]
         quorum_round = leader.quorum_round
         settle_rounds(state, leader)
         if leader.quorum_round > quorum_round:
-            leader.lease_end_ns = state.now_ns + state.lease_ns
+            leader.lease_end_ns = state.now_ns + read_index._lease_ns(state)
 
     monkeypatch.setattr(read_index, "_advance_quorum_round", settle_from_now)
     return Process
@@ -34,15 +34,46 @@ def lease_is_judged_by_the_last_tick(monkeypatch: pytest.MonkeyPatch) -> type[Pr
     return Process
 
 
-def lease_ignores_drift(_: pytest.MonkeyPatch) -> type[Process]:
+def lease_ignores_drift(monkeypatch: pytest.MonkeyPatch) -> type[Process]:
     """Thesis §6.4.1: the lease is shortened by the possible drift of the followers' clocks."""
+    monkeypatch.setattr(read_index, "_lease_ns", liveness.shortest_timeout_ns)
+    return Process
+
+
+def lease_follows_own_settings(monkeypatch: pytest.MonkeyPatch) -> type[Process]:
+    """The lease depends on the timeouts and the drifts of the followers."""
+    monkeypatch.setattr(read_index, "_lease_ns", lambda state: state.election_timeout_ns * 95 // 100)
+    return Process
+
+
+def lease_has_no_maximum(monkeypatch: pytest.MonkeyPatch) -> type[Process]:
+    """No lease is longer than the quiet start, whatever timeouts the followers have."""
+    monkeypatch.setattr(read_index, "_lease_ns", lambda state: liveness.shortest_timeout_ns(state) * 9 // 10)
+    return Process
+
+
+def quiet_start_follows_the_new_timeout(_: pytest.MonkeyPatch) -> type[Process]:
+    """A restarted node may have acknowledged a round with a longer timeout than it has now."""
 
     class Core(RaftCore):
         def tick(self, now_ns: int, *, stalled_ns: int = 0) -> None:
-            self._state.lease_ns = self._state.election_timeout_ns
+            state = self._state
+            state.quiet_until_ns = min(state.quiet_until_ns, now_ns + state.election_timeout_ns)
             super().tick(now_ns, stalled_ns=stalled_ns)
 
     return process_with(Core)
+
+
+def restarted_node_campaigns_at_once(monkeypatch: pytest.MonkeyPatch) -> type[Process]:
+    """The quiet start also covers a node's vote for itself."""
+    monkeypatch.setattr(election, "_is_own_vote_promised", election._has_heard_leader)
+    return Process
+
+
+def heartbeats_follow_own_settings(monkeypatch: pytest.MonkeyPatch) -> type[Process]:
+    """A leader sends heartbeats often enough for the shortest timeout."""
+    monkeypatch.setattr(liveness, "heartbeat_interval_ns", lambda state: state.heartbeat_interval_ns)
+    return Process
 
 
 def lease_outlives_timeout_now(monkeypatch: pytest.MonkeyPatch) -> type[Process]:
@@ -109,7 +140,8 @@ def busy_extends_the_lease(monkeypatch: pytest.MonkeyPatch) -> type[Process]:
     def acknowledge(state: RaftState, msg: Busy) -> None:
         liveness.on_busy_follower(state, msg)
         leader = state.leading()
-        read_index.on_round_ack(state, leader.progresses[msg.sender], leader.round)
+        reply = HeartbeatReply(msg.term, msg.sender, msg.to, leader.round)
+        read_index.on_round_ack(state, leader.progresses[msg.sender], reply)
 
     monkeypatch.setitem(core._HANDLERS, Busy, {**core._HANDLERS[Busy], LEADER: acknowledge})
     return Process

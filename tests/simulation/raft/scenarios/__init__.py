@@ -28,6 +28,10 @@ def _uncached(script: Callable[[Stage], None]) -> Scenario:
 
 
 VOTER_RESTARTS = Scenario(leases.voter_restarts)
+SHORTER_TIMEOUT = Scenario(leases.followers_have_a_shorter_timeout)
+MORE_DRIFT = Scenario(leases.followers_allow_for_more_drift)
+TIMEOUT_IS_LOWERED = Scenario(leases.followers_restart_with_a_shorter_timeout)
+RESTARTED_VOTER_CAMPAIGNS = Scenario(leases.restarted_voter_is_told_to_campaign)
 VOTER_IS_ASKED = Scenario(leases.voter_is_asked_while_the_leader_lives)
 PRISTINE_VOTER_RESTARTS = Scenario(leases.pristine_voter_restarts)
 SLOW_ANSWER = Scenario(leases.slow_answer)

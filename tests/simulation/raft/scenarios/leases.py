@@ -7,10 +7,11 @@ old leader is read.
 
 from __future__ import annotations
 
+from raftkv.raft.core import RaftCore
 from raftkv.raft.types import EMPTY, AppendEntries, Busy, Heartbeat, HeartbeatReply, Message, TimeoutNow
 from tests.simulation.raft.node import Node
 from tests.simulation.raft.operations import INDEX_READ, LEASE_READ, WRITE
-from tests.simulation.raft.process import Transfer
+from tests.simulation.raft.process import Call, Transfer
 from tests.simulation.raft.profile import Profile
 from tests.simulation.raft.stage import ELECTION_TIMEOUT_MS, LEASE_MS_MAX, Stage
 from tests.support.clock import MILLISECOND
@@ -46,6 +47,67 @@ def voter_restarts(stage: Stage) -> None:
     voter.crash()
     voter.start()
     _read_at_the_deposed(stage, leader, rival)
+
+
+def _restart_with_timeout(node: Node, timeout_ms: int, *, drift_percent: int = 5) -> None:
+    node.crash()
+    node.set_timing(timeout_ms, drift_percent)
+    node.start()
+
+
+def _read_once_replaced(stage: Stage, leader: Node) -> None:
+    """Isolate the leader, and read there as soon as another leader has written."""
+    others = stage.others(leader)
+    stage.separate([leader], others)
+    for _ in range(30):
+        stage.let_lead(others[-1])
+        if successors := [node for node in others if node.core is not None and node.core.is_serving]:
+            stage.write(successors[0])
+            stage.read(leader)
+            return
+    raise AssertionError("the majority elects no leader")
+
+
+def _retime_followers(stage: Stage, timeout_ms: int, *, drift_percent: int = 5) -> Node:
+    """Elect a leader, and restart its followers one by one with other settings. Return the leader."""
+    leader = stage.elect()
+    for node in stage.others(leader):
+        _restart_with_timeout(node, timeout_ms, drift_percent=drift_percent)
+        stage.run_ms(2 * ELECTION_TIMEOUT_MS)
+    stage.require(lambda: stage.leader() is leader, "a rolling restart of the followers keeps the leader")
+    return leader
+
+
+def followers_have_a_shorter_timeout(stage: Stage) -> None:
+    """Their timeout is even shorter than the time between the heartbeats that the leader is set to send."""
+    _read_once_replaced(stage, _retime_followers(stage, 50))
+
+
+def followers_allow_for_more_drift(stage: Stage) -> None:
+    """Their clocks are fast, within their own setting but beyond the leader's."""
+    leader = _retime_followers(stage, ELECTION_TIMEOUT_MS, drift_percent=50)
+    for node in stage.others(leader):
+        node.clock.set_drift(450_000)
+    _read_once_replaced(stage, leader)
+
+
+def followers_restart_with_a_shorter_timeout(stage: Stage) -> None:
+    """The leader is cut off before it learns of their new timeout."""
+    for node in stage.nodes:
+        _restart_with_timeout(node, 4 * ELECTION_TIMEOUT_MS)
+    leader = stage.elect()
+    for node in stage.others(leader):
+        _restart_with_timeout(node, 50)
+    _read_once_replaced(stage, leader)
+
+
+def restarted_voter_is_told_to_campaign(stage: Stage) -> None:
+    """An operator forces a failover to the voter right after its restart. The rival would vote for it."""
+    leader, voter, _ = _stand_between(stage)
+    voter.crash()
+    voter.start()
+    voter.receive(Call(RaftCore.campaign))
+    _read_at_the_deposed(stage, leader, voter)
 
 
 def voter_is_asked_while_the_leader_lives(stage: Stage) -> None:

@@ -111,7 +111,9 @@ def test_a_resting_node_meets_its_deadlines(check: Callable[[], None]) -> None:
         (
             liveness,
             "tick_due_ns",
-            lambda state: state.leader.heartbeat_due_ns if state.leader else NEVER_NS,
+            lambda state: (
+                state.leader.heartbeat_sent_ns + state.heartbeat_interval_ns if state.leader else NEVER_NS
+            ),
             check_election,
         ),
     ],

@@ -36,9 +36,10 @@ FROZEN = {
     "RequestVoteReply": "term sender to is_pre_vote is_granted",
     "AppendEntries": "term sender to prev_log_index prev_log_term leader_commit round entries"
     " prev_log_checksum",
-    "AppendEntriesReply": "term sender to round is_success match_index conflict_index conflict_term clock_us",
+    "AppendEntriesReply": "term sender to round is_success match_index conflict_index conflict_term clock_us"
+    " election_timeout_ms clock_drift_percent",
     "Heartbeat": "term sender to leader_commit round term_start_index time_ms",
-    "HeartbeatReply": "term sender to round clock_us handicap",
+    "HeartbeatReply": "term sender to round clock_us election_timeout_ms clock_drift_percent handicap",
     "TimeoutNow": "term sender to",
     "TransferRequest": "term sender to",
     "Forward": "term sender to incarnation number payload",
