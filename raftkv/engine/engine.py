@@ -159,7 +159,7 @@ class Engine:
         )
         disk_space = DiskSpaceMonitor(group, disks.space, group_log, send_snapshot=snapshots.maybe_send_to)
         self.admission.on_members()
-        self.health = HealthMonitor(group, disk_stalls, disk_space, clock_drift, disks.kv_store)
+        self.health = HealthMonitor(group, disk_stalls, disk_space, clock_drift, disks.kv_store, links)
         self.skew = ClockSkewDetector(group)
         self.lost_state = LostStateDetector(group, disks.data_dir, config)
         self.corruption_check = CorruptionCheck(

@@ -114,6 +114,17 @@ def is_active(state: RaftState, progress: Progress) -> bool:
     return heard_ns is not None and state.now_ns - heard_ns < state.election_timeout_ns
 
 
+def majority_sync_ms(state: RaftState) -> int:
+    """Leader: return the fsync time that a majority does not exceed. Silent voters count as the slowest."""
+    times_ms = {state.node_id: state.sync_ms}
+    for node_id, progress in state.leading().progresses.items():
+        if progress.handicap is not None and is_active(state, progress):
+            times_ms[node_id] = progress.sync_ms
+    slowest_ms = max(state.majority_sync_ms, *times_ms.values())
+    negated = {voter: -times_ms.get(voter, slowest_ms) for voter in state.membership.voter_ids}
+    return -joint_value(negated, state.halves)
+
+
 def silent_since_ns(leader: LeaderState, progress: Progress) -> int:
     """Return the time from which check-quorum counts a follower's silence."""
     return max(_heard_ns(leader, progress), progress.excused_ns)

@@ -100,6 +100,7 @@ def on_leader_tick(state: RaftState) -> None:
     leader = state.leading()
     if state.now_ns - leader.heartbeat_sent_ns >= liveness.heartbeat_interval_ns(state):
         leader.heartbeat_sent_ns = state.now_ns
+        state.majority_sync_ms = liveness.majority_sync_ms(state)
         read_index.begin_round(state)
         send_heartbeats(state)
         return
@@ -151,6 +152,10 @@ def on_heartbeat_reply(state: RaftState, msg: HeartbeatReply) -> None:
     progress.heard_ns = state.now_ns
     read_index.on_round_ack(state, progress, msg)
     progress.handicap = msg.handicap
+    progress.sync_ms = msg.sync_ms
+    progress.is_storing = msg.is_storing
+    if msg.is_storing:  # a second copy would only delay the entries behind it
+        progress.waiting_since_ns = state.now_ns
     patience_ns = state.election_timeout_ns // 2 + (progress.inflights.bytes >> 20) * TRANSFER_NS_PER_MB
     if progress.is_waiting and state.now_ns - progress.waiting_since_ns >= patience_ns:
         if progress.state is REPLICATE:
@@ -205,7 +210,14 @@ def _send_heartbeat(state: RaftState, leader: LeaderState, progress: Progress) -
     start_index = leader.term_start_index if leader.term_start_index <= state.log.commit_index else 0
     state.outbox.messages.append(
         Heartbeat(
-            state.current_term, state.node_id, progress.node_id, leader_commit, leader.round, start_index
+            state.current_term,
+            state.node_id,
+            progress.node_id,
+            leader_commit,
+            leader.round,
+            start_index,
+            majority_sync_ms=state.majority_sync_ms,
+            is_commit_stalled=state.is_commit_stalled,
         )
     )
 
@@ -284,6 +296,8 @@ def on_heartbeat(state: RaftState, msg: Heartbeat) -> None:
     on_leader_time(state, msg.sender)
     lost_state.check_heartbeat(state, msg)
     state.log.commit_to(msg.leader_commit)
+    state.majority_sync_ms = msg.majority_sync_ms
+    state.is_commit_stalled = msg.is_commit_stalled
     handicap = state.handicap if state.may_lead else Handicap.BARRED
     reply = HeartbeatReply(
         state.current_term,
@@ -293,6 +307,8 @@ def on_heartbeat(state: RaftState, msg: Heartbeat) -> None:
         election_timeout_ms=state.config.election_timeout_ms,
         clock_drift_percent=state.config.clock_drift_percent,
         handicap=handicap,
+        sync_ms=state.sync_ms,
+        is_storing=state.is_storing,
     )
     _round_ack_outbox(state).append(reply)
 

@@ -14,10 +14,15 @@ only one with the newest entries. It then leads just long enough to pass them on
 
 from __future__ import annotations
 
+from typing import Final
+
 from raftkv.raft.liveness import is_active
-from raftkv.raft.progress import Progress
+from raftkv.raft.progress import REPLICATE, Progress
 from raftkv.raft.state import RaftState, Transfer
 from raftkv.raft.types import LEADER, NOBODY, Handicap, NotLeader, TimeoutNow, TransferRequest
+
+#: Election timeouts between two attempts of a leader that still serves. Each attempt makes writes wait.
+_MILD_PAUSE_TIMEOUTS: Final = 20
 
 
 def transfer_leadership(state: RaftState, to: int) -> None:
@@ -50,7 +55,10 @@ def maybe_send_timeout_now(state: RaftState) -> None:
     """Tell the target to campaign if it has the whole log."""
     leader = state.leading()
     transfer = leader.transfer
-    if transfer is None or leader.progresses[transfer.to].match_index < state.log.last_index:
+    if transfer is None:
+        return
+    target = leader.progresses[transfer.to]
+    if target.match_index < state.log.last_index or target.refuses_transfer:
         return
     leader.has_sent_timeout_now = True
     state.outbox.messages.append(TimeoutNow(state.current_term, state.node_id, transfer.to))
@@ -60,12 +68,15 @@ def on_leader_tick(state: RaftState) -> None:
     """Abandon a transfer that is overdue or refused. Start one if a follower would be a better leader."""
     leader = state.leading()
     if (transfer := leader.transfer) is not None:
-        is_refused = (leader.progresses[transfer.to].handicap or 0) >= Handicap.NOT_APPLYING
+        is_refused = leader.progresses[transfer.to].refuses_transfer
         if is_refused or state.now_ns >= transfer.deadline_ns:
             leader.transfer = None
-    if state.handicap:
-        needed_index = max(state.log.commit_index, leader.term_start_index)
-        hand_over(state, [each for each in better_voters(state) if each.match_index >= needed_index])
+    is_paused = state.handicap < Handicap.FULL_DISK and state.now_ns < state.next_mild_transfer_ns
+    if not state.handicap or is_paused:
+        return
+    hand_over(state, [each for each in active_voters(state) if _is_better(state, each)])
+    if leader.transfer is not None:
+        state.next_mild_transfer_ns = state.now_ns + _MILD_PAUSE_TIMEOUTS * state.election_timeout_ns
 
 
 def active_voters(state: RaftState) -> list[Progress]:
@@ -77,10 +88,15 @@ def active_voters(state: RaftState) -> list[Progress]:
     ]
 
 
-def better_voters(state: RaftState) -> list[Progress]:
-    """Leader: return the active voters that are known to have a smaller handicap than this node."""
-    voters = active_voters(state)
-    return [each for each in voters if each.handicap is not None and each.handicap < state.handicap]
+def _is_better(state: RaftState, progress: Progress) -> bool:
+    """True if the follower is known to have a smaller handicap than its leader, and has caught up.
+
+    Under load a distant follower never has all committed entries, so entries in flight count too.
+    """
+    if progress.handicap is None or progress.handicap >= state.handicap:
+        return False
+    sent_index = progress.next_index - 1 if progress.state is REPLICATE else progress.match_index
+    return progress.match_index >= state.leading().term_start_index and sent_index >= state.log.commit_index
 
 
 def hand_over(state: RaftState, candidates: list[Progress]) -> None:

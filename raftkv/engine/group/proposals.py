@@ -221,6 +221,8 @@ class Proposals:
 
     def maybe_make_room(self) -> bool:
         """Stop counting answered batches. Return True if the queue takes more commands, of any size."""
+        if not self._queue_bytes_max:
+            return False
         if self._memory_bytes >= self._queue_bytes_max:  # a deposed leader's may be answered out of order
             batches = sorted(self._counted_batches, key=attrgetter("is_answered"), reverse=True)
             self._counted_batches = deque(batches)
@@ -239,7 +241,8 @@ class Proposals:
                 self.reports_count += 1
                 continue
             is_full = self._queue.forwarded_bytes >= self._settings.config.uncommitted_bytes_max
-            if (is_full or self.disk_pressure is DiskPressure.FULL) and forward.payload != _EMPTY_BATCH:
+            lacks_space = self.disk_pressure is DiskPressure.FULL or not self._queue_bytes_max
+            if (is_full or lacks_space) and forward.payload != _EMPTY_BATCH:
                 continue
             try:
                 sub_batches = self._inbox.take(forward)
@@ -607,7 +610,10 @@ class Proposals:
     # -- disk space -------------------------------------------------------------------------
 
     def limit_to_space(self, pressure: DiskPressure, *, queue_bytes_max: int) -> None:
-        """Adapt to the free space; see `health.disk_space`. The disks must have room for a full queue."""
+        """Adapt to the free space; see `health.disk_space`. The disks must have room for a full queue.
+
+        While `queue_bytes_max` is 0, the queue counts as full, so new writes wait with their senders.
+        """
         self.disk_pressure = pressure
         self._queue_bytes_max = min(queue_bytes_max, self._settings.config.uncommitted_bytes_max)
 

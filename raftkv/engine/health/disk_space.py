@@ -9,7 +9,8 @@ The state machine may still remove expired data, which could not be read as miss
   voters that are not make no majority. The leader reports that to the followers.
 * Each node refuses its own clients' writes according to the group's disk pressure, and all of them if it is
   FULL itself. A command with unknown effects can still be refused when the leader runs it.
-* A leader transfers leadership to a follower with more space that needs no snapshot.
+* Disk pressure is a `Handicap`, so a leader hands over to a follower with more space. Its own pressure causes
+  no refusals meanwhile: writes go on if it is SHORT, and wait if it is FULL.
 * A follower whose space is exhausted takes no entries, so it stays up while the majority goes on. It can't
   learn of deletions from the log then. So the leader offers it snapshots, until one is small enough.
 """
@@ -24,7 +25,7 @@ from raftkv.engine.group.group import Group
 from raftkv.engine.group.ticker import Interval
 from raftkv.engine.storage.log.protocols import AnyGroupLog
 from raftkv.engine.storage.space import DiskPressure, DiskSpace
-from raftkv.raft.types import NOBODY, PeerStatus
+from raftkv.raft.types import NOBODY, Handicap, PeerStatus
 
 log = logging.getLogger(__name__)
 
@@ -32,13 +33,18 @@ log = logging.getLogger(__name__)
 _BYTES_PER_CHECK: Final = 32 << 20
 #: How long a report of disk pressure is valid, and how long a silent follower counts as available.
 _REPORT_NS: Final = 5_000_000_000
-#: Regular checks before the first attempt to transfer leadership for lack of space, so that other nodes can
-#: report their own disk pressure first; and checks between two attempts.
-_CHECKS_BEFORE_HAND_OVER: Final = 2
-_CHECKS_PER_HAND_OVER: Final = 10
+#: A SHORT leader waits this long before it hands over, so that the others can report their own pressure.
+_SHORT_GRACE_NS: Final = 2_000_000_000
+#: Writes are refused if a hand-over takes longer.
+_HAND_OVER_NS: Final = 2_000_000_000
 #: Regular checks for which a follower must be FULL before it is offered a snapshot. It may free space itself.
 _CHECKS_BEFORE_SNAPSHOT: Final = 4
 
+_HANDICAPS: Final = {
+    DiskPressure.NONE: Handicap.NONE,
+    DiskPressure.SHORT: Handicap.SHORT_DISK,
+    DiskPressure.FULL: Handicap.FULL_DISK,
+}
 _REFUSED: Final = {
     DiskPressure.NONE: "writes are accepted again",
     DiskPressure.SHORT: "writes that add data are refused, because free disk space is low",
@@ -67,8 +73,10 @@ class DiskSpaceMonitor:
         self._leader_id: int | None = None
         #: This node's disk pressure as it was logged last, and the disk pressure that it reported last.
         self._logged = self._reported = DiskPressure.NONE
-        #: Number of successive regular checks that found this leader short, and a follower with more space.
-        self._short_checks_count = 0
+        #: When this node's pressure or the leader last changed.
+        self._changed_ns = group.clock.now_ns()
+        #: The handicap that follows from this node's pressure.
+        self.handicap = Handicap.NONE
         #: Follower -> number of successive regular checks that found it FULL and behind.
         self._full_checks_counts: dict[int, int] = {}
 
@@ -84,6 +92,8 @@ class DiskSpaceMonitor:
         elif self._reports_count == proposals.reports_count and self._leader_id == self._group.leader_id:
             return
         self._reports_count = proposals.reports_count
+        if space.disk_pressure is not self._logged or self._leader_id != self._group.leader_id:
+            self._changed_ns = self._group.clock.now_ns()
         self._log_own_pressure()
         self._decide(is_regular=is_regular)
 
@@ -107,14 +117,18 @@ class DiskSpaceMonitor:
         proposals = self._group.proposals
         now_ns = group.clock.now_ns()
         reports = proposals.pressures_since(now_ns - _REPORT_NS)
+        self.handicap = _HANDICAPS[self.space.disk_pressure]
         if group.is_leader:
+            hand_over_ns = self._changed_ns + (0 if self.space.is_full else _SHORT_GRACE_NS)
+            if now_ns < hand_over_ns:
+                self.handicap = Handicap.NONE
+            may_wait = now_ns < hand_over_ns + _HAND_OVER_NS
             peers = group.core.status(now_ns).peers
-            pressure = reported = self._lead(peers, reports, is_regular=is_regular)
+            pressure = reported = self._group_pressure(peers, reports, may_wait=may_wait)
             receivers = [peer.node_id for peer in peers]
             if is_regular:
                 self._offer_snapshots(peers, reports)
         else:
-            self._short_checks_count = 0
             self._full_checks_counts = {}
             reported = self.space.disk_pressure
             is_own_decisive = self.space.is_full or group.leader_id == NOBODY
@@ -129,12 +143,13 @@ class DiskSpaceMonitor:
         if pressure is not proposals.disk_pressure:
             event = "writes_refused" if pressure else "writes_accepted"
             log.log(logging.WARNING if pressure else logging.INFO, _REFUSED[pressure], extra={"event": event})
-        proposals.limit_to_space(pressure, queue_bytes_max=self.space.unseen_bytes_max)
+        holds_writes = self.space.is_full and pressure is not DiskPressure.FULL
+        proposals.limit_to_space(pressure, queue_bytes_max=0 if holds_writes else self.space.unseen_bytes_max)
 
-    def _lead(
-        self, peers: list[PeerStatus], reports: dict[int, DiskPressure], *, is_regular: bool
+    def _group_pressure(
+        self, peers: list[PeerStatus], reports: dict[int, DiskPressure], *, may_wait: bool
     ) -> DiskPressure:
-        """Return the group's disk pressure. Transfer leadership if a follower has more space."""
+        """Return the group's disk pressure. `may_wait` is False once a hand-over is overdue."""
         group = self._group
         own = self.space.disk_pressure
         voters = frozenset(group.core.membership.voters)
@@ -146,23 +161,15 @@ class DiskSpaceMonitor:
         }
         # If the nodes that respond are no majority, the lack of a leader will be the reason to refuse writes.
         of_majority = max(sorted([own, *heard.values()])[: (1 + len(peers)) // 2 + 1])
-        successors = {
-            peer.node_id for peer in peers if peer.state != "snapshot" and heard.get(peer.node_id, own) < own
-        }
-        # The transfer of leadership comes first. Refuse writes if it is impossible or has failed.
-        has_failed = self._short_checks_count > _CHECKS_BEFORE_HAND_OVER
-        may_wait = (
-            successors and own is DiskPressure.SHORT and not (has_failed or group.proposals.disk_pressure)
+        has_successor = any(
+            peer.state != "snapshot"
+            and heard.get(peer.node_id, own) < own
+            and peer.handicap < _HANDICAPS[own]
+            for peer in peers
         )
-        if not own:
-            self._short_checks_count = 0
-        elif successors and is_regular:
-            checks_count = self._short_checks_count - _CHECKS_BEFORE_HAND_OVER
-            self._short_checks_count += 1
-            if checks_count >= 0 and checks_count % _CHECKS_PER_HAND_OVER == 0:
-                successor = group.hand_over(avoid=voters - successors)
-                log.info("free disk space is low: transferring leadership to node %d", successor)
-        return of_majority if may_wait else max(own, of_majority)
+        if may_wait and has_successor:
+            own = min(own, group.proposals.disk_pressure)  # refusals that have begun go on
+        return max(own, of_majority)
 
     def _offer_snapshots(self, peers: list[PeerStatus], reports: dict[int, DiskPressure]) -> None:
         self._full_checks_counts = {

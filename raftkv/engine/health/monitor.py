@@ -5,11 +5,15 @@ long as the disk hangs, while every write waits. So the leader steps down and na
 follower as its successor. It doesn't campaign or accept leadership until the disk has worked for a while. If
 the event loop itself hangs, for instance in a write, this code doesn't run: see `watchdog`.
 
-**The node has a backlog** of committed entries, for instance after a long absence. It can win an election,
-but can't serve until it has applied them. So it leads just long enough to pass its log on. The same holds for
-a node whose **state is dropped or damaged**. Both have a `Handicap`, on which `raft.transfer` acts.
+With any other fault, this node may still be the best leader there is. So it only gets a `Handicap`, and
+`raft.transfer` hands over if a follower has a smaller one. From the worst to the mildest:
 
-**The disk is nearly full**: see `disk_space`.
+* **Its state is dropped or damaged, or it has a backlog** of committed entries after winning an election. It
+  can't serve, so it leads just long enough to pass its log on.
+* **It has led without committing** (`progress`), **or its store takes no rows.** In the first case no
+  follower may be able to catch up, so the leader steps down without waiting for one.
+* **Its disk is full, or short of space** (`disk_space`).
+* **Its disk is slow** (`progress`).
 
 **The clock can't be trusted** (`clock_drift`). Reads use ReadIndex instead of the lease until the clock was
 right for ten seconds, and the node keeps its promise to a leader for twice as long. After a jump it doesn't
@@ -25,15 +29,22 @@ from raftkv.engine.group.group import Group
 from raftkv.engine.group.ticker import NOW_NS
 from raftkv.engine.health.clock_drift import ClockDriftDetector, Fault
 from raftkv.engine.health.disk_space import DiskSpaceMonitor
+from raftkv.engine.health.progress import CommitStallDetector, SlowDiskDetector
 from raftkv.engine.health.stalls import DiskStallDetector
 from raftkv.engine.status import HealthStatus
 from raftkv.engine.storage.state.store import KvStore
+from raftkv.engine.transport.transport import Transport
 from raftkv.raft.types import Handicap
 
 log = logging.getLogger(__name__)
 
-#: How long a new leader may take to apply its backlog before it steps down.
+#: How long a new leader may take to apply its backlog before it hands over.
 _BACKLOG_NS: Final = 2_000_000_000
+#: How long the store may refuse rows. Followers report earlier, so a stall on all nodes changes no leader.
+_LEADER_WRITE_STALL_NS: Final = 3_000_000_000
+_FOLLOWER_WRITE_STALL_NS: Final = 1_000_000_000
+#: How long a leader that has stepped down without progress keeps its handicap.
+_RESIGNED_NS: Final = 60_000_000_000
 
 
 class HealthMonitor:
@@ -46,19 +57,27 @@ class HealthMonitor:
         space: DiskSpaceMonitor,
         clock_drift: ClockDriftDetector,
         store: KvStore,
+        links: Transport,
     ) -> None:
         self._group = group
         self._store = store
         self._disk = disk
         self._space_monitor = space
         self._clock_drift = clock_drift
+        self._slow_disk = SlowDiskDetector(group, disk)
+        self._commits = CommitStallDetector(group, disk, links)
+        #: How often this node has stepped down without progress, and when that is forgotten.
+        self._resigned_count = 0
+        self._resigned_until_ns = 0
+        #: When the store last took rows.
+        self._storing_ns = group.clock.now_ns()
         self._was_stalled = False
         self._was_trusted = True
         #: Since when this node has been a leader with a backlog.
         self._backlog_since_ns = group.clock.now_ns()
         #: After a backlog was found: the index that ends it. Else 0.
         self._awaited_index = 0
-        group.core.set_handicap(self._handicap())
+        group.core.set_handicap(self._handicap(group.clock.now_ns()))
 
     def on_tick(self) -> None:
         """Check everything. Called before the group's tick, which relies on the clock. Raises ClockBroken."""
@@ -69,15 +88,21 @@ class HealthMonitor:
             self._was_stalled = self._disk.is_stalled
             self._on_stall_changed()
         self._check_backlog(now_ns)
+        self._check_progress(now_ns)
         self._space_monitor.on_tick()
-        self._group.core.set_handicap(self._handicap())
+        self._group.core.set_handicap(self._handicap(now_ns))
 
-    def _handicap(self) -> Handicap:
+    def _handicap(self, now_ns: int) -> Handicap:
         """Return the worst reason why this node should not lead."""
         group = self._group
         if group.applier.awaits_snapshot or group.core.last_applied < self._awaited_index:
             return Handicap.NOT_APPLYING
-        return Handicap.NONE
+        stall_ns_max = _LEADER_WRITE_STALL_NS if group.is_leader else _FOLLOWER_WRITE_STALL_NS
+        if self._resigned_count or now_ns - self._storing_ns > stall_ns_max:
+            return Handicap.NO_PROGRESS
+        if self._space_monitor.handicap:
+            return self._space_monitor.handicap
+        return Handicap.SLOW_DISK if self._slow_disk.is_slow else Handicap.NONE
 
     @property
     def tick_due_ns(self) -> int:
@@ -97,6 +122,8 @@ class HealthMonitor:
             is_disk_stalled=self._disk.is_stalled,
             disk_stalls_count=self._disk.stalls_count,
             damage=self._store.damage,
+            is_disk_slow=self._slow_disk.is_slow,
+            is_commit_stalled=self._group.core.is_commit_stalled,
             is_clock_trusted=self._clock_drift.is_trusted,
             clock_faults_count=self._clock_drift.faults_count,
         )
@@ -139,6 +166,34 @@ class HealthMonitor:
         )
         if group.has_peers:
             group.core.step_down(group.clock.now_ns())
+            group.wake()
+
+    # -- progress ---------------------------------------------------------------------------
+
+    def _check_progress(self, now_ns: int) -> None:
+        group = self._group
+        core = group.core
+        commits = self._commits
+        self._slow_disk.on_tick(now_ns)
+        commits.on_tick(now_ns, is_leader=group.is_leader)
+        core.report_progress(
+            sync_ms=self._slow_disk.sync_ms,
+            is_storing=commits.is_storing,
+            is_commit_stalled=commits.is_stalled,
+        )
+        if not group.applier.is_stalled:
+            self._storing_ns = now_ns
+        if now_ns >= self._resigned_until_ns:
+            self._resigned_count = 0
+        # If the role keeps coming back, the fault is not this node's. So it waits twice as long each time.
+        if commits.waited_ns >= commits.limit_ns << self._resigned_count and commits.could_others_commit(
+            now_ns
+        ):
+            log.warning("stepping down, so that another node can commit", extra={"event": "commit_stalled"})
+            self._resigned_count += 1
+            self._resigned_until_ns = now_ns + _RESIGNED_NS
+            core.step_down(now_ns)
+            core.allow_leadership()  # the handicap delays its campaigns
             group.wake()
 
     # -- a backlog --------------------------------------------------------------------------

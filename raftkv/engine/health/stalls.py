@@ -9,18 +9,22 @@ slept during an fsync, the disk did not hang.
 from __future__ import annotations
 
 import select
+from collections import deque
 from collections.abc import Callable
 from typing import Final
 
 from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.group.clock import Clock
+from raftkv.engine.group.ticker import TICK_NS
 
 #: A longer time between two ticks counts as this long.
-_TICK_NS_MAX: Final = 50_000_000
+TICK_NS_MAX: Final = 50_000_000
 #: Lower limit for `disk_stall_ms`. If ordinary fsyncs counted as hanging, no node would ever lead.
 _STALL_MS_MIN: Final = 500
 #: Additional time for each MB that an fsync has to write.
 _NS_PER_MB: Final = 50_000_000
+#: Number of fsyncs whose times are kept.
+_RECENT_COUNT: Final = 5
 #: Seconds between two checks whether `debug_sync_delay_ms` has changed.
 _DELAY_CHECK_SECONDS: Final = 0.01
 
@@ -47,6 +51,18 @@ class DiskStallDetector:
         self.is_stalled = False
         #: Number of hangs since the start.
         self.stalls_count = 0
+        #: The times of the last fsyncs, of large ones per MB, with at most one for each tick. They are
+        #: counted in ticks. A clock would include the sync thread's wait for the GIL during long commands.
+        self.recent_syncs_ms = deque([0] * _RECENT_COUNT, _RECENT_COUNT)
+        self._running_ms = 0.0
+        #: The newest of these fsyncs: its number, and the time of the tick after its end.
+        self._timed_count = 0
+        self.synced_ns = self._ticked_ns
+
+    @property
+    def is_enabled(self) -> bool:
+        """False if the operator wants no change of leader because of fsyncs."""
+        return self._settings.config.disk_stall_ms > 0
 
     @property
     def is_syncing(self) -> bool:
@@ -80,13 +96,20 @@ class DiskStallDetector:
 
     def on_tick(self, now_ns: int) -> None:
         """Update `is_stalled`: True if an fsync hangs, until none has for the time of the limit."""
-        elapsed_ns = min(max(0, now_ns - self._ticked_ns), _TICK_NS_MAX)
+        elapsed_ns = min(max(0, now_ns - self._ticked_ns), TICK_NS_MAX)
         self._ticked_ns = now_ns
         begun_count = self._begun_count
-        if begun_count == self._ended_count or begun_count != self._seen_count:
+        ended_count = self._ended_count
+        if ended_count != self._timed_count:
+            self._timed_count = ended_count
+            self.synced_ns = now_ns
+            self.recent_syncs_ms.append(int(self._running_ms))
+            self._running_ms = 0
+        if begun_count <= ended_count or begun_count != self._seen_count:
             self._running_ns = 0
         else:
             self._running_ns += elapsed_ns
+            self._running_ms += min(elapsed_ns, TICK_NS) / 1e6 / max(1, self._size_bytes >> 20)
         self._seen_count = begun_count
         limit_ms = self._settings.config.disk_stall_ms
         limit_ns = max(limit_ms, _STALL_MS_MIN) * 1_000_000 if limit_ms else 0

@@ -30,7 +30,8 @@ from raftkv.raft.codec import decode, encode
 from raftkv.raft.types import Entry, EntryKind, Message, ProtocolError
 
 #: A larger batch is sent in parts. gRPC has one size limit for strangers and members, so it must be low.
-PART_BYTES: Final = 2 << 20
+#: Small parts also show that a large entry is still arriving; see `health.progress`.
+PART_BYTES: Final = CHUNK_BYTES_MAX
 ENVELOPE_BYTES_MAX: Final = PART_BYTES + 64
 
 #: The messages of the core, by the name of their field in a `Message`: AppendEntries is "append_entries".
@@ -103,6 +104,11 @@ class Translator:
         #: This end has accepted the other one as a member.
         self._has_welcomed = False
         self._parts = bytearray()
+
+    @property
+    def held_bytes(self) -> int:
+        """The size of the received parts of an incomplete batch."""
+        return len(self._parts)
 
     def pack(self, data: bytes) -> Iterator[bytes]:
         """Yield the serialized envelopes for at most PART_BYTES that this end has written."""

@@ -246,6 +246,7 @@ class _Pump:
                         self._may_read.clear()
                         await self._may_read.wait()
                     self.stream.receive(data)
+                self.stream.note_held(self._translator.held_bytes)
         except ProtocolError as error:
             self.stream.end(OSError(str(error)))
         except _RPC_ERRORS:

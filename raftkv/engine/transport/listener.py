@@ -56,6 +56,7 @@ from raftkv.engine.transport.handshake import (
 )
 from raftkv.engine.transport.network import Context, MakeProtocol, OpenPort
 from raftkv.engine.transport.sockets import end_address, tune
+from raftkv.engine.transport.streams import BufferedStream
 from raftkv.engine.transport.timeouts import PeerTimer
 from raftkv.engine.transport.tls import TLS_FIRST_BYTE
 from raftkv.raft.codec import decode
@@ -135,6 +136,11 @@ class Listener:
     def plain_count(self) -> int:
         """Number of connections from accepted peers that have no TLS."""
         return sum(not connection.is_tls for connection in self._identified.values())
+
+    def incomplete_bytes(self, node_id: int, channel: Channel) -> int:
+        """Return the received size of a peer's incomplete frame. 0 if there is none."""
+        connection = self._identified.get((node_id, channel))
+        return 0 if connection is None else connection.incomplete_bytes
 
     def on_accepted(self, connection: IncomingConnection) -> None:
         """Register a new connection and start its timeout."""
@@ -279,6 +285,12 @@ class IncomingConnection(asyncio.Protocol):
     def is_authenticated(self) -> bool:
         """True if the secret that both sides have proved to know is still accepted."""
         return self._authenticator.secret in self._listener.context.keyring.secrets
+
+    @property
+    def incomplete_bytes(self) -> int:
+        """The received size of an incomplete frame, including the parts that the network still holds."""
+        stream = self._transport
+        return self._reader.held_bytes + (stream.held_bytes if isinstance(stream, BufferedStream) else 0)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send the preamble and the challenge, and start the timeout of the handshake."""

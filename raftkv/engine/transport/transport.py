@@ -318,6 +318,10 @@ class Transport:
             if peer.urgent.is_up and peer.urgent.listener is not None
         )
 
+    def incomplete_bytes(self, node_id: int) -> int:
+        """Return how much has arrived of the entries or writes that a node is sending. 0 between messages."""
+        return self._listener.incomplete_bytes(node_id, Channel.BULK)
+
     def is_connected(self, node_id: int) -> bool:
         """True if both message channels to that node are connected."""
         return self.status(node_id).is_connected

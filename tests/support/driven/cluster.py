@@ -255,6 +255,8 @@ class Cluster:
         self.network: deque[tuple[int, int, bytes]] = deque()
         #: The same for the channel PUBSUB.
         self.published: list[tuple[int, int, bytes]] = []
+        #: (from, to) -> what has arrived of a message on a slow link.
+        self.incomplete_bytes: dict[tuple[int, int], int] = {}
         #: Cut links, as (from, to).
         self.cut: set[tuple[int, int]] = set()
         #: True if messages are only delivered by explicit calls of `deliver`.

@@ -98,6 +98,9 @@ class Links:
             if cluster_version and node_id != self._node_id
         }
 
+    def incomplete_bytes(self, node_id: int) -> int:
+        return self._cluster.incomplete_bytes.get((node_id, self._node_id), 0)
+
     def is_connected(self, node_id: int) -> bool:
         return self._cluster.reaches(self._node_id, node_id)
 

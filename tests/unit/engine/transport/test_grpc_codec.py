@@ -38,8 +38,10 @@ FROZEN = {
     " prev_log_checksum",
     "AppendEntriesReply": "term sender to round is_success match_index conflict_index conflict_term clock_us"
     " election_timeout_ms clock_drift_percent",
-    "Heartbeat": "term sender to leader_commit round term_start_index time_ms",
-    "HeartbeatReply": "term sender to round clock_us election_timeout_ms clock_drift_percent handicap",
+    "Heartbeat": "term sender to leader_commit round term_start_index time_ms"
+    " majority_sync_ms is_commit_stalled",
+    "HeartbeatReply": "term sender to round clock_us election_timeout_ms clock_drift_percent handicap"
+    " sync_ms is_storing",
     "TimeoutNow": "term sender to",
     "TransferRequest": "term sender to",
     "Forward": "term sender to incarnation number payload",
