@@ -46,8 +46,9 @@ SECTIONS = {
 }
 NOTES = {
     "Raft timing": (
-        "Except for `busy_ms_max`, they must be the same on all nodes, or reads can return old data.\n"
-        "Stop all nodes to change them."
+        "The nodes may differ in them, so a rolling restart can raise or lower them. Meanwhile the leader"
+        " adapts its heartbeats and\n[its lease](../use/guarantees.md#clocks) to the shortest timeout, and a"
+        " failover can take as long as with the longest."
     )
 }
 

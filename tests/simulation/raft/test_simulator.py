@@ -49,7 +49,7 @@ def test_every_property_holds_where_members_come_and_go(seed: int, node_count: i
 
 def test_churning_runs_change_members_and_bring_snapshots() -> None:
     """The groups have two initial members, so both nodes are needed."""
-    tallies = [healthy(RunSpec(seed, 2, 4_000, "churn")) for seed in range(1, 9)]
+    tallies = [healthy(RunSpec(seed, 2, 4_000, "churn")) for seed in range(1, 12)]
     assert sum(tally.snapshots for tally in tallies) >= 8
     assert sum(tally.membership_changes for tally in tallies) >= 40
 

@@ -114,7 +114,7 @@ def lagging_cluster(*node_ids: int) -> Cluster:
     for node_id in node_ids:
         cluster[node_id].rows.is_stalled = True
     cluster[1].ask("SET a 2")
-    cluster.run(5000)
+    cluster.run(500)
     return cluster
 
 
@@ -268,11 +268,8 @@ def test_a_leader_that_is_short_hands_over_to_a_member_with_room() -> None:
     assert info(cluster, 1, "raft")["raft_disk"] == "short"
 
 
-def test_a_leader_that_is_short_hands_over_to_no_member_that_needs_a_snapshot(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+def test_a_leader_that_is_short_hands_over_to_no_member_that_needs_a_snapshot() -> None:
     """It could not lead, but was asked to every ten seconds."""
-    caplog.set_level("INFO")
     cluster = three_nodes(log_cache_bytes_max=0)
     cluster.isolate(3)
     cluster[1].ask("SET a 1")
@@ -281,8 +278,9 @@ def test_a_leader_that_is_short_hands_over_to_no_member_that_needs_a_snapshot(
     cluster[1].copies.is_slow = True
     cluster.heal()
     fill(cluster[1], cluster[2])
-    cluster.run(5_000)
-    assert "transferring leadership" not in caplog.text
+    for _ in range(50):
+        cluster.run(100)
+        assert cluster[1].core.takes_entries, "no transfer is in progress"
     assert str(cluster[1].ask("SET a 1")[0]).startswith("MISCONF ")
     cluster[1].copies.is_slow = False
     cluster.run_until(lambda: cluster.leader is cluster[3], ms_max=15_000)

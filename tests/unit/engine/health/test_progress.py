@@ -310,7 +310,9 @@ def test_a_full_leader_refuses_writes_if_its_hand_over_fails() -> None:
     cluster = SlowCluster()
     cluster.narrow = {(1, 2)}
     cluster[1].ask(LARGE_WRITE)
-    fill(cluster[1], cluster[3], free_mb=10)
+    fill(cluster[3], free_mb=10)
+    cluster.run(1500)
+    fill(cluster[1], free_mb=10)
     cluster.run(4000)
     assert str(cluster[1].ask("SET a 1")[0]).startswith("MISCONF ")
 

@@ -72,6 +72,24 @@ def test_every_kind_of_message_arrives_as_it_was(with_any_net: WithNet) -> None:
     with_any_net(body)
 
 
+def test_the_receiver_sees_a_large_entry_arrive(with_any_net: WithNet) -> None:
+    """That tells a slow link from one that is stuck."""
+
+    async def body(net: Net) -> None:
+        first, second = await net.pair()
+        first.transport.send(2, 0, [append(1, bytes(16 << 20))])
+        first.transport.flush()
+        sizes = set()
+        async with asyncio.timeout(60):
+            while not second.messages:
+                sizes.add(second.transport.incomplete_bytes(1))
+                await asyncio.sleep(0)  # one turn of the event loop
+        assert max(sizes) > 0
+        assert second.transport.incomplete_bytes(1) == 0
+
+    with_any_net(body)
+
+
 def test_a_busy_peer_port_is_named(with_net: WithNet) -> None:
     async def body(net: Net) -> None:
         first = await net.listen(1)
