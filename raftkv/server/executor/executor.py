@@ -61,7 +61,8 @@ from raftkv.server.keyspace.cache import RecordCache
 from raftkv.server.keyspace.errors import ReadsDueKey, WrongType
 from raftkv.server.keyspace.events import messages_of
 from raftkv.server.keyspace.keyspace import NO_DEADLINE, Keyspace, Lookups
-from raftkv.server.keyspace.watch import KeyListeners
+from raftkv.server.keyspace.ownership import SlotRanges, decode_ranges, minus, union
+from raftkv.server.keyspace.watch import KeyListeners, MovedSlots
 from raftkv.server.resp.replies import CommandError, Error, Reply
 from raftkv.server.session.session import Session, split_context
 from raftkv.server.slots.handover import STEP_COMMAND
@@ -374,19 +375,22 @@ class Executor:
         if layout.SLOT_TABLE_ROW in stored.puts or (
             self.slot_table and layout.CONFIG_VERSION_ROW in stored.puts
         ):
-            self._load_slot_table()
+            self._load_slot_table(entries, stored)
         flushes_count = sum(first[0] == layout.KEYS for first, _ in stored.ranges)
         self.changes_count += tables.count(layout.KEYS) + (layout.DB_MAP in tables) + flushes_count
         self._notify(entries, stored, before_ms)
         return len(stored.ranges)
 
-    def _load_slot_table(self) -> None:
+    def _load_slot_table(self, entries: list[tuple[Layer, Changes]], stored: Layer) -> None:
         before = self.slot_table
+        ownership = self.keyspace.ownership
         table = self.slot_table = read_table(self.keyspace)
         self.shared_version = shared_version(self.keyspace, table)
         self.keyspace.reload_slots()
-        if before and table and table.releases_count != before.releases_count:
-            self.listeners.notify_all([0])  # this node will not see the changes of the released keys
+        if before and table and (table.stop, table.cluster_id) != (before.stop, before.cluster_id):
+            self.listeners.notify_all()
+        elif ownership and ownership.is_serving and (slots := _moved_slots(ownership.ranges, entries)):
+            self.listeners.notify_moved(MovedSlots(slots, self.keyspace, stored))
         self._on_table_stored()
 
     def _notify(self, entries: list[tuple[Layer, Changes]], stored: Layer, before_ms: int) -> None:
@@ -537,3 +541,13 @@ def _digest_of(layer: Layer, index: int) -> PendingDigest:
 
 def _reply_with(digest: PendingDigest) -> Generator[None, None, Reply]:
     return [(yield from digest.steps), digest.index]
+
+
+def _moved_slots(served: SlotRanges, entries: list[tuple[Layer, Changes]]) -> SlotRanges:
+    """Return the slots that entries take from `served` or add to it, even if a later one undoes that."""
+    moved: SlotRanges = ()
+    for layer, _ in entries:
+        if row := layer.puts.get(layout.OWNED_SLOTS_ROW):
+            owned = decode_ranges(row)
+            moved = union(moved, minus(served, owned), minus(owned, served))
+    return moved

@@ -5,7 +5,7 @@ The keys are taken from the changed rows, so command handlers need not report an
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from msgspec import Struct
@@ -14,7 +14,9 @@ from raftkv.engine.storage.overlay import Layer
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.databases import DATABASE_COUNT
 from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.keyspace.ownership import SlotRanges, mask_of
 from raftkv.server.keyspace.pages import first_expiry_of
+from raftkv.server.keyspace.slots import slot_of
 
 #: Gets the database, the key, and False if the key was only deleted. It may have been missing before.
 KeyListener = Callable[[int, bytes, bool], None]
@@ -32,6 +34,40 @@ _EXPIRED_COUNT_MAX: Final = 16_384
 _EXPIRED_BYTES_MAX: Final = 4 << 20
 #: The same for hashes with due fields. It is lower, because each commit visits them again.
 _DUE_HASHES_COUNT_MAX: Final = 1024
+#: Size of the rows that a node reads to name the keys of moved slots, before all keys count as changed.
+_MOVED_BYTES_MAX: Final = 4 << 20
+
+
+class MovedSlots:
+    """The slots that have left a shard in one commit, or have arrived. Another shard changes them unseen."""
+
+    def __init__(self, slots: SlotRanges, stored: Keyspace, changes: Layer) -> None:
+        self._slots = slots
+        self._mask = mask_of(slots)
+        self._stored = stored
+        self._changes = changes
+
+    def select(self, keys: Iterable[bytes]) -> list[bytes]:
+        """Return the keys that are in these slots."""
+        return [key for key in keys if self._mask[slot_of(key)]]
+
+    def read_keys(self) -> set[bytes] | None:
+        """Return the slots' keys, except those that `changed_keys` has. None if they are too many."""
+        prefix = bytes((layout.KEYS, self._stored.database_map.of(0)))
+        keys = set()
+        size_bytes = 0
+        for first, end in self._slots:
+            for row_key, row in self._stored.rows.scan(prefix + first.to_bytes(2), prefix + end.to_bytes(2)):
+                keys.add(layout.key_of(row_key))
+                size_bytes += len(row_key) + len(row)
+                if len(keys) > _CHANGED_COUNT_MAX or size_bytes > _MOVED_BYTES_MAX:
+                    return None
+        for key in self.select(layout.key_of(each) for each in self._changes.puts if each.startswith(prefix)):
+            if self._stored.serves(0, key):
+                keys.discard(key)
+            else:  # the same commit may have purged it
+                keys.add(key)
+        return keys
 
 
 class KeyListeners:
@@ -44,6 +80,7 @@ class KeyListeners:
         self.of_databases: dict[Callable[[dict[int, bool]], None], None] = {}
         #: Gets the results of `changed_keys` at each commit.
         self.of_all_keys: Callable[[set[bytes] | None, bool], None] | None = None
+        self._of_moved_slots: Callable[[MovedSlots], None] | None = None
         #: Memory of all watched and awaited keys. `Watch` and `BlockedKeys` add their shares.
         self.size_bytes = 0
         #: No hash has a due field from before this time. Scans begin here, to skip the deleted rows.
@@ -91,16 +128,28 @@ class KeyListeners:
         self.of_all_keys = listener
         self._first_due_field_ms = 0
 
+    def listen_to_moves(self, listener: Callable[[MovedSlots], None]) -> None:
+        self._of_moved_slots = listener
+
+    def notify_moved(self, moved: MovedSlots) -> None:
+        """Report that all keys of some slots have changed, including the missing ones."""
+        for key in moved.select(self.by_key):
+            for db, listener in list(self.by_key.get(key, ())):
+                if db == 0:
+                    listener(db, key, True)
+        if self._of_moved_slots:
+            self._of_moved_slots(moved)
+
     def count_memory(self, size_bytes: int) -> None:
         """Add to `size_bytes`. A negative size frees memory."""
         self.size_bytes += size_bytes
 
-    def notify_all(self, dbs: Sequence[int] = range(DATABASE_COUNT)) -> None:
-        """Report that whole databases have changed, because a snapshot has arrived or slots have left."""
+    def notify_all(self) -> None:
+        """Report that all keys have changed, because a snapshot has arrived or the shard has stopped."""
         self._first_due_field_ms = 0
         if self.of_all_keys:
             self.of_all_keys(None, False)
-        databases = dict.fromkeys(dbs, True)
+        databases = dict.fromkeys(range(DATABASE_COUNT), True)
         for on_databases in self.of_databases:
             on_databases(databases)
 

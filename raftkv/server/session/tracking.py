@@ -21,7 +21,7 @@ from itertools import filterfalse
 from typing import Final
 
 from raftkv.server.acl.permissions import User
-from raftkv.server.keyspace.watch import KeyListeners
+from raftkv.server.keyspace.watch import KeyListeners, MovedSlots
 from raftkv.server.resp.replies import RESP2, CommandError, Encoded, Error, encode
 
 #: Memory for one key of one client, besides the key's bytes.
@@ -119,6 +119,7 @@ class TrackedKeys:
         self._size_bytes = 0
         self._open_bytes = 0
         self._prefixes_count = 0
+        listeners.listen_to_moves(self._on_moved)
 
     def add(self, tracker: Tracker, prefixes: list[bytes]) -> None:
         """Turn tracking on, or add prefixes. Raises CommandError."""
@@ -211,6 +212,22 @@ class TrackedKeys:
         self._invalidate(sorted(filter(self.by_key.__contains__, keys), reverse=True), writer_id)
         if self.by_prefix:
             self._broadcast(sorted(keys), writer_id)
+
+    def _on_moved(self, moved: MovedSlots) -> None:
+        """Invalidate the keys of slots that have left or arrived."""
+        for tracker, open_keys in self._open.items():
+            if open_keys and tracker.stale is not None:
+                tracker.stale.update(moved.select(open_keys))
+        self._invalidate(sorted(moved.select(self.by_key), reverse=True))
+        if not self.by_prefix:
+            return
+        # The node does not know which keys a client with BCAST has cached.
+        if (keys := moved.read_keys()) is not None:
+            self._broadcast(sorted(keys), 0)
+            return
+        for tracker in self.trackers:
+            if tracker.prefixes:
+                self._send(tracker, None)
 
     def _invalidate(self, keys: list[bytes], writer_id: int = 0) -> None:
         """Invalidate and forget these registered keys, and the oldest ones while there are too many."""

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
+from raftkv.server.keyspace import watch
 from raftkv.server.keyspace.slots import SLOT_COUNT, slot_of, tag_of
 from raftkv.server.slots import pieces
 from tests.support.driven.shards import Gate, Shards, texts
 
 SLOT = slot_of(b"t")
 MOVED_TO_2 = f"MOVED {SLOT} 127.0.0.1:7201"
-EMPTY_THE_CACHE = b">2\r\n$10\r\ninvalidate\r\n_\r\n"
 
 
 def test_a_watch_is_broken_after_its_key_has_changed_in_another_shard() -> None:
@@ -30,6 +30,44 @@ def test_a_watch_is_broken_after_its_key_has_changed_in_another_shard() -> None:
     assert late.ask("WATCH t", "MULTI", "INCR t", "EXEC")[-1] == [2]
 
 
+def test_a_move_breaks_no_watch_of_another_slot_in_either_shard() -> None:
+    shards = Shards(nodes_count=1)
+    shards.ask(1, "SET t 1", "SET a 1", "SET b 1")
+    shards.move("b", 1, 2)
+    clients = {"a": shards[1][1].connect(), "b": shards[2][1].connect()}
+    for key, client in clients.items():
+        assert client.ask(f"WATCH {key} {{{key}}}missing") == [b"OK"]
+    shards.move("t", 1, 2)
+    shards.move("empty", 1, 2)
+    assert [client.ask("MULTI", f"INCR {key}", "EXEC")[-1] for key, client in clients.items()] == [[2], [2]]
+
+
+def test_a_large_move_empties_only_the_caches_of_clients_with_bcast(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watch, "_MOVED_BYTES_MAX", 1)
+    shards = Shards(nodes_count=1)
+    shards.ask(1, "SET t 1")
+    plain, broadcast = (shards[1][1].connect() for _ in range(2))
+    plain.ask("HELLO 3", "CLIENT TRACKING ON", "GET other", "GET {t}missing")
+    broadcast.ask("HELLO 3", "CLIENT TRACKING ON BCAST")
+    shards.move("empty", 1, 2)
+    shards.move("t", 1, 2)
+    assert plain.replies() == [[b"invalidate", [b"{t}missing"]]]
+    assert broadcast.replies() == [[b"invalidate", None]]
+
+
+def test_a_follower_broadcasts_the_keys_that_it_releases_and_purges_at_once() -> None:
+    shards = Shards()
+    shards.ask(1, "SET t 1")
+    caching = shards[1][3].connect()
+    caching.ask("HELLO 3", "READONLY", "GET t", "CLIENT TRACKING ON BCAST")
+    shards[1][3].is_stopped = True
+    shards.move("t", 1, 2)
+    shards.run(200)
+    shards[1][3].is_stopped = False
+    shards.run(500)
+    assert caching.replies() == [[b"invalidate", [b"t"]]]
+
+
 def test_a_transaction_that_was_queued_before_the_release_does_nothing() -> None:
     shards = Shards(nodes_count=1)
     client = shards[1][1].connect()
@@ -40,18 +78,21 @@ def test_a_transaction_that_was_queued_before_the_release_does_nothing() -> None
 
 
 @pytest.mark.parametrize("mode", ["", " BCAST"])
-def test_caches_are_emptied_on_all_nodes_and_work_again_when_the_slot_is_back(mode: str) -> None:
+def test_caches_lose_only_the_moved_keys_and_work_again_when_the_slot_is_back(mode: str) -> None:
     shards = Shards()
-    shards.ask(1, "SET t 1")
+    shards.ask(1, "SET t 1", "SET other 1")
     clients = [node.connect() for node in shards[1].nodes.values()]
     for client in clients:
-        assert client.ask("HELLO 3", "READONLY", "CLIENT TRACKING ON" + mode, "GET t")[-1] == b"1"
+        assert (
+            client.ask("HELLO 3", "READONLY", "CLIENT TRACKING ON" + mode, "GET other", "GET t")[-1] == b"1"
+        )
     shards.move("t", 1, 2)
     shards.ask(2, "SET t 2")
     shards.assert_clean()
-    assert [client.take() for client in clients] == [EMPTY_THE_CACHE] * 3
+    assert [client.replies() for client in clients] == [[[b"invalidate", [b"t"]]]] * 3
     shards.move("t", 2, 1)
     shards.run(300)
+    assert [client.replies() for client in clients] == [[[b"invalidate", [b"t"]]] if mode else []] * 3
     assert [client.ask("GET t") for client in clients] == [[b"2"]] * 3
     shards.ask(1, "SET t 3")
     shards.run(300)
@@ -117,7 +158,7 @@ def test_clients_of_a_follower_that_has_missed_a_move_and_its_return() -> None:
     shards[1][3].is_stopped = False
     shards.run(500)
     assert reader.replies() == [[[b"t", [[b"1-1", [b"a", b"b"]]]]]]
-    assert caching.take() == EMPTY_THE_CACHE
+    assert caching.replies() == [[b"invalidate", [b"{t}key"]]]
 
 
 def test_once_keeps_its_record_in_the_slot_of_its_command() -> None:

@@ -686,7 +686,7 @@ VARIANTS: list[tuple[Callable[[], None], Change]] = [
     (listings_omit_keys_that_arrive_or_have_left, (KeyScans._keys_in, "ownership is not None", "False")),
     (
         a_release_breaks_a_watch_even_if_the_slot_returns,
-        (Executor._load_slot_table, "self.listeners.notify_all([0])", "pass"),
+        (Executor._load_slot_table, "ownership.is_serving", "False"),
     ),
 ]
 

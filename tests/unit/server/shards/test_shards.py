@@ -116,7 +116,7 @@ def test_requests_for_a_released_slot_wait_for_its_new_owner_and_then_give_up() 
     assert [texts(client.replies()) for client in clients] == [[MOVED_TO_2, b"PONG"]] * len(requests)
 
 
-def test_a_release_redirects_blocked_clients_and_empties_caches() -> None:
+def test_a_release_redirects_blocked_clients_and_invalidates_cached_keys() -> None:
     shards = Shards()
     popper, reader, other, caching = (shards[1][node_id].connect() for node_id in (1, 2, 1, 1))
     popper.ask("BLPOP t 0")
@@ -126,7 +126,7 @@ def test_a_release_redirects_blocked_clients_and_empties_caches() -> None:
     shards.move("t", 1, 2)
     shards.run(300)
     assert texts(popper.replies() + reader.replies()) == [MOVED_TO_2] * 2
-    assert caching.take() == b">2\r\n$10\r\ninvalidate\r\n_\r\n"
+    assert caching.replies() == [[b"invalidate", [b"t"]]]
     shards.ask(1, "RPUSH other a")
     assert other.replies() == [[b"other", b"a"]]
 
