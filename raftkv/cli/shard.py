@@ -224,9 +224,14 @@ def repair(
         surveys = await job.survey()
         if all(each.is_restored for each in surveys) and not (is_whole or is_dry_run):
             numbers = ", ".join(str(each.group.number) for each in surveys)
+            stops = "".join(
+                f" Shard {each.group.number} {stop.proof.text}."
+                for each in surveys
+                if (stop := each.table.stop)
+            )
             raise CliFailure(
-                f"all shards that were found are restored or stopped: {numbers}."
-                " None of them would know a shard that was added after the backups. If such a shard still"
+                f"all shards that were found are restored or stopped: {numbers}.{stops}"
+                " Their lists may lack a shard, such as one that was added after the backups. If it still"
                 " runs, name one of its nodes. If not, add --whole-cluster"
             )
         return effects_of(surveys) if is_dry_run else await job.run(surveys, accepts_loss=accepts_loss)
