@@ -21,6 +21,11 @@ A restore takes a group back to any state that it ever had, also while others wa
 slots that the group held may lose writes. They continue from a state that they once had, or empty. The steps
 of the repair are those of `raftkv.server.slots.repair`, and moves go on between them. Any plan that was ever
 made may arrive at any time. The model omits expiry, versions, counters, the cache, and the map for clients.
+
+A group stops if a state of another one proves that it must (`raftkv.server.slots.proofs`). No state that any
+group ever had may be such a proof, unless an operator has made a *mistake*: put a group back without a new
+incarnation, or initialized a second first group. The promises above end with that. But once the groups have
+talked and the repairs have ended, each slot must have one owner again, and no old incarnation may serve.
 """
 
 from __future__ import annotations
@@ -71,9 +76,22 @@ BROKEN = {
     "lost_slot_not_emptied": "a restored group serves an incomplete copy",
     "return_before_finish": "a group takes slots back before it has heard that they arrived",
     "old_plan_accepted": "a group accepts a plan that was made before another restore",
+    "follower_decides": "a group stops because the state of a lagging node is outdated",
+    "old_group_testifies": "the epochs of a replaced incarnation count as proof",
+    "any_other_id_replaces": "a list from before a repair counts as proof against the new incarnation",
+    "any_later_claim_stops": "a later claim counts as proof, although the slot is another group's",
+    "established_group_stops": "a second first group stops the groups that do not know it",
+    "later_claim_ignored": "a group serves a slot although it has seen a later claim",
+    "forgotten_arrival_ignored": "a group goes on although it lacks a slot that has reached it",
+    "tie_ignored": "two groups go on although both name themselves at the same epoch, or each other",
+    "replacement_ignored": "an old incarnation serves although it has seen the list that replaces it",
+    "duplicate_goes_on": "a second first group serves although the others expect another one",
+    "stop_gives_slots_up": "a group that stops lets the purge delete its keys, before any repair",
 }
 KEYS_PER_SLOT = 2
 OVERLAY_MAX = 2
+#: In a list of incarnations: a group that the list lacks.
+UNLISTED = -1
 
 _Item = TypeVar("_Item")
 #: The number of keys that were scanned, and an index of the source's log.
@@ -219,6 +237,8 @@ class World(NamedTuple):
     plans: frozenset[Plan] = frozenset()
     #: True once a group was restored.
     has_gone_back: bool = False
+    #: True after a mistake. `truth` means nothing from then on.
+    has_mistake: bool = False
 
 
 #: The ways in which a step can be taken, each as a description and the next world.
@@ -324,6 +344,38 @@ def garbage(rows: Rows, bug: str) -> list[int]:
     return [key for key, value in enumerate(rows.data) if value and key // KEYS_PER_SLOT not in kept]
 
 
+def is_proof(rows: Rows, witness: Rows, bug: str) -> bool:
+    """True if a running group must stop, given any state in which another one has run."""
+    own = rows.number
+    other = witness.number
+    if UNLISTED in rows.listed:
+        return witness.listed[own] != rows.listed[own] and bug != "duplicate_goes_on"
+    if UNLISTED in witness.listed:
+        return bug == "established_group_stops"
+    if witness.listed[other] < rows.listed[other] and bug != "old_group_testifies":
+        return False
+    if witness.listed[own] != rows.listed[own]:
+        is_replaced = witness.listed[own] > rows.listed[own] or bug == "any_other_id_replaces"
+        return is_replaced and bug != "replacement_ignored"
+    if witness.listed[other] > rows.listed[other]:  # it has forgotten a fence
+        return True
+    if witness.incoming and witness.incoming.source == own and not is_done(rows, witness.incoming.move):
+        return True
+    for slot in range(len(rows.epochs)):
+        ours = rows.claim(slot)
+        theirs = witness.claim(slot)
+        is_served = slot in rows.owned
+        has_left = (is_served or bug == "any_later_claim_stops") and bug != "later_claim_ignored"
+        has_arrived = theirs.owner == own and bug != "forgotten_arrival_ignored"
+        if (has_left and theirs[:2] > ours[:2]) or (has_arrived and theirs.epoch > ours.epoch):
+            return True
+        is_tie = theirs.epoch == ours.epoch and theirs[:2] >= ours[:2] and other != own
+        do_differ = (is_served and theirs.owner == other) or (has_arrived and ours.owner == other)
+        if is_tie and do_differ and bug != "tie_ignored":
+            return True
+    return False
+
+
 # -- steps: each yields a description and the next world -------------------------------------------
 
 
@@ -342,7 +394,7 @@ def propose(world: World, own: int, entry: Entry, cost: str = "") -> World:
 def committed(world: World, own: int, count: int) -> World:
     group = world.groups[own]
     truth = world.truth
-    for entry in group.overlay[:count]:
+    for entry in () if world.has_mistake else group.overlay[:count]:
         for slot in entry.rows.served:
             if truth[slot * KEYS_PER_SLOT] is None:
                 check_revived(world, entry.rows, slot)
@@ -406,7 +458,7 @@ def start(world: World, own: int, bug: str) -> Choices:
         )
         owners = changed(rows.owners, [(slot, (False, own)) for slot in slots])
         for target in range(len(world.groups)):
-            if target != own:
+            if target != own and rows.listed[target] != UNLISTED:
                 export = Export(move, target)
                 entry = Entry(rows._replace(epochs=epochs, owners=owners, outgoing=export))
                 yield f"start {move} to {target}", propose(world, own, entry, "start")
@@ -506,11 +558,48 @@ def recover(world: World, own: int, _bug: str) -> Choices:
         yield "recover", with_group(world, own, Group((entry,), lost_logs=lost.logs), "restore")
 
 
+def mistakes(world: World, own: int) -> Iterator[World]:
+    """A group goes back to an earlier table as the same incarnation, or a second first group replaces it."""
+    group = world.groups[own]
+    world = world._replace(has_mistake=True)
+    for end in {entry.rows._replace(data=()): end for end, entry in enumerate(group.log, 1)}.values():
+        if not group.log[end - 1].rows.is_restored:
+            yield with_group(world, own, Group(group.log[:end], lost_logs=group.lost_logs))
+    if own == 0:
+        rows = initial(len(world.groups), len(group.stored.epochs), Budget()).groups[0].stored
+        listed = (group.incarnation + 1, *[UNLISTED] * (len(world.groups) - 1))
+        yield with_group(world, own, Group((Entry(rows._replace(listed=listed)),), lost_logs=group.logs))
+
+
+def must_stop(world: World, rows: Rows, bug: str) -> bool:
+    """True if a running group has a proof against this state now."""
+    witnesses = [group.stored for group in world.groups if group.stored.number != rows.number]
+    return not rows.is_restored and any(
+        is_proof(rows, each, bug) for each in witnesses if not each.is_restored
+    )
+
+
+def stop(world: World, own: int, bug: str) -> Choices:
+    """A group that sees a proof becomes a new incarnation, which waits for its repair."""
+    group = world.groups[own]
+    if not group.overlay and must_stop(world, group.stored, bug):
+        rows = group.stored._replace(is_restored=True)
+        if bug == "stop_gives_slots_up":
+            rows = rows._replace(owned=frozenset())
+        if garbage(rows, bug) != garbage(group.stored, bug):
+            raise Violation("a stop deletes keys")
+        yield "stop", with_group(world, own, Group((Entry(rows),), lost_logs=group.logs))
+
+
 def fence(world: World, own: int, bug: str) -> Choices:
     """A group refuses the messages of replaced incarnations from now on."""
     rows = world.groups[own].newest
     listed = tuple(group.incarnation for group in world.groups)
-    if listed != rows.listed:
+    is_repairing = any(group.stored.is_restored for group in world.groups)
+    has_duplicate = any(
+        UNLISTED in each.stored.listed and not each.stored.is_restored for each in world.groups
+    )
+    if listed != rows.listed and (not world.has_mistake or (is_repairing and not has_duplicate)):
         is_orphan = rows.incoming and rows.listed[rows.incoming.source] != listed[rows.incoming.source]
         if rows.is_restored or (is_orphan and bug != "import_survives_fence"):
             rows = rows._replace(incoming=None)
@@ -548,7 +637,9 @@ def decide(states: list[Rows], last: int, bug: str) -> tuple[Claim, ...]:
         return export.is_released and states[export.target].is_restored and is_passed
 
     def decide_slot(slot: int) -> Claim:
-        known = [rows.claim(slot) for rows in running]
+        # At a tie, the first claim wins: that of a group which names itself.
+        known = [rows.claim(slot) for rows in running if rows.claim(slot).owner == rows.number]
+        known += [rows.claim(slot) for rows in running]
         for _, export in exports:
             if slot in export.move.slots and has_arrived(export) and bug != "arrival_ignored":
                 known.append(Claim(export.move.epoch, True, export.target))
@@ -677,6 +768,8 @@ def readers(group: Group, bug: str) -> Iterator[tuple[Rows, Rows]]:
 
 
 def check(world: World, bug: str) -> None:
+    if world.has_mistake:
+        return
     stored = [group.stored for group in world.groups]
     for slot in range(len(stored[0].epochs)):
         owners = sum(slot in rows.served for rows in stored)
@@ -691,16 +784,36 @@ def check(world: World, bug: str) -> None:
                     raise Violation(f"a read returns {read.data[key]} instead of {world.truth[key]}")
 
 
+def check_no_proof(world: World, bug: str, culprit: int | None = None) -> None:
+    """No state that any group ever had may stop a group, except the one that a mistake has just hit."""
+    states = {entry.rows for group in world.groups for log in group.logs for entry in log}
+    witnesses = [rows for rows in states if not rows.is_restored]
+    for own, group in enumerate(world.groups):
+        rows = group.log[len(group.log) // 2 if bug == "follower_decides" else -1].rows
+        if own != culprit and not rows.is_restored and any(is_proof(rows, each, bug) for each in witnesses):
+            raise Violation("a sound group stops")
+
+
+def check_one_owner(world: World, bug: str) -> None:
+    """After all repairs, each slot must have one owner, and old nodes must stop when they start again."""
+    for slot in range(len(world.groups[0].stored.epochs)):
+        if (count := sum(slot in group.stored.served for group in world.groups)) != 1:
+            raise Violation(f"a slot has {count} owners in the end")
+    for rows in (log[-1].rows for group in world.groups for log in group.lost_logs):
+        if rows.served and not must_stop(world, rows, bug):
+            raise Violation("an old incarnation goes on serving")
+
+
 def check_revived(world: World, rows: Rows, slot: int) -> None:
     """After a restore, a slot must continue from a state that it once had, or be empty."""
     states = [entry.rows for group in world.groups for log in group.logs for entry in log]
-    known = [[each.data[key] for key in keys_of([slot])] for each in states if slot in each.served]
+    known = [[each.data[key] for key in keys_of([slot])] for each in states if slot in each.complete]
     if any(values := [rows.data[key] for key in keys_of([slot])]) and values not in known:
         raise Violation(f"a slot comes back with {values}, which it never had")
 
 
-def check_progress(world: World, bug: str) -> None:
-    """Without further faults, all repairs and moves must end, and all garbage must go."""
+def check_progress(world: World, bug: str) -> World:
+    """Without further faults, all repairs and moves must end, and all garbage must go. Return that world."""
     world = world._replace(budget=Budget())
 
     def run(own: int, entries: Iterable[Entry]) -> None:
@@ -713,6 +826,8 @@ def check_progress(world: World, bug: str) -> None:
         world = committed(with_group(world, own, group._replace(catching_up=0)), own, len(group.overlay))
     for _ in range(60):
         for own in range(len(world.groups)):
+            for _, after in stop(world, own, bug) if world.has_mistake else ():
+                world = after
             for _, after in survey(world, own, bug):
                 world = after
             for step in (fence, settle, release, finish, purge):
@@ -734,11 +849,18 @@ def check_progress(world: World, bug: str) -> None:
                 piece = make_piece(source.log, position, len(source.log), bug)
                 if piece and (taken := take_piece(theirs, piece, bug)):
                     run(export.target, [taken])
+                elif piece is None and world.has_mistake:  # the copy is ahead of the source, and times out
+                    run(export.target, [Entry(theirs._replace(incoming=None))])
         if not any(
-            rows.is_restored or rows.outgoing or rows.incoming or garbage(rows, bug)
+            rows.is_restored
+            or rows.outgoing
+            or rows.incoming
+            or garbage(rows, bug)
+            or must_stop(world, rows, bug)
             for rows in (each.stored for each in world.groups)
         ):
-            return
+            check_one_owner(world, bug)
+            return world
     raise Violation("a move does not end")
 
 
@@ -759,6 +881,8 @@ def exhaustive(world: World) -> int:
                     if (digest := hash(after)) not in seen:
                         seen.add(digest)
                         check(after, "")
+                        if step is commit:
+                            check_no_proof(after, "")
                         queue.append(after)
         if is_end:
             check_progress(world, "")
@@ -792,13 +916,26 @@ def random_run(seed: int, bug: str = "") -> Counter[str]:
             deliver: 8,
         }
         chosen[:0] = chance.choices(list(moving), list(moving.values()), k=chance.randrange(400))
-    for step in chosen:
-        own = chance.randrange(len(world.groups))
-        if choices := list(successors(world, own, step, bug)):
-            _, world = chance.choice(choices)
-            counts[step.__name__] += 1
-            check(world, bug)
-    check_progress(world, bug)
+
+    def walk(world: World, chosen: list[Step]) -> World:
+        for step in chosen:
+            own = chance.randrange(len(world.groups))
+            if choices := list(successors(world, own, step, bug)):
+                before = world.groups[own].stored._replace(data=())
+                _, world = chance.choice(choices)
+                counts[step.__name__] += 1
+                check(world, bug)
+                if not world.has_mistake and world.groups[own].stored._replace(data=()) != before:
+                    check_no_proof(world, bug)
+        return check_progress(world, bug)
+
+    world = walk(world, chosen)
+    culprit = chance.randrange(len(world.groups))
+    world = chance.choice(list(mistakes(world, culprit)))._replace(budget=Budget(write=3, start=2, cancel=1))
+    check_no_proof(world, bug, culprit)
+    steps = (*STEPS[:-1], stop, *REPAIR_STEPS)
+    weights = [*usual[:-1], chance.choice((0, 0.3, 3)), 2, 2, 2]
+    walk(world, chance.choices(steps, weights, k=chance.choice((0, 300))))
     return counts
 
 

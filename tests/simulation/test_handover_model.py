@@ -27,7 +27,7 @@ SEEDS = {
     "sender_lags": 72,
     "deletions_not_sent": 2,
     "last_piece_too_early": 176,
-    "release_index_too_low": 7,
+    "release_index_too_low": 18,
     "trimmed_log_ignored": 2,
     "flush_not_sent": 18,
     "flush_keeps_import": 10,
@@ -47,6 +47,17 @@ SEEDS = {
     "lost_slot_not_emptied": 17,
     "return_before_finish": 7967,
     "old_plan_accepted": 893,
+    "follower_decides": 0,
+    "old_group_testifies": 37,
+    "any_other_id_replaces": 7,
+    "any_later_claim_stops": 0,
+    "established_group_stops": 1,
+    "later_claim_ignored": 13,
+    "forgotten_arrival_ignored": 2,
+    "tie_ignored": 72,
+    "replacement_ignored": 1,
+    "duplicate_goes_on": 1,
+    "stop_gives_slots_up": 1,
 }
 
 
@@ -54,6 +65,7 @@ def test_random_runs_finish_moves_without_a_violation() -> None:
     counts = sum(map(random_run, range(40)), Counter[str]())
     assert counts["finish"] > 20
     assert counts["settle"] > 3
+    assert counts["stop"] > 0
 
 
 def test_no_state_of_a_move_with_a_write_has_a_violation() -> None:

@@ -86,10 +86,13 @@ def _first_outdated_slot(own: SlotTable, owned: SlotRanges, witness: SlotTable) 
     for ours, theirs in _overlapping(own.claims, witness.claims):
         first = max(ours.first, theirs.first)
         is_later = theirs.rank > ours.rank
-        if is_later and theirs.owner == own.shard:
+        # An outdated source may have used an epoch a second time. Then two shards can both name themselves,
+        # or each other. A third shard's side of such a tie is no proof, because no repair would change it.
+        is_as_late = theirs.rank >= ours.rank and witness.shard != own.shard
+        is_rival = is_as_late and theirs.owner == witness.shard
+        is_passed_back = is_as_late and ours.owner == witness.shard
+        if theirs.owner == own.shard and (theirs.epoch > ours.epoch or is_passed_back):
             return first
-        # An outdated source may have given the slot away a second time, at the same epoch.
-        is_rival = theirs.rank == ours.rank and theirs.owner == witness.shard != own.shard
         if (is_later or is_rival) and (slot := served.find(1, first, min(ours.end, theirs.end))) >= 0:
             return slot
     return None

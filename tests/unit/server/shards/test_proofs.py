@@ -7,6 +7,7 @@ from copy import deepcopy
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from raftkv.cli.repair import effects_of
 from raftkv.server.commands.admin.shard import cluster_view
@@ -17,7 +18,7 @@ from raftkv.server.slots import handover, pieces, proofs, repair
 from raftkv.server.slots.handover import Examine
 from raftkv.server.slots.repair import RepairRefused
 from raftkv.server.slots.rules import needs_repair
-from raftkv.server.slots.table import SlotTable
+from raftkv.server.slots.table import Move, SlotTable
 from tests.support.driven.cluster import Cluster
 from tests.support.driven.shards import Gate, Shards, overview_in, texts
 from tests.unit.server.shards.test_handover import Change, change_code
@@ -323,7 +324,7 @@ VARIANTS: list[tuple[Callable[[], None], Change]] = [
     (a_source_from_before_a_move_stops_and_keeps_its_keys, (handover.examine, " + step.id_suffix", "")),
     (
         a_source_from_the_middle_of_a_move_stops,
-        (_COMPARE, "theirs.rank > ours.rank", "theirs.epoch > ours.epoch"),
+        (_COMPARE, "is_later or is_rival", "theirs.epoch > ours.epoch"),
     ),
     (a_source_that_has_forgotten_its_open_move_stops, (_FIND, "witness.incoming", "None")),
     (a_target_from_before_a_move_stops, (_COMPARE, "theirs.owner == own.shard", "False")),
@@ -392,6 +393,17 @@ def test_all_nodes_of_a_stopped_shard_tell_their_clients_and_work_again_after_th
     shards.run(200)
     assert subscriber.replies() == [[b"message", b"news", b"hello"]]
     assert shards.ask(1, "CLUSTER MYID")[0] in shards.ask(2, "CLUSTER NODES")[0]
+
+
+def test_a_shard_stops_if_it_and_another_name_each_other_as_the_owner() -> None:
+    shards = filled(3)
+    shards.move("t", 1, 2)
+    first = shards.table(1)
+    claims = first.with_claim(Move(2, 1, first.epoch_of(ONLY_SLOT), ONLY_SLOT), 1).claims
+    show(shards, 1, replace(shards.table(3), claims=claims))
+    assert stops(shards) == [None] * 3
+    show(shards, 1, replace(shards.table(2), claims=claims))
+    assert stops(shards) == ["outdated", None, None]
 
 
 def test_old_nodes_come_back_only_if_their_successor_is_lost() -> None:
