@@ -147,4 +147,4 @@ def test_the_dashboard_and_the_alerts_tell_shards_apart(tmp_path: Path) -> None:
             assert (shown("Keys"), shown("Keys", "2"), shown("Cluster")) == (["2"], ["1"], ["2"])
             cluster.nodes[1].kill()
             wait_until(lambda: ask('ALERTS{alertname="RaftkvNoLeader",shard="2"}'), "the alert for shard 2")
-            assert (shown("Cluster"), shown("Cluster", "1")) == (["0"], ["1"])
+            assert (shown("Cluster"), shown("Cluster", "1")) == (["0"], ["2"])

@@ -92,6 +92,8 @@ def overview_of(
         failure = "" if group.serves_reads else group.verdict.removeprefix("does not serve: ")
         if is_own and seen.failure not in ("", NO_LEADER):
             failure = seen.failure  # it is not registered
+        elif seen.failure and not group.nodes:
+            failure += f"; {seen.failure}"
         faults = [f"is down: {failure}"] if failure else _faults_of(shard, group, newest)
         if seen.failure and not (failure or is_own):
             faults.append(f"serves clients, but shard {view.own_number} can't reach it: {seen.failure}")

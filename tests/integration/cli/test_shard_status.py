@@ -58,7 +58,7 @@ def test_status_shows_a_shard_without_a_leader_and_one_without_nodes(tmp_path: P
         assert isinstance(first.wait_for_leader().ask("RAFT", "SHARD", "MOVE", 2, 0, 9), int)
         code, text = status(first.nodes[0], tmp_path)
         assert (code, text.splitlines()[0]) == (3, "does not serve in shard 2: 1 of 2 shards is up")
-        assert "\nshard 2 is down: none of its nodes answers\n" in text
+        assert "\nshard 2 is down: none of its nodes answers; " in text
         assert "\nshard 1 sends the slots 0-9 to shard 2: " in text
 
         checked = raftkv("check", str(leader.data_dir), cwd=tmp_path)
