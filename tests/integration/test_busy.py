@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import signal
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -74,6 +75,25 @@ def test_ten_seconds_of_computation_are_only_a_pause(cluster: Cluster, who: str)
     nodes = {"leader": [cluster.wait_for_leader()], "followers": cluster.followers(), "all": cluster.nodes}
     with undisturbed(cluster):
         compute(nodes[who], 10)
+
+
+def test_the_replacement_of_a_dead_watchdog_speaks_for_its_node(cluster: Cluster) -> None:
+    leader = cluster.wait_for_leader()
+    pid = leader.fields("INFO", "server")["process_id"]
+    children = Path(f"/proc/{pid}/task/{pid}/children")
+    os.kill(int(children.read_text()), signal.SIGKILL)
+    cluster.wait_for(lambda: "[watchdog_died]" in leader.log_text(), "the warning")
+    replacement = int(cluster.wait_for(children.read_text, "another watchdog"))
+    files = Path(f"/proc/{replacement}/fd")
+
+    def sockets_count() -> int:
+        return sum(each.is_socket() for each in files.iterdir())
+
+    cluster.wait_for(lambda: sockets_count() == 5, "sockets to the node and two peers, and two of asyncio")
+    with undisturbed(cluster):
+        compute([leader], 3)
+    assert leader.terminate() == 0
+    assert not files.exists()
 
 
 def test_long_scripts_in_a_row_starve_no_blocked_client(cluster: Cluster) -> None:

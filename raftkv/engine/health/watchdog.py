@@ -12,6 +12,9 @@ watchdog sleeps until then. If the tick is overdue, it asks the kernel what the 
 
 A thread could do none of this, because RocksDB and other C code hold the interpreter's lock while they work.
 The memory is read without a lock. A torn reading is harmless, because `Busy` promises nothing.
+
+The first watchdog is forked, which is quick and shares memory. If it dies, the node has threads and large
+caches, and must not fork. So a replacement is a new interpreter.
 """
 
 from __future__ import annotations
@@ -25,9 +28,10 @@ import pickle
 import signal
 import socket
 import struct
+import sys
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, NoReturn
 
 from raftkv.engine.config.settings import EngineConfig
 from raftkv.engine.group.clock import Clock
@@ -49,6 +53,12 @@ _SLOW_WORK_FACTOR: Final = 10
 _INTERVAL_NS_MAX: Final = 50_000_000
 #: Lower limit for `loop_stall_ms`. A shorter time could pass between two ticks.
 _LOOP_STALL_MS_MIN: Final = 1000
+#: Least time between two replacements, in case they die at once.
+_REPLACE_NS: Final = 5_000_000_000
+#: The node handles these, also if they are sent to its whole process group.
+_IGNORED_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR2)
+#: A replacement has its socket as standard input, and the shared memory as this file descriptor.
+_MEMORY_DESCRIPTOR: Final = 3
 
 
 class Watchdog:
@@ -61,16 +71,12 @@ class Watchdog:
         self._setup: WatchdogSetup | None = None
         self._unsent = memoryview(b"")
         parent_id = os.getpid()
+        self._next_replace_ns = 0
+        #: 0 from the death of the watchdog until it is replaced.
         self._process_id = os.fork()
         if self._process_id == 0:
-            try:
-                self._socket.close()
-                _leave_parent(other_end.fileno())
-                asyncio.run(_watch(parent_id, config, self._memory, other_end))
-            except Exception:
-                log.exception("the watchdog has failed; long work can now cause an election")
-            finally:
-                os._exit(0)
+            self._socket.close()
+            _run(parent_id, config, self._memory, other_end)
         other_end.close()
         self._socket.setblocking(False)
 
@@ -83,13 +89,19 @@ class Watchdog:
         _SCRIPT.pack_into(self._memory, _SHARED.size - _SCRIPT.size, name)
 
     def update(self, setup: WatchdogSetup) -> None:
-        """Pass on the settings, secrets and peers if they have changed. Large ones take several calls."""
+        """Pass on the settings, secrets and peers if they have changed. Large ones take several calls.
+
+        Replace the watchdog if it has died.
+        """
+        if self._socket.fileno() < 0:
+            return  # a node that stops still ticks after `close`
+        self._keep_alive(setup.config)
         if not self._unsent and setup != self._setup:
             data = pickle.dumps(setup)
             self._setup = setup
             self._unsent = memoryview(_LENGTH.pack(len(data)) + data)
-        if self._unsent and self._socket.fileno() >= 0:  # a node that stops still ticks after `close`
-            # If the watchdog is stopped, a later call goes on. If it is dead, the node goes on alone.
+        if self._unsent:
+            # If the watchdog is stopped or dead, a later call goes on.
             with contextlib.suppress(BlockingIOError, ConnectionError):
                 self._unsent = self._unsent[self._socket.send(self._unsent) :]
 
@@ -97,7 +109,73 @@ class Watchdog:
         """Stop the watchdog, if it is still running."""
         if self._socket.fileno() >= 0:
             self._socket.close()
-            os.waitpid(self._process_id, 0)
+            if self._process_id:
+                os.waitpid(self._process_id, 0)
+
+    def _keep_alive(self, config: EngineConfig) -> None:
+        if self._process_id:
+            ended_id, status = os.waitpid(self._process_id, os.WNOHANG)
+            if not ended_id:
+                return
+            self._process_id = 0
+            code = os.waitstatus_to_exitcode(status)
+            cause = f"signal {-code}" if code < 0 else f"exit code {code}"
+            log.warning(
+                "the watchdog has ended with %s: starting another", cause, extra={"event": "watchdog_died"}
+            )
+        if Clock.now_ns() >= self._next_replace_ns:
+            self._next_replace_ns = Clock.now_ns() + _REPLACE_NS
+            try:
+                self._spawn(config)
+            except OSError as failure:
+                log.warning("no watchdog can be started now: %s", failure, extra={"event": "watchdog_died"})
+
+    def _spawn(self, config: EngineConfig) -> None:
+        """Start `run_replacement`. Its arguments follow the shared memory, in one file. Raises OSError."""
+        formatter = next((handler.formatter for handler in logging.getLogger().handlers), None)
+        code = f"import sys; sys.path[:] = sys.argv[1:]; import {__name__} as dog; dog.run_replacement()"
+        own_end, other_end = socket.socketpair()
+        own_end.setblocking(False)
+        self._socket.close()
+        self._socket = own_end
+        self._setup = None
+        self._unsent = memoryview(b"")
+        with other_end, open(os.memfd_create("raftkv-watchdog"), "wb") as file:
+            file.write(self._memory[:] + pickle.dumps((os.getpid(), config, formatter)))
+            file.flush()
+            self._memory = mmap.mmap(file.fileno(), _SHARED.size)
+            self._process_id = os.posix_spawn(
+                sys.executable,
+                [sys.executable, "-c", code, *sys.path],
+                os.environ,
+                file_actions=[
+                    (os.POSIX_SPAWN_DUP2, other_end.fileno(), 0),
+                    (os.POSIX_SPAWN_DUP2, file.fileno(), _MEMORY_DESCRIPTOR),
+                ],
+                setsigmask=_IGNORED_SIGNALS,
+            )
+
+
+def run_replacement() -> NoReturn:
+    """Be the process that `Watchdog` starts after the death of a watchdog."""
+    with open(_MEMORY_DESCRIPTOR, "rb") as file:
+        memory = mmap.mmap(file.fileno(), _SHARED.size)
+        file.seek(_SHARED.size)
+        parent_id, config, formatter = pickle.load(file)
+    handler = logging.StreamHandler()
+    handler.setFormatter(formatter)
+    logging.getLogger().addHandler(handler)
+    _run(parent_id, config, memory, socket.socket(fileno=0))
+
+
+def _run(parent_id: int, config: EngineConfig, memory: mmap.mmap, setups: socket.socket) -> NoReturn:
+    try:
+        _leave_parent(setups.fileno())
+        asyncio.run(_watch(parent_id, config, memory, setups))
+    except Exception:
+        log.exception("the watchdog has failed")
+    finally:
+        os._exit(0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,7 +255,7 @@ class Stall:
 
 def _leave_parent(kept: int) -> None:
     """Ignore the signals that the parent handles, and close its files except for `kept` and the log."""
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR2):
+    for number in _IGNORED_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
     for descriptor in map(int, os.listdir("/proc/self/fd")):
         if descriptor not in (kept, 2):

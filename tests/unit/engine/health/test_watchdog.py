@@ -44,6 +44,17 @@ def test_a_process_that_hangs_is_killed() -> None:
     assert "which exceeds loop_stall_ms: killing the process" in done.stderr
 
 
+def test_a_watchdog_that_died_is_replaced() -> None:
+    done = run(
+        "os.kill(dog._process_id, 9)\nos.waitid(os.P_PID, dog._process_id, os.WEXITED | os.WNOWAIT)\n"
+        "dog.update(WatchdogSetup(config, (b'',), 0, frozenset()))\n"
+        f"tick()\nselect.select((), (), (), {SECONDS_MAX})"
+    )
+    assert done.returncode == -9
+    assert "the watchdog has ended with signal 9: starting another" in done.stderr
+    assert "which exceeds loop_stall_ms: killing the process" in done.stderr
+
+
 def test_a_process_that_hangs_during_a_rest_is_killed() -> None:
     done = run(f"dog.on_tick(Clock.now_ns() + 200_000_000, 1, 1)\nselect.select((), (), (), {SECONDS_MAX})")
     assert done.returncode == -9
@@ -84,7 +95,7 @@ def test_a_stopped_or_dead_watchdog_does_not_block_the_node() -> None:
     script = (
         "os.kill(dog._process_id, 19)\n"
         "for count in range(1000):\n    dog.update(WatchdogSetup(config, (), count, frozenset()))\n"
-        "os.kill(dog._process_id, 9)\nos.waitpid(dog._process_id, 0)\n"
+        "os.kill(dog._process_id, 9)\nos.waitid(os.P_PID, dog._process_id, os.WEXITED | os.WNOWAIT)\n"
         "dog.update(WatchdogSetup(config, (), 0, frozenset()))\nprint('lives')\n"
     )
     assert run(script).stdout == "lives\n"
