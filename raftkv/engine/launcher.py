@@ -388,7 +388,7 @@ class Launcher:
     async def hand_over(self, group: Group) -> None:
         """Prepare to stop: wait up to 2 s for a transfer of leadership, then 1 s for pending writes."""
         if group.is_leader and group.has_peers:
-            successor = group.hand_over()
+            successor = group.hand_over(moved=self._transport.moved_peers())
             log.info("stopping, transferring leadership to node %s", successor)
             await _until(lambda: not group.is_leader, _HANDOVER_SECONDS)
         await _until(lambda: not group.has_pending, _DRAIN_SECONDS)

@@ -10,7 +10,8 @@ ensures it).
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Sequence
+from typing import Final
 
 from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.group.applier import Applier
@@ -46,6 +47,9 @@ from raftkv.raft.types import (
 )
 
 log = logging.getLogger(__name__)
+
+#: A follower that lacks at most this many committed entries can take over without a noticeable delay.
+_SUCCESSOR_LAG_MAX: Final = 16
 
 
 class Group:
@@ -289,10 +293,12 @@ class Group:
         """True if there is another voter."""
         return any(voter != self._settings.config.node_id for voter in self.core.membership.voters)
 
-    def hand_over(self, avoid: Container[int] = ()) -> int:
+    def hand_over(self, avoid: Container[int] = (), *, moved: Sequence[int] = ()) -> int:
         """As the leader, start to transfer leadership to the most up-to-date follower that responds.
 
         Return its id. Nodes in `avoid` are skipped. At least one other voter must remain.
+        `moved` has the nodes with a new IP address, the newest last. Clients may not find them yet, so they
+        are a last choice among the followers that keep up.
         """
         now_ns = self.clock.now_ns()
         voters = self.core.membership.voters
@@ -303,9 +309,12 @@ class Group:
         ]
         timeout_ms = self._settings.config.election_timeout_ms
 
-        def rank(peer: PeerStatus) -> tuple[bool, int, int]:
+        def rank(peer: PeerStatus) -> tuple[int, ...]:
             is_responding = peer.heard_ms_ago is not None and peer.heard_ms_ago < timeout_ms
-            return is_responding and peer.state != "snapshot", -peer.handicap, peer.match_index
+            is_able = is_responding and peer.state != "snapshot"
+            keeps_up = peer.match_index >= self.commit_index - _SUCCESSOR_LAG_MAX
+            newness = moved.index(peer.node_id) if peer.node_id in moved else -1
+            return is_able, -peer.handicap, keeps_up, -newness, peer.match_index
 
         successor = max(peers, key=rank)
         self.core.transfer_leadership(successor.node_id, now_ns)

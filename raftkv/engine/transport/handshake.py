@@ -46,6 +46,7 @@ from msgspec import Meta
 from raftkv.engine.status import NO_PORTS, ClientPorts
 from raftkv.engine.transport.certificates import PeerTls
 from raftkv.engine.transport.frames import Buffer, encode_frame
+from raftkv.engine.transport.resolver import HostMove
 from raftkv.raft.types import ProtocolError
 
 #: The lowest and highest version of the peer protocol that this release supports.
@@ -156,6 +157,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     versions: tuple[_U16, _U16] = VERSIONS
     #: True if the dialer uses plain text only because its attempt with TLS was answered in plain text.
     has_tried_tls: bool = False
+    #: See `Resolver.recent_moves`.
+    moves: tuple[HostMove, ...] = ()
 
 
 class Question(msgspec.Struct, frozen=True, array_like=True):

@@ -369,7 +369,8 @@ class Link:
 
     async def _stay_connected(self) -> bool:
         """Connect, and return when the connection has ended. Return False if the peer didn't accept it."""
-        hello = self._hello
+        resolver = self._context.network.resolver
+        hello = replace(self._hello, moves=() if resolver is None else resolver.recent_moves())
         connection = OutgoingConnection(hello, self._context)
         try:
             listener = decode_struct(Endpoint, await connection.handshake(self._address, self._fixed_ip))

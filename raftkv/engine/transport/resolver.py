@@ -3,6 +3,10 @@
 A look-up can't be cancelled, and may take half a minute. So each has a daemon thread of its own. The thread
 pools of asyncio and libuv do not fit: a few hanging look-ups fill them, and the process waits for them when
 it exits. Callers look a name up first, and only then start the timeout for connecting.
+
+A host that has moved, such as a replaced pod, keeps its old address in caches of names for a while. Its
+connections reveal the move: they used to come from the address that the name still has, and now come from
+another one. Behind a proxy they never came from the name's address, so the proxy is not taken for the host.
 """
 
 from __future__ import annotations
@@ -12,6 +16,7 @@ import ipaddress
 import logging
 import socket
 import threading
+import time
 from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Final
@@ -25,6 +30,14 @@ SLOW_LOOKUP_MS: Final = 500
 #: Beyond this, the name that was unused for longest is forgotten.
 NAMES_MAX: Final = 256
 _LOG_INTERVAL_MS: Final = 5000
+#: For this long after a move, caches are expected to have the old address.
+_CACHED_SECONDS: Final = 300
+#: The number of addresses that are remembered of a host, and the number of moves that peers are told of.
+_HISTORY_MAX: Final = 4
+_MOVES_MAX: Final = 16
+
+#: A host name, and the addresses from which that host has connected, the newest first.
+HostMove = tuple[str, tuple[str, ...]]
 
 
 class _Lookup(threading.Thread):
@@ -54,8 +67,10 @@ class _Name:
     lookup: _Lookup | None = None
     #: The result of the newest look-up that has succeeded before `lookup` began.
     found: tuple[str, ...] = ()
-    #: See `Resolver.suggest`.
+    #: The addresses from which the host has connected, the newest first.
     suggested: tuple[str, ...] = ()
+    #: When this node last saw that address change, by `time.monotonic`.
+    moved_s: float = float("-inf")
 
     def look_up(self, host: str) -> _Lookup:
         """Return the running look-up, or start one."""
@@ -70,7 +85,12 @@ class _Name:
 
     @property
     def last_known(self) -> tuple[str, ...]:
-        return tuple(dict.fromkeys(self.found + self.suggested))
+        return tuple(dict.fromkeys(self.corrected(self.found) + self.suggested[:1]))
+
+    def corrected(self, found: tuple[str, ...]) -> tuple[str, ...]:
+        """Return the result of a look-up. If it is outdated, put the host's new address first."""
+        is_outdated = any(ip in found for ip in self.suggested[1:]) and self.suggested[0] not in found
+        return (self.suggested[0], *found) if is_outdated else found
 
 
 class Resolver:
@@ -112,7 +132,7 @@ class Resolver:
             finished.cancel()
         outcome = lookup.outcome.result()
         if isinstance(outcome, tuple):
-            return outcome
+            return name.corrected(outcome)
         if isinstance(outcome, ValueError):
             raise outcome
         failure = f"looking up {host} failed: {outcome.strerror}"
@@ -122,13 +142,33 @@ class Resolver:
         return name.last_known
 
     def suggest(self, host: str, ip: str) -> None:
-        """Note that `host` has connected from this address. It is tried last, and only as a fallback.
+        """Note that `host` has connected from this address. Unless the host has moved, it is a fallback.
 
         This lets a node that starts without a name server dial the peers that have dialed it. Behind a
         proxy the address is wrong, which the handshake detects.
         """
-        if not _is_ip_address(host):
-            self._name(host).suggested = (ip,)
+        if _is_ip_address(host):
+            return
+        name = self._name(host)
+        if name.suggested and name.suggested[0] != ip:
+            name.moved_s = time.monotonic()
+        name.suggested = tuple(dict.fromkeys((ip, *name.suggested)))[:_HISTORY_MAX]
+
+    def recent_moves(self) -> tuple[HostMove, ...]:
+        """Return the moves that this node has seen, and that caches may not know yet. The newest is last."""
+        since_s = time.monotonic() - _CACHED_SECONDS
+        moved = sorted((name.moved_s, host) for host, name in self._names.items() if name.moved_s > since_s)
+        return tuple((host, self._names[host].suggested) for _, host in moved[-_MOVES_MAX:])
+
+    def adopt_moves(self, moves: tuple[HostMove, ...]) -> None:
+        """Learn from the `recent_moves` of a peer, unless this node knows an address that the peer does not.
+
+        Two nodes that have moved one after the other could not find each other without a third one.
+        """
+        for host, ips in moves[:_MOVES_MAX]:
+            name = self._name(host)
+            if set(name.suggested) < set(ips) and all(map(_is_ip_address, ips)):
+                name.suggested = ips[:_HISTORY_MAX]
 
     def _name(self, host: str) -> _Name:
         name = self._names.pop(host, _Name())

@@ -326,6 +326,14 @@ class Transport:
         """True if both message channels to that node are connected."""
         return self.status(node_id).is_connected
 
+    def moved_peers(self) -> list[int]:
+        """Return the peers whose host name has lately got another IP address. The newest move is last."""
+        resolver = self._context.network.resolver
+        moves = () if resolver is None else resolver.recent_moves()
+        return [
+            node_id for host, _ in moves for node_id, address in self._peers.items() if address[0] == host
+        ]
+
     def status(self, node_id: int) -> PeerLinkStatus:
         """Return the state of the connections to a node. It needn't be a peer."""
         peer = self._linked.get(node_id)
@@ -383,6 +391,7 @@ class Transport:
         if peer is None:
             return
         if ip and (resolver := self._context.network.resolver) is not None:
+            resolver.adopt_moves(hello.moves)
             resolver.suggest(peer.address[0], ip)
         for link in peer.links:
             link.on_peer_hello(sender.run_id)

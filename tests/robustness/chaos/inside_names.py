@@ -164,6 +164,21 @@ def test_node_is_found_at_its_new_address(
         assert increment_at_each(cluster) == [1, 2, 3]
 
 
+def test_moved_nodes_are_found_while_their_names_have_the_old_addresses(
+    cluster: Cluster, hosts: list[Host]
+) -> None:
+    """As in a rolling update. Node 2 gets the old address of node 3, and hears of that move from node 1."""
+    start_linked(cluster)
+    first, second, third = cluster.nodes
+    for node, host in ((third, hosts[3]), (second, hosts[2])):
+        node.kill()
+        node.host = replace(host, name=node.host.name)
+        wait_for_links(cluster, first, 1)
+        node.start()
+        wait_until_linked(cluster)
+    assert increment_at_each(cluster) == [1, 2, 3]
+
+
 def test_next_address_of_a_name_is_tried_after_a_timeout(cluster: Cluster, names: NameServer) -> None:
     for addresses in names.addresses.values():
         addresses.insert(0, addresses[0].removesuffix(".2") + ".3")  # no host answers there

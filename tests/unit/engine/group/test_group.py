@@ -447,3 +447,8 @@ def test_state_is_flushed_after_so_many_deleted_ranges(monkeypatch: pytest.Monke
     assert node.flusher.requested == 0
     node.ask("MSET {a}1 1 {a}2 2", "FLUSHDB")
     assert node.flusher.requested == 1
+
+
+@pytest.mark.parametrize(("moved", "successor"), [([2], 3), ([3], 2), ([3, 2], 3), ([2, 3], 2)])
+def test_leadership_goes_to_the_follower_whose_address_is_oldest(moved: list[int], successor: int) -> None:
+    assert three_nodes()[1].group.hand_over(moved=moved) == successor

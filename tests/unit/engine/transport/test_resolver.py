@@ -27,3 +27,28 @@ def test_name_that_was_unused_for_longest_is_forgotten() -> None:
     assert asyncio.run(resolver.resolve(f"{_UNKNOWN} 1")) == ("10.0.0.2",)
     with pytest.raises(OSError, match=f"looking up {_UNKNOWN} 0 failed: Name or service not known"):
         asyncio.run(resolver.resolve(f"{_UNKNOWN} 0"))
+
+
+@pytest.mark.parametrize(
+    ("sources", "first"),
+    [
+        (["127.0.0.1", "10.0.0.2"], ("10.0.0.2",)),
+        (["127.0.0.1", "10.0.0.2", "10.0.0.3"], ("10.0.0.3",)),
+        (["127.0.0.1", "10.0.0.2", "127.0.0.1"], ()),
+        (["10.0.0.2", "10.0.0.3"], ()),
+    ],
+    ids=["moved", "moved twice", "moved back", "behind proxies"],
+)
+def test_new_address_comes_first_while_the_name_has_a_former_one(
+    sources: list[str], first: tuple[str, ...]
+) -> None:
+    witness = Resolver()
+    expected = first + asyncio.run(witness.resolve("localhost"))
+    told = Resolver()
+    for ip in sources:
+        outdated = witness.recent_moves()
+        witness.suggest("localhost", ip)
+    told.adopt_moves(witness.recent_moves())
+    for resolver in (witness, told):
+        resolver.adopt_moves(outdated)
+        assert asyncio.run(resolver.resolve("localhost")) == expected
