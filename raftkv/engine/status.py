@@ -91,6 +91,8 @@ class MemberStatus:
     peer_port: int
     #: True if this node is connected to it, and for the node itself.
     is_reachable: bool
+    #: True if it has been unreachable for so long that clients may forget its address.
+    has_failed: bool = False
     #: Log index up to which the leader knows its log to be durable. 0 if this node is not the leader.
     match_index: int = 0
     #: Time since it last sent bytes. None if it never did.

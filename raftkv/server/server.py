@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import fields, replace
 from functools import partial
 from random import Random
+from typing import Final
 
 from raftkv import __version__
 from raftkv.engine.config.settings import ConfigError
@@ -56,6 +57,9 @@ from raftkv.server.status import Counters, ProcessStatus
 
 log = logging.getLogger(__name__)
 
+#: Clients are told of an unreachable replica for this long (redis cluster-node-timeout).
+_LISTED_SECONDS: Final = 15
+
 
 class Server:
     """An `Engine` that replicates Redis data, and its clients.
@@ -81,6 +85,8 @@ class Server:
         self.backups = backups
         self.secrets = secrets
         self._request_stop = request_stop
+        #: By member: for how many seconds it has been unreachable while this node had a leader.
+        self._missing_seconds: dict[int, int] = {}
         links = resources.links
         clock = self.clock = resources.clock
         table = self.commands = load_commands(settings.config)
@@ -207,7 +213,15 @@ class Server:
             self._must_flush = False
             self._flushed_shared_version = self.executor.shared_version
             self.engine.flushes.begin()
-        raise_cluster_version(self._group, self.status())
+        status = self.status()
+        raise_cluster_version(self._group, status)
+        # Errors make a cluster client fetch the map, and forget all other addresses. So an outage must not
+        # shrink the map: the client would depend on the surviving node, also after the others are back.
+        self._missing_seconds = {
+            member.node_id: self._missing_seconds.get(member.node_id, 0) + 1
+            for member in status.members
+            if status.has_leader and not member.is_reachable
+        }
 
     # -- users and settings -----------------------------------------------------------------
 
@@ -277,6 +291,8 @@ class Server:
             else:
                 link = self.engine.links.status(node_id)
                 status.is_reachable = link.is_connected
+                is_overdue = self._missing_seconds.get(node_id, 0) >= _LISTED_SECONDS
+                status.has_failed = is_overdue and raft.leader_id != NOBODY and not link.is_connected
                 status.connects_count = link.conn_oks
                 status.failed_connects_count = link.conn_errors
             if (peer := endpoints.get(node_id)) is not None:

@@ -392,11 +392,15 @@ class Shards:
     def other_reports(self) -> dict[int, Report]:
         reports = self.map.others()
         for number, report in reports.items():
-            if silent := self._reports.silent_nodes(number):
+            if self._reports.failure_of(number):
+                silent = self._reports.silent_nodes(number)
                 members = tuple(
-                    replace(each, is_reachable=False)
-                    if (each.node.peer_host, each.node.peer_port) in silent
-                    else each
+                    replace(
+                        each,
+                        is_reachable=each.is_reachable
+                        and (each.node.peer_host, each.node.peer_port) not in silent,
+                        has_failed=False,  # any of them may be the one that returns
+                    )
                     for each in report.members
                 )
                 reports[number] = replace(report, members=members)

@@ -40,6 +40,8 @@ class NodeState(Struct, frozen=True, array_like=True):
     is_ready: bool = True
     #: Its progress as a log index. 0 if that is unknown.
     offset: int = 0
+    #: See `MemberStatus`.
+    has_failed: bool = False
 
 
 class Report(Struct, frozen=True, array_like=True):
@@ -91,7 +93,9 @@ def report_of(status: NodeStatus) -> Report:
         offset = member.match_index or (status.raft.commit_index if member is master else 0)
         if member.node_id == status.node_id:
             offset = status.raft.last_applied
-        return NodeState(node, member.is_reachable, member.is_voter, member.is_ready, offset)
+        return NodeState(
+            node, member.is_reachable, member.is_voter, member.is_ready, offset, member.has_failed
+        )
 
     members = tuple(map(state_of, status.members))
     return Report(

@@ -138,7 +138,7 @@ def on_slots(session: Session, _args: list[bytes]) -> Reply:
     for shard in known_shards(session):
         report = shard.report
         # Redis leaves out replicas that have failed, or have no data yet (isReplicaAvailable).
-        replicas = [each.node for each in report.replicas if each.is_ready and each.is_reachable]
+        replicas = [each.node for each in report.replicas if each.is_ready and not each.has_failed]
         serving.append((report.cluster_id, [report.master.node, *replicas], shard.slots))
 
     def build() -> Reply:
@@ -179,7 +179,8 @@ def on_shards(session: Session, _args: list[bytes]) -> Reply:
 def _node_of_shard(session: Session, shard: KnownShard, member: NodeState) -> Reply:
     node = member.node
     host = node.host.encode()
-    health = b"fail" if not member.is_reachable else b"online" if member.is_ready else b"loading"
+    is_down = not member.is_reachable if member is shard.report.master else member.has_failed
+    health = b"fail" if is_down else b"online" if member.is_ready else b"loading"
     return {
         b"id": shard.name_of(member),
         b"port": node.port_for(is_tls=session.connection.is_tls),

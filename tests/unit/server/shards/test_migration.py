@@ -125,7 +125,7 @@ def test_masters_have_different_epochs_and_a_dead_shard_is_shown_as_failing() ->
         b"cluster_my_epoch:10001",
     }
     assert expected <= set(info.split())
-    assert [len(each) for each in ranges] == [5, 3, 5]
+    assert [len(each) for each in ranges] == [5, 5, 5]
     for node in shards[2].nodes.values():
         node.is_stopped = False
     shards.run_until(lambda: not any("fail?" in words[2] for words in nodes()))

@@ -1,0 +1,38 @@
+"""Which replicas cluster clients are told of. A client forgets the addresses of all others."""
+
+from __future__ import annotations
+
+from tests.support.driven.cluster import Node, three_nodes
+from tests.support.driven.shards import Shards
+
+
+def listed_count(node: Node) -> int:
+    """Return the number of nodes of the first shard, on which CLUSTER SLOTS and SHARDS must agree."""
+    slots, shards = node.ask("CLUSTER SLOTS", "CLUSTER SHARDS")
+    _master, *replicas = shards[0][3]
+    assert len(slots[0][3:]) == sum(b"online" in each for each in replicas)
+    return len(slots[0][2:])
+
+
+def test_all_members_stay_listed_through_an_outage_and_while_they_return() -> None:
+    cluster = three_nodes()
+    cluster[2].is_stopped = cluster[3].is_stopped = True
+    for second in range(25):
+        assert listed_count(cluster[1]) == 3
+        cluster[2].is_stopped = second < 20
+        cluster.run_seconds(1)
+    assert cluster.leader is not None
+
+
+def test_a_replica_is_left_out_after_15_seconds_until_its_shard_has_no_leader() -> None:
+    """redis cluster-node-timeout."""
+    shards = Shards()
+    first = shards[1]
+    watchers = first[1], shards[2][1]
+    first[3].is_stopped = True
+    first.run_seconds(14)
+    assert listed_count(first[1]) == 3
+    first.run_seconds(1)
+    shards.run_until(lambda: [listed_count(each) for each in watchers] == [2, 2])
+    first[2].is_stopped = True
+    shards.run_until(lambda: [listed_count(each) for each in watchers] == [3, 3])
