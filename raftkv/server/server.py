@@ -269,6 +269,7 @@ class Server:
         now_ns = self.clock.now_ns()
         raft = self._group.core.status(now_ns)
         followers = {peer.node_id: peer for peer in raft.peers}
+        damaged = self.engine.snapshots.damaged_followers
         transfers = self.engine.snapshots.progress()
         config = self.settings.config
         membership = self._group.core.membership
@@ -283,6 +284,7 @@ class Server:
             status.ports = self.engine.links.client_ports.get(node_id, NO_PORTS)
             status.replaces = replaced.get(node_id, NOBODY)
             status.snapshot = transfers.get(node_id)
+            status.is_damaged = node_id in damaged
             status.has_other_data = node_id in self.engine.corruption_check.differing
             status.clock_error_ms = self.engine.skew.errors_ms.get(node_id)
             if node_id == config.node_id:

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.cli.command import raftkv
+from tests.integration.http.client import fetch
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.wire import NoAnswer, Wire
 from tests.unit.engine.storage.states import flip_bit, largest_table
@@ -90,6 +91,32 @@ def test_a_damaged_node_neither_rejects_stored_passwords_nor_obeys_strangers(clu
     wait_until_healed(cluster, node)
     assert "NOAUTH" in str(node.ask("GET", KEYS[0]))
     assert node.ask("AUTH", "secret") == b"OK"
+
+
+def test_damage_is_shown_also_to_a_user_that_the_damaged_node_does_not_know(tmp_path: Path) -> None:
+    """The snapshot would take two minutes."""
+    with Cluster(tmp_path, with_http=True, settings={"snapshot_rate_bytes_max": 256 << 10}) as cluster:
+        leader = cluster.start_and_wait()
+        leader.ask("ACL", "SETUSER", "viewer", "on", ">secret", "+raft|info")
+        for number in range(30):
+            assert leader.ask("SET", number, os.urandom(1 << 20)) == b"OK"
+        fill(cluster)
+        node = cluster.followers()[0]
+        damage(node)
+        read_all(node)
+
+        def shows_damage(*login: str) -> bool:
+            text = raftkv("status", "--port", str(leader.port), *login, cwd=tmp_path).stdout
+            return f"3 of 3 voters answer\nsurvives 1 more failure\nnode {node.node_id} is damaged" in text
+
+        cluster.wait_for(shows_damage, "the node's report")
+        cluster.wait_for(lambda: shows_damage("--user", "viewer", "--password", "secret"), "the leader's")
+        ready = fetch(node.http_port, "GET", "/readyz")
+        assert (ready.status, ready.body) == (503, b"state damaged\n")
+        assert node.raft()["raft_state"] == "damaged"
+        assert b"\nraftkv_state_damaged 1\n" in fetch(node.http_port, "GET", "/metrics").body
+        page = fetch(cluster.wait_for_leader().http_port, "GET", "/metrics").body
+        assert b'raftkv_member_damaged{member="%d"} 1' % node.node_id in page
 
 
 def test_a_sole_voter_stops_keeps_its_files_and_names_the_remedy(tmp_path: Path) -> None:

@@ -12,6 +12,8 @@ from raftkv.engine.transport.transport import _BULK_MESSAGES
 from raftkv.raft.codec import decode
 from raftkv.raft.core import RaftCore
 from raftkv.raft.types import Busy
+from raftkv.server.commands.admin.report import node_report
+from raftkv.server.monitoring.verdict import judge
 from tests.support.driven.cluster import Cluster
 from tests.support.driven.links import Links
 from tests.unit.engine.health.test_monitor import fill
@@ -190,6 +192,10 @@ def test_a_stalled_leader_that_no_other_can_replace_serves_reads_and_reports_the
     cluster[1].ask(LARGE_WRITE)
     cluster.run(5000)
     assert (cluster.term, cluster.stalled_ids()) == (1, [1, 2])
+    servers = cluster[1].server, cluster[2].server
+    assert [each.unready_reason() for each in servers] == ["nothing is committed"] * 2
+    verdict = "does not serve: the leader, node 1, commits nothing; 2 of 3 voters answer"
+    assert judge(list(map(node_report, servers)), {}).verdict == verdict
     assert cluster[1].ask("GET large") == [None]
     cluster.narrow.clear()
     cluster.run(300)
