@@ -234,7 +234,7 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_commit_stalled", "gauge",
-            "1 if entries wait, but this node has seen no commit for some seconds.",
+            "1 if the leader reports that its entries reach no majority.",
             lambda s: s.health.is_commit_stalled,
         ),
         Metric("raftkv_term", "gauge", "The current term.", lambda s: s.raft.current_term),
