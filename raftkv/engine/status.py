@@ -163,7 +163,7 @@ class HealthStatus:
     disk_stalls_count: int = 0
     #: True if this node's fsyncs stay far slower than those of a majority.
     is_disk_slow: bool = False
-    #: True if the group has entries, but has committed none for some seconds, as far as this node knows.
+    #: True if the leader reports that its entries have come no closer to a majority for some seconds.
     is_commit_stalled: bool = False
     #: Why this node's state is damaged. Empty if no damage is known. A damaged node still votes.
     damage: str = ""
@@ -216,7 +216,7 @@ class NodeStatus:
 
     @property
     def is_removed(self) -> bool:
-        """True if this node was a member, and is none any more according to its own log."""
+        """True if this node has been removed from the cluster, according to its own log."""
         return self.node_id <= self.membership.newest_id and self.myself.suffrage is STRANGER
 
     @property

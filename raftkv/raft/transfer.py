@@ -8,8 +8,11 @@ After its first TimeoutNow the leader never uses a lease again in its term: the 
 
 Each follower reports its `Handicap`. A leader with a handicap hands over to a follower with a smaller one, as
 soon as that follower has caught up. Handicaps are totally ordered, so nodes with equal or different faults
-never take turns. A node with a severe handicap still campaigns if no other node wins, because it may be the
-only one with the newest entries. It then leads just long enough to pass them on.
+never take turns.
+
+A handicap below FULL_DISK is *mild*: the leader still serves, so it tries to hand over only rarely. From
+NO_PROGRESS on, a handicap is *severe*: the node campaigns only if no other node wins. It must still campaign,
+because it may be the only one with the newest entries. It then leads just long enough to pass them on.
 """
 
 from __future__ import annotations

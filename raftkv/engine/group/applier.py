@@ -123,7 +123,7 @@ class Applier:
         self.room_bytes = 0
 
     def stall(self) -> None:
-        """Apply nothing, and so run no reads, until the store accepts rows again."""
+        """Apply nothing, and so run no reads, until a snapshot has replaced the state."""
         self.is_stalled = True
         self.awaits_snapshot = True
 

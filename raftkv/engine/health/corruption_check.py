@@ -5,8 +5,8 @@
                                                  and computes their digest slowly
       asks for the newest digest            ->   answers with the digest and its index
       compares the digests of one index
-      returns a digest that a majority      ->   marks its state as damaged, and heals
-        contradicts
+      sends a node its own digest back,     ->   marks its state as damaged, and heals
+        if a majority has another one
 
 The first entry of a leader's term is an EMPTY one, too, and also starts a digest. Equal entries produce equal
 rows. So if digests differ, a node applied an entry differently, or a disk or memory changed its data.
@@ -94,7 +94,10 @@ class CorruptionCheck:
         return self._differing if self._group.is_leader else frozenset()
 
     def on_question(self, question: bytes) -> bytes:
-        """Answer the leader with the newest digest. The question is empty, or a digest that is wrong."""
+        """Answer the leader with the newest digest.
+
+        The question is usually empty. If it repeats this node's digest, a majority has another one.
+        """
         answer = msgspec.msgpack.encode(self._newest)
         if question == answer:
             self._wrong_index = self._newest.index

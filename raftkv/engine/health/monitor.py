@@ -44,7 +44,7 @@ _BACKLOG_NS: Final = 2_000_000_000
 _LEADER_WRITE_STALL_NS: Final = 3_000_000_000
 _FOLLOWER_WRITE_STALL_NS: Final = 1_000_000_000
 #: How long a leader that has stepped down without progress keeps its handicap.
-_RESIGNED_NS: Final = 60_000_000_000
+_STEPPED_DOWN_NS: Final = 60_000_000_000
 
 
 class HealthMonitor:
@@ -67,10 +67,10 @@ class HealthMonitor:
         self._slow_disk = SlowDiskDetector(group, disk)
         self._commits = CommitStallDetector(group, disk, links)
         #: How often this node has stepped down without progress, and when that is forgotten.
-        self._resigned_count = 0
-        self._resigned_until_ns = 0
+        self._step_downs_count = 0
+        self._stepped_down_until_ns = 0
         #: When the store last took rows.
-        self._storing_ns = group.clock.now_ns()
+        self._took_rows_ns = group.clock.now_ns()
         self._was_stalled = False
         self._was_trusted = True
         #: Since when this node has been a leader with a backlog.
@@ -98,7 +98,7 @@ class HealthMonitor:
         if group.applier.awaits_snapshot or group.core.last_applied < self._awaited_index:
             return Handicap.NOT_APPLYING
         stall_ns_max = _LEADER_WRITE_STALL_NS if group.is_leader else _FOLLOWER_WRITE_STALL_NS
-        if self._resigned_count or now_ns - self._storing_ns > stall_ns_max:
+        if self._step_downs_count or now_ns - self._took_rows_ns > stall_ns_max:
             return Handicap.NO_PROGRESS
         if self._space_monitor.handicap:
             return self._space_monitor.handicap
@@ -182,16 +182,15 @@ class HealthMonitor:
             is_commit_stalled=commits.is_stalled,
         )
         if not group.applier.is_stalled:
-            self._storing_ns = now_ns
-        if now_ns >= self._resigned_until_ns:
-            self._resigned_count = 0
+            self._took_rows_ns = now_ns
+        if now_ns >= self._stepped_down_until_ns:
+            self._step_downs_count = 0
         # If the role keeps coming back, the fault is not this node's. So it waits twice as long each time.
-        if commits.waited_ns >= commits.limit_ns << self._resigned_count and commits.could_others_commit(
-            now_ns
-        ):
+        is_overdue = commits.waited_ns >= commits.limit_ns << self._step_downs_count
+        if is_overdue and commits.could_others_commit(now_ns):
             log.warning("stepping down, so that another node can commit", extra={"event": "commit_stalled"})
-            self._resigned_count += 1
-            self._resigned_until_ns = now_ns + _RESIGNED_NS
+            self._step_downs_count += 1
+            self._stepped_down_until_ns = now_ns + _STEPPED_DOWN_NS
             core.step_down(now_ns)
             core.allow_leadership()  # the handicap delays its campaigns
             group.wake()

@@ -129,7 +129,10 @@ class CommitStallDetector:
                 )
 
     def could_others_commit(self, now_ns: int) -> bool:
-        """True if the followers that take entries are a majority, and one lacks entries for no known reason.
+        """True if another leader might commit where this one can't.
+
+        The followers that respond and have usable disks must be a majority without this node. And one of
+        them must lack the entry although it neither stores entries nor needs a snapshot.
 
         Otherwise another leader could do no better, and would not even serve reads (Raft §8).
         """

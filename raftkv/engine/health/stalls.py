@@ -51,8 +51,9 @@ class DiskStallDetector:
         self.is_stalled = False
         #: Number of hangs since the start.
         self.stalls_count = 0
-        #: The times of the last fsyncs, of large ones per MB, with at most one for each tick. They are
-        #: counted in ticks. A clock would include the sync thread's wait for the GIL during long commands.
+        #: The durations of the last fsyncs, at most one for each tick. That of a large fsync is divided by
+        #: its size in MB. They are measured by counting ticks, because a clock would include the sync
+        #: thread's wait for the GIL during long commands.
         self.recent_syncs_ms = deque([0] * _RECENT_COUNT, _RECENT_COUNT)
         self._running_ms = 0.0
         #: The newest of these fsyncs: its number, and the time of the tick after its end.

@@ -14,7 +14,7 @@ from rocksdict import Rdict
 
 from raftkv.engine.offline.findings import Findings, OnProgress
 from raftkv.engine.storage.errors import StorageFailure
-from raftkv.engine.storage.rocks import opened_to_read
+from raftkv.engine.storage.rocks import opened_to_read, table_names
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.state.damage import DAMAGED_FILE, read_damage
 from raftkv.engine.storage.state.store import (
@@ -67,7 +67,7 @@ def check_applied(path: Path, findings: Findings) -> AppliedState | None:
 def check_tables(path: Path, findings: Findings, on_progress: OnProgress) -> None:
     """Verify all blocks of the state at `path`, including those that a scan of the rows does not read."""
     with closed_state(path) as database:  # a crash may have left other, incomplete tables
-        names = sorted(table["name"].lstrip("/") for table in database.live_files())
+        names = sorted(table_names(database))
     for done, name in enumerate(names, 1):
         try:
             verify_table(path / name, scratch=None)

@@ -5,5 +5,6 @@ the rows and their snapshots. `row_store` is the interface through which a state
 `space` watches the free disk space. `threads` keeps blocking calls off the event loop, and `loader` reads
 rows on threads while the disk is slow.
 
-A failed write or fsync raises `errors.StorageFailure` and is never retried: the node stops.
+A failed write or fsync raises `errors.StorageFailure` and is never retried: the node stops. A damaged state
+raises `errors.StateDamaged`, and `healing` describes how the node recovers.
 """

@@ -38,7 +38,8 @@ def open_state(
     Raises StorageFailure, and DataDirRefused if the state is damaged and the members are unknown.
     """
     path = data_dir.state_path
-    # Look at the state read-only first. RocksDB would delete the tables that a shortened list does not name.
+    # Look at the state read-only first. If RocksDB's list of tables has lost its end, opening the state for
+    # writing would delete the tables that the list no longer names.
     reason = ""
     with suppress(StorageFailure):  # `open_store` meets the failure too
         if not (is_new or read_damage(path)):

@@ -164,16 +164,16 @@ def rows_fit(database: Rdict, room_bytes: int) -> bool:
     return room_bytes > 0
 
 
-def is_corruption(failure: Exception) -> bool:
-    """True if RocksDB found damaged bytes. False if it could not read them."""
-    return isinstance(failure, StorageFailure) and str(failure.cause).startswith(_CORRUPTION_TEXT)
+def table_names(database: Rdict) -> list[str]:
+    """Return the file names of the tables that the database uses. Raises rocksdict's exceptions."""
+    return [table["name"].lstrip("/") for table in database.live_files()]
 
 
 def is_data_lost(failure: Exception) -> bool:
-    """True if durable data is damaged or missing. False if it could not be read."""
+    """True if durable data is damaged or missing. False for other failures, such as a lack of rights."""
     cause = str(failure.cause) if isinstance(failure, StorageFailure) else ""
     is_missing = cause.startswith(_NO_DATABASE_TEXT) or _LOST_FILE.match(cause) is not None
-    return is_missing or isinstance(failure, LogCorrupted) or is_corruption(failure)
+    return is_missing or isinstance(failure, LogCorrupted) or cause.startswith(_CORRUPTION_TEXT)
 
 
 def directory_bytes(path: Path) -> int:

@@ -4,7 +4,7 @@ A look-up can't be cancelled, and may take half a minute. So each has a daemon t
 pools of asyncio and libuv do not fit: a few hanging look-ups fill them, and the process waits for them when
 it exits. Callers look a name up first, and only then start the timeout for connecting.
 
-A host that has moved, such as a replaced pod, keeps its old address in caches of names for a while. Its
+A host that has moved, such as a replaced pod, keeps its old address in DNS caches for a while. Its
 connections reveal the move: they used to come from the address that the name still has, and now come from
 another one. Behind a proxy they never came from the name's address, so the proxy is not taken for the host.
 """

@@ -79,7 +79,7 @@ class Exports:
 
     def _clean_up(self) -> None:
         if self._child is not None:
-            # A child that has failed may have met damage. Its pipe is closed, so any other ends soon too.
+            # A child that has failed may have met damage. The pipe is closed, so a running child ends soon.
             with contextlib.suppress(subprocess.TimeoutExpired):
                 if self._child.wait(_EXIT_SECONDS) > 0:
                     self._disks.kv_store.suspect()

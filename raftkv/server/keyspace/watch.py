@@ -39,7 +39,10 @@ _MOVED_BYTES_MAX: Final = 4 << 20
 
 
 class MovedSlots:
-    """The slots that have left a shard in one commit, or have arrived. Another shard changes them unseen."""
+    """The slots that have left a shard in one commit, or have arrived.
+
+    This node does not see the writes of their other owner. So all their keys count as changed.
+    """
 
     def __init__(self, slots: SlotRanges, stored: Keyspace, changes: Layer) -> None:
         self._slots = slots

@@ -15,7 +15,7 @@ from raftkv.engine.status import SKEW_MS_MAX, STRANGER
 from raftkv.server.monitoring.report import ADDRESS_KINDS, MemberReport, NodeReport
 
 Health = Literal["ok", "degraded", "failed"]
-#: Why a running node does not serve the client that asks for its report, or would not serve another one.
+#: Why a running node refuses new clients, or the login of the client that asks for its report.
 Refusal = Literal["maxclients", "password", "loading"]
 
 REFUSAL_TEXTS: Final[Mapping[str | None, str]] = {
@@ -321,7 +321,10 @@ def _timing_notes(reports: Mapping[int, NodeReport]) -> list[str]:
 
 
 def _addresses_in(report: NodeReport) -> dict[str, list[str]]:
-    """Members that are down are included if they have connected since the reporting node started."""
+    """Return the members' HOST:PORT for applications, by key of `ADDRESS_KINDS`.
+
+    Members that are down are included if they have connected since the reporting node started.
+    """
     members = [each for each in report.members if each.suffrage != STRANGER.value]
     addresses = {
         kind: [join_address(each.host, each.ports[pos]) for each in members if each.ports[pos]]

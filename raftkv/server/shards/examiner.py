@@ -1,7 +1,7 @@
 """Compares the tables of other shards with this node's, and has the leader examine those that contradict it.
 
-A node's stored table may only lag, so the node decides nothing. The step `Examine` repeats the comparison in
-the newest state, and stops the shard if `slots.proofs` says so.
+A contradiction may just mean that this node lags, so the node decides nothing. The step `Examine` repeats the
+comparison in the newest state, and stops the shard if `slots.proofs` says so.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class Examiner:
         return step.proof_in(self._executor.keyspace, table, self._group.now_ms()) is not None
 
     def advance(self) -> None:
-        """Submit the next pending step, unless this node has caught up with its witness."""
+        """Submit the next pending step. Drop the steps whose witness no longer contradicts the table."""
         group = self._group
         while self._pending and group.is_current and group.clock.now_ns() >= self._resume_ns:
             _, step = self._pending.popitem()

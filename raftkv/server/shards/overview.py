@@ -48,7 +48,7 @@ class Overview:
     problems: list[str]
     notes: list[str]
     health: Health = "failed"
-    #: True if that holds for all shards, and each slot belongs to one of them.
+    #: These two are True if they are True for every shard, and each slot belongs to a shard.
     is_serving: bool = False
     serves_reads: bool = False
     #: That of the weakest shard, because all failures may hit that one.
@@ -65,7 +65,7 @@ def sharded_status(own: GroupStatus, overview: Overview) -> dict[str, Any]:
 def judge_shard(
     shard: ShardState, reports: Sequence[NodeReport], refusals: Mapping[str, Refusal]
 ) -> GroupStatus:
-    """Judge a shard by the reports from its addresses, where other nodes may run meanwhile."""
+    """Judge a shard by the reports from its addresses. Ignore other groups that now have these addresses."""
     listed = [each for each in reports if each.cluster_id == shard.cluster_id]
     restored = [each for each in reports if each.shard == shard.number and each.repair_advice]
     if reports and not (listed or restored):

@@ -1,6 +1,6 @@
 """Decides when another shard's table proves that this shard must stop serving.
 
-No fault of a node or a network leads there, but these mistakes do:
+No fault of a node or a network stops a shard in this way, but these mistakes of an operator do:
 
     outdated    all data directories of the shard were put back to older copies
     replaced    a repair has given its number to another group, and its old nodes were started again
@@ -38,7 +38,7 @@ def find_proof(
 ) -> Proof | None:
     """Return why the shard with the table `own` and the slots `owned` must stop, or None.
 
-    `has_lost_first` is True if the witness has looked for its shard 1 here, and finds it nowhere.
+    `has_lost_first` is True if the witness has asked this node in place of its shard 1, which is silent.
     """
     # The ids that each list has for the other shard's number.
     id_there = witness.shard_list.id_of(own.shard)
@@ -60,8 +60,8 @@ def find_proof(
             return Proof("duplicate", f"was initialized, although shard {witness.shard} has another shard 1")
         return None
     if id_here and not is_listed_here:
-        # The witness did not run before this shard had logged the fence. Between two further shards, the next
-        # copy of the list makes up for that.
+        # A repaired shard serves only after all others have logged the fence, so this one has forgotten it.
+        # If neither of the two is shard 1, that is harmless: the next copy of the list has the new id.
         if is_listed_there and id_here in missed and FIRST_SHARD in (own.shard, witness.shard):
             return Proof("outdated", f"is outdated: it has forgotten the repair of shard {witness.shard}")
         return None

@@ -24,7 +24,7 @@ ONLY_FIRST_SHARD: Final = Error(
 )
 #: The selected database does not matter to these. Their handlers keep standalone clients from database 0.
 _OF_OTHER_DATABASES: Final = (b"flushall", b"swapdb")
-#: It is no CLUSTERDOWN, which clients would retry and then replace by a text of their own.
+#: The text of `needs_repair`. Clients would retry a CLUSTERDOWN, and then replace its text by their own.
 _REPAIR_START: Final = "ERR this shard "
 _REPAIR_END: Final = "; it serves nothing until you run `raftkv shard repair`"
 #: The remedies for a shard 1 without a slot table. `init` would take the slots of other shards as well.

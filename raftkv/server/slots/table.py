@@ -192,6 +192,7 @@ class SlotTable(Struct, frozen=True, array_like=True):
     incoming: Move | None = None
     #: The newest outgoing moves that have ended, oldest first.
     ended: tuple[Ended, ...] = ()
+    #: Rises with each release and each stop. Nodes then check the slots of blocked clients and subscribers.
     releases_count: int = 0
     #: Rises with each change.
     revision: int = 0
@@ -207,7 +208,11 @@ class SlotTable(Struct, frozen=True, array_like=True):
         return None if self.stop is None else self.stop.proof.kind
 
     def id_in(self, group_id: bytes) -> bytes:
-        """Return the id of the shard, if the Raft group with this id has the table."""
+        """Return the shard's current id, given the id of the Raft group that stores this table.
+
+        That is `cluster_id` while the shard serves, `stop.next_id` after a stop, and `group_id` after a
+        restore into another group.
+        """
         own_id = self.cluster_id if self.stop is None else self.stop.next_id
         return own_id if group_id_of(own_id) == group_id else group_id
 
@@ -237,9 +242,10 @@ class SlotTable(Struct, frozen=True, array_like=True):
 
 
 def claims_in(tables: Iterable[SlotTable]) -> list[Claim]:
-    """Return the claims of these tables, with those last in which a shard names itself.
+    """Return the claims of these tables.
 
-    So these win a tie in `newest_claims`. Only the moves of an outdated shard can cause one.
+    Claims in which a shard names itself come last, so that they win a tie in `newest_claims`. Only the moves
+    of an outdated shard can cause a tie.
     """
     found = [(claim.owner == table.shard, claim) for table in tables for claim in table.claims]
     return [claim for _, claim in sorted(dict.fromkeys(found), key=lambda each: each[0])]

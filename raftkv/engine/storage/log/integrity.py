@@ -27,11 +27,11 @@ from raftkv.engine.storage.errors import LogCorrupted, StorageFailure, disk_fail
 from raftkv.engine.storage.log.rows import COUNT_KEY, count_of
 from raftkv.engine.storage.rocks import is_data_lost, opened_to_read
 
-#: Has the same format as the row of the count.
+#: Holds the count that a sync has covered, as `rows.count_row` encodes it.
 SYNCED_FILE: Final = "SYNCED"
 #: Exists once a running node has found damage in the log, and describes it.
 DAMAGED_FILE: Final = "DAMAGED"
-#: RocksDB resumes after a gap only at the beginning of such a block of a write-ahead log.
+#: A write-ahead log consists of blocks of this size. After a gap, RocksDB resumes only where a block begins.
 _WAL_BLOCK_BYTES: Final = 32 << 10
 
 
@@ -98,6 +98,7 @@ def _recoverable(
 
     if (count := count_after({})) is not None:
         return count, {}
+    # All cuts at block boundaries, from the shortest log to the longest. Find the last one without a gap.
     cuts = [
         {**dict.fromkeys(wals[pos:], 0), name: length}
         for pos, name in enumerate(wals)

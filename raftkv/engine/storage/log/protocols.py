@@ -35,7 +35,7 @@ class AnyLogStore(Protocol):
         """Record how far the log was synced, so that a later start notices a loss. Raises StorageFailure."""
 
     def sync_mark(self) -> None:
-        """Make that record durable. Blocks; may run on a thread. Raises StorageFailure."""
+        """Make the record of `mark_synced` durable. Blocks; may run on a thread. Raises StorageFailure."""
 
     def reclaim(self) -> None:
         """Give back the disk space of dropped entries. Blocks; may run on a thread. Raises StorageFailure."""

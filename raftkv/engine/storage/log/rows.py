@@ -107,7 +107,7 @@ def count_row(count: int) -> bytes:
 
 
 def count_of(row: bytes | None) -> int:
-    """Decode what `count_row` returned, or None if nothing was ever written. Raises LogCorrupted."""
+    """Return the count in a row from `count_row`, or 0 if there is no row yet. Raises LogCorrupted."""
     if row is None:
         return 0
     body = _checked(row)

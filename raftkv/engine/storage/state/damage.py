@@ -34,7 +34,7 @@ class DamageRecorder:
     def __init__(self, state_path: Path) -> None:
         self._state_path = state_path
         self._lock = threading.Lock()
-        #: The first damage that was found. Each tick raises it, in case its finder has only logged it.
+        #: The first damage that was found. The next tick raises it, because a thread may only have logged it.
         self.found: StateDamaged | None = None
 
     def mark(self, reason: str) -> StateDamaged:

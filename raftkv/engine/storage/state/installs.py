@@ -34,7 +34,7 @@ FIRST_STATE = "state"
 POINTER_FILE = "STATE"
 INCOMING = "incoming"
 SNAPSHOTS = "snapshots"
-#: The empty state on which a node runs while its own is damaged. Each start removes it, like the views.
+#: The empty state on which a node runs while its own is damaged. The prefix makes each start remove it.
 PLACEHOLDER = f"{VIEW_PREFIX}placeholder"
 _INSTALLED = re.compile(r"state-([1-9][0-9]{0,17})", re.ASCII)
 

@@ -54,6 +54,7 @@ from raftkv.engine.storage.rocks import (
     opened_to_read,
     rows_fit,
     shared_options,
+    table_names,
 )
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.state.damage import DamageRecorder, read_damage
@@ -395,7 +396,7 @@ class KvStore:
         self._is_suspect = True
 
     def take_suspicion(self) -> bool:
-        """Return True once after calls of `suspect`."""
+        """Return True if `suspect` was called since the last call of this method."""
         if not self._is_suspect:
             return False
         self._is_suspect = False
@@ -432,7 +433,7 @@ class KvStore:
 
     def _table_names(self) -> list[str]:
         with disk_failures("listing the tables of the state"):
-            return [table["name"].lstrip("/") for table in self._database.live_files()]
+            return table_names(self._database)
 
     def switch_to(self, path: Path) -> Callable[[], None]:
         """Switch to the existing store at `path`. Return a function that closes the old one, for a thread.
