@@ -241,10 +241,9 @@ def _next_after_rejection(state: RaftState, msg: AppendEntriesReply) -> int:
     rejected_index = msg.match_index
     if not 1 <= msg.conflict_index <= rejected_index:
         raise ProtocolError(f"node {msg.sender} rejects {rejected_index}, conflict at {msg.conflict_index}")
-    try:
-        shared_index = state.log.last_index_of_term(msg.conflict_term, msg.conflict_index, rejected_index)
-    except Compacted:
-        shared_index = 0
+    # The logs may match after dropped entries. A needless snapshot would never come from a damaged leader.
+    first = max(msg.conflict_index, state.log.boundary_index)
+    shared_index = state.log.last_index_of_term(msg.conflict_term, first, rejected_index)
     return shared_index + 1 if shared_index > 0 else msg.conflict_index
 
 

@@ -234,6 +234,32 @@ async def test_a_damaged_replica_leads_to_pass_on_entries_that_no_sound_one_has(
     assert await cluster[victim].read(Book.checked_count) == 1
 
 
+async def test_a_damaged_leader_needs_no_snapshot_to_replace_the_end_of_a_log(simulation: Simulation) -> None:
+    """A loss of power sets the first leader's commit index back, to an entry that the victim has dropped."""
+    cluster, (leader, victim, away) = await filled(simulation)
+    await cluster.crash(away)
+    for _ in range(30):
+        await cluster[leader].apply(Book.add)
+    await asyncio.sleep(1)
+    await until(cluster[victim]._engine.compact(0))
+    cluster[victim]._engine.disks.log_store.sync()
+    cluster.cut(leader)
+    with pytest.raises(OutcomeUnknown):
+        await cluster[leader].apply(Book.add)
+    await cluster.crash(leader)
+    await lose_state(cluster, victim)
+    await cluster.restart(away)
+    for _ in range(2):  # in its second term, it probes for the entry that differs
+        await cluster.restart(victim)
+        await until(lambda: cluster[victim]._is_started and cluster[victim]._engine.group.is_leader)
+        await asyncio.sleep(1)
+    (state_of(cluster[leader]).parent / "COMMITTED").unlink()
+    await cluster.heal()
+    async with asyncio.timeout(30):
+        await healed(cluster, victim)
+    assert await cluster[victim].read(Book.checked_count) == 30
+
+
 async def test_damaged_states_are_kept_until_a_sound_replica_returns(simulation: Simulation) -> None:
     cluster, (sound, *victims) = await filled(simulation)
     await cluster.crash(sound)
