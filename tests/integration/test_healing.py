@@ -114,6 +114,10 @@ def test_damage_is_shown_also_to_a_user_that_the_damaged_node_does_not_know(tmp_
         ready = fetch(node.http_port, "GET", "/readyz")
         assert (ready.status, ready.body) == (503, b"state damaged\n")
         assert node.raft()["raft_state"] == "damaged"
+        # It can't tell who may read the requests of the other nodes' clients.
+        assert fetch(node.http_port, "GET", "/v1/console").json.keys() & {"user", "slow", "events"} == {
+            "user"
+        }
         assert b"\nraftkv_state_damaged 1\n" in fetch(node.http_port, "GET", "/metrics").body
         page = fetch(cluster.wait_for_leader().http_port, "GET", "/metrics").body
         assert b'raftkv_member_damaged{member="%d"} 1' % node.node_id in page

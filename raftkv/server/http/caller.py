@@ -13,7 +13,7 @@ from typing import Any, Final
 import hiredis
 
 from raftkv.server.clients import errors
-from raftkv.server.clients.access import check_rights
+from raftkv.server.clients.access import check_rights, is_too_early
 from raftkv.server.clients.requests import first_slot_of
 from raftkv.server.commands.data.once import OTHER_COMMAND
 from raftkv.server.http.connections import HttpConnection
@@ -110,8 +110,9 @@ class Caller(asyncio.Transport):
             raise HttpRefusal(refused.reply.text) from None
 
     def may(self, *args: bytes) -> bool:
-        """True if the user may run this command."""
-        return self.session.user.allows(self.server.commands.resolve([*args]), [*args])
+        """True if the user may run this command, and this node knows its users well enough to tell."""
+        spec = self.server.commands.resolve([*args])
+        return self.session.user.allows(spec, [*args]) and not is_too_early(self.session, spec)
 
     def hold(self, size_bytes: int) -> None:
         """Count bytes that the request holds until it ends. Raises HttpRefusal."""

@@ -244,6 +244,8 @@ class _Site:
         if request.path == "/v1/status":
             status = await self._collector.status(caller.server)
         else:
+            # Ask before the wait too: a node that catches up meanwhile has still admitted this client.
+            may_see_requests = caller.may(b"slowlog", b"get")
             status, activities = await asyncio.gather(
                 self._collector.status(caller.server), self._collector.activities(self._node.reports)
             )
@@ -252,7 +254,7 @@ class _Site:
             status["activity"] = [
                 {"id": each.node_id, "time_ms": each.time_ms, "samples": each.samples} for each in activities
             ]
-            if caller.may(b"slowlog", b"get"):  # both show other users' keys or addresses
+            if may_see_requests and caller.may(b"slowlog", b"get"):  # both show others' keys or addresses
                 status["slow"] = {each.node_id: each.slow for each in activities}
                 status["events"] = self._collector.events()
         await caller.http.take_turn()  # many requests may have waited for the same reports
