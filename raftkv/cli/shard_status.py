@@ -19,7 +19,7 @@ from raftkv.server.commands.admin.shard import ClusterView, ShardState
 from raftkv.server.monitoring.verdict import GroupStatus, NodeSummary
 from raftkv.server.shards.overview import Overview, judge_shard, overview_of
 from raftkv.server.slots.handover import NOT_SHARDED
-from raftkv.server.slots.rules import NO_TABLE, repair_reason_in
+from raftkv.server.slots.rules import NO_TABLE, TABLE_DAMAGED, repair_reason_in
 from raftkv.server.slots.table import slots_text
 
 _STYLES = {"ok": "", "degraded": "yellow", "failed": "red"}
@@ -74,7 +74,7 @@ async def _ask_state(address: Address, *, password: str, user: str) -> ClusterVi
     (reply,) = await ask_once(address, request, password=password, user=user, seconds_max=ANSWER_SECONDS_MAX)
     if isinstance(reply, str):
         return json.decode(reply, type=ClusterView)
-    if str(reply) in (NOT_SHARDED.text, NO_TABLE.text) or repair_reason_in(str(reply)):
+    if str(reply) in (NOT_SHARDED.text, NO_TABLE.text, TABLE_DAMAGED.text) or repair_reason_in(str(reply)):
         raise NotSharded(str(reply))
     raise NodeUnavailable(str(address), f"does not list the shards: {reply}")
 

@@ -128,8 +128,8 @@ class MemberStatus:
 
     @property
     def is_ready(self) -> bool:
-        """True if it has caught up at least once, so it is not just being admitted."""
-        return self.suffrage not in (STAGED, STRANGER)
+        """True if clients may be sent to it: it is neither being admitted, nor damaged."""
+        return self.suffrage not in (STAGED, STRANGER) and not self.is_damaged
 
 
 @dataclass(slots=True)

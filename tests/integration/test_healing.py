@@ -11,6 +11,7 @@ import pytest
 from tests.integration.cli.command import raftkv
 from tests.integration.http.client import fetch
 from tests.support.cluster import Cluster, NodeProcess
+from tests.support.shards import ShardedCluster
 from tests.support.wire import NoAnswer, Wire
 from tests.unit.engine.storage.states import flip_bit, largest_table
 
@@ -121,6 +122,37 @@ def test_damage_is_shown_also_to_a_user_that_the_damaged_node_does_not_know(tmp_
         assert b"\nraftkv_state_damaged 1\n" in fetch(node.http_port, "GET", "/metrics").body
         page = fetch(cluster.wait_for_leader().http_port, "GET", "/metrics").body
         assert b'raftkv_member_damaged{member="%d"} 1' % node.node_id in page
+
+
+@pytest.mark.parametrize("setting", ["", "shard = 1\n"], ids=["after-init", "with-setting"])
+def test_a_damaged_node_of_a_shard_misleads_no_cluster_client(tmp_path: Path, setting: str) -> None:
+    """The snapshot would take two minutes."""
+    settings = {"snapshot_rate_bytes_max": 256 << 10}
+    with ShardedCluster(tmp_path, 2, first_node_count=3, node_count=1, settings=settings) as sharded:
+        sharded.start()
+        sharded.run("move", "0", "--to", "2")
+        shard = sharded.shards[0]
+        leader = shard.wait_for_leader()
+        for key in KEYS[:30]:
+            assert leader.ask("SET", key, os.urandom(1 << 20)) == b"OK"
+        node = shard.followers()[0]
+        node.kill()
+        (node.data_dir / "state" / "CURRENT").unlink()
+        config = node.directory / "node.toml"
+        config.write_text(setting + config.read_text())
+        node.start()
+        shard.wait_for(node.raft, "the start")
+
+        for request in ("CLUSTER SLOTS", "CLUSTER SHARDS", "CLUSTER NODES", "RAFT SHARDS"):
+            assert "LOADING this node is damaged" in str(node.ask(*request.split()))
+        shard.wait_for(lambda: "MOVED" in str(node.ask("GET", KEYS[0])), "a redirect to the leader")
+
+        def is_listed() -> bool:
+            maps = [other.ask("CLUSTER", "SLOTS") for other in sharded.nodes if other is not node]
+            return f", {node.port}, " in str(maps)
+
+        shard.wait_for(lambda: not is_listed(), "slot maps without the damaged node")
+        assert node.raft()["raft_state"] == "damaged"
 
 
 def test_a_sole_voter_stops_keeps_its_files_and_names_the_remedy(tmp_path: Path) -> None:

@@ -151,7 +151,9 @@ class SnapshotManager:
         self._receiver.on_tick()
         leader_id = self._group.leader_id if self._disks.kv_store.damage else NOBODY
         if leader_id not in (NOBODY, self._node_id) and self._second.maybe_advance():
-            self._send(leader_id, encode(Request()))
+            # Only the leader answers. The other nodes learn that they must send no clients here.
+            for node_id in sorted(self._group.core.peers | {leader_id}):
+                self._send(node_id, encode(Request()))
         if not (self._snapshot or self._waiting or self._catch_ups):
             return  # the usual case
         group = self._group
@@ -176,9 +178,10 @@ class SnapshotManager:
             self._receiver.on_message(sender, message)
         elif not isinstance(message, Request):
             self._sender.on_message(sender, message)
-        elif self._group.is_serving and sender in self._group.core.peers:
+        elif sender in self._group.core.peers:
             self._requests_ns[sender] = self._clock.now_ns()
-            self.maybe_send_to(sender)
+            if self._group.is_serving:
+                self.maybe_send_to(sender)
 
     # -- sending ----------------------------------------------------------------------------
 

@@ -50,8 +50,8 @@ class Redirects:
         return bool(self._held)
 
     def is_elsewhere(self, slot: int) -> bool:
-        """True if this node neither serves a slot, nor is handing it over."""
-        return not self.is_served(slot) and not self.is_in_transit(slot)
+        """True if this node neither serves a slot, nor is handing it over. A damaged node can't tell."""
+        return not (self.is_served(slot) or self.is_in_transit(slot) or self._node.is_damaged)
 
     def is_served(self, slot: int) -> bool:
         ownership = self._node.keyspace.ownership

@@ -11,7 +11,7 @@ from typing import Final
 from raftkv.server.command_table import READ, WRITE, CommandSpec, keys_of
 from raftkv.server.keyspace.ownership import Ownership
 from raftkv.server.keyspace.slots import slot_of
-from raftkv.server.resp.replies import CROSS_SLOT, Error, Reply, try_again
+from raftkv.server.resp.replies import CROSS_SLOT, Error, Reply, loading, try_again
 
 _NOT_SERVED: Final = try_again("nothing was done, because this shard does not serve the slot ").text
 
@@ -32,6 +32,8 @@ INIT_OR_REPAIR: Final = (
     "run `raftkv shard init` if the cluster is new, or `raftkv shard repair` if this replaces a lost shard 1"
 )
 NO_TABLE: Final = Error(f"ERR this shard has no slot table yet, and serves nothing; {INIT_OR_REPAIR}")
+#: The slot table is a part of the state. Without it, a node can't even tell whether the cluster has shards.
+TABLE_DAMAGED: Final = loading("this node is damaged, and does not know the slots; ask another node")
 #: Redis's text.
 NON_LOCAL_KEY: Final = Error("ERR Script attempted to access a non local key in a cluster node")
 

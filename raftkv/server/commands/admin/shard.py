@@ -40,7 +40,7 @@ from raftkv.server.slots.handover import (
 )
 from raftkv.server.slots.relocation import Relocation, read_relocation
 from raftkv.server.slots.repair import AskShared, AskSurvey, RepairStep, read_step
-from raftkv.server.slots.rules import refusal_of_all
+from raftkv.server.slots.rules import TABLE_DAMAGED, refusal_of_all
 from raftkv.server.slots.table import FIRST_SHARD, Ended, Move, Outgoing, SharedVersion
 
 #: The reason of a move that an operator has cancelled.
@@ -206,6 +206,8 @@ def _awaited(
 
 def on_shards(session: Session, _args: list[bytes]) -> Reply:
     """Answer RAFT SHARDS. It is a command of its own, so that a user may read this and change nothing."""
+    if session.node.is_damaged:
+        return TABLE_DAMAGED
     if session.node.shards.map.own_table is None:
         return refusal_of_all(session.node.keyspace.ownership) or NOT_SHARDED
     return json.encode(cluster_view(session.node, is_tls=session.connection.is_tls))

@@ -13,6 +13,7 @@ from raftkv.server.resp.replies import (
 )
 from raftkv.server.session.session import Session
 from raftkv.server.slots.map import NodeState, Report, report_of
+from raftkv.server.slots.rules import TABLE_DAMAGED
 from raftkv.server.status import member_name
 
 
@@ -34,7 +35,9 @@ class KnownShard:
 
 
 def known_shards(session: Session) -> list[KnownShard]:
-    """Return all shards, by number. A cluster that is not sharded counts as one."""
+    """Return all shards, by number. A cluster that is not sharded counts as one. Raises CommandError."""
+    if session.node.is_damaged:
+        raise CommandError(TABLE_DAMAGED)
     own = report_of(session.node.status())
     if session.node.keyspace.ownership is None:
         return [KnownShard(0, own, ALL_SLOTS)]
