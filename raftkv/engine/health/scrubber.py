@@ -52,9 +52,9 @@ class Scrubber:
         if self._is_urgent or now_ns >= self._due_ns:
             self._checks = self._checks or store.file_checks()
             self._began_ns = now_ns
-            self._worker.submit(catching(self._checks.pop(), StorageFailure), self._on_checked)
+            self._worker.submit(catching(self._checks.pop(), StorageFailure, OSError), self._on_checked)
 
-    def _on_checked(self, failure: StorageFailure | None) -> None:
+    def _on_checked(self, failure: Exception | None) -> None:
         assert self._began_ns is not None, "no check was running"
         if failure is not None:
             log.warning("checking the state: %s", failure)
