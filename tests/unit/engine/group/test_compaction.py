@@ -64,7 +64,12 @@ class Group:
             loop=self,
         )
 
-    log_store = kv_store = space = property(lambda self: self)
+    log_store = kv_store = space = data_dir = property(lambda self: self)
+    damage = ""
+    applied = None
+
+    def save_members(self, _applied: None) -> None:
+        """Do nothing: the members don't change."""
 
     def allow_compactions(self, is_allowed: bool) -> None:
         self.calls.append("allow" if is_allowed else "forbid")
