@@ -45,6 +45,7 @@ from raftkv.server.executor.executor import Executor
 from raftkv.server.executor.prefetch import Prefetcher
 from raftkv.server.executor.scripts import NodeHooks
 from raftkv.server.export.exports import Exports
+from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.monitoring.observer import Observer
 from raftkv.server.resp.replies import Reply
@@ -163,6 +164,8 @@ class Server:
         self.settings.watchers += [self.observer.adopt, self.clients.adopt, self._on_settings_changed]
         self.users.on_change = self._on_users_changed
         self._was_current = self._must_flush = False
+        #: True if the copy of the users and settings, for a damaged state, may be outdated.
+        self._must_copy_users = True
         self._flushed_shared_version = executor.shared_version
         if config.reset_default_user:
             log.warning("reset_default_user is set: the default user has all rights on this node")
@@ -213,6 +216,11 @@ class Server:
             self._must_flush = False
             self._flushed_shared_version = self.executor.shared_version
             self.engine.flushes.begin()
+            self._must_copy_users = True
+        disks = self.engine.disks
+        if self._must_copy_users and not disks.space.is_full:
+            self._must_copy_users = False
+            disks.data_dir.save_login_rows(dict(disks.kv_store.scan(layout.USERS_FIRST, layout.IMPORT_ROW)))
         status = self.status()
         raise_cluster_version(self._group, status)
         # Errors make a cluster client fetch the map, and forget all other addresses. So an outage must not

@@ -75,18 +75,22 @@ def test_a_damaged_node_does_not_displace_the_good_backup(cluster: Cluster, tmp_
 
 
 def test_a_damaged_node_neither_rejects_stored_passwords_nor_obeys_strangers(cluster: Cluster) -> None:
-    """It can't read its users."""
+    """It has a copy of its users, which may be outdated."""
     fill(cluster)
     leader = cluster.wait_for_leader()
     node, other = cluster.followers()
     assert leader.ask("ACL", "SETUSER", "default", "resetpass", ">secret") == b"OK"
+    cluster.wait_for(lambda: b"default".hex() in (node.data_dir / "MEMBERS").read_text(), "the copy")
     for each in cluster.nodes:
         each.kill()
     (node.data_dir / "state" / "CURRENT").unlink()
     node.start()
-    cluster.wait_for(node.raft, "the start")
-    for request in (("AUTH", "secret"), ("SHUTDOWN",)):
-        assert "LOADING" in str(node.ask(*request))
+    cluster.wait_for(lambda: node.log_text().count("accepting clients at") == 2, "the start")
+    with closing(node.connect()) as wire:
+        assert "NOAUTH" in str(wire.call("INFO"))
+        assert "LOADING" in str(wire.call("AUTH", "newer"))
+        assert wire.call("AUTH", "secret") == b"OK"
+        assert "LOADING" in str(wire.call("SHUTDOWN"))
     leader.start()
     other.start()
     wait_until_healed(cluster, node)
@@ -98,7 +102,6 @@ def test_damage_is_shown_also_to_a_user_that_the_damaged_node_does_not_know(tmp_
     """The snapshot would take two minutes."""
     with Cluster(tmp_path, with_http=True, settings={"snapshot_rate_bytes_max": 256 << 10}) as cluster:
         leader = cluster.start_and_wait()
-        leader.ask("ACL", "SETUSER", "viewer", "on", ">secret", "+raft|info")
         for number in range(30):
             assert leader.ask("SET", number, os.urandom(1 << 20)) == b"OK"
         fill(cluster)
@@ -111,6 +114,7 @@ def test_damage_is_shown_also_to_a_user_that_the_damaged_node_does_not_know(tmp_
             return f"3 of 3 voters answer\nsurvives 1 more failure\nnode {node.node_id} is damaged" in text
 
         cluster.wait_for(shows_damage, "the node's report")
+        leader.ask("ACL", "SETUSER", "viewer", "on", ">secret", "+raft|info")
         cluster.wait_for(lambda: shows_damage("--user", "viewer", "--password", "secret"), "the leader's")
         ready = fetch(node.http_port, "GET", "/readyz")
         assert (ready.status, ready.body) == (503, b"state damaged\n")

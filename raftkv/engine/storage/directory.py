@@ -7,7 +7,7 @@
     state/      the rows (`state.store`), until a snapshot is installed
     state-<n>/  the rows after the n-th snapshot was installed
     STATE       the name of the current state directory (`state.installs`)
-    MEMBERS     JSON: a copy of the state's membership, for use while the state is damaged
+    MEMBERS     JSON: a copy of the state's membership and users, for use while the state is damaged
     incoming/   snapshots that are being received (`state.incoming`)
     RESTORING   exists while a backup is being restored into the directory (`offline.restore`)
     snapshots/  snapshots that this process made (`state.snapshots`)
@@ -141,8 +141,9 @@ class DataDir:
                 self.committed = _read_committed(path)
                 self.lost = _read_mark(path / _LOST)
                 self.diverged = _read_mark(path / _DIVERGED)
-                #: What `save_members` has stored. None if the file is missing or damaged.
-                self.members = _read_members(path)
+                #: What `save_members` and `save_login_rows` have stored. The members are None if the file
+                #: is missing or damaged.
+                self.members, self.login_rows = _read_members(path)
                 clean_up(path, self._pointer)
                 _keep_others_out(path)
             except BaseException:
@@ -245,12 +246,29 @@ class DataDir:
         Call this before entries are dropped from the log. Then the copy and the log together always give the
         current membership.
         """
-        if self.members is not None and self.members.membership == applied.membership:
-            return
-        fields = {"index": applied.index, "term": applied.term, "membership": applied.membership.hex()}
+        if self.members is None or self.members.membership != applied.membership:
+            self._write_members(applied, self.login_rows)
+
+    def save_login_rows(self, rows: dict[bytes, bytes]) -> None:
+        """Durably copy the rows that say who may log in, if they have changed. Raises StorageFailure.
+
+        They share a file with the members, so that a damaged node can't start without them.
+        """
+        assert self.members is not None, "the start has not saved the members"
+        if rows != self.login_rows:
+            self._write_members(self.members, rows)
+
+    def _write_members(self, applied: AppliedState, login_rows: dict[bytes, bytes]) -> None:
+        fields: dict[str, object] = {
+            "index": applied.index,
+            "term": applied.term,
+            "membership": applied.membership.hex(),
+            "login_rows": {key.hex(): row.hex() for key, row in login_rows.items()},
+        }
         with disk_failures(f"saving {self.path / _MEMBERS}"):
             replace_file(self.path / _MEMBERS, encode_fields(fields))
         self.members = applied
+        self.login_rows = login_rows
 
     def remove_damaged_tables(self) -> None:
         """Delete the tables of a damaged state, and keep its mark. Blocks. Raises StorageFailure."""
@@ -343,16 +361,14 @@ def _read_committed(path: Path) -> EntryId | None:
         return None
 
 
-def _read_members(path: Path) -> AppliedState | None:
-    """Return the content of MEMBERS. None if the file is missing or damaged. Raises OSError."""
-
-    def decode(fields: dict[str, Any]) -> AppliedState:
-        return AppliedState(fields["index"], fields["term"], membership=bytes.fromhex(fields["membership"]))
-
+def _read_members(path: Path) -> tuple[AppliedState | None, dict[bytes, bytes]]:
+    """Return the members and the rows in MEMBERS, or None and no rows if it is unusable. Raises OSError."""
     try:
-        return decode_fields((path / _MEMBERS).read_bytes(), decode)
+        fields: dict[str, Any] = decode_fields((path / _MEMBERS).read_bytes(), dict)
     except (FileNotFoundError, ValueError):
-        return None
+        return None, {}
+    applied = AppliedState(fields["index"], fields["term"], membership=bytes.fromhex(fields["membership"]))
+    return applied, {bytes.fromhex(key): bytes.fromhex(row) for key, row in fields["login_rows"].items()}
 
 
 def _read_mark(file: Path) -> str:

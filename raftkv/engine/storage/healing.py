@@ -1,4 +1,4 @@
-"""Opens a node's state at the start. If the state is damaged, opens an empty placeholder instead.
+"""Opens a node's state at the start. If the state is damaged, opens a placeholder without data instead.
 
 This is how a node heals:
 
@@ -10,7 +10,8 @@ This is how a node heals:
 5. The snapshot replaces the placeholder and the damaged files. The entries after the snapshot stay, because
    this node may have acknowledged them (`raft.snapshot`).
 
-In step 3 the node needs the membership, which is a part of the state. So `DataDir.save_members` keeps a copy.
+In step 3 the node needs two parts of the state: the membership, and the users, to keep strangers out. So the
+file MEMBERS has a copy of both.
 """
 
 from __future__ import annotations
@@ -58,5 +59,6 @@ def open_state(
     if applied.index < boundary.index:
         applied = AppliedState(boundary.index, boundary.term, membership=applied.membership)
     placeholder = open_store(data_dir.path / PLACEHOLDER, True)
-    placeholder.become_placeholder(applied, reason)
+    placeholder.write(data_dir.login_rows, [], applied)
+    placeholder.become_placeholder(reason)
     return placeholder

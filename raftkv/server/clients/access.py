@@ -78,8 +78,8 @@ def is_too_early(session: Session, spec: CommandSpec) -> bool:
     """True if a LOCAL command must not run yet, because this node has just started and may lack users.
 
     Pub/sub always waits. An administrative command waits only if its client is remote and needs no password,
-    because operators need these commands most when there is no leader. A damaged node knows no stored
-    password, so it trusts no client with them.
+    because operators need these commands most when there is no leader. A damaged node refuses them all,
+    because its copy of the users may be outdated.
     """
     if session.node.has_caught_up or session.sentinel is not None:
         return False

@@ -172,7 +172,7 @@ class NodeView(Protocol):
 
     @property
     def is_damaged(self) -> bool:
-        """True while this node waits for a snapshot to replace its damaged state, including its users."""
+        """True while this node waits for a snapshot to replace its damaged state."""
 
     @property
     def reports_loading(self) -> bool:

@@ -205,6 +205,9 @@ class Directory:
     def save_members(self, _applied: AppliedState) -> None:
         """Do nothing: these nodes can't heal."""
 
+    def save_login_rows(self, _rows: dict[bytes, bytes]) -> None:
+        """Do nothing."""
+
     def mark_lost(self, reason: str) -> None:
         self.lost = reason
 

@@ -265,9 +265,8 @@ class KvStore:
         self.write({DROPPED_KEY: b""}, [(first, end)], self.applied)
         self.is_dropped = True
 
-    def become_placeholder(self, applied: AppliedState, damage: str) -> None:
-        """Let this new, empty store stand in for a damaged state, until `switch_to`; see `healing`."""
-        self.applied = applied
+    def become_placeholder(self, damage: str) -> None:
+        """Let this new store stand in for a damaged state, until `switch_to`; see `healing`."""
         self.damage = damage
 
     def is_write_stopped(self) -> bool:

@@ -396,7 +396,7 @@ def test_damaged_tables_make_way_for_a_snapshot_only_if_it_fits_then(
     sides: tuple[Side, Side], monkeypatch: pytest.MonkeyPatch, does_it_help: bool
 ) -> None:
     leader, follower = sides
-    follower.kv_store.become_placeholder(follower.kv_store.applied, "a test")
+    follower.kv_store.become_placeholder("a test")
     follower.space.floor_bytes = 0 if does_it_help else 1 << 30
     leader.manager.send_to(2)
     leader.jobs.run()
