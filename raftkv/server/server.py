@@ -166,6 +166,8 @@ class Server:
         self._was_current = self._must_flush = False
         #: True if the copy of the users and settings, for a damaged state, may be outdated.
         self._must_copy_users = True
+        if not resources.disks.data_dir.login_rows:  # after a crash, a copy may be newer than the state
+            self._maybe_copy_users()
         self._flushed_shared_version = executor.shared_version
         if config.reset_default_user:
             log.warning("reset_default_user is set: the default user has all rights on this node")
@@ -217,10 +219,7 @@ class Server:
             self._flushed_shared_version = self.executor.shared_version
             self.engine.flushes.begin()
             self._must_copy_users = True
-        disks = self.engine.disks
-        if self._must_copy_users and not disks.space.is_full:
-            self._must_copy_users = False
-            disks.data_dir.save_login_rows(dict(disks.kv_store.scan(layout.USERS_FIRST, layout.IMPORT_ROW)))
+        self._maybe_copy_users()
         status = self.status()
         raise_cluster_version(self._group, status)
         # Errors make a cluster client fetch the map, and forget all other addresses. So an outage must not
@@ -230,6 +229,15 @@ class Server:
             for member in status.members
             if status.has_leader and not member.is_reachable
         }
+
+    def _maybe_copy_users(self) -> bool:
+        """Update the copy of the users and settings if that is due. Raises StorageFailure."""
+        disks = self.engine.disks
+        if not self._must_copy_users or disks.space.is_full:
+            return False
+        self._must_copy_users = False
+        disks.data_dir.save_login_rows(dict(disks.kv_store.scan(layout.USERS_FIRST, layout.IMPORT_ROW)))
+        return True
 
     # -- users and settings -----------------------------------------------------------------
 

@@ -198,6 +198,7 @@ class Directory:
     def __init__(self) -> None:
         self.committed: EntryId | None = None
         self.lost = self.diverged = ""
+        self.login_rows: dict[bytes, bytes] = {}
 
     def note_committed(self, entry_id: EntryId) -> None:
         self.committed = entry_id
