@@ -101,7 +101,8 @@ class _DirectoryCheck:
             self._check_incoming()
             if check_rows is not None and report.applied is not None:
                 report.keys = check_rows(self._state_path, self._findings, self._on_progress)
-                check_tables(self._state_path, self._findings, self._on_progress)
+                if not self._findings.has("state"):  # or a damaged block would be listed twice
+                    check_tables(self._state_path, self._findings, self._on_progress)
         report.findings = self._findings.all()
         return report
 
