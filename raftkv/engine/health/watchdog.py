@@ -29,6 +29,7 @@ import signal
 import socket
 import struct
 import sys
+import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NoReturn
@@ -140,7 +141,8 @@ class Watchdog:
         self._socket = own_end
         self._setup = None
         self._unsent = memoryview(b"")
-        with other_end, open(os.memfd_create("raftkv-watchdog"), "wb") as file:
+        # The file holds secrets, so it must not reach a disk. Some builds of Python lack `os.memfd_create`.
+        with other_end, tempfile.TemporaryFile(dir="/dev/shm") as file:
             file.write(self._memory[:] + pickle.dumps((os.getpid(), config, formatter)))
             file.flush()
             self._memory = mmap.mmap(file.fileno(), _SHARED.size)
