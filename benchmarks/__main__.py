@@ -8,6 +8,7 @@
 Sections:
   applications   a mix of commands, job queues, SET and GET, one client, data larger than the cache
   commands       collections and pipelines, compared with Redis only
+  bulk           a bulk load, and one client's SET beside it, compared with Redis only
   failover       the time without a leader
   shards         how the throughput grows with 1, 2 and 4 shards
   keys           one node of this checkout with ten million keys
@@ -86,7 +87,7 @@ def _measure(
         chosen = [
             each for each in workloads if section in arguments.section or each.name in arguments.workload
         ]
-        without = (WaitingRedis.name, Etcd.name) if section == "commands" else ()
+        without = (WaitingRedis.name, Etcd.name) if section != "applications" else ()
         session.measure_workloads(
             {name: each for name, each in factories.items() if name not in without}, chosen
         )

@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from benchmarks import durability, jobs, load
+from benchmarks import bulk, durability, jobs, load
 from benchmarks.process_counters import cpu_seconds, wait_until_calm
 from benchmarks.results import Gap, Results, Run
 from benchmarks.systems.system import System
@@ -131,6 +131,8 @@ class Session:
         port = follower.port if workload.is_at_follower else leader.port
         if workload.library:
             warm_up = jobs.warmed_up(workload.library, port, seconds=self._seconds)
+        elif workload.has_bulk_load:
+            warm_up = bulk.prepared(system.client, port, workload, self._keys)
         else:
             warm_up = load.warmed_up(system.client, port, workload, self._keys, seconds=self._seconds)
         with warm_up as clients:

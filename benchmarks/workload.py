@@ -17,6 +17,7 @@ _SMALL = 10
 #: Elements that one command adds while a large collection is filled.
 _ADDED_AT_ONCE = 100
 _LONG_VALUE_BYTES = 1000
+BULK_KEY = b"bulk"
 #: A rate limiter.
 _SCRIPT = b"local n = redis.call('incr', KEYS[1]) redis.call('pexpire', KEYS[1], ARGV[1]) return n"
 _SCRIPT_SHA = hashlib.sha1(_SCRIPT).hexdigest().encode()
@@ -93,6 +94,10 @@ class Keys:
 
     def large_sorted_set(self) -> Iterator[Command]:
         return self._large(b"ZADD", b"zset", _scored)
+
+    def bulk_load(self) -> Iterator[Command]:
+        for number in range(self.count):
+            yield b"ZADD", BULK_KEY, *_scored(number)
 
     def _small(self, command: bytes, prefix: bytes, element: Callable[[int], Command]) -> Iterator[Command]:
         for number in range(self.count // _SMALL):
@@ -198,6 +203,8 @@ class Workload:
     is_at_follower: bool = False
     #: True if raftkv runs with `Keys.small_cache_bytes`.
     has_small_cache: bool = False
+    #: True if another connection sends `Keys.bulk_load` meanwhile. Without a mix, that load is measured.
+    has_bulk_load: bool = False
 
     def draw(self, keys: Keys) -> Iterator[list[Command]]:
         """Yield the commands that a connection sends at once, endlessly."""
@@ -251,5 +258,30 @@ SECTIONS = {
         Workload("lpush-16", "pipelined LPUSH, one list", {"lpush large": 1}, pipeline=16),
         Workload("zadd-16", "pipelined ZADD, one large set", {"zadd large": 1}, pipeline=16),
         Workload("xadd-16", "pipelined XADD, one stream", {"xadd": 1}, pipeline=16),
+    ),
+    "bulk": (
+        Workload(
+            "beside-bulk",
+            "one client's SET beside a bulk load",
+            {"set": 1},
+            connections=1,
+            has_bulk_load=True,
+        ),
+        Workload("bulk", "the bulk load alone", connections=0, has_bulk_load=True),
+        Workload(
+            "beside-bulk-follower",
+            "one client's SET beside a bulk load, at a follower",
+            {"set": 1},
+            connections=1,
+            is_at_follower=True,
+            has_bulk_load=True,
+        ),
+        Workload(
+            "bulk-follower",
+            "the bulk load alone, at a follower",
+            connections=0,
+            is_at_follower=True,
+            has_bulk_load=True,
+        ),
     ),
 }

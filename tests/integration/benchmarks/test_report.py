@@ -77,6 +77,7 @@ def test_documentation_has_a_place_for_each_published_part() -> None:
         "plot",
         "applications-details",
         "commands",
+        "bulk",
         "failover",
         "shards",
         "keys",

@@ -23,12 +23,14 @@ def results_of(directory: Path, options: str) -> Any:
 
 @pytest.mark.needs_tool("redis-server")
 def test_every_mix_runs_on_raftkv_and_redis(tmp_path: Path) -> None:
-    names = [each.name for workloads in SECTIONS.values() for each in workloads if each.mix]
+    names = [each.name for workloads in SECTIONS.values() for each in workloads if not each.library]
     results = results_of(
         tmp_path, f"--rivals redis --section failover --takeovers 1 --workload {' '.join(names)}"
     )
     assert [run["workload"] for run in results["runs"] if run["system"] == "raftkv"] == names
-    assert [(gap["system"], gap["workload"]) for gap in results["gaps"]] == [("Redis", "follower")]
+    assert [(gap["system"], gap["workload"]) for gap in results["gaps"]] == [
+        ("Redis", name) for name in ("follower", "beside-bulk-follower", "bulk-follower")
+    ]
     assert all(run["leader_us"] > 0 and run["client_cores"] > 0 for run in results["runs"])
     assert sorted(results["durability"]) == ["Redis", "raftkv"]
     assert {system: len(seconds) for system, seconds in results["takeovers"].items()} == {"raftkv": 1}

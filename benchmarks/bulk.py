@@ -1,0 +1,67 @@
+"""Measures a bulk load, or the latency of another client during it.
+
+Like `redis-cli --pipe`, the loader sends all its commands on one connection without waiting for replies. A
+run lasts until the last reply, so all systems do the same work.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import socket
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+from benchmarks import load
+from benchmarks.results import Outcome
+from benchmarks.workload import BULK_KEY, Keys, LoadFailed, Workload
+from tests.support.waiting import SECONDS_MAX
+from tests.support.wire import packed
+
+
+@contextlib.contextmanager
+def prepared(client: load.Client, port: int, workload: Workload, keys: Keys) -> Iterator[load.WarmClients]:
+    """Connect and encode the load. Delete its key at the end. Raises LoadFailed."""
+    data = packed(keys.bulk_load())
+    with (
+        load.connected(client, port, 1) as others,
+        load.open_socket(port) as loader,
+        ThreadPoolExecutor(2) as threads,
+    ):
+        loader.settimeout(SECONDS_MAX)
+
+        def run() -> Outcome:
+            began = time.perf_counter()
+            sending = threads.submit(_send, loader, data)
+            receiving = threads.submit(_receive, loader, keys.count)
+            latencies = []
+            if workload.mix:
+                requests = map(client.encode, workload.draw(keys))
+                during_load = itertools.takewhile(lambda _: not receiving.done(), requests)
+                latencies = load.drive(others, itertools.chain([next(requests)], during_load))
+            receiving.result()
+            sending.result()
+            seconds = time.perf_counter() - began
+            if workload.mix:
+                return Outcome.of(latencies, seconds=seconds)
+            return Outcome.of([seconds], seconds=seconds, pipeline=keys.count)
+
+        yield load.WarmClients(run, time.process_time)
+        load.drive(others, [client.encode([(b"DEL", BULK_KEY)])])
+
+
+def _send(loader: socket.socket, data: bytes) -> None:
+    """Send all data. With `sendall`, the socket's timeout would apply to the whole load."""
+    unsent = memoryview(data)
+    while unsent:
+        unsent = unsent[loader.send(unsent) :]
+
+
+def _receive(loader: socket.socket, count: int) -> None:
+    """Wait for `count` integer replies. Parsing them would delay the other client's thread."""
+    while count:
+        data = load.read(loader)
+        if b"-" in data:
+            raise LoadFailed(data[data.index(b"-") :].splitlines()[0].decode())
+        count -= data.count(b"\n")
