@@ -324,6 +324,14 @@ class ServerConfig(EngineConfig):
         return [(host, peer_port) for host, _, peer_port in addresses]
 
     @property
+    def script_bytes_max(self) -> int:
+        """Memory that a script may keep in use. With garbage, it may take twice as much for a moment.
+
+        Half of it must exceed the longest value. `lua.decoders` needs the lower bound.
+        """
+        return max(3 * self.bulk_bytes_max, 48 * _MB)
+
+    @property
     def work_ms_max(self) -> int:
         """Real time after which a script is undone. The rest of `busy_ms_max` is left for its replication."""
         return self.busy_ms_max * 2 // 3

@@ -3,7 +3,7 @@ local shared = ...
 local check, bad_argument, host, python = shared.check, shared.bad_argument, shared.host, shared.python
 local byte, char, sub, reverse, floor, type =
   string.byte, string.char, string.sub, string.reverse, math.floor, type
-local globals, concat, rep = shared.globals, shared.globals.table.concat, shared.string.rep
+local globals, concat, rep = shared.globals, table.concat, shared.string.rep
 local bit, struct, cmsgpack = {}, {}, {_NAME = "cmsgpack", _VERSION = "lua-cmsgpack 0.4.0"}
 globals.bit, globals.struct = shared.read_only(bit), shared.read_only(struct)
 globals.cmsgpack = shared.read_only(cmsgpack)
@@ -100,7 +100,7 @@ local SIZES =
 -- Returns the offset behind the last field.
 local function each_field(layout, name, offset, visit)
   local reorder, alignment = reverse, 1
-  for letter, digits in string.gmatch(shared.check_pattern(check("string", layout, 1, name)), "(.)(%d*)") do
+  for letter, digits in string.gmatch(check("string", layout, 1, name), "(.)(%d*)") do
     local size = tonumber(digits) or SIZES[letter]
     local invalid = not SIZES[letter] and string.match(letter, "[^ <>!]")
       or digits ~= "" and not string.find(letter, "[iIc!]") and sub(digits, 1, 1)

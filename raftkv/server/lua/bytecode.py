@@ -14,7 +14,6 @@ from __future__ import annotations
 import struct
 import sys
 from array import array
-from collections.abc import Callable
 from typing import Final
 
 _HEADER_BYTES: Final = 12
@@ -31,7 +30,7 @@ _CONSTANT_BYTES: Final = {0: 0, 1: 1, 3: 8}
 _SIZE_BYTES: Final = struct.calcsize("N")
 
 
-def patch_bytecode(bytecode: bytes, check_time: Callable[[], None]) -> tuple[bytes, bytes]:
+def patch_bytecode(bytecode: bytes) -> tuple[bytes, bytes]:
     """Patch the output of `string.dump`. Return (bytecode, b""), or (b"", the reason for refusing it)."""
     data = bytearray(bytecode)
     pos = _HEADER_BYTES
@@ -44,7 +43,6 @@ def patch_bytecode(bytecode: bytes, check_time: Callable[[], None]) -> tuple[byt
     def skip(size_bytes: int) -> None:
         nonlocal pos
         pos += size_bytes
-        check_time()
 
     # A function's inner functions lie between its constants and its line numbers. This stack has the number
     # of unread inner functions of each unfinished function.

@@ -43,10 +43,6 @@ for letter, plain in pairs(UNESCAPED) do ESCAPED[plain] = "\\" .. letter end
 -- Encoding
 
 local function escape(text)
-  if #text > 8192 then
-    shared.tick()
-    return escape(sub(text, 1, floor(#text / 2))) .. escape(sub(text, floor(#text / 2) + 1))
-  end
   local _, last = find(text, '^[^%c"\\/]*')
   return last == #text and text or (gsub(text, '[%c"\\/]', ESCAPED))
 end

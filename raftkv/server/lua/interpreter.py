@@ -23,9 +23,6 @@ from raftkv.server.resp.replies import OK, RESP2, Error, Reply, format_double, p
 logger = logging.getLogger(__name__)
 
 TEXT_BYTES_MAX: Final = 1 << 20
-STRING_BYTES_MAX: Final = 16 << 20
-#: limits.lua enforces this. The allocator allows twice as much, because `host` there needs free memory.
-MEMORY_BYTES_MAX: Final = 64 << 20
 CACHED_SCRIPTS_MAX: Final = 1000
 CACHED_BYTES_MAX: Final = 8 << 20
 LOG_LINES_MAX: Final = 10
@@ -59,8 +56,14 @@ class ScriptTimedOut(ScriptAborted):
     """The script has exceeded a time limit."""
 
 
-class TimeLimits(Protocol):
-    """The settings that limit the time of a script; see `ServerConfig`."""
+class Limits(Protocol):
+    """The settings that limit a script; see `ServerConfig`."""
+
+    @property
+    def bulk_bytes_max(self) -> int: ...
+
+    @property
+    def script_bytes_max(self) -> int: ...
 
     @property
     def script_ms_max(self) -> int: ...
@@ -84,7 +87,7 @@ class Script:
 class LuaEngine:
     """Runs one script at a time."""
 
-    def __init__(self, limits: Callable[[], TimeLimits]) -> None:
+    def __init__(self, limits: Callable[[], Limits]) -> None:
         """`limits` returns the current settings. They apply to compiling too."""
         self._limits = limits
         #: Called with the digest or name of each script that begins.
@@ -95,6 +98,10 @@ class LuaEngine:
         #: The runtime, and the function `enter` of its redis.lua. Nothing else refers to the runtime.
         self._runtime: Any = None
         self._enter: Any = None
+        #: The limit for values when the runtime was made. The other sizes change only together with it.
+        self._value_bytes_max = 0
+        #: Limit for a request, a result, or a string that enters Lua.
+        self._message_bytes_max = 0
         # The other fields belong to the current run.
         self._call: Callable[[list[bytes]], Reply] | None = None
         self._bytecode = b""
@@ -153,7 +160,7 @@ class LuaEngine:
         call: Callable[[list[bytes]], Reply],
     ) -> Reply:
         """Return the script's result or error. Raises ScriptAborted, and any exception that `call` raises."""
-        if self._enter is None:
+        if self._enter is None or self._limits().bulk_bytes_max != self._value_bytes_max:
             self._enter = self._new_runtime()
         self._begin(script.sha, call)
         self._bytecode = script.bytecode
@@ -172,7 +179,7 @@ class LuaEngine:
             tokens = self._tokens
             self._tokens = []
             tokens[result[0] :] = result[1:]
-            return reply_from(iter(tokens), self.check_time)
+            return reply_from(iter(tokens))
         except BaseException as error:
             self._retire()
             self._tokens = []
@@ -227,20 +234,25 @@ class LuaEngine:
             from lupa.lua51 import LuaRuntime
         except ImportError as error:
             raise ScriptAborted(Error("ERR this node cannot load lupa, which runs scripts")) from error
+        # limits.lua enforces the limit, and calls Python with at most a quarter more in use. The allocator
+        # allows twice the limit, so lupa always has room for a message.
+        limits = self._limits()
+        self._value_bytes_max = limits.bulk_bytes_max
+        self._message_bytes_max = limits.script_bytes_max // 2
         runtime = self._runtime = LuaRuntime(
             encoding=None,
             register_eval=False,
             register_builtins=False,
             unpack_returned_tuples=True,
             attribute_handlers=(lambda *_: None, lambda *_: None),
-            max_memory=2 * MEMORY_BYTES_MAX,
+            max_memory=2 * limits.script_bytes_max,
         )
         functions: dict[bytes, Callable[..., Any]] = {
             b"exceed": _exceed,
             b"next_piece": self._next_piece,
             b"emit": self._emit,
             b"bytecode": lambda: self._bytecode,
-            b"patch": lambda bytecode: patch_bytecode(bytecode, self.check_time),
+            b"patch": patch_bytecode,
             b"retire": self._retire,
             b"log": self._log,
             b"sha": _sha_of,
@@ -257,8 +269,9 @@ class LuaEngine:
             {
                 b"python": runtime.table_from(python),
                 b"TEXT_BYTES_MAX": TEXT_BYTES_MAX,
-                b"STRING_BYTES_MAX": STRING_BYTES_MAX,
-                b"MEMORY_BYTES_MAX": MEMORY_BYTES_MAX,
+                b"STRING_BYTES_MAX": self._value_bytes_max,
+                b"MESSAGE_BYTES_MAX": self._message_bytes_max,
+                b"MEMORY_BYTES_MAX": limits.script_bytes_max,
                 b"SEED": monotonic_ns() % (1 << 31),
             }
         )
@@ -297,7 +310,7 @@ class LuaEngine:
             reply = self._call(args)  # type: ignore[misc]  # set during a run
             if reply is OK:
                 return True
-            if type(reply) is int or (type(reply) is bytes and len(reply) <= STRING_BYTES_MAX):
+            if type(reply) is int or (type(reply) is bytes and len(reply) <= self._message_bytes_max):
                 return b"value", reply
             if reply is None and protocol == RESP2:
                 return b"value", False
@@ -310,7 +323,7 @@ class LuaEngine:
     def _next_piece(self) -> Piece:
         assert self._pieces is not None, "a reply is being passed to Lua"
         piece = next(self._pieces)
-        if type(piece[-1]) is bytes and len(piece[-1]) > STRING_BYTES_MAX:
+        if type(piece[-1]) is bytes and len(piece[-1]) > self._message_bytes_max:
             raise _exceeded("size limit for strings")
         return piece
 

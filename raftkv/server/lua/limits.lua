@@ -12,48 +12,42 @@ local function exceed(limit)
   error("aborted", 0)
 end
 
--- `tick` checks the limits. Lua calls it as a debug hook, once every `period` instructions.
+-- `tick` checks the limits. Lua calls it as a debug hook, once every PERIOD instructions.
 --
--- One instruction, such as `digits + 1`, can take time in proportion to the memory in use. So the period gets
--- shorter as the memory grows. It is computed again when the memory exceeds `armed_kb`.
---
--- The memory can also multiply within one period. The garbage collector detects that:
+-- A loop that copies long strings needs few instructions for much time and memory. So the hook also runs after
+-- each cycle of the garbage collector:
 -- 1. Whenever the memory has doubled, the collector runs a whole cycle.
 -- 2. The cycle frees the sentinel, an object that only a weak table refers to.
 -- 3. The sentinel's finalizer makes the hook run at the next instruction.
-local KB_PER_TICK = 2 ^ 17
-local period, armed_kb = 1, 0
+local PERIOD = 1000
+-- Garbage may exceed the limit. Otherwise a script just below the limit would collect at each tick.
+local COLLECT_KB = MEMORY_KB_MAX * 1.25
 local weak, prototype = setmetatable({}, {__mode = "v"}), newproxy(true)
 collectgarbage("setstepmul", 0)
 
 local function tick()
   if not may_run() then error("aborted", 0) end
-  if gcinfo() <= armed_kb and weak.sentinel then return end
-  if gcinfo() > MEMORY_KB_MAX then
+  if gcinfo() > COLLECT_KB then
     collectgarbage()
     if gcinfo() > MEMORY_KB_MAX then exceed("memory limit") end
   end
-  armed_kb = math.min(gcinfo() * 1.25, MEMORY_KB_MAX)
-  period = armed_kb > 16384 and 2 or KB_PER_TICK / armed_kb
-  weak.sentinel = weak.sentinel or newproxy(prototype)
-  sethook(tick, "", period, nil, nil, nil, nil) -- the nils overwrite copies of the sentinel on the stack
 end
 
-getmetatable(prototype).__gc = function()
-  armed_kb = 0
-  sethook(tick, "", 1)
-end
-
--- Each coroutine has its own hook. Call this before switching to `thread`, and with no argument afterwards.
-function shared.rearm(thread)
-  armed_kb = 0
+-- Checks the limits, and sets the hook of the running coroutine.
+local function arm()
   tick()
-  if thread then sethook(thread, tick, "", period) end
+  weak.sentinel = weak.sentinel or newproxy(prototype)
+  sethook(tick, "", PERIOD, nil, nil, nil, nil) -- the nils overwrite copies of the sentinel on the stack
 end
+
+getmetatable(prototype).__gc = function() sethook(arm, "", 1) end
+
+-- Each coroutine has its own hook. Call this before switching to `thread`.
+function shared.arm_coroutine(thread) sethook(thread, arm, "", 1) end
 
 local function after_host(first, ...)
   shared.pinned = false
-  if first == nil or gcinfo() > armed_kb then tick() end
+  if first == nil then tick() end
   return first, ...
 end
 
@@ -61,14 +55,14 @@ end
 -- crash the process. Two such errors are possible. `tick` prevents a lack of memory. Pinning the sentinel
 -- prevents a stack overflow in its finalizer.
 function shared.host(callback, ...)
-  if gcinfo() > armed_kb or not weak.sentinel then tick() end
+  if gcinfo() > COLLECT_KB or not weak.sentinel then arm() end
   shared.pinned = weak.sentinel
   return after_host(callback(...))
 end
 
 -- Call this with every caught error. It raises again if a limit was exceeded, so scripts cannot catch that.
 function shared.on_caught(problem)
-  tick()
+  arm()
   local is_from_python = type(problem) == "userdata" and getmetatable(problem) ~= nil
   if problem == "not enough memory" or is_from_python then exceed("memory limit") end
 end
@@ -87,17 +81,6 @@ function shared.locate(problem)
   return problem, frame
 end
 
-function shared.check_size(bytes)
-  if bytes > shared.STRING_BYTES_MAX then exceed("size limit for strings") end
-end
-
--- C needs about 20 ms to scan one MB of a pattern, or of a format of `struct`.
-function shared.check_pattern(text)
-  if #text > 2 ^ 20 then exceed("size limit for patterns") end
-  if #text > 4096 then tick() end
-  return text
-end
-
 function shared.bad_argument(index, name, reason)
   error("bad argument #" .. index .. " to '" .. name .. "' (" .. reason .. ")")
 end
@@ -105,10 +88,6 @@ end
 -- Returns argument number `index` of the function `name` as a value of type `kind`.
 local function check(kind, value, index, name)
   local actual = type(value)
-  if actual == "string" and #value > 65536 then -- the caller is about to scan it
-    shared.check_size(#value)
-    tick()
-  end
   if actual == kind then return value end
   return kind == "string" and actual == "number" and tostring(value) or kind == "number" and tonumber(value)
     or shared.bad_argument(index, name, kind .. " expected, got " .. (value == nil and "no value" or actual))
@@ -133,4 +112,4 @@ end
 
 -- The settings that the running script has changed.
 shared.settings = {}
-shared.tick, shared.exceed, shared.check = tick, exceed, check
+shared.arm, shared.tick, shared.exceed, shared.check = arm, tick, exceed, check

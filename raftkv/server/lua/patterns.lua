@@ -4,14 +4,15 @@ local shared = ...
 local check, integer = shared.check, shared.integer
 local find, match, gmatch, gsub = string.find, string.match, string.gmatch, string.gsub
 local byte, sub, type = string.byte, string.sub, type
-local STEPS_MAX = 1e7
+local STEPS_MAX = 2e8 -- about a second
+local STEPS_PER_TICK = 1e7
 local ITEMS_MAX = 200 -- the C matcher recurses once per item
 
 -- Counts work done in C, where the hook does not run, and checks the limits when it adds up.
 local steps_since_tick = 0
 local function charge(steps)
   steps_since_tick = steps_since_tick + steps
-  if steps_since_tick > STEPS_MAX then
+  if steps_since_tick > STEPS_PER_TICK then
     steps_since_tick = 0
     shared.tick()
   end
@@ -37,7 +38,7 @@ end}
 -- Returns the items of a pattern. A search in n bytes takes at most about `factor * n ^ degree` steps.
 local parsed = setmetatable({}, {__mode = "v"})
 local function parse(text)
-  local pattern = match(shared.check_pattern(text), "^%Z*")
+  local pattern = match(text, "^%Z*")
   local items = {anchored = byte(pattern) == 94, factor = #pattern + 1}
   local pos, degree, ends_greedy = items.anchored and 2 or 1, items.anchored and 0 or 1, false
   while pos <= #pattern do
@@ -71,10 +72,9 @@ local function parse(text)
 end
 
 -- Returns the pattern's items if it must be matched in Lua, or nil if C is fast enough.
--- `extra` is the number of steps for replacing one match.
-local function expensive(pattern, length, extra)
+local function expensive(pattern, length)
   local items = parsed[pattern] or parse(pattern)
-  local steps = items.factor * (length + 1) ^ items.degree + extra * (length + 1)
+  local steps = items.factor * (length + 1) ^ items.degree
   if steps > STEPS_MAX then return items end
   charge(steps)
 end
@@ -159,7 +159,7 @@ shared.string = library
 
 function library.find(text, pattern, init, plain)
   text, pattern, init = arguments("find", text, pattern, init)
-  if plain or not find(match(shared.check_pattern(pattern), "^%Z*"), "[%^$*+?.(%[%%-]") then
+  if plain or not find(match(pattern, "^%Z*"), "[%^$*+?.(%[%%-]") then
     local head = sub(pattern, 1, 64)
     while true do
       charge(#text)
@@ -169,7 +169,7 @@ function library.find(text, pattern, init, plain)
       init = first + 1
     end
   end
-  local items = expensive(pattern, #text - init + 1, 0)
+  local items = expensive(pattern, #text - init + 1)
   if not items then return find(text, pattern, init) end
   local first, last, captures = search(text, items, init)
   if not first then return nil end
@@ -178,7 +178,7 @@ end
 
 function library.match(text, pattern, init)
   text, pattern, init = arguments("match", text, pattern, init)
-  local items = expensive(pattern, #text - init + 1, 0)
+  local items = expensive(pattern, #text - init + 1)
   if not items then return match(text, pattern, init) end
   return captured(text, search(text, items, init))
 end
@@ -186,13 +186,9 @@ end
 function library.gmatch(text, pattern)
   text, pattern = arguments("gmatch", text, pattern)
   if byte(pattern) == 94 then pattern = "%" .. pattern end -- gmatch has no anchor
-  local items, pos = expensive(pattern, #text, 0), 1
-  local next_match = not items and gmatch(text, pattern)
+  local items, pos = expensive(pattern, #text), 1
+  if not items then return gmatch(text, pattern) end
   return function()
-    if next_match then
-      expensive(pattern, #text, 0) -- charges each call, because a failed search can be repeated
-      return next_match()
-    end
     local first, last, captures = search(text, items, pos)
     if not first then return end
     pos = math.max(first, last) + 1
@@ -205,26 +201,19 @@ function library.gsub(text, pattern, replacement, count_max)
   text, pattern = arguments("gsub", text, pattern)
   count_max = integer(count_max, 4, "gsub", #text + 1)
   if type(replacement) == "number" then replacement = tostring(replacement) end
-  local kind, size, whole = type(replacement), 0, nil
+  local kind, whole = type(replacement), nil
   if kind ~= "string" and kind ~= "table" and kind ~= "function" then return gsub("", "", replacement) end
-  local function counted(value)
-    if type(value) == "string" then size = size + #value end
-    shared.check_size(size)
-    return value
-  end
+  local items = expensive(pattern, #text)
+  if not items then return gsub(text, pattern, replacement, count_max) end
   local function replace(...)
-    if kind == "function" then return counted((replacement(...))) end
-    if kind == "table" then return counted(replacement[(...)]) end
+    if kind == "function" then return (replacement(...)) end
+    if kind == "table" then return replacement[(...)] end
     local captures = {[0] = whole, ...}
-    return (gsub(counted(replacement), "%%(.?)", function(letter)
+    return (gsub(replacement, "%%(.?)", function(letter)
       if not tonumber(letter) then return letter == "" and "\0" or letter end
-      return counted(captures[tonumber(letter)] or error("invalid capture index"))
+      return captures[tonumber(letter)] or error("invalid capture index")
     end))
   end
-  -- A position capture is formatted as a number each time that the replacement uses it, which is slow.
-  local extra = kind == "string" and #replacement * (find(pattern, "()", 1, true) and 30 or 1) or 0
-  local items = expensive(pattern, #text, extra)
-  if not items then return gsub(text, pattern, kind == "string" and replacement or replace, count_max) end
   local parts, count, pos, copied = {}, 0, 1, 0
   while count < count_max do
     local first, last, captures = search(text, items, pos)

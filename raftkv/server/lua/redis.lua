@@ -3,9 +3,8 @@ local shared = ...
 local python, host, globals, settings = shared.python, shared.host, shared.globals, shared.settings
 local type, select, unpack, rawget, next, gcinfo, xpcall = type, select, unpack, rawget, next, gcinfo, xpcall
 local format, python_call = string.format, python.call
--- A request or a result may hold the longest string and a little more.
-local MESSAGE_BYTES_MAX = shared.STRING_BYTES_MAX + 65536
-local RESULT_ITEMS_MAX, RESULT_DEPTH_MAX = 250000, 100
+local STRING_BYTES_MAX, MESSAGE_BYTES_MAX = shared.STRING_BYTES_MAX, shared.MESSAGE_BYTES_MAX
+local RESULT_ITEM_BYTES, RESULT_DEPTH_MAX = 100, 100
 local LOADED_BYTES_MAX, IDLE_KB_MAX = 2 ^ 20, 8192
 local REGISTER = "*"
 
@@ -50,7 +49,7 @@ local function command(...)
   local count, a, b, c = select("#", ...), ...
   -- Most commands are two or three strings, which need no table and no loop.
   if (count == 2 or count == 3 and type(c) == "string") and type(a) == "string" and type(b) == "string"
-    and #a + #b + #(c or "") <= MESSAGE_BYTES_MAX then
+    and #a + #b + #(c or "") <= STRING_BYTES_MAX then
     return build(host(python_call, protocol, ...))
   end
   local args, size = {...}, 0
@@ -58,6 +57,7 @@ local function command(...)
   for i = 1, count do
     local value = args[i]
     if type(value) == "string" then
+      if #value > STRING_BYTES_MAX then shared.exceed("size limit for values (proto-max-bulk-len)") end
       size = size + #value
     elseif type(value) ~= "number" then
       return failure("Lua redis lib command arguments must be strings or integers")
@@ -113,7 +113,7 @@ function redis.log(level, ...)
   if not (level >= 0 and level <= 3) then raise("Invalid debug level.") end
   local words = {}
   for _, word in pairs({...}) do words[#words + 1] = text_of(word) end
-  host(python.log, level, string.sub(globals.table.concat(words, " "), 1, 1024))
+  host(python.log, level, string.sub(table.concat(words, " "), 1, 1024))
 end
 
 function redis.setresp(...)
@@ -139,17 +139,15 @@ function redis.debug() end
 
 -- Results
 
-local tokens, token_count, emitted, result_items, result_bytes
+local tokens, token_count, emitted, result_bytes
 
 local function put(value, kind)
   if token_count >= 200 then
     host(python.emit, emitted, unpack(tokens, 1, token_count))
     emitted, token_count = emitted + token_count, 0
   end
-  result_items, result_bytes = result_items + 1, result_bytes + (type(value) == "string" and #value or 0)
-  if result_items > RESULT_ITEMS_MAX or result_bytes > MESSAGE_BYTES_MAX then
-    shared.exceed("size limit for results")
-  end
+  result_bytes = result_bytes + RESULT_ITEM_BYTES + (type(value) == "string" and #value or 0)
+  if result_bytes > MESSAGE_BYTES_MAX then shared.exceed("size limit for results") end
   if kind then tokens[token_count + 1], tokens[token_count + 2], token_count = true, kind, token_count + 2 end
   token_count = token_count + 1
   tokens[token_count] = value
@@ -261,10 +259,10 @@ function shared.enter(sha, key_count, ...)
   if kind == "table" and rawget(result, "ok") == "OK" and not rawget(result, "err") then return true end
   if kind == "number" then return truncated(result) end
   if kind == "nil" or kind == "string" and #result <= MESSAGE_BYTES_MAX then return result end
-  tokens, token_count, emitted, result_items, result_bytes = {}, 0, 0, 0, 0
+  tokens, token_count, emitted, result_bytes = {}, 0, 0, 0
   flatten(result, 1)
   return emitted, unpack(tokens, 1, token_count)
 end
 
 collectgarbage()
-shared.rearm()
+shared.arm()

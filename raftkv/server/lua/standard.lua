@@ -1,9 +1,9 @@
 -- The part of Lua's standard library that scripts may use.
--- Functions are wrapped if they could run for long, catch an abort, or leave state for the next script.
+-- Functions are wrapped if they could corrupt memory, catch an abort, or leave state for the next script.
 local shared = ...
-local check, integer, check_size = shared.check, shared.integer, shared.check_size
+local check, integer = shared.check, shared.integer
 local contents, settings, read_only = shared.contents, shared.settings, shared.read_only
-local type, select, unpack, sub = type, select, unpack, string.sub
+local type, select, unpack, sub, insert = type, select, unpack, string.sub, table.insert
 
 local function copy(from, to, names)
   for name in string.gmatch(names, "%S+") do to[name] = from[name] end
@@ -11,9 +11,9 @@ local function copy(from, to, names)
 end
 
 local globals =
-  copy(_G, {}, "_VERSION assert error gcinfo ipairs rawequal tonumber tostring type")
-local strings = copy(string, shared.string, "byte len lower reverse sub upper")
-local tables = copy(table, {}, "getn setn")
+  copy(_G, {}, "_VERSION assert error gcinfo ipairs rawequal select tonumber tostring type")
+local strings = copy(string, shared.string, "byte char format len lower reverse sub upper")
+local tables = copy(table, {}, "concat foreach foreachi getn maxn remove setn")
 local coroutines = copy(coroutine, {}, "create running status yield")
 shared.globals = setmetatable(globals, {__index = function(_, name)
   error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'")
@@ -58,26 +58,6 @@ function globals.collectgarbage(option)
   return option == "step" or 0
 end
 
--- Instructions that would run for long without the hook
-
--- These functions take thousands of numbers, and each could be a long string of digits. One call of the C
--- function would then take minutes, so convert them in Lua.
-local function with_numbers(name, body)
-  return function(...)
-    local count, a, b = select("#", ...), ...
-    if count == 2 and type(a) == "number" and type(b) == "number" then return body(a, b) end
-    local args = {...}
-    for i = 1, count do args[i] = check("number", args[i], i, name) end
-    return body(unpack(args))
-  end
-end
-math.max, math.min = with_numbers("max", math.max), with_numbers("min", math.min)
-strings.char = with_numbers("char", string.char)
-
--- As the metamethod __concat, these could be called 200 times by one instruction.
-function globals.select(...) return select(...) end
-function tables.maxn(list) return table.maxn(list) end
-
 -- Errors and coroutines
 
 local function after_pcall(ok, ...)
@@ -110,14 +90,13 @@ end
 function globals.xpcall(body, handler) return after_xpcall(handler, xpcall(body, shared.locate)) end
 
 local function after_resume(ok, ...)
-  shared.rearm()
   if ok then return ok, ... end
   shared.on_caught((...))
   return false, (shared.locate((...)))
 end
 
 function coroutines.resume(thread, ...)
-  if type(thread) == "thread" then shared.rearm(thread) end
+  if type(thread) == "thread" then shared.arm_coroutine(thread) end
   return after_resume(coroutine.resume(thread, ...))
 end
 
@@ -179,61 +158,22 @@ end
 
 function strings.rep(text, count)
   text, count = check("string", text, 1, "rep"), integer(count, 2, "rep")
-  check_size(#text * count)
+  if #text * count > shared.MEMORY_BYTES_MAX then shared.exceed("memory limit") end
   if count < 2 or #text * count < 256 then return string.rep(text, text == "" and 0 or count) end
   local half = strings.rep(text, count / 2) -- C copies byte by byte
   return half .. half .. (count % 2 == 1 and text or "")
 end
 
-function strings.format(...)
-  local args, size = {...}, 0
-  for i = 1, select("#", ...) do
-    if type(args[i]) == "string" then size = size + #args[i] end
-  end
-  -- %q writes up to four bytes for one.
-  check_size(size > 2 ^ 20 and string.find(args[1], "q", 1, true) and 4 * size or size)
-  return string.format(...)
-end
-
-function tables.concat(list, separator, first, last)
-  list, separator = check("table", list, 1, "concat"), check("string", separator or "", 2, "concat")
-  first, last = integer(first, 3, "concat", 1), integer(last, 4, "concat", #list)
-  local size = 0
-  for i = first, last do
-    local item = rawget(list, i)
-    if type(item) == "number" then item = tostring(item) elseif type(item) ~= "string" then break end
-    size = size + #item + #separator
-  end
-  check_size(size - #separator)
-  return table.concat(list, separator, first, last)
-end
-
--- C moves every index up to the length, and a sparse table of 30 items can have a length of a billion.
-local function check_shift(list, pos, name)
-  pos = integer(pos, 2, name, #check("table", list, 1, name))
-  if #list - pos > gcinfo() * 64 then shared.exceed("size limit for tables") end
-  if #list - pos > 1000 then shared.tick() end
-  return pos
-end
-
 function tables.insert(list, ...)
-  if contents[list] or select("#", ...) ~= 2 then return table.insert(writable(list), ...) end
-  local pos, value = ...
-  return table.insert(list, check_shift(list, pos or check("number", pos, 2, "insert"), "insert"), value)
+  if contents[list] then writable(list) end
+  return insert(list, ...)
 end
 
-function tables.remove(list, pos) return table.remove(list, pos and check_shift(list, pos, "remove")) end
-
--- The hook runs only if the comparison is a Lua function.
-local function less(a, b) return a < b end
+-- Sorting allocates nothing and counts as one instruction, so the hook would be late in a loop that sorts.
 function tables.sort(list, before)
-  if before == nil then return table.sort(list, less) end
-  check("function", before, 2, "sort")
-  return table.sort(list, function(a, b) return before(a, b) end)
+  if type(list) == "table" and #list > 1000 then shared.tick() end
+  return table.sort(list, before)
 end
-
-function tables.foreach(list, visit) return table.foreach(list, function(...) return visit(...) end) end
-function tables.foreachi(list, visit) return table.foreachi(list, function(...) return visit(...) end) end
 
 -- Random numbers: POSIX lrand48, as in Redis. The state is two halves of 24 bits.
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any, Final
 
 from raftkv.server.resp.replies import (
@@ -87,7 +87,7 @@ def _short_strings(items: list[Any], is_resp3: bool) -> list[Any] | None:
     return [False if item is None else item for item in items] if size_bytes <= PIECE_BYTES_MAX else None
 
 
-def reply_from(tokens: Iterator[Any], check_time: Callable[[], None]) -> Reply:
+def reply_from(tokens: Iterator[Any]) -> Reply:
     """Return the next reply in the output of `flatten` in redis.lua.
 
     A string, an integer or None is a whole reply. Other replies begin with three tokens: True, a kind, and
@@ -96,12 +96,11 @@ def reply_from(tokens: Iterator[Any], check_time: Callable[[], None]) -> Reply:
     token: Reply = next(tokens)
     if token is not True:
         return token
-    check_time()
     kind = next(tokens)
     value = next(tokens)
     match kind:
         case b"array" | b"map" | b"set":
-            items = [reply_from(tokens, check_time) for _ in range(value)]
+            items = [reply_from(tokens) for _ in range(value)]
             return items if kind == b"array" else ReplyMap(items) if kind == b"map" else ReplySet(items)
         case b"ok":
             return OK if value == b"OK" else Simple(one_line(value))

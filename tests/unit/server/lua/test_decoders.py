@@ -78,7 +78,7 @@ def documents(count: int) -> Iterator[list[bytes]]:
 
 @pytest.fixture(scope="module")
 def engine() -> LuaEngine:
-    config = ServerConfig(script_ms_max=0)
+    config = ServerConfig(script_ms_max=0, bulk_bytes_max=1 << 20)
     return LuaEngine(lambda: config)
 
 
@@ -107,7 +107,7 @@ def test_the_densest_input_ends_at_the_memory_limit(engine: LuaEngine, name: byt
         count = decoders.MSGPACK_BYTES_MAX // 31
         data = b"\xdc" + count.to_bytes(2) + (b"\x91" * 29 + b"\x90") * count
     text = b"""local kept = {}
-        for i = 1, 60 do kept[i] = ("x"):rep(1e6) .. i end
+        for i = 1, 44 do kept[i] = ("x"):rep(1e6) .. i end
         coroutine.wrap(function() while true do kept[#kept + 1] = %b(ARGV[1]) end end)()"""
     with pytest.raises(ScriptAborted, match="memory limit"):
         engine.run(engine.compile(text % name), [], [data], len)

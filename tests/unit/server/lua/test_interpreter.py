@@ -19,7 +19,9 @@ ATTACKS = [line.split(" | ") for line in Path(__file__).with_name("attacks.txt")
 
 
 #: The engines of this file read their limits from here.
-LIMITS = SimpleNamespace(script_ms_max=0, work_ms_max=60_000)
+LIMITS = SimpleNamespace(
+    script_ms_max=0, work_ms_max=60_000, bulk_bytes_max=16 << 20, script_bytes_max=48 << 20
+)
 
 
 @pytest.fixture(scope="module")
@@ -67,7 +69,7 @@ def test_attack_ends_and_the_next_script_works(engine: LuaEngine, outcome: str, 
     [
         ("memory limit", "local t = {} for i = 1, 99 do t[i] = {pcall(redis.call, 'zeros', 16e6 + i)} end"),
         ("memory limit", "local s = 'x' pcall(function() while true do s = s..s..s..s..s..s..s end end)"),
-        ("size limit for results", "local s = BIG return {s, s, s}"),
+        ("size limit for results", "local s = BIG return {s, s, s, s}"),
         ("size limit for results", "local t, u = {}, {} for i = 1, 600 do t[i], u[i] = u, '' end return t"),
     ],
 )
@@ -143,19 +145,9 @@ def test_slow_or_long_text_is_not_compiled(count: int, error: str) -> None:
         engine.compile(b"return " + b"a or " * count + b"a")
 
 
-@pytest.mark.parametrize(
-    "text",
-    [
-        "return math.max(MANY, one)",
-        "return math.min(MANY, one)",
-        "return string.char(MANY, one)",
-        "return CHAIN .. setmetatable({}, {__concat = select})",
-        "local one = setmetatable({}, {__concat = table.maxn}) return CHAIN",
-    ],
-)
-def test_clock_is_checked_inside_a_slow_instruction(text: str) -> None:
-    """With 16 MB in use, the hook runs at every second instruction. So it can count them."""
-
+@pytest.mark.parametrize("held_bytes", [0, 4 << 20, 40 << 20])
+@pytest.mark.parametrize("start", [b"f()", b"coroutine.wrap(f)()"])
+def test_limits_are_checked_as_rarely_with_much_memory_as_with_little(held_bytes: int, start: bytes) -> None:
     class CountingEngine(LuaEngine):
         count = 0
 
@@ -163,10 +155,24 @@ def test_clock_is_checked_inside_a_slow_instruction(text: str) -> None:
             self.count += 1
             return True
 
-    engine, counts = CountingEngine(lambda: LIMITS), []
-    text = text.replace("MANY", ", ".join(["one"] * 150)).replace("CHAIN", " .. ".join(["one"] * 150))
-    script = engine.compile(
-        b"local one = '1' redis.call('a') local function f() %b end f() redis.call('b')" % text.encode()
-    )
-    assert engine.run(script, [], [bytes(16_000_000)], lambda _: counts.append(engine.count)) is None
-    assert counts[1] - counts[0] > 300
+    config = ServerConfig()
+    engine = CountingEngine(lambda: config)
+    counts = []
+    loop = b"collectgarbage() redis.call('a') for i = 1, 1e5 do end redis.call('b')"
+    script = engine.compile(b"local function f() %b end %b" % (loop, start))
+    assert engine.run(script, [], [bytes(held_bytes)], lambda _: counts.append(engine.count)) is None
+    assert counts[1] - counts[0] == 100
+
+
+def test_sizes_follow_the_current_limit_for_values() -> None:
+    config = ServerConfig(bulk_bytes_max=1 << 20)
+    engine = LuaEngine(lambda: config)
+    echo = "return #redis.call('echo', redis.call('zeros', %d))[1]"
+    hold = "local t = {} for i = 1, 70 do t[i] = redis.call('zeros', 1e6 + i) end return #t"
+    assert run(engine, echo % (1 << 20)) == 1 << 20
+    assert "proto-max-bulk-len" in repr(run(engine, echo % ((1 << 20) + 1)))
+    assert "memory limit" in repr(run(engine, hold))
+    assert run(engine, echo % 1) == 1
+    config = ServerConfig(bulk_bytes_max=32 << 20)
+    assert run(engine, echo % (32 << 20)) == 32 << 20
+    assert run(engine, hold) == 70
