@@ -400,7 +400,10 @@ class ClusterMember(ABC):
         self._writes[slot] = self._loop.create_future()
         return await self._writes[slot]
 
-    # The next three methods make this a `WriteSink`.
+    # This field and the next three methods make this a `WriteSink`.
+
+    #: For the engine: all calls of a replica count as one client, so they keep their order.
+    client_id = 0
 
     def resolve(self, first_slot: int, replies: Sequence[Any]) -> None:
         """For the engine: pass the replies of consecutive slots to the callers of `_propose`."""

@@ -1,15 +1,15 @@
 """What nodes send each other about writes, encoded as MessagePack.
 
-A follower forwards a batch of commands to the leader, as a list of `SubBatch`. The leader runs the commands,
+A follower forwards a batch of commands to the leader, as a `ForwardedBatch`. The leader runs the commands,
 and logs their outcome as a `Payload`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final, TypeVar
+from typing import Annotated, Any, Final, TypeVar
 
-from msgspec import DecodeError, Struct, msgpack
+from msgspec import DecodeError, Meta, Struct, msgpack
 from msgspec.structs import replace
 
 from raftkv.engine.storage.overlay import Puts, Range
@@ -38,6 +38,20 @@ class SubBatch(Struct, array_like=True):
     commands: list[list[bytes]]
 
 
+#: (id of a client at its node, its first slot, number of commands): a `Waiter` as other nodes know it.
+RemoteWaiter = tuple[int, int, Annotated[int, Meta(gt=0)]]
+
+
+class ForwardedBatch(Struct, array_like=True):
+    """The content of a `Forward` message. An empty one cancels all earlier batches of its origin."""
+
+    sub_batches: list[SubBatch] = []
+    #: The clients of the commands, in the same order.
+    waiters: list[RemoteWaiter] = []
+    #: Clients that have left. The leader drops their queued commands.
+    left_ids: Sequence[int] = ()
+
+
 class Origin(Struct, array_like=True):
     """Identifies a batch that a follower has forwarded to the leader."""
 
@@ -59,8 +73,8 @@ class Answer(Struct, array_like=True):
     #: Opaque values on which only the clients' node acts, such as messages to publish. If every node took
     #: them from the entry, a restart would repeat them.
     side_effects: list[Any] = []
-    #: True if the batch has more commands, which are left to a later entry.
-    is_cut: bool = False
+    #: Empty if the replies are for a whole forwarded batch. Otherwise the part of it that has run.
+    waiters: Sequence[RemoteWaiter] = ()
 
 
 class Changes(Struct, array_like=True):
@@ -104,16 +118,16 @@ class CorruptEntry(Exception):
 
 
 _encode: Final = msgpack.Encoder().encode
-_batch_decoder: Final = msgpack.Decoder(list[SubBatch])
+_batch_decoder: Final = msgpack.Decoder(ForwardedBatch)
 _payload_decoder: Final = msgpack.Decoder(Payload)
 
 
-def encode_batch(sub_batches: list[SubBatch]) -> bytes:
+def encode_batch(batch: ForwardedBatch) -> bytes:
     """Return the payload of a `Forward` message."""
-    return _encode(sub_batches)
+    return _encode(batch)
 
 
-def decode_batch(data: bytes) -> list[SubBatch]:
+def decode_batch(data: bytes) -> ForwardedBatch:
     """Undo `encode_batch`. Raises CorruptEntry."""
     return _decode(_batch_decoder, data)
 

@@ -1,18 +1,20 @@
 """Forwards writes from a follower to the leader, and finds their results in the log.
 
     origin, a follower                leader of term 7                  the log, on every node
-    batches 1, 2, 3  -- Forward -->   runs 1, 2, 3 in this order,   ->  rows and answers in entries of term 7,
+    batches 1, 2, 3  -- Forward -->   queues 1, 2, 3 in this order, ->  rows and answers in entries of term 7,
     (resent if it takes long)         each once                         marked (node, incarnation, number)
     replies to 1, 2, 3 when it has stored these entries  <--------------'
 
 Only the log tells what became of a batch. A reply in a message of its own would be lost if the leader died
-after the commit. An entry can end inside a batch: the origin then answers the first commands, and after an
-election forwards only the others. Numbers start at 1 in every term, and in every incarnation, which is one
-run of the process.
+after the commit. An entry may have only a part of a batch, because clients take turns. Its answer then names
+that part. The origin answers these commands, and after an election forwards only the others. Numbers start at
+1 in every term, and in every incarnation, which is one run of the process.
 
 Invariants:
-* The leader takes the batches of one origin and term in the order of their numbers, each once, and logs them
-  in this order. So if a later batch of the same term is applied first, the earlier one was dropped.
+* The leader takes the batches of one origin and term in the order of their numbers, each once. It logs the
+  commands of each client in this order, but those of different clients in any order.
+* The leader drops the queued commands of a client when it takes a batch that says that the client has left.
+  So once that batch is applied, those that are not applied yet never will be.
 * Terms never decrease along the log. So once an entry of a later term is applied, a batch of an earlier term
   that is not applied yet never will be. It is then forwarded again, to the leader of the new term.
 * No batch is forwarded while one of an earlier term is open. This keeps each client's commands in order.
@@ -22,12 +24,13 @@ Invariants:
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass
+from operator import itemgetter
 from typing import Any, Final
 
-from raftkv.engine.group.batch import Answer, SubBatch, decode_batch, encode_batch
+from raftkv.engine.group.batch import Answer, CorruptEntry, ForwardedBatch, decode_batch, encode_batch
 from raftkv.engine.group.pending import PendingBatch
 from raftkv.raft.types import TRANSFER_NS_PER_MB, Forward
 
@@ -36,6 +39,11 @@ _RETRY_NS: Final = 200_000_000
 
 #: Maximum number of bytes to send again at once. The rest follows when these have made progress.
 _REPEATED_BYTES_MAX: Final = 1 << 20
+
+#: The payload that cancels all earlier batches; see `ForwardOutbox.give_up`.
+CANCELLATION: Final = encode_batch(ForwardedBatch())
+
+_count_of: Final = itemgetter(2)
 
 
 @dataclass(slots=True)
@@ -78,7 +86,8 @@ class ForwardOutbox:
         self._incarnation = incarnation
         self._term = 0
         self._newest_number = 0
-        self._open: deque[_Open] = deque()
+        #: By number, in ascending order.
+        self._open: dict[int, _Open] = {}
         self._progress_ns = 0
         #: Total size of the open batches.
         self.size_bytes = 0
@@ -86,7 +95,11 @@ class ForwardOutbox:
     @property
     def has_unanswered(self) -> bool:
         """True if a client waits for one of the batches. After `give_up` none waits for an open batch."""
-        return any(not waiting.batch.is_answered for waiting in self._open)
+        return any(not waiting.batch.is_answered for waiting in self._open.values())
+
+    def client_ids(self) -> set[int]:
+        """Return the ids of the clients that wait for one of the batches."""
+        return {client_id for waiting in self._open.values() for client_id in waiting.batch.client_ids()}
 
     def may_forward(self, term: int) -> bool:
         """True if another batch may be forwarded to the leader of `term`."""
@@ -101,17 +114,18 @@ class ForwardOutbox:
         if not self._open:
             self._progress_ns = now_ns
         self._newest_number += 1
-        payload = encode_batch(batch.sub_batches)
-        self._open.append(_Open(self._newest_number, batch, payload))
+        waiters = [(sink.client_id, first_slot, count) for sink, first_slot, count in batch.waiters]
+        payload = encode_batch(ForwardedBatch(batch.sub_batches, waiters, batch.left_ids))
+        waiting = self._open[self._newest_number] = _Open(self._newest_number, batch, payload)
         self.size_bytes += len(payload)
-        return self._message(self._open[-1], to)
+        return self._message(waiting, to)
 
     def repeat(self, *, term: int, to: int, now_ns: int) -> list[Forward]:
         """Return messages that forward the oldest open batches again, if there was no progress for a while.
 
         Return none if no client waits for any batch. The leader then gets them after the next write.
         """
-        if not self._open or self._open[-1].batch.is_answered:
+        if not self.has_unanswered:
             return []
         patience_ns = _RETRY_NS + (self.size_bytes >> 20) * TRANSFER_NS_PER_MB
         if self._term != term or now_ns - self._progress_ns < patience_ns:
@@ -119,7 +133,7 @@ class ForwardOutbox:
         self._progress_ns = now_ns
         messages: list[Forward] = []
         size = 0
-        for waiting in self._open:
+        for waiting in self._open.values():
             size += len(waiting.payload)
             if messages and size > _REPEATED_BYTES_MAX:
                 break
@@ -135,16 +149,33 @@ class ForwardOutbox:
             origin = answer.origin
             if origin is None or (origin.node_id, origin.incarnation) != (self._node_id, self._incarnation):
                 continue
-            while self._open and self._open[0].number < origin.number:
-                results.append(BatchResult(self._pop(now_ns), None))
-            if self._open and self._open[0].number == origin.number:
-                self._progress_ns = now_ns
-                batch = self._open[0].batch if answer.is_cut else self._pop(now_ns)
-                if answer.is_cut and not batch.is_answered:
-                    batch = batch.cut(len(answer.replies))
-            else:
+            waiting = self._open.get(origin.number)
+            if waiting is None:
                 batch = PendingBatch(0, is_answered=True)  # it was given up, but its side effects are due
+            else:
+                self._progress_ns = now_ns
+                batch = waiting.batch
+                if answer.waiters:
+                    counts: Counter[int] = Counter()
+                    for client_id, _, count in answer.waiters:
+                        counts[client_id] += count
+                    batch = batch.take(counts)
+                if batch is waiting.batch:
+                    self._close(waiting)
+                if batch.left_ids:
+                    results += self._drop_clients(set(batch.left_ids))
             results.append(BatchResult(batch, replies_in(answer), answer.side_effects))
+        return results
+
+    def _drop_clients(self, client_ids: Set[int]) -> list[BatchResult]:
+        """Take out the commands of these clients, which the leader has dropped."""
+        results = []
+        for waiting in list(self._open.values()):
+            dropped = waiting.batch.take_clients(client_ids)
+            if dropped is not None:
+                results.append(BatchResult(dropped, None))
+            if dropped is waiting.batch:
+                self._close(waiting)
         return results
 
     def take_lost(self, applied_term: int) -> list[PendingBatch]:
@@ -154,38 +185,38 @@ class ForwardOutbox:
         """
         if applied_term <= self._term:
             return []
-        lost = [waiting.batch for waiting in self._open if not waiting.batch.is_answered]
+        lost = [waiting.batch for waiting in self._open.values() if not waiting.batch.is_answered]
         self._open.clear()
         self.size_bytes = 0
         return lost
 
     def is_overdue(self, now_ns: int) -> bool:
         """True if the deadline of an unanswered batch has passed."""
-        return any(each.batch.deadline_ns <= now_ns and not each.batch.is_answered for each in self._open)
+        return any(
+            each.batch.deadline_ns <= now_ns and not each.batch.is_answered for each in self._open.values()
+        )
 
     def give_up(self) -> list[PendingBatch]:
         """Never send the open batches again. Return the unanswered ones, which the caller must answer."""
         if not self._open:
             return []
-        unanswered = [waiting.batch for waiting in self._open if not waiting.batch.is_answered]
+        unanswered = [waiting.batch for waiting in self._open.values() if not waiting.batch.is_answered]
         self._newest_number += 1
-        empty = _Open(self._newest_number, PendingBatch(0, is_answered=True), encode_batch([]))
-        self._open = deque([empty])
+        empty = _Open(self._newest_number, PendingBatch(0, is_answered=True), CANCELLATION)
+        self._open = {empty.number: empty}
         self.size_bytes = len(empty.payload)
         return unanswered
 
     def cancellation(self, to: int) -> Forward:
         """Return the message with the empty batch that `give_up` has just left."""
-        return self._message(self._open[0], to)
+        return self._message(self._open[self._newest_number], to)
 
     def _message(self, waiting: _Open, to: int) -> Forward:
         return Forward(self._term, self._node_id, to, self._incarnation, waiting.number, waiting.payload)
 
-    def _pop(self, now_ns: int) -> PendingBatch:
-        self._progress_ns = now_ns
-        done = self._open.popleft()
-        self.size_bytes -= len(done.payload)
-        return done.batch
+    def _close(self, waiting: _Open) -> None:
+        del self._open[waiting.number]
+        self.size_bytes -= len(waiting.payload)
 
 
 class ForwardInbox:
@@ -197,8 +228,8 @@ class ForwardInbox:
         #: messages may be late.
         self._taken: dict[tuple[int, int], int] = {}
 
-    def take(self, forward: Forward) -> list[SubBatch] | None:
-        """Return the batch's commands; None if it is a duplicate, or if the batch before it was lost.
+    def take(self, forward: Forward) -> ForwardedBatch | None:
+        """Return the batch; None if it is a duplicate, or if the batch before it was lost.
 
         An empty batch is taken even after a lost one. `forward` must be of the term that this node leads.
         Raises CorruptEntry.
@@ -208,10 +239,10 @@ class ForwardInbox:
             self._taken.clear()
         origin = forward.sender, forward.incarnation
         next_number = self._taken.get(origin, 0) + 1
-        if forward.number < next_number:
+        if forward.number < next_number or (forward.number > next_number and forward.payload != CANCELLATION):
             return None
-        sub_batches = decode_batch(forward.payload)
-        if forward.number > next_number and any(sub_batch.commands for sub_batch in sub_batches):
-            return None
+        batch = decode_batch(forward.payload)
+        if sum(map(_count_of, batch.waiters)) != sum([len(each.commands) for each in batch.sub_batches]):
+            raise CorruptEntry("the clients do not match the commands")
         self._taken[origin] = forward.number
-        return sub_batches
+        return batch

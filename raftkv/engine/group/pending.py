@@ -11,12 +11,13 @@ decides their result:
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from dataclasses import dataclass, field, replace
-from itertools import islice
+from itertools import chain, compress, islice
+from operator import not_
 from typing import Any, Final, Protocol
 
-from raftkv.engine.group.batch import Answer, Origin, Payload, SubBatch
+from raftkv.engine.group.batch import ARG_MEMORY_BYTES, Answer, ForwardedBatch, Origin, Payload, SubBatch
 from raftkv.raft.types import EntryId
 
 #: A batch takes no more commands beyond these. Those that one client sends together may exceed them.
@@ -26,6 +27,9 @@ BATCH_BYTES_MAX: Final = 1 << 20
 
 class WriteSink(Protocol):
     """Receives the outcomes of one client's writes. A slot is the number that it has given a command."""
+
+    #: Writes with the same id keep their order. Those with different ids take turns; see `WriteQueue`.
+    client_id: int
 
     def resolve(self, first_slot: int, replies: Sequence[Any], /) -> None:
         """Take the replies for the slots from `first_slot` on."""
@@ -39,7 +43,11 @@ class WriteSink(Protocol):
 
 #: (client, its first slot, number of commands): consecutive commands of a batch that one client waits for.
 #: One is made per chunk of requests. It is a tuple because an object would take six times as long to make.
-Waiter = tuple[WriteSink, int, int]
+#: The client is a `WriteSink`, or only its id if another node has forwarded the batch.
+Waiter = tuple[Any, int, int]
+
+#: (node id, incarnation) of the process that has forwarded a batch. None for the clients of this node.
+Source = tuple[int, int] | None
 
 
 @dataclass(slots=True, eq=False)
@@ -49,7 +57,7 @@ class PendingBatch:
     #: By `DeadlineClock`.
     deadline_ns: int
     sub_batches: list[SubBatch] = field(default_factory=list)
-    #: In the order of the commands. Empty if another node has forwarded them.
+    #: In the order of the commands.
     waiters: list[Waiter] = field(default_factory=list)
     count: int = 0
     size_bytes: int = 0
@@ -58,6 +66,10 @@ class PendingBatch:
     #: Only if another node has forwarded the batch: from where, and to the leader of which term.
     origin: Origin | None = None
     term: int = 0
+    #: See `ForwardedBatch.left_ids`. Such a batch has no commands.
+    left_ids: Sequence[int] = ()
+    #: False if it is only a part of the batch that was queued.
+    is_whole: bool = True
     #: False once it takes no more commands.
     is_open: bool = True
     #: True if all clients of this node were answered, or are being answered now.
@@ -86,6 +98,17 @@ class PendingBatch:
     oldest: Any = None
     #: See `GroupCallbacks.describe_write`.
     describe: Callable[[WriteSink, list[bytes]], Any] | None = None
+
+    @property
+    def source(self) -> Source:
+        """The process whose clients have sent the commands."""
+        return None if self.origin is None else (self.origin.node_id, self.origin.incarnation)
+
+    def client_ids(self) -> list[int]:
+        """Return the id of each waiter's client. Ids are unique only within one `source`."""
+        if self.origin is None:
+            return [waiter[0].client_id for waiter in self.waiters]
+        return [waiter[0] for waiter in self.waiters]
 
     def on_first_write(self, now_ns: int, describe: Callable[[WriteSink, list[bytes]], Any]) -> None:
         """Record when the first command was submitted, and its description."""
@@ -144,6 +167,7 @@ class PendingBatch:
 
     def cut(self, count: int) -> PendingBatch:
         """Move the first commands to a new batch, and return that. Their memory still counts here."""
+        self.is_whole = False
         first = replace(self, sub_batches=[], count=count, size_bytes=0, memory_bytes=0)
         first.waiters, self.waiters = _split(self.waiters, count)
         self.count -= count
@@ -155,29 +179,67 @@ class PendingBatch:
                 self.sub_batches[0] = SubBatch(sub_batch.context, sub_batch.commands[count:])
                 break
             count -= len(self.sub_batches.pop(0).commands)
-        if self.describe is not None:
-            self.oldest = self.describe(self.waiters[0][0], self.sub_batches[0].commands[0])
+        self._describe_oldest()
         return first
 
-    def split_off(self, is_taken: Callable[[WriteSink], bool]) -> PendingBatch:
-        """Move the requests of some clients from this queued batch to a new one, and return that."""
-        taken = PendingBatch(self.deadline_ns)
-        commands = iter(
-            [(sub_batch.context, command) for sub_batch in self.sub_batches for command in sub_batch.commands]
-        )
-        waiters = self.waiters
-        self.sub_batches = []
-        self.waiters = []
-        self.count = 0
-        for waiter in waiters:
-            batch = taken if is_taken(waiter[0]) else self
-            batch.waiters.append(waiter)
-            for context, command in islice(commands, waiter[2]):
-                if not batch.sub_batches or batch.sub_batches[-1].context != context:
-                    batch.sub_batches.append(SubBatch(context, []))
-                batch.sub_batches[-1].commands.append(command)
-                batch.count += 1
+    def take(self, counts: dict[int, int]) -> PendingBatch:
+        """Like `cut`, for up to so many of the first commands of each client, by id. `counts` is used up.
+
+        Return this batch itself, unchanged, if these are all its commands.
+        """
+        taken_waiters: list[Waiter] = []
+        kept_waiters: list[Waiter] = []
+        is_taken: list[bool] = []
+        for client_id, (sink, first_slot, count) in zip(self.client_ids(), self.waiters, strict=True):
+            taken_count = min(count, counts.get(client_id, 0))
+            if taken_count:
+                counts[client_id] -= taken_count
+                taken_waiters.append((sink, first_slot, taken_count))
+                is_taken += [True] * taken_count
+            if kept_count := count - taken_count:
+                kept_waiters.append((sink, first_slot + taken_count, kept_count))
+                is_taken += [False] * kept_count
+        if not kept_waiters:
+            return self
+        self.is_whole = False
+        self.is_open = False
+        # The end of a prefetch is only reported to this batch.
+        taken = replace(self, size_bytes=0, memory_bytes=0, is_loading=False)
+        taken.has_begun_prefetch &= not self.is_loading
+        taken._keep(taken_waiters, iter(is_taken))
+        self._keep(kept_waiters, map(not_, is_taken))
         return taken
+
+    def take_clients(self, client_ids: Set[int]) -> PendingBatch | None:
+        """Like `take`, for all commands of these clients. None if the batch has none."""
+        present = set(self.client_ids())
+        found = present & client_ids
+        if not found:
+            return None
+        return self if found == present else self.take(dict.fromkeys(found, self.count))
+
+    def move_memory_to(self, part: PendingBatch) -> None:
+        """Count the size and memory of a part that was taken from this batch there, instead of here."""
+        args = list(chain.from_iterable(chain.from_iterable(each.commands for each in part.sub_batches)))
+        part.size_bytes = min(self.size_bytes, sum(map(len, args)) + len(args))
+        part.memory_bytes = min(self.memory_bytes, part.size_bytes + ARG_MEMORY_BYTES * len(args))
+        self.size_bytes -= part.size_bytes
+        self.memory_bytes -= part.memory_bytes
+
+    def _keep(self, waiters: list[Waiter], is_kept: Iterator[bool]) -> None:
+        """Keep only the commands of these waiters. `is_kept` yields a value for each command."""
+        self.waiters = waiters
+        self.sub_batches = [
+            SubBatch(sub_batch.context, commands)
+            for sub_batch in self.sub_batches
+            if (commands := list(compress(sub_batch.commands, is_kept)))
+        ]
+        self.count = sum(len(sub_batch.commands) for sub_batch in self.sub_batches)
+        self._describe_oldest()
+
+    def _describe_oldest(self) -> None:
+        if self.describe is not None:
+            self.oldest = self.describe(self.waiters[0][0], self.sub_batches[0].commands[0])
 
     def extend_deadline(self, deadline_ns: int) -> None:
         """Let the clients wait at least until this time of the `DeadlineClock`."""
@@ -216,11 +278,17 @@ def _split(waiters: list[Waiter], count: int) -> tuple[list[Waiter], list[Waiter
 
 
 class WriteQueue:
-    """The one queue of commands that have not run or been forwarded yet, in the order of their arrival.
+    """The one queue of commands that have not run or been forwarded yet, from the clients of all nodes.
 
-    If the leader's own batches came first, slow commands would starve the clients of followers.
+    Commands are in the order of their arrival, except that clients take turns. If an entry ends before the
+    queue is empty, the client that has run last goes to the back, with all its commands:
 
-    Invariant: only this node's newest batch accepts more commands. So each client's commands stay in order.
+        a1 a2 a3 a4 b1 a5 c1      the entry is full after a2
+              b1 c1 a3 a4 a5      the queue when the next entry begins
+
+    So a client's next write waits for at most one entry for each other client, whatever the commands cost.
+
+    Invariant: each client's commands stay in order. So only this node's last batch accepts more commands.
     """
 
     def __init__(self, *, deadline_ns: Callable[[], int]) -> None:
@@ -233,6 +301,8 @@ class WriteQueue:
         self.forwarded_bytes = 0
         #: Number of additions since the start.
         self.added_count = 0
+        #: The client whose turn has ended, until `rotate` moves it to the back.
+        self.served: tuple[Source, int] | None = None
 
     def __len__(self) -> int:
         """Return the number of batches from this node's own clients."""
@@ -283,23 +353,72 @@ class WriteQueue:
         self.added_count += 1
         return batch
 
-    def add_forwarded(
-        self, term: int, origin: Origin, sub_batches: list[SubBatch], *, size_bytes: int
-    ) -> None:
-        """Queue commands that another node forwarded in `term`."""
-        count = sum([len(sub_batch.commands) for sub_batch in sub_batches])
-        self._batches.append(PendingBatch(0, sub_batches, [], count, size_bytes, origin=origin, term=term))
+    def add_forwarded(self, term: int, origin: Origin, batch: ForwardedBatch, *, size_bytes: int) -> None:
+        """Queue a batch that another node forwarded in `term`, and drop the commands that it cancels."""
+        count = sum([len(sub_batch.commands) for sub_batch in batch.sub_batches])
+        added = PendingBatch(0, batch.sub_batches, batch.waiters, count, size_bytes, origin=origin, term=term)
+        if batch.left_ids:
+            self.drop_clients(added.source, set(batch.left_ids))
+        elif not count:  # see `ForwardOutbox.give_up`
+            self._replace(each for each in self._batches if each.source != added.source)
+        self._batches.append(added)
         self.forwarded_bytes += size_bytes
         self.added_count += 1
 
+    def add_left(self, client_ids: Set[int]) -> None:
+        """Queue a batch that tells the leader that these clients have left."""
+        batch = PendingBatch(self._deadline_ns(), left_ids=sorted(client_ids), is_open=False)
+        self._batches.append(batch)
+        self._own.append(batch)
+
+    def end_turn(self, done: PendingBatch) -> None:
+        """Record that an entry has ended with these commands."""
+        if done.waiters:
+            self.served = done.source, done.client_ids()[-1]
+
+    def rotate(self) -> list[PendingBatch]:
+        """Move the commands of the `served` client to the back. Return the batches that this has created."""
+        assert self.served is not None, "no turn has ended"
+        source, client_id = self.served
+        self.served = None
+        client_ids = {client_id}
+        front: list[PendingBatch] = []
+        back: list[PendingBatch] = []
+        created: list[PendingBatch] = []
+        for batch in self._batches:
+            part = batch.take_clients(client_ids) if batch.source == source else None
+            if part is not batch:
+                front.append(batch)
+            if part is not None:
+                back.append(part)
+                if part is not batch:
+                    batch.move_memory_to(part)
+                    created.append(part)
+        if front and back:
+            self._replace(front + back)
+        return created
+
+    def drop_clients(self, source: Source, client_ids: Set[int]) -> list[PendingBatch]:
+        """Take out all commands of these clients, and return them."""
+        parts = [
+            batch.take_clients(client_ids) if batch.source == source else None for batch in self._batches
+        ]
+        self._replace(batch for batch, part in zip(self._batches, parts, strict=True) if part is not batch)
+        return [part for part in parts if part is not None]
+
+    def _replace(self, batches: Iterable[PendingBatch]) -> None:
+        self._batches = deque(batches)
+        self._own = deque(batch for batch in self._batches if batch.origin is None)
+        self.forwarded_bytes = sum(batch.size_bytes for batch in self._batches if batch.origin is not None)
+
     def first(self, term: int) -> PendingBatch | None:
-        """Return the oldest batch for the leader of `term`. Drop those that were meant for an earlier one."""
+        """Return the next batch for the leader of `term`. Drop those that were meant for an earlier one."""
         while self._batches and self._batches[0].origin is not None and self._batches[0].term != term:
             self.pop()
         return self._batches[0] if self._batches else None
 
     def oldest(self, commands_count: int) -> Iterator[PendingBatch]:
-        """Yield the batches that have the oldest `commands_count` commands."""
+        """Yield the batches that have the next `commands_count` commands."""
         for batch in self._batches:
             if commands_count <= 0:
                 return
@@ -307,7 +426,7 @@ class WriteQueue:
             commands_count -= batch.count
 
     def pop(self) -> PendingBatch:
-        """Take out the oldest batch."""
+        """Take out the next batch."""
         batch = self._batches.popleft()
         if batch.origin is None:
             self._own.popleft()
@@ -321,19 +440,6 @@ class WriteQueue:
             self._batches = self._own.copy()
             self.forwarded_bytes = 0
 
-    def cancel(self, origin: Origin) -> None:
-        """Drop all commands that the process of this origin has forwarded."""
-        kept: deque[PendingBatch] = deque()
-        for batch in self._batches:
-            if batch.origin and (batch.origin.node_id, batch.origin.incarnation) == (
-                origin.node_id,
-                origin.incarnation,
-            ):
-                self.forwarded_bytes -= batch.size_bytes
-            else:
-                kept.append(batch)
-        self._batches = kept
-
     def put_back(self, batches: list[PendingBatch]) -> None:
         """Put batches of this node that were not done, oldest first, back at the front of the queue."""
         self._batches.extendleft(reversed(batches))
@@ -341,11 +447,11 @@ class WriteQueue:
         self.added_count += len(batches)
 
     def is_overdue(self, now_ns: int) -> bool:
-        """True if the deadline of this node's oldest batch has passed."""
+        """True if the deadline of this node's next batch has passed."""
         return bool(self._own) and self._own[0].deadline_ns <= now_ns
 
     def pop_all(self) -> list[PendingBatch]:
-        """Take out all batches of this node's clients, oldest first."""
+        """Take out all batches of this node's clients, in order."""
         own = list(self._own)
         self._own.clear()
         self._batches = deque(batch for batch in self._batches if batch.origin is not None)

@@ -4,8 +4,8 @@ The way of a write: `submit` queues it. At the end of the turn, `advance` forwar
 `make_entry`. Once that entry is committed, `apply` returns the result, which the `Applier` delivers.
 
 Invariants:
-* Writes enter the log in the order in which they were submitted. While batches of an earlier term are open,
-  proposed or forwarded, no later write is sent. Those that the log has lost are sent again first.
+* The writes of a client enter the log in the order in which they were submitted. While batches of an earlier
+  term are open, proposed or forwarded, no later write is sent. Those that the log has lost are sent first.
 * A batch that is rejected or times out takes all later ones with it. So the writes of a client that are
   done have no gap, and the client can't find a later write without an earlier one. A write that is
   refused for lack of space is like one that fails: later deletions still run.
@@ -40,12 +40,11 @@ from raftkv.engine.group.batch import (
     Payload,
     SubBatch,
     decode_payload,
-    encode_batch,
     encode_payload,
 )
 from raftkv.engine.group.batching import Batcher
 from raftkv.engine.group.clock import Clock, DeadlineClock, LogClock
-from raftkv.engine.group.forwarding import BatchResult, ForwardInbox, ForwardOutbox
+from raftkv.engine.group.forwarding import CANCELLATION, BatchResult, ForwardInbox, ForwardOutbox
 from raftkv.engine.group.pending import PendingBatch, PendingEntries, Proposal, WriteQueue, WriteSink
 from raftkv.engine.group.removal import DUE_COUNT_MAX, RemovalBudget
 from raftkv.engine.group.state_machine import GroupCallbacks, StateMachine
@@ -65,10 +64,9 @@ from raftkv.raft.types import (
 
 log = logging.getLogger(__name__)
 
-_EMPTY_BATCH: Final = encode_batch([])
 #: Maximum number of entries with commands that are proposed, and not applied yet.
 _ENTRIES_IN_FLIGHT_MAX: Final = 64
-#: While the oldest batch waits for its rows, those of so many queued commands are loaded too.
+#: While the next batch waits for its rows, those of so many queued commands are loaded too.
 _PREFETCHED_COMMANDS_MAX: Final = 256
 
 
@@ -81,6 +79,7 @@ class Proposals:
 
     # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
     __slots__ = (
+        "_answered_ns",
         "_applied_term",
         "_batcher",
         "_callbacks",
@@ -91,6 +90,7 @@ class Proposals:
         "_inbox",
         "_is_asking",
         "_leader_since_ns",
+        "_left_ids",
         "_log_clock",
         "_machine",
         "_memory_bytes",
@@ -143,6 +143,8 @@ class Proposals:
         self._turn_ns = 0
         #: When the last entry with commands was applied, by `DeadlineClock`.
         self._progress_ns = -NEVER_NS
+        #: The same for the last one that this node has made, or that has answered its clients.
+        self._answered_ns = -NEVER_NS
         self._send = send
         self._wake = wake
         self._wake_in = wake_in
@@ -152,6 +154,8 @@ class Proposals:
         self._counted_batches: deque[PendingBatch] = deque()
         #: Total memory of their requests. Answered batches count until the next batch begins.
         self._memory_bytes = 0
+        #: The clients whose writes the next turn drops; see `drop_writes`.
+        self._left_ids: set[int] = set()
         self._batcher = Batcher()
         self._removal = RemovalBudget()
         self._paused_until_ns = 0
@@ -242,18 +246,30 @@ class Proposals:
                 continue
             is_full = self._queue.forwarded_bytes >= self._settings.config.uncommitted_bytes_max
             lacks_space = self.disk_pressure is DiskPressure.FULL or not self._queue_bytes_max
-            if (is_full or lacks_space) and forward.payload != _EMPTY_BATCH:
+            if (is_full or lacks_space) and forward.payload != CANCELLATION:
                 continue
             try:
-                sub_batches = self._inbox.take(forward)
+                batch = self._inbox.take(forward)
             except CorruptEntry as error:
                 log.warning("ignored an invalid batch that node %d forwarded: %s", forward.sender, error)
                 continue
-            if sub_batches is not None:
+            if batch is not None:
                 origin = Origin(forward.sender, forward.incarnation, forward.number)
-                if not sub_batches:  # see `ForwardOutbox.give_up`
-                    self._queue.cancel(origin)
-                self._queue.add_forwarded(forward.term, origin, sub_batches, size_bytes=len(forward.payload))
+                self._queue.add_forwarded(forward.term, origin, batch, size_bytes=len(forward.payload))
+
+    def drop_writes(self, client_id: int) -> None:
+        """Reject the writes of a client that have not begun. The client must not submit any more."""
+        self._left_ids.add(client_id)
+        self._wake()
+
+    def _drop_left(self) -> None:
+        """Carry out `drop_writes`. One pass over the queue serves all clients that have left in this turn."""
+        client_ids = self._left_ids
+        self._left_ids = set()
+        if forwarded_ids := client_ids & self._outbox.client_ids():
+            self._queue.add_left(forwarded_ids)
+        for batch in self._queue.drop_clients(None, client_ids):
+            batch.reject()
 
     # -- propose or forward -----------------------------------------------------------------
 
@@ -270,6 +286,8 @@ class Proposals:
         queue = self._queue
         if self._recovered_term != self._applied_term:
             self._recover_lost()
+        if self._left_ids:
+            self._drop_left()
         if not queue.has_any:
             return
         core = self._core
@@ -304,6 +322,9 @@ class Proposals:
             # If there is a second batch, the first one is full and need not wait for more commands.
             if len(queue) <= 1 and self._maybe_wait_for_more(now_ns):
                 return
+            if queue.served:  # only now, so that the writes that have arrived meanwhile come first too
+                self._counted_batches += [batch for batch in queue.rotate() if batch.origin is None]
+                continue
             if self._maybe_wait_for_rows(first):
                 for batch in queue.oldest(_PREFETCHED_COMMANDS_MAX):
                     self._maybe_wait_for_rows(batch)
@@ -341,7 +362,7 @@ class Proposals:
     def make_entry(self, *, run_queued: bool = False, due_count: int = 0) -> EntryId:
         """Make an entry, propose it, and return its id. Ask `may_make_entry` first.
 
-        With `run_queued`, it runs the oldest commands until it is full, which may be inside a batch.
+        With `run_queued`, it runs the next commands until it is full, which may be inside a batch.
         With `due_count`, it removes up to so many expired items. With neither, it only carries the log time.
         """
         core = self._core
@@ -363,17 +384,22 @@ class Proposals:
             answer = self._run_batch(batch)
             count = len(answer.replies)
             commands_count += count
-            done = batch.cut(count) if answer.is_cut else queue.pop()
+            done = batch.cut(count) if count < batch.count else queue.pop()
             if answer.origin is None:
                 own.append((done, answer))
             else:
+                if not done.is_whole:
+                    answer.waiters = done.waiters
                 forwarded.append(answer)
                 forwarded_count += count
             if machine.is_entry_full:
                 break
+        has_backlog = queue.has_any
+        if has_backlog and commands_count:
+            queue.end_turn(done)
         if run_queued and not own:  # an empty batch, to measure the entry
             own.append((PendingBatch(self._deadline_ns()), Answer(None)))
-        changes, size_bytes = machine.end_entry(entry_id, has_backlog=queue.has_any)
+        changes, size_bytes = machine.end_entry(entry_id, has_backlog=has_backlog)
 
         # Propose the changes, and hold back the replies until `apply` gets the entry.
         payload = Payload(time_ms, commands_count, changes, forwarded)
@@ -404,7 +430,6 @@ class Proposals:
             rest = sub_batch
             while (done_count := len(answer.replies)) < end:
                 if done_count and machine.is_entry_full:
-                    answer.is_cut = True
                     return answer
                 if done_count > first:
                     rest = SubBatch(sub_batch.context, sub_batch.commands[done_count - first :])
@@ -459,6 +484,8 @@ class Proposals:
             results = self._outbox.on_applied(entry_id.term, payload.answers, machine.replies_in, now_ns)
             for done in results:
                 done.batch.on_found(entry_id)
+        if results:
+            self._answered_ns = now_ns
         return payload, results
 
     def on_entry_applied(self, entry_id: EntryId) -> None:
@@ -500,11 +527,11 @@ class Proposals:
             repeated += queued
 
         for batch in repeated:
-            rejected.append(batch.split_off(self._callbacks.has_left))
             batch.take_back()
-            if not batch.count:  # it must count as answered too
-                rejected.append(batch)
-        self._queue.put_back([batch for batch in repeated if batch.count])
+        self._queue.put_back(repeated)
+        sinks = [waiter[0] for batch in repeated for waiter in batch.waiters]
+        left_ids = {sink.client_id for sink in sinks if self._callbacks.has_left(sink)}
+        rejected += self._queue.drop_clients(None, left_ids)
         for batch in rejected:
             batch.reject()
 
@@ -517,16 +544,19 @@ class Proposals:
     def on_tick(self, *, is_busy: bool) -> None:
         """Answer the clients whose deadline has passed, and forward again what may be lost.
 
-        A long queue is no fault: while entries with commands are applied, writes wait for up to twice
-        `busy_ms_max`. While the applier `is_busy`, no outcome is reported as unknown. Large writes also get
-        the time that their own transfer may take, if there is a leader: one without a majority steps down.
+        A long queue is no fault: while writes of this node are answered, the others wait for their turn.
+        While only those of other nodes are applied, they wait for up to twice `busy_ms_max`. While the
+        applier `is_busy`, no outcome is reported as unknown. Large writes also get the time that their own
+        transfer may take, if there is a leader: one without a majority steps down.
         """
         core = self._core
         now_ns = self._deadline_clock.now_ns
         is_following = core.role is not LEADER and core.leader_id != NOBODY
         config = self._settings.config
         until_ns = now_ns
-        if now_ns - self._progress_ns < config.request_timeout_ms * 1_000_000:  # the queue moves
+        if now_ns - self._answered_ns < config.request_timeout_ms * 1_000_000:
+            until_ns = -NEVER_NS
+        elif now_ns - self._progress_ns < config.request_timeout_ms * 1_000_000:  # the queue moves
             until_ns -= max(0, 2 * config.busy_ms_max - config.request_timeout_ms) * 1_000_000
         shortening_ns = self._shortening_ns()
         if self._queue.is_overdue(until_ns if shortening_ns is None else now_ns + shortening_ns):

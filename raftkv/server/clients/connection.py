@@ -322,7 +322,7 @@ class Connection(asyncio.Protocol):
     def kill(self) -> None:
         """Close the connection at once. Run no more of its requests, and drop unsent replies."""
         self.state.is_lost = True
-        self.session.close()
+        self.client.stop()
         self._close_transport()
 
     # -- flow -------------------------------------------------------------------------------

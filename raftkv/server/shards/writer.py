@@ -25,6 +25,8 @@ class _Sink:
 
     session: Session
     on_reply: Callable[[Reply], None]
+    #: No connection has this id. All steps share it, so they keep their order.
+    client_id: int = 0
 
     def resolve(self, _first_slot: int, replies: Sequence[Reply]) -> None:
         self.on_reply(replies[0])

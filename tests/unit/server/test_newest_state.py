@@ -172,7 +172,8 @@ def a_long_queue_is_no_fault(monkeypatch: MonkeyPatch) -> None:
     monkeypatch.setattr(proposals, "_ENTRIES_IN_FLIGHT_MAX", 1)
     cluster = three_nodes(request_timeout_ms=300)
     cluster[1].disk.is_slow = True
-    propose(cluster[1], *["INCR n"] * 20)
+    for _ in range(20):
+        cluster[1].connect_like_http().send("INCR n")
     client = propose(cluster[2], "INCR n")
     for _ in range(25):
         cluster[1].writer.finish()
@@ -366,7 +367,7 @@ def ignore_the_answers_of_cut_batches(monkeypatch: MonkeyPatch) -> None:
     on_applied = ForwardOutbox.on_applied
 
     def only_whole(self: ForwardOutbox, term: int, answers: list[Any], *args: Any) -> Any:
-        return on_applied(self, term, [answer for answer in answers if not answer.is_cut], *args)
+        return on_applied(self, term, [answer for answer in answers if not answer.waiters], *args)
 
     monkeypatch.setattr(ForwardOutbox, "on_applied", only_whole)
 

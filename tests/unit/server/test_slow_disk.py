@@ -310,4 +310,4 @@ def test_clients_may_leave_during_a_load() -> None:
     node.cluster.run(20)
     assert node.group.reads.waiting() == []
     node.cluster.heal()
-    assert node.ask("INCR b") == [4]
+    assert node.ask("INCR b") == [3]

@@ -4,7 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.engine.group.batch import Answer, CorruptEntry, Origin, SubBatch, decode_batch, encode_batch
+from raftkv.engine.group.batch import (
+    Answer,
+    CorruptEntry,
+    ForwardedBatch,
+    Origin,
+    SubBatch,
+    decode_batch,
+    encode_batch,
+)
 from raftkv.engine.group.forwarding import BatchResult, ForwardInbox, ForwardOutbox
 from raftkv.engine.group.pending import PendingBatch, WriteQueue
 from raftkv.raft.types import Forward
@@ -15,9 +23,12 @@ INCARNATION = 77
 
 
 def batch_of(*names: bytes, deadline_ns: int = 1000) -> PendingBatch:
-    """Return a batch of commands without a client."""
+    """Return a batch of commands of one client."""
     return PendingBatch(
-        deadline_ns=deadline_ns, sub_batches=[SubBatch(0, [[name] for name in names])], count=len(names)
+        deadline_ns=deadline_ns,
+        sub_batches=[SubBatch(0, [[name] for name in names])],
+        waiters=[(Sink(), 0, len(names))],
+        count=len(names),
     )
 
 
@@ -27,7 +38,7 @@ def forward(outbox: ForwardOutbox, batch: PendingBatch, term: int = 5) -> Forwar
 
 def answer_to(message: Forward) -> Answer:
     """Return the leader's answer to a whole batch. The reply to each command is its name."""
-    replies = [command[0] for run in decode_batch(message.payload) for command in run.commands]
+    replies = [command[0] for run in decode_batch(message.payload).sub_batches for command in run.commands]
     return Answer(Origin(message.sender, message.incarnation, message.number), replies)
 
 
@@ -46,7 +57,7 @@ def test_a_batch_is_settled_by_the_entry_that_holds_it() -> None:
     outbox = ForwardOutbox(2, INCARNATION)
     one, two = batch_of(b"a", b"b"), batch_of(b"c")
     first, second = forward(outbox, one), forward(outbox, two)
-    assert decode_batch(first.payload) == [SubBatch(0, [[b"a"], [b"b"]])]
+    assert decode_batch(first.payload) == ForwardedBatch([SubBatch(0, [[b"a"], [b"b"]])], [(1, 0, 2)], [])
     assert (second.term, second.sender, second.to, second.incarnation, second.number) == (
         5,
         2,
@@ -73,7 +84,7 @@ def test_answers_for_other_nodes_and_earlier_incarnations_are_not_taken() -> Non
 def test_only_the_rest_of_a_cut_batch_is_lost_with_its_leader() -> None:
     outbox, sink = ForwardOutbox(2, INCARNATION), Sink()
     forward(outbox, add(new_queue(), sink, 0, b"a", b"b", b"c"))
-    (results,) = answered(outbox, Answer(Origin(2, INCARNATION, 1), [b"a", b"b"], is_cut=True))
+    (results,) = answered(outbox, Answer(Origin(2, INCARNATION, 1), [b"a", b"b"], waiters=[(1, 0, 2)]))
     results.deliver(is_stored=True)
     assert sink.told == [(0, b"a"), (1, b"b")]
     (rest,) = outbox.take_lost(6)
@@ -92,12 +103,12 @@ def test_the_messages_of_a_script_that_was_given_up_are_still_published() -> Non
     assert results.side_effects == messages
 
 
-def test_a_batch_that_a_later_one_overtook_was_dropped() -> None:
-    """Batches are in the log in the order of their numbers."""
+def test_a_batch_that_a_later_one_overtook_stays_open() -> None:
     outbox = ForwardOutbox(2, INCARNATION)
-    one, two = batch_of(b"a"), batch_of(b"b")
-    forward(outbox, one)
-    assert applied(outbox, forward(outbox, two)) == [BatchResult(one, None), BatchResult(two, [b"b"], [])]
+    one, two = batch_of(b"a"), add(new_queue(), Sink(2), 0, b"b")
+    first = forward(outbox, one)
+    assert applied(outbox, forward(outbox, two)) == [BatchResult(two, [b"b"], [])]
+    assert applied(outbox, first) == [BatchResult(one, [b"a"], [])]
 
 
 def test_an_entry_of_a_later_term_means_that_open_batches_were_not_done() -> None:
@@ -163,7 +174,7 @@ def test_an_empty_batch_takes_the_place_of_those_that_are_given_up() -> None:
     third = forward(outbox, batch_of(b"b"))
     empty, *rest = outbox.repeat(term=5, to=1, now_ns=1_000_000_000)
     assert rest == [third]
-    assert inbox.take(empty) == []
+    assert inbox.take(empty) == ForwardedBatch([], [], [])
     assert [inbox.take(original) for original in originals] == [None, None]
     assert inbox.take(third) == decode_batch(third.payload)
 
@@ -171,8 +182,12 @@ def test_an_empty_batch_takes_the_place_of_those_that_are_given_up() -> None:
 # -- the leader ---------------------------------------------------------------------------
 
 
+def only(name: bytes) -> ForwardedBatch:
+    return ForwardedBatch([SubBatch(0, [[name]])], [(1, 0, 1)])
+
+
 def message(number: int, *, incarnation: int = INCARNATION, term: int = 5, sender: int = 2) -> Forward:
-    return Forward(term, sender, 1, incarnation, number, encode_batch([SubBatch(0, [[b"x"]])]))
+    return Forward(term, sender, 1, incarnation, number, encode_batch(only(b"x")))
 
 
 def test_a_leader_takes_each_batch_once_and_in_order() -> None:
@@ -192,16 +207,17 @@ def test_every_origin_incarnation_and_term_is_counted_apart() -> None:
     assert inbox.take(message(1, term=6)) is not None
 
 
-def test_garbage_is_not_taken() -> None:
+@pytest.mark.parametrize("payload", [b"\xc1", encode_batch(ForwardedBatch([], [(1, 0, 1)]))])
+def test_garbage_is_not_taken(payload: bytes) -> None:
     """Contract: raises CorruptEntry, and the number is still unused."""
     inbox = ForwardInbox()
     with pytest.raises(CorruptEntry):
-        inbox.take(Forward(5, 2, 1, INCARNATION, 1, b"\xc1"))
+        inbox.take(Forward(5, 2, 1, INCARNATION, 1, payload))
     assert inbox.take(message(1)) is not None
 
 
 def add_forwarded(queue: WriteQueue, name: bytes, *, term: int = 5) -> None:
-    queue.add_forwarded(term, Origin(2, INCARNATION, 1), [SubBatch(0, [[name]])], size_bytes=10)
+    queue.add_forwarded(term, Origin(2, INCARNATION, 1), only(name), size_bytes=10)
 
 
 def take_names(queue: WriteQueue, *, term: int = 5) -> list[bytes]:

@@ -26,7 +26,8 @@ from tests.unit.server.commands.fake_node import FakeNode
 class Sink:
     """Records what it is told."""
 
-    def __init__(self) -> None:
+    def __init__(self, client_id: int = 1) -> None:
+        self.client_id = client_id
         self.session = Session(1, FakeNode())
         self.told: list[object] = []
         self.replies: list[Reply] = []

@@ -224,7 +224,7 @@ def test_replies_for_who_has_gone_go_nowhere() -> None:
     node.cluster.settle()
     assert client.take() == b""
     assert list(node.clients.sessions()) == []
-    assert node.ask("GET a") == [b"1"]
+    assert node.ask("GET a") == [None], "the write had not begun"
 
 
 # -- information about connections ---------------------------------------------------------------

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.engine.group.batch import encode_batch
-from raftkv.engine.group.forwarding import ForwardOutbox
+from raftkv.engine.group.forwarding import CANCELLATION, ForwardOutbox
 from raftkv.raft.types import Busy
 from tests.support.driven.cluster import Client, Cluster, Node, three_nodes
 
@@ -165,8 +164,9 @@ def test_a_write_behind_one_that_is_given_up_is_not_done() -> None:
 
 def test_giving_up_only_the_oldest_write_would_leave_a_gap(monkeypatch: pytest.MonkeyPatch) -> None:
     def give_up_oldest(outbox: ForwardOutbox) -> object:
-        outbox._open[0].payload = encode_batch([])
-        return [] if outbox._open[0].batch.is_answered else [outbox._open[0].batch]
+        oldest = outbox._open[min(outbox._open)]
+        oldest.payload = CANCELLATION
+        return [] if oldest.batch.is_answered else [oldest.batch]
 
     monkeypatch.setattr(ForwardOutbox, "give_up", give_up_oldest)
     assert give_up_a_write_with_another_behind_it() == [None, b"1"]

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.engine.group.batch import SubBatch, encode_batch
+from raftkv.engine.group.batch import ForwardedBatch, SubBatch, encode_batch
 from raftkv.server.clients.requests import common_command, size_of
 from raftkv.server.commands import build_table
 
@@ -57,8 +57,8 @@ def test_other_requests_are_looked_at_one_by_one(requests: list[list[bytes]]) ->
 def test_requests_take_no_more_in_a_message_than_was_counted(lengths: list[list[int]]) -> None:
     """Otherwise an allowed command could make a message that other nodes refuse."""
     requests = [[bytes(length) for length in args] for args in lengths]
-    message_bytes = len(encode_batch([SubBatch(15, requests)]))
-    without_commands_bytes = len(encode_batch([SubBatch(15, [])]))
+    message_bytes = len(encode_batch(ForwardedBatch([SubBatch(15, requests)])))
+    without_commands_bytes = len(encode_batch(ForwardedBatch([SubBatch(15, [])])))
     assert message_bytes <= size_of(requests) + without_commands_bytes + 2
 
 
@@ -66,4 +66,4 @@ def test_requests_take_no_more_in_a_message_than_was_counted(lengths: list[list[
 def test_many_short_arguments_are_counted(count: int) -> None:
     """One DEL of a million keys was allowed, but made a message that every node refused."""
     request = [b""] * count
-    assert len(encode_batch([SubBatch(0, [request])])) <= size_of([request]) + 5
+    assert len(encode_batch(ForwardedBatch([SubBatch(0, [request])]))) <= size_of([request]) + 8

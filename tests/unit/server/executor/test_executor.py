@@ -13,6 +13,7 @@ from raftkv.engine.group.batch import (
     Answer,
     Changes,
     CorruptEntry,
+    ForwardedBatch,
     Origin,
     Payload,
     SubBatch,
@@ -52,7 +53,7 @@ PAYLOADS = st.builds(
 def test_batches_and_payloads_are_read_back_as_they_were_written(
     runs: list[SubBatch], payload: Payload
 ) -> None:
-    assert decode_batch(encode_batch(runs)) == runs
+    assert decode_batch(encode_batch(ForwardedBatch(runs))).sub_batches == runs
     decoded = decode_payload(encode_payload(payload))
     assert (decoded.time_ms, decoded.changes.puts) == (payload.time_ms, payload.changes.puts)
     assert encode_payload(decoded) == encode_payload(payload)
