@@ -453,7 +453,7 @@ def test_who_waits_and_goes_is_forgotten() -> None:
     client = talk(cluster[1], "SET a 1", "WAIT 2 0")
     client.end()
     cluster.run(20)
-    assert client.take() == b"+OK\r\n:1\r\n"
+    assert client.take() == b"+OK\r\n"
     assert client.socket.is_lost
 
 

@@ -215,7 +215,7 @@ def test_who_ends_its_side_still_gets_its_replies() -> None:
 
 
 def test_replies_for_who_has_gone_go_nowhere() -> None:
-    """`ReplySink`: calls after the end of the connection have no effect. The write is still done."""
+    """`ReplySink`: calls after the end of the connection have no effect."""
     node = single_node()
     client = node.connect()
     client.send("SET a 1", "GET a", "PING", "GET a")
@@ -281,3 +281,41 @@ def test_a_session_ends_with_its_connection() -> None:
     client.end()
     node.cluster.settle()
     assert client.connection.session.is_closing
+
+
+@pytest.mark.parametrize(
+    ("requests", "received", "value"),
+    [
+        ("INCR n; BLPOP q 0; INCR n", b":1\r\n", b"1"),
+        ("XREAD BLOCK 0 STREAMS s $; INCR n", b"", None),
+        ("XGROUP CREATE s g $ MKSTREAM; XREADGROUP GROUP g c BLOCK 0 STREAMS s >; INCR n", b"+OK\r\n", None),
+        ("INCR n; WAIT 5 0; INCR n", b":1\r\n", b"1"),
+        ("CLIENT PAUSE 60000 WRITE; INCR n", b"+OK\r\n", None),
+        ("RPUSH q a; BLPOP q 0; INCR n", b":1\r\n*2\r\n$1\r\nq\r\n$1\r\na\r\n:1\r\n", b"1"),
+        ("CLIENT REPLY OFF; INCR n; INCR n", b"", b"2"),
+    ],
+)
+@pytest.mark.parametrize("wait_ms", [0, 20])
+def test_a_client_that_ends_its_side_is_served_until_it_would_block(
+    requests: str, received: bytes, value: bytes | None, wait_ms: int
+) -> None:
+    """The results are those of Redis 7.2."""
+    node = single_node()
+    client = node.connect_standalone()
+    client.send(*requests.split("; "))
+    node.cluster.run(wait_ms)
+    client.end()
+    node.cluster.run(20)
+    assert (client.take(), client.is_closed, node.ask("GET n")) == (received, True, [value])
+
+
+def test_a_pop_takes_nothing_for_a_client_that_has_ended_during_an_outage() -> None:
+    cluster = three_nodes()
+    cluster[1].ask("RPUSH q a")
+    cluster.isolate(1)
+    client = cluster[2].connect_standalone()
+    client.send("BLPOP q 0")
+    cluster.run(300)
+    client.end()
+    cluster.run_until(lambda: client.is_closed)
+    assert (client.take(), cluster[2].connect_standalone().ask("LLEN q")) == (b"", [1])

@@ -96,7 +96,7 @@ def test_a_leader_that_steps_down_answers_those_who_wait_for_replicas() -> None:
     assert client.take().startswith(b"-")
 
 
-def test_a_client_that_ends_its_side_is_answered_at_once() -> None:
+def test_a_client_that_ends_its_side_is_closed_without_a_reply() -> None:
     """Whether it closes its sending direction before or during the wait."""
     cluster = three_nodes()
     cluster.cut |= {(1, 3)}
@@ -108,7 +108,7 @@ def test_a_client_that_ends_its_side_is_answered_at_once() -> None:
     clients[1].send("WAIT 2 0")
     clients[1].end()
     cluster.settle()
-    assert [client.take() for client in clients] == [b"+OK\r\n:1\r\n"] * 2
+    assert [client.take() for client in clients] == [b"+OK\r\n"] * 2
     assert [client.is_closed for client in clients] == [True] * 2
 
 
