@@ -6,14 +6,17 @@
 
 All queues are first in, first out, so the messages of one publisher keep their order. Every node gets every
 message: if nodes tracked each other's subscriptions, a message could miss one that was just confirmed.
+
+The messages of scripts, and of a PUBLISH behind pending writes, get here once their log entry is stored.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import chain, repeat
 from typing import Annotated, Final
 
@@ -102,6 +105,17 @@ class _AwaitedReceipts:
     broadcasts: deque[_PendingBroadcast] = field(default_factory=deque)
     #: Ticks since its last receipt.
     ticks: int = 0
+
+
+@dataclass(slots=True)
+class _Postponed:
+    """A call of `PubSub.publish` that waits for a time slice."""
+
+    tick: int
+    kind: TopicKind
+    args: list[bytes]
+    later: LateReply | None
+    of_all: bool
 
 
 @dataclass(slots=True)
@@ -244,9 +258,9 @@ class PubSub:
         self._is_scheduled = False
         self._unflushed: deque[PushBuffer] = deque()
         self._deliveries: deque[_Delivery] = deque()
-        #: Messages of scripts, and keyspace notifications, that wait for a time slice. Each has the value of
-        #: `_ticks` when it was queued.
-        self._postponed: deque[tuple[int, TopicKind, list[bytes]]] = deque()
+        #: Messages of log entries, and keyspace notifications, that wait for a time slice. Each has the value
+        #: of `_ticks` when it was queued.
+        self._postponed: deque[_Postponed] = deque()
         self._events: deque[tuple[int, list[bytes]]] = deque()
         self._postponed_bytes = 0
         self._events_bytes = 0
@@ -303,15 +317,57 @@ class PubSub:
         """True if a message from this tick has to wait for queued notifications."""
         return bool(self._events) and self._ticks - _OVERTAKE_TICKS < self._events[0][0] <= tick
 
-    def publish(self, channel: bytes, message: bytes, *, is_shard: bool) -> None:
-        """Send a script's message to the subscribers of all nodes. One entry can have very many."""
+    def publish(
+        self,
+        channel: bytes,
+        message: bytes,
+        *,
+        is_shard: bool,
+        later: LateReply | None = None,
+        of_all: bool = False,
+    ) -> None:
+        """Send a message of a log entry to the subscribers of all nodes. One entry can have very many.
+
+        `later` gets the number of receivers: those of this node, or with `of_all` those of its group.
+        """
         if self._postponed_bytes > _QUEUE_BYTES_MAX:
             self.dropped_count += 1
+            if later:
+                self._pass_on(0, later)
             return
-        self._postponed.append((self._ticks, SHARD if is_shard else CHANNEL, [channel, message]))
+        kind = SHARD if is_shard else CHANNEL
+        self._postponed.append(_Postponed(self._ticks, kind, [channel, message], later, of_all))
         self._postponed_bytes += _REQUEST_BYTES + len(channel) + len(message)
         if len(self._postponed) == 1:
             self._publish_postponed()
+
+    def _pass_on(self, count: Reply | LateReply, later: LateReply) -> None:
+        """Give a count to `later` in a later turn. Until then, `later` may have no receiver."""
+
+        def give(reply: Reply) -> None:
+            later.on_reply(reply)
+
+        if isinstance(count, LateReply):
+            count.send_to(give)
+        else:
+            self._loop.call_soon(partial(give, count))
+
+    def maybe_await_counts(
+        self, replies: Sequence[Reply | LateReply], deliver: Callable[[list[Reply]], None]
+    ) -> bool:
+        """Return True if some replies are late. `deliver` then gets all of them, once they are complete."""
+        late = {position: reply for position, reply in enumerate(replies) if isinstance(reply, LateReply)}
+        complete = [None if isinstance(reply, LateReply) else reply for reply in replies]
+
+        def put(position: int, reply: Reply) -> None:
+            complete[position] = reply
+            del late[position]
+            if not late:
+                self._loop.call_soon(partial(deliver, complete))
+
+        for position, later in late.items():
+            later.send_to(partial(put, position))
+        return bool(late)
 
     def publish_events(self, messages: list[list[bytes]]) -> None:
         """Send keyspace or Sentinel events to this node's subscribers. Other nodes send their own."""
@@ -325,17 +381,24 @@ class PubSub:
             self._publish_postponed()
 
     def _publish_postponed(self) -> None:
-        """Publish notifications and the messages of scripts until this turn's time slice is used up."""
+        """Publish notifications and the messages of log entries until this turn's time slice is used up."""
         self._schedule()
         while self._used_ns < _SLICE_NS:
             begin_ns = self._clock.now_ns()
-            if self._postponed and not self._must_follow_events(self._postponed[0][0]):
-                tick, kind, args = self._postponed.popleft()
-                self._postponed_bytes -= _REQUEST_BYTES + sum(map(len, args))
+            if self._postponed and not self._must_follow_events(self._postponed[0].tick):
+                message = self._postponed.popleft()
+                self._postponed_bytes -= _REQUEST_BYTES + sum(map(len, message.args))
                 self._resumed_count += 1
-                self._add_request((Verb.PUBLISH, kind, args))
-                self._execute(Verb.PUBLISH, kind, args, _CLIENT)
-                self._maybe_publish_event(tick)  # if it has overtaken events, take turns with them
+                count = self.run(
+                    Verb.PUBLISH,
+                    message.kind,
+                    message.args,
+                    lambda tally: tally.counts[0],
+                    of_all=message.of_all,
+                )
+                if message.later:
+                    self._pass_on(count, message.later)
+                self._maybe_publish_event(message.tick)  # if it has overtaken events, take turns with them
             elif not self._maybe_publish_event(self._ticks):
                 break
             self._used_ns += self._clock.now_ns() - begin_ns

@@ -17,6 +17,7 @@ from raftkv.server.clients.context import ServerContext
 from raftkv.server.clients.reply_queue import ReplyQueue
 from raftkv.server.clients.requests import first_slot_of, size_of
 from raftkv.server.clients.waiting import FOR_READ, FOR_REPLIES, NODE, Started, Wait
+from raftkv.server.command_table import CommandSpec
 from raftkv.server.executor.waiting_read import ReplySink, Specs, WaitingRead
 from raftkv.server.resp.replies import NO_SPACE, Error, Reply
 
@@ -83,6 +84,8 @@ class Router:
         self._proposals = context.group.proposals
         #: The slot of the newest request that went into the queue of writes.
         self.queued_slot = -1
+        #: The slot of the newest PUBLISH among them.
+        self.message_slot = -1
         #: Reads that went there since the last one that ran at this node.
         self._queued_reads_count = 0
 
@@ -124,20 +127,22 @@ class Router:
         includes those writes too. Many reads at the end of a pipeline hold up nothing, so they wait.
         Then they run only as fast as the client takes their replies, and these stay out of the log.
         """
-        context = self._context
         session = self._session
         is_worthwhile = is_followed or len(requests) <= _FEW_READS
         requests = requests[: QUEUED_READS_MAX - self._queued_reads_count]
         size_bytes = size_of(requests)
-        has_room = size_bytes <= context.long_bytes and self._proposals.maybe_make_room()
-        has_leader = (
-            context.takes_writes(forwards=session.is_standalone) and not self._proposals.disk_pressure
-        )
         may_queue = is_worthwhile and session.is_touching and not specs[0].keys.has_none
-        if not (requests and may_queue and has_room and has_leader):
+        if not (requests and may_queue and self._maybe_make_room(size_bytes)):
             return 0, FOR_REPLIES
         self._queued_reads_count += len(requests)
         return self._submit(specs[: len(requests)], requests, size_bytes)
+
+    def _maybe_make_room(self, size_bytes: int) -> bool:
+        """Return True if requests that are no writes can join the queue of writes now."""
+        context = self._context
+        has_room = size_bytes <= context.long_bytes and self._proposals.maybe_make_room()
+        has_leader = context.takes_writes(forwards=self._session.is_standalone)
+        return has_room and has_leader and not self._proposals.disk_pressure
 
     def refuse_reads(self, specs: Specs, requests: list[list[bytes]], reason: Error) -> Started:
         """Answer with `reason`, or redirect the client if only the leader may answer the reads."""
@@ -145,6 +150,28 @@ class Router:
             return self._redirect(requests)
         self._timer.expire()
         return self._answer_all(requests, reason)
+
+    # -- messages ---------------------------------------------------------------------------
+
+    def queue_message(self, spec: CommandSpec, args: list[bytes]) -> Started:
+        """Queue a PUBLISH behind the client's pending writes, or wait until these are answered.
+
+        Queueing lets later writes start at once. The leader only hands the message back, in order with the
+        messages of scripts. This node sends it and counts the receivers once the entry is stored.
+
+        All keyspace events of an entry precede its messages. So PUBLISH waits if writes report events:
+        otherwise the events of later writes would overtake it.
+        """
+        session = self._session
+        size_bytes = size_of([args])
+        has_events = bool(self._context.config.notify_keyspace_events.strip("KExe"))  # not expiry or eviction
+        # A shard's leader would apply its rules for keys, under which these clients get other replies.
+        is_in_shard = session.is_standalone and self._context.executor.keyspace.ownership is not None
+        has_other_rules = is_in_shard and (session.is_http or not spec.keys.has_none)
+        if has_events or has_other_rules or not self._maybe_make_room(size_bytes):
+            return 0, FOR_REPLIES
+        self.message_slot = self._replies.next_slot
+        return self._submit((spec,), [args], size_bytes)
 
     # -- writes -----------------------------------------------------------------------------
 

@@ -18,8 +18,11 @@ from raftkv.server.command_table import decode_text
 from raftkv.server.executor.transactions import MAY_HAVE_CHANGED, TOO_LATE
 from raftkv.server.resp.replies import NULL_ARRAY, OK, WRONG_TYPE, Encoded, Error, Reply, encode
 
+#: The leader's reply to a queued PUBLISH. The client's node replaces it by the number of receivers.
+UNCOUNTED: Final = Encoded(b":0\r\n")
+
 #: Compared by identity, because a script can return any text. Only add at the end.
-_KNOWN: Final = (NULL_ARRAY, WRONG_TYPE, RIGHTS_CHANGED, TOO_LATE, MAY_HAVE_CHANGED)
+_KNOWN: Final = (NULL_ARRAY, WRONG_TYPE, RIGHTS_CHANGED, TOO_LATE, MAY_HAVE_CHANGED, UNCOUNTED)
 _KNOWN_CODES: Final = {id(reply): code for code, reply in enumerate(_KNOWN)}
 _RESP_CODE: Final = 127
 _INT_END: Final = 1 << 63

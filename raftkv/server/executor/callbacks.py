@@ -10,8 +10,9 @@ from raftkv.engine.group.forwarding import BatchResult
 from raftkv.engine.group.group import Group
 from raftkv.engine.group.pending import PendingBatch
 from raftkv.engine.group.state_machine import GroupCallbacks
-from raftkv.server.command_table import CommandSpec, Sliced
+from raftkv.server.command_table import CommandSpec, LateReply, Sliced
 from raftkv.server.config.runtime import ServerSettings
+from raftkv.server.executor.answers import UNCOUNTED
 from raftkv.server.executor.executor import Executor
 from raftkv.server.executor.long_reads import LongReads
 from raftkv.server.executor.prefetch import Prefetcher
@@ -79,12 +80,24 @@ class ServerCallbacks(GroupCallbacks):
         self._durations.apply.observe(apply_ns)
         now_ns = self._group.clock.now_ns()
         for result in results:
-            for channel, message, is_shard in result.side_effects:
-                self._executor.on_publication(channel, message, is_shard=is_shard)
+            if result.side_effects:
+                self._publish(result)
             replies = result.replies or []
             if not _MAY_HAVE_FAILED.isdisjoint(map(type, replies)):
                 self._count_failures(result.batch, replies)
             self._write_times.deliver(result, now_ns)
+
+    def _publish(self, result: BatchResult) -> None:
+        """Send the messages of a batch in order. The reply to each queued PUBLISH becomes a `LateReply`."""
+        publish = self._executor.on_publication
+        replies = result.replies or []
+        positions = (position for position, reply in enumerate(replies) if reply is UNCOUNTED)
+        for channel, message, is_shard, of_all in result.side_effects:
+            if of_all is None:
+                publish(channel, message, is_shard=is_shard)
+            elif not result.batch.is_answered:  # after -UNKNOWN, the client may have sent later messages
+                later = replies[next(positions)] = LateReply()
+                publish(channel, message, is_shard=is_shard, later=later, of_all=of_all)
 
     def _count_failures(self, batch: PendingBatch, replies: list[Reply]) -> None:
         commands = (command for each in batch.sub_batches for command in each.commands)

@@ -18,10 +18,11 @@ from raftkv.server.command_table import SCRIPT, WRITE, CommandSpec, CommandTable
 from raftkv.server.commands.admin.imports import IMPORTING, is_refused_in_import
 from raftkv.server.commands.data.once import Once
 from raftkv.server.config.settings import ServerConfig
+from raftkv.server.executor.answers import UNCOUNTED
 from raftkv.server.executor.calls import run_call
 from raftkv.server.executor.cluster_settings import SHARED_CHANGES
 from raftkv.server.executor.eviction import NO_LIMIT, Eviction, is_denied_oom
-from raftkv.server.executor.scripts import ScriptRunner, Scripts
+from raftkv.server.executor.scripts import Publication, ScriptRunner, Scripts
 from raftkv.server.executor.transactions import EXEC, Transaction, decode_transaction
 from raftkv.server.keyspace.errors import StringTooLong, WrongType
 from raftkv.server.keyspace.keyspace import Keyspace
@@ -172,7 +173,17 @@ class Runner:
             return self._run_once(spec, args)
         if self.scripts.is_out_of_memory and is_denied_oom(spec, args, keyspace):
             return OUT_OF_MEMORY
-        reply = self.scripts.run(spec, args) if spec.route is SCRIPT else run_call(keyspace, spec, args)
+        if spec.route is WRITE:  # first, because it is the usual case
+            reply = run_call(keyspace, spec, args)
+        elif spec.route is SCRIPT:
+            reply = self.scripts.run(spec, args)
+        elif "publishes" in spec.traits:  # see `Router.queue_message`
+            keyspace.rows.hold(memory_of(args))
+            publication = Publication(args[1], args[2], spec.name == b"spublish", self.scripts.is_standalone)
+            self.scripts.publications.append(publication)
+            reply = UNCOUNTED
+        else:
+            reply = run_call(keyspace, spec, args)
         if reply is not OK and type(reply) is not int:
             keyspace.rows.hold(size_bytes := held_bytes_of(reply))
             if size_bytes > REPLY_BYTES_MAX and type(reply) is not bytes:  # it could not be encoded

@@ -57,11 +57,13 @@ _TIMED_OUT_COUNT: Final = 3
 
 
 class Publication(NamedTuple):
-    """A message that a script has published. It is a side effect of its `Answer`, and is logged as a list."""
+    """A message of a script or of a queued PUBLISH. It is a side effect of its `Answer`, logged as a list."""
 
     channel: bytes
     message: bytes
     is_shard: bool
+    #: True if the reply of the PUBLISH counts the receivers of all nodes. None if a script has published it.
+    of_all: bool | None = None
 
 
 class NeedsEntry(Exception):
@@ -82,7 +84,7 @@ class NodeHooks:
 
     #: Sends keyspace notifications: `PubSub.publish_events`.
     on_events: Callable[[list[list[bytes]]], None] = lambda _messages: None
-    #: Sends the message of a script: `PubSub.publish`.
+    #: Sends a `Publication`: `PubSub.publish`.
     on_publication: Callable[..., None] = lambda *_, **__: None
     #: Returns what PUBLISH answers in a script: `PubSub.count_receivers`.
     count_receivers: Callable[..., int] = lambda *_, **__: 0

@@ -14,7 +14,7 @@ import pytest
 from raftkv.raft.types import ProtocolError
 from raftkv.server.session.subscriptions import Subscriptions, Topic, TopicKind
 from tests.compat.differential.replies import ReplyReader
-from tests.support.driven.cluster import Client, Cluster, Node, single_node, three_nodes
+from tests.support.driven.cluster import Client, Cluster, Node, cut_entries, single_node, three_nodes
 from tests.support.programs import running_redis
 from tests.support.wire import Request, Wire, error_prefix, packed
 
@@ -119,6 +119,96 @@ def test_publish_waits_for_earlier_writes() -> None:
     cluster[1].connect_standalone().send("PUBLISH c a", "SET k v", "PUBLISH c b")
     cluster.settle()
     assert texts(client) == [b"a"]
+
+
+@pytest.mark.parametrize("prefix", ["", "S"])
+@pytest.mark.parametrize(("node_id", "is_standalone"), [(1, False), (1, True), (2, True)])
+def test_messages_between_writes_share_their_commit(node_id: int, is_standalone: bool, prefix: str) -> None:
+    """With 40 ms between the nodes, 20 pairs of SET and PUBLISH took 1.6 s."""
+    cluster = three_nodes()
+    clients = [subscriber(node, f"{prefix}SUBSCRIBE c") for node in cluster.nodes.values()]
+    sender = cluster[node_id].connect_standalone() if is_standalone else cluster[node_id].connect()
+    before = cluster[1].core.last_applied
+    cluster.is_held = True
+    sender.send(*(each for n in range(20) for each in (f"SET k {n}", f"{prefix}PUBLISH c {n}")))
+    cluster.settle()
+    assert [each.replies() for each in (sender, *clients)] == [[]] * 4
+    cluster.is_held = False
+    cluster.settle()
+    assert sender.replies() == [b"OK", 3 if is_standalone else 1] * 20
+    assert list(map(texts, clients)) == [[b"%d" % n for n in range(20)]] * 3
+    assert cluster[1].core.last_applied - before == 1
+
+
+@pytest.mark.parametrize("is_cut", [False, True])
+@pytest.mark.parametrize("node_id", [1, 2])
+def test_messages_keep_their_order_with_those_of_scripts_and_transactions(
+    monkeypatch: pytest.MonkeyPatch, node_id: int, is_cut: bool
+) -> None:
+    if is_cut:
+        cut_entries(monkeypatch, 1000)
+    cluster = three_nodes()
+    clients = [subscriber(node) for node in cluster.nodes.values()]
+    script = "EVAL redis.call('PUBLISH','c',ARGV[1]) 1 k {}"
+    ways: list[tuple[list[str], list[object]]] = [
+        (["PUBLISH c {}"], [3]),
+        (["SET k v", "PUBLISH c {}", "PUBLISH nobody m", "GET k"], [b"OK", 3, 0, b"v"]),
+        ([script], [None]),
+        (["MULTI", script, "EXEC"], [b"OK", b"QUEUED", [None]]),
+        (["MULTI", "SET k v", "PUBLISH c {}", "EXEC"], [b"OK", b"QUEUED", b"QUEUED", [b"OK", 3]]),
+    ]
+    drawn = Random(1).choices(ways, k=100)
+    sender = cluster[node_id].connect_standalone()
+    sender.send(*(each.format(n) for n, (requests, _) in enumerate(drawn) for each in requests))
+    cluster.run(100)
+    assert sender.replies() == [each for _, replies in drawn for each in replies]
+    assert list(map(texts, clients)) == [[b"%d" % n for n in range(100)]] * 3
+
+
+@pytest.mark.parametrize("node_id", [1, 2])
+def test_message_keeps_its_place_among_keyspace_events(node_id: int) -> None:
+    node = three_nodes(notify_keyspace_events="EA")[node_id]
+    client = subscriber(node, "PSUBSCRIBE *")
+    node.connect_standalone().ask("SET a 1", "PUBLISH c b", "SET c 1", "PUBLISH c d")
+    assert texts(client) == [b"a", b"b", b"c", b"d"]
+
+
+def test_queued_message_is_sent_once_through_a_failover() -> None:
+    cluster = three_nodes()
+    client = subscriber(cluster[3])
+    sender = cluster[2].connect_standalone()
+    cluster.isolate(1)
+    assert sender.ask("INCR k", "PUBLISH c m", "INCR k") == []
+    cluster.run(3000)
+    assert (sender.replies(), texts(client)) == ([1, 1, 2], [b"m"])
+
+
+def test_message_of_unknown_outcome_does_not_follow_a_later_one() -> None:
+    cluster = three_nodes(request_timeout_ms=1000)
+    client = subscriber(cluster[1])
+    sender = cluster[1].connect()
+    cluster.is_held = True
+    sender.send("INCR k", "PUBLISH c first")
+    cluster.run(1500)
+    assert list(map(error_prefix, sender.replies())) == ["UNKNOWN"] * 2
+    assert sender.ask("PUBLISH c second") == [1]
+    cluster.is_held = False
+    cluster.run(3000)
+    assert cluster[1].connect_standalone().ask("GET k") == [b"1"]
+    assert texts(client) == [b"second"]
+
+
+def test_messages_between_the_committed_writes_of_a_killed_client_are_sent() -> None:
+    cluster = three_nodes()
+    client = subscriber(cluster[1])
+    sender = cluster[1].connect_standalone()
+    (client_id,) = sender.ask("CLIENT ID")
+    cluster.is_held = True
+    sender.ask("INCR k", "PUBLISH c m", "INCR k")
+    assert cluster[1].ask(f"CLIENT KILL ID {client_id}") == [1]
+    cluster.is_held = False
+    cluster.settle()
+    assert (cluster[1].ask("GET k"), texts(client)) == ([b"2"], [b"m"])
 
 
 def test_pushes_are_not_muted_and_do_not_follow_an_unsubscription() -> None:

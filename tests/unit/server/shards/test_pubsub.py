@@ -81,6 +81,27 @@ def test_scripts_and_transactions_publish_only_after_their_commit() -> None:
     assert messages(client) == [b"script", b"transaction"]
 
 
+def test_messages_between_writes_share_their_commit() -> None:
+    shards = Shards()
+    clients = subscriber(shards[2][2]), subscriber(shards[1][1], "SSUBSCRIBE t")
+    leader = shards[1][1]
+    before = leader.core.last_applied
+    requests = [each for n in range(10) for each in ("SET t v", f"PUBLISH news {n}", f"SPUBLISH t {n}")]
+    assert leader.ask(*requests) == [b"OK", 0, 1] * 10
+    assert leader.core.last_applied - before == 1
+    shards.settle()
+    assert list(map(messages, clients)) == [[b"%d" % n for n in range(10)]] * 2
+
+
+def test_shard_channel_behind_a_write_gets_its_usual_error() -> None:
+    shards = Shards(nodes_count=1)
+    shards.move("t", 1, 2)
+    for client in shards[1][1].connect(), shards[1][1].connect_standalone():
+        (alone,) = client.ask("SPUBLISH t m")
+        _, count, behind = client.ask("SET other v", "PUBLISH news m", "SPUBLISH t m")
+        assert (count, str(behind)) == (0, str(alone))
+
+
 def test_a_slow_shard_gets_the_newest_messages_that_fit_and_delays_nobody(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
