@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import socket
 import ssl
+import struct
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from typing import Any, Self
 
@@ -161,6 +162,20 @@ class AsyncWire:
                 raise NoAnswer("the node closed the connection")
             self._parser.feed(received)
         return reply
+
+    def end(self) -> None:
+        """Close the sending direction, behind the commands that were sent. Raises NoAnswer."""
+        try:
+            self._writer.write_eof()
+        except OSError as failure:
+            raise NoAnswer(str(failure)) from failure
+
+    def reset(self) -> None:
+        """Close the connection with a TCP reset."""
+        if not self._writer.is_closing():
+            no_linger = struct.pack("ii", 1, 0)
+            self._writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, no_linger)
+        self.close()
 
     def close(self) -> None:
         """Close the connection at once and discard pending replies."""

@@ -50,7 +50,7 @@ end
 return replies
 """
 
-_Request = tuple[str | bytes | int, ...]
+Request = tuple[str | bytes | int, ...]
 
 
 @dataclass(slots=True)
@@ -107,7 +107,21 @@ class Rounds:
         return len(self.unchecked) > 1 and not self.unchecked[0].users_count
 
 
-class ListClient(Client):
+class CheckingClient(Client):
+    """A client whose commands can fail only through faults."""
+
+    def _on_error(self, error: Any) -> None:
+        """Choose the next node. Complain about an error that no fault explains."""
+        self._check_error(error)
+        if error_prefix(error) == "EXECABORT":
+            return  # the error of a queued command came before it
+        # Scripts reach their time limits if the node is paused.
+        if error_prefix(error) not in (*REFUSALS, "UNKNOWN") and not is_script_refusal(error):
+            self._recorder.complaints.append(f"{self.name} was answered {error!r}")
+        self._follow(error)
+
+
+class ListClient(CheckingClient):
     """Sends transactions in all ways that its face allows, alone and in pipelines."""
 
     def __init__(
@@ -240,16 +254,6 @@ class ListClient(Client):
         if sent.appends:
             self._recorder.figures.on_write(invoked_ns=sent.invoked_ns, returned_ns=sent.returned_ns)
 
-    def _on_error(self, error: Any) -> None:
-        """Choose the next node. Complain about an error that no fault explains."""
-        self._check_error(error)
-        if error_prefix(error) == "EXECABORT":
-            return  # the error of a queued command came before it
-        # Scripts reach their time limits if the node is paused.
-        if error_prefix(error) not in (*REFUSALS, "UNKNOWN") and not is_script_refusal(error):
-            self._recorder.complaints.append(f"{self.name} was answered {error!r}")
-        self._follow(error)
-
 
 @dataclass(frozen=True, slots=True)
 class _Retired:
@@ -369,12 +373,12 @@ def _lists_of(final: Transaction) -> dict[str, tuple[int, ...]]:
     return {step.key: tuple(step.values or ()) for step in final.steps if isinstance(step, Read)}
 
 
-def _requests_of(way: str, steps: Sequence[Append | Read]) -> list[_Request]:
+def _requests_of(way: str, steps: Sequence[Append | Read]) -> list[Request]:
     """Return the commands of a transaction. The reply to the last one is its result."""
     if way in (EVAL, EVAL_RO):
         values = [step.value if isinstance(step, Append) else "" for step in steps]
         return [(way, _SCRIPT, len(steps), *(step.key for step in steps), *values)]
-    commands: list[_Request] = [
+    commands: list[Request] = [
         ("RPUSH", step.key, step.value) if isinstance(step, Append) else ("LRANGE", step.key, 0, -1)
         for step in steps
     ]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,7 @@ from tests.robustness.consistency.sharded_stage import ShardedStage
 from tests.robustness.consistency.stage import Loopback, fork
 from tests.robustness.consistency.workload import Client
 from tests.robustness.transactions.clients import Auditor, ListClient, Rounds
+from tests.robustness.transactions.loaders import Loader, summary
 from tests.support.cluster import Cluster
 
 
@@ -19,6 +21,7 @@ class ListStage(Loopback):
     """Runs nodes on this machine, with clients that append to lists."""
 
     _faces: tuple[Face, ...] = (*[STANDALONE] * 7, *[CLUSTER] * 3, *[READONLY] * 2)
+    _loader_faces: tuple[Face, ...] = (STANDALONE, STANDALONE, CLUSTER)
 
     def __init__(self, directory: Path, **options: Any) -> None:
         super().__init__(directory, **options)
@@ -34,16 +37,25 @@ class ListStage(Loopback):
             ListClient(f"{face.name}-{number}", face, cluster.nodes, fork(source), recorder, rounds)
             for number, face in enumerate(self._faces, 1)
         ]
-        return [*clients, self._auditor]
+        tags = itertools.cycle(self.tags)
+        self.loaders = [
+            Loader(f"{face.name}-loader-{number}", face, cluster.nodes, fork(source), recorder, next(tags))
+            for number, face in enumerate(self._loader_faces, 1)
+        ]
+        return [*clients, *self.loaders, self._auditor]
 
     async def audit(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> None:
-        """Check the last rounds, and read all lists again."""
-        del cluster, recorder, source
+        """Check the last rounds and loads, and read all lists again."""
+        del cluster, source
         await self._auditor.finish()
+        for loader in self.loaders:
+            await loader.finish()
+        recorder.figures.ledger_lines += summary(self.loaders)
 
 
 class ShardedListStage(ListStage, ShardedStage):
     """Has the clients of the first class, and the shards and faults of the second."""
 
     _faces = (*[CLUSTER] * 9, *[READONLY] * 3)
+    _loader_faces = (CLUSTER,) * 3
     tags = _moving_tags = (b"{a}", b"{b}", b"{c}")
