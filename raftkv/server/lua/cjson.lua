@@ -3,6 +3,7 @@ local shared = ...
 local settings = shared.settings
 local byte, char, find, format = string.byte, string.char, string.find, string.format
 local gsub, match, sub, floor, type, next = string.gsub, string.match, string.sub, math.floor, type, next
+local concat, rawget = table.concat, rawget
 local null = newproxy()
 local cjson = {null = null, _NAME = "cjson", _VERSION = "2.1.0"}
 shared.globals.cjson = shared.read_only(cjson)
@@ -54,6 +55,8 @@ local function encode_number(number)
     return allowed == "null" and allowed or number ~= number and "nan" or tostring(number)
   end
   local precision = settings.encode_number_precision
+  local is_short_integer = number % 1 == 0 and number > 0 and number < 2 ^ 31
+  if is_short_integer and not precision then return format("%d", number) end -- faster than %g
   return format(precision and "%." .. precision[1] .. "g" or "%.14g", number)
 end
 
@@ -64,35 +67,70 @@ local function array_length(value)
     if type(key) ~= "number" or key < 1 or key % 1 ~= 0 then return 0 end
     length, count = key > length and key or length, count + 1
   end
+  if length == count then return length end
   local convert, ratio, safe = unpack(setting("encode_sparse_array"))
   if ratio == 0 or length <= count * ratio or length <= safe then return length end
   return convert and 0 or error("Cannot serialise table: excessively sparse array")
 end
 
-local function encode(value, depth)
-  local kind = type(value)
-  if kind == "string" then return '"' .. escape(value) .. '"' end
-  if kind == "number" then return encode_number(value) end
-  if kind == "boolean" then return tostring(value) end
-  if value == nil or value == null then return "null" end
-  if kind ~= "table" then error("Cannot serialise " .. kind .. ": type not supported") end
-  if depth > setting("encode_max_depth")[1] then
-    error("Cannot serialise, excessive nesting (" .. depth .. ")")
-  end
-  local parts, length = {}, array_length(value)
-  for i = 1, length do parts[i] = encode(rawget(value, i), depth + 1) end
-  if length > 0 then return "[" .. table.concat(parts, ",") .. "]" end
-  for key, item in next, value do
-    local name = type(key) == "string" and escape(key) or type(key) == "number" and encode_number(key)
-      or error("Cannot serialise " .. type(key) .. ": table key must be a number or string")
-    parts[#parts + 1] = '"' .. name .. '":' .. encode(item, depth + 1)
-  end
-  return "{" .. table.concat(parts, ",") .. "}"
-end
+local PARTS_MAX, NAMES_MAX = 4096, 256
 
+-- All levels append to one list. A string for each table would be slow: Lua interns every string, and its hash
+-- skips bytes of long ones, so that similar records collide.
 function cjson.encode(...)
   if select("#", ...) ~= 1 then shared.bad_argument(1, "encode", "expected 1 argument") end
-  return encode(..., 1)
+  local depth_max = setting("encode_max_depth")[1]
+  local parts, count, chunks = {}, 0, nil
+  local names, names_count = {}, 0 -- encoded keys, because records repeat them
+
+  local function encode(value, depth)
+    if count > PARTS_MAX then
+      chunks = chunks or {}
+      chunks[#chunks + 1], count = concat(parts, "", 1, count), 0
+    end
+    local kind, last = type(value), nil
+    if kind == "string" then
+      parts[count + 1], parts[count + 2], count, last = '"', escape(value), count + 2, '"'
+    elseif kind == "number" then
+      last = encode_number(value)
+    elseif kind == "table" then
+      if depth > depth_max then error("Cannot serialise, excessive nesting (" .. depth .. ")") end
+      local length = array_length(value)
+      if length > 0 then
+        for i = 1, length do
+          parts[count + 1], count = i == 1 and "[" or ",", count + 1
+          encode(rawget(value, i), depth + 1)
+        end
+        last = "]"
+      else
+        local separator = '{"'
+        for key, item in next, value do
+          local name = names[key]
+          if not name then
+            name = type(key) == "string" and escape(key) or type(key) == "number" and encode_number(key)
+              or error("Cannot serialise " .. type(key) .. ": table key must be a number or string")
+            if depth > 1 and names_count < NAMES_MAX and key ~= 0 then -- 0 and -0 are the same key
+              names[key], names_count = name, names_count + 1
+            end
+          end
+          parts[count + 1], parts[count + 2], parts[count + 3], count = separator, name, '":', count + 3
+          separator = ',"'
+          encode(item, depth + 1)
+        end
+        last = separator == ',"' and "}" or "{}"
+      end
+    else
+      last = kind == "boolean" and tostring(value) or (value == nil or value == null) and "null"
+        or error("Cannot serialise " .. kind .. ": type not supported")
+    end
+    parts[count + 1], count = last, count + 1
+  end
+
+  encode(..., 1)
+  local rest = concat(parts, "", 1, count)
+  if not chunks then return rest end
+  chunks[#chunks + 1] = rest
+  return concat(chunks)
 end
 
 -- Decoding. A token is its kind, its position, the position behind it, and its value.
@@ -129,7 +167,7 @@ local function string_token(text, first)
   while true do
     local plain, stop, ending = match(text, '^([^"\\%z]*)()(.?)', pos)
     if ending == '"' then
-      return "T_STRING", first, stop + 1, parts and table.concat(parts) .. plain or plain
+      return "T_STRING", first, stop + 1, parts and concat(parts) .. plain or plain
     end
     if ending ~= "\\" then return "unexpected end of string", stop end
     local letter, decoded = sub(text, stop + 1, stop + 1)
