@@ -26,7 +26,7 @@ USER 10001:10001
 VOLUME /data
 EXPOSE 6379 7001 8001 17001 26379
 # A node that runs a long command answers nothing for up to busy_ms_max. Three timeouts take longer.
-HEALTHCHECK --interval=5s --timeout=12s --start-period=30s --retries=3 CMD ["bash", "/usr/local/bin/healthcheck"]
+HEALTHCHECK --interval=5s --timeout=32s --start-period=30s --retries=3 CMD ["bash", "/usr/local/bin/healthcheck"]
 # As process 1, a node that hangs could not be killed by its watchdog.
 ENTRYPOINT ["tini", "--", "raftkv"]
 CMD ["serve"]

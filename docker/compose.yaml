@@ -11,7 +11,8 @@ x-node: &node
     context: ..
     dockerfile: docker/Dockerfile
   restart: unless-stopped
-  stop_grace_period: 30s
+  # A node first finishes its running command, which may take busy_ms_max.
+  stop_grace_period: 120s
   secrets: [requirepass, cluster.secret]
   read_only: true
   cap_drop: [ALL]

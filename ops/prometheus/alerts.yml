@@ -12,7 +12,8 @@ groups:
             or max by (job, shard) (label_replace(raftkv_shard_reachable, "shard", "$1", "other", "(.*)"))
           ) == 0
           or max by (job) (up{job=~"raftkv.*"}) == 0
-        for: 1m
+        # Longer than busy_ms_max, because a node that runs a long command answers no scrape.
+        for: 2m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} does not serve: no node knows a leader, or none answers."

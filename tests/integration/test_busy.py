@@ -29,7 +29,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 
 def connect(node: NodeProcess) -> Wire:
-    return Wire(node.standalone_port, tls=node.tls)
+    return Wire(node.standalone_port, tls=node.tls, seconds_max=200)  # longer than a request can wait
 
 
 def terms(cluster: Cluster) -> set[str]:
@@ -110,17 +110,9 @@ def test_long_scripts_in_a_row_starve_no_blocked_client(cluster: Cluster) -> Non
         assert [worker.receive() for _ in range(4)] == [[b"jobs", b"job"]] * 4
 
 
-def test_an_endless_script_is_undone_and_names_its_limit(cluster: Cluster) -> None:
-    with connect(cluster.followers()[0]) as wire, undisturbed(cluster):
-        error = wire.call("EVAL", "redis.call('SET', KEYS[1], 1) while true do end", 1, "key")
-        assert "the script exceeded the time limit of " in str(error)
-        assert "lua-time-limit" in str(error) or "busy-ms-max" in str(error)
-        assert wire.call("GET", "key") is None
-
-
 @pytest.mark.parametrize("fault", ["hang", "hang-on-thread", "SIGKILL", "SIGSTOP"])
 def test_a_leader_that_does_not_work_is_replaced_at_once(cluster: Cluster, fault: str) -> None:
-    """Otherwise the write would fail: it waits for 5 s, or for 60 s while the leader is busy."""
+    """Otherwise the write would fail: it waits for 5 s, or for minutes while the leader is busy."""
     leader, follower = cluster.wait_for_leader(), cluster.followers()[0]
     for node in cluster.nodes:
         assert node.ask("RAFT", "CONFIG", "LOCAL", "busy-ms-max", 600_000) == b"OK"

@@ -132,9 +132,9 @@ def rolling_upgrade(node_id: int, minutes: int) -> Samples:
 
 #: The alerts that a fault causes, each with the minutes after which it fires.
 FAULTS: dict[str, tuple[Fault, dict[str, int]]] = {
-    "no leader": (lambda _id, _: {"raftkv_server_has_leader": 0}, {"NoLeader": 1}),
+    "no leader": (lambda _id, _: {"raftkv_server_has_leader": 0}, {"NoLeader": 2}),
     "one node is cut off": (lambda node_id, _: {"raftkv_server_has_leader": node_id != 3}, {}),
-    "all are down": (lambda _id, _: None, {"NoLeader": 1, "NodeDown": 5}),
+    "all are down": (lambda _id, _: None, {"NoLeader": 2, "NodeDown": 5}),
     "one is down": (without_node_3, {"NodeDown": 5, "NoFailureToSpare": 10}),
     "only two voters": (lambda _id, _: {"raftkv_voters": 2, SURVIVABLE: 0}, {}),
     "four of five voters": (lambda _id, _: {"raftkv_voters": 5, SURVIVABLE: 1}, {}),

@@ -20,7 +20,8 @@ spec:
       # Otherwise each Service named raftkv... adds variables that look like settings.
       enableServiceLinks: false
       automountServiceAccountToken: false
-      terminationGracePeriodSeconds: 30
+      # A node first finishes its running command, which may take busy_ms_max.
+      terminationGracePeriodSeconds: 120
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -69,7 +70,7 @@ spec:
             httpGet: {path: /readyz, port: http}
             periodSeconds: 2
             # A node that runs a long command answers nothing for up to busy_ms_max. Three timeouts take longer.
-            timeoutSeconds: 12
+            timeoutSeconds: 32
             failureThreshold: 3
           # See docs/operate/install.md. A CPU limit would pause the leader, and with it all clients.
           resources:

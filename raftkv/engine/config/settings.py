@@ -120,7 +120,7 @@ class EngineConfig:
         "time between two heartbeats, up to twice that while idle; at most half of election_timeout_ms",
     )
     busy_ms_max: int = _setting(
-        30_000,
+        90_000,
         Integer(1000, 10 * _MINUTE_MS),
         "longest time that a node may compute without a pause; then it loses its role and is killed",
         scope=Scope.CLUSTER,

@@ -43,7 +43,7 @@ class TransportLimits:
     #: A connection is dead if sent data stays unacknowledged for this long.
     unacked_ms_max: int = 4000
     #: Added to that on the channels that can fill the buffers of a busy peer, which reads nothing.
-    busy_ms_max: int = 30_000
+    busy_ms_max: int = 90_000
     #: Time for receiving one piece of a frame, checked whenever data arrives. With a corrupted length, the
     #: reader would wait for bytes that never come, and take heartbeats for a part of the body.
     frame_ms_max: int = 4000

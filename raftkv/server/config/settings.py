@@ -234,7 +234,7 @@ class ServerConfig(EngineConfig):
     script_ms_max: int = _setting(
         5000,
         Integer(0, 10 * _MINUTE_MS),
-        "processor time after which a script is undone; at most two thirds of busy_ms_max; 0: that much",
+        "processor time after which a script that has not written is stopped; 0: as for any write",
         scope=Scope.CLUSTER,
     )
     notify_keyspace_events: str = _setting(
@@ -333,7 +333,7 @@ class ServerConfig(EngineConfig):
 
     @property
     def work_ms_max(self) -> int:
-        """Real time after which a script is undone. The rest of `busy_ms_max` is left for its replication."""
+        """Real time after which a write is undone. The rest of `busy_ms_max` is left for its replication."""
         return self.busy_ms_max * 2 // 3
 
     @property

@@ -48,7 +48,7 @@ _ABOUT_THE_NODE: Final = (b"info", b"command", b"lastsave", b"memory", b"slowlog
 
 _NOT_ALLOWED: Final = Error("ERR This Redis command is not allowed from script")
 _JUST_TIMED_OUT: Final = Error(
-    "ERR the script was not run, because a script ahead of it in the queue has exceeded lua-time-limit"
+    "ERR the script was not run, because a script ahead of it in the queue has exceeded its time limit"
 )
 #: Timeouts are forgotten this long after the last one, even if the queue of writes is never empty.
 _TIMED_OUT_NS: Final = 5_000_000_000
@@ -267,7 +267,11 @@ class ScriptRunner:
     def _execute(self, script: Script, keys: list[bytes], argv: list[bytes]) -> Reply:
         self._begin(script.sha)
         self._earlier_count = len(self._keyspace.rows.undo) + len(self.publications)
-        return self._engine.run(script, keys, argv, self._call)
+        return self._engine.run(script, keys, argv, self._call, self._check_deadline)
+
+    def _check_deadline(self) -> None:
+        if self._keyspace.timer_ns() > self._keyspace.deadline_ns:
+            raise TooSlow
 
     def _begin(self, name: bytes) -> None:
         """Note which script runs now. Raises CommandError if it must not; see `TimedOutScripts`."""
@@ -300,7 +304,7 @@ class ScriptRunner:
         self._is_readonly = is_readonly
         self._denies_oom = self.is_out_of_memory
         self._earlier_count = len(self.publications)
-        reply = self._engine.run_python(name, run, self._call)
+        reply = self._engine.run_python(name, run, self._call, self._check_deadline)
         if type(reply) is Error:
             raise _Undone(reply)
         return reply
@@ -360,6 +364,8 @@ class ScriptRunner:
             counts.rejected[spec.name] += 1
             return refusal
         if spec.route is READ or spec.route is WRITE:
+            if spec.route is WRITE and not self._engine.has_written:
+                self._engine.on_write()
             reply = run_in_script(self._keyspace, spec, args)
         else:
             try:

@@ -104,6 +104,9 @@ class LuaEngine:
         self._message_bytes_max = 0
         # The other fields belong to the current run.
         self._call: Callable[[list[bytes]], Reply] | None = None
+        self._check_deadline: Callable[[], None] | None = None
+        #: True once the script has called a write command. `script_ms_max` then no longer applies.
+        self.has_written = False
         self._bytecode = b""
         self._failure: BaseException | None = None
         self._pieces: Iterator[Piece] | None = None
@@ -158,11 +161,16 @@ class LuaEngine:
         keys: list[bytes],
         argv: list[bytes],
         call: Callable[[list[bytes]], Reply],
+        check_deadline: Callable[[], None] | None = None,
     ) -> Reply:
-        """Return the script's result or error. Raises ScriptAborted, and any exception that `call` raises."""
+        """Return the script's result or error. Raises ScriptAborted, and any exception of the two callbacks.
+
+        `check_deadline` raises once the time of the whole request is over. In a transaction, earlier commands
+        have used a part of that time.
+        """
         if self._enter is None or self._limits().bulk_bytes_max != self._value_bytes_max:
             self._enter = self._new_runtime()
-        self._begin(script.sha, call)
+        self._begin(script.sha, call, check_deadline)
         self._bytecode = script.bytecode
         self._log_lines = 0
         try:
@@ -187,10 +195,14 @@ class LuaEngine:
                 raise
             raise self._failure or _exceeded("memory limit") from None
         finally:
-            self._call = self._failure = self._pieces = None
+            self._call = self._check_deadline = self._failure = self._pieces = None
 
     def run_python(
-        self, name: bytes, run: Callable[..., Reply], call: Callable[[list[bytes]], Reply]
+        self,
+        name: bytes,
+        run: Callable[..., Reply],
+        call: Callable[[list[bytes]], Reply],
+        check_deadline: Callable[[], None],
     ) -> Reply:
         """Return `run(call)`. Python can't be interrupted, so the time is checked only before each call."""
 
@@ -198,15 +210,19 @@ class LuaEngine:
             self.check_time()
             return call(args)
 
-        self._begin(name, call)
+        self._begin(name, call, check_deadline)
         try:
             return run(checked)
         finally:
-            self._call = None
+            self._call = self._check_deadline = None
 
-    def _begin(self, name: bytes, call: Callable[[list[bytes]], Reply]) -> None:
+    def _begin(
+        self, name: bytes, call: Callable[[list[bytes]], Reply], check_deadline: Callable[[], None] | None
+    ) -> None:
         assert self._call is None, "a script is running"
         self._call = call
+        self._check_deadline = check_deadline
+        self.has_written = False
         self.on_begin(name)
         # Short scripts share one reading of the processor's clock, so a limit may come a millisecond early.
         now_ns = self._began_ns = monotonic_ns()
@@ -215,6 +231,10 @@ class LuaEngine:
             self._processor_ns = thread_time_ns()
         self._next_check_ns = now_ns + _CHECK_NS
 
+    def on_write(self) -> None:
+        """Note that the running script calls a write command. Redis can't kill such a script either."""
+        self.has_written = True
+
     def check_time(self) -> None:
         """Raise ScriptAborted if the running script has used up its processor time or its real time."""
         now_ns = monotonic_ns()
@@ -222,7 +242,10 @@ class LuaEngine:
             return
         self._next_check_ns = now_ns + _CHECK_NS
         limits = self._limits()
-        if 0 < limits.script_ms_max * 1_000_000 <= thread_time_ns() - self._processor_ns:
+        if self._check_deadline is not None:
+            self._check_deadline()
+        processor_ns_max = 0 if self.has_written else limits.script_ms_max * 1_000_000
+        if 0 < processor_ns_max <= thread_time_ns() - self._processor_ns:
             raise _exceeded(f"time limit of {limits.script_ms_max} ms (lua-time-limit)", ScriptTimedOut)
         if limits.work_ms_max * 1_000_000 <= now_ns - self._began_ns:
             raise _exceeded(

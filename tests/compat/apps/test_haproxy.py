@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.server.config.settings import ServerConfig
 from tests.compat.apps.application import Application, ask
 from tests.compat.apps.servers import HOSTS, RaftkvServers, running_raftkv
 from tests.support.cluster import CHECKOUT
@@ -18,8 +19,8 @@ from tests.support.ports import free_ports
 from tests.support.waiting import wait_until
 from tests.support.wire import NoAnswer, Wire
 
-#: The default of `busy_ms_max`.
-BUSY_SECONDS = 30
+#: Much longer than the interval of the checks, which is their timeout unless the example sets one.
+BUSY_SECONDS = 10
 
 pytestmark = pytest.mark.needs_tool("haproxy")
 
@@ -54,6 +55,7 @@ class Proxy:
 def proxy(tmp_path: Path) -> Iterator[Proxy]:
     page = (CHECKOUT / "docs/use/applications.md").read_text(encoding="utf-8")
     (example,) = re.findall(r"^```haproxy\n(.*?)^```", page, re.S | re.M)
+    assert int(re.findall(r"timeout check (\d+)s", example)[0]) * 1000 > ServerConfig().busy_ms_max
     (port,) = free_ports(1)
     log = tmp_path / "haproxy.log"
     with running_raftkv(tmp_path) as servers, Application(tmp_path) as programs, log.open("w") as output:
@@ -85,7 +87,7 @@ def test_clients_leave_a_node_without_a_majority(proxy: Proxy, tmp_path: Path) -
     assert [change[:2] for change in proxy.changes()] == [down[:2], (f"node{victim}", "UP")]
 
 
-def test_clients_stay_with_a_node_that_is_silent_as_long_as_a_busy_one(proxy: Proxy) -> None:
+def test_clients_stay_with_a_node_that_is_silent_like_a_busy_one(proxy: Proxy) -> None:
     node = proxy.servers.cluster.followers()[0]
     with proxy.connect_to(node.node_id) as wire:
         node.signal(signal.SIGSTOP)

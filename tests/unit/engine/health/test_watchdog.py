@@ -116,10 +116,10 @@ ACTIVITIES = {
 @pytest.mark.parametrize(
     ("activity", "is_busy", "seconds", "setting"),
     [
-        ("computes", True, 30, "busy_ms_max"),
-        ("gets a quarter of a processor", True, 120, "busy_ms_max"),
-        ("gets no processor", True, 300, "busy_ms_max"),
-        ("reads slowly", True, 300, "busy_ms_max"),
+        ("computes", True, 90, "busy_ms_max"),
+        ("gets a quarter of a processor", True, 360, "busy_ms_max"),
+        ("gets no processor", True, 900, "busy_ms_max"),
+        ("reads slowly", True, 900, "busy_ms_max"),
         ("hangs", False, 30, "loop_stall_ms"),
         ("asks for the interpreter's lock", False, 30, "loop_stall_ms"),
         ("is stopped", False, 1000, ""),

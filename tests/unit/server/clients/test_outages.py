@@ -237,9 +237,9 @@ def test_the_limit_of_scripts_has_three_names_and_depends_on_busy_ms_max() -> No
     for number, name in enumerate(names, 6000):
         assert client.ask(f"CONFIG SET {name} {number}") == [b"OK"]
         assert client.ask("CONFIG GET " + " ".join(names))[0][1::2] == [b"%d" % number] * 3
-    (refusal,) = client.ask("CONFIG SET lua-time-limit 60000")
-    assert "60000 needs a busy-ms-max of at least 90000, not 30000" in str(refusal)
-    assert client.ask("CONFIG SET lua-time-limit 60000 busy-ms-max 90000") == [b"OK"]
+    (refusal,) = client.ask("CONFIG SET lua-time-limit 80000")
+    assert "80000 needs a busy-ms-max of at least 120000, not 90000" in str(refusal)
+    assert client.ask("CONFIG SET lua-time-limit 80000 busy-ms-max 120000") == [b"OK"]
 
 
 def test_a_leader_does_not_pass_on_its_own_long_script_after_losing_its_role() -> None:

@@ -50,7 +50,7 @@ def test_a_transaction_ends_before_it_costs_the_leader_its_role(
     client, calls = node.connect(), []
 
     def find_nothing(*_: object) -> Iterator[Found]:
-        node.clock.advance(100)
+        node.clock.advance(300)
         calls.append(None)
         return iter(())
 
@@ -60,7 +60,7 @@ def test_a_transaction_ends_before_it_costs_the_leader_its_role(
     node.cluster.run(1000)
     error, value = client.replies()
     assert (str(error), value) == (TOO_SLOW.text, None)
-    assert len(calls) * 100 < node.settings.config.busy_ms_max
+    assert len(calls) * 300 < node.settings.config.busy_ms_max
 
 
 def test_select_applies_to_later_commands_and_to_the_session() -> None:

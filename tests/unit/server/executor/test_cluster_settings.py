@@ -119,7 +119,7 @@ def test_the_leader_refuses_changes_that_contradict_each_other() -> None:
     cluster.run(50)
     assert first.take() == b"+OK\r\n"
     assert b"20000 needs a busy-ms-max of at least 30000" in second.take()
-    first.ask("CONFIG SET lua-time-limit 60000 busy-ms-max 90000")
+    first.ask("CONFIG SET lua-time-limit 80000 busy-ms-max 120000")
     assert "needs a busy-ms-max" in str(first.ask("RAFT CONFIG RESET busy-ms-max"))
     assert first.ask("RAFT CONFIG RESET busy-ms-max busy-reply-threshold") == [b"OK"]
 

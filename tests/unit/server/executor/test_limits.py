@@ -248,7 +248,7 @@ def slowed(replica: Replica, step_ms: int) -> Replica:
     ids=lambda args: b" ".join(args[:2]).decode(),
 )
 def test_work_beyond_two_thirds_of_busy_ms_max_is_undone(wrap: Wrapper, args: list[bytes]) -> None:
-    replica = slowed(stocked(), 200)
+    replica = slowed(stocked(), 600)
     assert replica.write(*wrap(args)) is TOO_SLOW
     assert "busy-ms-max" in TOO_SLOW.text
     assert_nothing_was_done(replica)
@@ -256,8 +256,18 @@ def test_work_beyond_two_thirds_of_busy_ms_max_is_undone(wrap: Wrapper, args: li
 
 
 def test_a_transaction_of_many_short_commands_has_the_same_time_limit() -> None:
-    replica = slowed(Replica(), 200)
+    replica = slowed(Replica(), 600)
     assert replica.write(*transaction(*[INCR] * 200)) is TOO_SLOW
+    assert_nothing_was_done(replica)
+
+
+def test_a_script_gets_only_the_time_that_its_transaction_has_left() -> None:
+    """With 60 s of its own, it would outlast busy_ms_max."""
+    replica = slowed(Replica(), 600)
+    loop = [b"EVAL", b"redis.call('incr', 'a') for i = 1, 2e9 do end redis.call('ping')", b"0"]
+    assert replica.write(*transaction(*[INCR] * 20, loop)) is TOO_SLOW
+    calls = replica.executor.scripts.counts.calls
+    assert (calls[b"incr"], calls[b"ping"]) == (1, 0)
     assert_nothing_was_done(replica)
 
 

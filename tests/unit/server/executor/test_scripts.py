@@ -11,6 +11,7 @@ import pytest
 from raftkv.server.commands.data import hashes
 from raftkv.server.keyspace.layout import SCRIPTS
 from raftkv.server.keyspace.scripts import EVICTABLE_SCRIPTS_MAX, script_fault
+from raftkv.server.lua import interpreter
 from tests.support.driven.cluster import Cluster, single_node, three_nodes
 
 
@@ -61,7 +62,7 @@ def test_a_script_sees_entries_that_are_not_committed_yet() -> None:
 
 
 def test_an_error_keeps_earlier_writes_but_a_limit_undoes_them() -> None:
-    node = single_node(script_ms_max=20, command_bytes_max=1 << 20)
+    node = single_node(script_ms_max=20, busy_ms_max=1000, command_bytes_max=1 << 20)
     endings = (
         "error('boom')",
         "while true do end",
@@ -146,9 +147,37 @@ def test_the_replies_of_scripts_count_towards_the_limit_of_their_transaction() -
     assert node.ask("GET a") == [b"2"]
 
 
+@pytest.mark.parametrize("node_id", [1, 2])
+@pytest.mark.parametrize(
+    ("call", "is_write"),
+    [
+        ("'incr', 'a'", True),
+        ("'del', 'none'", True),
+        ("'get', 'a'", False),
+        ("'incr'", False),
+        ("'publish', 'c', 1", False),
+    ],
+)
+def test_lua_time_limit_stops_only_scripts_that_have_not_written(
+    node_id: int, call: str, is_write: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """redis SCRIPT KILL: any write command that has begun makes a script unkillable."""
+    cluster = three_nodes()
+    calls = cluster[1].executor.scripts.counts.calls
+    # Each ECHO takes six seconds.
+    monkeypatch.setattr(interpreter, "thread_time_ns", lambda: calls[b"echo"] * 6_000_000_000)
+    monkeypatch.setattr(interpreter, "monotonic_ns", lambda: calls[b"echo"] * 6_000_000_000)
+    slow = "redis.call('echo', 1) return redis.call('ping')"
+    first, second = (
+        cluster[node_id].connect_standalone().ask(script(f"redis.pcall({call}) {slow}"), script(slow))
+    )
+    assert (first == b"PONG") if is_write else ("lua-time-limit" in str(first))
+    assert "lua-time-limit" in str(second)
+
+
 def test_runaway_scripts_do_not_fail_the_next_one() -> None:
     *errors, count = single_node(script_ms_max=20).ask(*[script("while true do end")] * 3, INCR)
-    assert all("lua-time-limit" in str(error) for error in errors)
+    assert all("time limit" in str(error) for error in errors)
     assert count == [1]
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import time
 from contextlib import nullcontext
@@ -101,9 +102,9 @@ def test_long_command_is_stopped_by_check_time() -> None:
 @pytest.mark.parametrize(
     ("processor_ms", "real_ms", "error"),
     [
-        (4990, 19_000, ""),
+        (4990, 59_000, ""),
         (5010, 5010, "5000 ms (lua-time-limit)"),
-        (100, 20_010, "20000 ms (two thirds of busy-ms-max)"),
+        (100, 60_010, "60000 ms (two thirds of busy-ms-max)"),
     ],
 )
 def test_default_limits_count_processor_time_and_real_time(
@@ -162,6 +163,14 @@ def test_limits_are_checked_as_rarely_with_much_memory_as_with_little(held_bytes
     script = engine.compile(b"local function f() %b end %b" % (loop, start))
     assert engine.run(script, [], [bytes(held_bytes)], lambda _: counts.append(engine.count)) is None
     assert counts[1] - counts[0] == 100
+
+
+def test_long_json_makes_the_round_trip(engine: LuaEngine) -> None:
+    records = [{"id": n - 9, f"k/{n % 300}": [n / 4, None, True, {}, 'a"b']} for n in range(1500)]
+    script = engine.compile(b"return cjson.encode(cjson.decode(ARGV[1]))")
+    text = engine.run(script, [], [json.dumps(records).encode()], call)
+    assert isinstance(text, bytes)
+    assert json.loads(text) == records
 
 
 def test_sizes_follow_the_current_limit_for_values() -> None:
