@@ -71,7 +71,7 @@ def check(load: Load, values: Sequence[int]) -> list[str]:
         "duplicate": [value for value, count in Counter(values).items() if count > 1],
         "wrong order": [second for first, second in itertools.pairwise(values) if second < first],
         "gap": [value for value in sorted(missing) if value < last],
-        "lost write": [value for value in load.lengths if value not in lengths],
+        "lost append": [value for value in load.lengths if value not in lengths],
         "wrong reply": [
             value for value, length in load.lengths.items() if lengths.get(value, length) != length
         ],
@@ -162,6 +162,7 @@ class Loader(CheckingClient):
         ways = self._source.choices(self._source.choice(_MIXES), k=load.count)
         requests = [_requests_of(way, load.key, number) for number, way in enumerate(ways)]
         ending_number = int(load.count * self._source.random() ** 3)  # mostly early
+        sent_ns = time.monotonic_ns()
         wire.send(itertools.chain(*requests))
         is_killed = False
         try:
@@ -169,6 +170,8 @@ class Loader(CheckingClient):
                 for command in commands:
                     waiting_ns = time.monotonic_ns()
                     self._on_reply(load, number, command, await wire.receive(self._deadline()))
+                if number == 0 and load.lengths:
+                    self._recorder.figures.on_write(invoked_ns=sent_ns, returned_ns=time.monotonic_ns())
                 if number != ending_number:
                     continue
                 is_killed = load.ending in (KILL, RESET)

@@ -38,19 +38,19 @@ class ListStage(Loopback):
             for number, face in enumerate(self._faces, 1)
         ]
         tags = itertools.cycle(self.tags)
-        self.loaders = [
+        self._loaders = [
             Loader(f"{face.name}-loader-{number}", face, cluster.nodes, fork(source), recorder, next(tags))
             for number, face in enumerate(self._loader_faces, 1)
         ]
-        return [*clients, *self.loaders, self._auditor]
+        return [*clients, *self._loaders, self._auditor]
 
     async def audit(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> None:
         """Check the last rounds and loads, and read all lists again."""
         del cluster, source
         await self._auditor.finish()
-        for loader in self.loaders:
+        for loader in self._loaders:
             await loader.finish()
-        recorder.figures.ledger_lines += summary(self.loaders)
+        recorder.figures.ledger_lines += summary(self._loaders)
 
 
 class ShardedListStage(ListStage, ShardedStage):

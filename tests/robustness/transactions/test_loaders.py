@@ -17,7 +17,7 @@ from tests.robustness.transactions.loaders import Load, check
         (Load("k", 4), [1, 3], ["gap: [0, 2]"]),
         (Load("k", 4, doubtful={1}), [0, 1, 1], ["duplicate: [1]"]),
         (Load("k", 4, doubtful={1}), [0, 2, 1], ["wrong order: [1]"]),
-        (Load("k", 4, lengths={0: 1, 1: 2}), [0], ["lost write: [1]"]),
+        (Load("k", 4, lengths={0: 1, 1: 2}), [0], ["lost append: [1]"]),
         (Load("k", 4, lengths={1: 1}), [0, 1], ["wrong reply: [1]"]),
         (Load("k", 2, refused={1}), [0, 1, 2], ["refused or unsent write: [1, 2]"]),
         (Load("k", 4, messages=[1, 1, 0]), [0, 1], ["message out of order: [1, 0]"]),

@@ -1,4 +1,4 @@
-"""A short run of `python -m tests.robustness.transactions`, and a test that it detects a bug."""
+"""A short run of `python -m tests.robustness.transactions`, and tests that it detects bugs."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.robustness.consistency.faces import CLUSTER
 from tests.robustness.consistency.faults import Steps
 from tests.robustness.consistency.figures import ANSWERED
 from tests.robustness.consistency.recorder import Recorder
@@ -47,6 +48,8 @@ def test_transactions_under_faults_are_strictly_serializable(tmp_path: Path) -> 
 class _CalmStage(ListStage):
     """Has no faults, and ends when transactions of each way were committed."""
 
+    _loader_faces = ()
+
     def faults(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> Steps:
         del source
 
@@ -61,6 +64,24 @@ def test_transactions_of_each_way_are_committed_and_checked(tmp_path: Path) -> N
     result = asyncio.run(Run(_CalmStage(tmp_path), seed=1, seconds=0).run())
     assert result.is_good, result
     assert result.figures.checked_count >= 10 * len(WAYS), result
+
+
+class _LoadersStage(ListStage):
+    """Has only loaders and no faults."""
+
+    _faces = ()
+    _loader_faces = (CLUSTER,) * 3
+
+    def faults(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> Steps:
+        del source
+        return Steps(cluster, recorder, lambda _: None)
+
+
+@pytest.mark.parametrize(("name", "anomaly"), [("skipping_node", "gap"), ("reordering_node", "wrong order")])
+def test_loaders_find_a_broken_write_queue(tmp_path: Path, name: str, anomaly: str) -> None:
+    stage = _LoadersStage(tmp_path, module=f"tests.robustness.transactions.{name}")
+    result = asyncio.run(Run(stage, seed=1, seconds=300).run())
+    assert any(f"{anomaly}: [" in each for each in result.complaints), result
 
 
 def test_stale_reads_of_a_deposed_leader_are_found(tmp_path: Path) -> None:
