@@ -69,9 +69,9 @@ test-compat test-robustness: $(VENV)/.installed-dev
 	$(BIN)/python $(PYTEST) tests/$(@:test-%=%)
 
 test-large: $(VENV)/.installed-dev
-	KEYS=1000000 FIELDS=1000000 ELEMENTS=2000000 FULL_SIZE=1 $(BIN)/python -m pytest -s \
+	KEYS=1000000 FIELDS=1000000 ELEMENTS=2000000 FULL_SIZE=1 SNAPSHOT_MB=2048 $(BIN)/python -m pytest -s \
 		tests/integration/cli/transfer/test_round_trip.py tests/integration/test_expiring_fields.py \
-		tests/integration/test_large_slot.py tests/integration/test_large_scripts.py
+		tests/integration/test_large_slot.py tests/integration/test_large_scripts.py tests/integration/test_memory.py
 
 coverage: $(VENV)/.installed-dev
 	$(BIN)/python $(PYTEST) --cov --cov-report=term --cov-report=html tests/unit

@@ -22,6 +22,7 @@ x-node: &node
 
 x-environment: &environment
   RAFTKV_BIND: 0.0.0.0
+  RAFTKV_MEMORY: 2gb  # otherwise each of the three would count on half of the machine
   RAFTKV_REQUIREPASS_FILE: /run/secrets/requirepass
   RAFTKV_CLUSTER_SECRET_FILE: /run/secrets/cluster.secret
   RAFTKV_MEMBERS: >-

@@ -45,7 +45,7 @@ class Raftkv:
     client = RespClient()
 
     def __init__(self, name: str, checkout: Path, directory: Path, cache_bytes: int | None) -> None:
-        """`checkout` is the version of raftkv to run. All settings but the cache have their defaults."""
+        """`checkout` is the version of raftkv to run. Nodes have 2 GB of memory, and default settings."""
         self.name = name
         settings = {"cache_bytes_max": cache_bytes} if cache_bytes else {}
         self._cluster = Cluster(directory, checkout=checkout, settings=settings)

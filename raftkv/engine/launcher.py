@@ -61,8 +61,6 @@ _HANDOVER_SECONDS: Final = 2.0
 _DRAIN_SECONDS: Final = 1.0
 #: Maximum size of a message: the largest entry, and space for the headers.
 MESSAGE_BYTES_MAX: Final = ENTRY_BYTES_MAX + (1 << 10)
-#: Messages that wait for one node. Further ones are dropped, and Raft sends them again.
-_PEER_QUEUE_BYTES_MAX: Final = 64 << 20
 
 _Content = TypeVar("_Content")
 _OnFailure = Callable[[BaseException], object]
@@ -267,12 +265,13 @@ class Launcher:
             limits=TransportLimits(
                 frame_bytes_max=MESSAGE_BYTES_MAX,
                 busy_ms_max=config.busy_ms_max,  # if it is raised later, a busy peer is only dialed again
-                queue_bytes_max=max(_PEER_QUEUE_BYTES_MAX, config.command_bytes_max + (1 << 20)),
+                queue_bytes_max=config.peer_queue_bytes_max,
             ),
             random=self._environment.random,
             clock_ns=self._environment.clock.now_ns,
             cluster_version=own_cluster_version(config.cluster_version_max),
             client_ports=config.client_ports,
+            memory=config.announced_memory,
             network=self._environment.network,
         )
         self._secrets.attach(transport)

@@ -93,6 +93,8 @@ class MemberStatus:
     is_reachable: bool
     #: True if it has been unreachable for so long that clients may forget its address.
     has_failed: bool = False
+    #: The bytes of memory that it may use. 0 while it is not connected.
+    memory: int = 0
     #: Log index up to which the leader knows its log to be durable. 0 if this node is not the leader.
     match_index: int = 0
     #: Time since it last sent bytes. None if it never did.

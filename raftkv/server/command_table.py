@@ -35,7 +35,6 @@ from raftkv.server.refusals import refusal_reason
 from raftkv.server.resp.integers import INT64_MIN, parse_integer
 from raftkv.server.resp.replies import (
     NOT_AN_INTEGER,
-    REPLY_BYTES_MAX,
     REPLY_TOO_LONG,
     CommandError,
     Error,
@@ -157,8 +156,12 @@ def in_slices(
     reply_of: Callable[[list[Any]], Reply] = lambda taken: taken,
     *,
     count_max: int = sys.maxsize,
+    bytes_max: int = sys.maxsize,
 ) -> Sliced:
-    """Return a read of many rows: `reply_of` gets the first `count_max` items that `take` makes of them."""
+    """Return a read of many rows: `reply_of` gets the first `count_max` items that `take` makes of them.
+
+    The reply is an error if the items exceed `bytes_max`.
+    """
 
     def work() -> Generator[None, None, Reply]:
         taken: list[Any] = []
@@ -172,7 +175,7 @@ def in_slices(
             items = take(some)
             taken += items
             taken_bytes += sum([len(item) for item in items if type(item) is bytes])
-            if taken_bytes > REPLY_BYTES_MAX:
+            if taken_bytes > bytes_max:
                 return REPLY_TOO_LONG
             if has_more and len(taken) < count_max:
                 yield

@@ -53,6 +53,8 @@ from raftkv.server.session.auth import default_user
 from raftkv.server.session.session import ConfigNotWritten, Session
 from raftkv.server.shards.messages import Links
 from raftkv.server.shards.shards import Shards
+from raftkv.server.shards.writer import StepWriter
+from raftkv.server.smallest_node import SmallestNodeTracker
 from raftkv.server.stats import Monitors, Totals
 from raftkv.server.status import Counters, ProcessStatus
 
@@ -92,7 +94,7 @@ class Server:
         clock = self.clock = resources.clock
         table = self.commands = load_commands(settings.config)
         random = Random(resources.random.getrandbits(64))
-        pubsub = self.pubsub = PubSub(links, resources.loop, clock, push_buffers={})
+        pubsub = self.pubsub = PubSub(links, resources.loop, clock, {}, settings.config.subscribed_bytes_max)
         hooks = NodeHooks(
             on_events=pubsub.publish_events,
             on_publication=pubsub.publish,
@@ -131,7 +133,7 @@ class Server:
                 group=group,
                 address_book=engine.address_book,
                 links=links,
-                pubsub=PubSub(links, resources.loop, clock, pubsub.push_buffers),
+                pubsub=PubSub(links, resources.loop, clock, pubsub.push_buffers, config.subscribed_bytes_max),
             )
             for port, is_tls in (
                 (config.sentinel_port, False),
@@ -141,6 +143,9 @@ class Server:
         }
         self.shards: Shards = Shards(self, group, executor, shard_links, resources.loop, pubsub)
         pubsub.on_published = self.shards.publisher.publish
+        writer = StepWriter(group, resources.loop, Session(0, self, last_command=b"config|set"))
+        self._smallest_node = SmallestNodeTracker(self, writer)
+        settings.find_smallest_node = lambda: self._smallest_node.find(self.status())
         # Made here, because the sessions of clients refer to this object.
         context = ServerContext(
             config=config,
@@ -222,6 +227,7 @@ class Server:
         self._maybe_copy_users()
         status = self.status()
         raise_cluster_version(self._group, status)
+        self._smallest_node.on_second(status)
         # Errors make a cluster client fetch the map, and forget all other addresses. So an outage must not
         # shrink the map: the client would depend on the surviving node, also after the others are back.
         self._missing_seconds = {
@@ -306,6 +312,7 @@ class Server:
             if node_id == config.node_id:
                 status.cluster_version = own_cluster_version(config.cluster_version_max)
                 status.release = __version__
+                status.memory = config.announced_memory
             else:
                 link = self.engine.links.status(node_id)
                 status.is_reachable = link.is_connected
@@ -316,6 +323,7 @@ class Server:
             if (peer := endpoints.get(node_id)) is not None:
                 status.cluster_version = peer.cluster_version
                 status.release = peer.release
+                status.memory = peer.memory
             if (follower := followers.get(node_id)) is not None:
                 status.match_index = follower.match_index
                 status.heard_ms_ago = follower.heard_ms_ago

@@ -374,7 +374,7 @@ def test_a_large_write_passes_while_nodes_adopt_a_higher_limit_one_by_one(tmp_pa
         first = cluster.node(1)
         first.terminate()
         file = first.directory / "node.toml"
-        file.write_text(file.read_text().replace("command_bytes_max = 1024", "command_bytes_max = 4194304"))
+        file.write_text(file.read_text().replace("command_bytes_max=1024", "command_bytes_max=4mb"))
         first.start()
 
         def first_leads() -> bool | None:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.engine.config.values import Choice, Integer, Number, Scope, Size
+from raftkv.engine.config.values import Choice, Derived, Integer, Number, Scope, Size
 from raftkv.server.commands import build_table
 from raftkv.server.commands.specs import read_docs
 from raftkv.server.config.sources import SETTINGS, Setting
@@ -39,8 +39,8 @@ SECTIONS = {
     "election_timeout_ms": "Raft timing",
     "request_timeout_ms": "Requests",
     "clients_max": "Clients",
-    "uncommitted_bytes_max": "Replication",
-    "log_cache_bytes_max": "Memory and disk",
+    "snapshot_rate_bytes_max": "Replication",
+    "memory": "Memory and disk",
     "slowlog_slower_than_us": "Slow log and latency",
     "tls_port": "TLS",
 }
@@ -72,8 +72,11 @@ def _settings_list() -> Iterator[str]:
 
 
 def _item(setting: Setting) -> str:
-    default = _shown(setting, setting.default)
-    text = f"* **`{setting.key}`** ({f'default `{default}`' if default else 'no default'}): {setting.help}."
+    shown = _shown(setting, setting.default)
+    default = f"default `{shown}`" if shown else "no default"
+    if isinstance(setting.default, Derived):
+        default = "[derived](../operate/install.md#memory)"
+    text = f"* **`{setting.key}`** ({default}): {setting.help}."
     if isinstance(setting.kind, Integer | Number | Size):
         text += f" Range: {_shown(setting, setting.kind.first)} to {_shown(setting, setting.kind.last)}."
     elif isinstance(setting.kind, Choice):

@@ -57,6 +57,15 @@ def test_page_has_the_defaults_of_the_settings(name: str) -> None:
     assert stated == [(key, getattr(config, key)) for key, _ in stated]
 
 
+def test_table_of_memory_has_the_sizes_of_small_and_large_nodes() -> None:
+    page = (ROOT / "docs/operate/install.md").read_text(encoding="utf-8")
+    rows = re.findall(rf"^\| `(\w+)`[^|]*\|[^|]*\| {NUMBER} \| {NUMBER} \|", page, re.M)
+    assert rows
+    for key, small, large in rows:
+        assert value_of(small) == getattr(ServerConfig(memory=512 << 20), key)
+        assert value_of(large) == getattr(ServerConfig(memory=8 << 30), key)
+
+
 def test_page_of_limits_is_short() -> None:
     """It has only the limits that a user can reach or set. Words are counted as by `wc -w`."""
     assert len((ROOT / "docs" / LIMITS_PAGE).read_text(encoding="utf-8").split()) <= LIMITS_WORDS_MAX

@@ -24,6 +24,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from raftkv.server.config.sources import DERIVED_FROM
 from tests.support.ports import free_ports
 from tests.support.waiting import SECONDS_MAX, wait_until
 from tests.support.wire import ANSWER_SECONDS_MAX, LOOPBACK, NoAnswer, Wire
@@ -325,7 +326,7 @@ class Cluster:
         with_http: bool = False,
         tls: ssl.SSLContext | None = None,
     ) -> None:
-        """`settings` are for all nodes. `module` is the program that they run.
+        """`settings` are for all nodes, and may include derived sizes. `module` is the program that they run.
 
         `peer_relays`: ports at which the nodes reach each other, if there is a relay in between. The relay
         listens there and connects to the nodes' `peer_port`s. `hosts`: one per node, by default this machine.
@@ -399,9 +400,12 @@ class Cluster:
             own |= {"sentinel_port": 0, "tls_sentinel_port": node.sentinel_port}
         if self._with_http:
             own["http_port"] = node.http_port = free_ports(1)[0]
-        lines = "".join(
-            f"{key} = {value!r}\n" for key, value in {**own, **self._settings, **settings}.items()
-        )
+        own |= {**self._settings, **settings}
+        if (self._checkout / "raftkv/server/config/memory.py").exists():  # an older commit lacks these too
+            own.setdefault("memory", "2gb")  # the limits must not depend on this machine
+            if sizes := [f"{key}={own.pop(key)}" for key in DERIVED_FROM if key in own]:
+                own["debug_sizes"] = " ".join(sizes)
+        lines = "".join(f"{key} = {value!r}\n" for key, value in own.items())
         directory.mkdir(parents=True)
         (directory / "node.toml").write_text(lines + members)
         self.nodes.append(node)

@@ -74,8 +74,8 @@ spec:
             failureThreshold: 3
           # See docs/operate/install.md. A CPU limit would pause the leader, and with it all clients.
           resources:
-            requests: {cpu: "1", memory: 1Gi}
-            limits: {memory: 3Gi}
+            requests: {cpu: "1", memory: 2Gi}
+            limits: {memory: 2Gi}  # the node sizes its caches and limits by this
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

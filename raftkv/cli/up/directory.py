@@ -23,6 +23,7 @@ from pathlib import Path
 from raftkv.engine.config.addresses import Member
 from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.storage.format_file import refuse_development_format
+from raftkv.server.config.memory import default_memory
 from raftkv.server.config.sources import SETTINGS, config_from, toml_value
 
 #: The address of all nodes.
@@ -213,6 +214,7 @@ class ClusterDir:
         """
         given = [each for each in SETTINGS if each.key in settings or each.environment_name in environ]
         groups = self.shape.groups()
+        memory = default_memory(len(self.shape.members()))
         texts: dict[int, str] = {}
         for own in self.shape.members():
             number, members = next((number, each) for number, each in groups.items() if own in each)
@@ -238,6 +240,7 @@ class ClusterDir:
                     raise ConfigError(f"is set by raftkv up from {options} and --dir", key=setting.key)
                 if setting.key in TLS_PORTS and len(self.shape.members()) > 1:
                     raise ConfigError("can't be the same for several nodes on one machine", key=setting.key)
+            table["memory"] = f"{memory >> 20}mb"  # unless it is given
             config = config_from(table, environ, settings)
             table.update({setting.key: getattr(config, setting.key) for setting in given})
             texts[own.node_id] = toml_text(table)

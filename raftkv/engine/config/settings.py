@@ -34,9 +34,9 @@ _GB = 1 << 30
 _TB = 1 << 40
 
 #: Maximum size of a write: the largest value of `command_bytes_max`.
-_COMMAND_BYTES_MAX = 512 * _MB
-#: Maximum payload of a log entry, on every node. It does not depend on `command_bytes_max`: nodes restart one
-#: after the other with a new value, and an entry that one of them can't receive would block all later writes.
+COMMAND_BYTES_MAX = 512 * _MB
+#: Maximum payload of a log entry, on every node. It does not depend on `command_bytes_max`: nodes adopt a
+#: new value at different times, and an entry that one of them can't receive would block all later writes.
 ENTRY_BYTES_MAX = _GB + _MB - (1 << 10)
 #: One chunk per second. At much lower rates, the leader would abandon followers that wait for a chunk.
 _SNAPSHOT_RATE_MIN = 256 << 10
@@ -152,7 +152,7 @@ class EngineConfig:
     #: A write needs up to nine times this much memory on every node.
     command_bytes_max: int = _setting(
         80 * _MB,
-        Size(1 << 10, _COMMAND_BYTES_MAX),
+        Size(1 << 10, COMMAND_BYTES_MAX),
         "largest request or transaction, and the most that one changes, collects and returns",
     )
 
@@ -172,12 +172,10 @@ class EngineConfig:
     log_cache_bytes_max: int = _setting(
         32 * _MB, _ANY_SIZE, "recent log entries kept in memory for followers that are slightly behind"
     )
-    block_cache_bytes: int = _setting(
-        64 * _MB, Size(_MB, _TB), "RocksDB's cache of blocks of the data's files"
-    )
-    write_buffer_bytes: int = _setting(
-        64 * _MB, Size(_MB, _GB), "RocksDB's buffer for data that is not flushed; there are up to three"
-    )
+    #: RocksDB's cache of blocks of the state's files.
+    block_cache_bytes: int = 64 * _MB
+    #: RocksDB's buffer for rows that are not flushed. There are up to three.
+    write_buffer_bytes: int = 64 * _MB
     flush_commands_max: int = _setting(
         100_000,
         Integer(1, 1 << 40),
@@ -340,6 +338,16 @@ class EngineConfig:
     def client_ports(self) -> ClientPorts:
         """The optional ports for clients, which this node announces to its peers."""
         return NO_PORTS
+
+    @property
+    def announced_memory(self) -> int:
+        """The bytes of memory that this node reports to its peers. 0 if it does not know them."""
+        return 0
+
+    @property
+    def peer_queue_bytes_max(self) -> int:
+        """Size of the messages that wait for one node. Further ones are dropped, and Raft repeats them."""
+        return max(64 * _MB, self.command_bytes_max + _MB)
 
     @property
     def has_password(self) -> bool:

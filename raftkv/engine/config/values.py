@@ -33,6 +33,15 @@ class Scope(StrEnum):
     CLUSTER = "cluster"
 
 
+class Derived(int):
+    """A size that nobody has set. A changed copy of a configuration computes it again.
+
+    Code that uses one for each request converts it first, because Python is faster with a plain `int`.
+    """
+
+    __slots__ = ()
+
+
 class Kind:
     """The type of a setting. Each subclass defines which values are valid."""
 

@@ -143,6 +143,8 @@ class Endpoint(msgspec.Struct, frozen=True, array_like=True):
     release: _Release = ""
     #: Encoded as a map, so that a release can add ports.
     ports: ClientPorts = NO_PORTS
+    #: The bytes of memory that the node may use. 0 if it does not say.
+    memory: Annotated[int, Meta(ge=0)] = 0
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True):

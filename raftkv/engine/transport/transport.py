@@ -124,12 +124,14 @@ class Transport:
         clock_ns: Callable[[], int],
         cluster_version: int = 1,
         client_ports: ClientPorts = NO_PORTS,
+        memory: int = 0,
         network: Network | None = None,
     ) -> None:
         """`peers` must not include this node. `start` and `ask` read it, until `set_peers` replaces it.
 
         `cluster_version` is the newest cluster version that this node can apply, and `client_ports` are
-        its optional ports for clients. Peers are told both. The default `network` is TCP.
+        its optional ports for clients. Peers are told both, and its bytes of `memory`.
+        The default `network` is TCP.
         """
         self.node_id = node_id
         #: The port to listen on. If it is 0, `listen` sets the real one.
@@ -137,6 +139,7 @@ class Transport:
         self._bind = bind
         self._peers = peers
         self._cluster_version = cluster_version
+        self._memory = memory
         #: node id -> its optional ports for clients, as of its last HELLO. Includes this node.
         self.client_ports = {node_id: client_ports}
         self._run_id = random.randbytes(RUN_ID_BYTES)
@@ -186,6 +189,7 @@ class Transport:
             self._cluster_version,
             __version__,
             self.client_ports[self.node_id],
+            self._memory,
         )
         self._listener.callbacks = callbacks
         self._announced = announced

@@ -132,7 +132,10 @@ class ServerContext:
         self.awaited = AwaitedReplies(clock, lambda: group.core.match_indexes)
         group.add_turn_listener(self.awaited.check_replicas)
         self.tracked = TrackedKeys(
-            executor.listeners, partial(send_invalidation, pubsub.push_buffers), callbacks.take_sole_writer
+            executor.listeners,
+            partial(send_invalidation, pubsub.push_buffers),
+            callbacks.take_sole_writer,
+            bytes_max=config.tracked_bytes_max,
         )
         #: The clients that have sent MONITOR, by id.
         self.monitoring: dict[int, PushBuffer] = {}

@@ -240,13 +240,18 @@ class PubSub:
     )
 
     def __init__(
-        self, links: Transport, loop: Loop, clock: Clock, push_buffers: dict[int, PushBuffer]
+        self,
+        links: Transport,
+        loop: Loop,
+        clock: Clock,
+        push_buffers: dict[int, PushBuffer],
+        subscribed_bytes_max: int,
     ) -> None:
         """`push_buffers` is shared with the Sentinel ports, which have their own channels."""
         self._links = links
         self._loop = loop
         self._clock = clock
-        self.subscriptions = Subscriptions()
+        self.subscriptions = Subscriptions(subscribed_bytes_max)
         #: By client id. See `add`.
         self.push_buffers = push_buffers
         #: Messages that were not sent to a peer, or not delivered here, as far as this node knows.

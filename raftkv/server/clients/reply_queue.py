@@ -36,6 +36,7 @@ class ReplyQueue:
         """`session` has the client's protocol version. `count_error` is called with every error reply."""
         self._session = session
         self._count_error = count_error
+        self._reply_bytes_max = int(session.node.settings.config.reply_bytes_max)
         #: Replies of the newest requests, which are not encoded yet. Callers may append to it.
         self.answers: list[Reply] = []
         #: Slots whose replies are not sent (redis CLIENT REPLY), or None.
@@ -131,7 +132,7 @@ class ReplyQueue:
         if is_direct and replies[0] is OK and (count == 1 or replies.count(OK) == count):
             self._open = self._reserved
             return b"+OK\r\n" * count
-        datas = encode_many(replies, self._session.protocol, self._on_error)
+        datas = encode_many(replies, self._session.protocol, self._on_error, self._reply_bytes_max)
         if self._must_hide:
             self._hide_errors(first_slot, replies, datas)
         if is_alone and self._end == _NEVER:
@@ -196,7 +197,7 @@ class ReplyQueue:
         if self.answers:
             answers = self.answers
             self.answers = []
-            datas = encode_many(answers, self._session.protocol, self._on_error)
+            datas = encode_many(answers, self._session.protocol, self._on_error, self._reply_bytes_max)
             if self._must_hide:
                 self._hide_errors(self._reserved, answers, datas)
             self.fill(self.reserve(len(datas)), datas)

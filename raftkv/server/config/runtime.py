@@ -25,8 +25,9 @@ from pathlib import Path
 from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.config.values import Choice, Flag, Integer, Kind, Password, Scope, Size
+from raftkv.server.config.memory import SMALLEST_NODE, SmallestNode
 from raftkv.server.config.settings import EVICTION_POLICIES, EventClasses, ServerConfig
-from raftkv.server.config.sources import SETTINGS, Setting, read_toml, toml_value
+from raftkv.server.config.sources import DERIVED_FROM, SETTINGS, Setting, read_toml, toml_value
 from raftkv.server.config.tuning import OLDER_NAMES, TUNING
 
 log = logging.getLogger(__name__)
@@ -62,6 +63,8 @@ _STORABLE: Mapping[str, Setting] = {
     for setting in SETTINGS
     if setting.scope is Scope.CLUSTER and setting.redis_name not in SECRET_NAMES
 }
+#: The keys of the sizes that CONFIG GET shows although they are no settings, by name.
+_DERIVED: Mapping[str, str] = {key.replace("_", "-"): key for key in DERIVED_FROM}
 _OUTPUT_LIMITS = "client-output-buffer-limit"
 _OUTPUT_LIMIT_KEYS = ("output_buffer_bytes_max", "output_buffer_soft_bytes_max", "output_buffer_soft_s")
 _REDIS_LOG_LEVELS: Mapping[str, str] = {
@@ -107,9 +110,16 @@ class ServerSettings(RuntimeSettings):
         self._local: dict[str, object] = {}
         #: Loads the certificates for changed TLS settings before they are adopted. Raises ConfigError.
         self.prepare_tls: Callable[[ServerConfig], None] = lambda _config: None
+        #: Returns the cluster's smallest node, which may not be stored yet. None if all have the same size.
+        self.find_smallest_node: Callable[[], SmallestNode | None] = lambda: self.smallest_node
         self._room_for_clients = room_for_clients
         #: The values of the parameters without an effect, by their current names.
         self._tuning = {name: default for name, (_, default) in TUNING.items()}
+
+    @property
+    def smallest_node(self) -> SmallestNode | None:
+        """The smallest node that the cluster has stored, if any."""
+        return _smallest_in(self.stored)
 
     # -- changes on this node ---------------------------------------------------------------
 
@@ -122,6 +132,7 @@ class ServerSettings(RuntimeSettings):
         if skips_cluster:
             changes = {key: each for key, each in changes.items() if _BY_KEY[key].scope is not Scope.CLUSTER}
         if changes:
+            self._check_memory(changes)
             config = self._checked(self.config, changes)
             self._local |= changes
             self.adopt(config)
@@ -133,6 +144,13 @@ class ServerSettings(RuntimeSettings):
         """Continue as if the node had started with these values, by key."""
         self._start = replace(self._start, **changes)  # type: ignore[arg-type]  # it checks them
         self.load(self.stored)
+
+    def _check_memory(self, changes: Mapping[str, object]) -> None:
+        """Raise SettingRefused if any node is too small for a new `bulk_bytes_max`."""
+        if isinstance(bulk_bytes := changes.get("bulk_bytes_max"), int):
+            own = SmallestNode(self.config.memory, f"node {self.config.node_id}")
+            if objection := (self.find_smallest_node() or own).objection_to(bulk_bytes):
+                raise _refused("proto-max-bulk-len", objection)
 
     def _checked(self, config: ServerConfig, changes: Mapping[str, object]) -> ServerConfig:
         """Return changed settings, if this node can run with them. Raises SettingRefused."""
@@ -161,6 +179,7 @@ class ServerSettings(RuntimeSettings):
         Raises SettingRefused.
         """
         changes = _changes_of(words)
+        self._check_memory(changes)
         self._checked(self.config, changes)
         settings = [_BY_KEY[key] for key in changes if _BY_KEY[key].scope is Scope.CLUSTER]
         return {setting.redis_name: setting.kind.show(changes[setting.key]) for setting in settings}
@@ -183,7 +202,11 @@ class ServerSettings(RuntimeSettings):
         """
         config, ignored, self._local = self._merged(stored, written)
         for name, text in stored.items():
-            if self.stored.get(name) != text or self.ignored.get(name) != ignored.get(name):
+            if self.stored.get(name) == text and self.ignored.get(name) == ignored.get(name):
+                continue
+            if name == SMALLEST_NODE:
+                self._log_smallest(SmallestNode.parse(text), config.bulk_bytes_max)
+            else:
                 self._log_stored(name, text, ignored.get(name))
         self.stored = stored
         self.ignored = ignored
@@ -195,8 +218,8 @@ class ServerSettings(RuntimeSettings):
     ) -> tuple[ServerConfig, dict[str, str], dict[str, object]]:
         """Return the settings of all three sources, and the next values of `ignored` and `_local`."""
         if self._start.ignore_cluster_settings:
-            config = self._start
-            ignored = dict.fromkeys(stored, "ignore_cluster_settings is set")
+            config = self._start_in(stored)
+            ignored = dict.fromkeys(stored.keys() - {SMALLEST_NODE}, "ignore_cluster_settings is set")
         else:
             config, ignored = self._with_stored(stored)
         outdated = {
@@ -212,7 +235,8 @@ class ServerSettings(RuntimeSettings):
 
     def _with_stored(self, stored: Mapping[str, str]) -> tuple[ServerConfig, dict[str, str]]:
         """Return the settings of the start with the cluster's values, and why it has left some out."""
-        ignored = dict.fromkeys(stored.keys() - _STORABLE.keys(), "this release can't store such a setting")
+        unknown = stored.keys() - {*_STORABLE, SMALLEST_NODE}
+        ignored = dict.fromkeys(unknown, "this release can't store such a setting")
         values = {}
         for name, setting in _STORABLE.items():
             if name in stored:
@@ -220,15 +244,25 @@ class ServerSettings(RuntimeSettings):
                     values[setting.key] = setting.kind.parse(stored[name])
                 except ValueError as refusal:
                     ignored[name] = f"it {refusal}"
+        config = self._start_in(stored)
         with suppress(SettingRefused):
-            return self._checked(self._start, values), ignored
-        config = self._start
+            return self._checked(config, values), ignored
         for key, value in values.items():
             try:
                 config = self._checked(config, {key: value})
             except SettingRefused as refused:
                 ignored[_BY_KEY[key].redis_name] = refused.reason
         return config, ignored
+
+    def _start_in(self, stored: Mapping[str, str]) -> ServerConfig:
+        """Return the settings of the start, with the limits that the cluster's smallest node allows."""
+        smallest = _smallest_in(stored)
+        return replace(self._start, smallest_memory=smallest.memory) if smallest else self._start
+
+    def _log_smallest(self, smallest: SmallestNode, bulk_bytes: int) -> None:
+        level = logging.WARNING if bulk_bytes < self.config.bulk_bytes_max else logging.INFO
+        message = "%s has the least memory, %d MB; proto-max-bulk-len is %d"
+        log.log(level, message, smallest.name, smallest.memory >> 20, bulk_bytes, extra={"event": "setting"})
 
     def _log_stored(self, name: str, text: str, reason: str | None) -> None:
         if reason is not None:
@@ -237,7 +271,7 @@ class ServerSettings(RuntimeSettings):
             return
         setting = _STORABLE[name]
         own = getattr(self._start, setting.key)
-        if own == setting.default or setting.kind.show(own) == text:
+        if setting.is_default(own) or setting.kind.show(own) == text:
             log.info("the cluster's setting %s is %r", name, text, extra={"event": "setting"})
         else:
             message = "the cluster's setting %s is %r, which overrides %r in this node's configuration"
@@ -251,7 +285,7 @@ class ServerSettings(RuntimeSettings):
             return "node"
         if setting.redis_name in self.stored and setting.redis_name not in self.ignored:
             return "cluster"
-        return "default" if getattr(self._start, setting.key) == setting.default else "start"
+        return "default" if setting.is_default(getattr(self._start, setting.key)) else "start"
 
     def rewritten(self, data: bytes, *, name: str) -> bytes:
         """Return a configuration file's bytes, updated to the current settings (redis CONFIG REWRITE).
@@ -288,12 +322,17 @@ class ServerSettings(RuntimeSettings):
                 shown[name] = "yes" if value else "no"
             else:
                 shown[name] = setting.kind.show(value)
+        shown |= {name: str(getattr(self.config, key)) for name, key in _DERIVED.items()}
         shown["requirepass"] = self.config.requirepass and "(hidden)"
         if self.config.log_level == "info":
             shown["loglevel"] = "notice"
         normal = " ".join(str(getattr(self.config, key)) for key in _OUTPUT_LIMIT_KEYS)
         shown[_OUTPUT_LIMITS] = f"normal {normal} slave 0 0 0 pubsub {32 << 20} {8 << 20} 60"
         return dict(sorted(shown.items()))
+
+
+def _smallest_in(stored: Mapping[str, str]) -> SmallestNode | None:
+    return SmallestNode.parse(stored[SMALLEST_NODE]) if SMALLEST_NODE in stored else None
 
 
 def stored_names(given: str) -> list[str]:
@@ -337,6 +376,8 @@ def _check_name(given: str) -> None:
     name = given.lower()
     if _tuning_name(name) or name in _FIXED or name == _OUTPUT_LIMITS:
         return
+    if name in _DERIVED:
+        raise _refused(given, f"it follows from {DERIVED_FROM[_DERIVED[name]]}; set that instead")
     setting = _BY_NAME.get(name)
     if setting is None:
         shown = given.partition("\0")[0]  # Redis prints it as a C string

@@ -1,6 +1,6 @@
 """Defines the server's settings: the engine's, and those for Redis clients, HTTP and the process.
 
-Each field of `ServerConfig` is one setting, with its default, allowed values and help. The TOML keys,
+Each `_setting` of `ServerConfig` has its default, allowed values and help. The TOML keys,
 environment variables and command-line flags are derived from the fields; see `sources`.
 """
 
@@ -17,10 +17,11 @@ from raftkv.engine.config.addresses import (
     Member,
     parse_address,
 )
-from raftkv.engine.config.settings import ConfigError, EngineConfig, is_loopback
+from raftkv.engine.config.settings import COMMAND_BYTES_MAX, ConfigError, EngineConfig, is_loopback
 from raftkv.engine.config.values import (
     LOG_LEVELS,
     Choice,
+    Derived,
     Flag,
     Integer,
     Kind,
@@ -32,6 +33,7 @@ from raftkv.engine.config.values import (
 )
 from raftkv.engine.config.values import setting_field as _setting
 from raftkv.engine.status import ClientPorts
+from raftkv.server.config.memory import MEMORY_MIN, node_sizes, write_sizes
 
 #: The Redis version whose replies raftkv gives. Clients read it to know which commands they can use.
 REDIS_VERSION = "7.4.0"
@@ -60,6 +62,8 @@ _INT64_MAX = (1 << 63) - 1
 
 _SECONDS = Integer(0, (1 << 31) - 1)
 _ANY_PORT = Integer(0, 65535)
+#: The default of a size that follows from `memory`.
+_DERIVED = Derived()
 
 
 class EventClasses(Kind):
@@ -190,27 +194,26 @@ class ServerConfig(EngineConfig):
         "silence after which TCP checks whether a client still exists; 0: never",
         scope=Scope.CLUSTER,
     )
-    #: Parsing a request, and hashing its keys, can't pause. With Redis's 1 GB and 512 MB, it took seconds.
     query_buffer_bytes_max: int = _setting(
-        128 * _MB,
+        _DERIVED,
         Size(_MB, _TB),
         "requests of one client that were received and have not started",
         scope=Scope.CLUSTER,
     )
     clients_bytes_max: int = _setting(
-        256 * _MB,
+        _DERIVED,
         Size(0, _TB),
         "buffered requests and replies of all clients, above which the largest are closed; 0 for no limit",
         scope=Scope.CLUSTER,
     )
     bulk_bytes_max: int = _setting(
-        64 * _MB,
-        Size(_MB, _TB),
-        "largest key, value or argument; raise command_bytes_max and query_buffer_bytes_max with it",
+        _DERIVED,
+        Size(_MB, COMMAND_BYTES_MAX),
+        "largest key, value or argument; at most a twentieth of the smallest node's memory",
         scope=Scope.CLUSTER,
     )
     output_buffer_bytes_max: int = _setting(
-        256 * _MB,
+        _DERIVED,
         Size(0, _TB),
         "unread replies of a client, in bytes, above which it is disconnected; 0: no limit",
         scope=Scope.CLUSTER,
@@ -222,6 +225,38 @@ class ServerConfig(EngineConfig):
         0, _SECONDS, "time that a client may exceed output_buffer_soft_bytes_max", scope=Scope.CLUSTER
     )
 
+    # -- memory --
+
+    #: `raftkv serve` replaces the default by what the system offers.
+    memory: int = _setting(
+        Derived(2048 * _MB),
+        Size(MEMORY_MIN, 64 * _TB),
+        "memory for this node's caches and work; by default the container's limit, or half the machine",
+    )
+    debug_sizes: str = _setting(
+        "", Text(may_be_empty=True), "derived sizes to replace, as KEY=SIZE ..., for tests", is_hidden=True
+    )
+    #: That of the cluster's smallest node. 0 while all nodes have the same.
+    smallest_memory: int = 0
+    # These are no settings of a server. They follow from the memory; see `config.memory`.
+    command_bytes_max: int = _DERIVED
+    uncommitted_bytes_max: int = _DERIVED
+    log_cache_bytes_max: int = _DERIVED
+    block_cache_bytes: int = _DERIVED
+    write_buffer_bytes: int = _DERIVED
+    #: The cache of keys and values.
+    cache_bytes_max: int = _DERIVED
+    #: A reply that is not a single string. Its bytes are in memory two or three times.
+    reply_bytes_max: int = _DERIVED
+    #: Memory that a script may keep in use. With garbage, it may take twice as much for a moment.
+    script_bytes_max: int = _DERIVED
+    #: The bodies and replies of all HTTP requests.
+    http_bytes_max: int = _DERIVED
+    #: The keys that clients watch or block on, the keys that they cache, and their subscriptions.
+    watched_bytes_max: int = _DERIVED
+    tracked_bytes_max: int = _DERIVED
+    subscribed_bytes_max: int = _DERIVED
+
     # -- commands --
 
     maxmemory: int = _setting(
@@ -230,7 +265,6 @@ class ServerConfig(EngineConfig):
     maxmemory_policy: str = _setting(
         "noeviction", Choice(EVICTION_POLICIES), "which keys are evicted at maxmemory", scope=Scope.CLUSTER
     )
-    cache_bytes_max: int = _setting(256 * _MB, Size(1 << 10, _TB), "cache of keys and values in memory")
     script_ms_max: int = _setting(
         5000,
         Integer(0, 10 * _MINUTE_MS),
@@ -295,6 +329,7 @@ class ServerConfig(EngineConfig):
 
     def __post_init__(self) -> None:
         _check_bind(self)
+        _fill_sizes(self)
         _fill_ports(self)
         _fill_announced(self)
         _check_members(self)
@@ -322,14 +357,6 @@ class ServerConfig(EngineConfig):
         """The hosts and peer ports in `first_shard`. Raises ValueError."""
         addresses = map(parse_address, self.first_shard.replace(",", " ").split())
         return [(host, peer_port) for host, _, peer_port in addresses]
-
-    @property
-    def script_bytes_max(self) -> int:
-        """Memory that a script may keep in use. With garbage, it may take twice as much for a moment.
-
-        Half of it must exceed the longest value. `lua.decoders` needs the lower bound.
-        """
-        return max(3 * self.bulk_bytes_max, 48 * _MB)
 
     @property
     def work_ms_max(self) -> int:
@@ -361,6 +388,14 @@ class ServerConfig(EngineConfig):
         )
 
     @property
+    def announced_memory(self) -> int:
+        return int(self.memory)
+
+    @property
+    def peer_queue_bytes_max(self) -> int:
+        return self.reply_bytes_max + _MB  # `command_bytes_max` may rise that far while the node runs
+
+    @property
     def has_password(self) -> bool:
         return bool(self.requirepass)
 
@@ -379,6 +414,25 @@ class ServerConfig(EngineConfig):
             f"start a new node in its place: `raftkv serve --join {join} --join-in-place-of {node_id}"
             f" --data-dir {self.data_dir}`, with the same settings except for node_id and members"
         )
+
+
+def _fill_sizes(config: ServerConfig) -> None:
+    """Fill in the sizes that nobody has set, and lower `bulk_bytes_max` to what all nodes can take."""
+    sizes = node_sizes(config.memory)
+    smallest_memory = min(config.memory, config.smallest_memory or config.memory)
+    sizes |= write_sizes(smallest_memory, config.bulk_bytes_max)
+    object.__setattr__(config, "bulk_bytes_max", sizes.pop("bulk_bytes_max"))
+    for word in config.debug_sizes.split():
+        key, _, text = word.partition("=")
+        if key not in sizes:
+            raise ConfigError(f"there is no derived size {key!r}", key="debug_sizes")
+        try:
+            sizes[key] = Size(0, _TB).parse(text)
+        except ValueError as refusal:
+            raise ConfigError(f"{key} {refusal}", key="debug_sizes") from None
+    for key, size_bytes in sizes.items():
+        if isinstance(getattr(config, key), Derived):
+            object.__setattr__(config, key, Derived(size_bytes))
 
 
 def _fill_ports(config: ServerConfig) -> None:

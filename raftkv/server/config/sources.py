@@ -11,9 +11,11 @@ import re
 import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
+from typing import Any
 
 from raftkv.engine.config.settings import ConfigError, EngineConfig
-from raftkv.engine.config.values import Kind, Password, Scope
+from raftkv.engine.config.values import Derived, Kind, Password, Scope
+from raftkv.server.config.memory import SmallestNode
 from raftkv.server.config.settings import ServerConfig
 
 #: The environment variable of a setting is this prefix and the key in upper case.
@@ -50,8 +52,8 @@ _LISTED_AFTER = {
     "announce_host": "peer_port",
     "requirepass": "cluster_secret_file",
     "loop": "data_dir",
-    "clients_max": "command_bytes_max",
-    "maxmemory": "log_cache_bytes_max",
+    "clients_max": "batch_wait_ms",
+    "memory": "snapshot_rate_bytes_max",
     "script_ms_max": "slice_ms",
     "tls_auth_clients": "tls_ca_cert_file",
     "http_tls": "tls_ciphers",
@@ -77,6 +79,15 @@ class Setting:
         return _REDIS_NAMES.get(self.key) or self.key.replace("_", "-")
 
     @property
+    def shown_default(self) -> str:
+        """The default for help texts."""
+        return "derived" if isinstance(self.default, Derived) else self.kind.show(self.default)
+
+    def is_default(self, value: object) -> bool:
+        """True if a configuration has this value without any source."""
+        return isinstance(value, Derived) if isinstance(self.default, Derived) else value == self.default
+
+    @property
     def flag(self) -> str:
         """The command-line flag, such as --log-level."""
         return "--" + self.key.replace("_", "-")
@@ -89,9 +100,11 @@ class Setting:
 
 def _all_settings() -> tuple[Setting, ...]:
     settings = [
-        Setting(key=each.name, default=each.default, **each.metadata) for each in fields(ServerConfig)
+        Setting(key=each.name, default=each.default, **each.metadata)
+        for each in fields(ServerConfig)
+        if each.metadata
     ]
-    engine_count = len(fields(EngineConfig))
+    engine_count = len({each.name for each in fields(EngineConfig)} & {each.key for each in settings})
     listed = settings[:engine_count]
     pos = engine_count
     for setting in settings[engine_count:]:
@@ -104,6 +117,13 @@ def _all_settings() -> tuple[Setting, ...]:
 
 #: All settings, in the order of `raftkv serve --help` and of the documentation.
 SETTINGS = _all_settings()
+_FOLLOW_VALUES = ("command_bytes_max", "script_bytes_max")
+#: The sizes that can't be set, each with the setting that it follows from.
+DERIVED_FROM = {
+    each.name: "bulk_bytes_max (proto-max-bulk-len)" if each.name in _FOLLOW_VALUES else "memory"
+    for each in fields(ServerConfig)
+    if isinstance(each.default, Derived) and not each.metadata
+}
 
 
 def config_from(
@@ -112,13 +132,15 @@ def config_from(
     flags: Mapping[str, str],
     *,
     table_name: str = "configuration file",
+    default_memory: int = 0,
 ) -> ServerConfig:
     """Build the configuration. Flags override the environment, which overrides the TOML table.
 
     All variables in `environ` that begin with RAFTKV_ must be settings. `flags` are texts by key.
+    `default_memory` is what the system offers, if the node is going to run on it.
     Raises ConfigError, which names the source, the key and the allowed values.
     """
-    values: dict[str, object] = {}
+    values: dict[str, Any] = {"memory": Derived(default_memory)} if default_memory else {}
     by_key = {each.key: each for each in SETTINGS}
     for key, raw in table.items():
         setting = _setting_named(key, source=table_name, spellings=by_key)
@@ -131,7 +153,10 @@ def config_from(
     for key, text in flags.items():
         setting = _setting_named(key, source="flags", spellings=by_key)
         values[setting.key] = _read(setting, text, source=setting.flag, is_text=True)
-    return ServerConfig(**values)  # type: ignore[arg-type]  # each was read by its own field's kind
+    config = ServerConfig(**values)
+    if objection := SmallestNode(config.memory, "this node").objection_to(values.get("bulk_bytes_max", 0)):
+        raise ConfigError(objection, key="bulk_bytes_max")
+    return config
 
 
 def kubernetes_variables(environ: Mapping[str, str]) -> list[str]:
@@ -155,6 +180,8 @@ def toml_value(value: object) -> str:
 def _setting_named(name: str, *, source: str, spellings: Mapping[str, Setting]) -> Setting:
     if name in spellings:
         return spellings[name]
+    if origin := DERIVED_FROM.get(name.removeprefix(ENVIRONMENT_PREFIX).lower()):
+        raise ConfigError(f"{name!r} follows from {origin}; set that instead", source=source)
     near = difflib.get_close_matches(name, spellings, n=1, cutoff=0.6)
     advice = f"did you mean {near[0]!r}?" if near else "allowed are " + ", ".join(spellings)
     raise ConfigError(f"there is no setting {name!r}; {advice}", source=source)

@@ -50,7 +50,7 @@ class ServerCallbacks(GroupCallbacks):
         self._loader = prefetcher.loader
         self._group = group
         self._durations = monitors.durations
-        self.long_reads = LongReads(group.clock, executor.stored_bytes)
+        self.long_reads = LongReads(group.clock, executor.stored_bytes, settings.config.reply_bytes_max)
         self._runner = ReadRunner(group, executor, self.long_reads, monitors)
         self.used_keys = UsedKeys(settings, executor, group)
         self._write_times = WriteTimes(settings, monitors, group.clock)

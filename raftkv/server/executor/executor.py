@@ -117,7 +117,7 @@ class Executor:
         self.users = Users()
         self.counts = CallCounts()
         self.scripts = Scripts(settings, self.users, self.counts, hooks)
-        self.listeners = KeyListeners()
+        self.listeners = KeyListeners(settings.config.watched_bytes_max)
         self.lookups = Lookups()
         #: Number of changed keys since this node started. A key counts once per write to the store.
         self.changes_count = 0
@@ -134,7 +134,7 @@ class Executor:
         store = self._store
         self.applied = store.applied
         self.cluster_version = decode_cluster_version(store.get(CLUSTER_VERSION_ROW))
-        self._cache = RecordCache(self._settings.config.cache_bytes_max)
+        self._cache = RecordCache(int(self._settings.config.cache_bytes_max))
         self._overlay = Overlay(store, self._reader)
         #: The stored state.
         self.keyspace = self._make_keyspace(WriteBatch(self._reader), self._overlay.covers)
@@ -172,6 +172,7 @@ class Executor:
             is_outdated=is_outdated,
             is_shard=self._settings.config.shard > 0,
             repair_reason=self._repair_reason,
+            reply_bytes_max=int(self._settings.config.reply_bytes_max),
         )
         keyspace.advance(applied.index, applied.log_time_ms)
         return keyspace

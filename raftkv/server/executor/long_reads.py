@@ -32,10 +32,6 @@ log = logging.getLogger(__name__)
 _TURNS_MAX: Final = 4
 #: Maximum number of queued reads. Each may hold the result of its first step, up to about 1 MB.
 _WAITING_MAX: Final = 1024
-#: Limit for the sum of `Sliced.held_bytes` of the queued reads.
-_HELD_BYTES_MAX: Final = 128 << 20
-#: A queued read is refused once this much was stored after it. Its view keeps old write buffers in memory.
-_WRITTEN_BYTES_MAX: Final = 256 << 20
 #: A read ends once it has run this long for a client that `may_have_left`, because a read may take hours.
 _UNATTENDED_MS_MAX: Final = 30_000
 #: The same while the reads of other clients wait, and the node has only stopped reading from this one.
@@ -67,10 +63,15 @@ class _LongRead:
 class LongReads:
     """The long reads of one group. Only a few run at a time, because each one holds its partial result."""
 
-    def __init__(self, clock: Clock, stored_bytes: Callable[[], int]) -> None:
+    def __init__(self, clock: Clock, stored_bytes: Callable[[], int], reply_bytes_max: int) -> None:
         """`stored_bytes` returns the size of all rows that were written so far."""
         self._clock = clock
         self._stored_bytes = stored_bytes
+        self._reply_bytes_max = reply_bytes_max
+        #: Limit for the sum of `Sliced.held_bytes` of the queued reads.
+        self._held_bytes_max = reply_bytes_max
+        #: A queued read is refused once this much was stored after it. Its view keeps old write buffers.
+        self._written_bytes_max = 2 * reply_bytes_max
         self._reads: deque[_LongRead] = deque()
         self._waiting: deque[_LongRead] = deque()
         #: Sink and slot of each refused read. `run` answers them, because callers of `begin` expect no reply.
@@ -83,12 +84,12 @@ class LongReads:
         """Queue a long read. The slot gets its reply, unless the connection is lost before."""
         if len(self._waiting) >= _WAITING_MAX or (
             sliced.held_bytes > LONG_BYTES
-            and sum(read.held_bytes for read in self._waiting) > _HELD_BYTES_MAX
+            and sum(read.held_bytes for read in self._waiting) > self._held_bytes_max
         ):
             sliced.work.close()  # frees what it holds, even if the caller keeps `sliced`
             self._refused.append((sink, slot))
             return
-        steps = _steps(sliced, sink.session.protocol)
+        steps = _steps(sliced, sink.session.protocol, self._reply_bytes_max)
         self._waiting.append(_LongRead(steps, sink, slot, sliced.held_bytes, self._stored_bytes()))
 
     def abandon(self) -> None:
@@ -108,7 +109,7 @@ class LongReads:
         waiting = self._waiting = deque(
             read for read in self._waiting if not read.sink.session.connection.is_lost
         )
-        while waiting and self._stored_bytes() - waiting[0].stored_bytes > _WRITTEN_BYTES_MAX:
+        while waiting and self._stored_bytes() - waiting[0].stored_bytes > self._written_bytes_max:
             waiting.popleft().done(_OUTDATED)
         if (
             len(reads) == _TURNS_MAX
@@ -155,9 +156,9 @@ class LongReads:
         read.done(reply)
 
 
-def _steps(sliced: Sliced, protocol: int) -> Generator[None, None, Reply]:
+def _steps(sliced: Sliced, protocol: int, bytes_max: int) -> Generator[None, None, Reply]:
     """Compute the reply, then encode it. Encoding a million items takes as long as computing them."""
     reply = yield from sliced.work
     if type(reply) not in SEQUENCES:
         return reply
-    return Encoded((yield from encode_in_steps(reply, protocol)))
+    return Encoded((yield from encode_in_steps(reply, protocol, bytes_max)))

@@ -175,7 +175,8 @@ class ReadRunner:
             if type(reply) is Error:
                 self._executor.counts.failed[spec.name] += 1
             return reply
-        encoded = Encoded(encode(reply, session.protocol))  # type: ignore[arg-type]  # it is not `Sliced`
+        bytes_max = self._executor.keyspace.reply_bytes_max
+        encoded = Encoded(encode(reply, session.protocol, bytes_max))  # type: ignore[arg-type]  # it is not `Sliced`
         if request and _SHARED_BYTES_MIN <= len(encoded.data) <= _RUN_BYTES_MAX:
             self._shared[request] = encoded
         return encoded

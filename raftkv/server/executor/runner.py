@@ -32,7 +32,6 @@ from raftkv.server.resp.replies import (
     NO_SPACE,
     OK,
     OUT_OF_MEMORY,
-    REPLY_BYTES_MAX,
     RESP2,
     CommandError,
     Encoded,
@@ -75,7 +74,7 @@ class Runner:
         self._keyspace = keyspace
         self._commands = commands
         self._users = scripts.users
-        self._bytes_max = config.command_bytes_max
+        self._bytes_max = int(config.command_bytes_max)
         self._may_add = may_add
         #: The version of RESP of the client whose commands are running.
         self._protocol = RESP2
@@ -185,9 +184,7 @@ class Runner:
         else:
             reply = run_call(keyspace, spec, args)
         if reply is not OK and type(reply) is not int:
-            keyspace.rows.hold(size_bytes := held_bytes_of(reply))
-            if size_bytes > REPLY_BYTES_MAX and type(reply) is not bytes:  # it could not be encoded
-                raise TooLarge
+            keyspace.rows.hold(held_bytes_of(reply))
         return reply
 
     def _shard_refusal(
@@ -246,18 +243,11 @@ class Runner:
         if (refusal := transaction.refusal(keyspace)) is not None:
             return refusal
         replies = []
-        before_bytes = keyspace.rows.size_bytes
         for spec, call in zip(specs, transaction.calls, strict=True):
             if keyspace.db != call.db:
                 keyspace.db = call.db
             replies.append(self._run_call(spec, call.args))
             keyspace.check_time()
-        # Each reply fits, but together they may be too long to be encoded. The cheap test comes first.
-        if (
-            keyspace.rows.size_bytes - before_bytes > REPLY_BYTES_MAX
-            and held_bytes_of(replies) > REPLY_BYTES_MAX
-        ):
-            raise TooLarge
         return replies if transaction.is_array else replies[0]
 
     def _run_in_bulk(self, commands: list[list[bytes]]) -> list[Reply]:

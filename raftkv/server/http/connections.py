@@ -24,9 +24,7 @@ from raftkv.engine.transport.timeouts import PeerTimer
 HTTP_CONNECTIONS_MAX: Final = 128
 #: Running requests with a login. The remaining connections are for health checks and logins.
 BUSY_MAX: Final = HTTP_CONNECTIONS_MAX - 16
-#: Bodies and replies that all requests together hold in memory.
-HELD_BYTES_MAX: Final = 256 << 20
-#: Each counts this often: as received, in a parser's buffer, and as a value.
+#: A body or reply counts this often: as received, in a parser's buffer, and as a value.
 COPIES: Final = 3
 #: A whole header, with its first line.
 HEADER_BYTES_MAX: Final = 32 << 10
@@ -50,7 +48,9 @@ _TOO_LARGE: Final = b"HTTP/1.1 431 Request Header Fields Too Large\r\nConnection
 class HttpConnections:
     """The open HTTP connections of a node."""
 
-    def __init__(self, open_max: int = HTTP_CONNECTIONS_MAX) -> None:
+    def __init__(self, bytes_max: int, open_max: int = HTTP_CONNECTIONS_MAX) -> None:
+        #: Bodies and replies that all requests together hold in memory.
+        self._bytes_max = bytes_max
         self._open_max = open_max
         self._busy_max = open_max * BUSY_MAX // HTTP_CONNECTIONS_MAX
         #: In the order in which they were last used.
@@ -90,7 +90,7 @@ class HttpConnections:
     def maybe_hold(self, connection: HttpConnection, size_bytes: int) -> bool:
         """Mark a request as busy, and add to its held bytes. Return False instead if that exceeds a limit."""
         is_too_many = connection not in self.busy and len(self.busy) >= self._busy_max
-        if is_too_many or sum(self.busy.values()) + size_bytes > HELD_BYTES_MAX:
+        if is_too_many or sum(self.busy.values()) + size_bytes > self._bytes_max:
             return False
         self.busy[connection] = self.busy.get(connection, 0) + size_bytes
         return True

@@ -110,12 +110,45 @@ class Keyspace:
 
     # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
     __slots__ = (
-        "_counts", "_db", "_elements_first", "_expiries", "_field_expiries", "_is_outdated",
-        "_is_shard", "_lasting_string", "_physical_db", "_repair_reason",
-        "_shards", "_version_offset", "cache", "check_script_time", "clock_ms", "database_map", "db_cache",
-        "deadline_ns", "events", "history", "index", "is_importing", "is_standalone", "is_writing",
-        "lazy_free", "lookups", "mirror", "now_ms", "opened", "ownership", "page_view", "random", "rows",
-        "sizes", "string_bytes_max", "timer_ns", "version", "work",
+        "_counts",
+        "_db",
+        "_elements_first",
+        "_expiries",
+        "_field_expiries",
+        "_is_outdated",
+        "_is_shard",
+        "_lasting_string",
+        "_physical_db",
+        "_repair_reason",
+        "_shards",
+        "_version_offset",
+        "cache",
+        "check_script_time",
+        "clock_ms",
+        "database_map",
+        "db_cache",
+        "deadline_ns",
+        "events",
+        "history",
+        "index",
+        "is_importing",
+        "is_standalone",
+        "is_writing",
+        "lazy_free",
+        "lookups",
+        "mirror",
+        "now_ms",
+        "opened",
+        "ownership",
+        "page_view",
+        "random",
+        "reply_bytes_max",
+        "rows",
+        "sizes",
+        "string_bytes_max",
+        "timer_ns",
+        "version",
+        "work",
     )  # fmt: skip
 
     def __init__(
@@ -130,6 +163,7 @@ class Keyspace:
         is_outdated: Callable[[bytes], bool] | None = None,
         is_shard: bool = False,
         repair_reason: Callable[[Keyspace], str] = lambda _keyspace: "",
+        reply_bytes_max: int = sys.maxsize,
     ) -> None:
         """Open the state after the log entry `index`.
 
@@ -160,6 +194,8 @@ class Keyspace:
         self.check_script_time: Callable[[], None] = lambda: None
         #: Longest string that a command may build from others.
         self.string_bytes_max = sys.maxsize
+        #: Most bytes that a read may collect.
+        self.reply_bytes_max = reply_bytes_max
         #: Bytes read so far, and `ROW_WORK` for each row. It decides only when a long read pauses.
         self.work = 0
         #: Cached content of the `counts` rows, by physical database.

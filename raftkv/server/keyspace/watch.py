@@ -23,8 +23,6 @@ KeyListener = Callable[[int, bytes, bool], None]
 
 #: Memory of a watched or awaited key besides its name.
 KEY_BYTES: Final = 700
-#: Memory of all such keys on a node. It also limits the time to forget them if all clients leave at once.
-_SIZE_BYTES_MAX: Final = 48 << 20
 #: Each client may use this much even on a full node, so that a greedy one can't lock out the others.
 _GRANTED_BYTES: Final = 4 << 10
 #: Keys that one commit may change before all keys count as changed.
@@ -76,7 +74,9 @@ class MovedSlots:
 class KeyListeners:
     """The listeners of all keys. A listener must not read the keyspace while it is called."""
 
-    def __init__(self) -> None:
+    def __init__(self, bytes_max: int) -> None:
+        #: The limit of `size_bytes`.
+        self._bytes_max = bytes_max
         #: By key: the listeners, each with its database.
         self.by_key: dict[bytes, dict[tuple[int, KeyListener], None]] = {}
         #: Called once if whole databases change. They get, by database, False if it was only emptied.
@@ -92,7 +92,7 @@ class KeyListeners:
     def has_room(self, keys: list[bytes], own_bytes: int = 0) -> bool:
         """True if a client whose keys take `own_bytes` may add these."""
         new_bytes = sum(map(len, keys)) + KEY_BYTES * len(keys)
-        return own_bytes + new_bytes <= _GRANTED_BYTES or self.size_bytes + new_bytes <= _SIZE_BYTES_MAX
+        return own_bytes + new_bytes <= _GRANTED_BYTES or self.size_bytes + new_bytes <= self._bytes_max
 
     def add(self, db: int, key: bytes, listener: KeyListener) -> None:
         self.by_key.setdefault(key, {})[db, listener] = None

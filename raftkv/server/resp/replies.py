@@ -19,6 +19,7 @@ Invariant: a reply does not change after its handler has returned it.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Generator, Iterable, Sequence
 from dataclasses import dataclass, field
 from decimal import Decimal
@@ -256,9 +257,7 @@ _SMALL_BULK_HEADERS: Final = tuple(b"$%d" % length for length in range(1024))
 _INTEGER_MAX: Final = float(1 << 62)
 
 
-#: If a container is longer, an error is sent instead, because its bytes are in memory two or three times.
-REPLY_BYTES_MAX: Final = 128 << 20
-REPLY_TOO_LONG: Final = Error("ERR the reply would be longer than 128 MB, request less at a time")
+REPLY_TOO_LONG: Final = Error("ERR the reply is too long for this node's memory, request less at a time")
 #: Replies of at least this size are not encoded in bulk, so that few of them are in memory at a time.
 LONG_BYTES: Final = 16 << 10
 _JOINED_BYTES_PER_STEP: Final = 2 << 20
@@ -291,16 +290,20 @@ def is_long(reply: Reply) -> bool:
     return type(reply) in _CONTAINERS
 
 
-def encode(reply: Reply, protocol: int) -> bytes:
-    """Return a reply's bytes in RESP version `protocol` (2 or 3)."""
-    return encode_many((reply,), protocol)[0]
+def encode(reply: Reply, protocol: int, bytes_max: int = sys.maxsize) -> bytes:
+    """Return a reply's bytes in RESP version `protocol` (2 or 3). See `encode_many` for `bytes_max`."""
+    return encode_many((reply,), protocol, None, bytes_max)[0]
 
 
 def encode_many(
-    replies: Iterable[Reply], protocol: int, on_error: Callable[[Error], None] | None = None
+    replies: Iterable[Reply],
+    protocol: int,
+    on_error: Callable[[Error], None] | None = None,
+    bytes_max: int = sys.maxsize,
 ) -> list[bytes]:
     """Return the bytes of each reply, in order. Calls `on_error` with each `Error`.
 
+    A container of more than `bytes_max` is replaced by REPLY_TOO_LONG.
     Common types are encoded inline, because this runs for every command: 0.03 us for OK, 0.13 us for a value.
     """
     encoded: list[bytes] = []
@@ -324,7 +327,7 @@ def encode_many(
                 on_error(reply)
             pieces: list[bytes] = []
             _append_reply(pieces, reply, protocol)
-            if len(pieces) > 1 and sum(map(len, pieces)) > REPLY_BYTES_MAX:
+            if len(pieces) > 1 and sum(map(len, pieces)) > bytes_max:
                 pieces = [encode_many([REPLY_TOO_LONG], protocol, on_error)[0]]
             encoded.append(b"".join(pieces))
     return encoded
@@ -352,10 +355,10 @@ def encode_run(replies: Sequence[Reply], protocol: int) -> bytes | None:
         return b"".join(encode_many(replies, protocol))
 
 
-def encode_in_steps(reply: Reply, protocol: int) -> Generator[None, None, bytes]:
+def encode_in_steps(reply: Reply, protocol: int, bytes_max: int) -> Generator[None, None, bytes]:
     """Encode a reply that may be a long list, a thousand items per step."""
     if type(reply) not in SEQUENCES:
-        return encode(reply, protocol)
+        return encode(reply, protocol, bytes_max)
     header, all_items = _header_and_items(reply, protocol)
     pieces = [header]
     left = iter(all_items)
@@ -364,14 +367,14 @@ def encode_in_steps(reply: Reply, protocol: int) -> Generator[None, None, bytes]
         first = len(pieces)
         if not {list, dict}.isdisjoint(map(type, items)):
             for item in items:
-                pieces.append((yield from encode_in_steps(item, protocol)))
+                pieces.append((yield from encode_in_steps(item, protocol, bytes_max)))
         elif max(map(length_hint, items)) < LONG_BYTES:
-            pieces.append(b"".join(encode_many(items, protocol)))
+            pieces.append(b"".join(encode_many(items, protocol, None, bytes_max)))
         else:  # this copies no long string: one may be repeated far beyond the limit
             for item in items:
                 _append_reply(pieces, item, protocol)
         size_bytes += sum(map(len, pieces[first:]))
-        if size_bytes > REPLY_BYTES_MAX:
+        if size_bytes > bytes_max:
             return encode(REPLY_TOO_LONG, protocol)
         yield
     return (yield from _join_in_steps(pieces))

@@ -20,8 +20,6 @@ from raftkv.server.resp.replies import CommandError, Error, Reply
 MESSAGE_BYTES_MAX: Final = 16 << 20
 #: Channels in one PUBSUB NUMSUB, which peers have to queue.
 COUNTED_CHANNELS_MAX: Final = 16_384
-#: Memory for all subscriptions of a node.
-_SIZE_BYTES_MAX: Final = 128 << 20
 #: Comparisons of bytes for one message or one PUBSUB CHANNELS. They take about 50 ms.
 _WORK_MAX: Final = 32 << 20
 #: The literal start of a pattern. A message needs one lookup for each length that occurs.
@@ -82,7 +80,9 @@ class Topic:
 class Subscriptions:
     """The subscriptions of one node's clients."""
 
-    def __init__(self) -> None:
+    def __init__(self, bytes_max: int) -> None:
+        #: The limit of `size_bytes`.
+        self._bytes_max = bytes_max
         #: By kind, then by name.
         self.topics: list[dict[bytes, Topic]] = [{} for _ in TopicKind]
         #: By kind, then by client id: the names, oldest first.
@@ -102,7 +102,7 @@ class Subscriptions:
         patterns = [name for name in new if name not in topics] if kind is PATTERN else []
         if max(map(len, names)) > GLOB_BYTES_MAX:
             reason = f"a channel or pattern is longer than {GLOB_BYTES_MAX} bytes"
-        elif self.size_bytes + sum(_size_of(kind, name) for name in new) > _SIZE_BYTES_MAX:
+        elif self.size_bytes + sum(_size_of(kind, name) for name in new) > self._bytes_max:
             reason = "this node has too many subscriptions"
         elif sum(map(len, {_split(pattern)[1] for pattern in patterns})) > GLOB_BYTES_MAX:
             reason = "too many complex patterns in one command"

@@ -26,8 +26,6 @@ from raftkv.server.resp.replies import RESP2, CommandError, Encoded, Error, enco
 
 #: Memory for one key of one client, besides the key's bytes.
 _ITEM_BYTES: Final = 400
-#: Memory for the keys of all clients. Beyond it, the oldest keys are invalidated.
-_SIZE_BYTES_MAX: Final = 64 << 20
 #: Length of one batch's keys. Making room for more would invalidate too many other keys at once.
 _OPEN_BYTES_MAX: Final = 4 << 20
 #: Memory for the open keys of all clients, because each commit may look at all of them.
@@ -105,10 +103,14 @@ class TrackedKeys:
         listeners: KeyListeners,
         send: Callable[[Tracker, Encoded | None], None],
         take_sole_writer: Callable[[], int] = lambda: 0,
+        *,
+        bytes_max: int,
     ) -> None:
         """`send` delivers an array of keys, or None for all. See also `ServerCallbacks.take_sole_writer`."""
         self._listeners = listeners
         self._send = send
+        #: Memory for the keys of all clients. Beyond it, the oldest keys are invalidated.
+        self._bytes_max = bytes_max
         self._take_sole_writer = take_sole_writer
         self.trackers: set[Tracker] = set()
         #: The registered keys, oldest first.
@@ -182,7 +184,7 @@ class TrackedKeys:
             self._send(tracker, _array_of(sorted(stale)))
         if not tracker.prefixes and (new := keys - stale - tracker.keys):
             self._register(tracker, new)
-            if self._size_bytes > _SIZE_BYTES_MAX:
+            if self._size_bytes > self._bytes_max:
                 self._invalidate([])
 
     def _register(self, tracker: Tracker, keys: Collection[bytes]) -> None:
@@ -232,7 +234,7 @@ class TrackedKeys:
     def _invalidate(self, keys: list[bytes], writer_id: int = 0) -> None:
         """Invalidate and forget these registered keys, and the oldest ones while there are too many."""
         found: defaultdict[Tracker, list[bytes]] = defaultdict(list)
-        while keys or self._size_bytes > _SIZE_BYTES_MAX:
+        while keys or self._size_bytes > self._bytes_max:
             key = keys.pop() if keys else next(iter(self.by_key))
             trackers = self.by_key.pop(key)
             self._size_bytes -= (_ITEM_BYTES + len(key)) * len(trackers)

@@ -42,6 +42,7 @@ class NodeState(Struct, frozen=True, array_like=True):
     offset: int = 0
     #: See `MemberStatus`.
     has_failed: bool = False
+    memory: int = 0
 
 
 class Report(Struct, frozen=True, array_like=True):
@@ -94,7 +95,13 @@ def report_of(status: NodeStatus) -> Report:
         if member.node_id == status.node_id:
             offset = status.raft.last_applied
         return NodeState(
-            node, member.is_reachable, member.is_voter, member.is_ready, offset, member.has_failed
+            node,
+            member.is_reachable,
+            member.is_voter,
+            member.is_ready,
+            offset,
+            member.has_failed,
+            member.memory,
         )
 
     members = tuple(map(state_of, status.members))

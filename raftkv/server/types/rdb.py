@@ -22,7 +22,7 @@ from typing import Final
 
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.keyspace import Keyspace, finish
-from raftkv.server.resp.replies import HELD_ITEM_BYTES, REPLY_BYTES_MAX, REPLY_TOO_LONG, CommandError, Error
+from raftkv.server.resp.replies import HELD_ITEM_BYTES, REPLY_TOO_LONG, CommandError, Error
 
 #: The RDB versions of these releases.
 REDIS_6: Final = 9
@@ -349,7 +349,7 @@ class PayloadWriter:
         self.put(code.to_bytes(1))
 
     def put(self, data: bytes | bytearray) -> None:
-        if len(self.data) + len(data) > REPLY_BYTES_MAX:
+        if len(self.data) + len(data) > self._keyspace.reply_bytes_max:
             raise CommandError(REPLY_TOO_LONG)
         self._keyspace.work += len(data) + 64
         self.data += data

@@ -14,7 +14,7 @@ import pytest
 
 from raftkv.engine.config.settings import ConfigError
 from raftkv.server.config.settings import ServerConfig
-from raftkv.server.http.connections import BUSY_MAX, HELD_BYTES_MAX, HTTP_CONNECTIONS_MAX, HttpConnections
+from raftkv.server.http.connections import BUSY_MAX, HTTP_CONNECTIONS_MAX, HttpConnections
 from tests.integration.http.client import basic, fetch, status_of
 from tests.support.certificates import Authority
 from tests.support.cluster import Cluster, NodeProcess
@@ -119,8 +119,8 @@ def test_half_sent_bodies_leave_room_for_health_checks(node: NodeProcess, call: 
 
 
 def test_requests_hold_a_limited_number_of_bytes() -> None:
-    connections, first, second = HttpConnections(), object(), object()
-    assert connections.maybe_hold(first, HELD_BYTES_MAX)
+    connections, first, second = HttpConnections(1 << 20), object(), object()
+    assert connections.maybe_hold(first, 1 << 20)
     assert not connections.maybe_hold(second, 1)
     del connections.busy[first]
     assert connections.maybe_hold(second, 1)
@@ -211,7 +211,7 @@ def test_client_that_reads_only_after_its_upload_gets_the_refusal(call: Any) -> 
 
 
 def test_unread_replies_of_writes_are_limited_and_never_503(node: NodeProcess, call: Any) -> None:
-    call("PUT", "/v1/keys/big", bytes(15 << 20), login=ADMIN)
+    call("PUT", "/v1/keys/big", bytes(19 << 20), login=ADMIN)
     body = b'["GETEX", "big", "PERSIST"]'
     request = PUT.replace(b"PUT /v1/keys/whole", b"POST /v1/commands")
     request += b"Content-Length: %d\r\n\r\n%b" % (len(body), body)

@@ -92,11 +92,14 @@ class Links:
 
     def peer_endpoints(self) -> dict[int, Endpoint]:
         """Return what the other nodes have reported about themselves (`Cluster.cluster_versions`)."""
-        return {
-            node_id: Endpoint(node_id, bytes(16), bytes(8), cluster_version, f"0.{cluster_version}.0")
-            for node_id, cluster_version in self._cluster.cluster_versions.items()
-            if cluster_version and node_id != self._node_id
-        }
+        endpoints = {}
+        for node_id, node in self._cluster.nodes.items():
+            version = self._cluster.cluster_versions.get(node_id, 0)
+            memory = node.settings.config.announced_memory if self.is_connected(node_id) else 0
+            if node_id != self._node_id and (version or memory):
+                release = f"0.{version}.0" if version else ""
+                endpoints[node_id] = Endpoint(node_id, bytes(16), bytes(8), version, release, memory=memory)
+        return endpoints
 
     def incomplete_bytes(self, node_id: int) -> int:
         return self._cluster.incomplete_bytes.get((node_id, self._node_id), 0)

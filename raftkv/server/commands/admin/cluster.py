@@ -300,7 +300,9 @@ def on_getkeysinslot(session: Session, args: list[bytes]) -> Reply | Sliced:
     if not 0 <= slot < SLOT_COUNT or count_max < 0:
         return _INVALID_SLOT_OR_COUNT
     found = _keys_in(session, range(slot, slot + 1))
-    return in_slices(found, present_keys, count_max=count_max)
+    return in_slices(
+        found, present_keys, count_max=count_max, bytes_max=session.node.settings.config.reply_bytes_max
+    )
 
 
 def on_slot_stats(session: Session, args: list[bytes]) -> Reply | Sliced:

@@ -55,14 +55,14 @@ def on_doctor(session: Session, _args: list[bytes]) -> Reply:
     found = []
     if process.memory_bytes > _SHARE_MAX * process.memory_total_bytes:
         found.append(
-            "The process uses most of the machine's memory. Lower cache-bytes-max, which is "
-            f"{config.cache_bytes_max} bytes, of which {process.cache_bytes} are in use."
+            "The process uses most of the machine's memory. Lower the setting memory, which is "
+            f"{config.memory} bytes. Cached keys use {process.cache_bytes}."
         )
     if process.memory_peak_bytes > _PEAK_FACTOR_MAX * process.memory_bytes:
         found.append(
             f"The process has used up to {process.memory_peak_bytes} bytes, and uses {process.memory_bytes} "
             "now. Very large commands and clients that don't read their replies cause such peaks; see "
-            "command-bytes-max and output-buffer-bytes-max."
+            "proto-max-bulk-len and output-buffer-bytes-max."
         )
     if pending_bytes > _CLIENTS_SHARE_MAX * process.memory_bytes:
         found.append(

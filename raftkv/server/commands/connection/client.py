@@ -17,7 +17,6 @@ from raftkv.server.keyspace.databases import DATABASE_COUNT
 from raftkv.server.resp.integers import INT64_MAX, parse_integer
 from raftkv.server.resp.replies import (
     OK,
-    REPLY_BYTES_MAX,
     REPLY_TOO_LONG,
     SYNTAX_ERROR,
     CommandError,
@@ -104,7 +103,7 @@ def on_list(session: Session, args: list[bytes]) -> Reply:
     else:
         chosen = _select(session, options, kills=False)
     lines = {other: describe(other, now_ms) + b"\n" for other in set(chosen)}
-    if sum([len(lines[other]) for other in chosen]) > REPLY_BYTES_MAX:
+    if sum([len(lines[other]) for other in chosen]) > session.node.settings.config.reply_bytes_max:
         return REPLY_TOO_LONG
     return Verbatim(b"".join([lines[other] for other in chosen]))
 

@@ -31,7 +31,6 @@ from raftkv.server.resp.replies import (
     NOT_A_FLOAT,
     OK,
     OVERFLOW,
-    REPLY_BYTES_MAX,
     REPLY_TOO_LONG,
     SYNTAX_ERROR,
     Error,
@@ -144,7 +143,7 @@ def on_random(
     table = kind(keyspace, args[1])
     if count >= len(table) or not table:
         pages: Iterable[list[Any]] = map(flat if with_values else list, table.pages())
-    elif abs(count) * ITEM_BYTES > REPLY_BYTES_MAX:
+    elif abs(count) * ITEM_BYTES > keyspace.reply_bytes_max:
         return REPLY_TOO_LONG
     elif isinstance(table, Hash) and table.due_count:
         pages = [(yield from _draw_among_due(keyspace, table, count, with_values=with_values))]

@@ -35,7 +35,6 @@ from raftkv.server.resp.integers import INT64_MAX, INT64_MIN
 from raftkv.server.resp.replies import (
     HELD_ITEM_BYTES,
     OK,
-    REPLY_BYTES_MAX,
     REPLY_TOO_LONG,
     SYNTAX_ERROR,
     ByProtocol,
@@ -124,7 +123,7 @@ def _find(
 
 def _check_size(keyspace: Keyspace, size_bytes: int) -> None:
     keyspace.rows.check_room(size_bytes)
-    if size_bytes > REPLY_BYTES_MAX:
+    if size_bytes > keyspace.reply_bytes_max:
         raise CommandError(REPLY_TOO_LONG)
 
 

@@ -51,7 +51,7 @@ _INVALID_SLOT: Final = Error("ERR Invalid or out of range slot")
 
 
 def on_keys(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
-    return _search(keyspace.scans().all_keys(), args[1], _ALL_KINDS, lambda keys: keys)
+    return _search(keyspace, keyspace.scans().all_keys(), args[1], _ALL_KINDS, lambda keys: keys)
 
 
 def on_scan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
@@ -61,7 +61,9 @@ def on_scan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
 
     def page() -> Sliced:
         found, after = keyspace.scans().scan(cursor, options.count)
-        return _search(found, options.pattern, options.kinds, lambda keys: [b"%d" % after.next, keys])
+        return _search(
+            keyspace, found, options.pattern, options.kinds, lambda keys: [b"%d" % after.next, keys]
+        )
 
     return page() if options.count >= ROWS_PER_STEP else try_at_once(page)
 
@@ -91,7 +93,7 @@ def on_clusterscan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     def reply_of(keys: list[bytes]) -> Reply:
         return [_cluster_cursor(after.next or end << 32) if after.next or end < last_end else b"0", keys]
 
-    return _search(found, options.pattern, options.kinds, reply_of)
+    return _search(keyspace, found, options.pattern, options.kinds, reply_of)
 
 
 def _cluster_cursor(cursor: int) -> bytes:
@@ -159,14 +161,21 @@ def read_cursor(text: bytes) -> int:
 
 
 def _search(
-    found: Iterator[Found], pattern: bytes, kinds: frozenset[int], reply_of: Callable[[list[bytes]], Reply]
+    keyspace: Keyspace,
+    found: Iterator[Found],
+    pattern: bytes,
+    kinds: frozenset[int],
+    reply_of: Callable[[list[bytes]], Reply],
 ) -> Sliced:
     """Return a read that passes the matching keys to `reply_of`."""
     matches = compile_glob(pattern).fullmatch
     work_of = matching_work(pattern)
     found = ((key, kind, size_bytes + work_of(key)) for key, kind, size_bytes in found)
     return in_slices(
-        found, lambda some: [key for key, kind, _ in some if kind in kinds and matches(key)], reply_of
+        found,
+        lambda some: [key for key, kind, _ in some if kind in kinds and matches(key)],
+        reply_of,
+        bytes_max=keyspace.reply_bytes_max,
     )
 
 
@@ -183,7 +192,9 @@ def on_randomkey(keyspace: Keyspace, _args: list[bytes]) -> Reply | Sliced:
 
     def search() -> Sliced:
         found = keyspace.scans().keys_from_anywhere(start)
-        return in_slices(found, present_keys, choose, count_max=_CANDIDATES_MAX)
+        return in_slices(
+            found, present_keys, choose, count_max=_CANDIDATES_MAX, bytes_max=keyspace.reply_bytes_max
+        )
 
     return try_at_once(search)
 

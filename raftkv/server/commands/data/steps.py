@@ -28,7 +28,6 @@ from raftkv.server.keyspace.errors import WrongType
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.resp.replies import (
     HELD_ITEM_BYTES,
-    REPLY_BYTES_MAX,
     REPLY_TOO_LONG,
     SYNTAX_ERROR,
     WRONG_TYPE,
@@ -126,7 +125,7 @@ class ReplyBuilder:
         self._keyspace.work += size_bytes
         self.size_bytes += size_bytes + self._item_bytes * len(items) + extra_bytes
         self._keyspace.rows.check_room(self.size_bytes)  # also limits reads in transactions and scripts
-        if self.size_bytes > REPLY_BYTES_MAX and not self._is_write:
+        if self.size_bytes > self._keyspace.reply_bytes_max and not self._is_write:
             raise CommandError(REPLY_TOO_LONG)
         self.items += items
 

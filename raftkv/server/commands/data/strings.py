@@ -62,7 +62,11 @@ def on_mget(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
         if sum(map(length_hint, values)) <= _MGET_BYTES_AT_ONCE_MAX:
             return values
     found = keyspace.find_many(args[1:])
-    return in_slices(found, lambda some: [value if kind == STRING else None for value, kind, _ in some])
+    return in_slices(
+        found,
+        lambda some: [value if kind == STRING else None for value, kind, _ in some],
+        bytes_max=keyspace.reply_bytes_max,
+    )
 
 
 def on_many_sets(keyspace: Keyspace, keys: Sequence[bytes], values: Sequence[bytes]) -> list[Reply]:

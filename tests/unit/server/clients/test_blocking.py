@@ -170,9 +170,8 @@ def test_client_unblock_ends_the_wait(how: str, reply: bytes) -> None:
 
 
 @pytest.mark.parametrize("name", [b"BLPOP", b"WATCH"])
-def test_a_node_limits_the_keys_of_all_its_clients(name: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.server.keyspace.watch._SIZE_BYTES_MAX", 100_000, raising=False)
-    node, request = single_node(), [name, *(b"%d" % number for number in range(100))]
+def test_a_node_limits_the_keys_of_all_its_clients(name: bytes) -> None:
+    node, request = single_node(watched_bytes_max=100_000), [name, *(b"%d" % number for number in range(100))]
     first, second = node.connect_standalone(), node.connect_standalone()
     accepted = first.ask(request)
     assert "too many keys" in str(second.ask(request))

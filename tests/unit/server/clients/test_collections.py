@@ -67,9 +67,9 @@ def test_long_reads_of_clients_that_may_have_left_make_way() -> None:
     assert [str(answer).count("TRYAGAIN") for answer in answers] == [1]
 
 
-def test_waiting_reads_hold_a_limited_amount_of_long_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.server.executor.long_reads._HELD_BYTES_MAX", 2 << 20)
+def test_waiting_reads_hold_a_limited_amount_of_long_pages() -> None:
     node = single_node()
+    node.server.callbacks.long_reads._held_bytes_max = 2 << 20
     node.ask([b"SADD", b"s", bytes(2 << 20)])
     clients = [node.connect() for _ in range(4)]
     for client in clients:

@@ -145,7 +145,7 @@ def test_a_long_chunk_is_parsed_in_parts() -> None:
 
 def test_ended_subscriptions_free_their_memory() -> None:
     """A client that kept one of 65,536 subscriptions still took 2.8 MB."""
-    subscriptions = Subscriptions()
+    subscriptions = Subscriptions(128 << 20)
     for number in range(1000):
         subscriptions.add(0, CHANNEL, b"%d" % number)
         subscriptions.add(number, CHANNEL, b"0")

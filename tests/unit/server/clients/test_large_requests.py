@@ -10,7 +10,6 @@ import pytest
 
 from raftkv.server.clients.waiting import ORDER
 from raftkv.server.command_table import Sliced
-from raftkv.server.commands.data import steps
 from raftkv.server.executor import long_reads
 from raftkv.server.resp.replies import REPLY_TOO_LONG, WRONG_TYPE, ReplySet
 from tests.support.driven.cluster import Client, single_node
@@ -87,7 +86,7 @@ def test_a_read_collects_only_as_much_as_a_reply_may_have(monkeypatch: pytest.Mo
     members = numbers(100)
     replica.write(b"SADD", b"s", *members)
     assert run(replica, "ZUNION 1 s") == sorted(members)
-    monkeypatch.setattr(steps, "REPLY_BYTES_MAX", 16 << 10)
+    monkeypatch.setattr(replica.executor.keyspace, "reply_bytes_max", 16 << 10)
     assert run(replica, "SORT_RO s") == REPLY_TOO_LONG
 
 
@@ -113,9 +112,8 @@ def test_a_read_of_many_sets_sees_them_as_they_were_when_it_began() -> None:
     assert replica.read(*args) == WRONG_TYPE
 
 
-def test_the_sets_that_a_read_holds_count_as_its_reply(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(steps, "REPLY_BYTES_MAX", 1 << 20)
-    replica = Replica()
+def test_the_sets_that_a_read_holds_count_as_its_reply() -> None:
+    replica = Replica(reply_bytes_max=1 << 20)
     replica.write(b"SADD", b"s", bytes(1000))
     assert run(replica, "SINTER" + " s" * 3000) == REPLY_TOO_LONG
 

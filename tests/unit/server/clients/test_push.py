@@ -118,9 +118,8 @@ def test_reads_of_the_transaction_that_turns_tracking_on_are_invalidated() -> No
 
 
 def test_limits_of_the_table_invalidate_more_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tracking, "_SIZE_BYTES_MAX", 1000)
     monkeypatch.setattr(tracking, "_BROADCAST_BYTES_MAX", 1000)
-    node = single_node()
+    node = single_node(tracked_bytes_max=1000)
     client = tracker(node)
     assert [client.ask(f"GET {key}") for key in "abc"] == [[None], [None], [None, A]]
     assert b"tracking_total_keys:2\r\ntracking_total_items:2\r\n" in node.ask("INFO stats")[0]
@@ -130,9 +129,8 @@ def test_limits_of_the_table_invalidate_more_keys(monkeypatch: pytest.MonkeyPatc
 
 def test_a_long_key_does_not_displace_the_keys_of_other_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     """A key of 64 MB made the node invalidate its whole table in one step."""
-    monkeypatch.setattr(tracking, "_SIZE_BYTES_MAX", 1000)
     monkeypatch.setattr(tracking, "_OPEN_BYTES_MAX", 100)
-    node = single_node()
+    node = single_node(tracked_bytes_max=1000)
     client = tracker(node)
     client.ask("GET a")
     assert tracker(node).ask("GET " + "x" * 1000) == [None, ALL]

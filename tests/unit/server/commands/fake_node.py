@@ -151,11 +151,13 @@ class FakeNode:
     health: HealthStatus = field(default_factory=HealthStatus)
     keys_by_slot: dict[int, list[bytes]] = field(default_factory=dict)
     first_index: int = 41
-    tracked: TrackedKeys = field(default_factory=lambda: TrackedKeys(KeyListeners(), lambda *_: None))
+    tracked: TrackedKeys = field(
+        default_factory=lambda: TrackedKeys(KeyListeners(48 << 20), lambda *_: None, bytes_max=64 << 20)
+    )
     users: Users = field(default_factory=Users)
     has_caught_up: bool = True
     reports_loading: bool = False
-    pubsub: Any = field(default_factory=lambda: SimpleNamespace(subscriptions=Subscriptions()))
+    pubsub: Any = field(default_factory=lambda: SimpleNamespace(subscriptions=Subscriptions(128 << 20)))
     shards: Any = field(default_factory=lambda: SimpleNamespace(number=0, is_restored=False))
     monitors: Monitors = field(default_factory=monitors)
     settings: ServerSettings = field(default_factory=lambda: ServerSettings(ServerConfig()))

@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 
 from raftkv.engine.config.addresses import Member, Members
 from raftkv.engine.config.settings import ConfigError, is_loopback
-from raftkv.engine.config.values import Size
+from raftkv.engine.config.values import Derived, Size
 from raftkv.server.config.runtime import ServerSettings, SettingRefused
 from raftkv.server.config.settings import ServerConfig
-from raftkv.server.config.sources import SETTINGS, Setting, config_from, read_toml
+from raftkv.server.config.sources import DERIVED_FROM, SETTINGS, Setting, config_from, read_toml
 from tests.unit.server.config.test_tls_settings import TLS_NEEDS, TLS_VALUES
 
 THREE = "1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003"
@@ -60,22 +60,18 @@ OTHER_VALUES = {
     "request_timeout_ms": "1000",
     "leader_wait_ms": "500",
     "batch_wait_ms": "0.5",
-    "command_bytes_max": "33554432",
     "clients_max": "100",
     "idle_timeout_s": "60",
     "tcp_keepalive_s": "0",
     "query_buffer_bytes_max": "536870912",
     "clients_bytes_max": "100mb",
-    "bulk_bytes_max": "268435456",
+    "bulk_bytes_max": "100mb",
     "output_buffer_bytes_max": "134217728",
     "output_buffer_soft_bytes_max": "1048576",
     "output_buffer_soft_s": "60",
-    "uncommitted_bytes_max": "134217728",
     "snapshot_rate_bytes_max": "0",
-    "log_cache_bytes_max": "16777216",
-    "cache_bytes_max": "1048576",
-    "block_cache_bytes": "1048576",
-    "write_buffer_bytes": "1048576",
+    "memory": "1gb",
+    "debug_sizes": "cache_bytes_max=1mb",
     "join": "127.0.0.1:7001@17001",
     "join_in_place_of": "2",
     "join_as_learner": "yes",
@@ -110,12 +106,13 @@ def refusal(
 
 def test_every_field_is_described() -> None:
     """All sources use the same description of a setting. Its default must be valid."""
-    assert sorted(each.key for each in SETTINGS) == sorted(field.name for field in fields(ServerConfig))
+    keys = [*(each.key for each in SETTINGS), *DERIVED_FROM, "smallest_memory"]
+    assert sorted(keys) == sorted(field.name for field in fields(ServerConfig))
     assert set(OTHER_VALUES) == {setting.key for setting in SETTINGS}
     for setting in SETTINGS:
         assert setting.help
         assert setting.kind.allowed
-        assert setting.kind.check(setting.default) == setting.default
+        assert isinstance(setting.default, Derived) or setting.kind.check(setting.default) == setting.default
 
 
 @pytest.mark.parametrize("setting", SETTINGS, ids=lambda setting: setting.key)
@@ -192,8 +189,8 @@ def test_unknown_key_names_its_source_and_the_nearest() -> None:
         ("data_dir", "", "a line of text, not empty"),
         ("data_dir", "a\nb", "a line of text, not empty"),
         ("clients_max", None, "a whole number from 1 to 1000000"),
-        ("cache_bytes_max", "64 parsecs", "a size from 1024 to "),
-        ("cache_bytes_max", 1023, "a size from 1024 to "),
+        ("log_tail_bytes", "64 parsecs", "a size from 1024 to "),
+        ("log_tail_bytes", 1023, "a size from 1024 to "),
         ("members", 3, "a [[members]] table"),
         ("members", [3], "a [[members]] table"),
     ],
@@ -378,8 +375,9 @@ def test_wildcard_is_never_announced() -> None:
 
 
 def test_limits_that_contradict_are_refused() -> None:
-    """With a `command_bytes_max` above 512 MB, an entry might be too large to be sent."""
-    assert "from 1024 to 536870912 bytes" in refusal({"command_bytes_max": "513mb"})
+    """With a `bulk_bytes_max` above 512 MB, an entry might be too large to be sent."""
+    assert "from 1048576 to 536870912 bytes" in refusal({"bulk_bytes_max": "513mb"})
+    assert "this node is too small" in refusal({"bulk_bytes_max": "64mb", "memory": "1gb"})
     assert refusal({"heartbeat_interval_ms": 300}) == (
         "heartbeat_interval_ms: 300 must be at most half of election_timeout_ms (500)"
     )

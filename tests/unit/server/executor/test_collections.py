@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 
 from raftkv.server.command_table import Sliced
-from raftkv.server.commands.data import steps
 from raftkv.server.executor.runner import TOO_LARGE
 from raftkv.server.keyspace.layout import ELEMENTS, key_row, unpack_value
 from raftkv.server.resp.replies import REPLY_TOO_LONG, Error
@@ -385,7 +384,7 @@ def test_a_reply_of_short_stream_entries_takes_about_the_memory_of_its_limit(
     replica = Replica()
     for number in range(1, 501):
         run(replica, f"XADD s {number}-1 field value")
-    monkeypatch.setattr(steps, "REPLY_BYTES_MAX", 1 << 20)
+    monkeypatch.setattr(replica.executor.keyspace, "reply_bytes_max", 1 << 20)
     tracemalloc.start()
     try:
         reply = run(replica, "XREAD STREAMS" + " s" * 20 + " 0" * 20)

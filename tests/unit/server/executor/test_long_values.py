@@ -130,9 +130,9 @@ def test_a_pipeline_does_not_queue_a_long_read_behind_each_write(
     assert not any(isinstance(answer, ReplyError) for answer in answers)
 
 
-def test_a_blocked_read_that_is_refused_frees_its_long_entry_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(long_reads, "_HELD_BYTES_MAX", 0)
+def test_a_blocked_read_that_is_refused_frees_its_long_entry_at_once() -> None:
     node = single_node()
+    node.server.callbacks.long_reads._held_bytes_max = 0
     readers = [node.connect_like_http() for _ in range(20)]
     for reader in readers:
         reader.ask("XREAD BLOCK 0 STREAMS s $")
@@ -161,7 +161,7 @@ def test_a_stream_with_the_highest_count_of_deliveries_can_be_restored() -> None
 
 
 def test_a_list_that_is_too_long_is_refused_before_it_is_copied() -> None:
-    work = Sliced(encode_in_steps([LONG] * 200, 2))
+    work = Sliced(encode_in_steps([LONG] * 200, 2, 128 << 20))
     assert peak_bytes(work.run) < len(LONG)
     assert work.result == encode(REPLY_TOO_LONG, 2)
 
@@ -177,8 +177,8 @@ def test_mget_of_long_cached_values_is_a_long_read() -> None:
 
 @pytest.mark.parametrize("line", ["SCAN 0", "RANDOMKEY", "LCS chunks short LEN"])
 def test_queued_long_reads_do_not_each_hold_a_long_string(monkeypatch: pytest.MonkeyPatch, line: str) -> None:
-    monkeypatch.setattr(long_reads, "_HELD_BYTES_MAX", 0)
     node = single_node()
+    node.server.callbacks.long_reads._held_bytes_max = 0
     node.ask(
         *[[b"SET", name * 3 * len(LONG), b""] for name in (b"a", b"b")],
         "SETRANGE chunks 3000000 x",
@@ -204,7 +204,7 @@ def test_long_reads_between_the_writes_of_one_client_are_not_refused() -> None:
 
 def test_a_long_reply_is_copied_in_steps_and_only_once() -> None:
     """In a virtual machine, the first use of 100 MB of memory can take longer than an election timeout."""
-    work, steps_counts = Sliced(encode_in_steps([LONG] * 20, 2)), []
+    work, steps_counts = Sliced(encode_in_steps([LONG] * 20, 2, 128 << 20)), []
     assert peak_bytes(lambda: steps_counts.append(len([*work.steps()]))) < 25 * len(LONG)
     assert steps_counts[0] >= 5
     assert work.result == encode([LONG] * 20, 2)
@@ -212,8 +212,8 @@ def test_a_long_reply_is_copied_in_steps_and_only_once() -> None:
 
 def test_a_queued_long_read_is_refused_after_much_was_written(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its iterator keeps RocksDB's write buffers in memory. EXPIRE writes the whole value again."""
-    monkeypatch.setattr(long_reads, "_WRITTEN_BYTES_MAX", 3 * len(LONG) // 2)
     node = single_node()
+    node.server.callbacks.long_reads._written_bytes_max = 3 * len(LONG) // 2
     node.ask([b"SET", b"k", LONG])
     early, late = node.connect(), node.connect()
     with monkeypatch.context() as busy:

@@ -167,5 +167,8 @@ def test_a_run_of_replies_is_what_its_replies_are(replies: list[Reply], protocol
 def test_a_reply_of_many_long_values_is_refused() -> None:
     """A request of 2 KB could return the same value of 8 MB a hundred times."""
     values = [bytes(8 << 20)] * 17
-    assert encode(values, 2) == b"-ERR the reply would be longer than 128 MB, request less at a time\r\n"
+    assert (
+        encode(values, 2, 128 << 20)
+        == b"-ERR the reply is too long for this node's memory, request less at a time\r\n"
+    )
     assert len(encode(values[:15], 2)) > 15 * (8 << 20)

@@ -1,0 +1,142 @@
+"""Finds out how much memory a node has, and divides it among caches, buffers and commands.
+
+Caches and buffers follow the node's own memory. The sizes of values and writes follow the memory of the
+cluster's smallest node, because every node has to store each write. A write is in memory about ten times on
+its way through a node, so half of the memory is left for that. `tests/integration/test_memory.py` measures
+the peaks.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path, PurePosixPath
+from typing import Final, Self
+
+from raftkv.engine.config.settings import COMMAND_BYTES_MAX
+from raftkv.engine.config.values import Derived
+
+_MB: Final = 1 << 20
+_GB: Final = 1 << 30
+
+MEMORY_MIN: Final = 256 * _MB
+#: A node needs this many times the size of the largest value.
+MEMORY_PER_VALUE: Final = 20
+#: The name of the `SmallestNode` among the cluster's stored settings.
+SMALLEST_NODE: Final = "smallest-node"
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class SmallestNode:
+    """The node with the least memory. The cluster stores it while its nodes differ in size."""
+
+    memory: int
+    #: Such as "node 3 of shard 2".
+    name: str
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        memory, _, name = text.partition(" ")
+        return cls(int(memory), name)
+
+    def __str__(self) -> str:
+        return f"{self.memory} {self.name}"
+
+    def objection_to(self, bulk_bytes: int) -> str:
+        """Return why this node can't take values of this size, or "" if it can."""
+        needed_bytes = bulk_bytes * MEMORY_PER_VALUE
+        if needed_bytes <= self.memory:
+            return ""
+        return (
+            f"{self.name} is too small: it has {self.memory // _MB} MB of memory,"
+            f" and values of this size need {-(-needed_bytes // _MB)} MB"
+        )
+
+
+def node_sizes(memory: int) -> dict[str, int]:
+    """Return the sizes that follow from a node's own memory, by their fields in `ServerConfig`.
+
+    Requests and replies have room for the largest write that this memory can ever allow. So a value stays
+    readable after `bulk_bytes_max` was lowered.
+    """
+    return {
+        "cache_bytes_max": max(memory // 16, (memory - _GB) // 4),
+        "block_cache_bytes": memory // 32,
+        # These three only bridge a delay, so they stop growing.
+        "write_buffer_bytes": min(memory // 32, 64 * _MB),
+        "uncommitted_bytes_max": min(memory // 32, 64 * _MB),
+        "log_cache_bytes_max": min(memory // 64, 32 * _MB),
+        "query_buffer_bytes_max": min(memory // 16, _GB),
+        "reply_bytes_max": min(memory // 16, _GB),
+        "output_buffer_bytes_max": memory // 8,
+        "clients_bytes_max": memory // 8,
+        "http_bytes_max": memory * 5 // 32,  # three copies of the largest value
+        # These stop growing, because they also limit the pause if all clients leave at once.
+        "watched_bytes_max": min(memory // 32, 48 * _MB),
+        "tracked_bytes_max": min(memory // 32, 64 * _MB),
+        "subscribed_bytes_max": min(memory // 16, 128 * _MB),
+    }
+
+
+def write_sizes(smallest_memory: int, wanted_bulk_bytes: int) -> dict[str, int]:
+    """Return the sizes that are the same on all nodes, if the smallest one has this memory."""
+    usual_bytes = min(smallest_memory // 32 // _MB, 256) * _MB
+    bulk_bytes = min(wanted_bulk_bytes, smallest_memory // MEMORY_PER_VALUE)
+    if isinstance(wanted_bulk_bytes, Derived):
+        bulk_bytes = Derived(usual_bytes)
+    return {
+        "bulk_bytes_max": bulk_bytes,
+        "command_bytes_max": min(max(bulk_bytes, usual_bytes) * 5 // 4, COMMAND_BYTES_MAX),
+        # Half of it must exceed the longest value. `lua.decoders` needs the lower bound.
+        "script_bytes_max": max(3 * bulk_bytes, 48 * _MB),
+    }
+
+
+def default_memory(nodes_count: int = 1) -> int:
+    """Return the memory for each of so many nodes that share this container or machine, in whole MB."""
+    machine_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    return max(MEMORY_MIN, available_memory(Path("/"), machine_bytes) // nodes_count // _MB * _MB)
+
+
+def available_memory(root: Path, machine_bytes: int) -> int:
+    """Return the lowest limit of this process's control group and its parents, or else half the machine.
+
+    `root` is the directory that has /proc and /sys.
+    """
+    limits = []
+    for group in control_groups(root):
+        for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):
+            limits += _lines_of(group / name)
+        # Version 1 also reports the limits of parents that a container can't see.
+        limits += [
+            line.removeprefix("hierarchical_memory_limit ") for line in _lines_of(group / "memory.stat")
+        ]
+    # Without a limit, version 2 says "max", and version 1 a huge number.
+    binding = [int(text) for text in limits if text.isdecimal() and int(text) < machine_bytes]
+    return min(binding, default=machine_bytes // 2)
+
+
+def control_groups(root: Path) -> Iterator[Path]:
+    """Yield the directories of the control groups that may limit this process's memory, innermost first."""
+    own = {}
+    for line in _lines_of(root / "proc/self/cgroup"):
+        _, controllers, path = line.split(":", 2)
+        if not controllers or "memory" in controllers.split(","):
+            own["cgroup" if controllers else "cgroup2"] = PurePosixPath(path)
+    for line in _lines_of(root / "proc/self/mountinfo"):
+        _, _, _, mounted, mount_point, *_, kind, _, options = line.split(" ")
+        has_memory = kind == "cgroup2" or "memory" in options.split(",")
+        if kind in own and has_memory:
+            # A container may have only its own group mounted.
+            inner = own[kind].relative_to(mounted) if own[kind].is_relative_to(mounted) else PurePosixPath()
+            for group in (inner, *inner.parents):
+                yield root / mount_point.lstrip("/") / group
+
+
+def _lines_of(path: Path) -> list[str]:
+    """Return no lines for a file that the system lacks or hides."""
+    try:
+        return [os.fsdecode(line) for line in path.read_bytes().split(b"\n") if line]
+    except (FileNotFoundError, PermissionError):
+        return []

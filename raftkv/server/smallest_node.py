@@ -1,0 +1,64 @@
+"""Stores which node of the cluster has the least memory, so that all nodes use one limit for values.
+
+Nodes report their memory when they connect, and shards pass that on in their reports. The leader, with shards
+that of shard 1, stores the smallest node among the cluster's settings. Nodes of one size need no such row.
+
+A smaller node is never refused, because the cluster may need its vote. It lowers the limit instead. The limit
+only rises while all nodes are connected: a missing one may be small, and has to store every write later.
+"""
+
+from __future__ import annotations
+
+from raftkv.engine.status import NodeStatus
+from raftkv.server.commands.admin.config import RESET_SETTINGS, STORE_SETTINGS
+from raftkv.server.config.memory import MEMORY_MIN, SMALLEST_NODE, SmallestNode
+from raftkv.server.resp.replies import Reply
+from raftkv.server.session.session import NodeView
+from raftkv.server.shards.writer import StepWriter
+from raftkv.server.slots.table import FIRST_SHARD
+
+
+class SmallestNodeTracker:
+    def __init__(self, node: NodeView, writer: StepWriter) -> None:
+        self._node = node
+        self._writer = writer
+        self._is_writing = False
+
+    def find(self, status: NodeStatus) -> SmallestNode | None:
+        """Return the smallest node as far as this node knows. None if all have the same size."""
+        nodes = self._nodes(status)
+        known = [each for each in nodes if each.memory >= MEMORY_MIN]
+        stored = self._node.settings.smallest_node
+        if stored and len(known) < len(nodes):
+            return min([stored, *known], key=lambda each: each.memory)
+        return min(known) if len({each.memory for each in known}) > 1 else None
+
+    def _nodes(self, status: NodeStatus) -> list[SmallestNode]:
+        """Return the nodes of all shards. The memory of those that are not connected is 0."""
+        shards = self._node.shards
+        suffix = f" of shard {shards.number}" if shards.number else ""
+        nodes = [SmallestNode(each.memory, f"node {each.node_id}{suffix}") for each in status.members]
+        for number in {shard.number for shard in shards.map.shard_list.shards} - {shards.number}:
+            if report := shards.map.reports.get(number):
+                for each in report.members:
+                    nodes.append(SmallestNode(each.memory, f"node {each.node.node_id} of shard {number}"))
+            else:
+                nodes.append(SmallestNode(0, f"shard {number}"))
+        return nodes
+
+    def on_second(self, status: NodeStatus) -> None:
+        """As the leader, store the smallest node if it has changed. The next call repeats a failed write."""
+        node = self._node
+        ownership = node.keyspace.ownership
+        owns_settings = ownership is None or (ownership.is_serving and node.shards.number == FIRST_SHARD)
+        if self._is_writing or not (owns_settings and node.engine.group.is_serving):
+            return
+        smallest = self.find(status)
+        if smallest != node.settings.smallest_node:
+            name = SMALLEST_NODE.encode()
+            command = [STORE_SETTINGS, name, str(smallest).encode()] if smallest else [RESET_SETTINGS, name]
+            self._is_writing = True
+            self._writer.submit_command(command, 0, self._on_reply)
+
+    def _on_reply(self, _reply: Reply) -> None:
+        self._is_writing = False
