@@ -114,6 +114,14 @@ class DatabaseCache:
             if cache.size_bytes > cache.bytes_max:
                 cache.trim(self, key)
 
+    def on_deleted(self, key: CacheKey, freed_bytes: int) -> None:
+        """Account for the value of a deleted key. Its record goes first, unless it is used again."""
+        records = self.shards[hash(key) & SHARD_MASK]
+        if (record := records.get(key)) is not None:
+            self._cache.size_bytes -= freed_bytes
+            record.spared_ms = record.used_ms
+            records.move_to_end(key, False)
+
     def drop(self, key: CacheKey) -> None:
         """Remove a record, if it is cached."""
         record = self.shards[hash(key) & SHARD_MASK].pop(key, None)

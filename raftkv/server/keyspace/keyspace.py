@@ -828,7 +828,7 @@ class Keyspace:
         record.expires_ms = record.version = 0
         record.index = self.index
         record.value = b""
-        self.db_cache.resize(key, -size_bytes)
+        self.db_cache.on_deleted(key, size_bytes)
 
     def _move_first_expiry(self, record: Record, after_ms: int) -> None:
         """Move a key's `fields` row to the earliest expiry in its new value, where 0 means none."""

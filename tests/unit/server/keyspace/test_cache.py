@@ -5,6 +5,7 @@ from __future__ import annotations
 import weakref
 
 from raftkv.server.keyspace.cache import CHANCES_MAX, Record, RecordCache, cost_bytes
+from tests.support.executor import Replica
 
 
 def record() -> Record:
@@ -66,3 +67,13 @@ def test_frequent_clearing_keeps_a_limited_amount() -> None:
         references += [weakref.ref(shard) for shard in cache.of(0).shards if shard]
         cache.clear()
     assert sum(reference() is not None for reference in references) == 20
+
+
+def test_deleted_keys_do_not_displace_older_ones() -> None:
+    """The finished jobs of a queue would otherwise fill the cache."""
+    replica = Replica(cache_bytes_max=4000 * cost_bytes(b"0000", record()))
+    lasting = [b"k%03d" % number for number in range(100)]
+    replica.apply(*[[b"SET", key, b""] for key in lasting])
+    for number in range(4600):
+        replica.apply([b"SET", b"%04d" % number, b""], [b"DEL", b"%04d" % number])
+    assert all(map(replica.executor.keyspace.db_cache.get, lasting))
