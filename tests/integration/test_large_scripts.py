@@ -24,7 +24,7 @@ DIVISOR: Final = 1 if IS_FULL_SIZE else 20
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("cluster")) as running:
+    with Cluster(tmp_path_factory.mktemp("cluster"), settings={"memory": "4gb"}) as running:
         running.start_and_wait()
         yield running
 

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from raftkv.cli.up.directory import ClusterDir, ClusterShape, toml_text
 from raftkv.engine.config.settings import ConfigError
+from raftkv.server.config.memory import default_memory
 from raftkv.server.config.sources import config_from, read_toml
 from tests.integration.cli.command import raftkv
 from tests.support.ports import free_port_run
@@ -162,6 +163,14 @@ def test_node_configuration_is_what_was_asked_for(tmp_path: Path) -> None:
     assert [member.address for member in config.members] == ["127.0.0.1:7301", "127.0.0.1:7302"]
     assert config.data_dir == str(tmp_path / 'a "quoted" dir' / "node2")
     assert (config.slice_ms, config.log_level, config.batch_wait_ms) == (4, "debug", 0.25)
+
+
+def test_the_nodes_of_all_shards_share_the_memory_unless_it_is_given(tmp_path: Path) -> None:
+    directory = ClusterDir(tmp_path, ClusterShape(nodes=3, port=7301, shards=2))
+    directory.close()
+    share_mb = max(256, (default_memory() >> 20) // 6)
+    assert f'memory = "{share_mb}mb"' in directory.config_texts({}, {})[6]
+    assert f"memory = {1 << 30}" in directory.config_texts({}, {"memory": "1gb"})[6]
 
 
 def test_any_password_reaches_the_nodes(tmp_path: Path) -> None:
