@@ -1,0 +1,65 @@
+"""Decides when a client with a long pipeline gets only a short turn. `WriteQueue` decides whose turn it is.
+
+The state machine may run a whole batch in one step, without looking at the clock. That doubles the speed of
+2,000 insertions into one tree, but it takes 100 ms, and another client's write waits for three such entries
+until it is answered. So a pipeline runs in whole batches only while no other client writes.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from operator import itemgetter
+from typing import Final
+
+from raftkv.engine.group.pending import PendingBatch, Source
+
+#: A short turn ends its entry after this time. The clock is read after each step of so many commands.
+SHORT_TURN_NS: Final = 4_000_000
+STEP_COMMANDS_MAX: Final = 32
+#: A pipeline is long if a batch has more consecutive commands of it.
+LONG_PIPELINE_COUNT: Final = 256
+#: For so long, a client counts as having a long pipeline, or as not being alone.
+_MEMORY_NS: Final = 2_000_000_000
+
+
+@dataclass(slots=True)
+class _Pipeline:
+    #: Number of the last batch with commands of this client.
+    batch_number: int
+    long_until_ns: int = 0
+    shared_until_ns: int = 0
+
+
+class LongPipelines:
+    """The clients of all nodes whose long pipelines this leader has run lately."""
+
+    def __init__(self) -> None:
+        self.by_client: dict[tuple[Source, int], _Pipeline] = {}
+        self._batch_number = 0
+
+    def maybe_shorten_turn(self, batch: PendingBatch, now_ns: int) -> bool:
+        """Record that a batch is about to run. Return True if it gets a short turn.
+
+        While `by_client` is empty, batches of up to `LONG_PIPELINE_COUNT` commands need no call.
+        """
+        if not self.by_client and max(map(itemgetter(2), batch.waiters)) <= LONG_PIPELINE_COUNT:
+            return False
+        self.by_client = {key: each for key, each in self.by_client.items() if now_ns < each.long_until_ns}
+        previous_number = self._batch_number
+        self._batch_number += 1
+        source = batch.source
+        client_ids = batch.client_ids()
+        for client_id, (_, _, count) in zip(client_ids, batch.waiters, strict=True):
+            if count > LONG_PIPELINE_COUNT:
+                long = self.by_client.setdefault((source, client_id), _Pipeline(previous_number))
+                long.long_until_ns = now_ns + _MEMORY_NS
+
+        is_short = False
+        present = set(client_ids)
+        for (its_source, client_id), pipeline in self.by_client.items():
+            if its_source == source and client_id in present:
+                if len(present) > 1 or pipeline.batch_number != previous_number:
+                    pipeline.shared_until_ns = now_ns + _MEMORY_NS
+                pipeline.batch_number = self._batch_number
+                is_short |= now_ns < pipeline.shared_until_ns
+        return is_short
