@@ -108,6 +108,7 @@ class ForwardOutbox:
     def forward(self, batch: PendingBatch, *, term: int, to: int, now_ns: int) -> Forward:
         """Add a batch to the open ones, and return the message that forwards it."""
         assert self.may_forward(term), "an older batch is open in an earlier term"
+        assert batch.count or batch.left_ids, "an empty batch would cancel the open ones"
         if term != self._term:
             self._term = term
             self._newest_number = 0

@@ -546,7 +546,8 @@ class Proposals:
 
         for batch in repeated:
             batch.take_back()
-        self._queue.put_back(repeated)
+        # Empty batches only measure entries; see `make_entry`.
+        self._queue.put_back([batch for batch in repeated if batch.count or batch.left_ids])
         sinks = [waiter[0] for batch in repeated for waiter in batch.waiters]
         left_ids = {sink.client_id for sink in sinks if self._callbacks.has_left(sink)}
         rejected += self._queue.drop_clients(None, left_ids)
