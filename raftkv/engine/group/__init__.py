@@ -5,7 +5,7 @@ Start with `Group._turn` in `group`, which drives everything else. A write is qu
 stores their rows, and only then acknowledges the writes. `reads` holds reads back until the state is recent
 enough. `state_machine` defines what the application has to provide, and `batch` the format of an entry.
 
-The rest supports these: `pending` has the queues, `batching` decides when an entry is made, `clock` keeps
-the log time, `flushes` and `compaction` make the state durable and trim the log, and `transitions` logs
-changes of the role.
+The rest supports these: `pending` has the queues, `batching` decides when an entry is made, `turns` keeps the
+entries of long pipelines short, `clock` keeps the log time, `flushes` and `compaction` make the state durable
+and trim the log, and `transitions` logs changes of the role.
 """

@@ -498,7 +498,7 @@ class Group:
                 return
 
         # Propose or forward the queued writes, ask to confirm reads, and hand entries to the log and peers.
-        self.proposals.begin_turn()
+        has_backlog = self.proposals.begin_turn()
         if self._is_expiry_wanted:
             self._is_expiry_wanted = False
             self._maybe_expire()
@@ -507,7 +507,11 @@ class Group:
             if self.reads.queued and not self.has_lease(now_ns):
                 self.reads.confirm_queued()
             self.reads.ask(now_ns)
-        self._advance()
+        if not has_backlog:
+            self._advance()
+        else:  # the next entry will take long, so forwarded writes are queued and replies are sent before it
+            while self.core.has_ready():
+                self._carry_out(self.core.ready())
 
         # Apply committed entries, store their rows, and reply.
         is_following = self.core.role is not LEADER

@@ -435,7 +435,8 @@ class WriteQueue:
         return batch
 
     def drop_forwarded(self) -> None:
-        """Drop all commands that other nodes forwarded."""
+        """Drop all commands that other nodes forwarded, because this node does not lead."""
+        self.served = None
         if len(self._batches) != len(self._own):
             self._batches = self._own.copy()
             self.forwarded_bytes = 0

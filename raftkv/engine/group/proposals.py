@@ -276,13 +276,14 @@ class Proposals:
 
     # -- propose or forward -----------------------------------------------------------------
 
-    def begin_turn(self) -> None:
-        """Handle the beginning of a turn."""
+    def begin_turn(self) -> bool:
+        """Handle the beginning of a turn. Return True if the last entry has left commands in the queue."""
         self._batcher.begin_turn()
         self._turn_ns = 0
         if self._pending:
             core = self._core
             self._pending.note_progress(core.persisted_index, core.commit_index, self._clock.now_ns())
+        return self._queue.served is not None
 
     def advance(self) -> None:
         """Propose or forward the queued commands that need not wait any longer."""
