@@ -69,6 +69,8 @@ log = logging.getLogger(__name__)
 _ENTRIES_IN_FLIGHT_MAX: Final = 64
 #: While the next batch waits for its rows, those of so many queued commands are loaded too.
 _PREFETCHED_COMMANDS_MAX: Final = 256
+#: Pipelines may fill a third of the queue. So those of two followers also leave room at the leader.
+_PIPELINES_DIVISOR: Final = 3
 
 
 class NoSpace(ProposalDropped):
@@ -94,7 +96,6 @@ class Proposals:
         "_left_ids",
         "_log_clock",
         "_machine",
-        "_memory_bytes",
         "_origins",
         "_outbox",
         "_paused_until_ns",
@@ -115,6 +116,8 @@ class Proposals:
         "disk_pressure",
         "keeps_up",
         "leaders_count",
+        "memory_bytes",
+        "pipelines_bytes_max",
         "reports_count",
     )  # fmt: skip
 
@@ -155,7 +158,7 @@ class Proposals:
         #: Batches of this node's clients, oldest first, including some answered ones.
         self._counted_batches: deque[PendingBatch] = deque()
         #: Total memory of their requests. Answered batches count until the next batch begins.
-        self._memory_bytes = 0
+        self.memory_bytes = 0
         #: The clients whose writes the next turn drops; see `drop_writes`.
         self._left_ids: set[int] = set()
         self._batcher = Batcher()
@@ -184,6 +187,8 @@ class Proposals:
         #: Decides which writes are refused for lack of disk space; see `limit_to_space`.
         self.disk_pressure = DiskPressure.NONE
         self._queue_bytes_max = config.uncommitted_bytes_max
+        #: From this `memory_bytes` on, clients with unanswered writes should leave the room to the others.
+        self.pipelines_bytes_max = self._queue_bytes_max // _PIPELINES_DIVISOR
         #: node id -> the disk pressure that it reported last, and when. And the number of reports.
         self._pressures: dict[int, tuple[DiskPressure, int]] = {}
         self.reports_count = 0
@@ -213,12 +218,12 @@ class Proposals:
         """
         if self.disk_pressure and any(map(self.lacks_space_for, commands)):
             raise NoSpace
-        if self._memory_bytes >= self._queue_bytes_max and not self.maybe_make_room():
+        if self.memory_bytes >= self._queue_bytes_max and not self.maybe_make_room():
             raise ProposalDropped("the queue of proposals is full")
         args_count = len(commands[0]) if len(commands) == 1 else sum(map(len, commands))
         memory_bytes = size_bytes + ARG_MEMORY_BYTES * args_count
         batch = self._queue.add(sink, first_slot, context, commands, size_bytes, memory_bytes)
-        self._memory_bytes += memory_bytes
+        self.memory_bytes += memory_bytes
         if batch.size_bytes == size_bytes:  # an older batch has a turn scheduled, or waits for an event
             self._forget_answered()
             self._counted_batches.append(batch)
@@ -226,15 +231,16 @@ class Proposals:
             self._wake()
         return batch
 
-    def maybe_make_room(self) -> bool:
+    def maybe_make_room(self, *, for_pipeline: bool = False) -> bool:
         """Stop counting answered batches. Return True if the queue takes more commands, of any size."""
         if not self._queue_bytes_max:
             return False
-        if self._memory_bytes >= self._queue_bytes_max:  # a deposed leader's may be answered out of order
+        bytes_max = self.pipelines_bytes_max if for_pipeline else self._queue_bytes_max
+        if self.memory_bytes >= bytes_max:  # batches may be answered out of order
             batches = sorted(self._counted_batches, key=attrgetter("is_answered"), reverse=True)
             self._counted_batches = deque(batches)
             self._forget_answered()
-        return self._memory_bytes < self._queue_bytes_max or not self._counted_batches
+        return self.memory_bytes < bytes_max or not self._counted_batches
 
     def take_forwards(self, forwards: list[Forward | DiskPressureReport]) -> None:
         """Note disk pressure. As the leader, queue the writes that followers forwarded in this term.
@@ -628,7 +634,7 @@ class Proposals:
     def _forget_answered(self) -> None:
         batches = self._counted_batches
         while batches and batches[0].is_answered:
-            self._memory_bytes -= batches.popleft().memory_bytes
+            self.memory_bytes -= batches.popleft().memory_bytes
 
     # -- leaders, and whether this node keeps up with them ----------------------------------
 
@@ -666,6 +672,7 @@ class Proposals:
         """
         self.disk_pressure = pressure
         self._queue_bytes_max = min(queue_bytes_max, self._settings.config.uncommitted_bytes_max)
+        self.pipelines_bytes_max = self._queue_bytes_max // _PIPELINES_DIVISOR
 
     def lacks_space_for(self, command: list[bytes]) -> bool:
         """True if `submit` refuses this command for lack of disk space."""

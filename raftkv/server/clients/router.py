@@ -140,7 +140,7 @@ class Router:
     def _maybe_make_room(self, size_bytes: int) -> bool:
         """Return True if requests that are no writes can join the queue of writes now."""
         context = self._context
-        has_room = size_bytes <= context.long_bytes and self._proposals.maybe_make_room()
+        has_room = size_bytes <= context.long_bytes and self._proposals.maybe_make_room(for_pipeline=True)
         has_leader = context.takes_writes(forwards=self._session.is_standalone)
         return has_room and has_leader and not self._proposals.disk_pressure
 
@@ -189,11 +189,14 @@ class Router:
         return self._submit(specs, requests, size_bytes)
 
     def _submit(self, specs: Specs, requests: list[list[bytes]], size_bytes: int) -> Started:
+        proposals = self._proposals
+        if proposals.memory_bytes >= proposals.pipelines_bytes_max and not self._maybe_make_pipeline_room():
+            self._timer.start()
+            return 0, Wait(NODE, self._maybe_make_pipeline_room)
         count = len(requests)
-        session = self._session
         slot = self._replies.reserve(count)
         try:
-            self._proposals.submit(self._client, slot, session.context, requests, size_bytes)
+            proposals.submit(self._client, slot, self._session.context, requests, size_bytes)
         except NoSpace:
             self._replies.release(count)
             # A batch may mix deletions with other writes. Handle only the leading requests
@@ -218,6 +221,10 @@ class Router:
         if self._timer.since_ns is not None:
             self._timer.reset()
         return count, None
+
+    def _maybe_make_pipeline_room(self) -> bool:
+        """Return False if the client must leave the rest of the queue to clients without pending replies."""
+        return not self._replies.pending or self._proposals.maybe_make_room(for_pipeline=True)
 
     # -- requests that this node can't serve ------------------------------------------------
 

@@ -141,15 +141,15 @@ def test_an_entry_ends_after_its_time() -> None:
 def test_clients_wait_while_too_many_writes_are_unanswered() -> None:
     """uncommitted_bytes_max: the last write may exceed it."""
     node = single_node(uncommitted_bytes_max=1 << 20)
-    client = node.connect()
+    clients = [node.connect() for _ in range(3)]
     node.disk.is_slow = True
-    for key in b"a", b"b", b"c":
-        client.send([b"SET", key, b"x" * 900_000])
+    for client in clients:
+        client.send([b"SET", b"a", b"x" * 900_000])
     node.cluster.settle()
-    assert client.connection.replies.pending == 2
+    assert [client.connection.replies.pending for client in clients] == [1, 1, 0]
     node.cluster.heal()
     node.cluster.run(20)
-    assert client.replies() == [b"OK"] * 3
+    assert [client.replies() for client in clients] == [[b"OK"]] * 3
 
 
 def test_a_follower_answers_no_copy_of_an_entry_before_its_disk_has_the_first() -> None:

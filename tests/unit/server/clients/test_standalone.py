@@ -254,14 +254,14 @@ def test_without_a_leader_writes_are_refused_in_time() -> None:
 
 
 def test_a_follower_takes_no_more_than_the_limit() -> None:
-    """uncommitted_bytes_max also limits forwarded writes. The last one exceeds it, and further ones wait."""
+    """uncommitted_bytes_max also limits forwarded writes. A pipeline waits once it has a third of that."""
     cluster = three_nodes(uncommitted_bytes_max=1 << 20, command_bytes_max=1 << 20)
     cluster.cut |= {(1, 2), (1, 3)}
     client = cluster[2].connect_standalone()
     for _ in range(8):
         client.send([b"SET", b"a", bytes(200_000)])
         cluster.settle()
-    assert client.connection.replies.pending == 6
+    assert client.connection.replies.pending == 2
     cluster.heal()
     cluster.run(1000)
     assert client.replies() == [b"OK"] * 8
