@@ -1,0 +1,234 @@
+"""Clients take turns, and their writes end with them. Each script takes a whole entry at the leader."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import pytest
+
+from raftkv.engine.group import proposals
+from raftkv.engine.group.pending import PendingBatch, WriteQueue
+from raftkv.engine.group.turns import STEP_COMMANDS_MAX
+from raftkv.server.keyspace.keyspace import Keyspace
+from tests.support.driven.cluster import Client, Cluster, cut_entries, three_nodes
+
+SLOW = "EVAL return(redis.call('INCR','n')) 0"
+at_any_node = pytest.mark.parametrize("node_id", [1, 2])
+
+
+def with_slow_scripts(**settings: Any) -> Cluster:
+    cluster = three_nodes(**settings)
+    cluster[1].executor.scripts.engine.on_begin = lambda _name: pass_time(cluster, 11)
+    return cluster
+
+
+def pass_time(cluster: Cluster, ms: float) -> None:
+    for node in cluster.nodes.values():
+        node.clock.advance(ms)
+
+
+def step(cluster: Cluster) -> None:
+    """Let each node take one turn. `Cluster.settle` would work off the whole queue."""
+    pass_time(cluster, 1)
+    for node in cluster.nodes.values():
+        node.tick()
+    cluster.turn()
+    cluster.sync()
+    cluster.deliver()
+
+
+def step_until(cluster: Cluster, is_done: Callable[[], object]) -> None:
+    for _ in range(2000):
+        if is_done():
+            return
+        step(cluster)
+    raise AssertionError("the condition is still false")
+
+
+def stepped_replies(client: Client) -> list[Any]:
+    step_until(client.cluster, lambda: client.owes_nothing)
+    return client.replies()
+
+
+@pytest.mark.parametrize(("loader_id", "other_id"), [(1, 1), (1, 2), (2, 1), (2, 2), (2, 3)])
+@pytest.mark.parametrize(
+    "requests",
+    [[SLOW] * 20, ["MULTI", SLOW, "EXEC"] * 20, [SLOW, "GET n"] * 20, ["SET a 1"] * 300 + [SLOW] * 20],
+    ids=["scripts", "transactions", "reads between", "cheap at first"],
+)
+def test_a_write_waits_for_one_entry_of_a_pipeline(
+    requests: list[str], loader_id: int, other_id: int
+) -> None:
+    cluster = with_slow_scripts()
+    loader = cluster[loader_id].connect_standalone()
+    other = cluster[other_id].connect_standalone()
+    loader.send(*requests)
+    other.send("INCRBY n 0")
+    assert stepped_replies(other)[0] <= 1
+    assert len(stepped_replies(loader)) == len(requests)
+    assert other.ask("GET n") == [b"20"]
+
+
+def test_pipelines_of_all_nodes_alternate() -> None:
+    """The three clients have the same id."""
+    cluster = with_slow_scripts()
+    clients = [node.connect_standalone() for node in cluster.nodes.values()]
+    for client in clients:
+        client.send(*[SLOW] * 10)
+    for counts in map(stepped_replies, clients):
+        assert counts[6] - counts[3] == 9
+
+
+@at_any_node
+def test_a_pipeline_of_long_values_leaves_room_in_the_queue(node_id: int) -> None:
+    cluster = with_slow_scripts(uncommitted_bytes_max=1 << 20)
+    loader = cluster[node_id].connect_standalone()
+    other = cluster[node_id].connect_standalone()
+    loader.send(*[f"{SLOW} {'x' * 50_000}"] * 30)
+    other.send("INCRBY n 0")
+    assert stepped_replies(other) == [1]
+    assert stepped_replies(loader) == list(range(1, 31))
+
+
+@at_any_node
+def test_a_pipeline_that_advances_has_no_deadline(node_id: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    cut_entries(monkeypatch)
+    monkeypatch.setattr(proposals, "_ENTRIES_IN_FLIGHT_MAX", 1)
+    cluster = three_nodes(request_timeout_ms=300, busy_ms_max=1000, script_ms_max=500)
+    cluster[1].disk.is_slow = True
+    client = cluster[node_id].connect_standalone()
+    client.send(*["INCR n"] * 50)
+    for _ in range(55):
+        cluster[1].writer.finish()
+        cluster.run(50)
+    assert client.replies() == list(range(1, 51))
+
+
+@at_any_node
+def test_a_load_runs_in_whole_batches_only_while_it_is_alone(
+    node_id: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No entry is committed until the whole load has run. So slow links and disks do not slow it down."""
+    cluster = three_nodes()
+    leader = cluster[1]
+    loader = cluster[node_id].connect_standalone()
+    set_strings = Keyspace.set_strings
+
+    def set_slowly(keyspace: Keyspace, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
+        pass_time(cluster, len(keys) / 10)
+        set_strings(keyspace, keys, values)
+
+    def count_entries_of_load() -> int:
+        last_index = leader.core.last_index
+        cluster[2].disk.is_slow = cluster[3].disk.is_slow = True
+        loader.send(*["SET a 1"] * 20 * STEP_COMMANDS_MAX)
+        cluster.settle()
+        count = leader.core.last_index - last_index
+        cluster.heal()
+        assert stepped_replies(loader) == [b"OK"] * 20 * STEP_COMMANDS_MAX
+        return count
+
+    monkeypatch.setattr(Keyspace, "set_strings", set_slowly)
+    assert [count_entries_of_load(), count_entries_of_load()] == [1, 1]
+    leader.ask("INCR other")
+    assert count_entries_of_load() == 10
+    cluster.run(2000)
+    assert count_entries_of_load() == 1
+
+
+# -- clients that leave -------------------------------------------------------------------------
+
+
+def assert_nothing_is_left(cluster: Cluster) -> None:
+    for node in cluster.nodes.values():
+        writes = node.group.proposals
+        writes._forget_answered()
+        assert (writes.is_empty, writes.memory_bytes, writes._queue.forwarded_bytes) == (True, 0, 0)
+
+
+@at_any_node
+@pytest.mark.parametrize("how", ["killed", "reset", "ended"])
+def test_writes_are_dropped_once_replies_cannot_be_delivered(node_id: int, how: str) -> None:
+    cluster = with_slow_scripts()
+    loader, other, admin = (cluster[node_id].connect_standalone() for _ in range(3))
+    loader.send(*[f"EVAL return(redis.call('RPUSH','l',ARGV[1])) 0 {number}" for number in range(30)])
+    other.send(*[SLOW] * 10)
+    step_until(cluster, loader.take)
+    if how == "killed":
+        admin.send(f"CLIENT KILL ID {loader.connection.client_id}")
+    elif how == "reset":
+        loader.socket.abort()
+    else:
+        loader.end()
+    assert stepped_replies(other) == list(range(1, 11))
+    cluster.run(100)
+    (done,) = other.ask("LRANGE l 0 -1")
+    assert done == [b"%d" % number for number in range(len(done))]
+    assert len(done) == 30 if how == "ended" else 0 < len(done) < 8
+    assert_nothing_is_left(cluster)
+
+
+def run_with_faults(seed: int) -> None:
+    """Each client pushes 0, 1, 2, ... to its own list, while clients, messages and leaders are lost."""
+    draw = random.Random(seed)
+    cluster = three_nodes()
+    clients = [cluster[1 + number % 3].connect_standalone() for number in range(9)]
+    counts = [0] * len(clients)
+    for round_number in range(40):
+        for number in draw.choices(range(len(clients)), k=3):
+            for _ in range(0 if clients[number].is_closed else draw.choice((1, 2, 7))):
+                clients[number].send(f"RPUSH l{number} {counts[number]}")
+                counts[number] += 1
+        if round_number % 10 == 9:
+            draw.choice(clients).socket.abort()
+        cluster.cut = {(draw.choice((2, 3)), 1)} if draw.random() < 0.1 else set()
+        for _ in range(3):
+            step(cluster)
+    if seed % 2:
+        cluster.isolate(1)
+        cluster.run_until(lambda: cluster.leader not in (None, cluster[1]))
+    cluster.heal()
+    cluster.run_until(lambda: all(node.group.proposals.is_empty for node in cluster.nodes.values()), 3000)
+    for number, client in enumerate(clients):
+        replies = client.replies()
+        (done,) = cluster[2].connect_standalone().ask(f"LRANGE l{number} 0 -1")
+        assert done == [b"%d" % item for item in range(len(done))], "order"
+        assert replies == list(range(1, len(done) + 1))[: len(replies)], "replies"
+        assert client.is_closed or len(replies) == counts[number]
+    assert_nothing_is_left(cluster)
+
+
+@pytest.mark.parametrize("seed", range(6, 12))
+def test_the_writes_of_each_client_run_once_and_in_order(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    cut_entries(monkeypatch, 500)
+    run_with_faults(seed)
+
+
+def leave_shared_batches_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    def take_whole(batch: PendingBatch, client_ids: set[int]) -> PendingBatch | None:
+        return batch if set(batch.client_ids()) == client_ids else None
+
+    monkeypatch.setattr(PendingBatch, "take_clients", take_whole)
+
+
+def drop_only_the_first_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+    drop_clients = WriteQueue.drop_clients
+
+    def drop_first(queue: WriteQueue, *args: Any) -> list[PendingBatch]:
+        dropped = drop_clients(queue, *args)
+        queue._replace([*queue._batches, *dropped[1:]])
+        return dropped[:1]
+
+    monkeypatch.setattr(WriteQueue, "drop_clients", drop_first)
+
+
+@pytest.mark.parametrize("break_it", [leave_shared_batches_alone, drop_only_the_first_batch])
+def test_a_broken_queue_is_caught(
+    break_it: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cut_entries(monkeypatch, 500)
+    break_it(monkeypatch)
+    with pytest.raises(AssertionError, match=r"^order"):
+        run_with_faults(0)
