@@ -45,7 +45,7 @@ def store_and_read(cluster: Cluster, size_bytes: int) -> None:
 
 
 def test_one_config_set_allows_a_value_of_100_mb(tmp_path: Path) -> None:
-    with Cluster(tmp_path, settings={"memory": "2gb"}) as cluster:
+    with Cluster(tmp_path, settings={"memory": "2500mb"}) as cluster:
         assert cluster.start_and_wait().ask("CONFIG", "SET", "proto-max-bulk-len", "100mb") == b"OK"
         wait_for_limit(cluster, 100 * MB)
         with undisturbed(cluster):

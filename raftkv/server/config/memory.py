@@ -1,7 +1,7 @@
 """Finds out how much memory a node has, and divides it among caches, buffers and commands.
 
 Caches and buffers follow the node's own memory. The sizes of values and writes follow the memory of the
-cluster's smallest node, because every node has to store each write. A write is in memory about ten times on
+cluster's smallest node, because every node has to store each write. A write is in memory up to 15 times on
 its way through a node, so half of the memory is left for that. `tests/integration/test_memory.py` measures
 the peaks.
 """
@@ -22,7 +22,7 @@ _GB: Final = 1 << 30
 
 MEMORY_MIN: Final = 256 * _MB
 #: A node needs this many times the size of the largest value.
-MEMORY_PER_VALUE: Final = 20
+MEMORY_PER_VALUE: Final = 25
 #: The name of the `SmallestNode` among the cluster's stored settings.
 SMALLEST_NODE: Final = "smallest-node"
 
@@ -71,7 +71,7 @@ def node_sizes(memory: int) -> dict[str, int]:
         "reply_bytes_max": min(memory // 16, _GB),
         "output_buffer_bytes_max": memory // 8,
         "clients_bytes_max": memory // 8,
-        "http_bytes_max": memory * 5 // 32,  # three copies of the largest value
+        "http_bytes_max": memory // 8,  # three copies of the largest value
         # These stop growing, because they also limit the pause if all clients leave at once.
         "watched_bytes_max": min(memory // 32, 48 * _MB),
         "tracked_bytes_max": min(memory // 32, 64 * _MB),

@@ -209,7 +209,7 @@ class ServerConfig(EngineConfig):
     bulk_bytes_max: int = _setting(
         _DERIVED,
         Size(_MB, COMMAND_BYTES_MAX),
-        "largest key, value or argument; at most a twentieth of the smallest node's memory",
+        "largest key, value or argument; at most 1/25 of the smallest node's memory",
         scope=Scope.CLUSTER,
     )
     output_buffer_bytes_max: int = _setting(

@@ -211,7 +211,7 @@ def test_client_that_reads_only_after_its_upload_gets_the_refusal(call: Any) -> 
 
 
 def test_unread_replies_of_writes_are_limited_and_never_503(node: NodeProcess, call: Any) -> None:
-    call("PUT", "/v1/keys/big", bytes(19 << 20), login=ADMIN)
+    call("PUT", "/v1/keys/big", bytes(15 << 20), login=ADMIN)
     body = b'["GETEX", "big", "PERSIST"]'
     request = PUT.replace(b"PUT /v1/keys/whole", b"POST /v1/commands")
     request += b"Content-Length: %d\r\n\r\n%b" % (len(body), body)

@@ -22,7 +22,7 @@ SETTINGS: dict[str, int | str] = {
     "request_timeout_ms": 50_000,
     "leader_wait_ms": 50_000,
     "output_buffer_bytes_max": 4 * _MB,
-    "bulk_bytes_max": 100 * _MB,  # so that long arguments reach the limit of the query buffer
+    "bulk_bytes_max": 80 * _MB,  # so that long arguments reach the limit of the query buffer
     "query_buffer_bytes_max": 8 * _MB,
     "command_bytes_max": 2 * _MB,
     "uncommitted_bytes_max": 4 * _MB,

@@ -169,7 +169,7 @@ def too_much(arena: Arena, source: random.Random) -> None:
         reply = wire.call("SET", "{h}huge", bytes(3 << 20))
         assert str(reply).startswith("ERR the request is larger than command-bytes-max, nothing was done")
         assert wire.call("EXISTS", "{h}huge") == 0
-    for announced in (70 << 20, 100 << 20):
+    for announced in (70 << 20, 80 << 20):
         with Bare(source.choice(arena.client_ports())) as bare:
             bare.say(b"*3\r\n$3\r\nSET\r\n$3\r\nkey\r\n$%d\r\n" % announced)
             taken = bare.push(bytes(64 << 20))

@@ -80,11 +80,11 @@ def resize(cluster: Cluster, node_id: int, memory: int) -> None:
 
 
 def test_config_set_changes_values_and_writes_and_old_values_stay_readable() -> None:
-    cluster = three_nodes(memory=256 * MB)
+    cluster = three_nodes(memory=280 * MB)
     client = cluster[2].connect_standalone()
-    value = bytes(12 * MB)
+    value = bytes(11 * MB)
     assert client.ask("CONFIG GET command-bytes-max")[0][1] == b"%d" % (10 * MB)
-    assert client.ask("CONFIG SET proto-max-bulk-len 12mb") == [b"OK"]
+    assert client.ask("CONFIG SET proto-max-bulk-len 11mb") == [b"OK"]
     assert client.ask([b"SET", b"k", value]) == [b"OK"]
     assert client.ask("CONFIG SET proto-max-bulk-len 1mb") == [b"OK"]
     cluster.run_until(lambda: limits_mb(cluster) == {1})
@@ -97,7 +97,7 @@ def test_config_set_changes_values_and_writes_and_old_values_stay_readable() -> 
 
 def test_a_limit_of_redis_that_was_set_outlasts_other_changes() -> None:
     node = single_node()
-    node.ask("CONFIG SET maxmemory-clients 0", "CONFIG SET proto-max-bulk-len 100mb")
+    node.ask("CONFIG SET maxmemory-clients 0", "CONFIG SET proto-max-bulk-len 80mb")
     assert node.settings.config.clients_bytes_max == 0
 
 
@@ -106,7 +106,7 @@ def test_the_smallest_node_decides_and_is_named() -> None:
     resize(cluster, 3, GB)
     assert limits_mb(cluster) == {32}
     for node in cluster.nodes.values():
-        assert str(node.ask("CONFIG SET proto-max-bulk-len 100mb")[0]).endswith(
+        assert str(node.ask("CONFIG SET proto-max-bulk-len 80mb")[0]).endswith(
             "node 3 is too small: it has 1024 MB of memory, and values of this size need 2000 MB"
         )
     resize(cluster, 3, 8 * GB)
@@ -116,11 +116,11 @@ def test_the_smallest_node_decides_and_is_named() -> None:
 
 def test_a_smaller_node_lowers_a_chosen_limit_only_while_it_is_there() -> None:
     cluster = three_nodes()
-    assert cluster[1].ask("CONFIG SET proto-max-bulk-len 100mb") == [b"OK"]
+    assert cluster[1].ask("CONFIG SET proto-max-bulk-len 80mb") == [b"OK"]
     resize(cluster, 3, 1000 * MB)
-    assert limits_mb(cluster) == {50}
+    assert limits_mb(cluster) == {40}
     resize(cluster, 3, 4 * GB)
-    assert limits_mb(cluster) == {100}
+    assert limits_mb(cluster) == {80}
 
 
 @pytest.mark.parametrize("is_broken", [False, True])

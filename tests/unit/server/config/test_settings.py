@@ -65,7 +65,7 @@ OTHER_VALUES = {
     "tcp_keepalive_s": "0",
     "query_buffer_bytes_max": "536870912",
     "clients_bytes_max": "100mb",
-    "bulk_bytes_max": "100mb",
+    "bulk_bytes_max": "80mb",
     "output_buffer_bytes_max": "134217728",
     "output_buffer_soft_bytes_max": "1048576",
     "output_buffer_soft_s": "60",
