@@ -56,7 +56,7 @@ from raftkv.server.shards.shards import Shards
 from raftkv.server.shards.writer import StepWriter
 from raftkv.server.smallest_node import SmallestNodeTracker
 from raftkv.server.stats import Monitors, Totals
-from raftkv.server.status import Counters, ProcessStatus
+from raftkv.server.status import ClientBuffers, Counters, ProcessStatus
 
 log = logging.getLogger(__name__)
 
@@ -418,8 +418,15 @@ class Server:
         """Return microseconds since the epoch."""
         return self.clock.wall_us()
 
-    def sessions(self) -> Iterable[Session]:
-        return self.clients.sessions()
+    def sessions(self, client_ids: Iterable[int] | None = None) -> Iterable[Session]:
+        return self.clients.sessions(client_ids)
+
+    def client_ids_at(self, address: str) -> list[int]:
+        return self.clients.ids_at(address)
+
+    @property
+    def client_buffers(self) -> ClientBuffers:
+        return self.clients.buffers
 
     @property
     def clients_count(self) -> int:

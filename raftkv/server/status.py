@@ -28,6 +28,21 @@ def master_of(status: NodeStatus) -> MemberStatus:
 
 
 @dataclass(slots=True)
+class ClientBuffers:
+    """The bytes of the clients' pending requests and unsent replies: their sum, and the largest of each."""
+
+    total_bytes: int = 0
+    input_bytes_max: int = 0
+    output_bytes_max: int = 0
+
+    def add(self, input_bytes: int, output_bytes: int) -> None:
+        """Count one more client."""
+        self.total_bytes += input_bytes + output_bytes
+        self.input_bytes_max = max(self.input_bytes_max, input_bytes)
+        self.output_bytes_max = max(self.output_bytes_max, output_bytes)
+
+
+@dataclass(slots=True)
 class Counters:
     """Counters for INFO, since the node started or since the last CONFIG RESETSTAT."""
 

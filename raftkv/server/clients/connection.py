@@ -108,7 +108,7 @@ class Connection(asyncio.Protocol):
         #: True from the detection of a long pipeline until the client has read most of its replies.
         self._has_long_pipeline = False
         #: True from `pause_writing` to `resume_writing`. Only then are short replies coalesced.
-        self._is_backed_up = False
+        self.is_backed_up = False
         #: True while `resume_writing` runs.
         self._is_resuming = False
         #: Replies that the transport has not been given yet. They follow all bytes in its buffer.
@@ -237,13 +237,13 @@ class Connection(asyncio.Protocol):
         self._context.awaited.unblock(self.client_id)
 
     def pause_writing(self) -> None:
-        self._is_backed_up = True
+        self.is_backed_up = True
         self._update_flow()
         if self.is_slow and self._transport is not None:
             self._check_output(self._transport)
 
     def resume_writing(self) -> None:
-        self._is_backed_up = False
+        self.is_backed_up = False
         self._has_long_pipeline = False
         self._above_since_ns = None
         self._context.group.ticker.tick_by(NOW_NS)  # the requests may begin to wait
@@ -336,7 +336,7 @@ class Connection(asyncio.Protocol):
             if self._is_anonymous and self._maybe_close_anonymous(transport):
                 return
             self._context.output_bytes += (size_bytes := len(data))
-            if self._is_backed_up or size_bytes > _CHECK_BYTES:
+            if self.is_backed_up or size_bytes > _CHECK_BYTES:
                 self._write_checked(transport, data)
             else:
                 transport.write(data)
@@ -370,7 +370,7 @@ class Connection(asyncio.Protocol):
         """Coalesce short replies while the socket is backed up, and write all others. Enforce the limits."""
         if len(self._coalesced) + len(data) > _COALESCED_BYTES_MAX:
             self._write_coalesced()
-        if self._is_backed_up and len(data) <= _COALESCED_BYTES_MAX:
+        if self.is_backed_up and len(data) <= _COALESCED_BYTES_MAX:
             self._coalesced += data
         else:
             transport.write(data)
@@ -448,14 +448,19 @@ class Connection(asyncio.Protocol):
         """Return the session after updating the activity and the buffers in its `connection`."""
         state = self.state
         clock = self._context.clock
-        transport = self._transport
         state.active_ms = clock.wall_ms() - (clock.now_ns() - self.active_ns) // 1_000_000
         state.is_blocked = self.client.blocked_reason is BLOCKED
+        self.measure_buffers()
+        return self.session
+
+    def measure_buffers(self) -> None:
+        """Update the sizes of the buffers in `state`."""
+        state = self.state
+        transport = self._transport
         state.input_bytes = self.client.request_bytes
         state.output_bytes = self.replies.buffered_bytes + len(self._coalesced)
         if transport is not None:
             state.output_bytes += transport.get_write_buffer_size()
-        return self.session
 
     def set_awaits_tick(self, awaits_tick: bool) -> None:
         """Pause reading until the next tick, or end that pause."""

@@ -330,6 +330,7 @@ class ServerContext:
         self._watched.pop(client_id, None)
         self._deferred.pop(client_id, None)
         self.awaited.remove(client_id)
+        self.pause.forget(client_id)
         self.unconfirmed_logins.forget(client_id)
 
     @property

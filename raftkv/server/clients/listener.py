@@ -11,7 +11,7 @@ import itertools
 import resource
 import socket
 import ssl
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from operator import attrgetter
 from typing import Final
@@ -21,14 +21,16 @@ from raftkv.engine.transport.acceptor import AcceptLimits, Acceptor
 from raftkv.server.clients.access import adopt_users
 from raftkv.server.clients.connection import Connection
 from raftkv.server.clients.context import ServerContext
-from raftkv.server.clients.waiting import BLOCKED
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.session.session import SentinelView, Session
+from raftkv.server.status import ClientBuffers
 
 #: Time that clients have to take their last replies when the node stops.
 _PATIENCE_SECONDS: Final = 1.0
 #: Interval of the checks for clients that are idle or take their replies slowly.
 _CHECK_NS: Final = 1_000_000_000
+#: INFO leaves out a silent client with buffers up to this size, such as one that waits in BLPOP.
+_SMALL_BUFFERS_BYTES: Final = 4096
 #: Time since the last tick at which the node stops reading from clients.
 _PAUSE_AFTER_NS: Final = 120_000_000
 #: Minimum time for reading between two ticks, so that slow work, such as a script, does not starve clients.
@@ -43,12 +45,16 @@ class Clients:
 
     def __init__(self, context: ServerContext) -> None:
         self.context = context
-        self._next_check_ns = 0
+        self._checked_ns = -_CHECK_NS
+        #: The sizes at the last check.
+        self.buffers = ClientBuffers()
         self._grown_bytes = 0
         #: Sum of the context's byte counters at the last tick.
         self._last_total_bytes = 0
         self._ids = itertools.count(1)
         self._connections: dict[int, Connection] = {}
+        #: A client can reach several of this node's ports from the same address.
+        self._ids_by_address: dict[str, list[int]] = {}
         self._listeners: list[Acceptor] = []
         self._is_closing = False
         #: Connections that are paused until the next tick.
@@ -125,13 +131,12 @@ class Clients:
             self.context,
             next(self._ids),
             is_standalone=True,
-            on_made=lambda _connection: True,
+            on_made=self._add,
             on_lost=self._remove,
             on_buffered=self._limit_buffers,
             on_overdue=self._limit_reading,
         )
         connection.session.is_http = True
-        self._connections[connection.client_id] = connection
         connection.connection_made(transport)
         return connection
 
@@ -152,16 +157,22 @@ class Clients:
 
     def _add(self, connection: Connection) -> bool:
         """Register a new connection. Return False if there are too many."""
-        if len(self._connections) >= self.context.config.clients_max:
-            self.rejected_count += 1
-            return False
-        self.accepted_count += 1
+        if not connection.session.is_http:
+            if len(self._connections) >= self.context.config.clients_max:
+                self.rejected_count += 1
+                return False
+            self.accepted_count += 1
         self._connections[connection.client_id] = connection
+        self._ids_by_address.setdefault(connection.state.address, []).append(connection.client_id)
         return True
 
     def _remove(self, connection: Connection) -> None:
         """Forget a closed connection."""
-        self._connections.pop(connection.client_id, None)
+        if self._connections.pop(connection.client_id, None):
+            address = connection.state.address
+            self._ids_by_address[address].remove(connection.client_id)
+            if not self._ids_by_address[address]:
+                del self._ids_by_address[address]
         if self._is_closing and not self._connections:
             self._emptied.set()
         self.context.forget(connection.client_id)
@@ -216,9 +227,14 @@ class Clients:
         """Return the connection with this id, or None."""
         return self._connections.get(client_id)
 
-    def sessions(self) -> Iterator[Session]:
-        """Return the sessions of all connections, oldest first."""
-        return (connection.updated_session() for connection in self._connections.values())
+    def ids_at(self, address: str) -> list[int]:
+        """Return the ids of the connections from "host:port", oldest first."""
+        return list(self._ids_by_address.get(address, ()))
+
+    def sessions(self, client_ids: Iterable[int] | None = None) -> Iterator[Session]:
+        """Return the sessions of all connections, oldest first, or those of the given ones that exist."""
+        chosen = self._connections.values() if client_ids is None else map(self.find, client_ids)
+        return (connection.updated_session() for connection in chosen if connection is not None)
 
     @property
     def connected_count(self) -> int:
@@ -227,7 +243,7 @@ class Clients:
     @property
     def blocked_count(self) -> int:
         """Number of clients that wait in a blocking command, or for the end of CLIENT PAUSE."""
-        return sum(each.client.blocked_reason is BLOCKED for each in self._connections.values())
+        return self.context.awaited.count + self.context.pause.clients_count
 
     @property
     def tick_due_ns(self) -> int:
@@ -245,11 +261,26 @@ class Clients:
         self._last_total_bytes = context.input_bytes + context.output_bytes + context.allocated_bytes
         self._limit_buffers(self._last_total_bytes - before)
         context.on_tick()
-        if context.tick_ns >= self._next_check_ns:
-            self._next_check_ns = context.tick_ns + _CHECK_NS
-            for connection in list(self._connections.values()):
-                if connection.is_slow or context.config.idle_timeout_s:
-                    connection.check(context.tick_ns)
+        if context.tick_ns >= self._checked_ns + _CHECK_NS:
+            self._check_connections()
+
+    def _check_connections(self) -> None:
+        """Close slow and idle clients, and measure the buffers for INFO (redis clientsCron).
+
+        A silent client with small buffers costs no call, unless there is an idle timeout.
+        """
+        now_ns = self.context.tick_ns
+        buffers = ClientBuffers()
+        for connection in list(self._connections.values()):
+            if connection.is_slow or self.context.config.idle_timeout_s:
+                connection.check(now_ns)
+            state = connection.state
+            may_have_grown = connection.active_ns >= self._checked_ns or connection.is_backed_up
+            if may_have_grown or state.input_bytes + state.output_bytes > _SMALL_BUFFERS_BYTES:
+                connection.measure_buffers()
+                buffers.add(state.input_bytes, state.output_bytes)
+        self.buffers = buffers
+        self._checked_ns = now_ns
 
     def _on_availability(self) -> None:
         """Act like a Redis that has crashed and loads its data, or that has finished loading.

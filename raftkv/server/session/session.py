@@ -28,7 +28,7 @@ from raftkv.server.slots.repair import RepairStep
 from raftkv.server.slots.shared import Outcome
 from raftkv.server.slots.table import ListedShard
 from raftkv.server.stats import Monitors
-from raftkv.server.status import Counters, ProcessStatus
+from raftkv.server.status import ClientBuffers, Counters, ProcessStatus
 
 #: `Session.context` is the database plus these.
 _STANDALONE: Final = 16
@@ -205,8 +205,15 @@ class NodeView(Protocol):
     def now_us(self) -> int:
         """Return microseconds of the Unix epoch by this node's clock."""
 
-    def sessions(self) -> Iterable[Session]:
-        """Return all clients' sessions, oldest first."""
+    def sessions(self, client_ids: Iterable[int] | None = None) -> Iterable[Session]:
+        """Return the sessions of all clients, oldest first, or those of the given clients that exist."""
+
+    def client_ids_at(self, address: str) -> list[int]:
+        """Return the ids of the clients that have connected from "host:port", oldest first."""
+
+    @property
+    def client_buffers(self) -> ClientBuffers:
+        """The sizes of the clients' buffers. As in Redis, they are up to a second old."""
 
     @property
     def clients_count(self) -> int:
@@ -338,7 +345,7 @@ class ConnectionState:
     #: True while the client does not take its replies.
     is_output_full: bool = False
 
-    # These are updated only when a command lists the sessions.
+    # These are updated only when a command lists the sessions, and the sizes also once per second.
 
     #: True while a command such as WAIT blocks, or during CLIENT PAUSE.
     is_blocked: bool = False
@@ -386,7 +393,7 @@ class Session:
     hides_outages: bool = False
     #: True if a follower may answer its reads (redis READONLY).
     is_readonly: bool = False
-    #: False after CLIENT NO-EVICT ON. This has no effect, because no client is closed to free memory.
+    #: False after CLIENT NO-EVICT ON. Other clients are then closed first to free memory.
     is_evictable: bool = True
     #: True if its reads count as uses of keys (redis CLIENT NO-TOUCH). Writes always do.
     is_touching: bool = True

@@ -178,6 +178,8 @@ class Subscriptions:
         topics = self.topics[kind]
         if verb is Verb.COUNT:
             return Tally([len(topics[name].subscribers) if name in topics else 0 for name in args])
+        if args and not _split(args[0])[1]:  # a plain name
+            return Tally(names=[name for name in args if name in topics])
         names = list(topics)
         if args:
             pattern = args[0]

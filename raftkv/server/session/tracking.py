@@ -115,6 +115,8 @@ class TrackedKeys:
         self.trackers: set[Tracker] = set()
         #: The registered keys, oldest first.
         self.by_key: OrderedDict[bytes, set[Tracker]] = OrderedDict()
+        #: Number of pairs of a registered key and a client.
+        self.items_count = 0
         self.by_prefix: dict[bytes, set[Tracker]] = {}
         #: The open keys of each client. None if they are unknown or too many.
         self._open: dict[Tracker, set[bytes] | None] = {}
@@ -144,6 +146,7 @@ class TrackedKeys:
                 if not table[name]:
                     del table[name]
         self._size_bytes -= _size_of(tracker.keys)
+        self.items_count -= len(tracker.keys)
         self._prefixes_count -= len(tracker.prefixes)
         self._take_open(tracker)
         self.trackers.remove(tracker)
@@ -190,6 +193,7 @@ class TrackedKeys:
     def _register(self, tracker: Tracker, keys: Collection[bytes]) -> None:
         tracker.keys.update(keys)
         self._size_bytes += _size_of(keys)
+        self.items_count += len(keys)
         for key in keys:
             self.by_key.setdefault(key, set()).add(tracker)
 
@@ -202,6 +206,7 @@ class TrackedKeys:
             writer_id = 0
         if keys is None:
             self.by_key.clear()
+            self.items_count = 0
             self._size_bytes = 0
             for tracker in self.trackers:
                 tracker.keys = set()
@@ -238,6 +243,7 @@ class TrackedKeys:
             key = keys.pop() if keys else next(iter(self.by_key))
             trackers = self.by_key.pop(key)
             self._size_bytes -= (_ITEM_BYTES + len(key)) * len(trackers)
+            self.items_count -= len(trackers)
             for tracker in trackers:
                 found[tracker].append(key)
         for tracker, own in found.items():

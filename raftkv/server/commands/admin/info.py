@@ -19,9 +19,9 @@ from raftkv.server.commands.admin.imports import import_state
 from raftkv.server.config.settings import JSON_MODULE, JSON_MODULE_VERSION, REDIS_VERSION
 from raftkv.server.keyspace.scripts import scripts_info
 from raftkv.server.resp.replies import printable
-from raftkv.server.session.session import NodeView, Session
+from raftkv.server.session.session import Session
 from raftkv.server.session.subscriptions import CHANNEL, PATTERN, SHARD
-from raftkv.server.status import ProcessStatus, master_of, member_name
+from raftkv.server.status import Counters, ProcessStatus, master_of, member_name
 
 Fields = Iterator[tuple[str, object]]
 
@@ -47,12 +47,9 @@ class InfoReport:
         """Expensive, so it is read only if a section needs it, and only once."""
         return self.node.process()
 
-
-def clients_bytes(node: NodeView) -> int:
-    """Return the bytes of pending requests and of replies that were not sent yet."""
-    return sum(
-        session.connection.input_bytes + session.connection.output_bytes for session in node.sessions()
-    )
+    @cached_property
+    def counters(self) -> Counters:
+        return self.node.counters()
 
 
 def human_size(size_bytes: int) -> str:
@@ -100,22 +97,18 @@ def _server(report: InfoReport) -> Fields:
 
 
 def _clients(report: InfoReport) -> Fields:
-    sessions = list(report.node.sessions())
-    yield "connected_clients", len(sessions)
+    yield "connected_clients", report.node.clients_count
     yield "cluster_connections", len(report.status.connected_others)
     yield "maxclients", report.config.clients_max
-    yield "client_recent_max_input_buffer", max((each.connection.input_bytes for each in sessions), default=0)
-    yield (
-        "client_recent_max_output_buffer",
-        max((each.connection.output_bytes for each in sessions), default=0),
-    )
-    yield "blocked_clients", report.node.counters().blocked_clients
+    yield "client_recent_max_input_buffer", report.node.client_buffers.input_bytes_max
+    yield "client_recent_max_output_buffer", report.node.client_buffers.output_bytes_max
+    yield "blocked_clients", report.counters.blocked_clients
     yield "tracking_clients", len(report.node.tracked.trackers)
 
 
 def _memory(report: InfoReport) -> Fields:
     process = report.process
-    pending_bytes = clients_bytes(report.node)
+    pending_bytes = report.node.client_buffers.total_bytes
     data_bytes = sum(count.size_bytes for count in report.node.keyspace.counts_by_db().values())
     yield "used_memory", data_bytes  # what `maxmemory` bounds
     yield "used_memory_human", human_size(data_bytes)
@@ -178,7 +171,7 @@ def _persistence(report: InfoReport) -> Fields:
 
 
 def _stats(report: InfoReport) -> Fields:
-    counters = report.node.counters()
+    counters = report.counters
     monitors = report.node.monitors
     rates = monitors.rates.per_second
     lag = monitors.loop_lag
@@ -203,7 +196,7 @@ def _stats(report: InfoReport) -> Fields:
     yield "pubsubshard_channels", len(topics[SHARD])
     yield "pubsub_dropped_messages", counters.dropped_messages  # not in Redis
     yield "tracking_total_keys", len(report.node.tracked.by_key)
-    yield "tracking_total_items", sum([len(tracker.keys) for tracker in report.node.tracked.trackers])
+    yield "tracking_total_items", report.node.tracked.items_count
     yield "tracking_total_prefixes", len(report.node.tracked.by_prefix)
     yield "total_error_replies", sum(counters.errors.values())
     for reason in "auth", "command", "key", "channel":
@@ -268,7 +261,7 @@ def _modules(_report: InfoReport) -> Fields:
 
 def _commandstats(report: InfoReport) -> Fields:
     """All calls are counted, but not all are timed. Their total time is estimated from those that are."""
-    counters = report.node.counters()
+    counters = report.counters
     for name in sorted(counters.calls + counters.rejected_calls):
         calls = counters.calls[name]
         timing = report.node.monitors.timings.get(name)
@@ -288,7 +281,7 @@ def _latencystats(report: InfoReport) -> Fields:
 
 
 def _errorstats(report: InfoReport) -> Fields:
-    for prefix, count in sorted(report.node.counters().errors.items()):
+    for prefix, count in sorted(report.counters.errors.items()):
         yield f"errorstat_{prefix}", f"count={count}"
 
 

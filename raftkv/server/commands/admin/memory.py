@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 
 from raftkv.server.command_table import CommandSpec, KeySpec, integer_of
-from raftkv.server.commands.admin.info import clients_bytes
 from raftkv.server.commands.specs import container, row
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.sizes import size_of
@@ -25,7 +24,7 @@ def on_stats(session: Session, _args: list[bytes]) -> Reply:
     """Return the figures that have a counterpart in Redis, under Redis's names."""
     node = session.node
     process = node.process()
-    pending_bytes = clients_bytes(node)
+    pending_bytes = node.client_buffers.total_bytes
     keys_count = sum(count.keys for count in node.keyspace.counts_by_db().values())
     overhead_bytes = process.memory_startup_bytes + pending_bytes
     grown_bytes = max(0, process.memory_bytes - process.memory_startup_bytes)
@@ -51,7 +50,7 @@ def on_doctor(session: Session, _args: list[bytes]) -> Reply:
     config = node.settings.config
     if process.memory_bytes < _LITTLE_BYTES:
         return Verbatim(b"This node uses little memory, so there is nothing to report.\n")
-    pending_bytes = clients_bytes(node)
+    pending_bytes = node.client_buffers.total_bytes
     found = []
     if process.memory_bytes > _SHARE_MAX * process.memory_total_bytes:
         found.append(

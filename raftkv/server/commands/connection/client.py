@@ -97,9 +97,7 @@ def on_list(session: Session, args: list[bytes]) -> Reply:
         and _FILTERS.isdisjoint(map(bytes.lower, options[1:]))
     ):
         client_ids = [integer_of(option, Error("ERR Invalid client ID")) for option in options[1:]]
-        by_id = {other.client_id: other for other in session.node.sessions()}
-        # In the order of the request, including repetitions.
-        chosen = [by_id[client_id] for client_id in client_ids if client_id in by_id]
+        chosen = list(session.node.sessions(client_ids))  # in the order of the request, with repetitions
     else:
         chosen = _select(session, options, kills=False)
     lines = {other: describe(other, now_ms) + b"\n" for other in set(chosen)}
@@ -190,6 +188,7 @@ def _select(session: Session, words: list[bytes], *, kills: bool) -> list[Sessio
     """
     conditions: dict[bytes, _Condition] = {}
     ids: dict[bytes, set[int]] = {}
+    candidate_ids: list[int] | None = None
     skips_me = kills
     position = 0
     while position + 1 < len(words):
@@ -207,13 +206,16 @@ def _select(session: Session, words: list[bytes], *, kills: bool) -> list[Sessio
             skips_me = value.lower() == b"yes"
         else:
             conditions[name] = _read_condition(session, name, value)
+            if name == b"addr":
+                candidate_ids = session.node.client_ids_at(decode_text(value))
     if position < len(words):
         raise CommandError(SYNTAX_ERROR)
+    if b"id" in ids:
+        candidate_ids = sorted(ids[b"id"])
     return [
         other
-        for other in session.node.sessions()
-        if (b"id" not in ids or other.client_id in ids[b"id"])
-        and other.client_id not in ids.get(b"not-id", ())
+        for other in session.node.sessions(candidate_ids)
+        if other.client_id not in ids.get(b"not-id", ())
         and all(holds(other) != name.startswith(b"not-") for name, holds in conditions.items())
         and not (other is session and skips_me)
     ]

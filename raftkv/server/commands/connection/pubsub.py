@@ -123,10 +123,14 @@ def on_numsub(kind: TopicKind, session: Session, args: list[bytes]) -> Reply | L
 
 
 def on_numpat(session: Session, _args: list[bytes]) -> Reply | LateReply:
-    """Count different patterns. Nodes list theirs, because several may have the same one."""
-    return session.node.pubsub.run(
-        Verb.LIST, PATTERN, [], lambda tally: len(set(tally.names)), of_all=session.is_standalone
-    )
+    """Count different patterns. For a whole group, the nodes list theirs: several may have the same one."""
+
+    def shape(tally: Tally) -> Reply:
+        return _TOO_MANY_TO_LIST if tally.is_refused else len(set(tally.names))
+
+    if not session.is_standalone:
+        return len(session.node.pubsub.subscriptions.topics[PATTERN])
+    return session.node.pubsub.run(Verb.LIST, PATTERN, [], shape, of_all=True)
 
 
 _ASKS = "pubsub loading stale"

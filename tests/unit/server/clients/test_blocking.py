@@ -79,7 +79,7 @@ def test_blocked_clients_cost_an_idle_node_no_calls() -> None:
         node, events = single_node(), []
         for number in range(clients_count):
             blocked(node, f"BLPOP q{number} 100")
-        node.cluster.run(20)
+        node.cluster.run_seconds(3)  # the buffers of recently active clients are measured
         sys.setprofile(lambda _frame, event, _arg: events.append(event))
         node.cluster.run_seconds(1)
         sys.setprofile(None)

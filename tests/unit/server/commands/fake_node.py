@@ -32,7 +32,7 @@ from raftkv.server.session.session import ConfigNotWritten, ConnectionState, Nod
 from raftkv.server.session.subscriptions import Subscriptions
 from raftkv.server.session.tracking import TrackedKeys
 from raftkv.server.stats import LatencyMonitor, Monitors, SlowLog
-from raftkv.server.status import Counters, ProcessStatus
+from raftkv.server.status import ClientBuffers, Counters, ProcessStatus
 
 CLUSTER_ID = bytes(range(16))
 NOW_US = 1_700_000_000_123_456
@@ -277,8 +277,23 @@ class FakeNode:
     def now_us(self) -> int:
         return NOW_US
 
-    def sessions(self) -> Iterable[Session]:
-        return iter(self.open_sessions)
+    def sessions(self, client_ids: Iterable[int] | None = None) -> Iterable[Session]:
+        by_id = {each.client_id: each for each in self.open_sessions}
+        return [by_id[each] for each in (by_id if client_ids is None else client_ids) if each in by_id]
+
+    @property
+    def clients_count(self) -> int:
+        return len(self.open_sessions)
+
+    def client_ids_at(self, address: str) -> list[int]:
+        return [each.client_id for each in self.open_sessions if each.connection.address == address]
+
+    @property
+    def client_buffers(self) -> ClientBuffers:
+        buffers = ClientBuffers()
+        for each in self.open_sessions:
+            buffers.add(each.connection.input_bytes, each.connection.output_bytes)
+        return buffers
 
     def kill_client(self, client_id: int) -> None:
         self.control.append(("kill", client_id))
