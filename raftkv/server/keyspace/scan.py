@@ -65,10 +65,11 @@ class KeyScans:
         return next((end for begin, end in ownership.ranges if begin <= first < end), first)
 
     def scan(
-        self, cursor: int, count: int, *, end_slot: int = SLOT_COUNT
+        self, cursor: int, count: int, has_room: Callable[[int], bool], *, end_slot: int = SLOT_COUNT
     ) -> tuple[Iterator[Found], ScanCursor]:
         """Return a page of at least `count` keys from `cursor` on, as of this call, and the next cursor.
 
+        The page ends earlier, before a key for whose size in bytes `has_room` returns False.
         Keys of the same hash are always on the same page. The keys come with their types, ABSENT if expired.
         The cursor is set once the page has been consumed. It is 0 if no keys remain before `end_slot`.
         """
@@ -80,7 +81,7 @@ class KeyScans:
         if end_slot < SLOT_COUNT:
             end, _ = layout.slot_range(self.physical_db, end_slot)
         position = ScanCursor()
-        return self._keys_in(page_of(self.pending.scan(first, end), count, position)), position
+        return self._keys_in(page_of(self.pending.scan(first, end), count, has_room, position)), position
 
     def keys_from_anywhere(self, drawn: int) -> Iterator[Found]:
         """Return all keys of this database and their types, beginning at a random key, as of this call.
@@ -129,9 +130,9 @@ class ScanCursor:
 
 
 def page_of(
-    stored: Iterator[tuple[bytes, bytes]], count: int, position: ScanCursor
+    stored: Iterator[tuple[bytes, bytes]], count: int, has_room: Callable[[int], bool], position: ScanCursor
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the first `count` rows, and all further rows with the last one's slot and hash.
+    """Yield up to `count` rows that have room, and all further rows with the last one's slot and hash.
 
     Then set the cursor to the slot and hash of the next row. They are never both 0, because a row with slot 0
     and hash 0 is always in the first page.
@@ -139,7 +140,7 @@ def page_of(
     last = (-1, -1)
     for taken, (row_key, value) in enumerate(stored):
         slot_and_hash = slot_and_hash_of(row_key)
-        if taken >= count and slot_and_hash != last:
+        if slot_and_hash != last and (taken >= count or not has_room(len(row_key))):
             position.next = slot_and_hash[0] << 32 | slot_and_hash[1]
             return
         last = slot_and_hash

@@ -14,6 +14,7 @@ from raftkv.server.commands.data.steps import (
     INSERT_KEY,
     ITEM_BYTES,
     POP_KEY,
+    PartialReply,
     ReplyBuilder,
     Steps,
     read_command,
@@ -99,7 +100,7 @@ def on_remove(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[byt
 
 
 def on_scan(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Steps:
-    """redis HSCAN, SSCAN, ZSCAN. It reads whole pages until it has seen COUNT elements."""
+    """redis HSCAN, SSCAN, ZSCAN. Read whole pages until COUNT elements are seen, or the reply is full."""
     cursor = read_cursor(args[2])
     table = kind(keyspace, args[1])
     found = ReplyBuilder(keyspace)
@@ -109,16 +110,22 @@ def on_scan(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes
     has_values = kind is not Set and options.has_values
     matches = compile_glob(options.pattern).fullmatch
     work_of = matching_work(options.pattern)
-    while True:
-        page, cursor = table.scan(cursor)
+    room = PartialReply(keyspace)
+    while options.count > 0:
+        page, next_cursor = table.scan(cursor)
+        items: list[bytes] = []
         for name, value in page.items():
             keyspace.work += work_of(name)
             if matches(name):
-                found.add([name, value if kind is Hash else format_double(value)] if has_values else [name])
+                items += [name, value if kind is Hash else format_double(value)] if has_values else [name]
             yield
+        if not room.maybe_add(items):
+            break
+        found.add(items)
         options.count -= len(page) or 1  # all fields of a page may be due
-        if not cursor or options.count <= 0:
-            return [b"%d" % cursor, found.items]
+        if not (cursor := next_cursor):
+            break
+    return [b"%d" % cursor, found.items]
 
 
 def on_random(

@@ -19,6 +19,7 @@ from raftkv.server.command_table import (
     integer_of,
     try_at_once,
 )
+from raftkv.server.commands.data.steps import PartialReply
 from raftkv.server.commands.specs import row
 from raftkv.server.keyspace.glob import compile_glob, matching_work
 from raftkv.server.keyspace.keyspace import Keyspace
@@ -60,9 +61,10 @@ def on_scan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     options = read_scan_options(args, 2, count=_SCAN_COUNT)
 
     def page() -> Sliced:
-        found, after = keyspace.scans().scan(cursor, options.count)
+        room = PartialReply(keyspace)
+        found, after = keyspace.scans().scan(cursor, options.count, room.has_room)
         return _search(
-            keyspace, found, options.pattern, options.kinds, lambda keys: [b"%d" % after.next, keys]
+            keyspace, found, options.pattern, options.kinds, lambda keys: [b"%d" % after.next, keys], room.add
         )
 
     return page() if options.count >= ROWS_PER_STEP else try_at_once(page)
@@ -88,12 +90,13 @@ def on_clusterscan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     end = min(scans.first_hidden_slot(slot), last_end)
     if end == slot < last_end:  # the cursor 0 is routed like a key, and so reaches any shard
         return [_cluster_cursor(cursor), []]
-    found, after = scans.scan(cursor, options.count, end_slot=end)
+    room = PartialReply(keyspace)
+    found, after = scans.scan(cursor, options.count, room.has_room, end_slot=end)
 
     def reply_of(keys: list[bytes]) -> Reply:
         return [_cluster_cursor(after.next or end << 32) if after.next or end < last_end else b"0", keys]
 
-    return _search(keyspace, found, options.pattern, options.kinds, reply_of)
+    return _search(keyspace, found, options.pattern, options.kinds, reply_of, room.add)
 
 
 def _cluster_cursor(cursor: int) -> bytes:
@@ -166,17 +169,19 @@ def _search(
     pattern: bytes,
     kinds: frozenset[int],
     reply_of: Callable[[list[bytes]], Reply],
+    on_step: Callable[[list[bytes]], None] = lambda _keys: None,
 ) -> Sliced:
-    """Return a read that passes the matching keys to `reply_of`."""
+    """Return a read that passes the matching keys to `reply_of`, and those of each step to `on_step`."""
     matches = compile_glob(pattern).fullmatch
     work_of = matching_work(pattern)
     found = ((key, kind, size_bytes + work_of(key)) for key, kind, size_bytes in found)
-    return in_slices(
-        found,
-        lambda some: [key for key, kind, _ in some if kind in kinds and matches(key)],
-        reply_of,
-        bytes_max=keyspace.reply_bytes_max,
-    )
+
+    def take(some: list[Found]) -> list[bytes]:
+        keys = [key for key, kind, _ in some if kind in kinds and matches(key)]
+        on_step(keys)
+        return keys
+
+    return in_slices(found, take, reply_of, bytes_max=keyspace.reply_bytes_max)
 
 
 def on_randomkey(keyspace: Keyspace, _args: list[bytes]) -> Reply | Sliced:

@@ -137,6 +137,35 @@ class ReplyBuilder:
         return self.items
 
 
+class PartialReply:
+    """The room in the reply of a command with a cursor. The client's next request gets what does not fit.
+
+    An error for size would stop the client permanently, because a retry meets the same data. An empty reply
+    has room for anything, so each request makes progress.
+    """
+
+    __slots__ = ("_bytes_max", "_size_bytes")
+
+    def __init__(self, keyspace: Keyspace, share: float = 0.25) -> None:
+        """The reply may use this `share` of its limit. The rest is left to the transaction or script."""
+        self._bytes_max = share * min(keyspace.reply_bytes_max, keyspace.rows.room_bytes)
+        self._size_bytes = 0
+
+    def has_room(self, size_bytes: int) -> bool:
+        return not self._size_bytes or self._size_bytes + size_bytes <= self._bytes_max
+
+    def add(self, items: list[bytes]) -> None:
+        """Count these strings, even if they do not fit."""
+        self._size_bytes += sum(map(len, items)) + HELD_ITEM_BYTES * len(items)
+
+    def maybe_add(self, items: list[bytes], extra_bytes: int = 0) -> bool:
+        """Count these strings and `extra_bytes` if they fit. Return False if they do not."""
+        size_bytes = sum(map(len, items)) + HELD_ITEM_BYTES * len(items) + extra_bytes
+        if fits := self.has_room(size_bytes):
+            self._size_bytes += size_bytes
+        return fits
+
+
 # -- arguments that several types share ---------------------------------------------------------
 
 

@@ -11,6 +11,7 @@ from typing import Any, Final
 from raftkv.server.command_table import STREAM_OPTION_WORDS, CommandSpec, KeySpec, check_count, integer_of
 from raftkv.server.commands.data.steps import (
     DELETE_KEY,
+    PartialReply,
     ReplyBuilder,
     Steps,
     read_command,
@@ -46,6 +47,7 @@ from raftkv.server.resp.replies import (
     Reply,
     printable,
 )
+from raftkv.server.types.btree import PAGE_BYTES_MAX
 from raftkv.server.types.streams import (
     BEHIND,
     ID_BYTES,
@@ -59,6 +61,8 @@ from raftkv.server.types.streams import (
 
 #: Memory of an open stream with a few pages. XREAD and XREADGROUP have all of theirs open at once.
 _OPEN_STREAM_BYTES: Final = 16 << 10
+#: Some programs read a whole stream with one XREAD, so it stops only close to the limit of a reply.
+_XREAD_SHARE: Final = 0.9
 #: Pending entries that XAUTOCLAIM looks at for each one that it may claim.
 _LOOKS_PER_CLAIM: Final = 10
 _AUTOCLAIM_COUNT_DEFAULT: Final = 100
@@ -94,6 +98,11 @@ def find_group(stream: Stream, key: bytes, name: bytes, template: str = NO_KEY_O
         shown_name = printable(name, NAME_BYTES_MAX)
         raise CommandError(Error(template.format(key=shown_key, name=shown_name)))
     return group
+
+
+def _entry_at(stream: Stream, entry_id: bytes) -> bytes:
+    """Return an entry for `EntryReplies`: its id, and its fields unless it was deleted."""
+    return entry_id + (stream.entries.get(entry_id) or b"")
 
 
 class _ConsumerUpdate:
@@ -245,10 +254,17 @@ def open_streams(keyspace: Keyspace, read: StreamRead) -> list[tuple[Stream, byt
 def on_xread(keyspace: Keyspace, args: list[bytes]) -> Steps:
     read = parse_stream_read(args)
     replies = EntryReplies(keyspace)
+    room = PartialReply(keyspace, _XREAD_SHARE)
     found: list[Any] = []
     for key, (stream, last_id) in zip(read.keys, open_streams(keyspace, read), strict=True):
-        if ranks := stream.behind(last_id)[: read.count]:
-            found += key, (yield from replies.of_all(stream.entries.elements(ranks)))
+        entries = []
+        for entry in stream.entries.elements(stream.behind(last_id)[: read.count]):
+            if (reply := replies.if_room(entry, room)) is None:
+                break
+            entries.append(reply)
+            yield
+        if entries:
+            found += key, entries
         stream.tree.release()
         yield
     return PairedMap(found) if found else NULL_ARRAY
@@ -257,6 +273,7 @@ def on_xread(keyspace: Keyspace, args: list[bytes]) -> Steps:
 def on_xreadgroup(keyspace: Keyspace, args: list[bytes]) -> Reply:
     read = parse_stream_read(args)
     replies = EntryReplies(keyspace)
+    room = PartialReply(keyspace)
     keyspace.rows.check_room(len(read.keys) * _OPEN_STREAM_BYTES)
     updates: dict[bytes, _ConsumerUpdate] = {}
     found: list[Any] = []
@@ -270,8 +287,8 @@ def on_xreadgroup(keyspace: Keyspace, args: list[bytes]) -> Reply:
         if text == b"$":
             raise refusal(_LAST_IN_GROUP)
         if text != b">" and (last_id := read_id(text)) != MAX_ID:  # in Redis, MAX_ID also means `>`
-            found += key, _deliver_again(updates[key], last_id, read.count, replies)
-        elif entries := _deliver_new(updates[key], read, replies):
+            found += key, _deliver_again(updates[key], last_id, read.count, replies, room)
+        elif entries := _deliver_new(updates[key], read, replies, room):
             found += key, entries
         updates[key].stream.tree.release()
     for update in updates.values():
@@ -279,48 +296,57 @@ def on_xreadgroup(keyspace: Keyspace, args: list[bytes]) -> Reply:
     return PairedMap(found) if found else NULL_ARRAY
 
 
-def _deliver_new(update: _ConsumerUpdate, read: StreamRead, replies: EntryReplies) -> list[Any]:
+def _deliver_new(
+    update: _ConsumerUpdate, read: StreamRead, replies: EntryReplies, room: PartialReply
+) -> list[Any]:
     """Return the entries that CLAIM selects, then those that the group has not read yet, and advance it."""
     stream = update.stream
     claims = read.idle_ms_min is not None
-    found = [] if read.idle_ms_min is None else _claim_idle(update, read.idle_ms_min, read.count, replies)
+    found = (
+        [] if read.idle_ms_min is None else _claim_idle(update, read.idle_ms_min, read.count, replies, room)
+    )
     for entry in stream.entries.elements(stream.behind(update.group.last_id)[: read.count - len(found)]):
-        if replies.is_full:
+        if (reply := replies.if_room(entry, room)) is None:
             break
-        found.append([*replies.of(entry), 0, 0] if claims else replies.of(entry))
+        found.append([*reply, 0, 0] if claims else reply)
         stream.advance(update.group, entry[:ID_BYTES])
         if read.needs_ack:
             update.take(entry[:ID_BYTES], update.now_ms, 1)
     return found
 
 
-def _claim_idle(update: _ConsumerUpdate, idle_ms_min: int, count: int, replies: EntryReplies) -> list[Any]:
+def _claim_idle(
+    update: _ConsumerUpdate, idle_ms_min: int, count: int, replies: EntryReplies, room: PartialReply
+) -> list[Any]:
     """Take over the longest idle entries. Return them with their idle times and earlier deliveries."""
     stream = update.stream
     stream.sort_by_time(update.group)
     ids = stream.idle_ids(update.group, update.now_ms - idle_ms_min, count)
     found = []
     for entry_id, before in stream.deliveries(update.group, iter(ids)):
-        if replies.is_full:
+        if (reply := replies.if_room(_entry_at(stream, entry_id), room)) is None:
             break
-        found.append([*replies.of_id(stream, entry_id), update.now_ms - max(0, before.time_ms), before.count])
+        found.append([*reply, update.now_ms - max(0, before.time_ms), before.count])
         update.take(entry_id, update.now_ms, before.count + 1)
     return found
 
 
-def _deliver_again(update: _ConsumerUpdate, last_id: bytes, count: int, replies: EntryReplies) -> list[Any]:
+def _deliver_again(
+    update: _ConsumerUpdate, last_id: bytes, count: int, replies: EntryReplies, room: PartialReply
+) -> list[Any]:
     """Return the consumer's pending entries after an id. If there are any, even a full reply gets one."""
     stream = update.stream
-    found = []
+    found: list[Any] = []
     ids = islice(stream.pending_ids(update.consumer, last_id + BEHIND), count)
     for entry_id, delivery in stream.deliveries(update.group, ids):
+        entry = _entry_at(stream, entry_id)
+        if (reply := replies.if_room(entry, room)) is None and found:
+            break
+        found.append(reply or replies.of(entry))
         if entry_id in stream.entries:
             delivery.time_ms = update.now_ms
             delivery.count = delivery.count + 1
             update.deliver(entry_id, delivery)
-        found.append(replies.of_id(stream, entry_id))
-        if replies.is_full:
-            break
     return found
 
 
@@ -418,7 +444,7 @@ def on_xclaim(keyspace: Keyspace, args: list[bytes]) -> Reply:
         elif (before.idle_ms(now_ms) >= idle_ms_min) if before else (b"force" in options):
             count = (before.count if before else 1) + has_fields  # JUSTID does not count as a delivery
             update.take(entry_id, time_ms, count if given_count < 0 else given_count)
-            claimed.append(replies.of_id(stream, entry_id) if has_fields else format_id(entry_id))
+            claimed.append(replies.of(_entry_at(stream, entry_id)) if has_fields else format_id(entry_id))
     update.save()
     return claimed
 
@@ -460,22 +486,32 @@ def on_xautoclaim(keyspace: Keyspace, args: list[bytes]) -> Reply:
     group = find_group(stream, args[1], args[2])
     update = _ConsumerUpdate(keyspace, stream, group, args[3])
     replies = EntryReplies(keyspace)
-    cursor = ZERO_ID
+    room = PartialReply(keyspace)
     claimed: list[Any] = []
     deleted: list[bytes] = []
     # The trees must not change during the search, so it only notes each claimed id's new delivery count.
     counts: dict[bytes, int] = {}
     pending = stream.deliveries(group, stream.pending_ids(group, low))
     for looks_count, (entry_id, before) in enumerate(pending):
-        has_looked_enough = looks_count == _LOOKS_PER_CLAIM * count
-        if has_looked_enough or len(claimed) + len(deleted) == count or replies.is_full:
-            cursor = entry_id
+        cursor = entry_id
+        if looks_count == _LOOKS_PER_CLAIM * count or len(claimed) + len(deleted) == count:
             break
-        if entry_id not in stream.entries:
+        is_deleted = entry_id not in stream.entries
+        if not is_deleted and before.idle_ms(now_ms) < idle_ms_min:
+            continue
+        if has_fields and not is_deleted:
+            reply: Any = replies.if_room(_entry_at(stream, entry_id), room)
+        else:  # the reply is short, but the change may rewrite pages
+            reply = format_id(entry_id) if room.maybe_add([], PAGE_BYTES_MAX) else None
+        if reply is None:
+            break
+        if is_deleted:
             deleted.append(entry_id)
-        elif before.idle_ms(now_ms) >= idle_ms_min:
+        else:
             counts[entry_id] = before.count + has_fields
-            claimed.append(replies.of_id(stream, entry_id) if has_fields else format_id(entry_id))
+            claimed.append(reply)
+    else:
+        cursor = ZERO_ID
     for entry_id in deleted:
         stream.acknowledge(group, entry_id)
     for entry_id, deliveries_count in counts.items():

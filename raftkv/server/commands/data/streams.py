@@ -16,6 +16,7 @@ from raftkv.server.commands.data.hashes import on_count
 from raftkv.server.commands.data.steps import (
     DELETE_KEY,
     WORK_PER_STEP,
+    PartialReply,
     ReplyBuilder,
     Steps,
     read_command,
@@ -51,9 +52,6 @@ _BLOCK_BYTES: Final = 64 << 10
 _BLOCKS_MAX: Final = 100
 #: `Keyspace.work` of each entry in a reply.
 _RETURNED_WORK: Final = 512
-#: A write that may return fewer entries than it was asked for stops at this share of its limit. The client
-#: gets the others with its next request. An error instead would stop a consumer with a backlog permanently.
-_DELIVERED_DIVISOR: Final = 4
 
 #: An entry with at most this many fields and values is encoded without a pause.
 _SHORT_ENTRY_COUNT: Final = 128
@@ -116,16 +114,19 @@ class EntryReplies:
 
     def of(self, entry: bytes) -> Sequence[Any]:
         """Return the reply for an entry: its id and fields. For a deleted entry, pass only the id."""
+        return self._reply_of(format_id(entry), _fields_of(entry))
+
+    def if_room(self, entry: bytes, room: PartialReply) -> Sequence[Any] | None:
+        """Like `of`, for a command with a cursor. None if the entry is left to the client's next request."""
         text = format_id(entry)
-        fields = unpack(entry[ID_BYTES:]) if len(entry) > ID_BYTES else []
+        fields = _fields_of(entry)
+        return self._reply_of(text, fields) if room.maybe_add([text, *fields], _ENTRY_LISTS_BYTES) else None
+
+    def _reply_of(self, text: bytes, fields: list[bytes]) -> Sequence[Any]:
         self._held.add([text, *fields], _ENTRY_LISTS_BYTES)
         self._keyspace.work += 16 * len(fields) + _RETURNED_WORK
         # `encode_in_steps` pauses in each list, but not in tuples.
         return [text, fields] if len(fields) > _SHORT_ENTRY_COUNT else (text, fields or NULL_ARRAY)
-
-    def of_id(self, stream: Stream, entry_id: bytes) -> Sequence[Any]:
-        """Look up an entry, and return its reply."""
-        return self.of(entry_id + (stream.entries.get(entry_id) or b""))
 
     def of_all(self, entries: Iterable[bytes]) -> Generator[None, None, list[Any]]:
         found = []
@@ -134,10 +135,10 @@ class EntryReplies:
             yield
         return found
 
-    @property
-    def is_full(self) -> bool:
-        """True if a write should leave further entries to the client's next request."""
-        return self._held.size_bytes * _DELIVERED_DIVISOR > self._keyspace.rows.room_bytes
+
+def _fields_of(entry: bytes) -> list[bytes]:
+    fields: list[bytes] = unpack(entry[ID_BYTES:]) if len(entry) > ID_BYTES else []
+    return fields
 
 
 # -- adding and trimming ------------------------------------------------------------------------

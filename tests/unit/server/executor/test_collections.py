@@ -391,5 +391,5 @@ def test_a_reply_of_short_stream_entries_takes_about_the_memory_of_its_limit(
         peak_bytes = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
-    assert reply == REPLY_TOO_LONG
+    assert [len(entries) for entries in reply.items[1::2]] == [500, 500, 500, 362]
     assert peak_bytes < 3 << 19

@@ -98,7 +98,7 @@ def test_the_lag_is_unknown_while_a_deleted_entry_lies_ahead() -> None:
 
 def test_a_full_reply_leaves_the_rest_to_the_next_request() -> None:
     """An error would stop a consumer with a backlog permanently."""
-    replica = Replica(filled(5, bytes(100_000)).store, command_bytes_max=1 << 20)
+    replica = Replica(filled(5, bytes(80_000)).store, command_bytes_max=1 << 20)
     reads: list[Any] = [
         run(replica, f"XREADGROUP GROUP g c STREAMS s {text}") for text in (">", ">", "0", "1-2")
     ]
