@@ -68,10 +68,11 @@ test-integration test-packaging: $(VENV)/.installed-ops
 test-compat test-robustness: $(VENV)/.installed-dev
 	$(BIN)/python $(PYTEST) tests/$(@:test-%=%)
 
-test-large: $(VENV)/.installed-dev
+test-large: $(VENV)/.installed-dev tests/compat/apps/node_modules/.installed
 	KEYS=1000000 FIELDS=1000000 ELEMENTS=2000000 FULL_SIZE=1 SNAPSHOT_MB=2048 $(BIN)/python -m pytest -s \
 		tests/integration/cli/transfer/test_round_trip.py tests/integration/test_expiring_fields.py \
-		tests/integration/test_large_slot.py tests/integration/test_large_scripts.py tests/integration/test_memory.py
+		tests/integration/test_large_slot.py tests/integration/test_large_scripts.py tests/integration/test_memory.py \
+		'tests/compat/apps/test_backlogs.py::test_bullmq_empties_its_queue[drain]'
 
 coverage: $(VENV)/.installed-dev
 	$(BIN)/python $(PYTEST) --cov --cov-report=term --cov-report=html tests/unit

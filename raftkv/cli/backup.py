@@ -50,8 +50,8 @@ from raftkv.server.slots.table import count_slots
 
 _CHUNK_BYTES: Final = 1 << 20
 _WINDOW_CHUNKS: Final = 4
-#: Longest waits for a chunk, and for the node to prepare the backup.
-_ANSWER_SECONDS_MAX: Final = 30.0
+#: Longest waits for a chunk, and for the node to prepare the backup. Both outlast a long write.
+_ANSWER_SECONDS_MAX: Final = 100.0
 _BEGIN_SECONDS_MAX: Final = 600.0
 #: Number of attempts to repeat a request, and the seconds between two.
 _RETRIES_MAX: Final = 5

@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
+from urllib.request import Request, urlopen
 
 import pytest
 
@@ -24,7 +25,7 @@ DIVISOR: Final = 1 if IS_FULL_SIZE else 20
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("cluster"), settings={"memory": "4gb"}) as running:
+    with Cluster(tmp_path_factory.mktemp("cluster"), settings={"memory": "4gb"}, with_http=True) as running:
         running.start_and_wait()
         yield running
 
@@ -78,7 +79,12 @@ def test_a_script_that_allocates_without_end_changes_nothing(wire: Wire, step: s
 
 
 def test_an_endless_script_changes_nothing(cluster: Cluster, wire: Wire) -> None:
-    """Meanwhile a follower forwards more than the leader's socket can hold."""
+    """Meanwhile a follower forwards more than the leader's socket can hold, and has a client of HTTP."""
+
+    def write_by_http() -> None:
+        request = Request(f"http://127.0.0.1:{follower.http_port}/v1/keys/short", b"1", method="PUT")
+        while not script.done():
+            urlopen(request).close()
 
     def write_much() -> None:
         with connect(follower) as other:
@@ -89,8 +95,10 @@ def test_an_endless_script_changes_nothing(cluster: Cluster, wire: Wire) -> None
     if not IS_FULL_SIZE:  # still longer than request_timeout_ms
         assert wire.call("CONFIG", "SET", "busy-ms-max", 9000, "lua-time-limit", 200) == b"OK"
     assert "(lua-time-limit), nothing was done" in str(evaluate(wire, "while true do end"))
-    with ThreadPoolExecutor(1) as pool:
+    with ThreadPoolExecutor(2) as pool:
         script = pool.submit(evaluate, wire, "redis.call('SET', KEYS[1], 1) while true do end")
+        by_http = pool.submit(write_by_http)
         write_much()
+    by_http.result()
     assert "two thirds of busy-ms-max" in str(script.result())
     assert wire.call("GET", "key") is None

@@ -30,7 +30,7 @@ ASK_SHARDS: Final = (b"RAFT", b"SHARDS")
 #: The number of a cluster that is not sharded, as in the setting `shard`.
 NO_SHARD: Final = 0
 #: Longer than a node may be busy by default.
-_ANSWER_SECONDS_MAX: Final = 40.0
+_ANSWER_SECONDS_MAX: Final = 100.0
 
 
 @dataclass(frozen=True, slots=True)

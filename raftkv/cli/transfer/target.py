@@ -47,7 +47,7 @@ from raftkv.server.commands.admin.imports import HAS_DATA, NO_SUCH_IMPORT, OTHER
 from raftkv.server.slots.table import is_partition
 
 #: Longer than a write may run by default.
-_ANSWER_SECONDS_MAX: Final = 40.0
+_ANSWER_SECONDS_MAX: Final = 100.0
 _RETRY_SECONDS: Final = 0.2
 _RETRIED_ERRORS: Final = ("CLUSTERDOWN", "TRYAGAIN", "LOADING", "UNKNOWN")
 

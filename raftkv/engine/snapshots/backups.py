@@ -4,7 +4,7 @@ A `SnapshotSender` reads the files. `begin` stands for its Offer, `read` for a C
 
 Only one backup can exist at a time, because each keeps files on the disk that compaction would have removed.
 A backup is not bound to a connection: the client may go on reading over another one. It is removed when its
-transfer ends: by `end`, by a file that can't be read, or after a minute without a read.
+transfer ends: by `end`, by a file that can't be read, or after 90 s without a read.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ log = logging.getLogger(__name__)
 
 #: Maximum length of one `read`, because its bytes are sent in one piece.
 READ_BYTES_MAX: Final = 4 << 20
-#: The client limits the rate.
-_LIMITS: Final = TransferLimits(window_chunks=4, chunk_bytes=READ_BYTES_MAX, rate_bytes=0, abandon_ms=60_000)
+#: The client limits the rate. A backup outlasts a write that runs to its default time limit.
+_LIMITS: Final = TransferLimits(window_chunks=4, chunk_bytes=READ_BYTES_MAX, rate_bytes=0, abandon_ms=90_000)
 #: The id by which the sender knows the client.
 _CLIENT: Final = 0
 _NO_SUCH_BACKUP: Final = "there is no such backup, or it has ended"
@@ -166,7 +166,7 @@ class Backups:
 
     def end(self, backup_id: bytes, *, is_complete: bool = False) -> None:
         """Remove a backup. `is_complete` is True if the client has stored all of it. Raises BackupError."""
-        # The snapshot is gone already if the client took over a minute to verify and store its copy.
+        # The snapshot is gone already if the client took over 90 s to verify and store its copy.
         if is_complete and backup_id == self._newest_id:
             self.completed_s = self._clock.wall_ms() // 1000
         elif backup_id == self._newest_id:

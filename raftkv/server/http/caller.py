@@ -16,7 +16,7 @@ from raftkv.server.clients import errors
 from raftkv.server.clients.access import check_rights, is_too_early
 from raftkv.server.clients.requests import first_slot_of
 from raftkv.server.commands.data.once import OTHER_COMMAND
-from raftkv.server.http.connections import HttpConnection
+from raftkv.server.http.connections import REQUEST_SECONDS, HttpConnection
 from raftkv.server.resp.replies import NO_SPACE, RESP2, CommandError, encode
 from raftkv.server.server import Server
 
@@ -101,6 +101,8 @@ class Caller(asyncio.Transport):
             raise
         self._connection.client.set_ignores_pause(False)
         self.hold(0)
+        # A command may wait this long behind long work; see `DeadlineClock`.
+        self.http.allow(REQUEST_SECONDS + 2 * self.server.settings.config.busy_ms_max / 1000)
 
     def check(self, *args: bytes) -> None:
         """Raise HttpRefusal unless the user may run this command. A denial appears in ACL LOG."""

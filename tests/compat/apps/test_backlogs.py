@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -12,7 +13,7 @@ from redis import Redis
 from tests.compat.apps.application import Application, ask
 from tests.support.cluster import Cluster
 
-JOBS = 10_000
+JOBS = 100_000 if "FULL_SIZE" in os.environ else 10_000
 _PRODUCERS = 3
 #: Number of jobs that the action `schedule` adds.
 _BATCH = 100
@@ -65,7 +66,7 @@ def test_workers_run_each_due_job_once(
 @pytest.mark.parametrize("action", ["clean", "drain", "obliterate"])
 def test_bullmq_empties_its_queue(application: Application, port: int, action: str) -> None:
     schedule(application, "bullmq")
-    client = Redis(port=port)
+    client = Redis(port=port, socket_timeout=60)
     assert client.zcard("bull:jobs:delayed") == len(client.keys("bull:jobs:[0-9]*")) == JOBS
     assert ask(application.start_producer("bullmq", action), 0) == "ok"
     assert client.zcard("bull:jobs:delayed") == len(client.keys("bull:jobs:[0-9]*")) == 0

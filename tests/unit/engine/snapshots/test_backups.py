@@ -136,7 +136,7 @@ def test_backup_that_nobody_reads_is_removed(bench: Bench) -> None:
     bench.backups.on_tick()
     bench.jobs.run()
     assert bench.snapshots() == ["1"]
-    bench.clock.ns += 11_000_000_000
+    bench.clock.ns += 41_000_000_000
     bench.backups.on_tick()
     bench.jobs.run()
     assert bench.snapshots() == []
@@ -161,7 +161,7 @@ def test_only_a_backup_that_its_client_completed_sets_the_time(bench: Bench) -> 
     backup_id = bench.begun()
     end_backup(bench.backups, b"other", is_complete=True)
     assert bench.backups.completed_s == 0
-    bench.clock.advance(61_000)
+    bench.clock.advance(91_000)
     bench.backups.on_tick()
     assert "no such backup" in str(end_backup(bench.backups, backup_id, is_complete=True))
     assert bench.backups.completed_s == bench.clock.wall_ms() // 1000
