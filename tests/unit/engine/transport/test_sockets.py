@@ -29,7 +29,7 @@ def test_links_send_at_once_and_notice_a_dead_peer(with_net: WithNet) -> None:
         await eventually(lambda: all(link.is_up for link in links))
         urgent, *others = map(options, links)
         assert urgent == [1, 1, 1234]
-        assert others == [[1, 1, 31_234]] * 3  # a busy peer does not read, so these may fill up
+        assert others == [[1, 1, 91_234]] * 3  # a busy peer does not read, so these may fill up
 
     with_net(body)
 
