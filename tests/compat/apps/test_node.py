@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from contextlib import ExitStack
+from itertools import pairwise
 from pathlib import Path
 from subprocess import PIPE, Popen
 
@@ -39,6 +41,18 @@ def test_client(trial: Trial, library: str) -> None:
 def test_application(trial: Trial, name: str) -> None:
     run_program(trial, f"applications.js {name}")
     trial.check_once(trial.jobs_done())
+
+
+@pytest.mark.parametrize("is_at_leader", [True, False])
+def test_a_bullmq_worker_keeps_its_lock_during_a_bulk_add_and_closes_quietly(
+    cluster: Cluster, is_at_leader: bool
+) -> None:
+    """Without turns, one renewal waits for nearly all jobs. With 100,000 of them, the lock then expires."""
+    count = 8000
+    node = cluster.wait_for_leader() if is_at_leader else cluster.followers()[0]
+    result = json.loads(run("node", CHECKOUT / "tests/compat/apps/bulk_add.js", node.standalone_port, count))
+    assert (result["runs"], result["errors"], result["added"][-1]) == (1, [], count)
+    assert max(after - before for before, after in pairwise(result["added"])) < count // 3
 
 
 def test_ioredis_over_tls(tmp_path: Path) -> None:
