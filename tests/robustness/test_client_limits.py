@@ -509,10 +509,13 @@ def test_all_requests_are_answered_in_order_however_a_client_sends_and_takes(
     cluster = three_nodes()
     node = cluster[choose([1, 2])]
     patient, expected = node.connect_standalone(), b""
+    waited_bytes = 0  # the client ends its side only after these replies, because that would cancel a WAIT
     for each in requests:
         patient.send(each)
         cluster.run(20)
         expected += patient.take()
+        if each == "WAIT 9 5":
+            waited_bytes = len(expected)
     cluster[1].ask("FLUSHALL")
     overdue_share = choose([0, 0.02, 0.3])
     monkeypatch.setattr(ServerContext, "is_overdue", lambda _self: source.random() < overdue_share)
@@ -538,11 +541,12 @@ def test_all_requests_are_answered_in_order_however_a_client_sends_and_takes(
 
     def is_closed() -> bool:
         for _ in range(source.randrange(4)):
+            may_end = len(socket.received) >= waited_bytes and not client.connection.state.has_ended
             if socket.is_reading() and unsent:
                 size = source.randint(1, sent_max)
                 client.send_bytes(bytes(unsent[:size]))
                 del unsent[:size]
-            elif socket.is_reading() and not client.connection.state.has_ended:
+            elif socket.is_reading() and may_end:
                 client.end()
             if source.random() < 0.5:
                 cluster.turn()
