@@ -71,7 +71,7 @@ def test_the_bytes_of_the_handshake_stay_as_they_are() -> None:
     """All later releases must understand them."""
     assert PREAMBLE == b"raftkv\x00\x04"
     endpoint = b"\x02\xc4\x10cccccccccccccccc\xc4\x0822222222\x01\xa0"
-    hello, question = b"\x01\xc0\x92\x05\x05", b"\x01\xc4\x01?\xc4\x0822222222\x92\x05\x05"
+    hello, question = b"\x01\xc0\x92\x06\x06", b"\x01\xc4\x01?\xc4\x0822222222\x92\x06\x06"
     assert decode_hello(b"\x95\x02\x95" + endpoint + hello) == HELLO_OF_2
     assert decode_struct(Question, b"\x94" + question) == Question(1, b"?", b"22222222")
     ports = b"\x87\xa3tls\0\xaastandalone\0\xaetls_standalone\0\xa8sentinel\0\xactls_sentinel\0"
@@ -80,7 +80,7 @@ def test_the_bytes_of_the_handshake_stay_as_they_are() -> None:
     assert encode_struct(Question(1, b"?", b"22222222")) == b"\x95" + question + b"\xc2"
     assert encode_struct(PeerRefusal("no", RefusalCode.REMOVED)) == b"\x92\xa2no\x02"
     challenge = new_challenge()
-    assert (challenge[:3], challenge[35:]) == (b"\x92\xc4\x20", b"\x92\x05\x05")
+    assert (challenge[:3], challenge[35:]) == (b"\x92\xc4\x20", b"\x92\x06\x06")
     signed = msgspec.msgpack.decode(
         Authenticator(Keyring((SECRET,)), challenge, is_dialer=True).write(HELLO, b"x")[13:]
     )
@@ -99,14 +99,14 @@ def test_fields_that_a_later_release_adds_are_ignored() -> None:
     assert decode_struct(Challenge, encode_struct([bytes(32), [3, 9], "more"])).versions == (3, 9)
 
 
-@pytest.mark.parametrize("theirs", [(5, 5), (1, 5), (5, 9)])
+@pytest.mark.parametrize("theirs", [(6, 6), (1, 6), (6, 9)])
 def test_the_highest_common_version_is_spoken(theirs: tuple[int, int]) -> None:
-    assert common_version(theirs) == 5
+    assert common_version(theirs) == 6
 
 
-@pytest.mark.parametrize("theirs", [(6, 9), (1, 3)])
+@pytest.mark.parametrize("theirs", [(7, 9), (1, 3)])
 def test_nodes_without_a_common_version_say_so(theirs: tuple[int, int]) -> None:
-    with pytest.raises(ProtocolError, match=f"versions {theirs[0]} to {theirs[1]} .* this node 5 to 5"):
+    with pytest.raises(ProtocolError, match=f"versions {theirs[0]} to {theirs[1]} .* this node 6 to 6"):
         common_version(theirs)
 
 

@@ -147,7 +147,7 @@ def test_a_hello_that_was_recorded_does_not_count_again(with_net: WithNet) -> No
     with_net(body)
 
 
-@pytest.mark.parametrize(("versions", "is_understood"), [((5, 9), True), ((2, 5), True), ((6, 9), False)])
+@pytest.mark.parametrize(("versions", "is_understood"), [((6, 9), True), ((2, 6), True), ((7, 9), False)])
 def test_a_later_release_is_understood_if_it_speaks_a_known_version(
     with_net: WithNet, versions: tuple[int, int], is_understood: bool
 ) -> None:
@@ -178,7 +178,7 @@ def test_a_later_release_is_understood_if_it_speaks_a_known_version(
                 (peer.cluster_version, peer.release) for peer in node.transport.peer_endpoints().values()
             ] == [(7, "9.0.0")]
         else:
-            await eventually(lambda: "supports versions 6 to 9" in node.transport.status(2).last_error)
+            await eventually(lambda: "supports versions 7 to 9" in node.transport.status(2).last_error)
         await node.transport.close()
         server.close()
 
