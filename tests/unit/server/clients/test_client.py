@@ -138,6 +138,20 @@ def test_a_leader_without_a_lease_asks_a_majority_first() -> None:
     assert client.take() == b"$1\r\n1\r\n" * 2
 
 
+def test_a_deposed_leader_forwards_its_lost_writes_in_order() -> None:
+    """The empty batch of the entry between them once cancelled the first write, which then ran last."""
+    cluster = three_nodes()
+    client = cluster[1].connect()
+    cluster.isolate(1)
+    client.ask("RPUSH list first")
+    cluster[1].group.proposals.make_entry(run_queued=True)  # like one with only forwarded writes
+    client.ask("RPUSH list second")
+    cluster.run(1500)
+    cluster.heal()
+    cluster.run(800)
+    assert client.replies() == [1, 2]
+
+
 def test_a_deposed_leader_reads_nothing_stale() -> None:
     """A node that is not certain to lead refuses reads."""
     cluster = three_nodes()
