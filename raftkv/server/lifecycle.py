@@ -31,6 +31,7 @@ from raftkv.engine.transport.acceptor import bind_socket
 from raftkv.engine.transport.network import TcpNetwork
 from raftkv.engine.version import UnknownClusterVersion
 from raftkv.raft.types import HistoryDiverged
+from raftkv.server.allocator import Allocator
 from raftkv.server.clients.listener import room_for_clients
 from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.config.secrets import ServerSecrets
@@ -74,6 +75,7 @@ class RunningNode:
         self.server: Server | None = None
         self.reports: Reports | None = None
         self._watchdog = watchdog
+        self._allocator = Allocator(config.memory)
         self._notifier = Notifier()
         #: When the watchdog's setup was last checked.
         self._setup_ns = 0
@@ -214,6 +216,7 @@ class RunningNode:
         self._show_progress(server, now_ns)
         if server.observer.on_tick():
             server.on_second()
+            self._allocator.on_second()
             if self.reports is not None:
                 self.reports.on_second()
             self._notifier.ready(server.summary)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import gc
 import logging
 import os
@@ -32,8 +31,6 @@ log = logging.getLogger(__name__)
 #: loaded, the other collections mostly scan new records. They take 5 ms each; with thresholds of 50,000 and
 #: 10 they took 60 ms.
 _GC_THRESHOLDS = (20_000, 5, 1_000_000)
-#: For glibc's mallopt: M_MMAP_THRESHOLD, from which a block gets a mapping of its own, and M_TRIM_THRESHOLD.
-_MALLOC_OPTIONS = {-3: 2 << 20, -1: 8 << 20}
 
 
 def run_node(
@@ -52,7 +49,6 @@ def run_node(
     load_commands(config)  # refuse a bad module now, and not only once the cluster is formed
     sys.setswitchinterval(SWITCH_INTERVAL_SECONDS)
     gc.set_threshold(*_GC_THRESHOLDS)
-    _return_large_blocks()
     try:
         with asyncio.Runner(loop_factory=_loop_factory(config)) as runner:
             return runner.run(RunningNode(config, output, config_path, watchdog).run(serve_http))
@@ -67,17 +63,6 @@ def run_node(
     except OSError as failure:
         log.critical("can't start: %s", failure, extra={"event": "fatal"})
     return 1
-
-
-def _return_large_blocks() -> None:
-    """Make the allocator give large blocks back to the system when they are freed.
-
-    By default, glibc comes to keep blocks of up to 32 MB, separately for each thread. The copies of a few
-    values of 16 MB then exhausted a node of 512 MB. Other C libraries may lack the function.
-    """
-    if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):
-        for option, size_bytes in _MALLOC_OPTIONS.items():
-            mallopt(option, size_bytes)
 
 
 def _config_that_fits(config: ServerConfig) -> ServerConfig:

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.workload import APPLICATION_MIX, OPERATIONS, Keys
-from raftkv.server.config.memory import MEMORY_PER_VALUE, control_groups
+from raftkv.server.config.memory import control_groups
 from tests.integration.test_busy import connect, terms, undisturbed
 from tests.support.cluster import LOOPBACK, Cluster, Host, NodeProcess
 from tests.support.waiting import wait_until
@@ -45,7 +45,7 @@ def store_and_read(cluster: Cluster, size_bytes: int) -> None:
 
 
 def test_one_config_set_allows_a_value_of_100_mb(tmp_path: Path) -> None:
-    with Cluster(tmp_path, settings={"memory": "2500mb"}) as cluster:
+    with Cluster(tmp_path, settings={"memory": "2560mb"}) as cluster:
         assert cluster.start_and_wait().ask("CONFIG", "SET", "proto-max-bulk-len", "100mb") == b"OK"
         wait_for_limit(cluster, 100 * MB)
         with undisturbed(cluster):
@@ -94,8 +94,8 @@ def load(node: NodeProcess, commands: Iterable[tuple[bytes, ...]], depth: int) -
 
 
 @pytest.mark.skipif(not SNAPSHOT_MB, reason="takes minutes: set SNAPSHOT_MB")
-@pytest.mark.parametrize("memory_mb", [512, 2048])
-def test_peak_of_each_node_is_below_its_memory(tmp_path: Path, memory_mb: int) -> None:
+@pytest.mark.parametrize(("memory_mb", "largest_mb"), [(512, 16), (2048, 80)])
+def test_peak_of_each_node_is_below_its_memory(tmp_path: Path, memory_mb: int, largest_mb: int) -> None:
     """The largest values come last, when the caches are full."""
     memory = memory_mb * MB
     with ExitStack() as stack:
@@ -139,8 +139,9 @@ def test_peak_of_each_node_is_below_its_memory(tmp_path: Path, memory_mb: int) -
         cluster.wait_until_whole()
         check(f"a snapshot of {SNAPSHOT_MB} MB")
 
+        assert "too small" in str(leader.ask("CONFIG", "SET", "proto-max-bulk-len", largest_mb * MB + 1))
         before = terms(cluster)
-        for size_bytes in memory // 32, memory // MEMORY_PER_VALUE:
+        for size_bytes in memory // 32, largest_mb * MB:
             assert leader.ask("CONFIG", "SET", "proto-max-bulk-len", size_bytes) == b"OK"
             wait_for_limit(cluster, size_bytes)
             for _ in range(3):

@@ -21,8 +21,9 @@ _MB: Final = 1 << 20
 _GB: Final = 1 << 30
 
 MEMORY_MIN: Final = 256 * _MB
-#: A node needs this many times the size of the largest value.
-MEMORY_PER_VALUE: Final = 25
+#: A node needs this many times the size of the largest value, and a fixed amount for the program and the log.
+_MEMORY_PER_VALUE: Final = 24
+_FIXED_BYTES: Final = 128 * _MB
 #: The name of the `SmallestNode` among the cluster's stored settings.
 SMALLEST_NODE: Final = "smallest-node"
 
@@ -45,7 +46,7 @@ class SmallestNode:
 
     def objection_to(self, bulk_bytes: int) -> str:
         """Return why this node can't take values of this size, or "" if it can."""
-        needed_bytes = bulk_bytes * MEMORY_PER_VALUE
+        needed_bytes = bulk_bytes * _MEMORY_PER_VALUE + _FIXED_BYTES
         if needed_bytes <= self.memory:
             return ""
         return (
@@ -67,7 +68,7 @@ def node_sizes(memory: int) -> dict[str, int]:
         "write_buffer_bytes": min(memory // 32, 64 * _MB),
         "uncommitted_bytes_max": min(memory // 32, 64 * _MB),
         "log_cache_bytes_max": min(memory // 64, 32 * _MB),
-        "query_buffer_bytes_max": min(memory // 16, _GB),
+        "query_buffer_bytes_max": min(max(memory // 16, 24 * _MB), _GB),  # an import sends 16 MB at once
         "reply_bytes_max": min(memory // 16, _GB),
         "output_buffer_bytes_max": memory // 8,
         "clients_bytes_max": memory // 8,
@@ -81,8 +82,9 @@ def node_sizes(memory: int) -> dict[str, int]:
 
 def write_sizes(smallest_memory: int, wanted_bulk_bytes: int) -> dict[str, int]:
     """Return the sizes that are the same on all nodes, if the smallest one has this memory."""
-    usual_bytes = min(smallest_memory // 32 // _MB, 256) * _MB
-    bulk_bytes = min(wanted_bulk_bytes, smallest_memory // MEMORY_PER_VALUE)
+    largest_bytes = (smallest_memory - _FIXED_BYTES) // _MEMORY_PER_VALUE
+    usual_bytes = min(smallest_memory // 32, largest_bytes, 256 * _MB) // _MB * _MB
+    bulk_bytes = min(wanted_bulk_bytes, largest_bytes)
     if isinstance(wanted_bulk_bytes, Derived):
         bulk_bytes = Derived(usual_bytes)
     return {

@@ -209,7 +209,7 @@ class ServerConfig(EngineConfig):
     bulk_bytes_max: int = _setting(
         _DERIVED,
         Size(_MB, COMMAND_BYTES_MAX),
-        "largest key, value or argument; at most 1/25 of the smallest node's memory",
+        "largest key, value or argument; every node needs 24 times as much memory, plus 128 MB",
         scope=Scope.CLUSTER,
     )
     output_buffer_bytes_max: int = _setting(

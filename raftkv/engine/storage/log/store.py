@@ -36,7 +36,7 @@ GROUP_ID: Final = 0
 #: only some of its entries were dropped.
 WRITE_BUFFER_BYTES = 16 << 20
 #: Small, because only followers that lag read old entries, and they read each entry once and in order.
-_BLOCK_CACHE_BYTES = 16 << 20
+_BLOCK_CACHE_BYTES = 4 << 20
 _OPEN_FILES_MAX = 128
 #: Compaction may begin late and need not keep up. Entries are written in the order of their keys and deleted
 #: in ranges, so compaction gains little, and reads of a few rows are fast even with many tables in level 0.

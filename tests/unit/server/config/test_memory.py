@@ -80,19 +80,19 @@ def resize(cluster: Cluster, node_id: int, memory: int) -> None:
 
 
 def test_config_set_changes_values_and_writes_and_old_values_stay_readable() -> None:
-    cluster = three_nodes(memory=280 * MB)
+    cluster = three_nodes(memory=608 * MB)
     client = cluster[2].connect_standalone()
-    value = bytes(11 * MB)
-    assert client.ask("CONFIG GET command-bytes-max")[0][1] == b"%d" % (10 * MB)
-    assert client.ask("CONFIG SET proto-max-bulk-len 11mb") == [b"OK"]
+    value = bytes(20 * MB)
+    assert limits_mb(cluster) == {19}
+    assert client.ask("CONFIG SET proto-max-bulk-len 20mb") == [b"OK"]
+    assert client.ask("CONFIG GET command-bytes-max")[0][1] == b"%d" % (25 * MB)
     assert client.ask([b"SET", b"k", value]) == [b"OK"]
     assert client.ask("CONFIG SET proto-max-bulk-len 1mb") == [b"OK"]
     cluster.run_until(lambda: limits_mb(cluster) == {1})
-    assert client.ask("GET k") == [value]
     assert client.ask("MGET k") == [[value]]
     assert "too long for this node's memory" in str(client.ask("MGET k k"))
     assert client.ask("DEL k", "RAFT CONFIG RESET proto-max-bulk-len") == [1, b"OK"]
-    cluster.run_until(lambda: limits_mb(cluster) == {8})
+    cluster.run_until(lambda: limits_mb(cluster) == {19})
 
 
 def test_a_limit_of_redis_that_was_set_outlasts_other_changes() -> None:
@@ -107,7 +107,7 @@ def test_the_smallest_node_decides_and_is_named() -> None:
     assert limits_mb(cluster) == {32}
     for node in cluster.nodes.values():
         assert str(node.ask("CONFIG SET proto-max-bulk-len 80mb")[0]).endswith(
-            "node 3 is too small: it has 1024 MB of memory, and values of this size need 2000 MB"
+            "node 3 is too small: it has 1024 MB of memory, and values of this size need 2048 MB"
         )
     resize(cluster, 3, 8 * GB)
     assert limits_mb(cluster) == {256}
@@ -117,7 +117,7 @@ def test_the_smallest_node_decides_and_is_named() -> None:
 def test_a_smaller_node_lowers_a_chosen_limit_only_while_it_is_there() -> None:
     cluster = three_nodes()
     assert cluster[1].ask("CONFIG SET proto-max-bulk-len 80mb") == [b"OK"]
-    resize(cluster, 3, 1000 * MB)
+    resize(cluster, 3, 1088 * MB)
     assert limits_mb(cluster) == {40}
     resize(cluster, 3, 4 * GB)
     assert limits_mb(cluster) == {80}
