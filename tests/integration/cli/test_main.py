@@ -45,7 +45,7 @@ def test_help_lists_every_setting(tmp_path: Path) -> None:
     assert done.returncode == 0
     text = words_in_boxes(done.stdout)
     for setting in (each for each in SETTINGS if not each.is_hidden):
-        default = setting.kind.show(setting.default)
+        default = setting.shown_default
         facts = f"default {default}, {setting.environment_name}" if default else setting.environment_name
         assert f"{setting.flag} VALUE {setting.help}: {setting.kind.allowed} ({facts})" in text
     assert "exit-with-parent" not in text
