@@ -49,7 +49,7 @@ from raftkv.engine.group.pending import PendingBatch, PendingEntries, Proposal, 
 from raftkv.engine.group.removal import DUE_COUNT_MAX, RemovalBudget
 from raftkv.engine.group.state_machine import GroupCallbacks, StateMachine
 from raftkv.engine.group.ticker import NEVER_NS
-from raftkv.engine.group.turns import LONG_PIPELINE_COUNT, SHORT_TURN_NS, STEP_COMMANDS_MAX, LongPipelines
+from raftkv.engine.group.turns import LONG_PIPELINE_COUNT, LongPipelines, ShortTurn
 from raftkv.engine.storage.space import DiskPressure
 from raftkv.raft.core import RaftCore
 from raftkv.raft.types import (
@@ -390,12 +390,12 @@ class Proposals:
         forwarded: list[Answer] = []
         commands_count = 0
         forwarded_count = 0
-        short_end_ns = 0
+        short_turn: ShortTurn | None = None
         while run_queued and (batch := queue.first(entry_id.term)) and not self._maybe_wait_for_rows(batch):
-            may_be_long = batch.count > LONG_PIPELINE_COUNT or self._pipelines.by_client
-            if may_be_long and self._pipelines.maybe_shorten_turn(batch, begin_ns):
-                short_end_ns = short_end_ns or self._clock.now_ns() + SHORT_TURN_NS
-            answer = self._run_batch(batch, short_end_ns)
+            if batch.count > LONG_PIPELINE_COUNT or self._pipelines.by_client:
+                its_turn = self._pipelines.begin_batch(batch, self._clock.now_ns())
+                short_turn = short_turn or its_turn
+            answer = self._run_batch(batch, short_turn)
             count = len(answer.replies)
             commands_count += count
             done = batch.cut(count) if count < batch.count else queue.pop()
@@ -406,7 +406,7 @@ class Proposals:
                     answer.waiters = done.waiters
                 forwarded.append(answer)
                 forwarded_count += count
-            if short_end_ns and self._clock.now_ns() > short_end_ns:
+            if short_turn and self._clock.now_ns() > short_turn.end_ns:
                 self._turn_ns = FULL_ENTRY_NS  # the event loop reads the others' writes before the next entry
                 break
             if machine.is_entry_full:
@@ -436,10 +436,10 @@ class Proposals:
             self._removal.on_written(len(changes.puts))
         return entry_id
 
-    def _run_batch(self, batch: PendingBatch, short_end_ns: int) -> Answer:
+    def _run_batch(self, batch: PendingBatch, short_turn: ShortTurn | None) -> Answer:
         """Run commands from the start of a batch until the entry is full, at least one.
 
-        Unless `short_end_ns` is 0, run them in small steps, and also stop at that time.
+        In a short turn, run them in small steps, and also stop when the turn ends.
         """
         machine = self._machine
         answer = Answer(batch.origin)
@@ -451,11 +451,12 @@ class Proposals:
             while (done_count := len(answer.replies)) < end:
                 if done_count and machine.is_entry_full:
                     return answer
-                if short_end_ns:
-                    if done_count and self._clock.now_ns() > short_end_ns:
+                if short_turn:
+                    if done_count and self._clock.now_ns() > short_turn.end_ns:
                         return answer
                     pos = done_count - first
-                    rest = SubBatch(sub_batch.context, sub_batch.commands[pos : pos + STEP_COMMANDS_MAX])
+                    step = sub_batch.commands[pos : pos + short_turn.step_commands]
+                    rest = SubBatch(sub_batch.context, step)
                 elif done_count > first:
                     rest = SubBatch(sub_batch.context, sub_batch.commands[done_count - first :])
                 machine.execute(rest, answer)

@@ -3,6 +3,9 @@
 The state machine may run a whole batch in one step, without looking at the clock. That doubles the speed of
 2,000 insertions into one tree, but it takes 100 ms, and another client's write waits for three such entries
 until it is answered. So a pipeline runs in whole batches only while no other client writes.
+
+Short turns slow the pipeline down, up to five times. So they are shortest right after another client's write,
+and grow while the others are silent. A client that writes once per second costs the pipeline little.
 """
 
 from __future__ import annotations
@@ -13,9 +16,11 @@ from typing import Final
 
 from raftkv.engine.group.pending import PendingBatch, Source
 
-#: A short turn ends its entry after this time. The clock is read after each step of so many commands.
-SHORT_TURN_NS: Final = 4_000_000
-STEP_COMMANDS_MAX: Final = 32
+#: The shortest turn. It grows by this time for each `_SILENCE_NS` in which no other client has written.
+SHORT_TURN_NS: Final = 1_000_000
+_SILENCE_NS: Final = 32_000_000
+#: The size of a step in the shortest turn. Steps grow with the turn.
+STEP_COMMANDS: Final = 16
 #: A pipeline is long if a batch has more consecutive commands of it.
 LONG_PIPELINE_COUNT: Final = 256
 #: For so long, a client counts as having a long pipeline, or as not being alone.
@@ -23,11 +28,20 @@ _MEMORY_NS: Final = 2_000_000_000
 
 
 @dataclass(slots=True)
+class ShortTurn:
+    """Ends an entry at `end_ns`. The clock is read after each step of `step_commands` commands."""
+
+    end_ns: int
+    step_commands: int
+
+
+@dataclass(slots=True)
 class _Pipeline:
     #: Number of the last batch with commands of this client.
     batch_number: int
     long_until_ns: int = 0
-    shared_until_ns: int = 0
+    #: When the pipeline last ran after, or together with, a write of another client.
+    shared_ns: int = -_MEMORY_NS
 
 
 class LongPipelines:
@@ -37,13 +51,13 @@ class LongPipelines:
         self.by_client: dict[tuple[Source, int], _Pipeline] = {}
         self._batch_number = 0
 
-    def maybe_shorten_turn(self, batch: PendingBatch, now_ns: int) -> bool:
-        """Record that a batch is about to run. Return True if it gets a short turn.
+    def begin_batch(self, batch: PendingBatch, now_ns: int) -> ShortTurn | None:
+        """Record that a batch is about to run. Return its turn, or None if it may fill the entry.
 
         While `by_client` is empty, batches of up to `LONG_PIPELINE_COUNT` commands need no call.
         """
         if not self.by_client and max(map(itemgetter(2), batch.waiters)) <= LONG_PIPELINE_COUNT:
-            return False
+            return None
         self.by_client = {key: each for key, each in self.by_client.items() if now_ns < each.long_until_ns}
         previous_number = self._batch_number
         self._batch_number += 1
@@ -54,12 +68,15 @@ class LongPipelines:
                 long = self.by_client.setdefault((source, client_id), _Pipeline(previous_number))
                 long.long_until_ns = now_ns + _MEMORY_NS
 
-        is_short = False
+        silence_ns = _MEMORY_NS
         present = set(client_ids)
         for (its_source, client_id), pipeline in self.by_client.items():
             if its_source == source and client_id in present:
                 if len(present) > 1 or pipeline.batch_number != previous_number:
-                    pipeline.shared_until_ns = now_ns + _MEMORY_NS
+                    pipeline.shared_ns = now_ns
                 pipeline.batch_number = self._batch_number
-                is_short |= now_ns < pipeline.shared_until_ns
-        return is_short
+                silence_ns = min(silence_ns, now_ns - pipeline.shared_ns)
+        if silence_ns == _MEMORY_NS:
+            return None
+        factor = 1 + silence_ns // _SILENCE_NS
+        return ShortTurn(now_ns + factor * SHORT_TURN_NS, factor * STEP_COMMANDS)

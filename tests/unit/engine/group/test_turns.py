@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.engine.group import proposals
 from raftkv.engine.group.pending import PendingBatch, WriteQueue
-from raftkv.engine.group.turns import STEP_COMMANDS_MAX
+from raftkv.engine.group.turns import STEP_COMMANDS
 from raftkv.server.keyspace.keyspace import Keyspace
 from tests.support.driven.cluster import Client, Cluster, cut_entries, three_nodes
 
@@ -111,29 +111,31 @@ def test_a_load_runs_in_whole_batches_only_while_it_is_alone(
     node_id: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """No entry is committed until the whole load has run. So slow links and disks do not slow it down."""
-    cluster = three_nodes()
+    cluster = three_nodes(batch_wait_ms=0.0)
     leader = cluster[1]
     loader = cluster[node_id].connect_standalone()
     set_strings = Keyspace.set_strings
 
     def set_slowly(keyspace: Keyspace, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
-        pass_time(cluster, len(keys) / 10)
+        pass_time(cluster, len(keys) / 25)
         set_strings(keyspace, keys, values)
 
     def count_entries_of_load() -> int:
         last_index = leader.core.last_index
         cluster[2].disk.is_slow = cluster[3].disk.is_slow = True
-        loader.send(*["SET a 1"] * 20 * STEP_COMMANDS_MAX)
+        loader.send(*["SET a 1"] * 40 * STEP_COMMANDS)
         cluster.settle()
         count = leader.core.last_index - last_index
         cluster.heal()
-        assert stepped_replies(loader) == [b"OK"] * 20 * STEP_COMMANDS_MAX
+        assert stepped_replies(loader) == [b"OK"] * 40 * STEP_COMMANDS
         return count
 
     monkeypatch.setattr(Keyspace, "set_strings", set_slowly)
     assert [count_entries_of_load(), count_entries_of_load()] == [1, 1]
     leader.ask("INCR other")
-    assert count_entries_of_load() == 10
+    assert count_entries_of_load() == 20
+    cluster.run(250)
+    assert count_entries_of_load() == 3
     cluster.run(2000)
     assert count_entries_of_load() == 1
 
