@@ -262,13 +262,7 @@ class RdbReader(RdbBytes):
             return b""
         if mark != 0xC3:
             return self.take(size_bytes)
-        steps = decompress(self.take(stored_bytes), size_bytes)
-        try:
-            while True:
-                next(steps)
-        except StopIteration as end:
-            text: bytes = end.value
-            return text
+        return decompress(self.take(stored_bytes), size_bytes)
 
     def _skip_string(self) -> None:
         self._string(is_skipped=True)

@@ -16,7 +16,6 @@ holds only a digest.
 from __future__ import annotations
 
 import logging
-import re
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -291,26 +290,20 @@ class ServerSettings(RuntimeSettings):
         """Return a configuration file's bytes, updated to the current settings (redis CONFIG REWRITE).
 
         Only settings of the scope NODE get a new line, if they differ from the file, or from their default if
-        the file does not have them. Everything else stays, including comments. Raises ConfigError if that is
-        impossible.
+        the file does not have them. Everything else stays, including comments. Raises ConfigError if the file
+        is not valid TOML.
         """
+        import tomlkit  # only here, because few nodes ever need it
+
         table = read_toml(data, name=name)
-        changes: dict[str, object] = {}
+        document = tomlkit.parse(data.decode())
         for setting in SETTINGS:
             value = getattr(self.config, setting.key)
             written = setting.kind.check(table[setting.key]) if setting.key in table else setting.default
             if setting.scope is Scope.NODE and value != written:
-                changes[setting.key] = value
-        text = data.decode()
-        for key, value in changes.items():
-            text = _with_line(text, key, toml_value(value))
-        try:
-            is_right = read_toml(text.encode(), name=name) == {**table, **changes}
-        except ConfigError:
-            is_right = False
-        if not is_right:
-            raise ConfigError("can't be changed automatically; edit it by hand", source=name)
-        return text.encode()
+                # tomlkit's own strings may have escapes of TOML 1.1, which `read_toml` refuses.
+                document[setting.key] = tomlkit.value(toml_value(value))
+        return tomlkit.dumps(document).encode()
 
     def shown(self) -> dict[str, str]:
         """Return the values of all parameters by name, ordered by name (redis CONFIG GET)."""
@@ -434,25 +427,6 @@ def _tuning_value(given: str, value: str) -> str:
         raise _refused(given, f"argument(s) must be one of the following: {', '.join(kind.choices)}")
     parsed = _parsed(given, kind, word)
     return str(parsed) if isinstance(kind, Integer) else word
-
-
-def _with_line(text: str, key: str, literal: str) -> str:
-    """Return a TOML text with a new value for a top-level key, in its old line or after all other keys."""
-    table = re.search(r"^[ \t]*\[", text, re.MULTILINE)
-    end = len(text) if table is None else table.start()
-    head = text[:end]
-    tail = text[end:]
-    # Strings come first, because a # inside a string does not begin a comment.
-    old = r""" "(?:[^"\\\n]|\\.)*" | '[^'\n]*' | [^"'\#\s]+ """
-    line = re.compile(
-        rf"^([ \t]*{key}[ \t]*=[ \t]*)(?:{old})([ \t]*(?:\#.*)?\r?)$", re.MULTILINE | re.VERBOSE
-    )
-    changed, count = line.subn(lambda found: f"{found[1]}{literal}{found[2]}", head)
-    if count:
-        return changed + tail
-    body = head.rstrip()
-    blank = head[len(body) :] or "\n"
-    return f"{body}\n{key} = {literal}{blank}{tail}" if body else f"{key} = {literal}\n{head}{tail}"
 
 
 def _refused(name: str, reason: str) -> SettingRefused:

@@ -15,13 +15,15 @@ from __future__ import annotations
 
 import struct
 from bisect import bisect_right
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from enum import IntEnum
-from functools import cache
 from typing import Final
 
+import anycrc
+import lzf
+
 from raftkv.server.keyspace import layout
-from raftkv.server.keyspace.keyspace import Keyspace, finish
+from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.resp.replies import HELD_ITEM_BYTES, REPLY_TOO_LONG, CommandError, Error
 
 #: The RDB versions of these releases.
@@ -93,10 +95,9 @@ _ZIPLIST_WIDTHS: Final = {0xFE: 1, 0xC0: 2, 0xF0: 3, 0xD0: 4, 0xE0: 8}
 _TRAILER_STEPS: Final = (0, 128, (1 << 14) - 1, (1 << 21) - 1, (1 << 28) - 1)
 _UNKNOWN_COUNT: Final = 0xFFFF
 
-#: CRC-64/Jones, which takes the lowest bit of each byte first.
-_POLYNOMIAL: Final = 0x1_AD93_D235_94C9_35A9
-_MIRRORED: Final = bytes(int(f"{byte:08b}"[::-1], 2) for byte in range(256))
-_CHECKED_AT_ONCE: Final = 32 << 10
+_CRC_64: Final = anycrc.Model("CRC64-REDIS")
+#: LZF's longest instruction has 3 bytes, and gives 264.
+_LZF_RATIO: Final = 88
 
 
 def require(condition: object) -> None:
@@ -105,46 +106,10 @@ def require(condition: object) -> None:
         raise CommandError(BAD_FORMAT)
 
 
-def checksum_of(data: bytes | bytearray, before: bytes = bytes(8)) -> bytes:
+def checksum_of(data: bytes | bytearray | memoryview, before: bytes = bytes(8)) -> bytes:
     """Return the checksum of some bytes. If others precede them, `before` is the checksum of those."""
-    crc = int.from_bytes(before.translate(_MIRRORED))
-    for first in range(0, len(data), _CHECKED_AT_ONCE):
-        piece = data[first : first + _CHECKED_AT_ONCE].translate(_MIRRORED)
-        crc = _remainder(crc << 8 * len(piece) ^ int.from_bytes(piece) << 64)
-    return crc.to_bytes(8).translate(_MIRRORED)
-
-
-def _checksum(keyspace: Keyspace, data: bytes | bytearray, end: int) -> Generator[None, None, bytes]:
-    checksum = bytes(8)
-    for first in range(0, end, _CHECKED_AT_ONCE):
-        piece = data[first : min(end, first + _CHECKED_AT_ONCE)]
-        checksum = checksum_of(piece, checksum)
-        keyspace.work += 4 * len(piece)
-        yield
-    return checksum
-
-
-def _remainder(bits: int) -> int:
-    """Return the polynomial `bits` modulo `_POLYNOMIAL`. Long integers are faster than a loop over bytes.
-
-    `high * x^n + low` has the same remainder as `high * remainder(x^n) + low`, which is about half as long.
-    """
-    while (length := bits.bit_length()) > 256:
-        half = 1 << (length - 65).bit_length() - 1
-        high = bits >> half
-        bits = bits & (1 << half) - 1
-        for exponent in _exponents_of_remainder(half):
-            bits ^= high << exponent
-    while (length := bits.bit_length()) > 64:
-        bits ^= _POLYNOMIAL << length - 65
-    return bits
-
-
-@cache
-def _exponents_of_remainder(power: int) -> list[int]:
-    """Return the exponents of the terms of x^power modulo `_POLYNOMIAL`."""
-    bits = _remainder(1 << power)
-    return [exponent for exponent in range(64) if bits >> exponent & 1]
+    crc: int = _CRC_64.calc(data, int.from_bytes(before, "little"))
+    return crc.to_bytes(8, "little")
 
 
 class RdbBytes:
@@ -276,10 +241,7 @@ class PayloadReader(RdbBytes):
     def verify(self) -> None:
         """Check the checksum. Any version is valid, because a new format always gets a new type."""
         data = self._data
-        if (
-            self._end < 0
-            or finish(self._keyspace, _checksum(self._keyspace, data, len(data) - 8)) != data[-8:]
-        ):
+        if self._end < 0 or checksum_of(memoryview(data)[:-8]) != data[-8:]:
             raise CommandError(Error("ERR DUMP payload version or checksum are wrong"))
 
     def count_item(self, size_bytes: int = 0) -> None:
@@ -302,7 +264,7 @@ class PayloadReader(RdbBytes):
         size_bytes = self.length()
         self._keyspace.check_length(size_bytes)
         self.count_item(size_bytes)
-        return finish(self._keyspace, decompress(self.take(compressed_bytes), size_bytes))
+        return decompress(self.take(compressed_bytes), size_bytes)
 
     def items(self, packing: Packing) -> list[bytes]:
         """Read a string, and return the items in it."""
@@ -313,26 +275,19 @@ class PayloadReader(RdbBytes):
         return items
 
 
-def decompress(data: bytes, size_bytes: int) -> Generator[None, None, bytes]:
-    """Decode LZF: each instruction appends literal bytes, or repeats a part of the output."""
-    text = bytearray()
-    pos = 0
-    while pos < len(data) and len(text) <= size_bytes:
-        mark = data[pos]
-        if mark < 0x20:
-            text += data[pos + 1 : pos + mark + 2]
-            pos += mark + 2
-        else:
-            pos += 2 if mark < 0xE0 else 3
-            require(pos <= len(data))
-            count = 2 + (mark >> 5 if mark < 0xE0 else 7 + data[pos - 2])
-            first = len(text) - ((mark & 0x1F) << 8) - data[pos - 1] - 1
-            require(first >= 0)
-            part = text[first : first + count]
-            text += part if len(part) == count else (part * (count // len(part) + 1))[:count]
-        yield
-    require(pos == len(data) and len(text) == size_bytes)
-    return bytes(text)
+def decompress(data: bytes, size_bytes: int) -> bytes:
+    """Decode a string that is compressed with LZF. Raises CommandError unless it has `size_bytes` bytes.
+
+    The C library allocates the stated size, counts in 32 bits, and reads the first byte of the input without
+    a check. So impossible sizes and empty inputs are refused before the call.
+    """
+    require(0 < size_bytes <= _LZF_RATIO * len(data) and max(size_bytes, len(data)) < 1 << 31)
+    try:
+        text: bytes = lzf.decompress(data, size_bytes) or b""  # None if the string is longer
+    except ValueError:
+        raise CommandError(BAD_FORMAT) from None
+    require(len(text) == size_bytes)
+    return text
 
 
 class PayloadWriter:
@@ -387,8 +342,8 @@ class PayloadWriter:
         self._keyspace.work += 64 * count
         self.string(packed)
 
-    def finish(self, version: int) -> Generator[None, None, bytes]:
+    def finish(self, version: int) -> bytes:
         """Append the version and the checksum, and return the payload."""
         self.data += version.to_bytes(2, "little")
-        self.data += yield from _checksum(self._keyspace, self.data, len(self.data))
+        self.data += checksum_of(self.data)
         return bytes(self.data)

@@ -89,7 +89,7 @@ def on_dump(keyspace: Keyspace, args: list[bytes]) -> Steps:
     if (record := keyspace.find(args[1])) is None:
         return None
     version = yield from dump_value(keyspace, out, args[1], record.kind, record.value)
-    return None if version is None else (yield from out.finish(version))
+    return None if version is None else out.finish(version)
 
 
 def dump_value(

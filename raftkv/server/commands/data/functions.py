@@ -6,7 +6,7 @@ import re
 from functools import partial
 from typing import Final, Protocol
 
-from raftkv.server.command_table import CommandSpec, Sliced, check_count, integer_of
+from raftkv.server.command_table import CommandSpec, check_count, integer_of
 from raftkv.server.commands.data.scripting import (
     EVAL_FLAGS,
     MAY_WRITE,
@@ -187,7 +187,7 @@ def on_stats(host: FunctionHost, _args: list[bytes]) -> Reply:
 def on_dump(host: FunctionHost, _args: list[bytes]) -> Reply:
     out = PayloadWriter(host.keyspace)
     dump_libraries(host.keyspace, out)
-    return Sliced(out.finish(REDIS_7_0)).run()
+    return out.finish(REDIS_7_0)
 
 
 def dump_libraries(keyspace: Keyspace, out: PayloadWriter) -> None:

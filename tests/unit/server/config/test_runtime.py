@@ -223,9 +223,6 @@ def test_a_size_with_a_unit_is_left_as_it_is_written() -> None:
     assert rewritten(data, log_warn_bytes="2gb") == f"log_warn_bytes = {2 << 30}\n"
 
 
-def test_a_file_that_can_not_be_changed_line_by_line_is_left_alone() -> None:
-    """Nothing is written but what reads back as it was meant."""
-    with pytest.raises(ConfigError, match="edit it by hand"):
-        rewritten(b"'disk_stall_ms' = 20\n", disk_stall_ms="30")
-    with pytest.raises(ConfigError, match="edit it by hand"):
-        rewritten(b'http_hosts = """a#b"""\n', http_hosts="new")
+def test_quoted_keys_and_long_strings_are_rewritten() -> None:
+    assert rewritten(b"'disk_stall_ms' = 20\n", disk_stall_ms="30") == "'disk_stall_ms' = 30\n"
+    assert rewritten(b'http_hosts = """a#b"""\n', http_hosts="new") == 'http_hosts = "new"\n'

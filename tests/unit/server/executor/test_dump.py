@@ -8,11 +8,11 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+import lzf
 import pytest
 
-from raftkv.server.command_table import Sliced
-from raftkv.server.resp.replies import OK, Error
-from raftkv.server.types.rdb import REDIS_7_2, PayloadWriter
+from raftkv.server.resp.replies import OK, CommandError, Error
+from raftkv.server.types.rdb import REDIS_7_2, PayloadWriter, decompress
 from tests.compat.differential.test_dump import content
 from tests.support.driven.cluster import single_node, three_nodes
 from tests.support.executor import Replica, check_rows
@@ -34,10 +34,10 @@ PAYLOADS = [
 _KEYSPACE = Replica().executor.keyspace
 
 
-def sealed(body: bytes | bytearray, version: int = REDIS_7_2) -> Any:
+def sealed(body: bytes | bytearray, version: int = REDIS_7_2) -> bytes:
     out = PayloadWriter(_KEYSPACE)
     out.put(body)
-    return Sliced(out.finish(version)).run()
+    return out.finish(version)
 
 
 def bomb(count: int, told_bytes: int = 0) -> bytes:
@@ -106,11 +106,36 @@ def test_a_stream_whose_stored_length_is_too_high_is_restored() -> None:
     assert replica.read(b"XLEN", b"k") == 0
 
 
+def test_a_damaged_compressed_string_is_refused_or_has_its_stated_size() -> None:
+    """C code decodes these bytes, so a missing check would end the process."""
+    random = Random(0)
+    text = bytes(random.choices(b"aaab", k=300))
+    compressed = lzf.compress(text)
+    assert decompress(compressed, len(text)) == text
+    refused_count = 0
+    for _ in range(20_000):
+        data = bytearray(compressed)
+        pos = random.randrange(len(data))
+        data[pos : pos + random.choice((0, 1, 1, 300))] = random.randbytes(random.randrange(3))
+        size_bytes = random.choice((300, 300, random.randrange(600), 1 << random.randrange(64)))
+        try:
+            assert len(decompress(bytes(data), size_bytes)) == size_bytes
+        except CommandError:
+            refused_count += 1
+    assert 10_000 < refused_count < 20_000
+
+
 def test_hostile_payloads_are_refused() -> None:
     replica = Replica(command_bytes_max=1 << 20)
     for body, complaint in (
         (b"\0" + bomb(1, 1 << 31), "string exceeds"),
         (b"\0" + bomb(1000, 10), "Bad data"),
+        (b"\0" + bomb(1, 266), "Bad data"),  # shorter than stated
+        (b"\0\xc3\0\5", "Bad data"),  # no compressed bytes
+        (b"\0\xc3\2\0\0x", "Bad data"),  # a stated size of 0
+        (b"\0\xc3\2\x20\x1fx", "Bad data"),  # copies bytes from beyond the input
+        (b"\0\xc3\2\3\x3f\xff", "Bad data"),  # copies bytes from before the output
+        (b"\0\xc3\3\4\0x\x20", "Bad data"),  # ends inside an instruction
         (b"\1\x09" + bomb(1000) * 9, "command-bytes-max"),
         (b"\1\x81" + b"\xff" * 8 + bytes(20_000), "command-bytes-max"),
         (b"\1\0", "Bad data"),  # empty

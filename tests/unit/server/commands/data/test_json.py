@@ -13,7 +13,6 @@ import pytest
 from raftkv.server.command_table import Sliced
 from raftkv.server.executor.runner import TOO_LARGE, TOO_SLOW
 from raftkv.server.keyspace import layout
-from raftkv.server.keyspace.keyspace import finish
 from raftkv.server.resp.replies import (
     OK,
     REPLY_TOO_LONG,
@@ -64,7 +63,7 @@ def nested(depth: int) -> bytes:
 def payload_of(replica: Replica, content: bytes) -> bytes:
     out = PayloadWriter(replica.executor.keyspace)
     out.put(content)
-    return finish(replica.executor.keyspace, out.finish(9))
+    return out.finish(9)
 
 
 def restore_cbor(replica: Replica, cbor: bytes) -> Reply:
