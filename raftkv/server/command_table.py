@@ -1,13 +1,13 @@
-"""The command table: one row per command, with its arity, routing, key positions and the data for COMMAND.
+"""The command table: one spec per command, with its arity, routing, key positions and the data for COMMAND.
 
-Each family of commands is a module with handlers and their rows in `COMMANDS`. `commands.build_table`
+Each family of commands is a module with handlers and their specs in `COMMANDS`. `commands.build_table`
 joins them. A family looks like this:
 
     def on_strlen(keyspace: Keyspace, args: list[bytes]) -> Reply:
         ...
 
     COMMANDS: tuple[CommandSpec, ...] = (
-        row("strlen", 2, on_strlen, "readonly fast", "string", keys=RO_KEY),
+        command("strlen", 2, on_strlen, "readonly fast", "string", keys=RO_KEY),
     )
 
 The documentation for COMMAND and HELP is in `docs.json`, also for handlers without a docstring.
@@ -273,7 +273,7 @@ _NO_SUBCOMMANDS: Final[Mapping[bytes, CommandSpec]] = MappingProxyType({})
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class CommandSpec:
-    """One row of the table. Rows are compared by identity."""
+    """One spec of the table. Specs are compared by identity."""
 
     #: In lower case. The name of a subcommand includes its container: `client|id`.
     name: bytes
@@ -298,7 +298,7 @@ class CommandSpec:
     bulk_extra_args: int = 0
     #: Only for a write with `keys.store_from`: a read that runs instead if the request has no STORE.
     read_form: CommandSpec | None = None
-    #: Only for ONCE: the row of the command that it runs. The table derives a row of ONCE for each command,
+    #: Only for ONCE: the spec of the command that it runs. The table derives a spec of ONCE for each command,
     #: so the keys, the rights and the slot of a request include those of the wrapped one.
     wrapped: CommandSpec | None = None
     #: Only for READ: True if equal requests get equal replies from one state, and these can be long.
@@ -372,7 +372,7 @@ class CommandSpec:
 
     @property
     def is_plain(self) -> bool:
-        """True if the first word of a request is enough to find its row."""
+        """True if the first word of a request is enough to find its spec."""
         return not self.subcommands and "wraps" not in self.traits
 
     def accepts(self, args_count: int) -> bool:
@@ -435,24 +435,24 @@ class CommandTable:
     __slots__ = ("_commands", "_plain", "_spellings", "_wrapping", "known")
 
     def __init__(self, commands: Iterable[CommandSpec]) -> None:
-        #: All rows by name.
+        #: All specs by name.
         self._commands: dict[bytes, CommandSpec] = {}
         for spec in commands:
-            assert spec.name not in self._commands, f"two rows of the command table are called {spec.name!r}"
+            assert spec.name not in self._commands, f"two specs of the command table are called {spec.name!r}"
             self._commands[spec.name] = spec
         self._spellings: dict[bytes, CommandSpec] = {}
         #: The entries of `_spellings` that are plain.
         self._plain: dict[bytes, CommandSpec] = {}
-        #: The rows of ONCE, by the row that they wrap.
+        #: The specs of ONCE, by the spec that they wrap.
         self._wrapping: dict[CommandSpec, CommandSpec] = {}
         #: Returns a plain command by a known spelling. None means: use `resolve`. This is the dict's own
         #: `get`, which takes a third of the time of `resolve`.
         self.known: Callable[[bytes], CommandSpec | None] = self._plain.get
         self.exchange({})
 
-    def exchange(self, rows: Mapping[bytes, CommandSpec]) -> None:
-        """Replace the rows with these names."""
-        self._commands.update({name: spec for name, spec in rows.items() if name in self._commands})
+    def exchange(self, specs: Mapping[bytes, CommandSpec]) -> None:
+        """Replace the specs with these names."""
+        self._commands.update({name: spec for name, spec in specs.items() if name in self._commands})
         self._spellings = dict(self._commands)
         self._plain.clear()  # it must stay the same dict, because callers keep `known`
         self._plain.update({name: spec for name, spec in self._commands.items() if spec.is_plain})
@@ -491,7 +491,7 @@ class CommandTable:
         return self._wrap(spec, args[WRAPPED_AT:]) if "wraps" in spec.traits else spec
 
     def _wrap(self, once: CommandSpec, command: list[bytes]) -> CommandSpec:
-        """Return the row of ONCE with this command. Raises CommandError."""
+        """Return the spec of ONCE with this command. Raises CommandError."""
         is_nested = self.lookup(command[0]) is once  # checked first, so that the recursion ends
         wrapped = once if is_nested else self.resolve(command)
         if is_nested or not wrapped.may_write:

@@ -1,6 +1,6 @@
 """The commands and options of Redis 8.8, Valkey 9.1 and their modules that raftkv lacks, with the reasons.
 
-They have no rows in the command table. So COMMAND does not list them, and their error begins like that for
+They have no specs in the command table. So COMMAND does not list them, and their error begins like that for
 any unknown command: clients use both to find out what a server can do. `commands.admin.unsupported` has
 the refused commands of Redis 7.2.
 """

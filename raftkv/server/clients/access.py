@@ -10,7 +10,7 @@ from raftkv.engine.group.group import Group
 from raftkv.server.acl.permissions import DEFAULT_USER, User
 from raftkv.server.command_table import CommandSpec
 from raftkv.server.commands.connection.client import note_denial
-from raftkv.server.commands.specs import row
+from raftkv.server.commands.specs import command
 from raftkv.server.resp.replies import CommandError, Error
 from raftkv.server.session.auth import find_user, hears_too_much, is_local, with_passwords
 from raftkv.server.session.session import Queued, Session
@@ -33,7 +33,7 @@ _ACTIONS: Final = {
 
 #: Takes the place of a queued command that fails. Its argument is the error.
 #: The flag "admin" hides it from MONITOR.
-_FAILING: Final = row(
+_FAILING: Final = command(
     "acl", 2, lambda _session, args: Error(args[1].decode("utf-8", "surrogateescape")), "no_auth admin"
 )
 

@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 
 def load_commands(config: ServerConfig) -> CommandTable:
     """Return the table of built-in and configured commands. Each module runs once. Raises ConfigError."""
-    rows = {spec.name: spec for spec in build_table()}
+    by_name = {spec.name: spec for spec in build_table()}
     limited_log = RateLimitedLog(log, interval_ms=60_000, clock_ns=monotonic_ns)
 
     def on_bug(name: str) -> Error:
@@ -43,9 +43,9 @@ def load_commands(config: ServerConfig) -> CommandTable:
         if not specs:
             raise ConfigError(f"{source} has no function with @command()", key="command_modules")
         for spec in specs:
-            if rows.setdefault(spec.name, spec) is not spec:
+            if by_name.setdefault(spec.name, spec) is not spec:
                 raise ConfigError(f"{source}: the command {spec.name.decode()} exists", key="command_modules")
-    return CommandTable(rows.values())
+    return CommandTable(by_name.values())
 
 
 def _import(source: str) -> ModuleType:

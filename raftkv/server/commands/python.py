@@ -181,13 +181,13 @@ class PythonHost(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PythonSpec(CommandSpec):
-    """The row of a command in Python."""
+    """The spec of a command in Python."""
 
     docs: CommandDocs
 
 
 def spec_of(function: Any, on_bug: Callable[[str], Error]) -> PythonSpec:
-    """Return the row of a marked function. Raises TypeError. `on_bug` is called in an `except` block."""
+    """Return the spec of a marked function. Raises TypeError. `on_bug` is called in an `except` block."""
     name, is_readonly = function.raftkv_command
     hints = get_type_hints(function)
     parameters = list(inspect.signature(function).parameters.values())

@@ -1,4 +1,4 @@
-"""Builders for rows of the command table: commands, subcommands, and containers with HELP.
+"""Builders for specs of the command table: commands, subcommands, and containers with HELP.
 
 The documentation for COMMAND and HELP is in `docs.json`, by name (`get`, `client|id`). It is read when a
 client first asks for it.
@@ -98,7 +98,7 @@ RW_UPDATE_KEY: Final = KeySpec(1, 1, 1, ("RW", "update"))
 RW_ACCESS_UPDATE_KEY: Final = KeySpec(1, 1, 1, ("RW", "access", "update"))
 
 
-def row(
+def command(
     name: str,
     arity: int,
     handler: Handler,
@@ -111,7 +111,7 @@ def row(
     has_secrets: bool = False,
     traits: Iterable[Trait] = (),
 ) -> CommandSpec:
-    """Return the row of a command, or of a subcommand (`client|id`). Flags and categories are words.
+    """Return the spec of a command, or of a subcommand (`client|id`). Flags and categories are words.
 
     The route and most ACL categories follow from the flags (redis setImplicitACLCategories); `categories` has
     the others.
@@ -149,21 +149,21 @@ def container(
     categories: str = "",
     handler: Handler | None = None,
 ) -> CommandSpec:
-    """Return the row of a container with its subcommands and HELP. `handler` runs without a subcommand.
+    """Return the spec of a container with its subcommands and HELP. `handler` runs without a subcommand.
 
     `categories` are those of HELP, and of the container itself if it has a handler.
     """
 
     def on_help(_session: Session, _args: list[bytes]) -> Reply:
-        lines = (line for each in rows for line in help_of(each.name))
+        lines = (line for each in specs for line in help_of(each.name))
         return [Simple(line) for line in (f"{name.upper()} has these subcommands:", *lines)]
 
-    rows = (*subcommands, row(f"{name}|help", 2, on_help, "loading stale", categories))
+    specs = (*subcommands, command(f"{name}|help", 2, on_help, "loading stale", categories))
     if handler is None:
-        spec = row(name, -2, _never_called)
+        spec = command(name, -2, _never_called)
     else:
-        spec = row(name, -1, handler, "loading stale", categories)
-    return replace(spec, subcommands={each.name.partition(b"|")[2]: each for each in rows})
+        spec = command(name, -1, handler, "loading stale", categories)
+    return replace(spec, subcommands={each.name.partition(b"|")[2]: each for each in specs})
 
 
 def _never_called(_session: Session, _args: list[bytes]) -> Reply:

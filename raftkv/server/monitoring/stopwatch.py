@@ -1,4 +1,4 @@
-"""Measures how long commands take, by replacing rows of the command tables with rows that have a stopwatch.
+"""Measures how long commands take, by replacing specs of the command tables with specs that have a stopwatch.
 
 Calling a wrapper and reading the clock twice takes as long as a GET, and adding to a histogram as long again.
 So not every command is measured all the time:
@@ -51,9 +51,9 @@ class Stopwatch:
         self._monitors = monitors
         self._clock = clock
         self._tables: list[CommandTable] = []
-        #: name -> row that is used most of the time, and name -> row during a sample.
-        self._usual_rows: dict[bytes, CommandSpec] = {}
-        self._sampled_rows: dict[bytes, CommandSpec] = {}
+        #: name -> spec that is used most of the time, and name -> spec during a sample.
+        self._usual_specs: dict[bytes, CommandSpec] = {}
+        self._sampled_specs: dict[bytes, CommandSpec] = {}
         self._is_sampling = False
         self._ticks_count = 0
         self.adopt(config)
@@ -62,12 +62,12 @@ class Stopwatch:
         """Measure the commands of a table. It may share commands with a table that was attached earlier."""
         for spec in table:
             if spec.acl_categories:  # the state machine's internal command has none
-                self._sampled_rows[spec.name] = measured = self._measured(spec)
+                self._sampled_specs[spec.name] = measured = self._measured(spec)
                 # A container is included for its subcommands.
                 is_brief = "fast" in spec.flags or spec.name in _BRIEF
-                self._usual_rows[spec.name] = spec if is_brief else measured
+                self._usual_specs[spec.name] = spec if is_brief else measured
         self._tables.append(table)
-        table.exchange(self._sampled_rows if self._is_sampling else self._usual_rows)
+        table.exchange(self._sampled_specs if self._is_sampling else self._usual_specs)
 
     def adopt(self, config: ServerConfig) -> None:
         """Apply changed settings."""
@@ -90,12 +90,12 @@ class Stopwatch:
         if is_wanted is not self._is_sampling:
             self._is_sampling = is_wanted
             for table in self._tables:
-                table.exchange(self._sampled_rows if is_wanted else self._usual_rows)
+                table.exchange(self._sampled_specs if is_wanted else self._usual_specs)
 
-    # -- one row ----------------------------------------------------------------------------
+    # -- one spec ----------------------------------------------------------------------------
 
     def _measured(self, spec: CommandSpec) -> CommandSpec:
-        """Return the row with a stopwatch."""
+        """Return the spec with a stopwatch."""
         handler = spec.handler
         now_ns = self._clock.now_ns
         timing = self._monitors.timings[spec.name]
@@ -120,7 +120,7 @@ class Stopwatch:
                 note(owner, args, duration_ns, reply)
             return reply
 
-        subcommands = {word: self._measured(row) for word, row in spec.subcommands.items()}
+        subcommands = {word: self._measured(each) for word, each in spec.subcommands.items()}
         return replace(spec, handler=measured, subcommands=subcommands)
 
     def _timed_work(

@@ -28,7 +28,7 @@ from tests.packaging.test_docs import COMMANDS
 
 pytestmark = pytest.mark.needs_tool("redis-server")
 
-NAMES = [spec.name.decode() for row in build_table() for spec in (row, *row.subcommands.values())]
+NAMES = [spec.name.decode() for outer in build_table() for spec in (outer, *outer.subcommands.values())]
 _INFO_FIELDS = ("name", "arity", "flags", "first key", "last key", "step", "acl", "tips", "key specs")
 _UNORDERED = frozenset({"flags", "acl", "tips"})
 _DOCS_FIELDS = (b"since", b"group", b"arguments")
@@ -52,10 +52,10 @@ def without(reply: Reply, *keys: bytes) -> Reply:
 
 def fields_of(link: Link, name: str) -> Iterator[tuple[str, object]]:
     """Return the fields of a command's description."""
-    (row,) = ask(link, "COMMAND", "INFO", name).items or ()
-    if not row.items:
+    (spec,) = ask(link, "COMMAND", "INFO", name).items or ()
+    if not spec.items:
         return
-    for field, value in zip(_INFO_FIELDS, row.items, strict=False):
+    for field, value in zip(_INFO_FIELDS, spec.items, strict=False):
         is_unordered = field in _UNORDERED and value.items is not None
         yield (
             field,
@@ -90,8 +90,8 @@ def links(face: Face, redis: SocketServer) -> Iterator[tuple[Link, Link]]:
 def test_commands_that_redis_lacks_are_known(links: tuple[Link, Link], redis: SocketServer) -> None:
     """redis COMMAND INFO returns null for them."""
     _, theirs = links
-    rows = ask(theirs, "COMMAND", "INFO", *NAMES).items or ()
-    lacking = {name for name, row in zip(NAMES, rows, strict=True) if not row.items}
+    specs = ask(theirs, "COMMAND", "INFO", *NAMES).items or ()
+    lacking = {name for name, spec in zip(NAMES, specs, strict=True) if not spec.items}
     assert lacking == {*NEW_COMMANDS, *(NEW_IN_7_2 if redis.is_7_0() else ())}
 
 

@@ -62,7 +62,7 @@ def test_remembered_spellings_are_bounded() -> None:
 
 
 def test_two_commands_of_one_name_are_a_bug() -> None:
-    with pytest.raises(AssertionError, match="two rows"):
+    with pytest.raises(AssertionError, match="two specs"):
         CommandTable([spec_of(b"a"), spec_of(b"a")])
 
 
@@ -79,8 +79,8 @@ def test_flags_are_known_to_clients() -> None:
         " may_replicate skip_monitor skip_slowlog asking"
         " no_async_loading no_multi no_mandatory_keys movablekeys allow_busy"
     )
-    rows = [each for spec in TABLE for each in (spec, *spec.subcommands.values())]
-    assert {flag for each in rows for flag in each.flags} <= set(known.split(" "))
+    specs = [each for spec in TABLE for each in (spec, *spec.subcommands.values())]
+    assert {flag for each in specs for flag in each.flags} <= set(known.split(" "))
 
 
 def test_unknown_command_is_refused_in_rediss_words() -> None:
@@ -164,11 +164,11 @@ def test_every_key_spec_fits_its_arity() -> None:
         )
 
 
-def test_every_row_is_explained() -> None:
+def test_every_spec_is_explained() -> None:
     """redis-cli shows COMMAND DOCS."""
-    rows = [each for spec in TABLE for each in (spec, *spec.subcommands.values())]
-    assert list(read_docs()) == sorted(each.name.decode() for each in rows)
-    for each in rows:
+    specs = [each for spec in TABLE for each in (spec, *spec.subcommands.values())]
+    assert list(read_docs()) == sorted(each.name.decode() for each in specs)
+    for each in specs:
         assert docs_of(each.name).summary.endswith("."), each.name
         assert docs_of(each.name).since, each.name
         assert each.acl_categories, each.name

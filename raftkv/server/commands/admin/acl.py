@@ -19,7 +19,7 @@ from raftkv.server.acl.rules import (
 )
 from raftkv.server.acl.users import DELETE_USERS, SET_USER
 from raftkv.server.command_table import CommandSpec, check_count, integer_of
-from raftkv.server.commands.specs import container, row
+from raftkv.server.commands.specs import command, container
 from raftkv.server.resp.replies import OK, CommandError, Error, Reply, ReplySet, printable
 from raftkv.server.session.auth import find_user, required_digest, with_passwords
 from raftkv.server.session.session import Session
@@ -124,17 +124,17 @@ _ADMIN: Final = f"admin {_FOR_ALL}"
 COMMANDS: tuple[CommandSpec, ...] = (
     container(
         "acl",
-        row("acl|cat", -2, on_cat, _FOR_ALL),
-        row("acl|deluser", -3, on_deluser, _ADMIN, traits=["changes_users"]),
-        row("acl|dryrun", -4, on_dryrun, _ADMIN, has_secrets=True, traits=["needs_catch_up"]),
-        row("acl|genpass", -2, on_genpass, _FOR_ALL),
-        row("acl|getuser", 3, on_getuser, _ADMIN, traits=["needs_catch_up"]),
-        row("acl|list", 2, on_list, _ADMIN, traits=["needs_catch_up"]),
-        row("acl|load", 2, lambda *_: _NO_FILE, _ADMIN),
-        row("acl|log", -2, on_log, _ADMIN),
-        row("acl|save", 2, lambda *_: _NO_FILE, _ADMIN),
-        row("acl|setuser", -3, on_setuser, _ADMIN, has_secrets=True, traits=["changes_users"]),
-        row("acl|users", 2, on_users, _ADMIN, traits=["needs_catch_up"]),
-        row("acl|whoami", 2, lambda session, _: session.user.name, _FOR_ALL),
+        command("acl|cat", -2, on_cat, _FOR_ALL),
+        command("acl|deluser", -3, on_deluser, _ADMIN, traits=["changes_users"]),
+        command("acl|dryrun", -4, on_dryrun, _ADMIN, has_secrets=True, traits=["needs_catch_up"]),
+        command("acl|genpass", -2, on_genpass, _FOR_ALL),
+        command("acl|getuser", 3, on_getuser, _ADMIN, traits=["needs_catch_up"]),
+        command("acl|list", 2, on_list, _ADMIN, traits=["needs_catch_up"]),
+        command("acl|load", 2, lambda *_: _NO_FILE, _ADMIN),
+        command("acl|log", -2, on_log, _ADMIN),
+        command("acl|save", 2, lambda *_: _NO_FILE, _ADMIN),
+        command("acl|setuser", -3, on_setuser, _ADMIN, has_secrets=True, traits=["changes_users"]),
+        command("acl|users", 2, on_users, _ADMIN, traits=["needs_catch_up"]),
+        command("acl|whoami", 2, lambda session, _: session.user.name, _FOR_ALL),
     ),
 )

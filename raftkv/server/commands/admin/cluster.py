@@ -24,12 +24,12 @@ from raftkv.engine.status import NodeStatus
 from raftkv.raft.types import FOLLOWER, LEADER, NOBODY, Role
 from raftkv.server.command_table import Awaited, CommandSpec, Sliced, check_count, in_slices, integer_of
 from raftkv.server.commands.admin.membership import admit, awaited, check_leader
-from raftkv.server.commands.admin.migration import MIGRATION_ROWS
+from raftkv.server.commands.admin.migration import MIGRATION_SPECS
 from raftkv.server.commands.admin.topology import KnownShard, known_shards, member_named
-from raftkv.server.commands.admin.unsupported import CLUSTER_ROWS
+from raftkv.server.commands.admin.unsupported import CLUSTER_SPECS
 from raftkv.server.commands.data.keys import count_present
 from raftkv.server.commands.data.scan import present_keys, read_slot
-from raftkv.server.commands.specs import container, row
+from raftkv.server.commands.specs import command, container
 from raftkv.server.keyspace.layout import Found
 from raftkv.server.keyspace.slots import SLOT_COUNT, slot_of
 from raftkv.server.resp.replies import (
@@ -395,24 +395,24 @@ def on_count_failure_reports(session: Session, args: list[bytes]) -> Reply:
 COMMANDS: tuple[CommandSpec, ...] = (
     container(
         "cluster",
-        row("cluster|slots", 2, on_slots, "loading stale"),
-        row("cluster|shards", 2, on_shards, "loading stale"),
-        row("cluster|nodes", 2, on_nodes, "stale"),
-        row("cluster|info", 2, on_info, "stale"),
-        row("cluster|myid", 2, on_myid, "stale"),
-        row("cluster|myshardid", 2, on_myshardid, "stale"),
-        row("cluster|keyslot", 3, lambda _, args: slot_of(args[2]), "stale"),
-        row("cluster|countkeysinslot", 3, on_countkeysinslot, "stale"),
-        row("cluster|getkeysinslot", 4, on_getkeysinslot, "stale", traits=["lists_keys"]),
-        row("cluster|slot-stats", -4, on_slot_stats, "loading stale"),
-        row("cluster|replicas", 3, on_replicas, "admin stale"),
-        row("cluster|slaves", 3, on_replicas, "admin stale"),
-        row("cluster|links", 2, on_links, "stale"),
-        row("cluster|count-failure-reports", 3, on_count_failure_reports, "admin stale"),
-        row("cluster|meet", -4, on_meet, "admin stale no_async_loading"),
-        row("cluster|forget", 3, on_forget, "admin stale no_async_loading"),
-        row("cluster|failover", -2, on_failover, "admin stale no_async_loading"),
-        *MIGRATION_ROWS,
-        *CLUSTER_ROWS,
+        command("cluster|slots", 2, on_slots, "loading stale"),
+        command("cluster|shards", 2, on_shards, "loading stale"),
+        command("cluster|nodes", 2, on_nodes, "stale"),
+        command("cluster|info", 2, on_info, "stale"),
+        command("cluster|myid", 2, on_myid, "stale"),
+        command("cluster|myshardid", 2, on_myshardid, "stale"),
+        command("cluster|keyslot", 3, lambda _, args: slot_of(args[2]), "stale"),
+        command("cluster|countkeysinslot", 3, on_countkeysinslot, "stale"),
+        command("cluster|getkeysinslot", 4, on_getkeysinslot, "stale", traits=["lists_keys"]),
+        command("cluster|slot-stats", -4, on_slot_stats, "loading stale"),
+        command("cluster|replicas", 3, on_replicas, "admin stale"),
+        command("cluster|slaves", 3, on_replicas, "admin stale"),
+        command("cluster|links", 2, on_links, "stale"),
+        command("cluster|count-failure-reports", 3, on_count_failure_reports, "admin stale"),
+        command("cluster|meet", -4, on_meet, "admin stale no_async_loading"),
+        command("cluster|forget", 3, on_forget, "admin stale no_async_loading"),
+        command("cluster|failover", -2, on_failover, "admin stale no_async_loading"),
+        *MIGRATION_SPECS,
+        *CLUSTER_SPECS,
     ),
 )

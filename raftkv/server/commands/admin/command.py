@@ -1,4 +1,4 @@
-"""COMMAND: describes the rows of the command table to clients and redis-cli."""
+"""COMMAND: describes the specs of the command table to clients and redis-cli."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from raftkv.server.command_table import WRAPPED_AT, CommandSpec, KeySpec, keys_of
 from raftkv.server.commands.python import PythonSpec
-from raftkv.server.commands.specs import Argument, container, docs_of, row
+from raftkv.server.commands.specs import Argument, command, container, docs_of
 from raftkv.server.keyspace.glob import compile_glob
 from raftkv.server.resp.replies import NULL_ARRAY, SYNTAX_ERROR, CommandError, Error, Reply, ReplySet, Simple
 from raftkv.server.session.session import Session
@@ -100,7 +100,7 @@ def on_list(session: Session, args: list[bytes]) -> Reply:
 
 
 def describe(spec: CommandSpec) -> Reply:
-    """Return a row in the format of COMMAND INFO."""
+    """Return a spec in the format of COMMAND INFO."""
     return [
         spec.name,
         spec.arity,
@@ -156,7 +156,7 @@ def _key_spec(keys: KeySpec, keyword: bytes = b"") -> Reply:
 
 
 def explain(spec: CommandSpec) -> dict[bytes, Reply]:
-    """Return a row in the format of COMMAND DOCS."""
+    """Return a spec in the format of COMMAND DOCS."""
     docs = spec.docs if isinstance(spec, PythonSpec) else docs_of(spec.name)
     reply: dict[bytes, Reply] = {
         b"summary": docs.summary.encode(),
@@ -197,12 +197,14 @@ def _argument(argument: Argument) -> dict[bytes, Reply]:
 COMMANDS: tuple[CommandSpec, ...] = (
     container(
         "command",
-        row("command|count", 2, lambda session, _: len(session.node.commands), "loading stale", "connection"),
-        row("command|info", -2, on_info, "loading stale", "connection"),
-        row("command|docs", -2, on_docs, "loading stale", "connection"),
-        row("command|getkeys", -3, on_getkeys, "loading stale", "connection"),
-        row("command|getkeysandflags", -3, on_getkeysandflags, "loading stale", "connection"),
-        row("command|list", -2, on_list, "loading stale", "connection"),
+        command(
+            "command|count", 2, lambda session, _: len(session.node.commands), "loading stale", "connection"
+        ),
+        command("command|info", -2, on_info, "loading stale", "connection"),
+        command("command|docs", -2, on_docs, "loading stale", "connection"),
+        command("command|getkeys", -3, on_getkeys, "loading stale", "connection"),
+        command("command|getkeysandflags", -3, on_getkeysandflags, "loading stale", "connection"),
+        command("command|list", -2, on_list, "loading stale", "connection"),
         categories="connection",
         handler=on_command,
     ),

@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 
 from raftkv.server.acl.rules import digest_of
 from raftkv.server.command_table import CommandSpec, decode_text
-from raftkv.server.commands.specs import container, row
+from raftkv.server.commands.specs import command, container
 from raftkv.server.config.runtime import HIDDEN_NAMES, SECRET_NAMES, SettingRefused, stored_names
 from raftkv.server.config.sources import SETTINGS
 from raftkv.server.keyspace.databases import DATABASE_COUNT
@@ -174,9 +174,9 @@ def on_rewrite(session: Session, _args: list[bytes]) -> Reply:
 COMMANDS: tuple[CommandSpec, ...] = (
     container(
         "config",
-        row("config|get", -3, on_get, "admin noscript loading stale", traits=["needs_catch_up"]),
-        row("config|set", -4, on_set, "admin noscript loading stale", traits=["changes_config"]),
-        row("config|resetstat", 2, on_resetstat, "admin noscript loading stale"),
-        row("config|rewrite", 2, on_rewrite, "admin noscript loading stale"),
+        command("config|get", -3, on_get, "admin noscript loading stale", traits=["needs_catch_up"]),
+        command("config|set", -4, on_set, "admin noscript loading stale", traits=["changes_config"]),
+        command("config|resetstat", 2, on_resetstat, "admin noscript loading stale"),
+        command("config|rewrite", 2, on_rewrite, "admin noscript loading stale"),
     ),
 )

@@ -31,7 +31,7 @@ from typing import Final, Protocol
 from msgspec import Struct, msgpack
 
 from raftkv.server.command_table import CommandSpec, integer_of
-from raftkv.server.commands.specs import row
+from raftkv.server.commands.specs import command
 from raftkv.server.keyspace.functions import all_libraries
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.layout import IMPORT_ROW
@@ -165,5 +165,5 @@ def _reset(keyspace: Keyspace, state: ImportState, new_id: bytes) -> None:
 
 #: It has the route SCRIPT because it runs other commands, and so that any port of any node accepts it.
 IMPORT_COMMAND: Final = replace(
-    row("raft|import", -3, on_import, "admin noscript no_multi"), runs_scripts=True
+    command("raft|import", -3, on_import, "admin noscript no_multi"), runs_scripts=True
 )

@@ -12,7 +12,7 @@ from types import MappingProxyType
 from typing import Final
 
 from raftkv.server.command_table import CommandSpec, CommandTable, check_count, decode_text, integer_of
-from raftkv.server.commands.specs import container, row
+from raftkv.server.commands.specs import command, container
 from raftkv.server.resp.replies import OK, Error, Reply, Verbatim, printable
 from raftkv.server.session.session import Session
 from raftkv.server.stats import LatencySample
@@ -166,7 +166,7 @@ def _names(table: CommandTable, words: Iterable[bytes]) -> Iterator[bytes]:
         spec = table.find(word.lower().split(b"|", 1))
         if spec is not None:
             yield spec.name
-            yield from (row.name for row in spec.subcommands.values())
+            yield from (each.name for each in spec.subcommands.values())
 
 
 def on_slowlog_get(session: Session, args: list[bytes]) -> Reply:
@@ -187,17 +187,19 @@ def on_slowlog_reset(session: Session, _args: list[bytes]) -> Reply:
 COMMANDS: tuple[CommandSpec, ...] = (
     container(
         "latency",
-        row("latency|doctor", 2, on_doctor, "admin noscript loading stale"),
-        row("latency|graph", 3, on_graph, "admin noscript loading stale"),
-        row("latency|histogram", -2, on_histogram, "admin noscript loading stale"),
-        row("latency|history", 3, on_history, "admin noscript loading stale"),
-        row("latency|latest", 2, on_latest, "admin noscript loading stale"),
-        row("latency|reset", -2, on_reset, "admin noscript loading stale"),
+        command("latency|doctor", 2, on_doctor, "admin noscript loading stale"),
+        command("latency|graph", 3, on_graph, "admin noscript loading stale"),
+        command("latency|histogram", -2, on_histogram, "admin noscript loading stale"),
+        command("latency|history", 3, on_history, "admin noscript loading stale"),
+        command("latency|latest", 2, on_latest, "admin noscript loading stale"),
+        command("latency|reset", -2, on_reset, "admin noscript loading stale"),
     ),
     container(
         "slowlog",
-        row("slowlog|get", -2, on_slowlog_get, "admin loading stale"),
-        row("slowlog|len", 2, lambda session, _: len(session.node.monitors.slowlog), "admin loading stale"),
-        row("slowlog|reset", 2, on_slowlog_reset, "admin loading stale"),
+        command("slowlog|get", -2, on_slowlog_get, "admin loading stale"),
+        command(
+            "slowlog|len", 2, lambda session, _: len(session.node.monitors.slowlog), "admin loading stale"
+        ),
+        command("slowlog|reset", 2, on_slowlog_reset, "admin loading stale"),
     ),
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 
 from raftkv.server.command_table import CommandSpec, KeySpec, integer_of
-from raftkv.server.commands.specs import container, row
+from raftkv.server.commands.specs import command, container
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.sizes import size_of
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, Reply, Verbatim
@@ -105,10 +105,10 @@ def on_usage(keyspace: Keyspace, args: list[bytes]) -> Reply:
 COMMANDS: tuple[CommandSpec, ...] = (
     container(
         "memory",
-        row("memory|usage", -3, on_usage, "readonly", keys=KeySpec(2, 2, 1, ("RO",))),
-        row("memory|doctor", 2, on_doctor),
-        row("memory|malloc-stats", 2, on_malloc_stats),
-        row("memory|purge", 2, on_purge),
-        row("memory|stats", 2, on_stats),
+        command("memory|usage", -3, on_usage, "readonly", keys=KeySpec(2, 2, 1, ("RO",))),
+        command("memory|doctor", 2, on_doctor),
+        command("memory|malloc-stats", 2, on_malloc_stats),
+        command("memory|purge", 2, on_purge),
+        command("memory|stats", 2, on_stats),
     ),
 )

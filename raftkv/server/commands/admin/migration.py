@@ -23,7 +23,7 @@ from raftkv.server.commands.admin.membership import check_leader
 from raftkv.server.commands.admin.shard import CANCELLED, read_ranges, submit_step
 from raftkv.server.commands.admin.topology import known_shards, member_named
 from raftkv.server.commands.data.scan import read_slot
-from raftkv.server.commands.specs import row
+from raftkv.server.commands.specs import command
 from raftkv.server.resp.replies import (
     OK,
     SYNTAX_ERROR,
@@ -152,9 +152,9 @@ def _shard_of(session: Session, name: bytes) -> int:
 
 _FLAGS: Final = "admin stale no_async_loading"
 
-MIGRATION_ROWS: tuple[CommandSpec, ...] = (
-    row("cluster|setslot", -4, on_setslot, _FLAGS),
-    row("cluster|migrateslots", -4, on_migrateslots, _FLAGS),
-    row("cluster|getslotmigrations", 2, on_getslotmigrations, _FLAGS),
-    row("cluster|cancelslotmigrations", 2, on_cancelslotmigrations, _FLAGS),
+MIGRATION_SPECS: tuple[CommandSpec, ...] = (
+    command("cluster|setslot", -4, on_setslot, _FLAGS),
+    command("cluster|migrateslots", -4, on_migrateslots, _FLAGS),
+    command("cluster|getslotmigrations", 2, on_getslotmigrations, _FLAGS),
+    command("cluster|cancelslotmigrations", 2, on_cancelslotmigrations, _FLAGS),
 )

@@ -19,8 +19,8 @@ from raftkv.server.commands.admin.imports import IMPORT_COMMAND
 from raftkv.server.commands.admin.info import Fields, InfoReport, section_text, text_of
 from raftkv.server.commands.admin.membership import admit, awaited, check_leader, check_member, node_id_of
 from raftkv.server.commands.admin.report import node_report
-from raftkv.server.commands.admin.shard import SHARD_ROWS
-from raftkv.server.commands.specs import container, row
+from raftkv.server.commands.admin.shard import SHARD_SPECS
+from raftkv.server.commands.specs import command, container
 from raftkv.server.resp.replies import (
     OK,
     SYNTAX_ERROR,
@@ -271,20 +271,20 @@ _CHANGE = "admin noscript stale no_multi"
 COMMANDS: tuple[CommandSpec, ...] = (
     container(
         "raft",
-        row("raft|info", -2, on_info, "noscript loading stale", "dangerous"),
-        row("raft|members", 2, on_members, "noscript stale", "dangerous"),
-        row("raft|add", -4, on_add, _CHANGE),
-        row("raft|remove", 3, on_remove, _CHANGE),
-        row("raft|promote", 3, on_promote, _CHANGE),
-        row("raft|replace", -5, on_replace, _CHANGE),
-        row("raft|transfer", -2, on_transfer, _CHANGE),
-        row("raft|clock", 3, on_clock, _CHANGE),
-        row("raft|config", -2, on_raft_config, "admin noscript loading stale", traits=["changes_config"]),
+        command("raft|info", -2, on_info, "noscript loading stale", "dangerous"),
+        command("raft|members", 2, on_members, "noscript stale", "dangerous"),
+        command("raft|add", -4, on_add, _CHANGE),
+        command("raft|remove", 3, on_remove, _CHANGE),
+        command("raft|promote", 3, on_promote, _CHANGE),
+        command("raft|replace", -5, on_replace, _CHANGE),
+        command("raft|transfer", -2, on_transfer, _CHANGE),
+        command("raft|clock", 3, on_clock, _CHANGE),
+        command("raft|config", -2, on_raft_config, "admin noscript loading stale", traits=["changes_config"]),
         IMPORT_COMMAND,
-        *SHARD_ROWS,
-        row("raft|snapshot", 2, on_snapshot, _CHANGE),
-        row("raft|compact", -2, on_compact, _CHANGE),
-        row("raft|digest", 2, on_digest, "noscript", "keyspace dangerous"),
-        row("raft|backup", -3, on_backup, "admin noscript loading stale"),
+        *SHARD_SPECS,
+        command("raft|snapshot", 2, on_snapshot, _CHANGE),
+        command("raft|compact", -2, on_compact, _CHANGE),
+        command("raft|digest", 2, on_digest, "noscript", "keyspace dangerous"),
+        command("raft|backup", -3, on_backup, "admin noscript loading stale"),
     ),
 )

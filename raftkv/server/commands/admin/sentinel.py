@@ -18,7 +18,7 @@ from raftkv.engine.status import MemberStatus, NodeStatus
 from raftkv.server.command_table import CommandSpec, CommandTable, decode_text
 from raftkv.server.commands.admin.info import Fields, section_text
 from raftkv.server.commands.connection import client, connection, pubsub
-from raftkv.server.commands.specs import container, row
+from raftkv.server.commands.specs import command, container
 from raftkv.server.config.settings import REDIS_VERSION
 from raftkv.server.resp.replies import NULL_ARRAY, CommandError, Error, Reply, Simple, Verbatim, loading
 from raftkv.server.session.session import SentinelView, Session
@@ -249,10 +249,10 @@ def on_subscribe(kind: TopicKind, session: Session, args: list[bytes]) -> Reply:
 
 
 def _refused(words: str, reason: str) -> Iterator[CommandSpec]:
-    """Yield the rows of subcommands that always answer with the reason why they are not supported."""
+    """Yield the specs of subcommands that always answer with the reason why they are not supported."""
     for word in words.split():
         reply = Error(f"ERR SENTINEL {word.upper()} is not supported: {reason}")
-        yield row(f"sentinel|{word}", -2, partial(_answer, reply))
+        yield command(f"sentinel|{word}", -2, partial(_answer, reply))
 
 
 def _answer(reply: Reply, _session: Session, _args: list[bytes]) -> Reply:
@@ -263,17 +263,17 @@ def build_sentinel_table() -> CommandTable:
     """Return the commands of the Sentinel port. All are LOCAL."""
     sentinel = container(
         "sentinel",
-        row("sentinel|get-master-addr-by-name", 3, on_get_master_addr, traits=["needs_master"]),
-        row("sentinel|get-primary-addr-by-name", 3, on_get_master_addr, traits=["needs_master"]),
-        row("sentinel|master", 3, on_master, traits=["needs_master"]),
-        row("sentinel|primary", 3, on_master, traits=["needs_master"]),
-        row("sentinel|masters", 2, on_masters, traits=["needs_master"]),
-        row("sentinel|primaries", 2, on_masters, traits=["needs_master"]),
-        row("sentinel|replicas", 3, on_replicas),
-        row("sentinel|slaves", 3, on_replicas),
-        row("sentinel|sentinels", 3, on_sentinels),
-        row("sentinel|ckquorum", 3, on_ckquorum),
-        row("sentinel|myid", 2, on_myid),
+        command("sentinel|get-master-addr-by-name", 3, on_get_master_addr, traits=["needs_master"]),
+        command("sentinel|get-primary-addr-by-name", 3, on_get_master_addr, traits=["needs_master"]),
+        command("sentinel|master", 3, on_master, traits=["needs_master"]),
+        command("sentinel|primary", 3, on_master, traits=["needs_master"]),
+        command("sentinel|masters", 2, on_masters, traits=["needs_master"]),
+        command("sentinel|primaries", 2, on_masters, traits=["needs_master"]),
+        command("sentinel|replicas", 3, on_replicas),
+        command("sentinel|slaves", 3, on_replicas),
+        command("sentinel|sentinels", 3, on_sentinels),
+        command("sentinel|ckquorum", 3, on_ckquorum),
+        command("sentinel|myid", 2, on_myid),
         *_refused(
             "monitor remove reset set config flushconfig debug info-cache pending-scripts",
             "a node monitors only its own cluster, with the settings of its configuration",
@@ -284,17 +284,17 @@ def build_sentinel_table() -> CommandTable:
         ),
     )
     # The usual HELP is made from `docs.json`, which describes the commands of the data ports.
-    help_row = row("sentinel|help", 2, partial(_answer, [Simple(line) for line in _HELP.splitlines()]))
-    (client_row,) = client.COMMANDS
+    help_spec = command("sentinel|help", 2, partial(_answer, [Simple(line) for line in _HELP.splitlines()]))
+    (client_spec,) = client.COMMANDS
     return CommandTable(
         (
-            replace(sentinel, subcommands={**sentinel.subcommands, b"help": help_row}),
-            row("subscribe", -2, partial(on_subscribe, CHANNEL), "pubsub", traits=["while_subscribed"]),
-            row("psubscribe", -2, partial(on_subscribe, PATTERN), "pubsub", traits=["while_subscribed"]),
-            row("publish", 3, partial(_answer, _NO_PUBLISHING), traits=["publishes"]),
-            row("role", 1, on_role),
-            row("info", -1, on_info),
-            container("client", *[client_row.subcommands[word] for word in _SHARED_OF_CLIENT]),
+            replace(sentinel, subcommands={**sentinel.subcommands, b"help": help_spec}),
+            command("subscribe", -2, partial(on_subscribe, CHANNEL), "pubsub", traits=["while_subscribed"]),
+            command("psubscribe", -2, partial(on_subscribe, PATTERN), "pubsub", traits=["while_subscribed"]),
+            command("publish", 3, partial(_answer, _NO_PUBLISHING), traits=["publishes"]),
+            command("role", 1, on_role),
+            command("info", -1, on_info),
+            container("client", *[client_spec.subcommands[word] for word in _SHARED_OF_CLIENT]),
             *[spec for spec in (*connection.COMMANDS, *pubsub.COMMANDS) if spec.name in _SHARED],
         )
     )

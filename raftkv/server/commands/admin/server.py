@@ -12,7 +12,7 @@ from raftkv import __version__
 from raftkv.server.command_table import Awaited, CommandSpec, integer_of
 from raftkv.server.commands.admin.info import InfoReport, sections_of, text_of
 from raftkv.server.commands.connection.client import read_timeout_ms
-from raftkv.server.commands.specs import flagged_local, row
+from raftkv.server.commands.specs import command, flagged_local
 from raftkv.server.config.settings import REDIS_VERSION
 from raftkv.server.refusals import refused_option
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, Error, Reply, Simple, Verbatim
@@ -227,15 +227,15 @@ def on_shutdown(session: Session, args: list[bytes]) -> Reply | Awaited:
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    row("info", -1, on_info, "loading stale", "dangerous"),
-    row("time", 1, on_time, "loading stale fast"),
-    row("role", 1, on_role, "noscript loading stale fast", "admin dangerous"),
-    row("wait", 3, on_wait, "", "connection", traits=["waits"]),
-    row("waitaof", 4, on_waitaof, "noscript", "connection", traits=["waits"]),
-    flagged_local(row("lolwut", -1, on_lolwut, "fast", "read"), "readonly"),
-    row("save", 1, on_save, "admin noscript no_async_loading no_multi"),
-    row("bgsave", -1, on_bgsave, "admin noscript no_async_loading"),
-    row("bgrewriteaof", 1, on_bgrewriteaof, "admin noscript no_async_loading"),
-    row("lastsave", 1, on_lastsave, "loading stale fast", "admin dangerous"),
-    row("shutdown", -1, on_shutdown, "admin noscript loading stale no_multi allow_busy"),
+    command("info", -1, on_info, "loading stale", "dangerous"),
+    command("time", 1, on_time, "loading stale fast"),
+    command("role", 1, on_role, "noscript loading stale fast", "admin dangerous"),
+    command("wait", 3, on_wait, "", "connection", traits=["waits"]),
+    command("waitaof", 4, on_waitaof, "noscript", "connection", traits=["waits"]),
+    flagged_local(command("lolwut", -1, on_lolwut, "fast", "read"), "readonly"),
+    command("save", 1, on_save, "admin noscript no_async_loading no_multi"),
+    command("bgsave", -1, on_bgsave, "admin noscript no_async_loading"),
+    command("bgrewriteaof", 1, on_bgrewriteaof, "admin noscript no_async_loading"),
+    command("lastsave", 1, on_lastsave, "loading stale fast", "admin dangerous"),
+    command("shutdown", -1, on_shutdown, "admin noscript loading stale no_multi allow_busy"),
 )

@@ -25,7 +25,7 @@ from msgspec import Struct, json
 from raftkv.server.command_table import Awaited, integer_of
 from raftkv.server.commands.admin.membership import check_leader
 from raftkv.server.commands.data.scan import read_slot
-from raftkv.server.commands.specs import row
+from raftkv.server.commands.specs import command
 from raftkv.server.keyspace.ownership import SlotRanges, union
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, CommandError, Error, Reply, unknown_outcome
 from raftkv.server.session.session import NodeView, Session
@@ -254,7 +254,7 @@ def cluster_view(node: NodeView, *, is_tls: bool) -> ClusterView:
     )
 
 
-SHARD_ROWS: Final = (
-    row("raft|shard", -3, on_shard, "admin noscript stale no_multi", has_secrets=True),
-    row("raft|shards", 2, on_shards, "noscript loading stale", "dangerous"),
+SHARD_SPECS: Final = (
+    command("raft|shard", -3, on_shard, "admin noscript stale no_multi", has_secrets=True),
+    command("raft|shards", 2, on_shards, "noscript loading stale", "dangerous"),
 )

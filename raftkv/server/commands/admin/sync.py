@@ -9,7 +9,7 @@ from typing import Final
 
 from raftkv.server.command_table import CommandSpec
 from raftkv.server.commands.admin.unsupported import NO_STREAM
-from raftkv.server.commands.specs import row
+from raftkv.server.commands.specs import command
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, Error, Reply
 from raftkv.server.session.session import Session
 from raftkv.server.slots.rules import refusal_of_all
@@ -50,6 +50,6 @@ def on_sync(session: Session, _args: list[bytes]) -> Reply:
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    row("replconf", -1, on_replconf, "admin noscript loading stale allow_busy"),
-    row("sync", 1, on_sync, "admin noscript no_async_loading no_multi", traits=("sends_rdb",)),
+    command("replconf", -1, on_replconf, "admin noscript loading stale allow_busy"),
+    command("sync", 1, on_sync, "admin noscript no_async_loading no_multi", traits=("sends_rdb",)),
 )

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from raftkv.server.command_table import NO_KEYS, CommandSpec, KeySpec
-from raftkv.server.commands.specs import container, flagged_local, row
+from raftkv.server.commands.specs import command, container, flagged_local
 from raftkv.server.config.settings import JSON_MODULE, JSON_MODULE_VERSION
 from raftkv.server.resp.replies import Error, Reply
 from raftkv.server.session.session import Session
@@ -56,9 +56,9 @@ def _on_module_list(_session: Session, _args: list[bytes]) -> Reply:
 def _refused(
     name: str, arity: int, reason: str, flags: str, categories: str = "", keys: KeySpec = NO_KEYS
 ) -> CommandSpec:
-    """Return the row of a command that always answers with the reason why it is not supported."""
+    """Return the spec of a command that always answers with the reason why it is not supported."""
     reply = Error(f"ERR {name.replace('|', ' ').upper()} is not supported: {reason}")
-    return row(name, arity, lambda _session, _args: reply, flags, categories, keys=keys)
+    return command(name, arity, lambda _session, _args: reply, flags, categories, keys=keys)
 
 
 def on_sentinel(session: Session, _args: list[bytes]) -> Reply:
@@ -73,8 +73,8 @@ def on_sentinel(session: Session, _args: list[bytes]) -> Reply:
 
 
 _MOVED_KEY = KeySpec(3, 3, 1, ("RW", "access", "delete"))
-_MIGRATE_ROW = _refused("migrate", -6, _MIGRATE, "movablekeys", "keyspace write dangerous", _MOVED_KEY)
-_PFDEBUG_ROW = _refused(
+_MIGRATE_SPEC = _refused("migrate", -6, _MIGRATE, "movablekeys", "keyspace write dangerous", _MOVED_KEY)
+_PFDEBUG_SPEC = _refused(
     "pfdebug", 3, _HYPERLOGLOG, "admin denyoom", "hyperloglog write", KeySpec(2, 2, 1, ("RW", "access"))
 )
 _OF_MODULES = "admin noscript no_async_loading"
@@ -85,14 +85,14 @@ COMMANDS: tuple[CommandSpec, ...] = (
     _refused("slaveof", 3, _REPLICATION, "admin noscript stale no_async_loading"),
     _refused("psync", -3, NO_STREAM, "admin noscript no_async_loading no_multi"),
     _refused("failover", -1, _FAILOVER, "admin noscript stale"),
-    row("sentinel", -1, on_sentinel, "noscript loading stale"),
-    flagged_local(replace(_MIGRATE_ROW, has_secrets=True), "write"),
+    command("sentinel", -1, on_sentinel, "noscript loading stale"),
+    flagged_local(replace(_MIGRATE_SPEC, has_secrets=True), "write"),
     _refused("debug", -2, _DEBUG, "admin noscript loading stale"),
-    flagged_local(_PFDEBUG_ROW, "write"),
+    flagged_local(_PFDEBUG_SPEC, "write"),
     _refused("pfselftest", 1, _HYPERLOGLOG, "admin", "hyperloglog"),
     container(
         "module",
-        row("module|list", 2, _on_module_list, "admin noscript"),
+        command("module|list", 2, _on_module_list, "admin noscript"),
         _refused("module|load", -3, _MODULES, _OF_MODULES),
         _refused("module|loadex", -3, _MODULES, _OF_MODULES),
         _refused("module|unload", 3, _MODULES, _OF_MODULES),
@@ -100,7 +100,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
 )
 
 #: The subcommands of CLUSTER that are refused.
-CLUSTER_ROWS: tuple[CommandSpec, ...] = (
+CLUSTER_SPECS: tuple[CommandSpec, ...] = (
     _refused("cluster|addslots", -3, _SLOTS, _OF_CLUSTER),
     _refused("cluster|addslotsrange", -4, _SLOTS, _OF_CLUSTER),
     _refused("cluster|delslots", -3, _SLOTS, _OF_CLUSTER),

@@ -10,9 +10,9 @@ from typing import Final
 
 from raftkv.server.acl.permissions import Denial
 from raftkv.server.command_table import CommandSpec, check_count, decode_text, integer_of
-from raftkv.server.commands.connection.tracking import CACHING_ROWS, on_getredir
+from raftkv.server.commands.connection.tracking import CACHING_SPECS, on_getredir
 from raftkv.server.commands.data.steps import refusal
-from raftkv.server.commands.specs import container, row
+from raftkv.server.commands.specs import command, container
 from raftkv.server.keyspace.databases import DATABASE_COUNT
 from raftkv.server.resp.integers import INT64_MAX, parse_integer
 from raftkv.server.resp.replies import (
@@ -349,21 +349,21 @@ def _switch_in(args: list[bytes]) -> bool:
 COMMANDS: tuple[CommandSpec, ...] = (
     container(
         "client",
-        row("client|id", 2, lambda session, _: session.client_id, "noscript loading stale", "connection"),
-        row("client|setname", 3, on_setname, "noscript loading stale", "connection"),
-        row("client|getname", 2, on_getname, "noscript loading stale", "connection"),
-        row("client|setinfo", 4, on_setinfo, "noscript loading stale", "connection"),
-        row("client|capa", -3, on_capa, "noscript loading stale allow_busy", "connection"),
-        row("client|list", -2, on_list, "admin noscript loading stale", "connection"),
-        row("client|info", 2, on_info, "noscript loading stale", "connection"),
-        row("client|kill", -3, on_kill, "admin noscript loading stale", "connection"),
-        row("client|pause", -3, on_pause, "admin noscript loading stale", "connection"),
-        row("client|unpause", 2, on_unpause, "admin noscript loading stale", "connection"),
-        row("client|unblock", -3, on_unblock, "admin noscript loading stale", "connection"),
-        row("client|reply", 3, on_reply, "noscript loading stale", "connection"),
-        row("client|no-evict", 3, on_no_evict, "admin noscript loading stale", "connection"),
-        row("client|no-touch", 3, on_no_touch, "noscript loading stale", "connection"),
-        *CACHING_ROWS,
+        command("client|id", 2, lambda session, _: session.client_id, "noscript loading stale", "connection"),
+        command("client|setname", 3, on_setname, "noscript loading stale", "connection"),
+        command("client|getname", 2, on_getname, "noscript loading stale", "connection"),
+        command("client|setinfo", 4, on_setinfo, "noscript loading stale", "connection"),
+        command("client|capa", -3, on_capa, "noscript loading stale allow_busy", "connection"),
+        command("client|list", -2, on_list, "admin noscript loading stale", "connection"),
+        command("client|info", 2, on_info, "noscript loading stale", "connection"),
+        command("client|kill", -3, on_kill, "admin noscript loading stale", "connection"),
+        command("client|pause", -3, on_pause, "admin noscript loading stale", "connection"),
+        command("client|unpause", 2, on_unpause, "admin noscript loading stale", "connection"),
+        command("client|unblock", -3, on_unblock, "admin noscript loading stale", "connection"),
+        command("client|reply", 3, on_reply, "noscript loading stale", "connection"),
+        command("client|no-evict", 3, on_no_evict, "admin noscript loading stale", "connection"),
+        command("client|no-touch", 3, on_no_touch, "noscript loading stale", "connection"),
+        *CACHING_SPECS,
         categories="connection",
     ),
 )

@@ -9,7 +9,7 @@ from raftkv.server.acl.permissions import DEFAULT_USER, Denial
 from raftkv.server.command_table import CommandSpec, KeySpec, integer_of
 from raftkv.server.commands.connection.client import check_name, note_denial
 from raftkv.server.commands.data.keys import read_database
-from raftkv.server.commands.specs import row
+from raftkv.server.commands.specs import command
 from raftkv.server.config.settings import REDIS_VERSION
 from raftkv.server.resp.replies import (
     OK,
@@ -217,9 +217,9 @@ _TRANSACTION = "noscript loading stale fast allow_busy"
 _WATCH_IN_MULTI = Error("ERR WATCH inside MULTI is not allowed")
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    row("ping", -1, on_ping, "fast", "connection", traits=["health_check", "while_subscribed"]),
-    row("echo", 2, lambda _, args: args[1], "loading stale fast", "connection"),
-    row(
+    command("ping", -1, on_ping, "fast", "connection", traits=["health_check", "while_subscribed"]),
+    command("echo", 2, lambda _, args: args[1], "loading stale fast", "connection"),
+    command(
         "hello",
         -1,
         on_hello,
@@ -228,15 +228,17 @@ COMMANDS: tuple[CommandSpec, ...] = (
         has_secrets=True,
         traits=["logs_in", "optional_auth", "needs_catch_up"],
     ),
-    row(
+    command(
         "auth", -2, on_auth, _HANDSHAKE, "connection", has_secrets=True, traits=["logs_in", "needs_catch_up"]
     ),
-    row("select", 2, on_select, "loading stale fast", "connection", traits=["selects_db"]),
-    row("quit", -1, on_quit, _HANDSHAKE, "connection", traits=["not_queued", "while_subscribed"]),
-    row("reset", 1, on_reset, _HANDSHAKE, "connection", traits=["logs_in", "not_queued", "while_subscribed"]),
-    row("monitor", 1, on_monitor, "admin noscript loading stale"),
-    row("multi", 1, on_multi, _TRANSACTION, "transaction", traits=["begins_multi", "not_queued"]),
-    row(
+    command("select", 2, on_select, "loading stale fast", "connection", traits=["selects_db"]),
+    command("quit", -1, on_quit, _HANDSHAKE, "connection", traits=["not_queued", "while_subscribed"]),
+    command(
+        "reset", 1, on_reset, _HANDSHAKE, "connection", traits=["logs_in", "not_queued", "while_subscribed"]
+    ),
+    command("monitor", 1, on_monitor, "admin noscript loading stale"),
+    command("multi", 1, on_multi, _TRANSACTION, "transaction", traits=["begins_multi", "not_queued"]),
+    command(
         "exec",
         1,
         lambda *_: Error("ERR EXEC without MULTI"),
@@ -244,8 +246,8 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "transaction",
         traits=["runs_queued", "not_queued"],
     ),
-    row("discard", 1, on_discard, _TRANSACTION, "transaction", traits=["not_queued"]),
-    row(
+    command("discard", 1, on_discard, _TRANSACTION, "transaction", traits=["not_queued"]),
+    command(
         "watch",
         -2,
         lambda *_: _WATCH_IN_MULTI,
@@ -254,9 +256,9 @@ COMMANDS: tuple[CommandSpec, ...] = (
         keys=KeySpec(1, -1, 1, ("RO",)),
         traits=["watches", "not_queued"],
     ),
-    row("unwatch", 1, on_unwatch, _TRANSACTION, "transaction"),
-    row("readonly", 1, on_readonly, "loading stale fast", "connection"),
-    row("readwrite", 1, on_readwrite, "loading stale fast", "connection"),
+    command("unwatch", 1, on_unwatch, _TRANSACTION, "transaction"),
+    command("readonly", 1, on_readonly, "loading stale fast", "connection"),
+    command("readwrite", 1, on_readwrite, "loading stale fast", "connection"),
     # Clients send it after an -ASK redirect. No node sends those, because slots do not move between groups.
-    row("asking", 1, lambda _session, _args: OK, "fast", "connection"),
+    command("asking", 1, lambda _session, _args: OK, "fast", "connection"),
 )

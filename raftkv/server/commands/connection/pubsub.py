@@ -10,7 +10,7 @@ from functools import partial
 from typing import Final
 
 from raftkv.server.command_table import CommandSpec, KeySpec, LateReply, check_count
-from raftkv.server.commands.specs import container, row
+from raftkv.server.commands.specs import command, container
 from raftkv.server.keyspace.slots import slot_of
 from raftkv.server.resp.replies import CROSS_SLOT, RESP3, CommandError, Encoded, Error, Reply, encode
 from raftkv.server.session.session import Session
@@ -141,9 +141,13 @@ _ONE = KeySpec(1, 1, 1, ("not_key",))
 _ALL = KeySpec(1, -1, 1, ("not_key",))
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    row("subscribe", -2, partial(on_subscribe, CHANNEL), _SUBSCRIBES, "pubsub", traits=["while_subscribed"]),
-    row("psubscribe", -2, partial(on_subscribe, PATTERN), _SUBSCRIBES, "pubsub", traits=["while_subscribed"]),
-    row(
+    command(
+        "subscribe", -2, partial(on_subscribe, CHANNEL), _SUBSCRIBES, "pubsub", traits=["while_subscribed"]
+    ),
+    command(
+        "psubscribe", -2, partial(on_subscribe, PATTERN), _SUBSCRIBES, "pubsub", traits=["while_subscribed"]
+    ),
+    command(
         "ssubscribe",
         -2,
         partial(on_subscribe, SHARD),
@@ -152,7 +156,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         keys=_ALL,
         traits=["while_subscribed"],
     ),
-    row(
+    command(
         "unsubscribe",
         -1,
         partial(on_unsubscribe, CHANNEL),
@@ -160,7 +164,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "pubsub",
         traits=["while_subscribed"],
     ),
-    row(
+    command(
         "punsubscribe",
         -1,
         partial(on_unsubscribe, PATTERN),
@@ -168,7 +172,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "pubsub",
         traits=["while_subscribed"],
     ),
-    row(
+    command(
         "sunsubscribe",
         -1,
         partial(on_unsubscribe, SHARD),
@@ -177,14 +181,14 @@ COMMANDS: tuple[CommandSpec, ...] = (
         keys=_ALL,
         traits=["while_subscribed"],
     ),
-    row("publish", 3, partial(on_publish, CHANNEL), _PUBLISHES, "pubsub", traits=["publishes"]),
-    row("spublish", 3, partial(on_publish, SHARD), _PUBLISHES, "pubsub", keys=_ONE, traits=["publishes"]),
+    command("publish", 3, partial(on_publish, CHANNEL), _PUBLISHES, "pubsub", traits=["publishes"]),
+    command("spublish", 3, partial(on_publish, SHARD), _PUBLISHES, "pubsub", keys=_ONE, traits=["publishes"]),
     container(
         "pubsub",
-        row("pubsub|channels", -2, partial(on_channels, CHANNEL), _ASKS, "pubsub"),
-        row("pubsub|numpat", 2, on_numpat, _ASKS, "pubsub"),
-        row("pubsub|numsub", -2, partial(on_numsub, CHANNEL), _ASKS, "pubsub"),
-        row("pubsub|shardchannels", -2, partial(on_channels, SHARD), _ASKS, "pubsub"),
-        row("pubsub|shardnumsub", -2, partial(on_numsub, SHARD), _ASKS, "pubsub"),
+        command("pubsub|channels", -2, partial(on_channels, CHANNEL), _ASKS, "pubsub"),
+        command("pubsub|numpat", 2, on_numpat, _ASKS, "pubsub"),
+        command("pubsub|numsub", -2, partial(on_numsub, CHANNEL), _ASKS, "pubsub"),
+        command("pubsub|shardchannels", -2, partial(on_channels, SHARD), _ASKS, "pubsub"),
+        command("pubsub|shardnumsub", -2, partial(on_numsub, SHARD), _ASKS, "pubsub"),
     ),
 )

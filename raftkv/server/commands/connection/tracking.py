@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv.server.command_table import CommandSpec, integer_of
-from raftkv.server.commands.specs import row
+from raftkv.server.commands.specs import command
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, CommandError, Error, Reply, ReplySet, printable
 from raftkv.server.session.session import Session
 from raftkv.server.session.tracking import Tracker
@@ -117,9 +117,11 @@ def on_trackinginfo(session: Session, _args: list[bytes]) -> Reply:
     }
 
 
-CACHING_ROWS: tuple[CommandSpec, ...] = (
-    row("client|tracking", -3, on_tracking, "noscript loading stale", "connection", traits=["sets_tracking"]),
-    row("client|caching", 3, on_caching, "noscript loading stale", "connection", traits=["sets_caching"]),
-    row("client|trackinginfo", 2, on_trackinginfo, "noscript loading stale", "connection"),
-    row("client|getredir", 2, on_getredir, "noscript loading stale", "connection"),
+CACHING_SPECS: tuple[CommandSpec, ...] = (
+    command(
+        "client|tracking", -3, on_tracking, "noscript loading stale", "connection", traits=["sets_tracking"]
+    ),
+    command("client|caching", 3, on_caching, "noscript loading stale", "connection", traits=["sets_caching"]),
+    command("client|trackinginfo", 2, on_trackinginfo, "noscript loading stale", "connection"),
+    command("client|getredir", 2, on_getredir, "noscript loading stale", "connection"),
 )

@@ -1,7 +1,7 @@
 """The commands on keys and their values, with one module for each family, such as `strings` or `lists`.
 
 A handler takes the `Keyspace` and the request's arguments, and returns a reply or raises `CommandError`. It
-knows nothing of connections or Raft. Each module also has the rows of its commands for the command table.
+knows nothing of connections or Raft. Each module also has the specs of its commands for the command table.
 Start with `on_get` and `on_set` in `strings`. `steps` has what the families share, and explains how a long
 read lets other commands run.
 """

@@ -17,7 +17,7 @@ from raftkv.server.commands.data.steps import (
     refusal,
     split_options,
 )
-from raftkv.server.commands.specs import RW_ACCESS_UPDATE_KEY, row
+from raftkv.server.commands.specs import RW_ACCESS_UPDATE_KEY, command
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.resp.replies import SYNTAX_ERROR, CommandError, Error, Reply
 from raftkv.server.types.chunked_strings import StringValue
@@ -262,7 +262,7 @@ _FIELD_KEY: Final = KeySpec(
 )
 _BITOP_KEYS: Final = KeySpec(2, -1, 1, ("OW", "update"), ("RO", "access"))
 _read: Final = partial(read_command, "bitmap")
-_write: Final = partial(row, flags="write denyoom", categories="bitmap")
+_write: Final = partial(command, flags="write denyoom", categories="bitmap")
 
 COMMANDS: tuple[CommandSpec, ...] = (
     _read("getbit", 3, on_getbit, "fast"),

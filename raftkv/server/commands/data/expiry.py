@@ -10,7 +10,7 @@ from functools import partial
 from typing import Final
 
 from raftkv.server.command_table import CommandSpec, integer_of
-from raftkv.server.commands.specs import RO_ACCESS_KEY, RW_UPDATE_KEY, row
+from raftkv.server.commands.specs import RO_ACCESS_KEY, RW_UPDATE_KEY, command
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.resp.integers import INT64_MAX, INT64_MIN
 from raftkv.server.resp.replies import CommandError, Error, Reply, printable_at_end
@@ -34,7 +34,7 @@ EXPIRY_WORDS: Final = {
 }
 
 
-def read_expiry(text: bytes, unit: ExpiryUnit, now_ms: int, command: bytes, *, least: int = 1) -> int:
+def read_expiry(text: bytes, unit: ExpiryUnit, now_ms: int, name: bytes, *, least: int = 1) -> int:
     """Return an expiry in milliseconds of the Unix epoch (redis getExpireMillisecondsOrReply).
 
     Raises CommandError if the number is below `least`, or if 64 bits are too few for the milliseconds.
@@ -44,7 +44,7 @@ def read_expiry(text: bytes, unit: ExpiryUnit, now_ms: int, command: bytes, *, l
     given_ms: int = number * factor
     expires_ms = given_ms + now_ms if is_relative else given_ms
     if number < least or given_ms < INT64_MIN or max(given_ms, expires_ms) > INT64_MAX:
-        raise CommandError(Error(f"ERR invalid expire time in '{command.decode().lower()}' command"))
+        raise CommandError(Error(f"ERR invalid expire time in '{name.decode().lower()}' command"))
     return expires_ms
 
 
@@ -136,7 +136,7 @@ def _to_seconds(time_ms: int) -> int:
 
 
 def _expiring(name: str, unit: ExpiryUnit) -> CommandSpec:
-    return row(name, -3, partial(on_expire, unit), "write fast", "keyspace", keys=RW_UPDATE_KEY)
+    return command(name, -3, partial(on_expire, unit), "write fast", "keyspace", keys=RW_UPDATE_KEY)
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
@@ -144,9 +144,9 @@ COMMANDS: tuple[CommandSpec, ...] = (
     _expiring("pexpire", ExpiryUnit.MILLISECONDS),
     _expiring("expireat", ExpiryUnit.SECONDS_AT),
     _expiring("pexpireat", ExpiryUnit.MILLISECONDS_AT),
-    row("persist", 2, on_persist, "write fast", "keyspace", keys=RW_UPDATE_KEY),
-    row("ttl", 2, on_ttl, "readonly fast", "keyspace", keys=RO_ACCESS_KEY),
-    row("pttl", 2, on_pttl, "readonly fast", "keyspace", keys=RO_ACCESS_KEY),
-    row("expiretime", 2, on_expiretime, "readonly fast", "keyspace", keys=RO_ACCESS_KEY),
-    row("pexpiretime", 2, on_pexpiretime, "readonly fast", "keyspace", keys=RO_ACCESS_KEY),
+    command("persist", 2, on_persist, "write fast", "keyspace", keys=RW_UPDATE_KEY),
+    command("ttl", 2, on_ttl, "readonly fast", "keyspace", keys=RO_ACCESS_KEY),
+    command("pttl", 2, on_pttl, "readonly fast", "keyspace", keys=RO_ACCESS_KEY),
+    command("expiretime", 2, on_expiretime, "readonly fast", "keyspace", keys=RO_ACCESS_KEY),
+    command("pexpiretime", 2, on_pexpiretime, "readonly fast", "keyspace", keys=RO_ACCESS_KEY),
 )

@@ -16,7 +16,7 @@ from raftkv.server.commands.data.scripting import (
     script_command,
 )
 from raftkv.server.commands.data.steps import refusal
-from raftkv.server.commands.specs import container, row
+from raftkv.server.commands.specs import command, container
 from raftkv.server.keyspace.functions import (
     FUNCTION_PREFIX,
     Library,
@@ -241,7 +241,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         script_command("function|stats", 2, on_stats, "allow_busy"),
         script_command("function|dump", 2, on_dump, ""),
         script_command("function|restore", -3, on_restore, "write denyoom"),
-        row("function|kill", 2, lambda _session, _args: NOT_BUSY, "noscript allow_busy", "scripting"),
+        command("function|kill", 2, lambda _session, _args: NOT_BUSY, "noscript allow_busy", "scripting"),
         categories="scripting",
     ),
 )

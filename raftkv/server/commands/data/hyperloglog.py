@@ -26,7 +26,7 @@ from typing import Final
 
 from raftkv.server.command_table import CommandSpec, KeySpec, Sliced
 from raftkv.server.commands.data.steps import INSERT_KEY, Steps
-from raftkv.server.commands.specs import row
+from raftkv.server.commands.specs import command
 from raftkv.server.keyspace.keyspace import KEEP_EXPIRY, Keyspace
 from raftkv.server.keyspace.layout import ABSENT, STRING, Found
 from raftkv.server.resp.integers import INT64_MAX, INT64_MIN
@@ -346,7 +346,7 @@ def on_pfmerge(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 _MERGED_KEYS: Final = KeySpec(1, -1, 1, ("RW", "access", "insert"), ("RO", "access"))
-_write: Final = partial(row, categories="hyperloglog")
+_write: Final = partial(command, categories="hyperloglog")
 
 COMMANDS: tuple[CommandSpec, ...] = (
     _write(
@@ -363,7 +363,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "write denyoom",
         keys=_MERGED_KEYS,
     ),
-    row(
+    command(
         "pfcount",
         -2,
         on_pfcount,

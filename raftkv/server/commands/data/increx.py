@@ -10,7 +10,7 @@ from raftkv.server.command_table import CommandSpec, integer_of
 from raftkv.server.commands.data.expiry import EXPIRY_WORDS, read_expiry
 from raftkv.server.commands.data.steps import refusal
 from raftkv.server.commands.data.strings import NUMBER_BYTES_MAX
-from raftkv.server.commands.specs import RW_ACCESS_UPDATE_KEY, row
+from raftkv.server.commands.specs import RW_ACCESS_UPDATE_KEY, command
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.resp.integers import INT64_MAX, INT64_MIN
 from raftkv.server.resp.replies import SYNTAX_ERROR, CommandError, Error, LongDoubleText, Reply
@@ -140,5 +140,5 @@ def on_increx(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    row("increx", -2, on_increx, "write denyoom fast", "string", keys=RW_ACCESS_UPDATE_KEY),
+    command("increx", -2, on_increx, "write denyoom fast", "string", keys=RW_ACCESS_UPDATE_KEY),
 )

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from raftkv.server.command_table import CommandSpec, KeySpec, Sliced, in_slices, integer_of
-from raftkv.server.commands.specs import RO_KEY, RW_ACCESS_UPDATE_KEY, container, row
+from raftkv.server.commands.specs import RO_KEY, RW_ACCESS_UPDATE_KEY, command, container
 from raftkv.server.keyspace.databases import DATABASE_COUNT
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.layout import ABSENT, STRING, TYPE_NAMES, Found
@@ -111,7 +111,7 @@ def on_move(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 # The cluster listener only has database 0. Handlers do not know which listener a client uses, so what the
-# cluster listener refuses is declared in the rows of the table.
+# cluster listener refuses is declared in the specs of the table.
 def _refuse_move(_args: list[bytes]) -> Error:
     return Error("ERR MOVE is not allowed in cluster mode")
 
@@ -279,12 +279,12 @@ def _refuse_swapdb(_args: list[bytes]) -> Error:
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    row("del", -2, on_del, "write", "keyspace", keys=_ALL_DELETED),
-    row("unlink", -2, on_del, "write fast", "keyspace", keys=_ALL_DELETED),
-    row("exists", -2, on_exists, "readonly fast", "keyspace", keys=_ALL_READ),
-    row("touch", -2, on_touch, "readonly fast", "keyspace", keys=_ALL_READ),
-    row("type", 2, on_type, "readonly fast", "keyspace", keys=RO_KEY),
-    row(
+    command("del", -2, on_del, "write", "keyspace", keys=_ALL_DELETED),
+    command("unlink", -2, on_del, "write fast", "keyspace", keys=_ALL_DELETED),
+    command("exists", -2, on_exists, "readonly fast", "keyspace", keys=_ALL_READ),
+    command("touch", -2, on_touch, "readonly fast", "keyspace", keys=_ALL_READ),
+    command("type", 2, on_type, "readonly fast", "keyspace", keys=RO_KEY),
+    command(
         "rename",
         3,
         on_rename,
@@ -292,7 +292,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "keyspace",
         keys=KeySpec(1, 2, 1, ("RW", "access", "delete"), ("OW", "update")),
     ),
-    row(
+    command(
         "renamenx",
         3,
         on_renamenx,
@@ -300,7 +300,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "keyspace",
         keys=KeySpec(1, 2, 1, ("RW", "access", "delete"), ("OW", "insert")),
     ),
-    row(
+    command(
         "move",
         3,
         on_move,
@@ -309,7 +309,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         keys=RW_ACCESS_UPDATE_KEY,
         cluster_refusal=_refuse_move,
     ),
-    row(
+    command(
         "copy",
         -3,
         on_copy,
@@ -320,16 +320,16 @@ COMMANDS: tuple[CommandSpec, ...] = (
     ),
     container(
         "object",
-        row("object|encoding", 3, on_encoding, "readonly", "keyspace", keys=_OBJECT),
-        row("object|freq", 3, on_freq, "readonly", "keyspace", keys=_OBJECT),
-        row("object|idletime", 3, on_idletime, "readonly", "keyspace", keys=_OBJECT),
-        row("object|refcount", 3, on_refcount, "readonly", "keyspace", keys=_OBJECT),
+        command("object|encoding", 3, on_encoding, "readonly", "keyspace", keys=_OBJECT),
+        command("object|freq", 3, on_freq, "readonly", "keyspace", keys=_OBJECT),
+        command("object|idletime", 3, on_idletime, "readonly", "keyspace", keys=_OBJECT),
+        command("object|refcount", 3, on_refcount, "readonly", "keyspace", keys=_OBJECT),
         categories="keyspace",
     ),
-    row("dbsize", 1, on_dbsize, "readonly fast", "keyspace"),
-    row("flushall", -1, on_flushall, "write", "keyspace dangerous"),
-    row("flushdb", -1, on_flushdb, "write", "keyspace dangerous"),
-    row(
+    command("dbsize", 1, on_dbsize, "readonly fast", "keyspace"),
+    command("flushall", -1, on_flushall, "write", "keyspace dangerous"),
+    command("flushdb", -1, on_flushdb, "write", "keyspace dangerous"),
+    command(
         "swapdb",
         3,
         on_swapdb,

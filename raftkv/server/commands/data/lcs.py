@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftkv.server.command_table import CommandSpec, KeySpec, Sliced, integer_of
-from raftkv.server.commands.specs import row
+from raftkv.server.commands.specs import command
 from raftkv.server.keyspace.errors import WrongType
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.resp.replies import SYNTAX_ERROR, CommandError, Error, Reply
@@ -203,5 +203,5 @@ class _Table:
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    row("lcs", -3, on_lcs, "readonly", "string", keys=KeySpec(1, 2, 1, ("RO", "access"))),
+    command("lcs", -3, on_lcs, "readonly", "string", keys=KeySpec(1, 2, 1, ("RO", "access"))),
 )

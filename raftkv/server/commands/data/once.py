@@ -23,7 +23,7 @@ from msgspec import msgpack
 from raftkv.server.command_table import WRAPPED_AT, CommandSpec, KeySpec, keys_of
 from raftkv.server.commands.data.expiry import ExpiryUnit, read_expiry
 from raftkv.server.commands.data.stream_groups import parse_stream_read
-from raftkv.server.commands.specs import row
+from raftkv.server.commands.specs import command
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.layout import ONCE_MARK, STRING
 from raftkv.server.resp.replies import RESP2, RESP3, CommandError, Encoded, Error, Reply, encode
@@ -61,18 +61,18 @@ class Once:
 def on_once(once: Once, args: list[bytes]) -> Reply:
     keyspace = once.keyspace
     key = args[1]
-    command = args[WRAPPED_AT:]
+    request = args[WRAPPED_AT:]
     expires_ms = read_expiry(args[2], ExpiryUnit.SECONDS, keyspace.now_ms, b"once")
-    if key in keys_of(once.wrapped, command):
+    if key in keys_of(once.wrapped, request):
         return _OWN_KEY
-    if _may_block(once.wrapped, command):
+    if _may_block(once.wrapped, request):
         return _MAY_BLOCK
-    digest = blake2b(msgpack.encode([once.wrapped.name, command[1:]]), digest_size=16).digest()
+    digest = blake2b(msgpack.encode([once.wrapped.name, request[1:]]), digest_size=16).digest()
 
     if (record := keyspace.find(key)) is not None:
         return _reply_in(record.value, digest, once.protocol) if record.kind == STRING else _NO_RECORD
 
-    reply, has_effect = once.run(once.wrapped, command)
+    reply, has_effect = once.run(once.wrapped, request)
     # An error without an effect, such as NOSCRIPT or OOM, is not kept: the next attempt may succeed.
     if has_effect or type(reply) is not Error:
         resp2 = encode(reply, RESP2)
@@ -82,9 +82,9 @@ def on_once(once: Once, args: list[bytes]) -> Reply:
     return reply
 
 
-def _may_block(spec: CommandSpec, command: list[bytes]) -> bool:
+def _may_block(spec: CommandSpec, request: list[bytes]) -> bool:
     if spec.keys.streams_from:
-        return parse_stream_read(command).timeout_ms is not None
+        return parse_stream_read(request).timeout_ms is not None
     return "blocking" in spec.flags
 
 
@@ -123,7 +123,7 @@ def _is_one_reply(data: bytes) -> bool:
 
 COMMANDS: tuple[CommandSpec, ...] = (
     # Without "denyoom": a repeated request needs its reply also when there is no room for new data.
-    row(
+    command(
         "once",
         -(WRAPPED_AT + 1),
         on_once,

@@ -20,7 +20,7 @@ from raftkv.server.command_table import (
     try_at_once,
 )
 from raftkv.server.commands.data.steps import PartialReply
-from raftkv.server.commands.specs import row
+from raftkv.server.commands.specs import command
 from raftkv.server.keyspace.glob import compile_glob, matching_work
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.layout import ABSENT, TYPE_NAMES, Found
@@ -124,18 +124,18 @@ class ScanOptions:
 def read_scan_options(args: list[bytes], first: int, *, count: int = 10) -> ScanOptions:
     """Read the options after the cursor. If an option is repeated, the last one counts."""
     options = ScanOptions(count)
-    command = args[0].lower()
+    name = args[0].lower()
     rest = iter(args[first:])
     for word in map(bytes.lower, rest):
-        if (command, word) in ((b"hscan", b"novalues"), (b"zscan", b"noscores")):
+        if (name, word) in ((b"hscan", b"novalues"), (b"zscan", b"noscores")):
             options.has_values = False
         elif (value := next(rest, None)) is None:
             raise CommandError(SYNTAX_ERROR)
         elif word == b"match":
             options.pattern = value
-        elif word == b"type" and command in (b"scan", b"clusterscan"):
+        elif word == b"type" and name in (b"scan", b"clusterscan"):
             options.kinds = _KINDS_BY_NAME.get(value.lower(), _NO_KINDS)
-        elif word == b"slot" and command == b"clusterscan":
+        elif word == b"slot" and name == b"clusterscan":
             if options.slot is not None:
                 raise CommandError(Error("ERR SLOT option can only be specified once"))
             options.slot = read_slot(value)
@@ -210,8 +210,8 @@ def present_keys(found: list[Found]) -> list[bytes]:
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    row("keys", 2, on_keys, "readonly", "keyspace dangerous"),
-    row("scan", -2, on_scan, "readonly", "keyspace"),
-    row("clusterscan", -2, on_clusterscan, "readonly", "keyspace", keys=KeySpec(1, 1, 1, ("not_key",))),
-    row("randomkey", 1, on_randomkey, "readonly", "keyspace"),
+    command("keys", 2, on_keys, "readonly", "keyspace dangerous"),
+    command("scan", -2, on_scan, "readonly", "keyspace"),
+    command("clusterscan", -2, on_clusterscan, "readonly", "keyspace", keys=KeySpec(1, 1, 1, ("not_key",))),
+    command("randomkey", 1, on_randomkey, "readonly", "keyspace"),
 )

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from raftkv.server.command_table import NO_KEYS, CommandSpec, Handler, KeySpec, Trait, integer_of
-from raftkv.server.commands.specs import container, row
+from raftkv.server.commands.specs import command, container
 from raftkv.server.resp.replies import OK, Error, Reply
 
 _DIGEST_BYTES: Final = 40
@@ -76,7 +76,7 @@ def script_command(
     *,
     traits: Iterable[Trait] = (),
 ) -> CommandSpec:
-    """Return the row of a command with the route SCRIPT."""
+    """Return the spec of a command with the route SCRIPT."""
     words = frozenset({"noscript", *flags.split()})
     categories = words & {"write"} | {"slow", "scripting"}
     spec = CommandSpec(name=name.encode(), arity=arity, handler=handler, flags=words, keys=keys)
@@ -105,14 +105,14 @@ COMMANDS: tuple[CommandSpec, ...] = (
         script_command("script|exists", -3, on_exists, ""),
         script_command("script|show", 3, on_show, "stale"),
         script_command("script|flush", -2, on_flush, ""),
-        row(
+        command(
             "script|debug",
             3,
             lambda _, args: OK if args[2].lower() == b"no" else _NO_DEBUGGER,
             "noscript",
             "scripting",
         ),
-        row("script|kill", 2, lambda _session, _args: NOT_BUSY, "noscript allow_busy", "scripting"),
+        command("script|kill", 2, lambda _session, _args: NOT_BUSY, "noscript allow_busy", "scripting"),
         categories="scripting",
     ),
 )

@@ -206,7 +206,7 @@ def _with_patterns(spec: CommandSpec) -> CommandSpec:
 
 COMMANDS: tuple[CommandSpec, ...] = with_read_form(_with_patterns(_WRITE), _with_patterns(_READ))
 
-#: The rows that run instead when a script calls these commands.
+#: The specs that run instead when a script calls these commands.
 SORTS_IN_SCRIPTS: Final = {
     spec.name: spec
     for spec in (

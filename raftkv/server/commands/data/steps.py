@@ -23,7 +23,7 @@ from inspect import isgeneratorfunction
 from typing import Any, Final, TypeVar, cast
 
 from raftkv.server.command_table import BulkHandler, CommandSpec, Handler, KeySpec, Sliced, integer_of
-from raftkv.server.commands.specs import RO_ACCESS_KEY, row
+from raftkv.server.commands.specs import RO_ACCESS_KEY, command
 from raftkv.server.keyspace.errors import WrongType
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.resp.replies import (
@@ -219,7 +219,7 @@ def read_multi_pop(args: list[bytes], first: bytes, second: bytes) -> tuple[list
     return args[2:end], is_first, count
 
 
-# -- rows of the command table ------------------------------------------------------------------
+# -- specs of the command table ------------------------------------------------------------------
 
 INSERT_KEY: Final = KeySpec(1, 1, 1, ("RW", "insert"))
 DELETE_KEY: Final = KeySpec(1, 1, 1, ("RW", "delete"))
@@ -236,10 +236,10 @@ def storing_keys(store_from: int) -> KeySpec:
 def read_command(
     category: str, name: str, arity: int, handler: ReadHandler, flags: str = "", keys: KeySpec = RO_ACCESS_KEY
 ) -> CommandSpec:
-    """Return the row of a command that reads collections."""
+    """Return the spec of a command that reads collections."""
     if isgeneratorfunction(handler):
         handler = partial(_start_steps, handler)
-    spec = row(name, arity, cast(Handler, handler), f"readonly {flags}", category, keys=keys)
+    spec = command(name, arity, cast(Handler, handler), f"readonly {flags}", category, keys=keys)
     is_random = "rand" in name
     return replace(spec, shares_replies=spec.has_one_key and spec.is_slow and not is_random)
 
@@ -259,12 +259,12 @@ def write_command(
     keys: KeySpec,
     bulk_handler: BulkHandler | None = None,
 ) -> CommandSpec:
-    """Return the row of a command that changes collections."""
-    return row(name, arity, handler, f"write {flags}", category, keys=keys, bulk_handler=bulk_handler)
+    """Return the spec of a command that changes collections."""
+    return command(name, arity, handler, f"write {flags}", category, keys=keys, bulk_handler=bulk_handler)
 
 
 def with_read_form(write: CommandSpec, read: CommandSpec) -> tuple[CommandSpec, CommandSpec]:
-    """Return the rows of two commands such as SORT and SORT_RO. Without STORE, the first runs as a read.
+    """Return the specs of two commands such as SORT and SORT_RO. Without STORE, the first runs as a read.
 
     The read form keeps the keys and ACL categories of the write. Rights are cached by command name: with
     those of SORT_RO, a permitted SORT would also permit SORT with STORE.

@@ -216,7 +216,7 @@ def _list_pending(
 
 
 def _read(name: str, arity: int, handler: ReadHandler, keys: KeySpec) -> CommandSpec:
-    """Return a row whose replies are not shared, because they may depend on the clock."""
+    """Return a spec whose replies are not shared, because they may depend on the clock."""
     return replace(read_command("stream", name, arity, handler, keys=keys), shares_replies=False)
 
 

@@ -530,7 +530,7 @@ def on_xrange(keyspace: Keyspace, args: list[bytes], *, backwards: bool = False)
 def stream_write(
     name: str, arity: int, handler: Handler, flags: str, keys: KeySpec, **fields: Any
 ) -> CommandSpec:
-    """Return the row of a command that changes streams. `fields` are further fields of CommandSpec."""
+    """Return the spec of a command that changes streams. `fields` are further fields of CommandSpec."""
     categories = "stream blocking" if "blocking" in flags else "stream"
     return replace(write_command(categories, name, arity, handler, flags, keys), **fields)
 

@@ -16,7 +16,7 @@ from xxhash import xxh3_64_hexdigest
 from raftkv.server.command_table import CommandSpec, Handler, KeySpec, Sliced, in_slices, integer_of
 from raftkv.server.commands.data.expiry import EXPIRY_WORDS, ExpiryUnit, on_persist, read_expiry
 from raftkv.server.commands.data.steps import refusal, wrong_arity
-from raftkv.server.commands.specs import RO_ACCESS_KEY, RO_KEY, RW_ACCESS_UPDATE_KEY, RW_UPDATE_KEY, row
+from raftkv.server.commands.specs import RO_ACCESS_KEY, RO_KEY, RW_ACCESS_UPDATE_KEY, RW_UPDATE_KEY, command
 from raftkv.server.keyspace.keyspace import KEEP_EXPIRY, Keyspace
 from raftkv.server.keyspace.layout import LONG_STRING, STRING
 from raftkv.server.resp.integers import INT64_MAX, INT64_MIN, parse_integer
@@ -392,12 +392,12 @@ def on_incrbyfloat(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 def _counter(name: str, arity: int, handler: Handler) -> CommandSpec:
     flags = "write denyoom fast"
-    return row(name, arity, handler, flags, "string", keys=RW_ACCESS_UPDATE_KEY)
+    return command(name, arity, handler, flags, "string", keys=RW_ACCESS_UPDATE_KEY)
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    row("get", 2, on_get, "readonly fast", "string", keys=RO_ACCESS_KEY, bulk_handler=on_many_gets),
-    row(
+    command("get", 2, on_get, "readonly fast", "string", keys=RO_ACCESS_KEY, bulk_handler=on_many_gets),
+    command(
         "set",
         -3,
         on_set,
@@ -406,9 +406,9 @@ COMMANDS: tuple[CommandSpec, ...] = (
         keys=KeySpec(1, 1, 1, ("RW", "access", "update", "variable_flags"), flags_of=_key_flags_of_set),
         bulk_handler=on_many_sets,
     ),
-    row("setnx", 3, on_setnx, "write denyoom fast", "string", keys=KeySpec(1, 1, 1, ("OW", "insert"))),
-    row("setex", 4, partial(on_setex, ExpiryUnit.SECONDS), "write denyoom", "string", keys=_ONE_SET),
-    row(
+    command("setnx", 3, on_setnx, "write denyoom fast", "string", keys=KeySpec(1, 1, 1, ("OW", "insert"))),
+    command("setex", 4, partial(on_setex, ExpiryUnit.SECONDS), "write denyoom", "string", keys=_ONE_SET),
+    command(
         "psetex",
         4,
         partial(on_setex, ExpiryUnit.MILLISECONDS),
@@ -416,8 +416,8 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "string",
         keys=_ONE_SET,
     ),
-    row("getset", 3, on_getset, "write denyoom fast", "string", keys=RW_ACCESS_UPDATE_KEY),
-    row(
+    command("getset", 3, on_getset, "write denyoom fast", "string", keys=RW_ACCESS_UPDATE_KEY),
+    command(
         "getdel",
         2,
         on_getdel,
@@ -425,7 +425,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "string",
         keys=KeySpec(1, 1, 1, ("RW", "access", "delete")),
     ),
-    row(
+    command(
         "delex",
         -2,
         on_delex,
@@ -433,13 +433,13 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "string",
         keys=KeySpec(1, 1, 1, ("RW", "access", "delete", "variable_flags"), flags_of=_key_flags_of_delex),
     ),
-    row("delifeq", 3, on_delifeq, "write fast", "string", keys=KeySpec(1, 1, 1, ("RM", "delete"))),
-    row("getex", -2, on_getex, "write fast", "string", keys=RW_ACCESS_UPDATE_KEY),
-    row("digest", 2, on_digest, "readonly fast", "string", keys=RO_ACCESS_KEY),
-    row("mget", -2, on_mget, "readonly fast", "string", keys=KeySpec(1, -1, 1, ("RO", "access"))),
-    row("mset", -3, on_mset, "write denyoom", "string", keys=_MANY_SET),
-    row("msetnx", -3, on_msetnx, "write denyoom", "string", keys=KeySpec(1, -1, 2, ("OW", "insert"))),
-    row(
+    command("delifeq", 3, on_delifeq, "write fast", "string", keys=KeySpec(1, 1, 1, ("RM", "delete"))),
+    command("getex", -2, on_getex, "write fast", "string", keys=RW_ACCESS_UPDATE_KEY),
+    command("digest", 2, on_digest, "readonly fast", "string", keys=RO_ACCESS_KEY),
+    command("mget", -2, on_mget, "readonly fast", "string", keys=KeySpec(1, -1, 1, ("RO", "access"))),
+    command("mset", -3, on_mset, "write denyoom", "string", keys=_MANY_SET),
+    command("msetnx", -3, on_msetnx, "write denyoom", "string", keys=KeySpec(1, -1, 2, ("OW", "insert"))),
+    command(
         "msetex",
         -4,
         on_msetex,
@@ -447,7 +447,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "string",
         keys=KeySpec(flags=("OW", "update"), count_at=1, counted_step=2),
     ),
-    row(
+    command(
         "append",
         3,
         on_append,
@@ -455,10 +455,10 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "string",
         keys=KeySpec(1, 1, 1, ("RW", "insert")),
     ),
-    row("strlen", 2, on_strlen, "readonly fast", "string", keys=RO_KEY),
-    row("getrange", 4, on_getrange, "readonly", "string", keys=RO_ACCESS_KEY),
-    row("substr", 4, on_getrange, "readonly", "string", keys=RO_ACCESS_KEY),
-    row("setrange", 4, on_setrange, "write denyoom", "string", keys=RW_UPDATE_KEY),
+    command("strlen", 2, on_strlen, "readonly fast", "string", keys=RO_KEY),
+    command("getrange", 4, on_getrange, "readonly", "string", keys=RO_ACCESS_KEY),
+    command("substr", 4, on_getrange, "readonly", "string", keys=RO_ACCESS_KEY),
+    command("setrange", 4, on_setrange, "write denyoom", "string", keys=RW_UPDATE_KEY),
     _counter("incr", 2, on_incr),
     _counter("decr", 2, on_decr),
     _counter("incrby", 3, on_incrby),

@@ -8,7 +8,7 @@ from raftkv.server.commands.admin import command
 from raftkv.server.resp.replies import NULL_ARRAY, SYNTAX_ERROR, Error, ReplySet, Simple, encode
 from tests.unit.server.commands.fake_node import TABLE, ask, open_session
 
-RAFT_ROWS = [
+RAFT_NAMES = [
     *(b"raft|info", b"raft|members", b"raft|add", b"raft|remove", b"raft|promote", b"raft|replace"),
     *(b"raft|transfer", b"raft|clock", b"raft|config", b"raft|import", b"raft|shard", b"raft|shards"),
     *(b"raft|snapshot", b"raft|compact", b"raft|digest", b"raft|backup", b"raft|help"),
@@ -84,8 +84,8 @@ def test_all_commands_are_described_with_their_subcommands() -> None:
     assert isinstance(reply, list)
     assert ask(session, "COMMAND", "COUNT") == len(reply) == len(TABLE)
     assert ask(session, "COMMAND", "INFO") == reply
-    by_name = {row[0]: row for row in reply}
-    assert [row[0] for row in by_name[b"raft"][9].items] == RAFT_ROWS
+    by_name = {spec[0]: spec for spec in reply}
+    assert [spec[0] for spec in by_name[b"raft"][9].items] == RAFT_NAMES
     for protocol in (2, 3):
         assert encode(reply, protocol)
 
@@ -94,7 +94,7 @@ def test_last_key_is_counted_from_the_first_or_from_the_end() -> None:
     """redis COMMAND, "Key specifications": lastkey."""
     reply = ask(open_session(), "COMMAND", "INFO", "mset", "set")
     assert isinstance(reply, list)
-    mset, set_ = (row[8].items[0][b"find_keys"][b"spec"] for row in reply)
+    mset, set_ = (spec[8].items[0][b"find_keys"][b"spec"] for spec in reply)
     assert mset == {b"lastkey": -1, b"keystep": 2, b"limit": 0}
     assert set_ == {b"lastkey": 0, b"keystep": 1, b"limit": 0}
 
@@ -218,7 +218,7 @@ def test_list_names_commands_and_filters() -> None:
     assert sorted(names) == sorted(each.name for spec in TABLE for each in (spec, *spec.subcommands.values()))
     assert ask(session, "COMMAND", "LIST", "FILTERBY", "PATTERN", "raf*") == [
         b"raft",
-        *RAFT_ROWS,
+        *RAFT_NAMES,
     ]
     assert ask(session, "COMMAND", "LIST", "FILTERBY", "PATTERN", b"ge[T]") == [b"get"]
     assert ask(session, "COMMAND", "LIST", "FILTERBY", "PATTERN", b"get\0") == []
