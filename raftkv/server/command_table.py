@@ -1,6 +1,6 @@
 """The command table: one spec per command, with its arity, routing, key positions and the data for COMMAND.
 
-Each family of commands is a module with handlers and their specs in `COMMANDS`. `commands.build_table`
+Each family of commands is a module with handlers and their specs in `COMMANDS`. `server.build_table`
 joins them. A family looks like this:
 
     def on_strlen(keyspace: Keyspace, args: list[bytes]) -> Reply:
@@ -28,7 +28,7 @@ from functools import partial
 from itertools import islice
 from operator import itemgetter
 from types import MappingProxyType
-from typing import Any, Final, Literal
+from typing import Any, Final, Generic, Literal, NoReturn, TypeVar
 
 from raftkv.server.keyspace.layout import Found
 from raftkv.server.refusals import refusal_reason
@@ -231,6 +231,28 @@ class LateReply:
 Handler = Callable[[Any, list[bytes]], Reply | Sliced | Awaited | LateReply]
 #: Gets the Keyspace, then the first arguments of many requests, then their second ones, and so on.
 BulkHandler = Callable[..., list[Reply] | None]
+
+_Part = TypeVar("_Part")
+
+
+@dataclass(frozen=True, slots=True)
+class Needs(Generic[_Part]):
+    """A handler that takes a part of the server before its usual arguments:
+
+        def on_lastsave(engine: Engine, session: Session, args: list[bytes]) -> Reply: ...
+
+        command("lastsave", 1, Needs(Engine, on_lastsave))
+
+    The declaration names only the part's class, because the table exists before the engine does, and also in
+    tools that have no server. `CommandTable.bind` supplies the object.
+    """
+
+    part: type[_Part]
+    handler: Callable[[_Part, Any, list[bytes]], Reply | Sliced | Awaited | LateReply]
+
+    def __call__(self, _owner: object, args: list[bytes]) -> NoReturn:
+        raise AssertionError(f"{args[0]!r} is not bound to its {self.part.__name__}")
+
 
 #: What the request path has to know about a command, beyond Redis's flags. COMMAND does not show these.
 Trait = Literal[
@@ -458,6 +480,10 @@ class CommandTable:
         self._plain.update({name: spec for name, spec in self._commands.items() if spec.is_plain})
         self._wrapping.clear()
 
+    def bind(self, parts: Mapping[type, object]) -> None:
+        """Give each handler the part of the server that it `Needs`. Raises KeyError if one is missing."""
+        self.exchange({spec.name: _bound(spec, parts) for spec in self})
+
     def __iter__(self) -> Iterator[CommandSpec]:
         return iter(self._commands.values())
 
@@ -524,6 +550,15 @@ class CommandTable:
         if spec is None or not bar:
             return spec
         return spec.subcommands.get(word.lower())
+
+
+def _bound(spec: CommandSpec, parts: Mapping[type, object]) -> CommandSpec:
+    if isinstance(spec.handler, Needs):
+        spec = replace(spec, handler=partial(spec.handler.handler, parts[spec.handler.part]))
+    if spec.subcommands:
+        subcommands = {word: _bound(each, parts) for word, each in spec.subcommands.items()}
+        spec = replace(spec, subcommands=subcommands)
+    return spec
 
 
 def keys_of(spec: CommandSpec, args: list[bytes]) -> list[bytes]:

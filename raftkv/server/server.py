@@ -35,11 +35,28 @@ from raftkv.server.clients.errors import UNBLOCKED
 from raftkv.server.clients.listener import Clients
 from raftkv.server.clients.pubsub import PubSub
 from raftkv.server.clients.sentinel import Sentinel
-from raftkv.server.command_table import Awaited, Sliced
+from raftkv.server.command_table import Awaited, CommandTable, Sliced
+from raftkv.server.commands.admin import (
+    acl,
+    cluster,
+    command,
+    imports,
+    latency,
+    memory,
+    raft,
+    server,
+    shard,
+    sync,
+    unsupported,
+)
 from raftkv.server.commands.admin.backup import begin_backup, end_backup, read_backup
-from raftkv.server.commands.modules import load_commands
+from raftkv.server.commands.data import dump, functions, json, scripting
+from raftkv.server.commands.families import CORE_COMMANDS
+from raftkv.server.commands.modules import with_modules
+from raftkv.server.commands.specs import join_commands
 from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.config.secrets import ServerSecrets
+from raftkv.server.config.settings import ServerConfig
 from raftkv.server.executor.callbacks import ServerCallbacks
 from raftkv.server.executor.executor import Executor
 from raftkv.server.executor.prefetch import Prefetcher
@@ -51,6 +68,7 @@ from raftkv.server.monitoring.observer import Observer
 from raftkv.server.resp.replies import Reply
 from raftkv.server.session.auth import default_user
 from raftkv.server.session.session import ConfigNotWritten, Session
+from raftkv.server.shards import unsupported as cluster_unsupported
 from raftkv.server.shards.messages import Links
 from raftkv.server.shards.shards import Shards
 from raftkv.server.shards.writer import StepWriter
@@ -62,6 +80,39 @@ log = logging.getLogger(__name__)
 
 #: Clients are told of an unreachable replica for this long (redis cluster-node-timeout).
 _LISTED_SECONDS: Final = 15
+
+
+def build_table() -> CommandTable:
+    """Return the commands of the core and of all features. Those with `Needs` only run in a `Server`."""
+    return join_commands(
+        *CORE_COMMANDS,
+        *json.COMMANDS,
+        # scripting
+        *scripting.COMMANDS,
+        *functions.COMMANDS,
+        # sharding
+        *cluster.COMMANDS,
+        *shard.SHARD_SPECS,
+        *cluster_unsupported.COMMANDS,
+        # rdb
+        *dump.COMMANDS,
+        *sync.COMMANDS,
+        imports.IMPORT_COMMAND,
+        # monitoring
+        *latency.COMMANDS,
+        *memory.COMMANDS,
+        # admin
+        *acl.COMMANDS,
+        *command.COMMANDS,
+        *raft.COMMANDS,
+        *server.COMMANDS,
+        *unsupported.COMMANDS,
+    )
+
+
+def load_commands(config: ServerConfig) -> CommandTable:
+    """Return the built-in commands, and those of the setting `command_modules`. Raises ConfigError."""
+    return with_modules(build_table(), config)
 
 
 class Server:
@@ -117,7 +168,6 @@ class Server:
         config = settings.config  # the executor has added the cluster's values
         prefetcher = Prefetcher(store, executor, loader, clock.now_ns)
         observer = self.observer = Observer(clock, resources.loop, config)
-        observer.attach(table, executor.commands)
         make_callbacks = partial(ServerCallbacks, settings, executor, prefetcher, observer.monitors)
         engine = self.engine = Engine(settings, resources, executor, make_callbacks, observer.timed)
         group = self._group = engine.group
@@ -187,6 +237,13 @@ class Server:
         self._started_ms = clock.wall_ms()
         #: Counters at the last CONFIG RESETSTAT.
         self._counters_at_reset = Counters()
+        parts: dict[type, object] = {
+            Engine: engine,
+            Shards: self.shards,
+        }
+        table.bind(parts)
+        executor.commands.bind(parts)
+        observer.attach(table, executor.commands)
 
     # -- ticks ------------------------------------------------------------------------------
 

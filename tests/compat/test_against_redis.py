@@ -14,9 +14,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from raftkv.server.command_table import READ
-from raftkv.server.commands import build_table
 from raftkv.server.keyspace.glob import compile_glob
 from raftkv.server.resp.replies import CommandError, encode
+from raftkv.server.server import build_table
 from tests.support.executor import Replica, check_rows
 from tests.support.programs import running_redis
 from tests.support.wire import Wire, replies_in

@@ -16,11 +16,11 @@ from pathlib import Path
 import pytest
 
 from raftkv.engine.config.values import Choice, Derived, Integer, Number, Scope, Size
-from raftkv.server.commands import build_table
 from raftkv.server.commands.specs import read_docs
 from raftkv.server.config.sources import SETTINGS, Setting
 from raftkv.server.http.metrics import METRICS
 from raftkv.server.refusals import REFUSED_COMMANDS, REFUSED_OPTIONS
+from raftkv.server.server import build_table
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]

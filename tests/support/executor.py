@@ -12,7 +12,6 @@ from raftkv.engine.storage.row_store import AppliedState, RowStore
 from raftkv.raft.types import EntryId
 from raftkv.server.check.btree import TreeCheck
 from raftkv.server.command_table import CommandTable, Sliced
-from raftkv.server.commands import build_table
 from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.executor.executor import Executor
@@ -41,6 +40,7 @@ from raftkv.server.keyspace.layout import (
 )
 from raftkv.server.keyspace.pages import first_expiry_of, head_of
 from raftkv.server.resp.replies import Reply
+from raftkv.server.server import build_table
 from tests.support.memory_rows import MemoryRows
 
 

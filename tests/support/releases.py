@@ -29,11 +29,11 @@ def run(*, is_newer: bool) -> None:
     """Run the command line of one of the two releases."""
     if is_newer:
         version.RELEASES = MappingProxyType({**version.RELEASES, NEWER_VERSION: NEWER_RELEASE})
-    # Imported late, because other modules copy values from `version` and `commands` when they are imported.
-    from raftkv.server import commands
+    # Imported late, because other modules copy values from `version` when they are imported.
+    from raftkv.server import server
 
     table = _table(is_newer=is_newer)
-    commands.build_table = lambda: table
+    server.build_table = lambda: table
     from raftkv.cli.main import main
 
     main()
@@ -41,9 +41,9 @@ def run(*, is_newer: bool) -> None:
 
 def _table(*, is_newer: bool) -> CommandTable:
     from raftkv.server.command_table import CommandTable
-    from raftkv.server.commands import build_table
     from raftkv.server.commands.data.strings import on_set
     from raftkv.server.resp.replies import SYNTAX_ERROR
+    from raftkv.server.server import build_table
 
     def on_older_set(keyspace: Keyspace, args: list[bytes]) -> Reply:
         return SYNTAX_ERROR if b"keepttl" in map(bytes.lower, args[3:]) else on_set(keyspace, args)

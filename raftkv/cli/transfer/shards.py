@@ -17,11 +17,11 @@ from raftkv.cli.client import Address, CliFailure, ConnectionBroken, NodeClient,
 from raftkv.cli.transfer.batches import Step
 from raftkv.cli.transfer.rdb_reader import Command
 from raftkv.server.command_table import keys_of
-from raftkv.server.commands import build_table
 from raftkv.server.commands.admin.shard import ClusterView
 from raftkv.server.keyspace.databases import DATABASE_COUNT
 from raftkv.server.keyspace.ownership import ALL_SLOTS, SlotRanges
 from raftkv.server.keyspace.slots import SLOT_COUNT, slot_of
+from raftkv.server.server import build_table
 from raftkv.server.slots.handover import NOT_SHARDED
 from raftkv.server.slots.table import FIRST_SHARD, is_partition
 

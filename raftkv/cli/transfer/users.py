@@ -10,8 +10,8 @@ from raftkv.cli.transfer.rdb_reader import Command
 from raftkv.cli.transfer.source import Source, SourceClient
 from raftkv.server.acl.rules import prepare_rules
 from raftkv.server.command_table import CommandTable
-from raftkv.server.commands import build_table
 from raftkv.server.resp.replies import CommandError
+from raftkv.server.server import build_table
 
 
 async def user_commands(source: Source, own_user: str, say: Callable[[str], None]) -> list[Command]:

@@ -14,7 +14,6 @@ from types import ModuleType
 from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.server.command_table import CommandTable
-from raftkv.server.commands import build_table
 from raftkv.server.commands.python import spec_of
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.resp.replies import Error
@@ -22,9 +21,9 @@ from raftkv.server.resp.replies import Error
 log = logging.getLogger(__name__)
 
 
-def load_commands(config: ServerConfig) -> CommandTable:
+def with_modules(built_in: CommandTable, config: ServerConfig) -> CommandTable:
     """Return the table of built-in and configured commands. Each module runs once. Raises ConfigError."""
-    by_name = {spec.name: spec for spec in build_table()}
+    by_name = {spec.name: spec for spec in built_in}
     limited_log = RateLimitedLog(log, interval_ms=60_000, clock_ns=monotonic_ns)
 
     def on_bug(name: str) -> Error:

@@ -8,13 +8,21 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
-from raftkv.server.command_table import NO_KEYS, BulkHandler, CommandSpec, Handler, KeySpec, Trait
+from raftkv.server.command_table import (
+    NO_KEYS,
+    BulkHandler,
+    CommandSpec,
+    CommandTable,
+    Handler,
+    KeySpec,
+    Trait,
+)
 from raftkv.server.resp.replies import Error, Reply, Simple
 from raftkv.server.session.session import Session
 
@@ -138,6 +146,14 @@ def command(
     )
 
 
+def unsupported(
+    name: str, arity: int, reason: str, flags: str = "", categories: str = "", keys: KeySpec = NO_KEYS
+) -> CommandSpec:
+    """Return the spec of a command that always answers with the reason why it is not supported."""
+    reply = Error(f"ERR {name.replace('|', ' ').upper()} is not supported: {reason}")
+    return command(name, arity, lambda _session, _args: reply, flags, categories, keys=keys)
+
+
 def flagged_local(spec: CommandSpec, flag: str) -> CommandSpec:
     """Add "write" or "readonly" to a LOCAL command that uses no data here, but has that flag in Redis."""
     return replace(spec, flags=spec.flags | {flag}, is_local=True)
@@ -153,17 +169,42 @@ def container(
 
     `categories` are those of HELP, and of the container itself if it has a handler.
     """
-
-    def on_help(_session: Session, _args: list[bytes]) -> Reply:
-        lines = (line for each in specs for line in help_of(each.name))
-        return [Simple(line) for line in (f"{name.upper()} has these subcommands:", *lines)]
-
-    specs = (*subcommands, command(f"{name}|help", 2, on_help, "loading stale", categories))
     if handler is None:
         spec = command(name, -2, _never_called)
     else:
         spec = command(name, -1, handler, "loading stale", categories)
-    return replace(spec, subcommands={each.name.partition(b"|")[2]: each for each in specs})
+    help_spec = command(f"{name}|help", 2, _never_called, "loading stale", categories)
+    return _with_subcommands(replace(spec, subcommands={b"help": help_spec}), subcommands)
+
+
+def join_commands(*specs: CommandSpec) -> CommandTable:
+    """Return a table of these commands. A subcommand among them (`raft|shard`) is added to its container.
+
+    So a feature can extend a container that another feature declares.
+    """
+    table = CommandTable(spec for spec in specs if b"|" not in spec.name)
+    for spec in specs:
+        name, _, word = spec.name.partition(b"|")
+        if word:
+            parent = table.lookup(name)
+            assert parent is not None, f"{spec.name!r} has no container"
+            assert word not in parent.subcommands, f"two subcommands are called {spec.name!r}"
+            table.exchange({name: _with_subcommands(parent, [spec])})
+    return table
+
+
+def _with_subcommands(parent: CommandSpec, added: Iterable[CommandSpec]) -> CommandSpec:
+    """Return a container with more subcommands. HELP stays the last one, and lists them all."""
+    *others, help_spec = parent.subcommands.values()
+    others += added
+    names = [each.name for each in (*others, help_spec)]
+    specs = (*others, replace(help_spec, handler=partial(_on_help, parent.name, names)))
+    return replace(parent, subcommands={each.name.partition(b"|")[2]: each for each in specs})
+
+
+def _on_help(parent: bytes, names: list[bytes], _session: Session, _args: list[bytes]) -> Reply:
+    lines = (line for name in names for line in help_of(name))
+    return [Simple(line) for line in (f"{parent.decode().upper()} has these subcommands:", *lines)]
 
 
 def _never_called(_session: Session, _args: list[bytes]) -> Reply:

@@ -11,9 +11,9 @@ from random import Random
 import pytest
 
 from raftkv.server.command_table import LOCAL
-from raftkv.server.commands import build_table
 from raftkv.server.config.sources import SETTINGS
 from raftkv.server.config.tuning import OLDER_NAMES, TUNING
+from raftkv.server.server import build_table
 from tests.compat.differential.table_differences import NEW_COMMANDS
 from tests.compat.differential.twins import Request, Twins
 from tests.support.driven.cluster import three_nodes

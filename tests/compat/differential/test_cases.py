@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.server.commands import build_table
+from raftkv.server.server import build_table
 from tests.compat.differential.by_hand import WRITERS, is_racy
 from tests.compat.differential.cases import Case, Step, case_of
 from tests.compat.differential.generator import Generator, weighted

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftkv.server.commands import build_table
 from raftkv.server.refusals import REFUSED_COMMANDS, REFUSED_OPTIONS
+from raftkv.server.server import build_table
 from tests.compat.differential.cases import Step
 from tests.compat.differential.replies import Reply
 from tests.compat.differential.servers import DrivenServer, Face, Link, SocketServer

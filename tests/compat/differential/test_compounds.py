@@ -15,7 +15,7 @@ from random import Random
 
 import pytest
 
-from raftkv.server.commands import build_table
+from raftkv.server.server import build_table
 from tests.compat.differential.by_hand import is_racy
 from tests.compat.differential.cases import line_of
 from tests.compat.differential.replies import Reply, ReplyReader

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.server.commands import build_table
+from raftkv.server.server import build_table
 from tests.compat.differential.generator import STEPS_COUNT, Generator
 from tests.compat.differential.runner import Runner
 from tests.compat.differential.servers import Face, SocketServer

@@ -11,7 +11,7 @@ from random import Random
 from typing import Final
 
 from raftkv.server.command_table import CommandTable
-from raftkv.server.commands import build_table
+from raftkv.server.server import build_table
 from tests.compat.differential.cases import Step
 from tests.compat.differential.generator import Generator
 from tests.compat.differential.silence import BARRIER

@@ -8,9 +8,9 @@ from dataclasses import replace
 import pytest
 
 from raftkv.server.command_table import SPELLINGS_MAX, CommandSpec, CommandTable, KeySpec, Sliced, keys_of
-from raftkv.server.commands import build_table
 from raftkv.server.commands.specs import docs_of, read_docs
 from raftkv.server.resp.replies import CommandError, Reply
+from raftkv.server.server import build_table
 from tests.unit.server.commands.fake_node import TABLE
 
 

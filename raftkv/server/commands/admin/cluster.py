@@ -26,7 +26,6 @@ from raftkv.server.command_table import Awaited, CommandSpec, Sliced, check_coun
 from raftkv.server.commands.admin.membership import admit, awaited, check_leader
 from raftkv.server.commands.admin.migration import MIGRATION_SPECS
 from raftkv.server.commands.admin.topology import KnownShard, known_shards, member_named
-from raftkv.server.commands.admin.unsupported import CLUSTER_SPECS
 from raftkv.server.commands.data.keys import count_present
 from raftkv.server.commands.data.scan import present_keys, read_slot
 from raftkv.server.commands.specs import command, container
@@ -413,6 +412,5 @@ COMMANDS: tuple[CommandSpec, ...] = (
         command("cluster|forget", 3, on_forget, "admin stale no_async_loading"),
         command("cluster|failover", -2, on_failover, "admin stale no_async_loading"),
         *MIGRATION_SPECS,
-        *CLUSTER_SPECS,
     ),
 )

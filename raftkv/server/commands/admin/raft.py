@@ -15,11 +15,9 @@ from raftkv.engine.status import MemberStatus, NodeStatus, Operation
 from raftkv.raft.types import NOBODY
 from raftkv.server.command_table import Awaited, CommandSpec, Sliced, integer_of
 from raftkv.server.commands.admin.config import on_raft_config
-from raftkv.server.commands.admin.imports import IMPORT_COMMAND
 from raftkv.server.commands.admin.info import Fields, InfoReport, section_text, text_of
 from raftkv.server.commands.admin.membership import admit, awaited, check_leader, check_member, node_id_of
 from raftkv.server.commands.admin.report import node_report
-from raftkv.server.commands.admin.shard import SHARD_SPECS
 from raftkv.server.commands.specs import command, container
 from raftkv.server.resp.replies import (
     OK,
@@ -280,8 +278,6 @@ COMMANDS: tuple[CommandSpec, ...] = (
         command("raft|transfer", -2, on_transfer, _CHANGE),
         command("raft|clock", 3, on_clock, _CHANGE),
         command("raft|config", -2, on_raft_config, "admin noscript loading stale", traits=["changes_config"]),
-        IMPORT_COMMAND,
-        *SHARD_SPECS,
         command("raft|snapshot", 2, on_snapshot, _CHANGE),
         command("raft|compact", -2, on_compact, _CHANGE),
         command("raft|digest", 2, on_digest, "noscript", "keyspace dangerous"),

@@ -8,8 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv.server.command_table import CommandSpec
-from raftkv.server.commands.admin.unsupported import NO_STREAM
-from raftkv.server.commands.specs import command
+from raftkv.server.commands.specs import command, unsupported
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, Error, Reply
 from raftkv.server.session.session import Session
 from raftkv.server.slots.rules import refusal_of_all
@@ -23,6 +22,11 @@ _FORMS: Final = {
     (b"export", b"valkey"): "valkey",
 }
 
+_NO_STREAM = (
+    "raftkv does not replicate to Redis. Copy the data with `raftkv export`, or add another raftkv node with "
+    "RAFT ADD"
+)
+
 
 def on_replconf(session: Session, args: list[bytes]) -> Reply:
     if len(args) % 2 == 0:
@@ -32,7 +36,7 @@ def on_replconf(session: Session, args: list[bytes]) -> Reply:
         if option[0] == b"capa":
             continue
         if (form := _FORMS.get(option)) is None:
-            return Error(f"ERR REPLCONF is only supported for redis-cli --rdb: {NO_STREAM}")
+            return Error(f"ERR REPLCONF is only supported for redis-cli --rdb: {_NO_STREAM}")
         if form != "keys" or not session.rdb_form:  # rdb-only does not lift a filter
             session.rdb_form = form
     return OK
@@ -45,11 +49,12 @@ def on_sync(session: Session, _args: list[bytes]) -> Reply:
     SYNC, and a replica never does.
     """
     if not session.rdb_form:
-        return Error(f"ERR SYNC is only supported for redis-cli --rdb, from Redis 6.2 on: {NO_STREAM}")
+        return Error(f"ERR SYNC is only supported for redis-cli --rdb, from Redis 6.2 on: {_NO_STREAM}")
     return refusal_of_all(session.node.keyspace.ownership) or OK
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
     command("replconf", -1, on_replconf, "admin noscript loading stale allow_busy"),
     command("sync", 1, on_sync, "admin noscript no_async_loading no_multi", traits=("sends_rdb",)),
+    unsupported("psync", -3, _NO_STREAM, "admin noscript no_async_loading no_multi"),
 )

@@ -11,8 +11,8 @@ from raftkv.engine.config.settings import EngineConfig
 from raftkv.engine.group.clock import DeadlineClock
 from raftkv.engine.group.reads import Reads
 from raftkv.raft.types import ReadState
-from raftkv.server.commands import build_table
 from raftkv.server.executor.waiting_read import WaitingRead
+from raftkv.server.server import build_table
 from tests.support.clock import MILLISECOND
 from tests.unit.engine.group.test_pending import Sink
 from tests.unit.raft.nodes import Node

@@ -7,7 +7,7 @@ import logging
 import pytest
 
 from raftkv.server.clients import audit
-from raftkv.server.commands import build_table
+from raftkv.server.server import build_table
 from tests.support.driven.cluster import Client, Node, single_node
 
 

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from raftkv.engine.config.settings import ConfigError
-from raftkv.server.commands.modules import load_commands
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.executor.runner import TOO_LARGE
 from raftkv.server.keyspace.slots import slot_of
+from raftkv.server.server import load_commands
 from tests.support.driven.cluster import Cluster, single_node, three_nodes
 
 MODULE = "tests.unit.server.clients.sample_commands"

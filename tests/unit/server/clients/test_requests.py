@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from raftkv.engine.group.batch import ForwardedBatch, SubBatch, encode_batch
 from raftkv.server.clients.requests import common_command, size_of
-from raftkv.server.commands import build_table
+from raftkv.server.server import build_table
 
 TABLE = build_table()
 for name in (b"SET", b"GET", b"get", b"MGET", b"PING", b"INCR", b"CLIENT"):

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from raftkv.server.command_table import LOCAL
-from raftkv.server.commands import build_table
 from raftkv.server.commands.admin.sentinel import build_sentinel_table
+from raftkv.server.server import build_table
 from tests.support.driven.cluster import Client, Cluster, three_nodes
 
 ADDRESS = "SENTINEL get-master-addr-by-name mymaster"

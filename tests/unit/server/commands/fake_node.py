@@ -21,13 +21,13 @@ from raftkv.raft.membership import initial_membership
 from raftkv.raft.types import FOLLOWER, LEADER, RaftStatus
 from raftkv.server.acl.users import Users
 from raftkv.server.command_table import Awaited, CommandTable, Sliced
-from raftkv.server.commands import build_table
 from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.layout import STRING, KeyCount
 from raftkv.server.keyspace.watch import KeyListeners
 from raftkv.server.resp.replies import CommandError, Reply
+from raftkv.server.server import build_table
 from raftkv.server.session.session import ConfigNotWritten, ConnectionState, NodeView, Session
 from raftkv.server.session.subscriptions import Subscriptions
 from raftkv.server.session.tracking import TrackedKeys

@@ -10,8 +10,8 @@ import pytest
 from raftkv.server.acl.permissions import Denial, Patterns, Permit, User
 from raftkv.server.acl.rules import apply_rules
 from raftkv.server.command_table import CommandSpec
-from raftkv.server.commands import build_table
 from raftkv.server.keyspace.glob import compile_glob
+from raftkv.server.server import build_table
 
 TABLE = build_table()
 

@@ -27,7 +27,6 @@ from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.splices import WrongBase
 from raftkv.raft.types import EntryId
 from raftkv.server.command_table import CommandSpec, CommandTable, KeySpec
-from raftkv.server.commands import build_table
 from raftkv.server.executor.answers import pack_replies
 from raftkv.server.executor.transactions import TOO_LATE
 from raftkv.server.keyspace.errors import ReadsDueKey, WrongType
@@ -35,6 +34,7 @@ from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.layout import KEYS
 from raftkv.server.keyspace.watch import Watch
 from raftkv.server.resp.replies import NULL_ARRAY, OK, WRONG_TYPE, Error, Reply, ReplySet, encode
+from raftkv.server.server import build_table
 from tests.support.executor import Replica, check_cache, check_rows, transaction
 from tests.support.memory_rows import MemoryRows
 from tests.unit.server.executor.test_collections import filled, names

@@ -9,11 +9,11 @@ import pytest
 
 from raftkv.server.clients import pubsub
 from raftkv.server.command_table import WRITE
-from raftkv.server.commands import build_table
 from raftkv.server.commands.admin.config import STORE_SETTINGS
 from raftkv.server.commands.data import hash_expiry
 from raftkv.server.executor.notifications import EVENT_OF
 from raftkv.server.executor.runner import TOO_LARGE
+from raftkv.server.server import build_table
 from tests.support.driven.cluster import Client, Node, single_node, three_nodes
 from tests.support.executor import Replica, transaction
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from raftkv.server.command_table import CommandTable, Sliced
-from raftkv.server.commands import build_table
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.monitoring.stopwatch import Stopwatch
 from raftkv.server.resp.replies import Reply
+from raftkv.server.server import build_table
 from raftkv.server.session.session import Session
 from raftkv.server.stats import LatencyMonitor, Monitors, SlowLog
 from tests.support.clock import MILLISECOND, DrivenClock

@@ -10,8 +10,9 @@ from tests.unit.server.commands.fake_node import TABLE, ask, open_session
 
 RAFT_NAMES = [
     *(b"raft|info", b"raft|members", b"raft|add", b"raft|remove", b"raft|promote", b"raft|replace"),
-    *(b"raft|transfer", b"raft|clock", b"raft|config", b"raft|import", b"raft|shard", b"raft|shards"),
-    *(b"raft|snapshot", b"raft|compact", b"raft|digest", b"raft|backup", b"raft|help"),
+    *(b"raft|transfer", b"raft|clock", b"raft|config"),
+    *(b"raft|snapshot", b"raft|compact", b"raft|digest", b"raft|backup"),
+    *(b"raft|shard", b"raft|shards", b"raft|import", b"raft|help"),
 ]
 
 
@@ -237,7 +238,8 @@ def test_help_is_written_from_the_docs() -> None:
     assert isinstance(lines, list)
     assert lines[0] == Simple("RAFT has these subcommands:")
     assert Simple("ADD [LEARNER] <host> <port> [PEERPORT <peer-port>]") in lines
-    assert lines[-6:] == [
+    first = lines.index(Simple("DIGEST"))
+    assert lines[first : first + 4] + lines[-2:] == [
         Simple("DIGEST"),
         Simple("    Returns a digest of all data, and the log index that it belongs to."),
         Simple("BACKUP (BEGIN [STALE]|READ <id> <file> <offset> <length>|END <id> [COMPLETE])"),

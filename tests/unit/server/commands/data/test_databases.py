@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.server.commands import build_table
 from raftkv.server.resp.replies import NOT_AN_INTEGER, OK, SYNTAX_ERROR, CommandError, Error, Reply
+from raftkv.server.server import build_table
 from tests.support.executor import Replica, check_rows
 from tests.unit.server.commands.script import NOW_MS
 

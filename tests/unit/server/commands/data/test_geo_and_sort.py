@@ -6,10 +6,10 @@ import pytest
 
 from raftkv.server.clients.requests import cluster_refusal
 from raftkv.server.command_table import Sliced, keys_of
-from raftkv.server.commands import build_table
 from raftkv.server.commands.data import geo, steps
 from raftkv.server.executor.runner import TOO_LARGE
 from raftkv.server.resp.replies import CROSS_SLOT, Error
+from raftkv.server.server import build_table
 from tests.support.executor import Replica
 from tests.unit.server.commands.script import NOW_MS, run
 

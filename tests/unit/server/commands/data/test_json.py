@@ -147,7 +147,7 @@ def test_random_paths_cause_no_internal_error() -> None:
 
 
 def test_the_libraries_for_paths_are_not_loaded_at_the_start() -> None:
-    code = "import sys, raftkv.cli.main, raftkv.server.commands as c; c.build_table(); print(*sys.modules)"
+    code = "import sys, raftkv.cli.main, raftkv.server.server as s; s.build_table(); print(*sys.modules)"
     modules = subprocess.run([sys.executable, "-c", code], capture_output=True, check=True).stdout.split()
     assert b"raftkv.server.commands.data.json" in modules
     assert {b"jsonpath", b"re2"}.isdisjoint(modules)
