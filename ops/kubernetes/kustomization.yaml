@@ -10,7 +10,7 @@ images:
 resources:
   - base
   - network.yaml
-#  - shard2   # a further shard, after `raftkv shard init`
+#  - shard2   # another shard, after `raftkv shard init`
 
 # The name of the Secret includes a hash of its content, so a change restarts the nodes one by one.
 secretGenerator:

@@ -68,7 +68,7 @@ def init(
     else:
         with _shown_progress(options, "keys checked") as on_progress:
             asyncio.run(first_shard.init_and_wait(cluster, on_progress))
-        text = "this is shard 1; add `shard = 1` to the settings of its nodes, and start further shards"
+        text = "this is shard 1; add `shard = 1` to the settings of its nodes, and start the other shards"
     value = {
         "shard": 1,
         "is_done": not is_dry_run,
@@ -198,7 +198,7 @@ def repair(
     options: Options,
     others: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[HOST:PORT]...", help="A node of each further shard that has new addresses."),
+        typer.Argument(metavar="[HOST:PORT]...", help="A node of each other shard that has new addresses."),
     ] = None,
     is_whole: Annotated[
         bool,

@@ -310,7 +310,9 @@ class Server:
 
     @property
     def has_caught_up(self) -> bool:
-        return self._was_current or (self._group.is_current and not self.shards.sharing.awaits_first_copy)
+        return self._was_current or (
+            self._group.is_current and not self.shards.settings_sync.awaits_first_copy
+        )
 
     @property
     def is_damaged(self) -> bool:
@@ -420,7 +422,7 @@ class Server:
             return "nothing is committed"
         if self.shards.is_restored:
             return "waiting for raftkv shard repair"
-        if self.shards.sharing.awaits_first_copy:
+        if self.shards.settings_sync.awaits_first_copy:
             return "waiting for the users of shard 1"
         return "" if self._group.is_current else "catching up"
 

@@ -449,7 +449,7 @@ def test_manifests_are_valid_and_refer_to_each_other(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs_tool("kubectl")
-def test_a_further_shard_changes_no_object_of_the_first(tmp_path: Path) -> None:
+def test_another_shard_changes_no_object_of_the_first(tmp_path: Path) -> None:
     """So its pods keep running. The new shard must bootstrap, although the first one has `join`."""
     before = kustomized(tmp_path, "join")
     after = kustomized(tmp_path, "join", "shard2")

@@ -2,7 +2,7 @@
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:
-  # Each further shard decides for itself. It gets this label after its own components.
+  # Each other shard decides for itself. It gets this label after its own components.
   - target: {kind: StatefulSet, labelSelector: "!raftkv-shard"}
     patch: |-
       apiVersion: apps/v1

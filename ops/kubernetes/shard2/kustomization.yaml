@@ -1,4 +1,4 @@
-# A further shard. For the next one, copy this folder and change the number in three places.
+# A second shard. For the next one, copy this folder and change the number in three places.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../base]

@@ -55,7 +55,7 @@ class Lookup:
         #: True once a request was answered with -LOADING.
         self.has_refused_data = False
         #: True if the client has connected to a new shard, and has sent nothing since that knows its users.
-        self.predates_users = session.node.shards.sharing.awaits_first_copy
+        self.predates_users = session.node.shards.settings_sync.awaits_first_copy
         #: The fields of the session that `resolve` and `known` were chosen for.
         self._state: tuple[object, ...] | None = None
         self.update()
@@ -156,7 +156,9 @@ class Lookup:
 
     def _resolve_early(self, args: list[bytes]) -> CommandSpec:
         """Resolve a request of a client whose login was checked without the users of shard 1."""
-        if not self._session.node.shards.sharing.awaits_first_copy:  # `Clients.adopt_users` has let it stay
+        if (
+            not self._session.node.shards.settings_sync.awaits_first_copy
+        ):  # `Clients.adopt_users` has let it stay
             self.predates_users = False
             self.update()
             return self.resolve(args)

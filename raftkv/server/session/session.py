@@ -23,9 +23,9 @@ from raftkv.server.resp.replies import Reply
 from raftkv.server.session.subscriptions import PubSubView, Subscriptions
 from raftkv.server.session.tracking import TrackedKeys, Tracker
 from raftkv.server.slots.handover import FinishRemoval, Step
-from raftkv.server.slots.map import Report, SlotMap
+from raftkv.server.slots.map import ShardReport, SlotMap
 from raftkv.server.slots.repair import RepairStep
-from raftkv.server.slots.shared import Outcome
+from raftkv.server.slots.shared import ChangeOutcome
 from raftkv.server.slots.table import ListedShard
 from raftkv.server.stats import Monitors
 from raftkv.server.status import ClientBuffers, Counters, ProcessStatus
@@ -52,7 +52,7 @@ class ConfigNotWritten(Exception):
 
 
 class SharingView(Protocol):
-    """The users and settings of a sharded cluster. `shards.sharing` implements it."""
+    """The users and settings of a sharded cluster. `shards.settings_sync` implements it."""
 
     @property
     def is_further_shard(self) -> bool:
@@ -63,17 +63,17 @@ class SharingView(Protocol):
         """True in a new shard, until this node has stored the users of shard 1."""
 
     def pass_change(
-        self, session: Session, command: list[bytes], on_done: Callable[[Outcome | str], None]
+        self, session: Session, command: list[bytes], on_done: Callable[[ChangeOutcome | str], None]
     ) -> None:
         """Send a client's change to shard 1, and call `on_done` now or later.
 
         It gets the reason as a text if nothing was done, and the change may succeed later.
         """
 
-    def outcome_of(self, reply: Reply) -> Outcome:
+    def outcome_of(self, reply: Reply) -> ChangeOutcome:
         """In shard 1, return the outcome of a change that has just got this reply."""
 
-    def lagging(self, outcome: Outcome) -> list[int]:
+    def lagging(self, outcome: ChangeOutcome) -> list[int]:
         """Return the numbers of the shards that are not known to have a change."""
 
 
@@ -103,13 +103,13 @@ class ShardsView(Protocol):
         """Like `submit`, for a step of `slots.repair`."""
 
     @property
-    def sharing(self) -> SharingView:
+    def settings_sync(self) -> SharingView:
         """The users and settings of all shards."""
 
-    def own_report(self) -> Report:
+    def own_report(self) -> ShardReport:
         """Return what this node tells the other shards about its own."""
 
-    def other_reports(self) -> dict[int, Report]:
+    def other_reports(self) -> dict[int, ShardReport]:
         """Return the other shards by number. Nodes that have failed since the report are unreachable."""
 
     def listed_as(self, number: int) -> ListedShard:
@@ -453,7 +453,7 @@ class Session:
     def is_at_wrong_shard(self) -> bool:
         """True for a client of a standalone or Sentinel port of another shard than shard 1."""
         has_such_port = self.sentinel is not None or (self.is_standalone and not self.is_http)
-        return has_such_port and self.node.shards.sharing.is_further_shard
+        return has_such_port and self.node.shards.settings_sync.is_further_shard
 
     @property
     def uses_standalone_rules(self) -> bool:

@@ -25,9 +25,9 @@ from raftkv.engine.transport.transport import Transport
 from raftkv.raft.types import ProtocolError
 from raftkv.server.shards.messages import (
     Answer,
-    Failed,
     OnAnswer,
     Request,
+    RequestFailed,
     decode_answer,
     decode_request,
     encode,
@@ -157,7 +157,7 @@ class PeerLinks:
                 answer = await link.ask(request)
             self._idle[name] = link
         except (OSError, Refused, ProtocolError) as failure:
-            answer = Failed(f"{join_address(*address)}: {failure_text(failure)}")
+            answer = RequestFailed(f"{join_address(*address)}: {failure_text(failure)}")
         finally:
             if self._idle.get(name) is not link:
                 link.abort()

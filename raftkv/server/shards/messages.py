@@ -9,9 +9,9 @@ from msgspec import DecodeError, Struct, msgpack
 
 from raftkv.engine.transport.handshake import Address
 from raftkv.server.slots.handover import Receipt
-from raftkv.server.slots.map import Report
+from raftkv.server.slots.map import ShardReport
 from raftkv.server.slots.pieces import Piece
-from raftkv.server.slots.shared import Outcome, SharedCopy
+from raftkv.server.slots.shared import ChangeOutcome, SharedCopy
 from raftkv.server.slots.table import ListedShard, SharedVersion, SlotTable
 
 #: Term, leader, revision of the table, and version of the shared rows. A report is news if one has changed.
@@ -26,7 +26,7 @@ class AskReport(Struct, array_like=True, tag=True):
     #: In a request to shard 1: its id in the sender's list, if that has one.
     first_id: bytes = b""
     #: The report of shard 1, if its leader asks a shard that has an outdated list.
-    first: Report | None = None
+    first: ShardReport | None = None
     #: The sender's table, in its first request and after a change. The addressee may not know the sender.
     witness: SlotTable | None = None
     #: In a request to shard 1: True if none of its nodes has answered for some seconds.
@@ -42,7 +42,10 @@ class AskRegistration(Struct, array_like=True, tag=True):
 
 
 class Change(Struct, array_like=True, tag=True):
-    """Asks shard 1 to change users or settings. Answered with `Outcome`, or `Refused` if nothing was done."""
+    """Asks shard 1 to change users or settings.
+
+    Answered with `ChangeOutcome`, or with `RequestRefused` if nothing was done.
+    """
 
     #: The sender's number, and the id of shard 1.
     shard: int
@@ -90,8 +93,8 @@ class Published(Struct, array_like=True, tag=True):
 class Reports(Struct, array_like=True, tag=True):
     #: Both are None if the node has no leader.
     stamp: Stamp | None
-    own: Report | None
-    others: list[Report]
+    own: ShardReport | None
+    others: list[ShardReport]
     #: The node's table with the ids in its list, if the request had a witness or the stamp has changed.
     witness: SlotTable | None = None
 
@@ -110,20 +113,20 @@ class Accepted(Struct, array_like=True, tag=True):
     """The node has queued the messages, or counted them as dropped."""
 
 
-class Refused(Struct, array_like=True, tag=True):
+class RequestRefused(Struct, array_like=True, tag=True):
     """Repeating the request would not help."""
 
     reason: str
 
 
-class Failed(Struct, array_like=True, tag=True):
+class RequestFailed(Struct, array_like=True, tag=True):
     """The request may succeed later, or at another node. This also stands for a missing answer."""
 
     reason: str
 
 
 Request = Published | AskReport | AskRegistration | Change | AskCopy | Transfer
-Answer = Accepted | Reports | Registered | Outcome | SharedCopy | Taken | Refused | Failed
+Answer = Accepted | Reports | Registered | ChangeOutcome | SharedCopy | Taken | RequestRefused | RequestFailed
 OnAnswer = Callable[[Answer], None]
 
 encode: Final = msgpack.Encoder().encode
@@ -136,7 +139,7 @@ def decode_answer(data: bytes) -> Answer:
     try:
         return _decode_answer(data)
     except DecodeError as error:
-        return Failed(f"its answer is invalid: {error}")
+        return RequestFailed(f"its answer is invalid: {error}")
 
 
 class Links(Protocol):

@@ -17,12 +17,12 @@ from raftkv.engine.transport.handshake import Address
 from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.executor.executor import Executor
 from raftkv.server.resp.replies import Error, Reply
-from raftkv.server.shards.messages import Answer, Failed, Links, Refused, Taken, Transfer
+from raftkv.server.shards.messages import Answer, Links, RequestFailed, RequestRefused, Taken, Transfer
 from raftkv.server.shards.writer import StepWriter
 from raftkv.server.slots.handover import Cancel, Finish, Relayed, Release
-from raftkv.server.slots.map import Report, SlotMap
+from raftkv.server.slots.map import ShardReport, SlotMap
 from raftkv.server.slots.pieces import LOG_BYTES, SCANNED, Piece, is_complete, is_full, make_piece
-from raftkv.server.slots.table import Move, Outgoing, Position, slots_text
+from raftkv.server.slots.table import CopyPosition, Move, Outgoing, slots_text
 
 log = logging.getLogger(__name__)
 
@@ -42,7 +42,7 @@ _BYTES_PER_MS: Final = 1000
 
 
 @dataclass(slots=True)
-class Progress:
+class MoveProgress:
     """What this leader knows of the outgoing move."""
 
     move: Move
@@ -50,7 +50,7 @@ class Progress:
     heard_ns: int
     #: `Group.logged_bytes` when the last piece was made.
     logged_bytes: int
-    position: Position | None = None
+    position: CopyPosition | None = None
     rows_count: int = 0
     #: Why the last piece was not taken. "" if it was.
     obstacle: str = ""
@@ -97,7 +97,7 @@ class Mover:
         self._links = links
         self._writer = writer
         #: None unless this node leads a shard with an outgoing move.
-        self.progress: Progress | None = None
+        self.progress: MoveProgress | None = None
         #: Rows that targets have taken from this node since it started.
         self.sent_rows_count = 0
         #: True while a piece or a step is under way, even one of an earlier move.
@@ -112,7 +112,7 @@ class Mover:
             return
         outgoing = table.outgoing
         if self.progress is None or self.progress.move != outgoing.move:
-            self.progress = Progress(outgoing.move, group.deadline_clock.now_ns, group.logged_bytes)
+            self.progress = MoveProgress(outgoing.move, group.deadline_clock.now_ns, group.logged_bytes)
         progress = self.progress
         began_ns = group.clock.now_ns()
         target = self._map.report_for(outgoing.move.target)
@@ -149,11 +149,11 @@ class Mover:
         self._is_waiting = True
         self._links.ask("move", sent.address, request, timeout_ms, partial(self._on_answer, progress, sent))
 
-    def _on_answer(self, progress: Progress, sent: _Sent, answer: Answer) -> None:
+    def _on_answer(self, progress: MoveProgress, sent: _Sent, answer: Answer) -> None:
         self._is_waiting = False
         if progress is self.progress:
             step = self._on_taken(progress, sent, answer) if isinstance(answer, Taken) else None
-            if isinstance(answer, Refused | Failed):
+            if isinstance(answer, RequestRefused | RequestFailed):
                 step = self._on_failure(progress, answer)
             if isinstance(step, Cancel) and sent.outgoing.is_released:
                 step = None
@@ -166,19 +166,21 @@ class Mover:
                     self._writer.submit(step, on_reply)
         self.advance()
 
-    def _on_failure(self, progress: Progress, answer: Refused | Failed) -> Cancel | None:
+    def _on_failure(self, progress: MoveProgress, answer: RequestRefused | RequestFailed) -> Cancel | None:
         target = f"shard {progress.move.target}"
         progress.address = None
         progress.failures_count += 1
         progress.resume_ns = self._group.clock.now_ns() + _RETRY_NS
-        if isinstance(answer, Refused):
+        if isinstance(answer, RequestRefused):
             progress.obstacle = f"{target} refuses the slots: {answer.reason}"
             return Cancel(progress.move, progress.obstacle)
         progress.obstacle = f"{target} does not take the slots: {answer.reason}"
         is_silent = self._group.deadline_clock.now_ns - progress.heard_ns > _SILENCE_NS_MAX
         return Cancel(progress.move, progress.obstacle) if is_silent else None
 
-    def _on_taken(self, progress: Progress, sent: _Sent, answer: Taken) -> Release | Cancel | Finish | None:
+    def _on_taken(
+        self, progress: MoveProgress, sent: _Sent, answer: Taken
+    ) -> Release | Cancel | Finish | None:
         """Note the target's position, and return the step that is due."""
         move = progress.move
         receipt = answer.receipt
@@ -232,7 +234,7 @@ class Mover:
             )
         return None
 
-    def _on_step(self, progress: Progress, step: Release | Cancel | Finish, reply: Reply) -> None:
+    def _on_step(self, progress: MoveProgress, step: Release | Cancel | Finish, reply: Reply) -> None:
         self._is_waiting = False
         slots = slots_text(step.move.slots)
         if isinstance(reply, Error):
@@ -247,7 +249,7 @@ class Mover:
         self.advance()
 
 
-def _address_in(target: Report, progress: Progress) -> Address:
+def _address_in(target: ShardReport, progress: MoveProgress) -> Address:
     """Return the peer address to try. The map may be outdated, so every other attempt goes to any member."""
     if progress.address is not None:
         return progress.address

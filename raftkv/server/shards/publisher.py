@@ -19,7 +19,7 @@ from typing import Final, Protocol
 
 from raftkv.engine.transport.handshake import Address
 from raftkv.server.session.session import NodeView
-from raftkv.server.shards.messages import Accepted, Answer, Links, Published, Refused
+from raftkv.server.shards.messages import Accepted, Answer, Links, Published, RequestRefused
 from raftkv.server.slots.map import SlotMap
 
 #: Size of one node's queue. The oldest messages are dropped beyond it.
@@ -161,7 +161,7 @@ class Publisher:
         A request that its sender has given up can arrive after the next one, which has a new connection.
         """
         if request.target != self._name:
-            return Refused("another node has its address")
+            return RequestRefused("another node has its address")
         run_id, seq = self._last_received.get(request.source, (b"", 0))
         if request.run_id != run_id or request.seq > seq:
             self._last_received[request.source] = request.run_id, request.seq

@@ -8,7 +8,7 @@ from raftkv.engine.group.group import Group
 from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.executor.executor import Executor
 from raftkv.server.resp.replies import Error, Reply
-from raftkv.server.shards.messages import Failed, OnAnswer, Refused, Taken, Transfer
+from raftkv.server.shards.messages import OnAnswer, RequestFailed, RequestRefused, Taken, Transfer
 from raftkv.server.shards.writer import StepWriter
 from raftkv.server.slots.handover import Drop, Relayed, decode_receipt
 from raftkv.server.slots.map import SlotMap
@@ -53,36 +53,36 @@ class Receiver:
             if isinstance(reply, bytes):
                 answer(Taken(decode_receipt(reply), group.now_ms()))
             else:
-                answer(Failed(reply.text if isinstance(reply, Error) else "its reply is invalid"))
+                answer(RequestFailed(reply.text if isinstance(reply, Error) else "its reply is invalid"))
 
         self._writer.submit(Relayed(piece.move.source, transfer.source_cluster_id, piece), on_reply)
 
-    def _refusal(self, transfer: Transfer) -> Refused | Failed | None:
+    def _refusal(self, transfer: Transfer) -> RequestRefused | RequestFailed | None:
         table = self._executor.slot_table
         move = transfer.piece.move
         if table is None or not self._group.is_serving:
-            return Failed("the node does not lead it")
+            return RequestFailed("the node does not lead it")
         if (table.shard, table.cluster_id) != (move.target, transfer.target_cluster_id):
-            return Failed("another group of nodes has its address")
+            return RequestFailed("another group of nodes has its address")
         source = table.shard_list.find(move.source)
         if source is None or source.cluster_id != transfer.source_cluster_id:
-            return Failed(f"its list of shards lacks this shard {move.source}")
+            return RequestFailed(f"its list of shards lacks this shard {move.source}")
         if transfer.is_released:  # no shard would serve the slots
             return None
         if transfer.cluster_version != (version := self._executor.cluster_version):
-            return Refused(
+            return RequestRefused(
                 f"its cluster version is {version}, not {transfer.cluster_version}; end the upgrade"
             )
         if not includes(self._executor.shared_version, transfer.shared):
-            return Failed("it lacks the newest users and cluster settings; it must reach shard 1")
+            return RequestFailed("it lacks the newest users and cluster settings; it must reach shard 1")
         if self._executor.keyspace.is_importing:
-            return Refused("it takes part in an import")
+            return RequestRefused("it takes part in an import")
         if self._group.proposals.disk_pressure:
-            return Refused("it is short of disk space")
+            return RequestRefused("it is short of disk space")
         if self._settings.config.maxmemory:
             size_bytes = growth_bytes(self._executor.keyspace, transfer.piece)
             if not self._executor.has_room_for(size_bytes):
-                return Refused("its data would exceed maxmemory")
+                return RequestRefused("its data would exceed maxmemory")
         return None
 
     def advance(self) -> None:

@@ -24,8 +24,8 @@ from raftkv.raft.types import NOBODY
 from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.executor.executor import Executor
 from raftkv.server.shards.examiner import Examiner
-from raftkv.server.shards.messages import Answer, AskReport, Failed, Links, OnAnswer, Reports, Stamp
-from raftkv.server.slots.map import Report, SlotMap
+from raftkv.server.shards.messages import Answer, AskReport, Links, OnAnswer, Reports, RequestFailed, Stamp
+from raftkv.server.slots.map import ShardReport, SlotMap
 from raftkv.server.slots.proofs import as_witness
 from raftkv.server.slots.table import FIRST_SHARD, SlotTable
 
@@ -70,7 +70,7 @@ class ReportExchange:
         *,
         examiner: Examiner,
         own_number: Callable[[], int],
-        own_report: Callable[[], Report],
+        own_report: Callable[[], ShardReport],
         on_news: Callable[[], None],
     ) -> None:
         self._settings = settings
@@ -131,7 +131,7 @@ class ReportExchange:
             if address := subscription.address or self._choose(number, subscription.failures_count):
                 self._ask(number, subscription, address)
 
-    def refuse_held(self, failure: Failed) -> None:
+    def refuse_held(self, failure: RequestFailed) -> None:
         while self._held:
             _, answer, _ = self._held.pop()
             answer(failure)
@@ -205,7 +205,9 @@ class ReportExchange:
         if ownership is not None and ownership.is_restored:  # it has stopped since the request
             del self._subscriptions[number]
             return
-        failure = answer.reason if isinstance(answer, Failed) else "it has no leader, or no slot table yet"
+        failure = (
+            answer.reason if isinstance(answer, RequestFailed) else "it has no leader, or no slot table yet"
+        )
         subscription.absences_count += 1
         if isinstance(answer, Reports):
             table = answer.witness or (answer.own and answer.own.table)
@@ -227,7 +229,7 @@ class ReportExchange:
             subscription.failures_count = 0
             subscription.silent.clear()
         else:
-            if isinstance(answer, Failed):
+            if isinstance(answer, RequestFailed):
                 subscription.silent.add(address)
             else:
                 subscription.silent.discard(address)

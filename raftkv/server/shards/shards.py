@@ -33,23 +33,23 @@ from raftkv.server.shards.messages import (
     AskRegistration,
     AskReport,
     Change,
-    Failed,
     Links,
     OnAnswer,
     Published,
-    Refused,
     Registered,
     Request,
+    RequestFailed,
+    RequestRefused,
     Transfer,
 )
 from raftkv.server.shards.mover import Mover
 from raftkv.server.shards.publisher import Publisher, Subscribers
 from raftkv.server.shards.receiver import Receiver
 from raftkv.server.shards.reports import ReportExchange
-from raftkv.server.shards.sharing import Sharing
+from raftkv.server.shards.settings_sync import SettingsSync
 from raftkv.server.shards.writer import StepWriter
 from raftkv.server.slots.handover import CopyList, Create, FinishRemoval, Register, Relocate, Step
-from raftkv.server.slots.map import Report, SlotMap, report_of
+from raftkv.server.slots.map import ShardReport, SlotMap, report_of
 from raftkv.server.slots.relocation import read_relocation
 from raftkv.server.slots.removal import claims_without, removed_text
 from raftkv.server.slots.repair import RepairStep, repair_command
@@ -128,7 +128,7 @@ class Shards:
             own_report=self.own_report,
             on_news=self._advance,
         )
-        self.sharing = Sharing(
+        self.settings_sync = SettingsSync(
             node, group, executor, self.map, links, writer=self._writer, reports=self._reports
         )
         self.publisher = Publisher(node, self.map, links, subscribers)
@@ -240,7 +240,7 @@ class Shards:
         if reason := self.repair_reason:
             text = needs_repair(reason).text.removeprefix("ERR ")
             self._limited_log.warn("repair", text, extra={"event": "shard_needs_repair"})
-            self._reports.refuse_held(Failed(f"it {repair_advice(reason)}"))
+            self._reports.refuse_held(RequestFailed(f"it {repair_advice(reason)}"))
         else:
             self._talk_to_shards()
         for listener in self._listeners:
@@ -253,14 +253,14 @@ class Shards:
         self._examiner.advance()
         self._receiver.advance()
         self._reports.advance()
-        self.sharing.advance()
+        self.settings_sync.advance()
         if self._group.is_serving and self._group.clock.now_ns() >= self._listing_ns:
             self._keep_listed()
 
     def _on_request(self, request: Request, answer: OnAnswer) -> None:
         match request:
             case _ if self.is_restored:
-                answer(Failed(f"it {repair_advice(self.repair_reason)}"))
+                answer(RequestFailed(f"it {repair_advice(self.repair_reason)}"))
             case AskReport():
                 self._reports.on_request(request, answer)
             case Published():
@@ -269,13 +269,15 @@ class Shards:
                 self._group.ticker.on_input()
                 self._receiver.on_transfer(request, answer)
             case Change():
-                self.sharing.on_change(request, answer)
+                self.settings_sync.on_change(request, answer)
             case AskCopy():
-                self.sharing.on_ask_copy(request, answer)
+                self.settings_sync.on_ask_copy(request, answer)
             case AskRegistration(shard, digest) if not (
-                self.map.shard_list.find(shard.number) or self.sharing.fits_password(digest)
+                self.map.shard_list.find(shard.number) or self.settings_sync.fits_password(digest)
             ):
-                answer(Refused("its requirepass differs from that of shard 1; give all nodes the same"))
+                answer(
+                    RequestRefused("its requirepass differs from that of shard 1; give all nodes the same")
+                )
             case AskRegistration(shard):
                 self._writer.submit(Register(shard), lambda reply: answer(_answer_of(reply)))
 
@@ -337,7 +339,7 @@ class Shards:
 
     def _on_registered(self, answer: Answer) -> None:
         self._listing_ns = self._group.clock.now_ns() + _LISTING_NS
-        if isinstance(answer, Refused | Failed):
+        if isinstance(answer, RequestRefused | RequestFailed):
             self._warn_unregistered(answer.reason)
 
     def _warn_unregistered(self, reason: str) -> None:
@@ -353,7 +355,7 @@ class Shards:
     def submit_repair(self, step: RepairStep, on_reply: Callable[[Reply], None]) -> None:
         self._writer.submit_command(repair_command(self.listed_as(self.number), step), 0, on_reply)
 
-    def own_report(self) -> Report:
+    def own_report(self) -> ShardReport:
         table = self._executor.slot_table
         if table is not None and table.shard != FIRST_SHARD:
             # Only the list of shard 1 is news.
@@ -389,7 +391,7 @@ class Shards:
             return f"it is not registered: {self._unregistered_reason}"
         return "" if listed.cluster_id == self.listed_as(number).cluster_id else _NUMBER_IS_TAKEN
 
-    def other_reports(self) -> dict[int, Report]:
+    def other_reports(self) -> dict[int, ShardReport]:
         reports = self.map.others()
         for number, report in reports.items():
             if self._reports.failure_of(number):
@@ -414,4 +416,8 @@ class Shards:
 def _answer_of(reply: Reply) -> Answer:
     if not isinstance(reply, Error):
         return Registered()
-    return Refused(reply.text.removeprefix("ERR ")) if reply.prefix == "ERR" else Failed(reply.text)
+    return (
+        RequestRefused(reply.text.removeprefix("ERR "))
+        if reply.prefix == "ERR"
+        else RequestFailed(reply.text)
+    )

@@ -41,11 +41,11 @@ from raftkv.server.slots.shared import has_own_rows
 from raftkv.server.slots.table import (
     FIRST_SHARD,
     Claim,
+    CopyPosition,
     Ended,
     ListedShard,
     Move,
     Outgoing,
-    Position,
     Proof,
     ShardList,
     SlotTable,
@@ -178,7 +178,7 @@ class Receipt(Struct, array_like=True):
 
     #: "busy": it receives another move, or is still sending or purging the slots.
     state: Literal["copying", "busy", "done"]
-    position: Position | None = None
+    position: CopyPosition | None = None
 
 
 _decode_step: Final = msgpack.Decoder(Step).decode

@@ -32,7 +32,7 @@ from raftkv.server.status import master_of
 
 
 class NodeState(Struct, frozen=True, array_like=True):
-    """A member of a shard, as the node that has made a `Report` sees it."""
+    """A member of a shard, as the node that has made a `ShardReport` sees it."""
 
     node: ShardNode
     is_reachable: bool
@@ -45,7 +45,7 @@ class NodeState(Struct, frozen=True, array_like=True):
     memory: int = 0
 
 
-class Report(Struct, frozen=True, array_like=True):
+class ShardReport(Struct, frozen=True, array_like=True):
     """A shard, as one of its nodes sees it."""
 
     #: The id of its Raft group. The table has the id that counts in the list of shards.
@@ -76,7 +76,7 @@ class Report(Struct, frozen=True, array_like=True):
         return [each for each in self.members if each is not master]
 
 
-def report_of(status: NodeStatus) -> Report:
+def report_of(status: NodeStatus) -> ShardReport:
     """Return the report of this node's own group, without its table and sizes."""
     master = master_of(status)
 
@@ -105,7 +105,7 @@ def report_of(status: NodeStatus) -> Report:
         )
 
     members = tuple(map(state_of, status.members))
-    return Report(
+    return ShardReport(
         status.cluster_id, status.raft.current_term, status.raft.last_applied, master.node_id, members
     )
 
@@ -116,10 +116,10 @@ def _http_url_of(member: MemberStatus) -> str:
     return f"http://{join_address(member.host, member.ports.http)}" if member.ports.http else ""
 
 
-def _silent_report(shard: ListedShard) -> Report:
+def _silent_report(shard: ListedShard) -> ShardReport:
     """Return what stands for a shard that has not reported since this node started."""
     members = tuple(NodeState(node, is_reachable=False) for node in shard.nodes)
-    return Report(group_id_of(shard.cluster_id), 0, 0, 0, members)
+    return ShardReport(group_id_of(shard.cluster_id), 0, 0, 0, members)
 
 
 class SlotMap:
@@ -129,7 +129,7 @@ class SlotMap:
         #: The table in this node's stored state.
         self.own_table: SlotTable | None = None
         #: The newest report of each other shard.
-        self._reports: dict[int, Report] = {}
+        self._reports: dict[int, ShardReport] = {}
         #: The result of `claims`. None after a change.
         self._claims: tuple[Claim, ...] | None = None
 
@@ -152,7 +152,7 @@ class SlotMap:
         return self.own_number in self.shard_list.removed
 
     @property
-    def reports(self) -> Mapping[int, Report]:
+    def reports(self) -> Mapping[int, ShardReport]:
         return self._reports
 
     def set_own_table(self, table: SlotTable | None) -> None:
@@ -175,13 +175,13 @@ class SlotMap:
             if (report := self._reports.get(shard.number)) and report.listed_id != shard.cluster_id:
                 del self._reports[shard.number]
 
-    def add(self, reports: list[Report]) -> None:
+    def add(self, reports: list[ShardReport]) -> None:
         """Keep reports of other shards, unless they are outdated, or of a group that is not that shard."""
         by_number = {report.table.shard: report for report in reports if report.table}
         for number in sorted(by_number.keys() - {self.own_number}):  # the list of shard 1 decides on the rest
             self._add(number, by_number[number])
 
-    def _add(self, number: int, report: Report) -> None:
+    def _add(self, number: int, report: ShardReport) -> None:
         listed = self.shard_list.find(number)
         is_genuine = number == FIRST_SHARD if listed is None else listed.cluster_id == report.listed_id
         known = self._reports.get(number)
@@ -191,7 +191,7 @@ class SlotMap:
             if known is None or known.table != report.table:
                 self._on_table_changed()
 
-    def others(self) -> dict[int, Report]:
+    def others(self) -> dict[int, ShardReport]:
         """Return a report for each other shard, by number."""
         return {
             shard.number: self._reports.get(shard.number) or _silent_report(shard)
@@ -199,7 +199,7 @@ class SlotMap:
             if shard.number != self.own_number
         }
 
-    def report_for(self, number: int) -> Report | None:
+    def report_for(self, number: int) -> ShardReport | None:
         """Return the report of another shard. None if it is unknown."""
         if (report := self._reports.get(number)) is not None:
             return report

@@ -19,7 +19,7 @@ from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.ownership import SlotRanges, mask_of
 from raftkv.server.keyspace.sizes import size_of
-from raftkv.server.slots.table import Move, Outgoing, Position
+from raftkv.server.slots.table import CopyPosition, Move, Outgoing
 
 #: A piece takes no further row once it has this size.
 PIECE_BYTES: Final = 256 << 10
@@ -39,9 +39,9 @@ ReadLog = Callable[[int, int], list[Entry]]
 class Piece(Struct, array_like=True, tag=True):
     move: Move
     #: The target takes the piece only at this position. None if it has no copy yet.
-    start: Position | None
+    start: CopyPosition | None
     #: None tells the target to drop its copy.
-    end: Position | None
+    end: CopyPosition | None
     #: By row key without the database. None deletes a row.
     rows: dict[bytes, bytes | None] = {}
     #: True if the target owns the slots after this piece.
@@ -73,7 +73,7 @@ def _without_db(row_key: bytes) -> bytes:
 def make_piece(
     stored: Keyspace,
     outgoing: Outgoing,
-    start: Position | None,
+    start: CopyPosition | None,
     read_log: ReadLog,
     log_bytes_max: int = LOG_BYTES,
 ) -> Piece | None:
@@ -82,7 +82,7 @@ def make_piece(
     The piece covers no further entry once those that it covers have the size `log_bytes_max`.
     """
     move = outgoing.move
-    position = start or Position(b"", stored.index)
+    position = start or CopyPosition(b"", stored.index)
     if position.index + bool(position.logged_key) > stored.index:
         return None
     physical_db = stored.database_map.of(0)
@@ -116,12 +116,12 @@ def make_piece(
         rows[_without_db(row_key)] = row
         size_bytes += len(row_key) + len(row) + _ROW_BYTES
 
-    end = Position(cursor, index, logged_key)
+    end = CopyPosition(cursor, index, logged_key)
     is_last = outgoing.is_released and is_complete(end, stored, outgoing)
     return Piece(move, start, end, rows, is_last, stored.now_ms, stored.version)
 
 
-def is_complete(position: Position, stored: Keyspace, outgoing: Outgoing) -> bool:
+def is_complete(position: CopyPosition, stored: Keyspace, outgoing: Outgoing) -> bool:
     """True if a copy at this position equals the stored rows."""
     return position.cursor == SCANNED and position.index >= _last_index(stored, outgoing)
 
@@ -155,7 +155,7 @@ def _size_of(row_key: bytes, row: bytes | None) -> int:
 
 
 def _changed_keys(
-    stored: Keyspace, outgoing: Outgoing, position: Position, read_log: ReadLog, room_bytes: int
+    stored: Keyspace, outgoing: Outgoing, position: CopyPosition, read_log: ReadLog, room_bytes: int
 ) -> Iterator[bytes | None]:
     """Yield the keys of the copied rows that entries change after a position, and None after each entry.
 

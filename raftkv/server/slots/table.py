@@ -2,7 +2,7 @@
 
     09 | 00   ->  the ranges of slots that the shard serves; see `keyspace.ownership`
     09 | 01   ->  `SlotTable`
-    09 | 02   ->  the `Position` of the incoming move
+    09 | 02   ->  the `CopyPosition` of the incoming move
 
 A cluster without these rows is not sharded.
 
@@ -67,7 +67,7 @@ class Ended(Struct, frozen=True, array_like=True):
     failure: str
 
 
-class Position(Struct, frozen=True, array_like=True):
+class CopyPosition(Struct, frozen=True, array_like=True):
     """How far the target's copy has come.
 
     Invariant: its copy of a row before `cursor` differs from the source's row only if the source's log
@@ -275,7 +275,7 @@ class _TableStart(Struct, array_like=True):
 
 _decode_start: Final = msgpack.Decoder(_TableStart).decode
 decode_table: Final = msgpack.Decoder(SlotTable).decode
-decode_position: Final = msgpack.Decoder(Position).decode
+decode_position: Final = msgpack.Decoder(CopyPosition).decode
 
 
 def read_table(keyspace: Keyspace) -> SlotTable | None:
@@ -312,7 +312,7 @@ def owned_slots(keyspace: Keyspace) -> SlotRanges:
     return keyspace.ownership.ranges
 
 
-def read_position(keyspace: Keyspace) -> Position | None:
+def read_position(keyspace: Keyspace) -> CopyPosition | None:
     row = keyspace.rows.get(POSITION_ROW)
     return None if row is None else decode_position(row)
 

@@ -10,11 +10,11 @@ from collections.abc import Iterator
 from raftkv.cli.main import main
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.slots import pieces
-from raftkv.server.slots.table import Outgoing, Position
+from raftkv.server.slots.table import CopyPosition, Outgoing
 
 
 def no_changed_keys(
-    stored: Keyspace, outgoing: Outgoing, position: Position, read_log: pieces.ReadLog, room_bytes: int
+    stored: Keyspace, outgoing: Outgoing, position: CopyPosition, read_log: pieces.ReadLog, room_bytes: int
 ) -> Iterator[bytes | None]:
     del outgoing, read_log, room_bytes
     yield from [None] * (stored.index - position.index)

@@ -17,9 +17,9 @@ from raftkv.raft.codec import encode
 from raftkv.raft.types import EntryId, Message
 from raftkv.server.shards.messages import (
     Answer,
-    Failed,
     OnAnswer,
     Request,
+    RequestFailed,
     Transfer,
     decode_answer,
     decode_request,
@@ -171,7 +171,7 @@ class ShardLinks:
                 asked.is_sent = has_carried = True
                 self._send(asked, request)
             if asked.answer is None and self._node.clock.ns > asked.deadline_ns:
-                asked.answer = Failed("timed out")
+                asked.answer = RequestFailed("timed out")
             if asked.answer is not None:
                 del self._asked[name]
                 self._node.loop.call_soon(partial(asked.on_answer, asked.answer))
@@ -182,10 +182,10 @@ class ShardLinks:
         nodes = (node for cluster in self._node.cluster.neighbours for node in cluster.nodes.values())
         other = next((node for node in nodes if node.peer_address == asked.address), None)
         if other is None or not other.shard_links.is_up:
-            asked.answer = Failed("Connection refused")
+            asked.answer = RequestFailed("Connection refused")
             return
         if other.shard_links.on_request is None:
-            asked.answer = Failed(NO_CALLERS)
+            asked.answer = RequestFailed(NO_CALLERS)
             return
 
         def on_answer(answer: Answer) -> None:

@@ -12,7 +12,7 @@ from raftkv.server.resp.replies import (
     printable_at_end,
 )
 from raftkv.server.session.session import Session
-from raftkv.server.slots.map import NodeState, Report, report_of
+from raftkv.server.slots.map import NodeState, ShardReport, report_of
 from raftkv.server.slots.rules import TABLE_DAMAGED
 from raftkv.server.status import member_name
 
@@ -21,7 +21,7 @@ from raftkv.server.status import member_name
 class KnownShard:
     #: 0 if the cluster is not sharded.
     number: int
-    report: Report
+    report: ShardReport
     slots: SlotRanges
 
     @property

@@ -216,7 +216,7 @@ def test_the_standalone_port_refuses_database_0_after_init() -> None:
     assert node.ask("SET a 1", "GET a") == [b"OK", b"1"]
 
 
-def test_standalone_and_sentinel_ports_of_a_further_shard_name_shard_1(
+def test_standalone_and_sentinel_ports_of_another_shard_name_shard_1(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     shards = Shards(nodes_count=1, with_sentinel=True)
@@ -257,7 +257,7 @@ def test_a_node_that_joins_belongs_to_the_shard_of_its_group(
     shards.move("t", 2, 1)
 
 
-def test_a_further_shard_stores_nothing_for_a_standalone_client() -> None:
+def test_another_shard_stores_nothing_for_a_standalone_client() -> None:
     """A node that joins may forward such a write before it knows its shard. No client could read it later."""
     shards = Shards(nodes_count=1)
     leader = shards.leader(2)

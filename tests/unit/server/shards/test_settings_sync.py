@@ -17,7 +17,7 @@ from raftkv.server.clients.tasks import Task
 from raftkv.server.keyspace import layout
 from raftkv.server.shards.messages import AskCopy, Change
 from raftkv.server.shards.receiver import Receiver
-from raftkv.server.shards.sharing import Sharing
+from raftkv.server.shards.settings_sync import SettingsSync
 from raftkv.server.slots import shared
 from raftkv.server.slots.repair import Fence
 from raftkv.server.slots.shared import STORE_COPY, SharedCopy, make_copy
@@ -406,7 +406,7 @@ def a_follower_that_lags_gives_a_new_shard_no_copy() -> None:
     shards[1].isolate(3)
     shards.ask(1, "CONFIG SET requirepass secret")
     answers: list[object] = []
-    shards[1][3].server.shards.sharing.on_ask_copy(AskCopy(2, is_first=True), answers.append)
+    shards[1][3].server.shards.settings_sync.on_ask_copy(AskCopy(2, is_first=True), answers.append)
     assert not isinstance(answers[0], SharedCopy)
 
 
@@ -442,18 +442,27 @@ VARIANTS: list[tuple[Callable[[], None], tuple[Callable[..., Any], str, str]]] =
     (a_copy_of_another_shard_1_is_refused, (shared.take_copy, "!= copy.version.cluster_id", "is None")),
     (
         a_shard_that_lags_passes_no_change_of_a_client_with_an_old_password,
-        (Sharing.on_change, "change.user_row !=", "False and"),
+        (SettingsSync.on_change, "change.user_row !=", "False and"),
     ),
-    (a_change_behind_the_revocation_of_its_rights_is_refused, (Sharing.on_change, "change.context", "0")),
-    (a_removed_shard_passes_no_change, (Sharing.on_change, "table.shard_list.removed", "()")),
-    (a_change_is_repeated_while_shard_1_takes_no_writes, (Sharing.on_change, "reply is NOT_TAKEN", "False")),
+    (
+        a_change_behind_the_revocation_of_its_rights_is_refused,
+        (SettingsSync.on_change, "change.context", "0"),
+    ),
+    (a_removed_shard_passes_no_change, (SettingsSync.on_change, "table.shard_list.removed", "()")),
+    (
+        a_change_is_repeated_while_shard_1_takes_no_writes,
+        (SettingsSync.on_change, "reply is NOT_TAKEN", "False"),
+    ),
     (a_shard_that_lags_gets_no_slots, (Receiver._refusal, "transfer.shared", "None")),
     (a_new_shard_only_answers_probes, (Lookup.update, "if self.predates_users:", "if False:")),
     (
         a_login_before_the_first_copy_does_not_count_afterwards,
         (Clients.adopt_users, " or connection.client.predates_users", ""),
     ),
-    (a_follower_that_lags_gives_a_new_shard_no_copy, (Sharing.on_ask_copy, "request.shard", "FIRST_SHARD")),
+    (
+        a_follower_that_lags_gives_a_new_shard_no_copy,
+        (SettingsSync.on_ask_copy, "request.shard", "FIRST_SHARD"),
+    ),
     (a_restored_shard_1_reuses_no_acl_version, (users._next_acl_version, "keyspace.now_ms", "0")),
 ]
 
@@ -468,4 +477,4 @@ def test_scenario_holds_and_catches_its_broken_rule(
     change_code(monkeypatch, *change)
     with pytest.raises(AssertionError) as failure:
         scenario()
-    assert failure.traceback[-1].path.name == "test_sharing.py"
+    assert failure.traceback[-1].path.name == "test_settings_sync.py"

@@ -27,12 +27,20 @@ from raftkv.server.keyspace.layout import USERS_FIRST
 from raftkv.server.resp.replies import Error, Reply, unknown_outcome
 from raftkv.server.session.auth import default_user, required_digest
 from raftkv.server.session.session import NodeView, Session
-from raftkv.server.shards.messages import Answer, AskCopy, Change, Failed, Links, OnAnswer, Refused
+from raftkv.server.shards.messages import (
+    Answer,
+    AskCopy,
+    Change,
+    Links,
+    OnAnswer,
+    RequestFailed,
+    RequestRefused,
+)
 from raftkv.server.shards.reports import ReportExchange
 from raftkv.server.shards.writer import NOT_TAKEN, StepWriter
 from raftkv.server.slots.map import SlotMap
 from raftkv.server.slots.removal import removed_text
-from raftkv.server.slots.shared import STORE_COPY, Outcome, SharedCopy, includes, make_copy
+from raftkv.server.slots.shared import STORE_COPY, ChangeOutcome, SharedCopy, includes, make_copy
 from raftkv.server.slots.table import FIRST_SHARD
 
 log = logging.getLogger(__name__)
@@ -45,7 +53,7 @@ _RETRY_NS: Final = 100_000_000
 _LOG_INTERVAL_MS: Final = 10_000
 
 
-class Sharing:
+class SettingsSync:
     """Implements `SharingView`, which documents the methods for clients."""
 
     def __init__(
@@ -82,7 +90,7 @@ class Sharing:
         return self._executor.shared_version is None and self.is_further_shard
 
     def pass_change(
-        self, session: Session, command: list[bytes], on_done: Callable[[Outcome | str], None]
+        self, session: Session, command: list[bytes], on_done: Callable[[ChangeOutcome | str], None]
     ) -> None:
         address = self._reports.address_of(FIRST_SHARD)
         first = self._map.shard_list.find(FIRST_SHARD)
@@ -95,14 +103,14 @@ class Sharing:
 
         def on_answer(answer: Answer) -> None:
             self._is_passing = False
-            if isinstance(answer, Outcome):
+            if isinstance(answer, ChangeOutcome):
                 on_done(answer)
-            elif isinstance(answer, Refused):
+            elif isinstance(answer, RequestRefused):
                 on_done(answer.reason)
             else:
-                reason = answer.reason if isinstance(answer, Failed) else "its answer is invalid"
+                reason = answer.reason if isinstance(answer, RequestFailed) else "its answer is invalid"
                 text = f"the change was sent to shard 1, but its outcome is unknown: {reason}"
-                on_done(Outcome.of_error(unknown_outcome(text)))
+                on_done(ChangeOutcome.of_error(unknown_outcome(text)))
 
         name = session.user.name
         change = Change(
@@ -115,13 +123,15 @@ class Sharing:
     def _row_of(self, user_name: bytes) -> bytes | None:
         return self._executor.keyspace.rows.get(USERS_FIRST + user_name)
 
-    def outcome_of(self, reply: Reply) -> Outcome:
+    def outcome_of(self, reply: Reply) -> ChangeOutcome:
         if isinstance(reply, Error):
-            return Outcome.of_error(reply)
+            return ChangeOutcome.of_error(reply)
         numbers = tuple(shard.number for shard in self._map.shard_list.shards)
-        return Outcome(reply if isinstance(reply, int) else None, self._executor.shared_version, numbers)
+        return ChangeOutcome(
+            reply if isinstance(reply, int) else None, self._executor.shared_version, numbers
+        )
 
-    def lagging(self, outcome: Outcome) -> list[int]:
+    def lagging(self, outcome: ChangeOutcome) -> list[int]:
         versions = {number: report.shared for number, report in self._map.reports.items()}
         versions[FIRST_SHARD] = outcome.version
         versions[self._map.own_number] = self._executor.shared_version
@@ -138,20 +148,20 @@ class Sharing:
         """
 
         def on_reply(reply: Reply) -> None:
-            answer(Refused("it takes no writes") if reply is NOT_TAKEN else self.outcome_of(reply))
+            answer(RequestRefused("it takes no writes") if reply is NOT_TAKEN else self.outcome_of(reply))
 
         table = self._map.own_table
         if table is None or table.cluster_id != change.cluster_id:
-            answer(Refused("another group of nodes has its address"))
+            answer(RequestRefused("another group of nodes has its address"))
         elif change.shard in table.shard_list.removed:
-            answer(Outcome.of_error(Error(f"ERR {removed_text(change.shard)}")))
+            answer(ChangeOutcome.of_error(Error(f"ERR {removed_text(change.shard)}")))
         elif change.user_row != self._row_of(change.user_name):
-            answer(Refused("it has changed your user, and this shard has not copied that yet"))
+            answer(RequestRefused("it has changed your user, and this shard has not copied that yet"))
         elif change.command and change.command[0] in SHARED_CHANGES:
             self._group.ticker.on_input()
             self._writer.submit_command(change.command, change.context, on_reply)
         else:
-            answer(Refused("it does not know this kind of change"))
+            answer(RequestRefused("it does not know this kind of change"))
 
     def on_ask_copy(self, request: AskCopy, answer: OnAnswer) -> None:
         """Answer from the stored state, but only if that lists the shard.
@@ -160,7 +170,7 @@ class Sharing:
         """
         version = self._executor.shared_version
         if self.is_further_shard or version is None or self._map.shard_list.find(request.shard) is None:
-            answer(Failed("the node does not list this shard yet"))
+            answer(RequestFailed("the node does not list this shard yet"))
         else:
             answer(make_copy(self._executor.keyspace, version, is_first=request.is_first))
 
@@ -195,7 +205,7 @@ class Sharing:
             command = [STORE_COPY, msgpack.encode(answer)]
             self._writer.submit_command(command, 0, partial(self._on_stored, answer))
         else:
-            self._retry(answer.reason if isinstance(answer, Failed) else "")
+            self._retry(answer.reason if isinstance(answer, RequestFailed) else "")
 
     def _on_stored(self, copy: SharedCopy, reply: Reply) -> None:
         if isinstance(reply, Error):
