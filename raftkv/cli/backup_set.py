@@ -37,8 +37,8 @@ from raftkv.engine.storage.files import (
     sync_directory,
 )
 from raftkv.server.keyspace.layout import OWNED_SLOTS_ROW, SLOT_TABLE_ROW
-from raftkv.server.keyspace.ownership import SlotRanges, decode_ranges
-from raftkv.server.slots.table import FIRST_SHARD, SlotTable, decode_table
+from raftkv.server.keyspace.ownership import FIRST_SHARD, SlotRanges, decode_ranges
+from raftkv.server.slots.table import SlotTable, decode_table
 
 _FORMAT: Final = 1
 _LIST: Final = "SHARDS"

@@ -19,8 +19,8 @@ from raftkv.cli.moves import Cluster, OnProgress, init
 from raftkv.engine.config.addresses import name_nodes
 from raftkv.server.commands.admin.shard import InitState
 from raftkv.server.keyspace.databases import DATABASE_COUNT
+from raftkv.server.keyspace.ownership import FIRST_SHARD
 from raftkv.server.slots.handover import INIT_IN_IMPORT, INIT_OF_REPLACEMENT
-from raftkv.server.slots.table import FIRST_SHARD
 
 _ANSWER_SECONDS: Final = 2.0
 _POLL_SECONDS: Final = 0.5

@@ -11,7 +11,8 @@ from raftkv.cli.balance import PlannedMove, plan_drain, plan_rebalance
 from raftkv.cli.client import CliFailure
 from raftkv.cli.moves import Cluster, OnProgress, ask_state, find_shard, move
 from raftkv.server.commands.admin.shard import ClusterView, ShardState
-from raftkv.server.slots.table import FIRST_SHARD, count_slots, is_partition, slots_text
+from raftkv.server.keyspace.ownership import FIRST_SHARD
+from raftkv.server.slots.table import count_slots, is_partition, slots_text
 
 #: A shard counts as down if it has no leader for so long.
 _ANSWER_SECONDS: Final = 10

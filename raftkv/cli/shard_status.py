@@ -18,8 +18,7 @@ from raftkv.engine.config.addresses import parse_address
 from raftkv.server.commands.admin.shard import ClusterView, ShardState
 from raftkv.server.monitoring.verdict import GroupStatus, NodeSummary
 from raftkv.server.shards.overview import Overview, judge_shard, overview_of
-from raftkv.server.slots.handover import NOT_SHARDED
-from raftkv.server.slots.rules import NO_TABLE, TABLE_DAMAGED, repair_reason_in
+from raftkv.server.slots.rules import NO_TABLE, NOT_SHARDED, TABLE_DAMAGED, repair_reason_in
 from raftkv.server.slots.table import slots_text
 
 _STYLES = {"ok": "", "degraded": "yellow", "failed": "red"}

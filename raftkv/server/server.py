@@ -72,6 +72,7 @@ from raftkv.server.shards import unsupported as cluster_unsupported
 from raftkv.server.shards.messages import Links
 from raftkv.server.shards.shards import Shards
 from raftkv.server.shards.writer import StepWriter
+from raftkv.server.slots.storage import StoredShard, shard_writes
 from raftkv.server.smallest_node import SmallestNodeTracker
 from raftkv.server.stats import Monitors, Totals
 from raftkv.server.status import ClientBuffers, Counters, ProcessStatus
@@ -155,6 +156,7 @@ class Server:
         )
         store = resources.disks.kv_store
         loader = self.loader = Loader(store, settings, resources.loop, clock.now_ns)
+        stored_shard = StoredShard(settings, resources.identity.cluster_id or b"")
         executor = self.executor = Executor(
             store,
             table,
@@ -163,7 +165,8 @@ class Server:
             timer_ns=clock.now_ns,
             hooks=hooks,
             reader=loader,
-            cluster_id=resources.identity.cluster_id,
+            shard_storage=stored_shard,
+            internal_writes=shard_writes(settings),
         )
         config = settings.config  # the executor has added the cluster's values
         prefetcher = Prefetcher(store, executor, loader, clock.now_ns)
@@ -191,7 +194,9 @@ class Server:
             )
             if port
         }
-        self.shards: Shards = Shards(self, group, executor, shard_links, resources.loop, pubsub)
+        self.shards: Shards = Shards(
+            self, group, executor, stored_shard, shard_links, resources.loop, subscribers=pubsub
+        )
         pubsub.on_published = self.shards.publisher.publish
         writer = StepWriter(group, resources.loop, Session(0, self, last_command=b"config|set"))
         self._smallest_node = SmallestNodeTracker(self, writer)
@@ -207,11 +212,12 @@ class Server:
             node=self,
             address_book=self.engine.address_book,
             pubsub=self.pubsub,
+            other_shards=self.shards,
             exports=Exports(resources.disks, resources.snapshots.outgoing),
             client_ports=self.engine.links.client_ports,
         )
         self.clients = Clients(context)
-        self.shards.add_listener(context.on_slots_changed)
+        self.shards.add_release_listener(context.on_slots_released)
         self.shards.add_listener(lambda: self.clients.adopt_shard(self.shards.number))
         self.tracked = context.tracked
         self.quorum_loss = QuorumLossDetector(self._group, config)
@@ -223,7 +229,7 @@ class Server:
         self._must_copy_users = True
         if not resources.disks.data_dir.login_rows:  # after a crash, a copy may be newer than the state
             self._maybe_copy_users()
-        self._flushed_shared_version = executor.shared_version
+        self._flushed_shared_version = stored_shard.shared_version
         if config.reset_default_user:
             log.warning("reset_default_user is set: the default user has all rights on this node")
         elif config.requirepass and not default_user(self).uses_requirepass:
@@ -276,9 +282,9 @@ class Server:
         if not (self.engine.admission.is_removed or self._group.core.has_lost_state):
             self.quorum_loss.on_second()
         # After a crash, the node has the flushed users and settings at first.
-        if self._must_flush or self._flushed_shared_version != self.executor.shared_version:
+        if self._must_flush or self._flushed_shared_version != self.shards.stored.shared_version:
             self._must_flush = False
-            self._flushed_shared_version = self.executor.shared_version
+            self._flushed_shared_version = self.shards.stored.shared_version
             self.engine.flushes.begin()
             self._must_copy_users = True
         self._maybe_copy_users()
@@ -310,9 +316,7 @@ class Server:
 
     @property
     def has_caught_up(self) -> bool:
-        return self._was_current or (
-            self._group.is_current and not self.shards.settings_sync.awaits_first_copy
-        )
+        return self._was_current or (self._group.is_current and not self.shards.awaits_first_copy)
 
     @property
     def is_damaged(self) -> bool:
@@ -422,7 +426,7 @@ class Server:
             return "nothing is committed"
         if self.shards.is_restored:
             return "waiting for raftkv shard repair"
-        if self.shards.settings_sync.awaits_first_copy:
+        if self.shards.awaits_first_copy:
             return "waiting for the users of shard 1"
         return "" if self._group.is_current else "catching up"
 

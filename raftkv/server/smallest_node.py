@@ -12,10 +12,10 @@ from __future__ import annotations
 from raftkv.engine.status import NodeStatus
 from raftkv.server.commands.admin.config import RESET_SETTINGS, STORE_SETTINGS
 from raftkv.server.config.memory import MEMORY_MIN, SMALLEST_NODE, SmallestNode
+from raftkv.server.keyspace.ownership import FIRST_SHARD
 from raftkv.server.resp.replies import Reply
 from raftkv.server.session.session import NodeView
 from raftkv.server.shards.writer import StepWriter
-from raftkv.server.slots.table import FIRST_SHARD
 
 
 class SmallestNodeTracker:

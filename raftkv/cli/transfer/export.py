@@ -40,8 +40,8 @@ from raftkv.engine.offline.findings import OnProgress
 from raftkv.engine.storage.files import sync_directory
 from raftkv.engine.transport.sockets import failure_text
 from raftkv.server.export.rdb_file import ExportRefused, Loader, Progress, Share, write_rdb
-from raftkv.server.keyspace.ownership import SlotRanges
-from raftkv.server.slots.table import FIRST_SHARD, is_partition
+from raftkv.server.keyspace.ownership import FIRST_SHARD, SlotRanges
+from raftkv.server.slots.table import is_partition
 from raftkv.server.types.rdb import Opcode, checksum_of
 
 _READ_BYTES: Final = 1 << 20

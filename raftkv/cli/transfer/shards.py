@@ -19,11 +19,11 @@ from raftkv.cli.transfer.rdb_reader import Command
 from raftkv.server.command_table import keys_of
 from raftkv.server.commands.admin.shard import ClusterView
 from raftkv.server.keyspace.databases import DATABASE_COUNT
-from raftkv.server.keyspace.ownership import ALL_SLOTS, SlotRanges
+from raftkv.server.keyspace.ownership import ALL_SLOTS, FIRST_SHARD, SlotRanges
 from raftkv.server.keyspace.slots import SLOT_COUNT, slot_of
 from raftkv.server.server import build_table
-from raftkv.server.slots.handover import NOT_SHARDED
-from raftkv.server.slots.table import FIRST_SHARD, is_partition
+from raftkv.server.slots.rules import NOT_SHARDED
+from raftkv.server.slots.table import is_partition
 
 #: `shards_in` reads its reply.
 ASK_SHARDS: Final = (b"RAFT", b"SHARDS")

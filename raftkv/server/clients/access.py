@@ -14,7 +14,7 @@ from raftkv.server.commands.specs import command
 from raftkv.server.resp.replies import CommandError, Error
 from raftkv.server.session.auth import find_user, hears_too_much, is_local, with_passwords
 from raftkv.server.session.session import Queued, Session
-from raftkv.server.slots.handover import NOT_SHARDED
+from raftkv.server.slots.rules import NOT_SHARDED
 
 #: Time to check subscriptions and waiting reads after a change of rights. That can't pause, so the clients
 #: whose turn comes later are disconnected instead.

@@ -22,20 +22,20 @@ from raftkv.server.clients import errors
 from raftkv.server.clients.access import UnconfirmedLogins, is_too_early
 from raftkv.server.clients.audit import Audit
 from raftkv.server.clients.blocked_keys import BlockedKeys
+from raftkv.server.clients.other_shards import OtherShards
 from raftkv.server.clients.pubsub import PubSub, PushBuffer
 from raftkv.server.clients.push import send_invalidation
-from raftkv.server.clients.redirects import Redirects
 from raftkv.server.clients.waiting import AwaitedReplies, Pause
 from raftkv.server.command_table import Awaited, CommandSpec, CommandTable, LateReply, Sliced
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.executor.callbacks import ServerCallbacks
 from raftkv.server.executor.executor import Executor
 from raftkv.server.export.exports import Exports
-from raftkv.server.keyspace.slots import slot_of
 from raftkv.server.resp.parser import Limits
 from raftkv.server.resp.replies import NO_CLUSTER, CommandError, Error, Reply, moved
 from raftkv.server.session.session import NodeView, Session
 from raftkv.server.session.tracking import TrackedKeys
+from raftkv.server.slots.rules import ONLY_CLUSTER_PORT, not_served, refusal_of_all
 
 log = logging.getLogger(__name__)
 
@@ -64,7 +64,6 @@ class ServerContext:
     # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
     __slots__ = (
         "_address_book",
-        "_blocked_releases_count",
         "_client_ports",
         "_deferred",
         "_served_ns",
@@ -88,11 +87,11 @@ class ServerContext:
         "long_bytes",
         "monitoring",
         "node",
+        "other_shards",
         "output_bytes",
         "parser_limits",
         "pause",
         "pubsub",
-        "redirects",
         "stall_end_ns",
         "table",
         "tick_ns",
@@ -112,6 +111,7 @@ class ServerContext:
         node: NodeView,
         address_book: AddressBook,
         pubsub: PubSub,
+        other_shards: OtherShards,
         exports: Exports,
         client_ports: Mapping[int, ClientPorts],
     ) -> None:
@@ -140,9 +140,7 @@ class ServerContext:
         #: The clients that have sent MONITOR, by id.
         self.monitoring: dict[int, PushBuffer] = {}
         self.blocked_keys = BlockedKeys(group, executor, self.is_overdue)
-        self.redirects = Redirects(node, group)
-        #: `SlotTable.releases_count` when the slots of blocked clients and subscribers were last checked.
-        self._blocked_releases_count: int | None = None
+        self.other_shards = other_shards
         self.unconfirmed_logins = UnconfirmedLogins(group)
         #: Bytes received from all clients and sent to them.
         self.input_bytes = 0
@@ -248,26 +246,33 @@ class ServerContext:
         """
         if session.is_standalone:
             return None
-        if slot is not None and self.redirects.is_elsewhere(slot):
-            return self.redirects.to_owner(session, slot)
+        ownership = self.executor.keyspace.ownership
+        if ownership and slot is not None and (elsewhere := self.other_shards.redirect(session, slot)):
+            return elsewhere
         if (leader := self.other_leader()) is None:
             return None
         tls_port = self._client_ports.get(leader.node_id, NO_PORTS).tls if session.connection.is_tls else 0
         if slot is None:  # clients note the slot in their maps, so it should be one of this shard
-            ownership = self.executor.keyspace.ownership
             slot = ownership.ranges[0][0] if ownership and ownership.ranges else 0
         return moved(slot, leader.host, tls_port or leader.port)
 
-    def on_slots_changed(self) -> None:
-        """Answer the clients that wait for a slot's new owner, or wait for released keys or channels."""
-        self.redirects.deliver_held()
-        table = self.executor.slot_table
-        if table is not None and table.releases_count != self._blocked_releases_count:
-            self._blocked_releases_count = table.releases_count
-            for session, slot in list(self.blocked_keys.slots.values()):
-                if refusal := self.redirects.refusal(session, slot):
-                    self.awaited.unblock(session.client_id, refusal)
-            self.pubsub.end_shard_channels(lambda channel: not self.redirects.is_served(slot_of(channel)))
+    def slot_refusal(self, session: Session, slot: int) -> Error | None:
+        """Return the error if the stored state keeps a client from a slot of its database, else None."""
+        ownership = self.executor.keyspace.ownership
+        if ownership is None:
+            return None
+        if session.db != 0:
+            return refusal_of_all(ownership)
+        if session.uses_standalone_rules:
+            return ONLY_CLUSTER_PORT
+        return None if ownership.has_slot(slot) else not_served(slot)
+
+    def on_slots_released(self) -> None:
+        """Unblock the clients and end the shard subscriptions whose slots this shard no longer serves."""
+        for session, slot in list(self.blocked_keys.slots.values()):
+            if refusal := self.slot_refusal(session, slot):
+                self.awaited.unblock(session.client_id, refusal)
+        self.pubsub.end_shard_channels(lambda channel: not self.executor.keyspace.serves(0, channel))
 
     def with_standalone_hint(self, session: Session, refusal: Error) -> Error:
         """Add this node's standalone port, if it has one, to the refusal of a request that only it accepts.
@@ -336,7 +341,7 @@ class ServerContext:
     @property
     def tick_due_ns(self) -> int:
         """When a waiting client next needs a tick."""
-        if self._watched or self._deferred or self.redirects.has_held:
+        if self._watched or self._deferred:
             return NOW_NS
         return min(self.awaited.tick_due_ns, self.pause.end_ns or NEVER_NS)
 

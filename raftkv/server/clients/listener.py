@@ -63,7 +63,7 @@ class Clients:
         self._reading_end_ns: int | None = None
         #: Set when the last connection is gone while closing.
         self._emptied = asyncio.Event()
-        self._shard_number = context.node.shards.number
+        self._shard_number = context.executor.keyspace.shard_number
         self.accepted_count = 0
         self.rejected_count = 0
 
@@ -74,7 +74,7 @@ class Clients:
             connection.adopt_limits()
 
     def adopt_shard(self, number: int) -> None:
-        """Close the standalone and Sentinel connections of a node that finds itself in a further shard."""
+        """Close the standalone and Sentinel connections once this node finds that it is not in shard 1."""
         if number == self._shard_number:
             return
         self._shard_number = number

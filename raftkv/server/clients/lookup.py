@@ -8,6 +8,7 @@ from typing import Final
 from raftkv.server.acl.permissions import User
 from raftkv.server.clients import errors
 from raftkv.server.clients.access import check_rights
+from raftkv.server.clients.other_shards import OtherShards
 from raftkv.server.clients.requests import common_command
 from raftkv.server.command_table import LOCAL, CommandSpec, CommandTable
 from raftkv.server.resp.replies import CommandError
@@ -27,6 +28,7 @@ class Lookup:
     """Finds the commands of one session's requests."""
 
     __slots__ = (
+        "_other_shards",
         "_session",
         "_state",
         "_table",
@@ -39,7 +41,8 @@ class Lookup:
         "resolve",
     )
 
-    def __init__(self, session: Session, table: CommandTable) -> None:
+    def __init__(self, session: Session, table: CommandTable, other_shards: OtherShards) -> None:
+        self._other_shards = other_shards
         self._session = session
         self._table = table if session.sentinel is None else session.sentinel.commands
         #: Like `CommandTable.resolve` and `CommandTable.known`, with the restrictions of the session.
@@ -55,7 +58,7 @@ class Lookup:
         #: True once a request was answered with -LOADING.
         self.has_refused_data = False
         #: True if the client has connected to a new shard, and has sent nothing since that knows its users.
-        self.predates_users = session.node.shards.settings_sync.awaits_first_copy
+        self.predates_users = other_shards.awaits_first_copy
         #: The fields of the session that `resolve` and `known` were chosen for.
         self._state: tuple[object, ...] | None = None
         self.update()
@@ -156,9 +159,7 @@ class Lookup:
 
     def _resolve_early(self, args: list[bytes]) -> CommandSpec:
         """Resolve a request of a client whose login was checked without the users of shard 1."""
-        if (
-            not self._session.node.shards.settings_sync.awaits_first_copy
-        ):  # `Clients.adopt_users` has let it stay
+        if not self._other_shards.awaits_first_copy:  # `Clients.adopt_users` has let it stay
             self.predates_users = False
             self.update()
             return self.resolve(args)

@@ -18,7 +18,6 @@ from raftkv.server.keyspace.events import Events
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.layout import CONFIG_VERSION_ROW, SETTINGS_END, SETTINGS_FIRST
 from raftkv.server.resp.replies import OK, Error, Reply, printable
-from raftkv.server.slots.shared import STORE_COPY, decode_copy, take_copy
 
 #: The writes that change users or settings. In a sharded cluster, only shard 1 runs them.
 SHARED_CHANGES: Final = frozenset({SET_USER, DELETE_USERS, STORE_SETTINGS, RESET_SETTINGS})
@@ -38,8 +37,8 @@ def load_events(settings: ServerSettings, newest: Keyspace) -> None:
 
 
 def setting_writes(settings: ServerSettings) -> list[CommandSpec]:
-    """Return the commands of CONFIG SET, RAFT CONFIG RESET and shards. They are in no transaction."""
-    handlers = {STORE_SETTINGS: _on_store, RESET_SETTINGS: _on_reset, STORE_COPY: _on_copy}
+    """Return the commands of CONFIG SET and RAFT CONFIG RESET. They are in no transaction."""
+    handlers = {STORE_SETTINGS: _on_store, RESET_SETTINGS: _on_reset}
     return [
         CommandSpec(name=name, arity=-2, flags=frozenset({"write"}), handler=partial(handler, settings))
         for name, handler in handlers.items()
@@ -56,12 +55,6 @@ def _on_reset(settings: ServerSettings, keyspace: Keyspace, args: list[bytes]) -
         if not is_known and keyspace.rows.get(SETTINGS_FIRST + name) is None:
             return Error(f"ERR the cluster has no setting '{printable(name)}'")
     return _change(settings, keyspace, dict.fromkeys(args[1:]))
-
-
-def _on_copy(settings: ServerSettings, keyspace: Keyspace, args: list[bytes]) -> Reply:
-    reply = take_copy(keyspace, decode_copy(args[1]))
-    load_events(settings, keyspace)
-    return reply
 
 
 def _change(settings: ServerSettings, keyspace: Keyspace, texts: Mapping[bytes, bytes | None]) -> Reply:

@@ -60,16 +60,12 @@ from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.cache import RecordCache
 from raftkv.server.keyspace.errors import ReadsDueKey, WrongType
 from raftkv.server.keyspace.events import messages_of
-from raftkv.server.keyspace.keyspace import NO_DEADLINE, Keyspace, Lookups
+from raftkv.server.keyspace.keyspace import NO_DEADLINE, UNSHARDED, Keyspace, Lookups, ShardStorage
 from raftkv.server.keyspace.ownership import SlotRanges, decode_ranges, minus, union
 from raftkv.server.keyspace.watch import KeyListeners, MovedSlots
 from raftkv.server.resp.replies import CommandError, Error, Reply
 from raftkv.server.session.session import Session, split_context
-from raftkv.server.slots.handover import STEP_COMMAND
-from raftkv.server.slots.purge import Purge
-from raftkv.server.slots.repair import REPAIR_COMMAND
 from raftkv.server.slots.rules import shard_refusal
-from raftkv.server.slots.table import read_table, shared_version
 from raftkv.server.stats import CallCounts
 from raftkv.server.types.collections import Hash
 
@@ -97,22 +93,23 @@ class Executor:
         timer_ns: Callable[[], int] = int,
         hooks: NodeHooks = NO_HOOKS,
         reader: RowReader | None = None,
-        cluster_id: bytes | None = None,
+        shard_storage: ShardStorage = UNSHARDED,
+        internal_writes: Iterable[CommandSpec] = (),
     ) -> None:
         """Continue from the state in the store. With the default `timer_ns`, no time passes.
 
         Commands and splices read the stored rows through `reader`. By default, that is the store itself.
+        `internal_writes` are the commands that features submit, and that clients can't send.
         """
         self._store = store
         self._reader = reader or store
         self._settings = settings
-        #: That of this node's Raft group.
-        self._cluster_id = cluster_id
+        self._shard_storage = shard_storage
         self._random = random
         self._timer_ns = timer_ns
         #: The commands that nodes submit: those of clients, and internal ones.
         self.commands = CommandTable(
-            [*commands, _EXEC, STEP_COMMAND, REPAIR_COMMAND, *setting_writes(settings), *USER_WRITES]
+            [*commands, _EXEC, *internal_writes, *setting_writes(settings), *USER_WRITES]
         )
         self.users = Users()
         self.counts = CallCounts()
@@ -140,13 +137,9 @@ class Executor:
         self.keyspace = self._make_keyspace(WriteBatch(self._reader), self._overlay.covers)
         #: The newest state. None unless this node has made entries since it applied one of another term.
         self._newest: Keyspace | None = None
-        #: These two belong to the last newest state.
+        #: It belongs to the last newest state.
         self._eviction = Eviction(self.keyspace, self._settings)
-        self._purge = Purge(self.keyspace)
-        #: That of the stored state. None unless the cluster is sharded.
-        self.slot_table = read_table(self.keyspace)
-        #: Also None until a new shard has copied the users and settings.
-        self.shared_version = shared_version(self.keyspace, self.slot_table)
+        self._shard_storage.load(self.keyspace)
         self._runner: Runner | None = None
         #: The entries that are applied and not stored yet.
         self._unstored: list[tuple[Layer, Changes]] = []
@@ -170,16 +163,11 @@ class Executor:
             random=self._random,
             timer_ns=self._timer_ns,
             is_outdated=is_outdated,
-            is_shard=self._settings.config.shard > 0,
-            repair_reason=self._repair_reason,
+            shard_storage=self._shard_storage,
             reply_bytes_max=int(self._settings.config.reply_bytes_max),
         )
         keyspace.advance(applied.index, applied.log_time_ms)
         return keyspace
-
-    def _repair_reason(self, keyspace: Keyspace) -> str:
-        table = read_table(keyspace)
-        return "" if table is None else table.repair_reason(self._cluster_id or b"")
 
     def reload(self) -> None:
         self._open()
@@ -238,7 +226,6 @@ class Executor:
         if self._newest is None:
             self._newest = self._make_keyspace(self._overlay.pending, None)
             self._eviction = Eviction(self._newest, self._settings)
-            self._purge = Purge(self._newest)
             load_events(self._settings, self._newest)
         return self._newest
 
@@ -266,7 +253,7 @@ class Executor:
         return (
             self._eviction.has_work
             or keyspace.lazy_free.has_any()
-            or self._purge.find_work()
+            or self._shard_storage.find_abandoned_rows(keyspace)
             or bool(keyspace.due_keys(time_ms, 1) or keyspace.due_hashes(time_ms, 1))
         )
 
@@ -286,7 +273,7 @@ class Executor:
         _remove_due_fields(keyspace, count_max)
         self._eviction.catch_up(count_max)
         keyspace.lazy_free.clear(count_max)
-        self._purge.run(count_max)
+        self._shard_storage.purge(keyspace, count_max)
 
     def end_entry(self, entry_id: EntryId, *, has_backlog: bool = False) -> tuple[Changes, int]:
         if not has_backlog:
@@ -374,7 +361,7 @@ class Executor:
                 load_settings(self._settings, keyspace, stored.puts)
             keyspace.reload_import()
         if layout.SLOT_TABLE_ROW in stored.puts or (
-            self.slot_table and layout.CONFIG_VERSION_ROW in stored.puts
+            keyspace.ownership and layout.CONFIG_VERSION_ROW in stored.puts
         ):
             self._load_slot_table(entries, stored)
         flushes_count = sum(first[0] == layout.KEYS for first, _ in stored.ranges)
@@ -383,12 +370,10 @@ class Executor:
         return len(stored.ranges)
 
     def _load_slot_table(self, entries: list[tuple[Layer, Changes]], stored: Layer) -> None:
-        before = self.slot_table
         ownership = self.keyspace.ownership
-        table = self.slot_table = read_table(self.keyspace)
-        self.shared_version = shared_version(self.keyspace, table)
+        has_stopped_or_resumed = self._shard_storage.load(self.keyspace)
         self.keyspace.reload_slots()
-        if before and table and (table.stop, table.cluster_id) != (before.stop, before.cluster_id):
+        if has_stopped_or_resumed:
             self.listeners.notify_all()
         elif ownership and ownership.is_serving and (slots := _moved_slots(ownership.ranges, entries)):
             self.listeners.notify_moved(MovedSlots(slots, self.keyspace, stored))

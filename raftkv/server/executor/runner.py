@@ -42,7 +42,6 @@ from raftkv.server.resp.replies import (
 )
 from raftkv.server.session.session import split_context
 from raftkv.server.slots.rules import NO_TABLE, ONLY_FIRST_SHARD, shard_refusal
-from raftkv.server.slots.shared import is_further_shard
 
 log = logging.getLogger(__name__)
 
@@ -95,14 +94,14 @@ class Runner:
         """Run the first commands until the entry is full, at least one. Return the replies."""
         keyspace = self._keyspace
         commands = sub_batch.commands
-        is_sharded = keyspace.ownership is not None
+        ownership = keyspace.ownership
         db, is_standalone, self._protocol, acl_version = split_context(
-            sub_batch.context, is_sharded=is_sharded
+            sub_batch.context, is_sharded=ownership is not None
         )
         if (user := self._users.find(keyspace, acl_version)) is None:
             return [RIGHTS_CHANGED] * len(commands)
-        if is_sharded and is_standalone and is_further_shard(keyspace):  # the client's node had no table yet
-            return [ONLY_FIRST_SHARD] * len(commands)
+        if ownership and is_standalone and ownership.has_table and not ownership.is_first_shard:
+            return [ONLY_FIRST_SHARD] * len(commands)  # the client's node had no table yet
         self.scripts.user = user
         self.scripts.is_standalone = keyspace.is_standalone = is_standalone
         if keyspace.db != db:
@@ -192,7 +191,7 @@ class Runner:
     ) -> Error | None:
         if spec.name in SHARED_CHANGES and not ownership.has_table:
             return NO_TABLE
-        if spec.name in SHARED_CHANGES and is_further_shard(self._keyspace):
+        if spec.name in SHARED_CHANGES and not ownership.is_first_shard:
             return _NOT_FIRST_SHARD  # the client's node had no table yet
         return shard_refusal(ownership, spec, args, db=db, is_standalone=self.scripts.is_standalone)
 

@@ -177,7 +177,7 @@ class Caller(asyncio.Transport):
     def _check_slot(self, args: Sequence[bytes]) -> None:
         """Raise HttpRefusal if the command's keys are in another shard."""
         slot = self.slot_of(args)
-        if slot is not None and self.server.clients.context.redirects.is_elsewhere(slot):
+        if slot is not None and self.server.shards.redirects.is_elsewhere(slot):
             raise self.redirect(self.server.shards.map.owner_of(slot), f"the slot {slot}")
 
     def redirect(self, number: int, what: str) -> HttpRefusal:

@@ -18,7 +18,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from random import Random
-from typing import Final, TypeVar
+from typing import Final, Protocol, TypeVar
 
 from raftkv.engine.storage.overlay import Undo, WriteBatch
 from raftkv.server.keyspace import layout
@@ -102,6 +102,53 @@ class History:
         self.has_flush = False
 
 
+class ShardStorage(Protocol):
+    """What keyspaces and their executor leave to the sharding feature, which alone knows the slot table."""
+
+    def identify(self, keyspace: Keyspace) -> tuple[int, str]:
+        """Return `Ownership.shard` and `Ownership.repair_reason` of a state. (0, "") without shards."""
+
+    def load(self, stored: Keyspace) -> bool:
+        """Adopt the stored slot table. Return True if the shard was just stopped or repaired."""
+
+    def flush(self, newest: Keyspace) -> None:
+        """Delete all keys of database 0, which is selected. Raises CommandError if a move needs them."""
+
+    def note_renamed(self, newest: Keyspace, key: bytes) -> None:
+        """Handle a key that has just got this name. Its pages are still in the slot of its first name."""
+
+    def find_abandoned_rows(self, newest: Keyspace) -> bool:
+        """Look for rows of slots that the shard neither serves nor moves. Return True if there are any."""
+
+    def purge(self, newest: Keyspace, count_max: int) -> None:
+        """Delete up to `count_max` abandoned rows."""
+
+
+class _Unsharded:
+    """The `ShardStorage` of a single group, which has all slots."""
+
+    def identify(self, _keyspace: Keyspace) -> tuple[int, str]:
+        return 0, ""
+
+    def load(self, _stored: Keyspace) -> bool:
+        return False
+
+    def flush(self, newest: Keyspace) -> None:
+        newest.flush_db()
+
+    def note_renamed(self, _newest: Keyspace, _key: bytes) -> None:
+        """Do nothing, because no move can separate a key from its pages."""
+
+    def find_abandoned_rows(self, _newest: Keyspace) -> bool:
+        return False
+
+    def purge(self, _newest: Keyspace, _count_max: int) -> None:
+        """Do nothing, because no slot ever leaves."""
+
+
+UNSHARDED: Final[ShardStorage] = _Unsharded()
+
+
 class Keyspace:
     """All databases of one group. Most methods are about the selected database, `db`.
 
@@ -116,10 +163,8 @@ class Keyspace:
         "_expiries",
         "_field_expiries",
         "_is_outdated",
-        "_is_shard",
         "_lasting_string",
         "_physical_db",
-        "_repair_reason",
         "_shards",
         "_version_offset",
         "cache",
@@ -144,6 +189,7 @@ class Keyspace:
         "random",
         "reply_bytes_max",
         "rows",
+        "shard_storage",
         "sizes",
         "string_bytes_max",
         "timer_ns",
@@ -161,15 +207,12 @@ class Keyspace:
         random: Random,
         timer_ns: Callable[[], int],
         is_outdated: Callable[[bytes], bool] | None = None,
-        is_shard: bool = False,
-        repair_reason: Callable[[Keyspace], str] = lambda _keyspace: "",
+        shard_storage: ShardStorage = UNSHARDED,
         reply_bytes_max: int = sys.maxsize,
     ) -> None:
         """Open the state after the log entry `index`.
 
-        The stored state needs `is_outdated`, which tells if a row may differ in the newest state. With
-        `is_shard`, a state without a slot table serves no slots instead of all. Neither does a shard's
-        state for which `repair_reason` returns a text.
+        The stored state needs `is_outdated`, which tells if a row may differ in the newest state.
         """
         self.rows = pending
         self.cache = cache
@@ -177,8 +220,7 @@ class Keyspace:
         self.random = random
         self.timer_ns = timer_ns
         self._is_outdated = is_outdated
-        self._is_shard = is_shard
-        self._repair_reason = repair_reason
+        self.shard_storage = shard_storage
         self.database_map = DatabaseMap(pending)
         self.index = index
         self.now_ms = 0
@@ -257,13 +299,15 @@ class Keyspace:
         owned = rows.get(layout.OWNED_SLOTS_ROW)
         #: None unless the cluster is sharded. Callers must not use keys of database 0 that it lacks.
         self.ownership: Ownership | None = None
-        if owned is not None or self._is_shard:
+        shard, repair_reason = self.shard_storage.identify(self)
+        if owned is not None or shard:
             ranges = decode_ranges(owned) if owned else ()
             self.ownership = Ownership(
                 ranges,
                 self.database_map.of(0),
+                shard=shard,
                 has_table=owned is not None,
-                repair_reason=self._repair_reason(self),
+                repair_reason=repair_reason,
             )
         mirror = owned and rows.get(layout.MIRROR_ROW)
         #: Two prefixes of page keys. Changes of pages with the first are repeated with the second.
@@ -273,6 +317,11 @@ class Keyspace:
         self.lazy_free = LazyFreeQueue(rows, self.ownership)
         self._version_offset = layout.unpack_version_offset(rows.get(layout.VERSION_OFFSET_ROW))
         self.advance(self.index, self.now_ms)
+
+    @property
+    def shard_number(self) -> int:
+        """The number of the shard that has this state. 0 without shards."""
+        return 0 if self.ownership is None else self.ownership.shard
 
     def serves(self, db: int, key: bytes) -> bool:
         """False if the key belongs to another shard. Only database 0 is sharded."""

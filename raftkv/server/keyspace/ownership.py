@@ -16,6 +16,9 @@ from raftkv.server.keyspace.slots import SLOT_COUNT, slot_of
 #: Sorted ranges [first, end) of slots, which neither overlap nor touch.
 SlotRanges = tuple[tuple[int, int], ...]
 
+#: This shard keeps the list of all shards, the users and settings, and the databases 1 to 15.
+FIRST_SHARD: Final = 1
+
 ALL_SLOTS: Final[SlotRanges] = ((0, SLOT_COUNT),)
 
 decode_ranges: Final = msgpack.Decoder(SlotRanges).decode
@@ -49,11 +52,30 @@ def common(ranges: SlotRanges, others: SlotRanges) -> SlotRanges:
 class Ownership:
     """The slots of database 0 that a shard serves in one state. It never changes."""
 
-    __slots__ = ("_mask", "has_table", "is_restored", "is_serving", "physical_db", "ranges", "repair_reason")
+    __slots__ = (
+        "_mask",
+        "has_table",
+        "is_first_shard",
+        "is_restored",
+        "is_serving",
+        "physical_db",
+        "ranges",
+        "repair_reason",
+        "shard",
+    )
 
     def __init__(
-        self, ranges: SlotRanges, physical_db: int, *, has_table: bool = True, repair_reason: str = ""
+        self,
+        ranges: SlotRanges,
+        physical_db: int,
+        *,
+        shard: int = FIRST_SHARD,
+        has_table: bool = True,
+        repair_reason: str = "",
     ) -> None:
+        #: The shard's number, by its slot table or else by the setting `shard`.
+        self.shard = shard
+        self.is_first_shard = shard == FIRST_SHARD
         #: False in a group that only has the setting `shard`. It may replace a shard whose data is lost.
         self.has_table = has_table
         #: Why the shard waits for a repair, such as "was restored or recovered". "" if it does not.

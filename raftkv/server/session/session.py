@@ -18,6 +18,7 @@ from raftkv.server.acl.users import Users
 from raftkv.server.command_table import Awaited, CommandSpec, CommandTable, Sliced
 from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.keyspace.ownership import FIRST_SHARD
 from raftkv.server.keyspace.watch import KeyListeners, Watch
 from raftkv.server.resp.replies import Reply
 from raftkv.server.session.subscriptions import PubSubView, Subscriptions
@@ -53,14 +54,6 @@ class ConfigNotWritten(Exception):
 
 class SharingView(Protocol):
     """The users and settings of a sharded cluster. `shards.settings_sync` implements it."""
-
-    @property
-    def is_further_shard(self) -> bool:
-        """True in a shard other than shard 1."""
-
-    @property
-    def awaits_first_copy(self) -> bool:
-        """True in a new shard, until this node has stored the users of shard 1."""
 
     def pass_change(
         self, session: Session, command: list[bytes], on_done: Callable[[ChangeOutcome | str], None]
@@ -453,7 +446,7 @@ class Session:
     def is_at_wrong_shard(self) -> bool:
         """True for a client of a standalone or Sentinel port of another shard than shard 1."""
         has_such_port = self.sentinel is not None or (self.is_standalone and not self.is_http)
-        return has_such_port and self.node.shards.settings_sync.is_further_shard
+        return has_such_port and self.node.keyspace.shard_number > FIRST_SHARD
 
     @property
     def uses_standalone_rules(self) -> bool:

@@ -18,6 +18,7 @@ from raftkv.server.executor.executor import Executor
 from raftkv.server.resp.replies import Error, Reply
 from raftkv.server.shards.writer import StepWriter
 from raftkv.server.slots.handover import Examine
+from raftkv.server.slots.storage import StoredShard
 from raftkv.server.slots.table import SlotTable
 
 _RETRY_NS: Final = 100_000_000
@@ -26,10 +27,16 @@ _ID_SUFFIX_BYTES: Final = 8
 
 class Examiner:
     def __init__(
-        self, group: Group, executor: Executor, writer: StepWriter, random_bytes: Callable[[int], bytes]
+        self,
+        group: Group,
+        executor: Executor,
+        shard: StoredShard,
+        writer: StepWriter,
+        random_bytes: Callable[[int], bytes],
     ) -> None:
         self._group = group
         self._executor = executor
+        self._shard = shard
         self._writer = writer
         self._random_bytes = random_bytes
         #: By the number of the witness: the steps that wait for a leader.
@@ -44,7 +51,7 @@ class Examiner:
             self.advance()
 
     def _contradicts(self, step: Examine) -> bool:
-        table = self._executor.slot_table
+        table = self._shard.table
         if table is None or table.stop is not None:
             return False
         return step.proof_in(self._executor.keyspace, table, self._group.now_ms()) is not None

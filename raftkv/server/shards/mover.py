@@ -22,6 +22,7 @@ from raftkv.server.shards.writer import StepWriter
 from raftkv.server.slots.handover import Cancel, Finish, Relayed, Release
 from raftkv.server.slots.map import ShardReport, SlotMap
 from raftkv.server.slots.pieces import LOG_BYTES, SCANNED, Piece, is_complete, is_full, make_piece
+from raftkv.server.slots.storage import StoredShard
 from raftkv.server.slots.table import CopyPosition, Move, Outgoing, slots_text
 
 log = logging.getLogger(__name__)
@@ -86,13 +87,16 @@ class Mover:
         settings: ServerSettings,
         group: Group,
         executor: Executor,
+        shard: StoredShard,
         slot_map: SlotMap,
         links: Links,
+        *,
         writer: StepWriter,
     ) -> None:
         self._settings = settings
         self._group = group
         self._executor = executor
+        self._shard = shard
         self._map = slot_map
         self._links = links
         self._writer = writer
@@ -143,7 +147,7 @@ class Mover:
             began_ms=group.now_ms(),
         )
         version = self._executor.cluster_version
-        shared = self._executor.shared_version
+        shared = self._shard.shared_version
         request = Transfer(table.cluster_id, target_id, version, outgoing.is_released, piece, shared)
         timeout_ms = _ANSWER_MS + sum(len(row or b"") for row in piece.rows.values()) // _BYTES_PER_MS
         self._is_waiting = True

@@ -8,11 +8,12 @@ from typing import Any
 
 from raftkv.engine.config.addresses import join_address
 from raftkv.server.commands.admin.shard import NO_LEADER, ClusterView, ShardState
+from raftkv.server.keyspace.ownership import FIRST_SHARD
 from raftkv.server.keyspace.slots import SLOT_COUNT
 from raftkv.server.monitoring.report import NodeReport
 from raftkv.server.monitoring.verdict import GroupStatus, Health, Refusal, judge
 from raftkv.server.slots.rules import INIT_OR_REPAIR, repair_advice
-from raftkv.server.slots.table import FIRST_SHARD, SharedVersion, count_slots, slots_text
+from raftkv.server.slots.table import SharedVersion, count_slots, slots_text
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,6 +14,7 @@ from raftkv.server.slots.handover import Drop, Relayed, decode_receipt
 from raftkv.server.slots.map import SlotMap
 from raftkv.server.slots.pieces import growth_bytes
 from raftkv.server.slots.shared import includes
+from raftkv.server.slots.storage import StoredShard
 from raftkv.server.slots.table import Move
 
 #: A copy is dropped after this time without a piece.
@@ -26,12 +27,14 @@ class Receiver:
         settings: ServerSettings,
         group: Group,
         executor: Executor,
+        shard: StoredShard,
         slot_map: SlotMap,
         writer: StepWriter,
     ) -> None:
         self._settings = settings
         self._group = group
         self._executor = executor
+        self._shard = shard
         self._map = slot_map
         self._writer = writer
         #: When the last piece of the incoming move arrived, or this node had no such move to watch.
@@ -44,7 +47,7 @@ class Receiver:
         if (refusal := self._refusal(transfer)) is not None:
             answer(refusal)
             return
-        if self._executor.slot_table and piece.move == self._executor.slot_table.incoming:
+        if self._shard.table and piece.move == self._shard.table.incoming:
             self._active_ns = group.deadline_clock.now_ns
         if piece.is_last:
             group.log_clock.raise_to(piece.time_ms)
@@ -58,7 +61,7 @@ class Receiver:
         self._writer.submit(Relayed(piece.move.source, transfer.source_cluster_id, piece), on_reply)
 
     def _refusal(self, transfer: Transfer) -> RequestRefused | RequestFailed | None:
-        table = self._executor.slot_table
+        table = self._shard.table
         move = transfer.piece.move
         if table is None or not self._group.is_serving:
             return RequestFailed("the node does not lead it")
@@ -73,7 +76,7 @@ class Receiver:
             return RequestRefused(
                 f"its cluster version is {version}, not {transfer.cluster_version}; end the upgrade"
             )
-        if not includes(self._executor.shared_version, transfer.shared):
+        if not includes(self._shard.shared_version, transfer.shared):
             return RequestFailed("it lacks the newest users and cluster settings; it must reach shard 1")
         if self._executor.keyspace.is_importing:
             return RequestRefused("it takes part in an import")
@@ -87,7 +90,7 @@ class Receiver:
 
     def advance(self) -> None:
         """Drop the copy of an abandoned move. It would keep all other moves from this shard."""
-        table = self._executor.slot_table
+        table = self._shard.table
         now_ns = self._group.deadline_clock.now_ns
         if table is None or table.incoming is None or not self._group.is_serving:
             self._active_ns = now_ns

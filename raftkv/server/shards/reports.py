@@ -23,11 +23,13 @@ from raftkv.engine.transport.handshake import Address
 from raftkv.raft.types import NOBODY
 from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.executor.executor import Executor
+from raftkv.server.keyspace.ownership import FIRST_SHARD
 from raftkv.server.shards.examiner import Examiner
 from raftkv.server.shards.messages import Answer, AskReport, Links, OnAnswer, Reports, RequestFailed, Stamp
 from raftkv.server.slots.map import ShardReport, SlotMap
 from raftkv.server.slots.proofs import as_witness
-from raftkv.server.slots.table import FIRST_SHARD, SlotTable
+from raftkv.server.slots.storage import StoredShard
+from raftkv.server.slots.table import SlotTable
 
 log = logging.getLogger(__name__)
 
@@ -65,6 +67,7 @@ class ReportExchange:
         settings: ServerSettings,
         group: Group,
         executor: Executor,
+        shard: StoredShard,
         slot_map: SlotMap,
         links: Links,
         *,
@@ -76,6 +79,7 @@ class ReportExchange:
         self._settings = settings
         self._group = group
         self._executor = executor
+        self._shard = shard
         self._map = slot_map
         self._links = links
         self._examiner = examiner
@@ -181,7 +185,7 @@ class ReportExchange:
         table = self._map.own_table
         if table is None or group.leader_id == NOBODY:
             return None
-        return group.core.current_term, group.leader_id, table.revision, self._executor.shared_version
+        return group.core.current_term, group.leader_id, table.revision, self._shard.shared_version
 
     def _choose(self, number: int, failures_count: int) -> Address | None:
         """Return the next node of a shard to ask. Followers come first, because leaders have more to do."""

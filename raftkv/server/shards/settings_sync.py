@@ -24,6 +24,7 @@ from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.server.executor.cluster_settings import SHARED_CHANGES
 from raftkv.server.executor.executor import Executor
 from raftkv.server.keyspace.layout import USERS_FIRST
+from raftkv.server.keyspace.ownership import FIRST_SHARD
 from raftkv.server.resp.replies import Error, Reply, unknown_outcome
 from raftkv.server.session.auth import default_user, required_digest
 from raftkv.server.session.session import NodeView, Session
@@ -41,7 +42,7 @@ from raftkv.server.shards.writer import NOT_TAKEN, StepWriter
 from raftkv.server.slots.map import SlotMap
 from raftkv.server.slots.removal import removed_text
 from raftkv.server.slots.shared import STORE_COPY, ChangeOutcome, SharedCopy, includes, make_copy
-from raftkv.server.slots.table import FIRST_SHARD
+from raftkv.server.slots.storage import StoredShard
 
 log = logging.getLogger(__name__)
 
@@ -61,6 +62,7 @@ class SettingsSync:
         node: NodeView,
         group: Group,
         executor: Executor,
+        shard: StoredShard,
         slot_map: SlotMap,
         links: Links,
         *,
@@ -70,6 +72,7 @@ class SettingsSync:
         self._node = node
         self._group = group
         self._executor = executor
+        self._shard = shard
         self._map = slot_map
         self._links = links
         self._writer = writer
@@ -80,14 +83,6 @@ class SettingsSync:
         self._is_passing = False
 
     # -- the client's node ------------------------------------------------------------------
-
-    @property
-    def is_further_shard(self) -> bool:
-        return self._node.shards.number > FIRST_SHARD
-
-    @property
-    def awaits_first_copy(self) -> bool:
-        return self._executor.shared_version is None and self.is_further_shard
 
     def pass_change(
         self, session: Session, command: list[bytes], on_done: Callable[[ChangeOutcome | str], None]
@@ -127,14 +122,12 @@ class SettingsSync:
         if isinstance(reply, Error):
             return ChangeOutcome.of_error(reply)
         numbers = tuple(shard.number for shard in self._map.shard_list.shards)
-        return ChangeOutcome(
-            reply if isinstance(reply, int) else None, self._executor.shared_version, numbers
-        )
+        return ChangeOutcome(reply if isinstance(reply, int) else None, self._shard.shared_version, numbers)
 
     def lagging(self, outcome: ChangeOutcome) -> list[int]:
         versions = {number: report.shared for number, report in self._map.reports.items()}
         versions[FIRST_SHARD] = outcome.version
-        versions[self._map.own_number] = self._executor.shared_version
+        versions[self._map.own_number] = self._shard.shared_version
         numbers = (each for each in outcome.shard_numbers if each not in self._map.shard_list.removed)
         return [each for each in numbers if not includes(versions.get(each), outcome.version)]
 
@@ -168,8 +161,9 @@ class SettingsSync:
 
         So even a follower that lags gives a new shard every change whose reply did not wait for that shard.
         """
-        version = self._executor.shared_version
-        if self.is_further_shard or version is None or self._map.shard_list.find(request.shard) is None:
+        version = self._shard.shared_version
+        is_first_shard = self._map.own_number == FIRST_SHARD
+        if not is_first_shard or version is None or self._map.shard_list.find(request.shard) is None:
             answer(RequestFailed("the node does not list this shard yet"))
         else:
             answer(make_copy(self._executor.keyspace, version, is_first=request.is_first))
@@ -201,7 +195,7 @@ class SettingsSync:
             )
 
     def _on_copy(self, answer: Answer) -> None:
-        if isinstance(answer, SharedCopy) and not includes(self._executor.shared_version, answer.version):
+        if isinstance(answer, SharedCopy) and not includes(self._shard.shared_version, answer.version):
             command = [STORE_COPY, msgpack.encode(answer)]
             self._writer.submit_command(command, 0, partial(self._on_stored, answer))
         else:

@@ -10,7 +10,7 @@ None of this runs before the node has a slot table or the setting `shard`.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -23,6 +23,7 @@ from raftkv.engine.storage.threads import Loop
 from raftkv.engine.transport.listener import NO_CALLERS
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.server.executor.executor import Executor
+from raftkv.server.keyspace.ownership import FIRST_SHARD
 from raftkv.server.resp.replies import Error, Reply
 from raftkv.server.session.auth import required_digest
 from raftkv.server.session.session import NodeView, Session
@@ -45,6 +46,7 @@ from raftkv.server.shards.messages import (
 from raftkv.server.shards.mover import Mover
 from raftkv.server.shards.publisher import Publisher, Subscribers
 from raftkv.server.shards.receiver import Receiver
+from raftkv.server.shards.redirects import Redirects
 from raftkv.server.shards.reports import ReportExchange
 from raftkv.server.shards.settings_sync import SettingsSync
 from raftkv.server.shards.writer import StepWriter
@@ -54,7 +56,8 @@ from raftkv.server.slots.relocation import read_relocation
 from raftkv.server.slots.removal import claims_without, removed_text
 from raftkv.server.slots.repair import RepairStep, repair_command
 from raftkv.server.slots.rules import needs_repair, repair_advice
-from raftkv.server.slots.table import FIRST_SHARD, ListedShard, ShardList, SlotTable
+from raftkv.server.slots.storage import StoredShard
+from raftkv.server.slots.table import ListedShard, ShardList, SlotTable
 
 log = logging.getLogger(__name__)
 
@@ -101,8 +104,10 @@ class Shards:
         node: NodeView,
         group: Group,
         executor: Executor,
+        stored: StoredShard,
         links: Links,
         loop: Loop,
+        *,
         subscribers: Subscribers,
     ) -> None:
         """Raises DataDirRefused if the state is of another shard."""
@@ -110,17 +115,19 @@ class Shards:
         self._node = node
         self._group = group
         self._executor = executor
+        self.stored = stored
         self._links = links
         self._loop = loop
         self.map = SlotMap()
         self._writer = StepWriter(group, loop, Session(0, node, last_command=b"raft|shard"))
-        self._mover = Mover(settings, group, executor, self.map, links, self._writer)
-        self._receiver = Receiver(settings, group, executor, self.map, self._writer)
-        self._examiner = Examiner(group, executor, self._writer, node.random_bytes)
+        self._mover = Mover(settings, group, executor, stored, self.map, links, writer=self._writer)
+        self._receiver = Receiver(settings, group, executor, stored, self.map, self._writer)
+        self._examiner = Examiner(group, executor, stored, self._writer, node.random_bytes)
         self._reports = ReportExchange(
             settings,
             group,
             executor,
+            stored,
             self.map,
             links,
             examiner=self._examiner,
@@ -129,9 +136,13 @@ class Shards:
             on_news=self._advance,
         )
         self.settings_sync = SettingsSync(
-            node, group, executor, self.map, links, writer=self._writer, reports=self._reports
+            node, group, executor, stored, self.map, links, writer=self._writer, reports=self._reports
         )
         self.publisher = Publisher(node, self.map, links, subscribers)
+        self.redirects = Redirects(node, group, executor, self.map)
+        self._release_listeners: list[Callable[[], None]] = []
+        #: `SlotTable.releases_count` when the release listeners were last called.
+        self._releases_count: int | None = None
         self._listeners: list[Callable[[], None]] = []
         self._limited_log = RateLimitedLog(log, interval_ms=_LOG_INTERVAL_MS, clock_ns=group.clock.now_ns)
         self._cache: dict[str, tuple[object, bytes]] = {}
@@ -152,13 +163,17 @@ class Shards:
         """Call `listener` whenever the map may have changed."""
         self._listeners.append(listener)
 
+    def add_release_listener(self, listener: Callable[[], None]) -> None:
+        """Call `listener` for the first slot table, and whenever the shard has stopped serving some slots."""
+        self._release_listeners.append(listener)
+
     def on_table_stored(self) -> None:
         """Handle a change of the slot table, or of the shared rows. Raises DataDirRefused."""
         self._adopt_table()
         self._loop.call_soon(self._advance)
 
     def _adopt_table(self) -> None:
-        table = self._executor.slot_table
+        table = self.stored.table
         self._check_settings()
         before = self.map.own_table
         self.move_stats.on_table(before, table)
@@ -205,7 +220,7 @@ class Shards:
     @property
     def replaces_first_shard(self) -> bool:
         expected_id = self._reports.expected_first_id
-        return self._executor.slot_table is None and expected_id not in (b"", self._node.status().cluster_id)
+        return self.stored.table is None and expected_id not in (b"", self._node.status().cluster_id)
 
     def on_tick(self) -> None:
         if self._executor.keyspace.ownership is not None:
@@ -214,8 +229,9 @@ class Shards:
 
     @property
     def tick_due_ns(self) -> int:
-        """Only a move and a relocation need more ticks than a resting node has."""
-        return NOW_NS if self._mover.progress is not None or self._has_strays else NEVER_NS
+        """Only a move, a relocation and held replies need more ticks than a resting node has."""
+        is_busy = self._mover.progress is not None or self._has_strays or self.redirects.has_held
+        return NOW_NS if is_busy else NEVER_NS
 
     def _relocate(self) -> None:
         """As the leader of a new shard 1, take a step of `slots.relocation`. One per tick spares clients."""
@@ -243,6 +259,12 @@ class Shards:
             self._reports.refuse_held(RequestFailed(f"it {repair_advice(reason)}"))
         else:
             self._talk_to_shards()
+        self.redirects.deliver_held()
+        table = self.stored.table
+        if table is not None and table.releases_count != self._releases_count:
+            self._releases_count = table.releases_count
+            for listener in self._release_listeners:
+                listener()
         for listener in self._listeners:
             listener()
 
@@ -285,13 +307,13 @@ class Shards:
 
     def listed_as(self, number: int) -> ListedShard:
         report = report_of(self._node.status())
-        table = self._executor.slot_table
+        table = self.stored.table
         cluster_id = report.cluster_id if table is None else table.id_in(report.cluster_id)
         return ListedShard(number, cluster_id, tuple(each.node for each in report.members))
 
     def _keep_listed(self) -> None:
         """As the leader, take the next step towards a stored list that has this shard's current members."""
-        table = self._executor.slot_table
+        table = self.stored.table
         number = self.number
         own = self.listed_as(number)
         newest = self.map.shard_list
@@ -323,7 +345,7 @@ class Shards:
             self._warn_unregistered(f"shard 1 can't be asked: {failure}")
 
     def removals(self) -> dict[int, FinishRemoval | str]:
-        table = self._executor.slot_table
+        table = self.stored.table
         if table is None or table.shard != FIRST_SHARD:
             return dict.fromkeys(self.map.shard_list.leaving, "shard 1 has not removed it yet")
         reported = [report.table for report in self.map.reports.values() if report.table]
@@ -347,6 +369,20 @@ class Shards:
         text = f"the list of shards lacks this shard, or its current nodes: {reason}"
         self._limited_log.warn("unregistered", text, extra={"event": "shard_unregistered"})
 
+    # -- OtherShards ------------------------------------------------------------------------
+
+    @property
+    def awaits_first_copy(self) -> bool:
+        return self.stored.shared_version is None and self.number > FIRST_SHARD
+
+    def redirect(self, session: Session, slot: int) -> Error | None:
+        return self.redirects.to_owner(session, slot) if self.redirects.is_elsewhere(slot) else None
+
+    def redirect_refused(
+        self, session: Session, replies: Sequence[Reply], deliver: Callable[[list[Reply]], None]
+    ) -> Sequence[Reply] | None:
+        return self.redirects.resolve(session, replies, deliver) if Error in map(type, replies) else replies
+
     # -- for commands -----------------------------------------------------------------------
 
     def submit(self, step: Step, on_reply: Callable[[Reply], None]) -> None:
@@ -356,7 +392,7 @@ class Shards:
         self._writer.submit_command(repair_command(self.listed_as(self.number), step), 0, on_reply)
 
     def own_report(self) -> ShardReport:
-        table = self._executor.slot_table
+        table = self.stored.table
         if table is not None and table.shard != FIRST_SHARD:
             # Only the list of shard 1 is news.
             table = replace(table, shard_list=ShardList(table.shard_list.revision))
@@ -364,15 +400,14 @@ class Shards:
         return replace(
             report_of(self._node.status()),
             table=table,
-            shared=self._executor.shared_version,
+            shared=self.stored.shared_version,
             keys_count=sum(count.keys for count in counts),
             size_bytes=sum(count.size_bytes for count in counts),
         )
 
     @property
     def number(self) -> int:
-        table = self._executor.slot_table
-        return self._node.settings.config.shard if table is None else table.shard
+        return self._executor.keyspace.shard_number
 
     @property
     def sent_rows_count(self) -> int:

@@ -29,17 +29,16 @@ from raftkv.server.command_table import CommandSpec
 from raftkv.server.config.settings import SHARDS_MAX
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.keyspace import Keyspace
-from raftkv.server.keyspace.ownership import ALL_SLOTS, SlotRanges, common, minus, union
+from raftkv.server.keyspace.ownership import ALL_SLOTS, FIRST_SHARD, SlotRanges, common, minus, union
 from raftkv.server.keyspace.slots import SLOT_COUNT
 from raftkv.server.resp.replies import OK, CommandError, Error, Reply, try_again
 from raftkv.server.slots import removal
 from raftkv.server.slots.pieces import Piece, row_ranges, with_db
 from raftkv.server.slots.proofs import NEW_MS, find_proof
 from raftkv.server.slots.relocation import begin_relocation, read_relocation, relocate
-from raftkv.server.slots.rules import needs_repair
+from raftkv.server.slots.rules import NOT_SHARDED, needs_repair
 from raftkv.server.slots.shared import has_own_rows
 from raftkv.server.slots.table import (
-    FIRST_SHARD,
     Claim,
     CopyPosition,
     Ended,
@@ -61,10 +60,6 @@ from raftkv.server.slots.table import (
 #: Number of ended moves that a table remembers.
 _ENDED_MAX: Final = 16
 
-NOT_SHARDED: Final = Error(
-    "ERR this cluster has no shards yet; run `raftkv shard init`. But if it replaces a lost shard 1, give its"
-    " nodes the setting `shard = 1`, and run `raftkv shard repair`"
-)
 INIT_OF_REPLACEMENT: Final = Error(
     "ERR other shards know another group at these addresses as shard 1; run `raftkv shard repair` to replace"
     " it. For a new cluster, first stop those shards, and restart these nodes"

@@ -15,9 +15,8 @@ from msgspec import Struct
 
 from raftkv.engine.config.addresses import join_address
 from raftkv.engine.status import MemberStatus, NodeStatus
-from raftkv.server.keyspace.ownership import SlotRanges
+from raftkv.server.keyspace.ownership import FIRST_SHARD, SlotRanges
 from raftkv.server.slots.table import (
-    FIRST_SHARD,
     Claim,
     ListedShard,
     ShardList,

@@ -20,8 +20,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raftkv.server.keyspace.ownership import SlotRanges, mask_of
-from raftkv.server.slots.table import FIRST_SHARD, Claim, Proof, SlotTable
+from raftkv.server.keyspace.ownership import FIRST_SHARD, SlotRanges, mask_of
+from raftkv.server.slots.table import Claim, Proof, SlotTable
 
 #: A shard 1 that stays alone counts as new for so long after `init`.
 NEW_MS: Final = 24 * 3_600_000

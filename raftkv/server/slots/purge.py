@@ -21,18 +21,16 @@ def abandoned_slots(table: SlotTable, owned: SlotRanges) -> SlotRanges:
 
 
 class Purge:
-    """Purges the newest state, and lives as long as that. Range deletes would slow all later reads."""
+    """Purges the newest state row by row. Range deletes would slow all later reads."""
 
-    def __init__(self, keyspace: Keyspace) -> None:
-        self._keyspace = keyspace
-        #: `_ranges` was made for this one. Each change of the table gives the keyspace another.
+    def __init__(self) -> None:
+        #: `_ranges` was made for this object. Each keyspace has its own, and a new one for each table.
         self._ownership: Ownership | None = None
         #: The ranges that may still have rows. The next one is last.
         self._ranges: list[Range] = []
 
-    def find_work(self) -> bool:
+    def find_work(self, keyspace: Keyspace) -> bool:
         """Skip the ranges that are empty. Return True if rows are left."""
-        keyspace = self._keyspace
         if keyspace.ownership is not self._ownership:
             self._ownership = keyspace.ownership
             table = read_table(keyspace)
@@ -42,11 +40,10 @@ class Purge:
             self._ranges.pop()
         return bool(self._ranges)
 
-    def run(self, count_max: int) -> None:
+    def run(self, keyspace: Keyspace, count_max: int) -> None:
         """Delete up to `count_max` rows."""
-        keyspace = self._keyspace
         read_bytes = 0
-        while self.find_work():
+        while self.find_work(keyspace):
             keyspace.db = 0
             first, end = self._ranges.pop()
             for row_key, row in keyspace.rows.scan(first, end):

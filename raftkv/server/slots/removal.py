@@ -16,8 +16,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from raftkv.server.keyspace.ownership import FIRST_SHARD
 from raftkv.server.resp.replies import CommandError, Error
-from raftkv.server.slots.table import FIRST_SHARD, Claim, ShardList, SlotTable, newest_claims
+from raftkv.server.slots.table import Claim, ShardList, SlotTable, newest_claims
 
 
 def with_leaving(shard_list: ShardList, number: int) -> ShardList:

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from raftkv.server.command_table import CommandSpec
 from raftkv.server.keyspace.keyspace import Keyspace
-from raftkv.server.keyspace.ownership import ALL_SLOTS, SlotRanges, minus, union
+from raftkv.server.keyspace.ownership import ALL_SLOTS, FIRST_SHARD, SlotRanges, minus, union
 from raftkv.server.keyspace.slots import SLOT_COUNT
 from raftkv.server.resp.replies import CommandError, Error, Reply, try_again
 from raftkv.server.slots.handover import has_rows, with_list
@@ -33,7 +33,6 @@ from raftkv.server.slots.relocation import begin_relocation, read_relocation
 from raftkv.server.slots.removal import removed_text
 from raftkv.server.slots.shared import SharedCopy, has_functions, make_copy, replace_shared_rows
 from raftkv.server.slots.table import (
-    FIRST_SHARD,
     Claim,
     ListedShard,
     Replacement,

@@ -31,6 +31,10 @@ _REPAIR_END: Final = "; it serves nothing until you run `raftkv shard repair`"
 INIT_OR_REPAIR: Final = (
     "run `raftkv shard init` if the cluster is new, or `raftkv shard repair` if this replaces a lost shard 1"
 )
+NOT_SHARDED: Final = Error(
+    "ERR this cluster has no shards yet; run `raftkv shard init`. But if it replaces a lost shard 1, give its"
+    " nodes the setting `shard = 1`, and run `raftkv shard repair`"
+)
 NO_TABLE: Final = Error(f"ERR this shard has no slot table yet, and serves nothing; {INIT_OR_REPAIR}")
 #: The slot table is a part of the state. Without it, a node can't even tell whether the cluster has shards.
 TABLE_DAMAGED: Final = loading("this node is damaged, and does not know the slots; ask another node")

@@ -24,11 +24,9 @@ from msgspec.structs import replace
 from raftkv.engine.transport.handshake import CLUSTER_ID_BYTES
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.layout import CONFIG_VERSION_ROW, OWNED_SLOTS_ROW, POSITION_ROW, SLOT_TABLE_ROW
-from raftkv.server.keyspace.ownership import ALL_SLOTS, SlotRanges, decode_ranges, union
+from raftkv.server.keyspace.ownership import ALL_SLOTS, FIRST_SHARD, SlotRanges, decode_ranges, union
 from raftkv.server.keyspace.slots import SLOT_COUNT
 
-#: This shard keeps the list of all shards.
-FIRST_SHARD: Final = 1
 #: The `repair_reason` of a table in another Raft group than its own.
 RESTORED: Final = "was restored or recovered"
 
@@ -269,11 +267,6 @@ def _claims_of(by_slot: list[tuple[int, int, bool]]) -> tuple[Claim, ...]:
     return tuple(claims)
 
 
-class _TableStart(Struct, array_like=True):
-    shard: int
-
-
-_decode_start: Final = msgpack.Decoder(_TableStart).decode
 decode_table: Final = msgpack.Decoder(SlotTable).decode
 decode_position: Final = msgpack.Decoder(CopyPosition).decode
 
@@ -288,12 +281,6 @@ def shared_version(keyspace: Keyspace, table: SlotTable | None) -> SharedVersion
     if table is None or table.shard != FIRST_SHARD:
         return None if table is None else table.copied
     return SharedVersion(table.cluster_id, int.from_bytes(keyspace.rows.get(CONFIG_VERSION_ROW) or b""))
-
-
-def read_shard_number(keyspace: Keyspace) -> int:
-    """Return 0 if there is no table. Requests call this, so it decodes only the first field."""
-    row = keyspace.rows.get(SLOT_TABLE_ROW)
-    return 0 if row is None else _decode_start(row).shard
 
 
 def write_table(keyspace: Keyspace, table: SlotTable, owned: SlotRanges | None = None) -> None:

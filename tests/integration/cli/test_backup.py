@@ -17,7 +17,7 @@ from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.storage.errors import SnapshotRefused
 from raftkv.engine.storage.state.snapshots import Snapshot
 from raftkv.raft.types import ProtocolError
-from raftkv.server.slots.handover import NOT_SHARDED
+from raftkv.server.slots.rules import NOT_SHARDED
 from tests.integration.cli.command import raftkv
 from tests.support.wire import Decoder, bulk
 from tests.unit.engine.storage.states import snapshot_at

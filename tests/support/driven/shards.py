@@ -91,7 +91,7 @@ class Shards:
         assert self.ask(1, "RAFT SHARD INIT") == [b"OK"]
         self.run_until(lambda: all(len(self.table(each).shard_list.shards) == count for each in self.numbers))
         nodes = [node for cluster in self.clusters for node in cluster.nodes.values()]
-        self.run_until(lambda: all(node.executor.shared_version for node in nodes))
+        self.run_until(lambda: all(node.server.shards.stored.shared_version for node in nodes))
 
     def __getitem__(self, number: int) -> Cluster:
         return self.clusters[number - 1]
@@ -109,7 +109,7 @@ class Shards:
 
     def table(self, number: int) -> SlotTable:
         """Return the stored table of a shard's leader."""
-        return self.leader(number).server.executor.slot_table or SlotTable(number, b"", ())
+        return self.leader(number).server.shards.stored.table or SlotTable(number, b"", ())
 
     def settle(self) -> None:
         for _ in range(10_000):

@@ -303,7 +303,7 @@ def _raft(report: InfoReport) -> Fields:
     raft = status.raft
     yield "raft_cluster_id", status.cluster_id.hex()
     yield "raft_node_id", status.node_id
-    if number := report.node.shards.number:
+    if number := report.node.keyspace.shard_number:
         yield "raft_shard", number
     state = "removed" if status.is_removed else "damaged" if health.damage else "up"
     yield "raft_state", "lost" if raft.has_lost_state else state

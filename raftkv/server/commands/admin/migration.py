@@ -33,7 +33,8 @@ from raftkv.server.resp.replies import (
     unknown_outcome,
 )
 from raftkv.server.session.session import Session
-from raftkv.server.slots.handover import NOT_SHARDED, Cancel, Start
+from raftkv.server.slots.handover import Cancel, Start
+from raftkv.server.slots.rules import NOT_SHARDED
 from raftkv.server.slots.table import Move, SlotTable
 
 #: SETSLOT MIGRATING replies after this time, even if the move has not ended.

@@ -189,7 +189,7 @@ def _ids(node_ids: Iterable[int]) -> str:
 def on_members(session: Session, _args: list[bytes]) -> Reply:
     """Describe every member in a map, sorted by id. This node is included even if it was removed."""
     status = session.cluster_status()
-    shard = session.node.shards.number
+    shard = session.node.keyspace.shard_number
     rows = []
     for member in status.members:
         snapshot = member.snapshot

@@ -41,11 +41,12 @@ def node_report(node: NodeView, asking: Session | None = None) -> NodeReport:
         for member in status.members
     ]
     running = import_state(node.keyspace)
-    repair_reason = node.shards.repair_reason
+    ownership = node.keyspace.ownership
+    repair_reason = "" if ownership is None else ownership.repair_reason
     return NodeReport(
         node_id=status.node_id,
         cluster_id=status.cluster_id.hex(),
-        shard=node.shards.number,
+        shard=node.keyspace.shard_number,
         release=__version__,
         pid=process.pid,
         role=role_name(raft.role),

@@ -26,22 +26,14 @@ from raftkv.server.command_table import Awaited, integer_of
 from raftkv.server.commands.admin.membership import check_leader
 from raftkv.server.commands.data.scan import read_slot
 from raftkv.server.commands.specs import command
-from raftkv.server.keyspace.ownership import SlotRanges, union
+from raftkv.server.keyspace.ownership import FIRST_SHARD, SlotRanges, union
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, CommandError, Error, Reply, unknown_outcome
 from raftkv.server.session.session import NodeView, Session
-from raftkv.server.slots.handover import (
-    INIT_OF_REPLACEMENT,
-    NOT_SHARDED,
-    BeginRemoval,
-    Cancel,
-    Create,
-    Start,
-    Step,
-)
+from raftkv.server.slots.handover import INIT_OF_REPLACEMENT, BeginRemoval, Cancel, Create, Start, Step
 from raftkv.server.slots.relocation import Relocation, read_relocation
 from raftkv.server.slots.repair import AskShared, AskSurvey, RepairStep, read_step
-from raftkv.server.slots.rules import TABLE_DAMAGED, refusal_of_all
-from raftkv.server.slots.table import FIRST_SHARD, Ended, Move, Outgoing, SharedVersion
+from raftkv.server.slots.rules import NOT_SHARDED, TABLE_DAMAGED, refusal_of_all
+from raftkv.server.slots.table import Ended, Move, Outgoing, SharedVersion
 
 #: The reason of a move that an operator has cancelled.
 CANCELLED: Final = "it was cancelled"

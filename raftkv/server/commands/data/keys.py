@@ -17,8 +17,6 @@ from raftkv.server.keyspace.layout import ABSENT, STRING, TYPE_NAMES, Found
 from raftkv.server.keyspace.pages import ENCODING_BITS, ENCODINGS, head_of
 from raftkv.server.resp.integers import parse_integer
 from raftkv.server.resp.replies import NO_SUCH_KEY, OK, SYNTAX_ERROR, CommandError, Error, Reply, Simple
-from raftkv.server.slots.handover import flush_shard
-from raftkv.server.slots.relocation import note_renamed
 from raftkv.server.slots.rules import ONLY_CLUSTER_PORT
 from raftkv.server.types.collections import copy_pages
 
@@ -65,7 +63,7 @@ def on_rename(keyspace: Keyspace, args: list[bytes]) -> Reply:
         return NO_SUCH_KEY
     if key != new_key:
         keyspace.move(key, new_key, to_db=keyspace.db)
-        note_renamed(keyspace, new_key)
+        keyspace.shard_storage.note_renamed(keyspace, new_key)
     return OK
 
 
@@ -77,7 +75,7 @@ def on_renamenx(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if keyspace.find(new_key) is not None:
         return 0
     keyspace.move(key, new_key, to_db=keyspace.db)
-    note_renamed(keyspace, new_key)
+    keyspace.shard_storage.note_renamed(keyspace, new_key)
     return 1
 
 
@@ -241,7 +239,7 @@ def on_flushall(keyspace: Keyspace, args: list[bytes]) -> Reply:
             with keyspace.selecting(db):
                 keyspace.flush_db()
     else:
-        flush_shard(keyspace)
+        keyspace.shard_storage.flush(keyspace)
     return OK
 
 
@@ -250,7 +248,7 @@ def on_flushdb(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if keyspace.ownership is None or keyspace.db != 0:
         keyspace.flush_db()
     else:
-        flush_shard(keyspace)
+        keyspace.shard_storage.flush(keyspace)
     return OK
 
 

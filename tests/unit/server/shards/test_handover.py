@@ -333,7 +333,7 @@ def a_node_that_lags_behind_the_position_makes_no_piece() -> None:
     shards.ask(1, set_all("new"))
     gate.let_pass(3)
     position = read_position(shards.leader(2).server.keyspace)
-    sent = lagging.executor.slot_table.outgoing
+    sent = lagging.server.shards.stored.table.outgoing
     assert pieces.make_piece(lagging.server.keyspace, sent, position, lagging.core.applied_entries) is None
 
 

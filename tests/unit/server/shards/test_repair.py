@@ -12,7 +12,6 @@ from msgspec import json, structs
 from raftkv.cli.repair import effects_of
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.raft.types import NOBODY, EntryId, HardState
-from raftkv.server.executor.executor import Executor
 from raftkv.server.keyspace.ownership import ALL_SLOTS, minus
 from raftkv.server.keyspace.slots import slot_of
 from raftkv.server.shards.shards import Shards as NodeShards
@@ -22,7 +21,7 @@ from raftkv.server.slots.map import SlotMap
 from raftkv.server.slots.repair import Fence, RepairRefused, Settle, Survey
 from raftkv.server.slots.rules import needs_repair
 from raftkv.server.slots.shared import SharedCopy
-from raftkv.server.slots.table import RESTORED, newest_claims
+from raftkv.server.slots.table import RESTORED, SlotTable, newest_claims
 from tests.support.driven.cluster import Cluster, Node
 from tests.support.driven.parts import DrivenDisk, StallingRows
 from tests.support.driven.shards import Gate, Shards, texts
@@ -365,7 +364,7 @@ _RELAYS_ALL = (handover._on_step, "sender.cluster_id != step.cluster_id", "False
 VARIANTS: list[tuple[Callable[[], None], Change]] = [
     (
         a_restored_shard_never_serves_a_slot_that_it_has_given_away,
-        (Executor._repair_reason, "table is None", "True"),
+        (SlotTable.repair_reason, "else RESTORED", "else ''"),
     ),
     (
         a_copy_does_not_know_the_original_before_its_repair,

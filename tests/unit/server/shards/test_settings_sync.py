@@ -72,8 +72,8 @@ def add_shard(shards: Shards, **settings: Any) -> Cluster:
 
 
 def copy_of(node: Node) -> SharedCopy:
-    assert node.executor.shared_version is not None
-    return make_copy(node.server.keyspace, node.executor.shared_version, is_first=False)
+    assert node.server.shards.stored.shared_version is not None
+    return make_copy(node.server.keyspace, node.server.shards.stored.shared_version, is_first=False)
 
 
 def deliver(shards: Shards, number: int, *copies: SharedCopy) -> None:
@@ -86,7 +86,9 @@ def deliver(shards: Shards, number: int, *copies: SharedCopy) -> None:
 
 def assert_equal_everywhere(shards: Shards) -> None:
     shards.heal()
-    shards.run_until(lambda: len({node.executor.shared_version for node in nodes_of(shards)}) == 1)
+    shards.run_until(
+        lambda: len({node.server.shards.stored.shared_version for node in nodes_of(shards)}) == 1
+    )
     rows = [copy_of(node).rows for node in nodes_of(shards)]
     assert rows == [rows[0]] * len(rows)
 

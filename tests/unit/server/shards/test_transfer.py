@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from raftkv.server.slots.handover import NOT_SHARDED
+from raftkv.server.slots.rules import NOT_SHARDED
 from tests.support.driven.cluster import single_node
 from tests.support.driven.shards import Gate, Shards
 

@@ -11,14 +11,13 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftkv.engine.group.group import Group
+from raftkv.server.executor.executor import Executor
 from raftkv.server.resp.replies import Error, Reply, cluster_down, moved, try_again
 from raftkv.server.session.session import NodeView, Session
-from raftkv.server.slots.map import report_of
+from raftkv.server.slots.map import SlotMap, report_of
 from raftkv.server.slots.rules import (
     ONLY_CLUSTER_PORT,
     needs_repair,
-    not_served,
-    refusal_of_all,
     unserved_slot,
 )
 
@@ -40,9 +39,11 @@ class _Held:
 class Redirects:
     """The redirects between shards of one node's clients."""
 
-    def __init__(self, node: NodeView, group: Group) -> None:
+    def __init__(self, node: NodeView, group: Group, executor: Executor, slot_map: SlotMap) -> None:
         self._node = node
         self._group = group
+        self._executor = executor
+        self._map = slot_map
         self._held: list[_Held] = []
 
     @property
@@ -54,37 +55,24 @@ class Redirects:
         return not (self.is_served(slot) or self.is_in_transit(slot) or self._node.is_damaged)
 
     def is_served(self, slot: int) -> bool:
-        ownership = self._node.keyspace.ownership
+        ownership = self._executor.keyspace.ownership
         return ownership is None or ownership.has_slot(slot)
-
-    def refusal(self, session: Session, slot: int) -> Error | None:
-        """Return the error if the stored state keeps a client from a slot of its database, else None."""
-        ownership = self._node.keyspace.ownership
-        if ownership is None:
-            return None
-        if session.db != 0:
-            return refusal_of_all(ownership)
-        if session.uses_standalone_rules:
-            return ONLY_CLUSTER_PORT
-        return None if self.is_served(slot) else not_served(slot)
 
     def is_in_transit(self, slot: int) -> bool:
         """True if the map names this shard, but its stored state does not serve the slot."""
-        slot_map = self._node.shards.map
-        return not self.is_served(slot) and slot_map.owner_of(slot) == slot_map.own_number != 0
+        return not self.is_served(slot) and self._map.owner_of(slot) == self._map.own_number != 0
 
     def to_owner(self, session: Session, slot: int) -> Error:
         """Return MOVED with a slot's master, or another error if the slot is in transit or has no owner."""
         if self.is_in_transit(slot):
             return _STILL_MOVING
-        slot_map = self._node.shards.map
         if self.is_served(slot):  # it has arrived since the request was refused
             report = report_of(self._node.status())
-        elif (found := slot_map.report_for(slot_map.owner_of(slot))) is not None:
+        elif (found := self._map.report_for(self._map.owner_of(slot))) is not None:
             report = found
         else:
-            reason = self._node.shards.repair_reason
-            return needs_repair(reason) if reason else _NO_OWNER
+            ownership = self._executor.keyspace.ownership
+            return needs_repair(ownership.repair_reason) if ownership and ownership.is_restored else _NO_OWNER
         node = report.master.node
         return moved(slot, node.host, node.port_for(is_tls=session.connection.is_tls))
 
@@ -92,8 +80,6 @@ class Redirects:
         self, session: Session, replies: Sequence[Reply], deliver: Callable[[list[Reply]], None]
     ) -> Sequence[Reply] | None:
         """Return replies with MOVED for the slots that are not served. None if `deliver` gets them later."""
-        if Error not in map(type, replies):
-            return replies
         slots = {slot for slot in map(unserved_slot, replies) if slot is not None}
         if not any(map(self.is_in_transit, slots)):
             return self._redirected(session, replies)
