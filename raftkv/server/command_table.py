@@ -277,6 +277,18 @@ Trait = Literal[
     "needs_master",  # names the master on a Sentinel port, so it waits for the end of an election
     "declares_writes",  # runs a script that may declare that it does not write
     "wraps",  # ONCE: its last arguments are a write; see `CommandSpec.wrapped`
+    "only_reads",  # changes nothing, although it lacks "readonly": no log entry, and no line in the audit log
+    "no_touch",  # a read that does not count as a use of its keys (redis LOOKUP_NOTOUCH)
+    "brief",  # its cost does not grow with its data, although it lacks "fast"; it is timed only in samples
+    # A new shard answers it before it has the cluster's users. Probes and tools need such commands, and
+    # clients don't repeat those that set up a connection.
+    "for_new_shards",
+    # A read of one key whose reply can be long, and depends on neither the clock nor chance. It runs once
+    # for all clients that send the same request at the same time.
+    "shares_replies",
+    # In a script, its collections stay open for later calls. The handler must reach values only through
+    # `types.collections` and `types.elements`, and may refuse a request only before its first change.
+    "keeps_open",
 ]
 #: Position of the name of the command that ONCE wraps.
 WRAPPED_AT: Final = 3
@@ -286,10 +298,6 @@ _COMPOUND_TRAITS: Final[frozenset[Trait]] = frozenset(
 )
 #: The group "cluster" of Redis's commands.
 _OF_CLUSTER: Final = frozenset({b"cluster", b"asking", b"readonly", b"readwrite"})
-#: These only read, though Redis does not flag them so.
-_READ_SCRIPTS: Final = frozenset(
-    {b"script|exists", b"script|show", b"function|list", b"function|stats", b"function|dump"}
-)
 _NO_SUBCOMMANDS: Final[Mapping[bytes, CommandSpec]] = MappingProxyType({})
 
 
@@ -323,8 +331,8 @@ class CommandSpec:
     #: Only for ONCE: the spec of the command that it runs. The table derives a spec of ONCE for each command,
     #: so the keys, the rights and the slot of a request include those of the wrapped one.
     wrapped: CommandSpec | None = None
-    #: Only for READ: True if equal requests get equal replies from one state, and these can be long.
-    shares_replies: bool = False
+    #: Runs instead if a script calls the command.
+    script_form: CommandSpec | None = None
     #: True if the arguments may hold a password. The slow log hides them (redis redactClientCommandArgument).
     has_secrets: bool = False
     #: Without the "@".
@@ -384,7 +392,7 @@ class CommandSpec:
 
     @property
     def may_write(self) -> bool:
-        is_readonly = "readonly" in self.flags or self.name in _READ_SCRIPTS
+        is_readonly = "readonly" in self.flags or "only_reads" in self.traits
         return self.route is WRITE or (self.route is SCRIPT and not is_readonly)
 
     @property

@@ -14,12 +14,6 @@ from raftkv.server.session.session import Session
 
 log = logging.getLogger(__name__)
 
-#: The commands with the flag "admin" that only read. All others are logged, unless they are refused.
-_READS: Final = frozenset(
-    b"acl|dryrun acl|getuser acl|list acl|users client|list cluster|count-failure-reports cluster|replicas"
-    b" cluster|getslotmigrations cluster|slaves config|get latency|doctor latency|graph latency|histogram"
-    b" latency|history latency|latest module|list monitor slowlog|get slowlog|len".split()
-)
 #: Commands that are only logged with one of these first arguments.
 _CHANGING_WORDS: Final = {
     b"acl|log": {b"reset"},
@@ -61,7 +55,7 @@ class Audit:
     def on_command(self, session: Session, spec: CommandSpec, args: list[bytes]) -> None:
         """Log a command with the flag "admin" that was not refused, unless it only reads."""
         words = _CHANGING_WORDS.get(spec.name)
-        if spec.name in _READS or (words and words.isdisjoint(map(bytes.lower, args[2:3]))):
+        if "only_reads" in spec.traits or (words and words.isdisjoint(map(bytes.lower, args[2:3]))):
             return
         shown = bytearray(spec.name.upper().replace(b"|", b" "))
         for arg in _without_secrets(spec, args[1 + spec.name.count(b"|") :]):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
 
 from raftkv.server.acl.permissions import User
 from raftkv.server.clients import errors
@@ -15,13 +14,6 @@ from raftkv.server.resp.replies import CommandError
 from raftkv.server.session.auth import must_authenticate
 from raftkv.server.session.session import Session
 from raftkv.server.slots.rules import ONLY_FIRST_SHARD
-
-#: What a new shard answers besides logins: the requests of probes, `raftkv status` and `raftkv shard list`,
-#: and those that set up a connection. Redis answers these while it loads, so clients don't repeat them.
-_FOR_NEW_SHARDS: Final = frozenset(
-    b"ping info role cluster|info cluster|myid cluster|nodes raft|info raft|members raft|shards"
-    b" client|setinfo client|tracking readonly".split()
-)
 
 
 class Lookup:
@@ -165,7 +157,7 @@ class Lookup:
             return self.resolve(args)
         spec = self._table.resolve(args)
         is_for_tools = spec.name == b"raft|shard" and args[2].lower() in (b"survey", b"repair", b"initstate")
-        if not ("no_auth" in spec.flags or spec.name in _FOR_NEW_SHARDS or is_for_tools):
+        if not ("no_auth" in spec.flags or "for_new_shards" in spec.traits or is_for_tools):
             raise CommandError(errors.NEW_SHARD)
         if "no_auth" not in spec.flags and must_authenticate(self._session):
             raise CommandError(errors.NOT_AUTHENTICATED)

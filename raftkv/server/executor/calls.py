@@ -8,7 +8,6 @@ from typing import Any, Final
 from raftkv.engine.storage.overlay import LimitExceeded
 from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.server.command_table import READ, CommandSpec, Sliced, keys_of
-from raftkv.server.commands.data.sort import SORTS_IN_SCRIPTS
 from raftkv.server.executor.notifications import add_events
 from raftkv.server.keyspace.errors import ReadsDueKey, StringTooLong, WrongType
 from raftkv.server.keyspace.keyspace import Keyspace, finish
@@ -17,16 +16,6 @@ from raftkv.server.resp.replies import STRING_TOO_LONG, WRONG_TYPE, CommandError
 
 log = logging.getLogger(__name__)
 
-#: The commands that leave their collections open in a script. Their handlers reach values only through
-#: `types.collections` and `types.elements`, and refuse a request only before their first change.
-KEEP_OPEN: Final = frozenset(
-    b"""hset hmset hsetnx hdel hincrby hincrbyfloat hget hmget hexists hlen hstrlen
-    sadd srem sismember smismember scard
-    zadd zincrby zrem zremrangebyrank zremrangebyscore zremrangebylex zpopmin zpopmax zscore zmscore zcard
-    zcount zlexcount zrank zrevrank zrange zrevrange zrangebyscore zrevrangebyscore zrangebylex zrevrangebylex
-    lpush rpush lpop rpop lmove rpoplpush ltrim lrem llen lindex
-    xadd xtrim xlen""".split()
-)
 #: Open collections hold what their commands have read and added. They are closed after this much
 #: `Keyspace.work`, which bounds their memory, and the changes that the limit of a write has not seen yet.
 OPEN_WORK_MAX: Final = 1 << 20
@@ -69,14 +58,14 @@ def run_call(keyspace: Keyspace, spec: CommandSpec, args: list[bytes]) -> Reply:
 def run_in_script(keyspace: Keyspace, spec: CommandSpec, args: list[bytes]) -> Reply:
     """Like `run_call`, but collections may stay open. The script has to close them, or be undone."""
     opened = keyspace.opened
-    if spec.name not in KEEP_OPEN or keyspace.events:  # events are derived from the rows of each command
+    if "keeps_open" not in spec.traits or keyspace.events:  # events need the rows of each command
         # Close them before the command begins. Otherwise its undo would include their changes.
         if opened.by_key and spec.keys.first and "movablekeys" not in spec.flags:
             for key in keys_of(spec, args):
                 opened.close(key)
         elif opened.by_key:
             opened.close_all()
-        return run_call(keyspace, SORTS_IN_SCRIPTS.get(spec.name, spec), args)
+        return run_call(keyspace, spec.script_form or spec, args)
     if keyspace.work > opened.work_end:
         opened.close_all()
         opened.work_end = keyspace.work + OPEN_WORK_MAX

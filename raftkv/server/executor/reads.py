@@ -165,7 +165,7 @@ class ReadRunner:
         self, session: Session, spec: CommandSpec, args: list[bytes], clock_ms: int
     ) -> Reply | Sliced:
         """Run a request. Encode its reply if that is a container, to learn its size. Raises ReadsDueKey."""
-        is_shared = spec.shares_replies and session.is_touching
+        is_shared = "shares_replies" in spec.traits and session.is_touching
         request = (session.db, session.protocol, clock_ms, *args) if is_shared else ()
         if request and (shared := self._shared.get(request)) is not None:
             self._executor.lookups.count += 1

@@ -25,11 +25,6 @@ _KEYS_MAX: Final = 500
 _INTERVAL_NS: Final = 50_000_000
 #: Longer keys are not reported.
 _KEY_BYTES_MAX: Final = 4096
-#: The reads that don't count as a use of their keys (redis LOOKUP_NOTOUCH).
-_NOT_TOUCHING: Final = frozenset(
-    b"""exists type ttl pttl expiretime pexpiretime watch memory|usage
-    object|encoding object|freq object|idletime object|refcount""".split()
-)
 
 _Database = Annotated[int, msgspec.Meta(ge=0, lt=DATABASE_COUNT)]
 
@@ -59,7 +54,7 @@ class UsedKeys:
             if not session.is_touching:
                 continue
             for spec, args in read.task_requests or zip(cycle(read.specs), read.requests):
-                if spec.name in _NOT_TOUCHING:
+                if "no_touch" in spec.traits:
                     continue
                 for key in keys_of(spec, args):
                     if len(self._keys) == _KEYS_MAX:

@@ -3,7 +3,7 @@
 Calling a wrapper and reading the clock twice takes as long as a GET, and adding to a histogram as long again.
 So not every command is measured all the time:
 
-* Commands whose cost grows with their data (not flagged "fast", nor in `_BRIEF`) are always measured,
+* Commands whose cost grows with their data (neither "fast" nor "brief") are always measured,
   but only to detect slow ones.
 * The others, which are most of the traffic, are always measured only if the slow log's threshold is below a
   millisecond.
@@ -37,11 +37,6 @@ _NEVER_NS: Final = 1 << 63
 _REDACTED: Final = b"(redacted)"
 #: Endings of the names of secret settings.
 _SECRET_ENDINGS: Final = (b"pass", b"secret", b"auth")
-#: Commands without the flag "fast" whose cost does not grow with their data.
-_BRIEF: Final = frozenset(
-    b"set setex psetex rename scan randomkey flushall flushdb info wait waitaof"
-    b" bgsave bgrewriteaof shutdown".split()
-)
 
 
 class Stopwatch:
@@ -64,7 +59,7 @@ class Stopwatch:
             if spec.acl_categories:  # the state machine's internal command has none
                 self._sampled_specs[spec.name] = measured = self._measured(spec)
                 # A container is included for its subcommands.
-                is_brief = "fast" in spec.flags or spec.name in _BRIEF
+                is_brief = "fast" in spec.flags or "brief" in spec.traits
                 self._usual_specs[spec.name] = spec if is_brief else measured
         self._tables.append(table)
         table.exchange(self._sampled_specs if self._is_sampling else self._usual_specs)

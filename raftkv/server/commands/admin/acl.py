@@ -126,15 +126,17 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "acl",
         command("acl|cat", -2, on_cat, _FOR_ALL),
         command("acl|deluser", -3, on_deluser, _ADMIN, traits=["changes_users"]),
-        command("acl|dryrun", -4, on_dryrun, _ADMIN, has_secrets=True, traits=["needs_catch_up"]),
+        command(
+            "acl|dryrun", -4, on_dryrun, _ADMIN, has_secrets=True, traits=["needs_catch_up", "only_reads"]
+        ),
         command("acl|genpass", -2, on_genpass, _FOR_ALL),
-        command("acl|getuser", 3, on_getuser, _ADMIN, traits=["needs_catch_up"]),
-        command("acl|list", 2, on_list, _ADMIN, traits=["needs_catch_up"]),
+        command("acl|getuser", 3, on_getuser, _ADMIN, traits=["needs_catch_up", "only_reads"]),
+        command("acl|list", 2, on_list, _ADMIN, traits=["needs_catch_up", "only_reads"]),
         command("acl|load", 2, lambda *_: _NO_FILE, _ADMIN),
         command("acl|log", -2, on_log, _ADMIN),
         command("acl|save", 2, lambda *_: _NO_FILE, _ADMIN),
         command("acl|setuser", -3, on_setuser, _ADMIN, has_secrets=True, traits=["changes_users"]),
-        command("acl|users", 2, on_users, _ADMIN, traits=["needs_catch_up"]),
+        command("acl|users", 2, on_users, _ADMIN, traits=["needs_catch_up", "only_reads"]),
         command("acl|whoami", 2, lambda session, _: session.user.name, _FOR_ALL),
     ),
 )

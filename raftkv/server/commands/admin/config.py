@@ -174,7 +174,9 @@ def on_rewrite(session: Session, _args: list[bytes]) -> Reply:
 COMMANDS: tuple[CommandSpec, ...] = (
     container(
         "config",
-        command("config|get", -3, on_get, "admin noscript loading stale", traits=["needs_catch_up"]),
+        command(
+            "config|get", -3, on_get, "admin noscript loading stale", traits=["needs_catch_up", "only_reads"]
+        ),
         command("config|set", -4, on_set, "admin noscript loading stale", traits=["changes_config"]),
         command("config|resetstat", 2, on_resetstat, "admin noscript loading stale"),
         command("config|rewrite", 2, on_rewrite, "admin noscript loading stale"),

@@ -187,18 +187,22 @@ def on_slowlog_reset(session: Session, _args: list[bytes]) -> Reply:
 COMMANDS: tuple[CommandSpec, ...] = (
     container(
         "latency",
-        command("latency|doctor", 2, on_doctor, "admin noscript loading stale"),
-        command("latency|graph", 3, on_graph, "admin noscript loading stale"),
-        command("latency|histogram", -2, on_histogram, "admin noscript loading stale"),
-        command("latency|history", 3, on_history, "admin noscript loading stale"),
-        command("latency|latest", 2, on_latest, "admin noscript loading stale"),
+        command("latency|doctor", 2, on_doctor, "admin noscript loading stale", traits=["only_reads"]),
+        command("latency|graph", 3, on_graph, "admin noscript loading stale", traits=["only_reads"]),
+        command("latency|histogram", -2, on_histogram, "admin noscript loading stale", traits=["only_reads"]),
+        command("latency|history", 3, on_history, "admin noscript loading stale", traits=["only_reads"]),
+        command("latency|latest", 2, on_latest, "admin noscript loading stale", traits=["only_reads"]),
         command("latency|reset", -2, on_reset, "admin noscript loading stale"),
     ),
     container(
         "slowlog",
-        command("slowlog|get", -2, on_slowlog_get, "admin loading stale"),
+        command("slowlog|get", -2, on_slowlog_get, "admin loading stale", traits=["only_reads"]),
         command(
-            "slowlog|len", 2, lambda session, _: len(session.node.monitors.slowlog), "admin loading stale"
+            "slowlog|len",
+            2,
+            lambda session, _: len(session.node.monitors.slowlog),
+            "admin loading stale",
+            traits=["only_reads"],
         ),
         command("slowlog|reset", 2, on_slowlog_reset, "admin loading stale"),
     ),

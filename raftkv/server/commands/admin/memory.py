@@ -105,7 +105,9 @@ def on_usage(keyspace: Keyspace, args: list[bytes]) -> Reply:
 COMMANDS: tuple[CommandSpec, ...] = (
     container(
         "memory",
-        command("memory|usage", -3, on_usage, "readonly", keys=KeySpec(2, 2, 1, ("RO",))),
+        command(
+            "memory|usage", -3, on_usage, "readonly", keys=KeySpec(2, 2, 1, ("RO",)), traits=["no_touch"]
+        ),
         command("memory|doctor", 2, on_doctor),
         command("memory|malloc-stats", 2, on_malloc_stats),
         command("memory|purge", 2, on_purge),

@@ -156,6 +156,6 @@ _FLAGS: Final = "admin stale no_async_loading"
 MIGRATION_SPECS: tuple[CommandSpec, ...] = (
     command("cluster|setslot", -4, on_setslot, _FLAGS),
     command("cluster|migrateslots", -4, on_migrateslots, _FLAGS),
-    command("cluster|getslotmigrations", 2, on_getslotmigrations, _FLAGS),
+    command("cluster|getslotmigrations", 2, on_getslotmigrations, _FLAGS, traits=["only_reads"]),
     command("cluster|cancelslotmigrations", 2, on_cancelslotmigrations, _FLAGS),
 )

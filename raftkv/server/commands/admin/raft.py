@@ -269,8 +269,8 @@ _CHANGE = "admin noscript stale no_multi"
 COMMANDS: tuple[CommandSpec, ...] = (
     container(
         "raft",
-        command("raft|info", -2, on_info, "noscript loading stale", "dangerous"),
-        command("raft|members", 2, on_members, "noscript stale", "dangerous"),
+        command("raft|info", -2, on_info, "noscript loading stale", "dangerous", traits=["for_new_shards"]),
+        command("raft|members", 2, on_members, "noscript stale", "dangerous", traits=["for_new_shards"]),
         command("raft|add", -4, on_add, _CHANGE),
         command("raft|remove", 3, on_remove, _CHANGE),
         command("raft|promote", 3, on_promote, _CHANGE),

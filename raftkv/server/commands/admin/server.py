@@ -227,15 +227,17 @@ def on_shutdown(session: Session, args: list[bytes]) -> Reply | Awaited:
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    command("info", -1, on_info, "loading stale", "dangerous"),
+    command("info", -1, on_info, "loading stale", "dangerous", traits=["brief", "for_new_shards"]),
     command("time", 1, on_time, "loading stale fast"),
-    command("role", 1, on_role, "noscript loading stale fast", "admin dangerous"),
-    command("wait", 3, on_wait, "", "connection", traits=["waits"]),
-    command("waitaof", 4, on_waitaof, "noscript", "connection", traits=["waits"]),
+    command("role", 1, on_role, "noscript loading stale fast", "admin dangerous", traits=["for_new_shards"]),
+    command("wait", 3, on_wait, "", "connection", traits=["waits", "brief"]),
+    command("waitaof", 4, on_waitaof, "noscript", "connection", traits=["waits", "brief"]),
     flagged_local(command("lolwut", -1, on_lolwut, "fast", "read"), "readonly"),
     command("save", 1, on_save, "admin noscript no_async_loading no_multi"),
-    command("bgsave", -1, on_bgsave, "admin noscript no_async_loading"),
-    command("bgrewriteaof", 1, on_bgrewriteaof, "admin noscript no_async_loading"),
+    command("bgsave", -1, on_bgsave, "admin noscript no_async_loading", traits=["brief"]),
+    command("bgrewriteaof", 1, on_bgrewriteaof, "admin noscript no_async_loading", traits=["brief"]),
     command("lastsave", 1, on_lastsave, "loading stale fast", "admin dangerous"),
-    command("shutdown", -1, on_shutdown, "admin noscript loading stale no_multi allow_busy"),
+    command(
+        "shutdown", -1, on_shutdown, "admin noscript loading stale no_multi allow_busy", traits=["brief"]
+    ),
 )

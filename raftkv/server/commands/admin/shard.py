@@ -248,5 +248,5 @@ def cluster_view(node: NodeView, *, is_tls: bool) -> ClusterView:
 
 SHARD_SPECS: Final = (
     command("raft|shard", -3, on_shard, "admin noscript stale no_multi", has_secrets=True),
-    command("raft|shards", 2, on_shards, "noscript loading stale", "dangerous"),
+    command("raft|shards", 2, on_shards, "noscript loading stale", "dangerous", traits=["for_new_shards"]),
 )

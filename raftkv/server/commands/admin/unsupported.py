@@ -65,7 +65,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
     unsupported("pfselftest", 1, _HYPERLOGLOG, "admin", "hyperloglog"),
     container(
         "module",
-        command("module|list", 2, _on_module_list, "admin noscript"),
+        command("module|list", 2, _on_module_list, "admin noscript", traits=["only_reads"]),
         unsupported("module|load", -3, _MODULES, _OF_MODULES),
         unsupported("module|loadex", -3, _MODULES, _OF_MODULES),
         unsupported("module|unload", 3, _MODULES, _OF_MODULES),

@@ -352,9 +352,13 @@ COMMANDS: tuple[CommandSpec, ...] = (
         command("client|id", 2, lambda session, _: session.client_id, "noscript loading stale", "connection"),
         command("client|setname", 3, on_setname, "noscript loading stale", "connection"),
         command("client|getname", 2, on_getname, "noscript loading stale", "connection"),
-        command("client|setinfo", 4, on_setinfo, "noscript loading stale", "connection"),
+        command(
+            "client|setinfo", 4, on_setinfo, "noscript loading stale", "connection", traits=["for_new_shards"]
+        ),
         command("client|capa", -3, on_capa, "noscript loading stale allow_busy", "connection"),
-        command("client|list", -2, on_list, "admin noscript loading stale", "connection"),
+        command(
+            "client|list", -2, on_list, "admin noscript loading stale", "connection", traits=["only_reads"]
+        ),
         command("client|info", 2, on_info, "noscript loading stale", "connection"),
         command("client|kill", -3, on_kill, "admin noscript loading stale", "connection"),
         command("client|pause", -3, on_pause, "admin noscript loading stale", "connection"),

@@ -217,7 +217,14 @@ _TRANSACTION = "noscript loading stale fast allow_busy"
 _WATCH_IN_MULTI = Error("ERR WATCH inside MULTI is not allowed")
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    command("ping", -1, on_ping, "fast", "connection", traits=["health_check", "while_subscribed"]),
+    command(
+        "ping",
+        -1,
+        on_ping,
+        "fast",
+        "connection",
+        traits=["health_check", "while_subscribed", "for_new_shards"],
+    ),
     command("echo", 2, lambda _, args: args[1], "loading stale fast", "connection"),
     command(
         "hello",
@@ -236,7 +243,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
     command(
         "reset", 1, on_reset, _HANDSHAKE, "connection", traits=["logs_in", "not_queued", "while_subscribed"]
     ),
-    command("monitor", 1, on_monitor, "admin noscript loading stale"),
+    command("monitor", 1, on_monitor, "admin noscript loading stale", traits=["only_reads"]),
     command("multi", 1, on_multi, _TRANSACTION, "transaction", traits=["begins_multi", "not_queued"]),
     command(
         "exec",
@@ -254,10 +261,10 @@ COMMANDS: tuple[CommandSpec, ...] = (
         _TRANSACTION,
         "transaction",
         keys=KeySpec(1, -1, 1, ("RO",)),
-        traits=["watches", "not_queued"],
+        traits=["watches", "not_queued", "no_touch"],
     ),
     command("unwatch", 1, on_unwatch, _TRANSACTION, "transaction"),
-    command("readonly", 1, on_readonly, "loading stale fast", "connection"),
+    command("readonly", 1, on_readonly, "loading stale fast", "connection", traits=["for_new_shards"]),
     command("readwrite", 1, on_readwrite, "loading stale fast", "connection"),
     # Clients send it after an -ASK redirect. No node sends those, because slots do not move between groups.
     command("asking", 1, lambda _session, _args: OK, "fast", "connection"),

@@ -119,7 +119,12 @@ def on_trackinginfo(session: Session, _args: list[bytes]) -> Reply:
 
 CACHING_SPECS: tuple[CommandSpec, ...] = (
     command(
-        "client|tracking", -3, on_tracking, "noscript loading stale", "connection", traits=["sets_tracking"]
+        "client|tracking",
+        -3,
+        on_tracking,
+        "noscript loading stale",
+        "connection",
+        traits=["sets_tracking", "for_new_shards"],
     ),
     command("client|caching", 3, on_caching, "noscript loading stale", "connection", traits=["sets_caching"]),
     command("client|trackinginfo", 2, on_trackinginfo, "noscript loading stale", "connection"),

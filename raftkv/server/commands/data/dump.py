@@ -525,7 +525,7 @@ def _restoring(name: str, flags: str) -> CommandSpec:
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    read_command("keyspace", "dump", 2, on_dump),
+    read_command("keyspace", "dump", 2, on_dump, traits=["shares_replies"]),
     _restoring("restore", "denyoom"),
     _restoring("restore-asking", "denyoom asking"),
 )

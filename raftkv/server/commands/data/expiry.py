@@ -145,8 +145,12 @@ COMMANDS: tuple[CommandSpec, ...] = (
     _expiring("expireat", ExpiryUnit.SECONDS_AT),
     _expiring("pexpireat", ExpiryUnit.MILLISECONDS_AT),
     command("persist", 2, on_persist, "write fast", "keyspace", keys=RW_UPDATE_KEY),
-    command("ttl", 2, on_ttl, "readonly fast", "keyspace", keys=RO_ACCESS_KEY),
-    command("pttl", 2, on_pttl, "readonly fast", "keyspace", keys=RO_ACCESS_KEY),
-    command("expiretime", 2, on_expiretime, "readonly fast", "keyspace", keys=RO_ACCESS_KEY),
-    command("pexpiretime", 2, on_pexpiretime, "readonly fast", "keyspace", keys=RO_ACCESS_KEY),
+    command("ttl", 2, on_ttl, "readonly fast", "keyspace", keys=RO_ACCESS_KEY, traits=["no_touch"]),
+    command("pttl", 2, on_pttl, "readonly fast", "keyspace", keys=RO_ACCESS_KEY, traits=["no_touch"]),
+    command(
+        "expiretime", 2, on_expiretime, "readonly fast", "keyspace", keys=RO_ACCESS_KEY, traits=["no_touch"]
+    ),
+    command(
+        "pexpiretime", 2, on_pexpiretime, "readonly fast", "keyspace", keys=RO_ACCESS_KEY, traits=["no_touch"]
+    ),
 )

@@ -284,7 +284,7 @@ def _write(name: str, arity: int, handler: Handler, keys: KeySpec) -> CommandSpe
 def _radius_forms(name: str, args_min: int, center: bytes) -> tuple[CommandSpec, CommandSpec]:
     return with_read_form(
         _write(name, -args_min, partial(on_georadius, center), storing_keys(args_min)),
-        _read(f"{name}_ro", -args_min, partial(on_georadius_ro, center)),
+        _read(f"{name}_ro", -args_min, partial(on_georadius_ro, center), traits=["shares_replies"]),
     )
 
 
@@ -296,8 +296,8 @@ COMMANDS: tuple[CommandSpec, ...] = (
     *_radius_forms("georadius", 6, b"fromlonlat"),
     *_radius_forms("georadiusbymember", 5, b"frommember"),
     _write("geosearchstore", -8, on_geosearchstore, _STORED),
-    _read("geopos", -2, partial(on_locate, _coordinates)),
-    _read("geohash", -2, partial(on_locate, _geohash)),
-    _read("geodist", -4, on_geodist),
-    _read("geosearch", -7, on_geosearch),
+    _read("geopos", -2, partial(on_locate, _coordinates), traits=["shares_replies"]),
+    _read("geohash", -2, partial(on_locate, _geohash), traits=["shares_replies"]),
+    _read("geodist", -4, on_geodist, traits=["shares_replies"]),
+    _read("geosearch", -7, on_geosearch, traits=["shares_replies"]),
 )

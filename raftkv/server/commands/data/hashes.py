@@ -299,21 +299,23 @@ _read: Final = partial(read_command, "hash")
 _write: Final = partial(write_command, "hash")
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    _write("hset", -4, on_hset, "denyoom fast", RW_UPDATE_KEY, partial(set_elements, Hash)),
-    _write("hmset", -4, on_hmset, "denyoom fast", RW_UPDATE_KEY),
-    _write("hsetnx", 4, on_hsetnx, "denyoom fast", INSERT_KEY),
-    _write("hdel", -3, partial(on_remove, Hash), "fast", DELETE_KEY),
+    _write(
+        "hset", -4, on_hset, "denyoom fast", RW_UPDATE_KEY, partial(set_elements, Hash), traits=["keeps_open"]
+    ),
+    _write("hmset", -4, on_hmset, "denyoom fast", RW_UPDATE_KEY, traits=["keeps_open"]),
+    _write("hsetnx", 4, on_hsetnx, "denyoom fast", INSERT_KEY, traits=["keeps_open"]),
+    _write("hdel", -3, partial(on_remove, Hash), "fast", DELETE_KEY, traits=["keeps_open"]),
     _write("hgetdel", -5, on_hgetdel, "fast", POP_KEY),
-    _write("hincrby", 4, on_hincrby, "denyoom fast", RW_ACCESS_UPDATE_KEY),
-    _write("hincrbyfloat", 4, on_hincrbyfloat, "denyoom fast", RW_ACCESS_UPDATE_KEY),
-    _read("hget", 3, partial(on_get, Hash), "fast"),
-    _read("hmget", -3, partial(on_get_many, Hash), "fast"),
-    _read("hexists", 3, partial(on_exists, Hash), "fast", RO_KEY),
-    _read("hlen", 2, partial(on_count, Hash), "fast", RO_KEY),
-    _read("hstrlen", 3, on_hstrlen, "fast", RO_KEY),
-    _read("hgetall", 2, on_hgetall),
-    _read("hkeys", 2, on_hkeys),
-    _read("hvals", 2, on_hvals),
+    _write("hincrby", 4, on_hincrby, "denyoom fast", RW_ACCESS_UPDATE_KEY, traits=["keeps_open"]),
+    _write("hincrbyfloat", 4, on_hincrbyfloat, "denyoom fast", RW_ACCESS_UPDATE_KEY, traits=["keeps_open"]),
+    _read("hget", 3, partial(on_get, Hash), "fast", traits=["keeps_open"]),
+    _read("hmget", -3, partial(on_get_many, Hash), "fast", traits=["keeps_open"]),
+    _read("hexists", 3, partial(on_exists, Hash), "fast", RO_KEY, traits=["keeps_open"]),
+    _read("hlen", 2, partial(on_count, Hash), "fast", RO_KEY, traits=["keeps_open"]),
+    _read("hstrlen", 3, on_hstrlen, "fast", RO_KEY, traits=["keeps_open"]),
+    _read("hgetall", 2, on_hgetall, traits=["shares_replies"]),
+    _read("hkeys", 2, on_hkeys, traits=["shares_replies"]),
+    _read("hvals", 2, on_hvals, traits=["shares_replies"]),
     _read("hrandfield", -2, partial(on_random, Hash, b"withvalues")),
-    _read("hscan", -3, partial(on_scan, Hash)),
+    _read("hscan", -3, partial(on_scan, Hash), traits=["shares_replies"]),
 )

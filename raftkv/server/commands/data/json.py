@@ -684,7 +684,7 @@ def on_arrtrim(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def _read(name: str, arity: int, handler: ReadHandler) -> CommandSpec:
-    return read_command("json", f"json.{name}", arity, handler)
+    return read_command("json", f"json.{name}", arity, handler, traits=["shares_replies"])
 
 
 def _write(name: str, arity: int, handler: Handler, flags: str = "") -> CommandSpec:
@@ -703,7 +703,14 @@ COMMANDS: tuple[CommandSpec, ...] = (
     read_command("json", "json.mget", -3, on_mget, keys=KeySpec(1, -2, 1, ("RO", "access"))),
     container(
         "json.debug",
-        read_command("json", "json.debug|memory", -3, on_memory, keys=KeySpec(2, 2, 1, ("RO", "access"))),
+        read_command(
+            "json",
+            "json.debug|memory",
+            -3,
+            on_memory,
+            keys=KeySpec(2, 2, 1, ("RO", "access")),
+            traits=["shares_replies"],
+        ),
         categories="json",
     ),
     _write("set", -4, on_set, "denyoom"),

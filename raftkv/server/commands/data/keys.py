@@ -279,9 +279,9 @@ def _refuse_swapdb(_args: list[bytes]) -> Error:
 COMMANDS: tuple[CommandSpec, ...] = (
     command("del", -2, on_del, "write", "keyspace", keys=_ALL_DELETED),
     command("unlink", -2, on_del, "write fast", "keyspace", keys=_ALL_DELETED),
-    command("exists", -2, on_exists, "readonly fast", "keyspace", keys=_ALL_READ),
+    command("exists", -2, on_exists, "readonly fast", "keyspace", keys=_ALL_READ, traits=["no_touch"]),
     command("touch", -2, on_touch, "readonly fast", "keyspace", keys=_ALL_READ),
-    command("type", 2, on_type, "readonly fast", "keyspace", keys=RO_KEY),
+    command("type", 2, on_type, "readonly fast", "keyspace", keys=RO_KEY, traits=["no_touch"]),
     command(
         "rename",
         3,
@@ -289,6 +289,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "write",
         "keyspace",
         keys=KeySpec(1, 2, 1, ("RW", "access", "delete"), ("OW", "update")),
+        traits=["brief"],
     ),
     command(
         "renamenx",
@@ -318,15 +319,15 @@ COMMANDS: tuple[CommandSpec, ...] = (
     ),
     container(
         "object",
-        command("object|encoding", 3, on_encoding, "readonly", "keyspace", keys=_OBJECT),
-        command("object|freq", 3, on_freq, "readonly", "keyspace", keys=_OBJECT),
-        command("object|idletime", 3, on_idletime, "readonly", "keyspace", keys=_OBJECT),
-        command("object|refcount", 3, on_refcount, "readonly", "keyspace", keys=_OBJECT),
+        command("object|encoding", 3, on_encoding, "readonly", "keyspace", keys=_OBJECT, traits=["no_touch"]),
+        command("object|freq", 3, on_freq, "readonly", "keyspace", keys=_OBJECT, traits=["no_touch"]),
+        command("object|idletime", 3, on_idletime, "readonly", "keyspace", keys=_OBJECT, traits=["no_touch"]),
+        command("object|refcount", 3, on_refcount, "readonly", "keyspace", keys=_OBJECT, traits=["no_touch"]),
         categories="keyspace",
     ),
     command("dbsize", 1, on_dbsize, "readonly fast", "keyspace"),
-    command("flushall", -1, on_flushall, "write", "keyspace dangerous"),
-    command("flushdb", -1, on_flushdb, "write", "keyspace dangerous"),
+    command("flushall", -1, on_flushall, "write", "keyspace dangerous", traits=["brief"]),
+    command("flushdb", -1, on_flushdb, "write", "keyspace dangerous", traits=["brief"]),
     command(
         "swapdb",
         3,

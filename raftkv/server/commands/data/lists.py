@@ -214,21 +214,41 @@ _read: Final = partial(read_command, "list")
 _write: Final = partial(write_command, "list")
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    _write("lpush", -3, partial(on_push, _LEFT), "denyoom fast", INSERT_KEY, partial(push_each, _LEFT)),
-    _write("rpush", -3, partial(on_push, _RIGHT), "denyoom fast", INSERT_KEY, partial(push_each, _RIGHT)),
+    _write(
+        "lpush",
+        -3,
+        partial(on_push, _LEFT),
+        "denyoom fast",
+        INSERT_KEY,
+        partial(push_each, _LEFT),
+        traits=["keeps_open"],
+    ),
+    _write(
+        "rpush",
+        -3,
+        partial(on_push, _RIGHT),
+        "denyoom fast",
+        INSERT_KEY,
+        partial(push_each, _RIGHT),
+        traits=["keeps_open"],
+    ),
     _write("lpushx", -3, partial(on_push, _LEFT, creates=False), "denyoom fast", INSERT_KEY),
     _write("rpushx", -3, partial(on_push, _RIGHT, creates=False), "denyoom fast", INSERT_KEY),
-    _write("lpop", -2, partial(on_pop, _LEFT), "fast", POP_KEY, partial(pop_each, _LEFT)),
-    _write("rpop", -2, partial(on_pop, _RIGHT), "fast", POP_KEY, partial(pop_each, _RIGHT)),
+    _write(
+        "lpop", -2, partial(on_pop, _LEFT), "fast", POP_KEY, partial(pop_each, _LEFT), traits=["keeps_open"]
+    ),
+    _write(
+        "rpop", -2, partial(on_pop, _RIGHT), "fast", POP_KEY, partial(pop_each, _RIGHT), traits=["keeps_open"]
+    ),
     _write("lmpop", -4, on_lmpop, "movablekeys", MULTI_POP_KEYS),
-    _write("lmove", 5, on_lmove, "denyoom", MOVE_KEYS),
-    _write("rpoplpush", 3, on_lmove, "denyoom", MOVE_KEYS),
+    _write("lmove", 5, on_lmove, "denyoom", MOVE_KEYS, traits=["keeps_open"]),
+    _write("rpoplpush", 3, on_lmove, "denyoom", MOVE_KEYS, traits=["keeps_open"]),
     _write("lset", 4, on_lset, "denyoom", RW_UPDATE_KEY),
     _write("linsert", 5, on_linsert, "denyoom", INSERT_KEY),
-    _write("ltrim", 4, on_ltrim, "", DELETE_KEY),
-    _write("lrem", 4, on_lrem, "", DELETE_KEY),
-    _read("llen", 2, partial(on_count, List), "fast", RO_KEY),
-    _read("lindex", 3, on_lindex),
-    _read("lrange", 4, on_lrange),
-    _read("lpos", -3, on_lpos),
+    _write("ltrim", 4, on_ltrim, "", DELETE_KEY, traits=["keeps_open"]),
+    _write("lrem", 4, on_lrem, "", DELETE_KEY, traits=["keeps_open"]),
+    _read("llen", 2, partial(on_count, List), "fast", RO_KEY, traits=["keeps_open"]),
+    _read("lindex", 3, on_lindex, traits=["keeps_open", "shares_replies"]),
+    _read("lrange", 4, on_lrange, traits=["shares_replies"]),
+    _read("lpos", -3, on_lpos, traits=["shares_replies"]),
 )

@@ -102,8 +102,8 @@ COMMANDS: tuple[CommandSpec, ...] = (
     container(
         "script",
         script_command("script|load", 3, lambda host, args: host.load(args[2], may_evict=False), "stale"),
-        script_command("script|exists", -3, on_exists, ""),
-        script_command("script|show", 3, on_show, "stale"),
+        script_command("script|exists", -3, on_exists, "", traits=["only_reads"]),
+        script_command("script|show", 3, on_show, "stale", traits=["only_reads"]),
         script_command("script|flush", -2, on_flush, ""),
         command(
             "script|debug",

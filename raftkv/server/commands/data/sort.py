@@ -9,7 +9,7 @@ from heapq import heappop, heappush
 from itertools import chain
 from typing import Any, Final
 
-from raftkv.server.command_table import CommandSpec, integer_of
+from raftkv.server.command_table import CommandSpec, Handler, integer_of
 from raftkv.server.commands.data.set_operations import replace_key
 from raftkv.server.commands.data.sorted_sets import read_score
 from raftkv.server.commands.data.steps import (
@@ -18,6 +18,7 @@ from raftkv.server.commands.data.steps import (
     Steps,
     read_command,
     refusal,
+    start_steps,
     storing_keys,
     with_read_form,
     write_command,
@@ -197,20 +198,15 @@ def _sort(
 
 _CATEGORIES: Final = "set sortedset list dangerous"
 _WRITE: Final = write_command(_CATEGORIES, "sort", -2, on_sort, "denyoom movablekeys", storing_keys(2))
-_READ: Final = read_command(_CATEGORIES, "sort_ro", -2, on_sort_ro, "movablekeys")
+_READ: Final = read_command(_CATEGORIES, "sort_ro", -2, on_sort_ro, "movablekeys", traits=["shares_replies"])
 
 
-def _with_patterns(spec: CommandSpec) -> CommandSpec:
-    return replace(spec, keys=replace(spec.keys, has_patterns=True), cluster_refusal=refuse_patterns)
+def _with_patterns(spec: CommandSpec, in_script: Handler) -> CommandSpec:
+    spec = replace(spec, keys=replace(spec.keys, has_patterns=True), cluster_refusal=refuse_patterns)
+    return replace(spec, script_form=replace(spec, handler=in_script))
 
 
-COMMANDS: tuple[CommandSpec, ...] = with_read_form(_with_patterns(_WRITE), _with_patterns(_READ))
-
-#: The specs that run instead when a script calls these commands.
-SORTS_IN_SCRIPTS: Final = {
-    spec.name: spec
-    for spec in (
-        write_command(_CATEGORIES, "sort", -2, partial(on_sort, is_in_script=True), "", storing_keys(2)),
-        read_command(_CATEGORIES, "sort_ro", -2, partial(on_sort_ro, is_in_script=True)),
-    )
-}
+COMMANDS: tuple[CommandSpec, ...] = with_read_form(
+    _with_patterns(_WRITE, partial(on_sort, is_in_script=True)),
+    _with_patterns(_READ, partial(start_steps, partial(on_sort_ro, is_in_script=True))),
+)

@@ -22,7 +22,7 @@ from functools import partial
 from inspect import isgeneratorfunction
 from typing import Any, Final, TypeVar, cast
 
-from raftkv.server.command_table import BulkHandler, CommandSpec, Handler, KeySpec, Sliced, integer_of
+from raftkv.server.command_table import BulkHandler, CommandSpec, Handler, KeySpec, Sliced, Trait, integer_of
 from raftkv.server.commands.specs import RO_ACCESS_KEY, command
 from raftkv.server.keyspace.errors import WrongType
 from raftkv.server.keyspace.keyspace import Keyspace
@@ -234,19 +234,27 @@ def storing_keys(store_from: int) -> KeySpec:
 
 
 def read_command(
-    category: str, name: str, arity: int, handler: ReadHandler, flags: str = "", keys: KeySpec = RO_ACCESS_KEY
+    category: str,
+    name: str,
+    arity: int,
+    handler: ReadHandler,
+    flags: str = "",
+    keys: KeySpec = RO_ACCESS_KEY,
+    *,
+    traits: Iterable[Trait] = (),
 ) -> CommandSpec:
     """Return the spec of a command that reads collections."""
     if isgeneratorfunction(handler):
-        handler = partial(_start_steps, handler)
-    spec = command(name, arity, cast(Handler, handler), f"readonly {flags}", category, keys=keys)
-    is_random = "rand" in name
-    return replace(spec, shares_replies=spec.has_one_key and spec.is_slow and not is_random)
+        handler = partial(start_steps, handler)
+    return command(
+        name, arity, cast(Handler, handler), f"readonly {flags}", category, keys=keys, traits=traits
+    )
 
 
-def _start_steps(
+def start_steps(
     handler: Callable[[Keyspace, list[bytes]], Steps], keyspace: Keyspace, args: list[bytes]
 ) -> Reply | Sliced:
+    """Run a handler that is a generator; see `in_steps`."""
     return in_steps(keyspace, args[1], handler(keyspace, args))
 
 
@@ -258,9 +266,13 @@ def write_command(
     flags: str,
     keys: KeySpec,
     bulk_handler: BulkHandler | None = None,
+    *,
+    traits: Iterable[Trait] = (),
 ) -> CommandSpec:
     """Return the spec of a command that changes collections."""
-    return command(name, arity, handler, f"write {flags}", category, keys=keys, bulk_handler=bulk_handler)
+    return command(
+        name, arity, handler, f"write {flags}", category, keys=keys, bulk_handler=bulk_handler, traits=traits
+    )
 
 
 def with_read_form(write: CommandSpec, read: CommandSpec) -> tuple[CommandSpec, CommandSpec]:
@@ -269,5 +281,5 @@ def with_read_form(write: CommandSpec, read: CommandSpec) -> tuple[CommandSpec, 
     The read form keeps the keys and ACL categories of the write. Rights are cached by command name: with
     those of SORT_RO, a permitted SORT would also permit SORT with STORE.
     """
-    form = replace(write, flags=read.flags, handler=read.handler, shares_replies=read.shares_replies)
+    form = replace(write, flags=read.flags, handler=read.handler, traits=read.traits)
     return replace(write, read_form=form), read

@@ -16,6 +16,7 @@ from raftkv.server.commands.data.steps import (
     Steps,
     read_command,
     refusal,
+    write_command,
 )
 from raftkv.server.commands.data.streams import (
     ACKED,
@@ -612,7 +613,7 @@ _XGROUP: Final = container(
 
 COMMANDS: tuple[CommandSpec, ...] = (
     read_command("stream blocking", "xread", -4, on_xread, _BLOCKING, _READ_KEYS),
-    stream_write("xreadgroup", -7, on_xreadgroup, _BLOCKING, _GROUP_KEYS),
+    write_command("stream blocking", "xreadgroup", -7, on_xreadgroup, _BLOCKING, _GROUP_KEYS),
     stream_write("xclaim", -6, on_xclaim, "fast", RW_UPDATE_KEY),
     stream_write("xautoclaim", -6, on_xautoclaim, "fast", DELETE_KEY),
     stream_write("xack", -4, on_xack, "fast", RW_UPDATE_KEY),

@@ -7,7 +7,6 @@ for Redis 7, such as go-redis, fail on fields that they do not know.
 from __future__ import annotations
 
 from collections.abc import Generator
-from dataclasses import replace
 from itertools import islice
 from typing import Any, Final
 
@@ -216,8 +215,7 @@ def _list_pending(
 
 
 def _read(name: str, arity: int, handler: ReadHandler, keys: KeySpec) -> CommandSpec:
-    """Return a spec whose replies are not shared, because they may depend on the clock."""
-    return replace(read_command("stream", name, arity, handler, keys=keys), shares_replies=False)
+    return read_command("stream", name, arity, handler, keys=keys)
 
 
 _SECOND: Final = KeySpec(2, 2, 1, RO_ACCESS_KEY.flags)

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from xxhash import xxh3_128_intdigest
 
-from raftkv.server.command_table import CommandSpec, Handler, KeySpec, integer_of
+from raftkv.server.command_table import CommandSpec, integer_of
 from raftkv.server.commands.data.hashes import on_count
 from raftkv.server.commands.data.steps import (
     DELETE_KEY,
@@ -527,31 +527,23 @@ def on_xrange(keyspace: Keyspace, args: list[bytes], *, backwards: bool = False)
     return (yield from EntryReplies(keyspace).of_all(islice(entries, count)))
 
 
-def stream_write(
-    name: str, arity: int, handler: Handler, flags: str, keys: KeySpec, **fields: Any
-) -> CommandSpec:
-    """Return the spec of a command that changes streams. `fields` are further fields of CommandSpec."""
-    categories = "stream blocking" if "blocking" in flags else "stream"
-    return replace(write_command(categories, name, arity, handler, flags, keys), **fields)
+stream_write: Final = partial(write_command, "stream")
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    stream_write(
-        "xadd",
-        -5,
-        on_xadd,
-        "denyoom fast",
-        RW_UPDATE_KEY,
-        bulk_handler=on_many_xadds,
+    replace(
+        stream_write(
+            "xadd", -5, on_xadd, "denyoom fast", RW_UPDATE_KEY, on_many_xadds, traits=["keeps_open"]
+        ),
         bulk_extra_args=64,
     ),
-    stream_write("xtrim", -4, on_xtrim, "", DELETE_KEY),
+    stream_write("xtrim", -4, on_xtrim, "", DELETE_KEY, traits=["keeps_open"]),
     stream_write("xdel", -3, on_xdel, "fast", DELETE_KEY),
     stream_write("xdelex", -5, on_xdelex, "fast", DELETE_KEY),
     stream_write("xsetid", -3, on_xsetid, "denyoom fast", RW_UPDATE_KEY),
     stream_write("xcfgset", -2, on_xcfgset, "fast", RW_UPDATE_KEY),
     stream_write("xidmprecord", 5, on_xidmprecord, "denyoom fast", RW_UPDATE_KEY),
-    read_command("stream", "xlen", 2, partial(on_count, Stream), "fast", RO_KEY),
-    read_command("stream", "xrange", -4, on_xrange),
-    read_command("stream", "xrevrange", -4, partial(on_xrange, backwards=True)),
+    read_command("stream", "xlen", 2, partial(on_count, Stream), "fast", RO_KEY, traits=["keeps_open"]),
+    read_command("stream", "xrange", -4, on_xrange, traits=["shares_replies"]),
+    read_command("stream", "xrevrange", -4, partial(on_xrange, backwards=True), traits=["shares_replies"]),
 )

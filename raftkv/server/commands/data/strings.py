@@ -405,9 +405,18 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "string",
         keys=KeySpec(1, 1, 1, ("RW", "access", "update", "variable_flags"), flags_of=_key_flags_of_set),
         bulk_handler=on_many_sets,
+        traits=["brief"],
     ),
     command("setnx", 3, on_setnx, "write denyoom fast", "string", keys=KeySpec(1, 1, 1, ("OW", "insert"))),
-    command("setex", 4, partial(on_setex, ExpiryUnit.SECONDS), "write denyoom", "string", keys=_ONE_SET),
+    command(
+        "setex",
+        4,
+        partial(on_setex, ExpiryUnit.SECONDS),
+        "write denyoom",
+        "string",
+        keys=_ONE_SET,
+        traits=["brief"],
+    ),
     command(
         "psetex",
         4,
@@ -415,6 +424,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "write denyoom",
         "string",
         keys=_ONE_SET,
+        traits=["brief"],
     ),
     command("getset", 3, on_getset, "write denyoom fast", "string", keys=RW_ACCESS_UPDATE_KEY),
     command(

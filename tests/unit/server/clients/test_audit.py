@@ -7,7 +7,6 @@ import logging
 import pytest
 
 from raftkv.server.clients import audit
-from raftkv.server.server import build_table
 from tests.support.driven.cluster import Client, Node, single_node
 
 
@@ -118,11 +117,6 @@ def test_changes_of_shards_are_logged_but_not_the_rows_of_a_repair(
     shown = [line.partition(" sent ")[2] for line in logged(caplog)]
     assert shown == [*changes, "RAFT SHARD REPAIR (redacted)"]
     assert "s3cret" not in str(node.ask("SLOWLOG GET -1"))
-
-
-def test_the_reading_commands_exist_and_are_administrative() -> None:
-    specs = [each for spec in build_table() for each in (spec, *spec.subcommands.values())]
-    assert {spec.name for spec in specs if "admin" in spec.flags} > audit._READS
 
 
 def test_a_flood_of_one_command_does_not_hide_another(node: Node, caplog: pytest.LogCaptureFixture) -> None:

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from dataclasses import replace
 from random import Random
 
 import pytest
 from pytest import MonkeyPatch  # noqa: PT013 - it is in most signatures
 
 from raftkv.engine.group.batch import Answer, SubBatch
+from raftkv.server.command_table import CommandSpec
 from raftkv.server.executor import calls
 from raftkv.server.executor.runner import TOO_LARGE
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.opened import OpenCollections
-from raftkv.server.resp.replies import NO_SPACE, Error
+from raftkv.server.resp.replies import NO_SPACE, Error, Reply
 from raftkv.server.types.collections import Collection, Hash, List
 from tests.support.driven.cluster import single_node
 from tests.support.executor import Replica, check_cache, check_rows
@@ -24,6 +26,16 @@ from tests.unit.server.executor.test_limits import MB, assert_nothing_was_done, 
 
 SEEDS_COUNT = int(os.environ.get("SEEDS", "1"))
 ENDINGS = [*[""] * 8, "error('boom')", "redis.call('set', 'long', ('x'):rep(5e6))"]
+
+
+def keep_open_if(monkeypatch: MonkeyPatch, keeps_open: Callable[[CommandSpec], bool]) -> None:
+    """Let `keeps_open` decide which commands have that trait when a script calls them."""
+
+    def run(keyspace: Keyspace, spec: CommandSpec, args: list[bytes]) -> Reply:
+        traits = spec.traits | {"keeps_open"} if keeps_open(spec) else spec.traits - {"keeps_open"}
+        return calls.run_in_script(keyspace, replace(spec, traits=traits), args)
+
+    monkeypatch.setattr("raftkv.server.executor.scripts.run_in_script", run)
 
 
 def compare_replicas(monkeypatch: MonkeyPatch, seed: int, size: int) -> None:
@@ -39,7 +51,7 @@ def compare_replicas(monkeypatch: MonkeyPatch, seed: int, size: int) -> None:
         request = request_of(planned, "" if turn % 10 == 0 else random.choice(ENDINGS))
         reply, _ = leader.apply(request, expiring, time_ms=turn)
         with monkeypatch.context() as patch:
-            patch.setattr(calls, "KEEP_OPEN", frozenset())
+            keep_open_if(patch, lambda _spec: False)
             expected, _ = plain.apply(request, expiring, time_ms=turn)
         assert comparable(planned, reply) == comparable(planned, expected)
         assert "internal error" not in repr(reply)
@@ -71,7 +83,8 @@ def never_close_one_key(monkeypatch: MonkeyPatch) -> None:
 
 
 def keep_open_during_rename(monkeypatch: MonkeyPatch) -> None:
-    monkeypatch.setattr(calls, "KEEP_OPEN", calls.KEEP_OPEN | {b"rename", b"renamenx", b"copy"})
+    names = (b"rename", b"renamenx", b"copy")
+    keep_open_if(monkeypatch, lambda spec: "keeps_open" in spec.traits or spec.name in names)
 
 
 def keep_a_deleted_collection(monkeypatch: MonkeyPatch) -> None:
@@ -121,7 +134,7 @@ def test_other_clients_see_the_same(monkeypatch: MonkeyPatch, events: str) -> No
         return seen
 
     seen = observe()
-    monkeypatch.setattr(calls, "KEEP_OPEN", frozenset())
+    keep_open_if(monkeypatch, lambda _spec: False)
     assert repr(seen) == repr(observe())
 
 
