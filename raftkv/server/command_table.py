@@ -312,6 +312,9 @@ class CommandSpec:
     #: Redis's flags (redis COMMAND). "write" and "readonly" determine the route.
     flags: frozenset[str] = frozenset()
     traits: frozenset[Trait] = frozenset()
+    #: The keyspace event, as `class:name`, of each key that a write changes. If the handler calls
+    #: `Keyspace.notify`, only those events are reported. None if it always does, or if Redis has no event.
+    event: bytes | None = None
     #: True for the route SCRIPT.
     runs_scripts: bool = False
     #: True for the route LOCAL, whatever the flags say.

@@ -118,15 +118,17 @@ def command(
     cluster_refusal: Callable[[list[bytes]], Error | None] | None = None,
     has_secrets: bool = False,
     traits: Iterable[Trait] = (),
+    event: bytes | None = b"",
 ) -> CommandSpec:
     """Return the spec of a command, or of a subcommand (`client|id`). Flags and categories are words.
 
     The route and most ACL categories follow from the flags (redis setImplicitACLCategories); `categories` has
-    the others.
+    the others. A write must have an `event`, such as b"l:ltrim", or say None; see `CommandSpec.event`.
     """
     words = frozenset(flags.split())
     acl_categories = {"fast" if "fast" in words else "slow", *categories.split()}
     if "write" in words:
+        assert event is None or event[1:2] == b":", f"{name} needs an event as class:name, or event=None"
         acl_categories.add("write")
     if "readonly" in words:
         acl_categories.add("read")
@@ -137,6 +139,7 @@ def command(
         arity=arity,
         flags=words,
         traits=frozenset(traits),
+        event=event or None,
         keys=keys,
         handler=handler,
         bulk_handler=bulk_handler,

@@ -8,7 +8,6 @@ from typing import Any, Final
 from raftkv.engine.storage.overlay import LimitExceeded
 from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.server.command_table import READ, CommandSpec, Sliced, keys_of
-from raftkv.server.executor.notifications import add_events
 from raftkv.server.keyspace.errors import ReadsDueKey, StringTooLong, WrongType
 from raftkv.server.keyspace.keyspace import Keyspace, finish
 from raftkv.server.lua.interpreter import ScriptAborted
@@ -42,11 +41,9 @@ def run_call(keyspace: Keyspace, spec: CommandSpec, args: list[bytes]) -> Reply:
         if (events := keyspace.events) is None:
             reply = spec.handler(keyspace, args)
         else:
-            events.existed.clear()
-            events.noted.clear()
-            events.unreported.clear()
+            events.begin_command()
             reply = spec.handler(keyspace, args)
-            add_events(events, keyspace, spec.name, args)
+            events.end_command(spec.event, keyspace.database_map)
     except Exception as failure:  # noqa: BLE001 - `error_of` raises what must not be answered
         keyspace.rollback(savepoint)
         reply = error_of(failure, args)

@@ -263,7 +263,7 @@ class Executor:
         keyspace.is_writing = True
         keyspace.deadline_ns = NO_DEADLINE
         if keyspace.events:
-            keyspace.events.existed.clear()
+            keyspace.events.begin_command()
         for db, keys in keyspace.due_keys(keyspace.now_ms, count_max).items():
             keyspace.db = db
             for key in keys:

@@ -496,7 +496,7 @@ class Keyspace:
         """Delete a key to stay within `maxmemory`. This must not be undone."""
         if self.delete(key):
             self.history.evicted_count += 1
-            self.notify(b"e:evicted", key)
+            self.notify_removal(b"e:evicted", key)
         self.db_cache.drop(key)  # its record would displace those of keys that are in use
 
     def set_expiry(self, key: bytes, expires_ms: int) -> None:
@@ -546,10 +546,19 @@ class Keyspace:
     def note_expired_fields(self, key: bytes, count: int) -> None:
         """Count and report due fields that were removed from a hash. Raises TooLarge."""
         self.history.expired_fields_count += count
-        self.notify(b"h:hexpired", key)
+        self.notify_removal(b"h:hexpired", key)
 
-    def notify(self, event: bytes, key: bytes) -> None:
-        """Report an event that `executor.notifications` can't derive from the rows. Raises TooLarge."""
+    def notify(self, event: bytes, key: bytes, db: int | None = None) -> None:
+        """Report a keyspace event of the running command, instead of the event that its spec declares.
+
+        `event` is `class:name`; see `keyspace.events`. `db` is the selected database by default.
+        The most frequent commands test `events` first, which saves the call.
+        """
+        if self.events:
+            self.events.notify(event, self._db if db is None else db, key)
+
+    def notify_removal(self, event: bytes, key: bytes) -> None:
+        """Report an event of expiry or eviction, which belongs to no command. Raises TooLarge."""
         if self.events:
             self.events.add(event, self._db, key)
 

@@ -24,6 +24,7 @@ from raftkv.engine.storage.overlay import ROW_BYTES
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.cache import Record
 from raftkv.server.keyspace.errors import ReadsDueKey, WrongType
+from raftkv.server.keyspace.events import DEL
 from raftkv.server.keyspace.keyspace import KEEP_EXPIRY, ROW_WORK, Keyspace
 from raftkv.server.keyspace.pages import (
     ENCODING_BITS,
@@ -475,7 +476,7 @@ class Hash(NamedElements[bytes]):
             return 1
         if not self:
             self.save()
-            self._keyspace.notify(b"g:del", self._key)
+            self._keyspace.notify_removal(DEL, self._key)
             return 1
         if self._entries is None:
             self._remove_due_of(self.tree.page)

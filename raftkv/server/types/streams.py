@@ -244,11 +244,6 @@ class Stream(List):
         self._rows.save(self._key)
         self._keyspace.set_collection(self._key, self.KIND, self._EMPTY[:1] + pack(head), KEEP_EXPIRY)
 
-    def note_event(self) -> None:
-        """Record for keyspace notifications that entries are gone, or that a consumer is new."""
-        if self._keyspace.events:
-            self._keyspace.events.noted.add(self._key)
-
     # -- entries ----------------------------------------------------------------------------
 
     def append(self, entries: list[bytes]) -> None:
@@ -262,7 +257,6 @@ class Stream(List):
         if self.entries.remove(entry_id) is None:
             return False
         self.counters.deleted_id = max(self.counters.deleted_id, entry_id)
-        self.note_event()
         return True
 
     def _should_copy(self, kept_count: int) -> bool:

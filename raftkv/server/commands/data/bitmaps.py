@@ -269,7 +269,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
     read_command("bitmap", "bitcount", -2, on_bitcount, traits=["shares_replies"]),
     read_command("bitmap", "bitpos", -3, on_bitpos, traits=["shares_replies"]),
     _read("bitfield_ro", -2, on_bitfield, "fast"),
-    _write("setbit", 4, on_setbit, keys=RW_ACCESS_UPDATE_KEY),
-    _write("bitfield", -2, on_bitfield, keys=_FIELD_KEY),
-    _write("bitop", -4, on_bitop, keys=_BITOP_KEYS),
+    _write("setbit", 4, on_setbit, keys=RW_ACCESS_UPDATE_KEY, event=b"$:setbit"),
+    _write("bitfield", -2, on_bitfield, keys=_FIELD_KEY, event=b"$:setbit"),
+    _write("bitop", -4, on_bitop, keys=_BITOP_KEYS, event=b"$:set"),
 )

@@ -88,7 +88,9 @@ def on_blocking_pop(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def _blocking(category: str, name: str, arity: int, flags: str, keys: KeySpec) -> CommandSpec:
-    return write_command(f"{category} blocking", name, arity, on_blocking_pop, f"blocking {flags}", keys)
+    return write_command(
+        f"{category} blocking", name, arity, on_blocking_pop, f"blocking {flags}", keys, event=None
+    )
 
 
 _LISTED: Final = KeySpec(1, -2, 1, POP_KEY.flags)

@@ -17,6 +17,7 @@ from raftkv.server.commands.data.sorted_sets import MEMBER_BYTES_MAX, MEMBER_TOO
 from raftkv.server.commands.data.steps import Steps, read_command, refusal, write_command
 from raftkv.server.commands.data.streams import MESSAGE_DURATION_S_MAX, MESSAGES_MAX, NAME_BYTES_MAX
 from raftkv.server.keyspace import layout
+from raftkv.server.keyspace.events import DEL, NEW
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.pages import first_expiry_of, pack, unpack
 from raftkv.server.resp.integers import INT64_MAX, INT64_MIN
@@ -260,8 +261,11 @@ def on_restore(keyspace: Keyspace, args: list[bytes]) -> Reply:
         size_bytes = value.size_bytes()
     require(not reader.has_more)
     if 0 < expires_ms <= keyspace.due_ms or (isinstance(value, Hash) and not value):
-        keyspace.delete(key)
+        if keyspace.delete(key):
+            keyspace.notify(DEL, key)
         return OK
+    keyspace.notify(NEW, key)  # also with REPLACE, because Redis deletes the key first
+    keyspace.notify(b"g:restore", key)
     if isinstance(value, bytes):
         keyspace.set_string(key, value, expires_ms)
     else:
@@ -520,7 +524,7 @@ def _read_released(
 
 def _restoring(name: str, flags: str) -> CommandSpec:
     return write_command(
-        "keyspace dangerous", name, -4, on_restore, flags, KeySpec(1, 1, 1, ("OW", "update"))
+        "keyspace dangerous", name, -4, on_restore, flags, KeySpec(1, 1, 1, ("OW", "update")), event=None
     )
 
 

@@ -136,7 +136,9 @@ def _to_seconds(time_ms: int) -> int:
 
 
 def _expiring(name: str, unit: ExpiryUnit) -> CommandSpec:
-    return command(name, -3, partial(on_expire, unit), "write fast", "keyspace", keys=RW_UPDATE_KEY)
+    return command(
+        name, -3, partial(on_expire, unit), "write fast", "keyspace", keys=RW_UPDATE_KEY, event=b"g:expire"
+    )
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
@@ -144,7 +146,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
     _expiring("pexpire", ExpiryUnit.MILLISECONDS),
     _expiring("expireat", ExpiryUnit.SECONDS_AT),
     _expiring("pexpireat", ExpiryUnit.MILLISECONDS_AT),
-    command("persist", 2, on_persist, "write fast", "keyspace", keys=RW_UPDATE_KEY),
+    command("persist", 2, on_persist, "write fast", "keyspace", keys=RW_UPDATE_KEY, event=b"g:persist"),
     command("ttl", 2, on_ttl, "readonly fast", "keyspace", keys=RO_ACCESS_KEY, traits=["no_touch"]),
     command("pttl", 2, on_pttl, "readonly fast", "keyspace", keys=RO_ACCESS_KEY, traits=["no_touch"]),
     command(

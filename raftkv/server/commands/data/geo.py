@@ -276,14 +276,16 @@ def _check_area(search: _GeoSearch, command: bytes) -> None:
             raise refusal(f"exactly one of {names} can be specified for {command.decode()}")
 
 
-def _write(name: str, arity: int, handler: Handler, keys: KeySpec) -> CommandSpec:
+def _write(name: str, arity: int, handler: Handler, keys: KeySpec, *, event: bytes) -> CommandSpec:
     flags = "denyoom movablekeys" if keys.store_from else "denyoom"
-    return write_command("geo", name, arity, handler, flags, keys)
+    return write_command("geo", name, arity, handler, flags, keys, event=event)
 
 
 def _radius_forms(name: str, args_min: int, center: bytes) -> tuple[CommandSpec, CommandSpec]:
     return with_read_form(
-        _write(name, -args_min, partial(on_georadius, center), storing_keys(args_min)),
+        _write(
+            name, -args_min, partial(on_georadius, center), storing_keys(args_min), event=b"z:georadiusstore"
+        ),
         _read(f"{name}_ro", -args_min, partial(on_georadius_ro, center), traits=["shares_replies"]),
     )
 
@@ -292,10 +294,10 @@ _read: Final = partial(read_command, "geo")
 _STORED: Final = KeySpec(1, 2, 1, ("OW", "update"), ("RO", "access"))
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    _write("geoadd", -5, on_geoadd, RW_UPDATE_KEY),
+    _write("geoadd", -5, on_geoadd, RW_UPDATE_KEY, event=b"z:zadd"),
     *_radius_forms("georadius", 6, b"fromlonlat"),
     *_radius_forms("georadiusbymember", 5, b"frommember"),
-    _write("geosearchstore", -8, on_geosearchstore, _STORED),
+    _write("geosearchstore", -8, on_geosearchstore, _STORED, event=b"z:geosearchstore"),
     _read("geopos", -2, partial(on_locate, _coordinates), traits=["shares_replies"]),
     _read("geohash", -2, partial(on_locate, _geohash), traits=["shares_replies"]),
     _read("geodist", -4, on_geodist, traits=["shares_replies"]),

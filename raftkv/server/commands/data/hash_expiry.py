@@ -15,6 +15,7 @@ from raftkv.server.commands.data.expiry import EXPIRY_WORDS, ExpiryUnit, may_cha
 from raftkv.server.commands.data.hashes import read_field_names
 from raftkv.server.commands.data.steps import ReplyBuilder, read_command, read_pages, refusal, write_command
 from raftkv.server.commands.specs import RW_ACCESS_UPDATE_KEY, RW_UPDATE_KEY
+from raftkv.server.keyspace.events import DEL, NEW
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.resp.integers import INT64_MAX
 from raftkv.server.resp.replies import SYNTAX_ERROR, CommandError, Error, Reply, printable_at_end
@@ -67,8 +68,8 @@ def _save(keyspace: Keyspace, key: bytes, fields: Hash, *events: bytes) -> None:
     fields.save()
     for event in events:
         keyspace.notify(event, key)
-    if not fields:
-        keyspace.notify(b"g:del", key)
+    if not fields:  # no row shows this if HSETEX has created and emptied the hash
+        keyspace.notify(DEL, key)
 
 
 def on_hexpire(unit: ExpiryUnit, keyspace: Keyspace, args: list[bytes]) -> Reply:
@@ -243,7 +244,7 @@ def on_hsetex(keyspace: Keyspace, args: list[bytes]) -> Reply:
     must_exist = options.fields_condition == b"fxx"
     if options.fields_condition and any((fields.get(name) is not None) != must_exist for name in names):
         return 0
-    events = [b"h:hset"] if fields.tree.count else [b"n:new", b"h:hset"]
+    events = [b"h:hset"] if fields.tree.count else [NEW, b"h:hset"]
     expires_ms = options.expires_ms
     is_past = expires_ms is not None and expires_ms <= keyspace.due_ms
     for position in by_page(names):
@@ -264,13 +265,15 @@ _read: Final = partial(read_command, "hash")
 _write: Final = partial(write_command, "hash")
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    _write("hexpire", -6, partial(on_hexpire, ExpiryUnit.SECONDS), "fast", RW_UPDATE_KEY),
-    _write("hpexpire", -6, partial(on_hexpire, ExpiryUnit.MILLISECONDS), "fast", RW_UPDATE_KEY),
-    _write("hexpireat", -6, partial(on_hexpire, ExpiryUnit.SECONDS_AT), "fast", RW_UPDATE_KEY),
-    _write("hpexpireat", -6, partial(on_hexpire, ExpiryUnit.MILLISECONDS_AT), "fast", RW_UPDATE_KEY),
-    _write("hpersist", -5, on_hpersist, "fast", RW_UPDATE_KEY),
-    _write("hgetex", -5, on_hgetex, "fast", RW_ACCESS_UPDATE_KEY),
-    _write("hsetex", -6, on_hsetex, "denyoom fast", RW_UPDATE_KEY),
+    _write("hexpire", -6, partial(on_hexpire, ExpiryUnit.SECONDS), "fast", RW_UPDATE_KEY, event=None),
+    _write("hpexpire", -6, partial(on_hexpire, ExpiryUnit.MILLISECONDS), "fast", RW_UPDATE_KEY, event=None),
+    _write("hexpireat", -6, partial(on_hexpire, ExpiryUnit.SECONDS_AT), "fast", RW_UPDATE_KEY, event=None),
+    _write(
+        "hpexpireat", -6, partial(on_hexpire, ExpiryUnit.MILLISECONDS_AT), "fast", RW_UPDATE_KEY, event=None
+    ),
+    _write("hpersist", -5, on_hpersist, "fast", RW_UPDATE_KEY, event=None),
+    _write("hgetex", -5, on_hgetex, "fast", RW_ACCESS_UPDATE_KEY, event=None),
+    _write("hsetex", -6, on_hsetex, "denyoom fast", RW_UPDATE_KEY, event=None),
     _read("httl", -5, partial(on_httl, ExpiryUnit.SECONDS), "fast"),
     _read("hpttl", -5, partial(on_httl, ExpiryUnit.MILLISECONDS), "fast"),
     _read("hexpiretime", -5, partial(on_httl, ExpiryUnit.SECONDS_AT), "fast"),

@@ -355,6 +355,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         on_pfadd,
         "write denyoom fast",
         keys=INSERT_KEY,
+        event=b"$:pfadd",
     ),
     _write(
         "pfmerge",
@@ -362,6 +363,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         on_pfmerge,
         "write denyoom",
         keys=_MERGED_KEYS,
+        event=b"$:pfadd",
     ),
     command(
         "pfcount",

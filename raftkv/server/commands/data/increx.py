@@ -11,6 +11,7 @@ from raftkv.server.commands.data.expiry import EXPIRY_WORDS, read_expiry
 from raftkv.server.commands.data.steps import refusal
 from raftkv.server.commands.data.strings import NUMBER_BYTES_MAX
 from raftkv.server.commands.specs import RW_ACCESS_UPDATE_KEY, command
+from raftkv.server.keyspace.events import DEL
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.resp.integers import INT64_MAX, INT64_MIN
 from raftkv.server.resp.replies import SYNTAX_ERROR, CommandError, Error, LongDoubleText, Reply
@@ -128,17 +129,18 @@ def on_increx(keyspace: Keyspace, args: list[bytes]) -> Reply:
         return reply
     expires_ms = record.expires_ms if (record := keyspace.find(key)) else 0
     sets_expiry = given_ms and not (b"enx" in options and expires_ms)
+    if sets_expiry and given_ms <= keyspace.due_ms:
+        if keyspace.delete(key):
+            keyspace.notify(DEL, key)
+        return reply
+    keyspace.notify(b"$:incrbyfloat" if b"byfloat" in options else b"$:incrby", key)
     if sets_expiry or (b"persist" in options and expires_ms):
         expires_ms = given_ms
-        if keyspace.events:
-            keyspace.events.noted.add(key)
-    if sets_expiry and expires_ms <= keyspace.due_ms:
-        keyspace.delete(key)
-    else:
-        keyspace.set_string(key, text, expires_ms)
+        keyspace.notify(b"g:expire" if sets_expiry else b"g:persist", key)
+    keyspace.set_string(key, text, expires_ms)
     return reply
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    command("increx", -2, on_increx, "write denyoom fast", "string", keys=RW_ACCESS_UPDATE_KEY),
+    command("increx", -2, on_increx, "write denyoom fast", "string", keys=RW_ACCESS_UPDATE_KEY, event=None),
 )

@@ -432,7 +432,10 @@ def on_mset(keyspace: Keyspace, args: list[bytes]) -> Reply:
         return wrong_arity(args)
     are_all_set = True
     for first in range(1, len(args), 3):
-        are_all_set &= _put(keyspace, args[first], args[first + 1], args[first + 2])
+        if _put(keyspace, args[first], args[first + 1], args[first + 2]):
+            keyspace.notify(b"d:json.mset", args[first])
+        else:
+            are_all_set = False
         keyspace.check_time()
     return OK if are_all_set else None
 
@@ -687,8 +690,8 @@ def _read(name: str, arity: int, handler: ReadHandler) -> CommandSpec:
     return read_command("json", f"json.{name}", arity, handler, traits=["shares_replies"])
 
 
-def _write(name: str, arity: int, handler: Handler, flags: str = "") -> CommandSpec:
-    return write_command("json", f"json.{name}", arity, handler, flags, RW_ACCESS_UPDATE_KEY)
+def _write(name: str, arity: int, handler: Handler, flags: str = "", *, event: bytes) -> CommandSpec:
+    return write_command("json", f"json.{name}", arity, handler, flags, RW_ACCESS_UPDATE_KEY, event=event)
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
@@ -713,18 +716,20 @@ COMMANDS: tuple[CommandSpec, ...] = (
         ),
         categories="json",
     ),
-    _write("set", -4, on_set, "denyoom"),
-    _write("merge", -4, on_merge, "denyoom"),
-    write_command("json", "json.mset", -4, on_mset, "denyoom", KeySpec(1, -1, 3, RW_ACCESS_UPDATE_KEY.flags)),
-    _write("del", -2, on_del),
-    _write("forget", -2, on_del),
-    _write("clear", -2, on_clear),
-    _write("numincrby", 4, partial(_on_arithmetic, operator.add)),
-    _write("nummultby", 4, partial(_on_arithmetic, operator.mul)),
-    _write("toggle", 3, on_toggle),
-    _write("strappend", -3, on_strappend, "denyoom"),
-    _write("arrappend", -3, on_arrappend, "denyoom"),
-    _write("arrinsert", -5, on_arrinsert, "denyoom"),
-    _write("arrpop", -2, on_arrpop),
-    _write("arrtrim", 5, on_arrtrim),
+    _write("set", -4, on_set, "denyoom", event=b"d:json.set"),
+    _write("merge", -4, on_merge, "denyoom", event=b"d:json.merge"),
+    write_command(
+        "json", "json.mset", -4, on_mset, "denyoom", KeySpec(1, -1, 3, RW_ACCESS_UPDATE_KEY.flags), event=None
+    ),
+    _write("del", -2, on_del, event=b"d:json.del"),
+    _write("forget", -2, on_del, event=b"d:json.del"),
+    _write("clear", -2, on_clear, event=b"d:json.clear"),
+    _write("numincrby", 4, partial(_on_arithmetic, operator.add), event=b"d:json.numincrby"),
+    _write("nummultby", 4, partial(_on_arithmetic, operator.mul), event=b"d:json.nummultby"),
+    _write("toggle", 3, on_toggle, event=b"d:json.toggle"),
+    _write("strappend", -3, on_strappend, "denyoom", event=b"d:json.strappend"),
+    _write("arrappend", -3, on_arrappend, "denyoom", event=b"d:json.arrappend"),
+    _write("arrinsert", -5, on_arrinsert, "denyoom", event=b"d:json.arrinsert"),
+    _write("arrpop", -2, on_arrpop, event=b"d:json.arrpop"),
+    _write("arrtrim", 5, on_arrtrim, event=b"d:json.arrtrim"),
 )

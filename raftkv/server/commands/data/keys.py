@@ -12,6 +12,7 @@ from typing import Final
 from raftkv.server.command_table import CommandSpec, KeySpec, Sliced, in_slices, integer_of
 from raftkv.server.commands.specs import RO_KEY, RW_ACCESS_UPDATE_KEY, command, container
 from raftkv.server.keyspace.databases import DATABASE_COUNT
+from raftkv.server.keyspace.events import NEW
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.layout import ABSENT, STRING, TYPE_NAMES, Found
 from raftkv.server.keyspace.pages import ENCODING_BITS, ENCODINGS, head_of
@@ -64,6 +65,9 @@ def on_rename(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if key != new_key:
         keyspace.move(key, new_key, to_db=keyspace.db)
         keyspace.shard_storage.note_renamed(keyspace, new_key)
+        keyspace.notify(NEW, new_key)  # also if it has existed, because Redis deletes it first
+        keyspace.notify(b"g:rename_from", key)
+        keyspace.notify(b"g:rename_to", new_key)
     return OK
 
 
@@ -74,8 +78,7 @@ def on_renamenx(keyspace: Keyspace, args: list[bytes]) -> Reply:
         return NO_SUCH_KEY
     if keyspace.find(new_key) is not None:
         return 0
-    keyspace.move(key, new_key, to_db=keyspace.db)
-    keyspace.shard_storage.note_renamed(keyspace, new_key)
+    on_rename(keyspace, args)
     return 1
 
 
@@ -100,6 +103,9 @@ def on_move(keyspace: Keyspace, args: list[bytes]) -> Reply:
         return _SAME_OBJECT
     if (record := keyspace.find(key)) is None or _has_target(keyspace, to_db, key):
         return 0
+    keyspace.notify(NEW, key, to_db)
+    keyspace.notify(b"g:move_from", key)
+    keyspace.notify(b"g:move_to", key, to_db)
     if not head_of(record.kind, record.value):
         keyspace.move(key, key, to_db=to_db)
         return 1
@@ -129,6 +135,8 @@ def on_copy(keyspace: Keyspace, args: list[bytes]) -> Reply:
         copy_pages(keyspace, record, new_key, to_db=to_db)
     else:
         keyspace.copy(key, new_key, to_db=to_db)
+    keyspace.notify(NEW, new_key, to_db)  # also with REPLACE, because Redis deletes the key first
+    keyspace.notify(b"g:copy_to", new_key, to_db)
     return 1
 
 
@@ -277,8 +285,8 @@ def _refuse_swapdb(_args: list[bytes]) -> Error:
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    command("del", -2, on_del, "write", "keyspace", keys=_ALL_DELETED),
-    command("unlink", -2, on_del, "write fast", "keyspace", keys=_ALL_DELETED),
+    command("del", -2, on_del, "write", "keyspace", keys=_ALL_DELETED, event=b"g:del"),
+    command("unlink", -2, on_del, "write fast", "keyspace", keys=_ALL_DELETED, event=b"g:del"),
     command("exists", -2, on_exists, "readonly fast", "keyspace", keys=_ALL_READ, traits=["no_touch"]),
     command("touch", -2, on_touch, "readonly fast", "keyspace", keys=_ALL_READ),
     command("type", 2, on_type, "readonly fast", "keyspace", keys=RO_KEY, traits=["no_touch"]),
@@ -290,6 +298,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "keyspace",
         keys=KeySpec(1, 2, 1, ("RW", "access", "delete"), ("OW", "update")),
         traits=["brief"],
+        event=None,
     ),
     command(
         "renamenx",
@@ -298,6 +307,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "write fast",
         "keyspace",
         keys=KeySpec(1, 2, 1, ("RW", "access", "delete"), ("OW", "insert")),
+        event=None,
     ),
     command(
         "move",
@@ -307,6 +317,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "keyspace",
         keys=RW_ACCESS_UPDATE_KEY,
         cluster_refusal=_refuse_move,
+        event=None,
     ),
     command(
         "copy",
@@ -316,6 +327,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "keyspace",
         keys=KeySpec(1, 2, 1, ("RO", "access"), ("OW", "update")),
         cluster_refusal=_refuse_copy,
+        event=None,
     ),
     container(
         "object",
@@ -326,8 +338,8 @@ COMMANDS: tuple[CommandSpec, ...] = (
         categories="keyspace",
     ),
     command("dbsize", 1, on_dbsize, "readonly fast", "keyspace"),
-    command("flushall", -1, on_flushall, "write", "keyspace dangerous", traits=["brief"]),
-    command("flushdb", -1, on_flushdb, "write", "keyspace dangerous", traits=["brief"]),
+    command("flushall", -1, on_flushall, "write", "keyspace dangerous", traits=["brief"], event=None),
+    command("flushdb", -1, on_flushdb, "write", "keyspace dangerous", traits=["brief"], event=None),
     command(
         "swapdb",
         3,
@@ -335,5 +347,6 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "write fast",
         "keyspace dangerous",
         cluster_refusal=_refuse_swapdb,
+        event=None,
     ),
 )

@@ -65,6 +65,7 @@ def on_lmpop(keyspace: Keyspace, args: list[bytes]) -> Reply:
     keys, is_left, count = read_multi_pop(args, b"left", b"right")
     for key in keys:
         if items := List(keyspace, key):
+            keyspace.notify(b"l:lpop" if is_left else b"l:rpop", key)
             return [key, _pop(keyspace, items, count, is_left)]
     return NULL_ARRAY
 
@@ -91,6 +92,9 @@ def on_lmove(keyspace: Keyspace, args: list[bytes]) -> Reply:
     target.save()
     if source is not target:
         source.save()
+    if keyspace.events:
+        keyspace.notify(b"l:lpush" if to_left else b"l:rpush", args[2])
+        keyspace.notify(b"l:lpop" if from_left else b"l:rpop", args[1])
     return moved[0]
 
 
@@ -222,6 +226,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         INSERT_KEY,
         partial(push_each, _LEFT),
         traits=["keeps_open"],
+        event=b"l:lpush",
     ),
     _write(
         "rpush",
@@ -231,22 +236,41 @@ COMMANDS: tuple[CommandSpec, ...] = (
         INSERT_KEY,
         partial(push_each, _RIGHT),
         traits=["keeps_open"],
-    ),
-    _write("lpushx", -3, partial(on_push, _LEFT, creates=False), "denyoom fast", INSERT_KEY),
-    _write("rpushx", -3, partial(on_push, _RIGHT, creates=False), "denyoom fast", INSERT_KEY),
-    _write(
-        "lpop", -2, partial(on_pop, _LEFT), "fast", POP_KEY, partial(pop_each, _LEFT), traits=["keeps_open"]
+        event=b"l:rpush",
     ),
     _write(
-        "rpop", -2, partial(on_pop, _RIGHT), "fast", POP_KEY, partial(pop_each, _RIGHT), traits=["keeps_open"]
+        "lpushx", -3, partial(on_push, _LEFT, creates=False), "denyoom fast", INSERT_KEY, event=b"l:lpush"
     ),
-    _write("lmpop", -4, on_lmpop, "movablekeys", MULTI_POP_KEYS),
-    _write("lmove", 5, on_lmove, "denyoom", MOVE_KEYS, traits=["keeps_open"]),
-    _write("rpoplpush", 3, on_lmove, "denyoom", MOVE_KEYS, traits=["keeps_open"]),
-    _write("lset", 4, on_lset, "denyoom", RW_UPDATE_KEY),
-    _write("linsert", 5, on_linsert, "denyoom", INSERT_KEY),
-    _write("ltrim", 4, on_ltrim, "", DELETE_KEY, traits=["keeps_open"]),
-    _write("lrem", 4, on_lrem, "", DELETE_KEY, traits=["keeps_open"]),
+    _write(
+        "rpushx", -3, partial(on_push, _RIGHT, creates=False), "denyoom fast", INSERT_KEY, event=b"l:rpush"
+    ),
+    _write(
+        "lpop",
+        -2,
+        partial(on_pop, _LEFT),
+        "fast",
+        POP_KEY,
+        partial(pop_each, _LEFT),
+        traits=["keeps_open"],
+        event=b"l:lpop",
+    ),
+    _write(
+        "rpop",
+        -2,
+        partial(on_pop, _RIGHT),
+        "fast",
+        POP_KEY,
+        partial(pop_each, _RIGHT),
+        traits=["keeps_open"],
+        event=b"l:rpop",
+    ),
+    _write("lmpop", -4, on_lmpop, "movablekeys", MULTI_POP_KEYS, event=None),
+    _write("lmove", 5, on_lmove, "denyoom", MOVE_KEYS, traits=["keeps_open"], event=None),
+    _write("rpoplpush", 3, on_lmove, "denyoom", MOVE_KEYS, traits=["keeps_open"], event=None),
+    _write("lset", 4, on_lset, "denyoom", RW_UPDATE_KEY, event=b"l:lset"),
+    _write("linsert", 5, on_linsert, "denyoom", INSERT_KEY, event=b"l:linsert"),
+    _write("ltrim", 4, on_ltrim, "", DELETE_KEY, traits=["keeps_open"], event=b"l:ltrim"),
+    _write("lrem", 4, on_lrem, "", DELETE_KEY, traits=["keeps_open"], event=b"l:lrem"),
     _read("llen", 2, partial(on_count, List), "fast", RO_KEY, traits=["keeps_open"]),
     _read("lindex", 3, on_lindex, traits=["keeps_open", "shares_replies"]),
     _read("lrange", 4, on_lrange, traits=["shares_replies"]),

@@ -130,5 +130,6 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "write noscript",
         keys=KeySpec(1, 1, 1, ("RW", "access", "insert")),
         traits=["wraps"],
+        event=None,
     ),
 )

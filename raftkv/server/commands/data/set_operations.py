@@ -9,6 +9,7 @@ from raftkv.server.command_table import integer_of
 from raftkv.server.commands.data.steps import ReplyBuilder, Steps
 from raftkv.server.keyspace.cache import Record
 from raftkv.server.keyspace.errors import WrongType
+from raftkv.server.keyspace.events import DEL
 from raftkv.server.keyspace.keyspace import ROW_WORK, Keyspace
 from raftkv.server.keyspace.layout import ABSENT, Found
 from raftkv.server.resp.replies import SYNTAX_ERROR, CommandError, Error
@@ -130,9 +131,11 @@ def store(kind: type[NamedElements[Any]], keyspace: Keyspace, key: bytes, elemen
 
 def replace_key(keyspace: Keyspace, key: bytes, target: Collection) -> int:
     """Save a collection that was opened as empty. Return the number of its elements."""
-    keyspace.make_way(key, target.size_bytes())
     if target:
+        keyspace.make_way(key, target.size_bytes())
         target.save()
+    elif keyspace.delete(key):
+        keyspace.notify(DEL, key)
     return len(target)
 
 

@@ -103,8 +103,10 @@ def on_smove(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if source.remove(args[3]) is None:
         return 0
     source.save()
+    keyspace.notify(b"s:srem", args[1])
     if target.add(args[3]):
         target.save()
+        keyspace.notify(b"s:sadd", args[2])
     return 1
 
 
@@ -148,13 +150,15 @@ _STORED: Final = KeySpec(1, -1, 1, ("OW", "update"), ("RO", "access"))
 COUNTED_SOURCES: Final = KeySpec(flags=("RO", "access"), count_at=1)
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    _write("sadd", -3, on_sadd, "denyoom fast", INSERT_KEY, on_many_sadds, traits=["keeps_open"]),
-    _write("srem", -3, partial(on_remove, Set), "fast", DELETE_KEY, traits=["keeps_open"]),
-    _write("spop", -2, on_spop, "fast", POP_KEY, on_many_spops),
-    _write("smove", 4, on_smove, "fast", MOVE_KEYS),
-    _write("sunionstore", -3, partial(on_store, union), "denyoom", _STORED),
-    _write("sinterstore", -3, partial(on_store, intersection), "denyoom", _STORED),
-    _write("sdiffstore", -3, partial(on_store, difference), "denyoom", _STORED),
+    _write(
+        "sadd", -3, on_sadd, "denyoom fast", INSERT_KEY, on_many_sadds, traits=["keeps_open"], event=b"s:sadd"
+    ),
+    _write("srem", -3, partial(on_remove, Set), "fast", DELETE_KEY, traits=["keeps_open"], event=b"s:srem"),
+    _write("spop", -2, on_spop, "fast", POP_KEY, on_many_spops, event=b"s:spop"),
+    _write("smove", 4, on_smove, "fast", MOVE_KEYS, event=None),
+    _write("sunionstore", -3, partial(on_store, union), "denyoom", _STORED, event=b"s:sunionstore"),
+    _write("sinterstore", -3, partial(on_store, intersection), "denyoom", _STORED, event=b"s:sinterstore"),
+    _write("sdiffstore", -3, partial(on_store, difference), "denyoom", _STORED, event=b"s:sdiffstore"),
     _read("sismember", 3, partial(on_exists, Set), "fast", RO_KEY, traits=["keeps_open"]),
     _read("smismember", -3, partial(on_get_many, Set), "fast", traits=["keeps_open"]),
     _read("scard", 2, partial(on_count, Set), "fast", RO_KEY, traits=["keeps_open"]),

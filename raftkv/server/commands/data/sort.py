@@ -197,7 +197,9 @@ def _sort(
 
 
 _CATEGORIES: Final = "set sortedset list dangerous"
-_WRITE: Final = write_command(_CATEGORIES, "sort", -2, on_sort, "denyoom movablekeys", storing_keys(2))
+_WRITE: Final = write_command(
+    _CATEGORIES, "sort", -2, on_sort, "denyoom movablekeys", storing_keys(2), event=b"l:sortstore"
+)
 _READ: Final = read_command(_CATEGORIES, "sort_ro", -2, on_sort_ro, "movablekeys", traits=["shares_replies"])
 
 

@@ -147,6 +147,8 @@ def on_zadd(keyspace: Keyspace, args: list[bytes], *, increments: bool = False) 
             changed_count += 1
     if changed_count:
         members.save()
+        if keyspace.events and increments:
+            keyspace.notify(b"z:zincr", args[1])
     return result if increments else changed_count if b"ch" in options else added_count
 
 
@@ -359,6 +361,7 @@ def on_zmpop(keyspace: Keyspace, args: list[bytes]) -> Reply:
     for key in keys:
         if members := SortedSet(keyspace, key):
             items = _pop(keyspace, members, count, backwards)
+            keyspace.notify(b"z:zpopmax" if backwards else b"z:zpopmin", key)
             return [key, list(zip(items[::2], items[1::2], strict=True))]
     return NULL_ARRAY
 
@@ -467,7 +470,16 @@ _write: Final = partial(write_command, "sortedset")
 _STORED: Final = KeySpec(1, 1, 1, ("OW", "update"), ("RO", "access"), count_at=2)
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    _write("zadd", -4, on_zadd, "denyoom fast", RW_UPDATE_KEY, on_many_zadds, traits=["keeps_open"]),
+    _write(
+        "zadd",
+        -4,
+        on_zadd,
+        "denyoom fast",
+        RW_UPDATE_KEY,
+        on_many_zadds,
+        traits=["keeps_open"],
+        event=b"z:zadd",
+    ),
     _write(
         "zincrby",
         4,
@@ -475,20 +487,71 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "denyoom fast",
         RW_ACCESS_UPDATE_KEY,
         traits=["keeps_open"],
+        event=b"z:zincr",
     ),
-    _write("zrem", -3, partial(on_remove, SortedSet), "fast", DELETE_KEY, traits=["keeps_open"]),
-    _write("zremrangebyrank", 4, partial(on_remove_range, by_rank), "", DELETE_KEY, traits=["keeps_open"]),
-    _write("zremrangebyscore", 4, partial(on_remove_range, by_score), "", DELETE_KEY, traits=["keeps_open"]),
-    _write("zremrangebylex", 4, partial(on_remove_range, by_member), "", DELETE_KEY, traits=["keeps_open"]),
-    _write("zpopmin", -2, on_zpop, "fast", POP_KEY, traits=["keeps_open"]),
-    _write("zpopmax", -2, partial(on_zpop, backwards=True), "fast", POP_KEY, traits=["keeps_open"]),
-    _write("zmpop", -4, on_zmpop, "movablekeys", MULTI_POP_KEYS),
     _write(
-        "zrangestore", -5, on_zrangestore, "denyoom", KeySpec(1, 2, 1, ("OW", "update"), ("RO", "access"))
+        "zrem", -3, partial(on_remove, SortedSet), "fast", DELETE_KEY, traits=["keeps_open"], event=b"z:zrem"
     ),
-    _write("zunionstore", -4, partial(on_store, union), "denyoom movablekeys", _STORED),
-    _write("zinterstore", -4, partial(on_store, intersection), "denyoom movablekeys", _STORED),
-    _write("zdiffstore", -4, partial(on_store, difference), "denyoom movablekeys", _STORED),
+    _write(
+        "zremrangebyrank",
+        4,
+        partial(on_remove_range, by_rank),
+        "",
+        DELETE_KEY,
+        traits=["keeps_open"],
+        event=b"z:zremrangebyrank",
+    ),
+    _write(
+        "zremrangebyscore",
+        4,
+        partial(on_remove_range, by_score),
+        "",
+        DELETE_KEY,
+        traits=["keeps_open"],
+        event=b"z:zremrangebyscore",
+    ),
+    _write(
+        "zremrangebylex",
+        4,
+        partial(on_remove_range, by_member),
+        "",
+        DELETE_KEY,
+        traits=["keeps_open"],
+        event=b"z:zremrangebylex",
+    ),
+    _write("zpopmin", -2, on_zpop, "fast", POP_KEY, traits=["keeps_open"], event=b"z:zpopmin"),
+    _write(
+        "zpopmax",
+        -2,
+        partial(on_zpop, backwards=True),
+        "fast",
+        POP_KEY,
+        traits=["keeps_open"],
+        event=b"z:zpopmax",
+    ),
+    _write("zmpop", -4, on_zmpop, "movablekeys", MULTI_POP_KEYS, event=None),
+    _write(
+        "zrangestore",
+        -5,
+        on_zrangestore,
+        "denyoom",
+        KeySpec(1, 2, 1, ("OW", "update"), ("RO", "access")),
+        event=b"z:zrangestore",
+    ),
+    _write(
+        "zunionstore", -4, partial(on_store, union), "denyoom movablekeys", _STORED, event=b"z:zunionstore"
+    ),
+    _write(
+        "zinterstore",
+        -4,
+        partial(on_store, intersection),
+        "denyoom movablekeys",
+        _STORED,
+        event=b"z:zinterstore",
+    ),
+    _write(
+        "zdiffstore", -4, partial(on_store, difference), "denyoom movablekeys", _STORED, event=b"z:zdiffstore"
+    ),
     _read("zscore", 3, partial(on_get, SortedSet), "fast", traits=["keeps_open"]),
     _read("zmscore", -3, partial(on_get_many, SortedSet), "fast", traits=["keeps_open"]),
     _read("zcard", 2, partial(on_count, SortedSet), "fast", RO_KEY, traits=["keeps_open"]),

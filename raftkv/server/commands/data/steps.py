@@ -267,11 +267,20 @@ def write_command(
     keys: KeySpec,
     bulk_handler: BulkHandler | None = None,
     *,
+    event: bytes | None,
     traits: Iterable[Trait] = (),
 ) -> CommandSpec:
     """Return the spec of a command that changes collections."""
     return command(
-        name, arity, handler, f"write {flags}", category, keys=keys, bulk_handler=bulk_handler, traits=traits
+        name,
+        arity,
+        handler,
+        f"write {flags}",
+        category,
+        keys=keys,
+        bulk_handler=bulk_handler,
+        event=event,
+        traits=traits,
     )
 
 

@@ -109,12 +109,14 @@ def _entry_at(stream: Stream, entry_id: bytes) -> bytes:
 class _ConsumerUpdate:
     """The changes that one command makes to a stream for one consumer. An unknown consumer is created."""
 
-    def __init__(self, keyspace: Keyspace, stream: Stream, group: ConsumerGroup, name: bytes) -> None:
+    def __init__(
+        self, keyspace: Keyspace, key: bytes, stream: Stream, group: ConsumerGroup, name: bytes
+    ) -> None:
         self.stream = stream
         self.group = group
         self.now_ms = keyspace.now_ms
         if (known := stream.consumer(group, read_name(name))) is None:
-            stream.note_event()
+            keyspace.notify(b"t:xgroup-createconsumer", key)
         self.consumer = known or Consumer(name, group.tag + stream.new_tag(), 0)
         self.consumer.seen_ms = self.now_ms
 
@@ -284,7 +286,7 @@ def on_xreadgroup(keyspace: Keyspace, args: list[bytes]) -> Reply:
             group = find_group(
                 stream, key, read.names[0], f"{NO_KEY_OR_GROUP} in XREADGROUP with GROUP option"
             )
-            updates[key] = _ConsumerUpdate(keyspace, stream, group, read.names[1])
+            updates[key] = _ConsumerUpdate(keyspace, key, stream, group, read.names[1])
         if text == b"$":
             raise refusal(_LAST_IN_GROUP)
         if text != b">" and (last_id := read_id(text)) != MAX_ID:  # in Redis, MAX_ID also means `>`
@@ -372,6 +374,7 @@ def on_xackdel(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if (group := stream.group(read_name(args[2]))) is None:
         return [NOT_FOUND] * len(texts)
     replies = []
+    has_deleted = False
     for entry_id in list(map(read_id, texts)):
         if not stream.acknowledge(group, entry_id):
             replies.append(NOT_FOUND)
@@ -380,10 +383,12 @@ def on_xackdel(keyspace: Keyspace, args: list[bytes]) -> Reply:
         else:
             if policy == DELREF:
                 stream.forget_deliveries([entry_id])
-            stream.delete(entry_id)
+            has_deleted |= stream.delete(entry_id)
             replies.append(DELETED)
     if replies.count(NOT_FOUND) < len(replies):
         stream.save()
+    if has_deleted:
+        keyspace.notify(b"t:xdel", args[1])
     return replies
 
 
@@ -433,7 +438,7 @@ def on_xclaim(keyspace: Keyspace, args: list[bytes]) -> Reply:
     options = _read_claim_options(args[5 + len(ids) :], now_ms)
     group.last_id = max(group.last_id, options[b"lastid"])
     time_ms = options[b"time"] if 0 <= options[b"time"] <= now_ms else now_ms
-    update = _ConsumerUpdate(keyspace, stream, group, args[3])
+    update = _ConsumerUpdate(keyspace, args[1], stream, group, args[3])
     replies = EntryReplies(keyspace)
     claimed = []
     has_fields = b"justid" not in options
@@ -485,7 +490,7 @@ def on_xautoclaim(keyspace: Keyspace, args: list[bytes]) -> Reply:
     stream = Stream(keyspace, args[1])
     now_ms = keyspace.now_ms
     group = find_group(stream, args[1], args[2])
-    update = _ConsumerUpdate(keyspace, stream, group, args[3])
+    update = _ConsumerUpdate(keyspace, args[1], stream, group, args[3])
     replies = EntryReplies(keyspace)
     room = PartialReply(keyspace)
     claimed: list[Any] = []
@@ -583,7 +588,7 @@ def on_createconsumer(keyspace: Keyspace, args: list[bytes]) -> Reply:
     group = find_group(stream, args[2], args[3], NO_GROUP)
     if stream.consumer(group, read_name(args[4])):
         return 0
-    _ConsumerUpdate(keyspace, stream, group, args[4]).save()
+    _ConsumerUpdate(keyspace, args[2], stream, group, args[4]).save()
     return 1
 
 
@@ -603,21 +608,23 @@ _READ_KEYS, _GROUP_KEYS = (KeySpec(flags=("RO", "access"), streams_from=first) f
 _BLOCKING: Final = "blocking movablekeys"
 _XGROUP: Final = container(
     "xgroup",
-    stream_write("xgroup|create", -5, on_create, "denyoom", _INSERTED),
-    stream_write("xgroup|setid", -5, on_setid, "", _UPDATED),
-    stream_write("xgroup|destroy", 4, on_destroy, "", _DELETED),
-    stream_write("xgroup|createconsumer", 5, on_createconsumer, "denyoom", _INSERTED),
-    stream_write("xgroup|delconsumer", 5, on_delconsumer, "", _DELETED),
+    stream_write("xgroup|create", -5, on_create, "denyoom", _INSERTED, event=b"t:xgroup-create"),
+    stream_write("xgroup|setid", -5, on_setid, "", _UPDATED, event=b"t:xgroup-setid"),
+    stream_write("xgroup|destroy", 4, on_destroy, "", _DELETED, event=b"t:xgroup-destroy"),
+    stream_write(
+        "xgroup|createconsumer", 5, on_createconsumer, "denyoom", _INSERTED, event=b"t:xgroup-createconsumer"
+    ),
+    stream_write("xgroup|delconsumer", 5, on_delconsumer, "", _DELETED, event=b"t:xgroup-delconsumer"),
     categories="stream",
 )
 
 COMMANDS: tuple[CommandSpec, ...] = (
     read_command("stream blocking", "xread", -4, on_xread, _BLOCKING, _READ_KEYS),
-    write_command("stream blocking", "xreadgroup", -7, on_xreadgroup, _BLOCKING, _GROUP_KEYS),
-    stream_write("xclaim", -6, on_xclaim, "fast", RW_UPDATE_KEY),
-    stream_write("xautoclaim", -6, on_xautoclaim, "fast", DELETE_KEY),
-    stream_write("xack", -4, on_xack, "fast", RW_UPDATE_KEY),
-    stream_write("xnack", -7, on_xnack, "fast", RW_UPDATE_KEY),
-    stream_write("xackdel", -6, on_xackdel, "fast", KeySpec(1, 1, 1, ("RW", "update", "delete"))),
+    write_command("stream blocking", "xreadgroup", -7, on_xreadgroup, _BLOCKING, _GROUP_KEYS, event=None),
+    stream_write("xclaim", -6, on_xclaim, "fast", RW_UPDATE_KEY, event=None),
+    stream_write("xautoclaim", -6, on_xautoclaim, "fast", DELETE_KEY, event=None),
+    stream_write("xack", -4, on_xack, "fast", RW_UPDATE_KEY, event=None),
+    stream_write("xnack", -7, on_xnack, "fast", RW_UPDATE_KEY, event=None),
+    stream_write("xackdel", -6, on_xackdel, "fast", KeySpec(1, 1, 1, ("RW", "update", "delete")), event=None),
     _XGROUP,
 )

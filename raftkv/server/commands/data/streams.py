@@ -290,16 +290,16 @@ def on_xadd(keyspace: Keyspace, args: list[bytes]) -> Reply:
         if options.ids is None and (known_id or keyspace.is_importing):
             stream.counters.duplicates_count += 1
             stream.save()
-            if keyspace.events:
-                keyspace.events.unreported.add(args[1])
             return known_id and format_id(known_id)
         producers.add(options.producer, message, entry_id)
         stream.counters.messages_count += 1
     stream.append([entry_id + pack(pairs)])
     count = len(stream)
     stream = _trim(stream, options)
-    if len(stream) < count:
-        stream.note_event()
+    if keyspace.events:
+        keyspace.notify(b"t:xadd", args[1])
+        if len(stream) < count:
+            keyspace.notify(b"t:xtrim", args[1])
     stream.save()
     return format_id(entry_id)
 
@@ -392,6 +392,8 @@ def on_xdelex(keyspace: Keyspace, args: list[bytes]) -> Reply:
             replies.append(DELETED if stream.delete(entry_id) else NOT_FOUND)
     if has_changed or DELETED in replies:
         stream.save()
+    if DELETED in replies:
+        keyspace.notify(b"t:xdel", args[1])
     return replies
 
 
@@ -533,16 +535,23 @@ stream_write: Final = partial(write_command, "stream")
 COMMANDS: tuple[CommandSpec, ...] = (
     replace(
         stream_write(
-            "xadd", -5, on_xadd, "denyoom fast", RW_UPDATE_KEY, on_many_xadds, traits=["keeps_open"]
+            "xadd",
+            -5,
+            on_xadd,
+            "denyoom fast",
+            RW_UPDATE_KEY,
+            on_many_xadds,
+            traits=["keeps_open"],
+            event=None,
         ),
         bulk_extra_args=64,
     ),
-    stream_write("xtrim", -4, on_xtrim, "", DELETE_KEY, traits=["keeps_open"]),
-    stream_write("xdel", -3, on_xdel, "fast", DELETE_KEY),
-    stream_write("xdelex", -5, on_xdelex, "fast", DELETE_KEY),
-    stream_write("xsetid", -3, on_xsetid, "denyoom fast", RW_UPDATE_KEY),
-    stream_write("xcfgset", -2, on_xcfgset, "fast", RW_UPDATE_KEY),
-    stream_write("xidmprecord", 5, on_xidmprecord, "denyoom fast", RW_UPDATE_KEY),
+    stream_write("xtrim", -4, on_xtrim, "", DELETE_KEY, traits=["keeps_open"], event=b"t:xtrim"),
+    stream_write("xdel", -3, on_xdel, "fast", DELETE_KEY, event=b"t:xdel"),
+    stream_write("xdelex", -5, on_xdelex, "fast", DELETE_KEY, event=None),
+    stream_write("xsetid", -3, on_xsetid, "denyoom fast", RW_UPDATE_KEY, event=b"t:xsetid"),
+    stream_write("xcfgset", -2, on_xcfgset, "fast", RW_UPDATE_KEY, event=None),
+    stream_write("xidmprecord", 5, on_xidmprecord, "denyoom fast", RW_UPDATE_KEY, event=None),
     read_command("stream", "xlen", 2, partial(on_count, Stream), "fast", RO_KEY, traits=["keeps_open"]),
     read_command("stream", "xrange", -4, on_xrange, traits=["shares_replies"]),
     read_command("stream", "xrevrange", -4, partial(on_xrange, backwards=True), traits=["shares_replies"]),

@@ -85,6 +85,8 @@ def on_set(keyspace: Keyspace, args: list[bytes]) -> Reply:
         return OK
     if len(args) == 5 and (unit := EXPIRY_WORDS.get(args[3].lower())):
         keyspace.set_string(args[1], args[2], read_expiry(args[4], unit, keyspace.now_ms, b"set"))
+        if keyspace.events:
+            _notify_set_with_expiry(keyspace, args[1])
         return OK
     options = _read_options(args, first=3, conflicts=_SET_CONFLICTS, compares=True)
     key = args[1]
@@ -100,7 +102,14 @@ def on_set(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if options.compared is not None and not _holds(keyspace, key, *options.compared):
         return before
     keyspace.set_string(key, args[2], expires_ms)
+    if keyspace.events and options.unit is not None:
+        _notify_set_with_expiry(keyspace, key)
     return before if b"get" in words else OK
+
+
+def _notify_set_with_expiry(keyspace: Keyspace, key: bytes) -> None:
+    keyspace.notify(b"$:set", key)
+    keyspace.notify(b"g:expire", key)
 
 
 @dataclass(slots=True)
@@ -187,6 +196,8 @@ def on_setnx(keyspace: Keyspace, args: list[bytes]) -> Reply:
 def on_setex(unit: ExpiryUnit, keyspace: Keyspace, args: list[bytes]) -> Reply:
     expires_ms = read_expiry(args[2], unit, keyspace.now_ms, args[0])
     keyspace.set_string(args[1], args[3], expires_ms)
+    if keyspace.events:
+        _notify_set_with_expiry(keyspace, args[1])
     return OK
 
 
@@ -241,8 +252,8 @@ def on_getex(keyspace: Keyspace, args: list[bytes]) -> Reply:
             keyspace.delete(key)
         else:
             keyspace.set_expiry(key, expires_ms)
-    elif b"persist" in options.words:
-        on_persist(keyspace, args)
+    elif b"persist" in options.words and on_persist(keyspace, args):
+        keyspace.notify(b"g:persist", key)
     return value
 
 
@@ -250,6 +261,9 @@ def on_mset(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if len(args) % 2 == 0:
         return _MSET_ARITY
     keyspace.set_strings(args[1::2], args[2::2])
+    if keyspace.events:
+        for key in args[1::2]:  # a key that is named twice has two events
+            keyspace.notify(b"$:set", key)
     return OK
 
 
@@ -260,7 +274,7 @@ def on_msetnx(keyspace: Keyspace, args: list[bytes]) -> Reply:
     for key in args[1::2]:
         if keyspace.find(key) is not None:
             return 0
-    keyspace.set_strings(args[1::2], args[2::2])
+    on_mset(keyspace, args)
     return 1
 
 
@@ -284,6 +298,9 @@ def on_msetex(keyspace: Keyspace, args: list[bytes]) -> Reply:
             return 0
     for key, value in zip(keys, args[3:end:2], strict=True):
         keyspace.set_string(key, value, expires_ms)
+        if options.unit is not None:  # unlike SET, it reports the expiry first
+            keyspace.notify(b"g:expire", key)
+        keyspace.notify(b"$:set", key)
     return 1
 
 
@@ -390,9 +407,9 @@ def on_incrbyfloat(keyspace: Keyspace, args: list[bytes]) -> Reply:
     return text
 
 
-def _counter(name: str, arity: int, handler: Handler) -> CommandSpec:
+def _counter(name: str, arity: int, handler: Handler, *, event: bytes) -> CommandSpec:
     flags = "write denyoom fast"
-    return command(name, arity, handler, flags, "string", keys=RW_ACCESS_UPDATE_KEY)
+    return command(name, arity, handler, flags, "string", keys=RW_ACCESS_UPDATE_KEY, event=event)
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
@@ -406,8 +423,17 @@ COMMANDS: tuple[CommandSpec, ...] = (
         keys=KeySpec(1, 1, 1, ("RW", "access", "update", "variable_flags"), flags_of=_key_flags_of_set),
         bulk_handler=on_many_sets,
         traits=["brief"],
+        event=b"$:set",
     ),
-    command("setnx", 3, on_setnx, "write denyoom fast", "string", keys=KeySpec(1, 1, 1, ("OW", "insert"))),
+    command(
+        "setnx",
+        3,
+        on_setnx,
+        "write denyoom fast",
+        "string",
+        keys=KeySpec(1, 1, 1, ("OW", "insert")),
+        event=b"$:set",
+    ),
     command(
         "setex",
         4,
@@ -416,6 +442,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "string",
         keys=_ONE_SET,
         traits=["brief"],
+        event=None,
     ),
     command(
         "psetex",
@@ -425,8 +452,11 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "string",
         keys=_ONE_SET,
         traits=["brief"],
+        event=None,
     ),
-    command("getset", 3, on_getset, "write denyoom fast", "string", keys=RW_ACCESS_UPDATE_KEY),
+    command(
+        "getset", 3, on_getset, "write denyoom fast", "string", keys=RW_ACCESS_UPDATE_KEY, event=b"$:set"
+    ),
     command(
         "getdel",
         2,
@@ -434,6 +464,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "write fast",
         "string",
         keys=KeySpec(1, 1, 1, ("RW", "access", "delete")),
+        event=b"g:del",
     ),
     command(
         "delex",
@@ -442,13 +473,30 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "write fast",
         "string",
         keys=KeySpec(1, 1, 1, ("RW", "access", "delete", "variable_flags"), flags_of=_key_flags_of_delex),
+        event=b"g:del",
     ),
-    command("delifeq", 3, on_delifeq, "write fast", "string", keys=KeySpec(1, 1, 1, ("RM", "delete"))),
-    command("getex", -2, on_getex, "write fast", "string", keys=RW_ACCESS_UPDATE_KEY),
+    command(
+        "delifeq",
+        3,
+        on_delifeq,
+        "write fast",
+        "string",
+        keys=KeySpec(1, 1, 1, ("RM", "delete")),
+        event=b"g:del",
+    ),
+    command("getex", -2, on_getex, "write fast", "string", keys=RW_ACCESS_UPDATE_KEY, event=b"g:expire"),
     command("digest", 2, on_digest, "readonly fast", "string", keys=RO_ACCESS_KEY),
     command("mget", -2, on_mget, "readonly fast", "string", keys=KeySpec(1, -1, 1, ("RO", "access"))),
-    command("mset", -3, on_mset, "write denyoom", "string", keys=_MANY_SET),
-    command("msetnx", -3, on_msetnx, "write denyoom", "string", keys=KeySpec(1, -1, 2, ("OW", "insert"))),
+    command("mset", -3, on_mset, "write denyoom", "string", keys=_MANY_SET, event=None),
+    command(
+        "msetnx",
+        -3,
+        on_msetnx,
+        "write denyoom",
+        "string",
+        keys=KeySpec(1, -1, 2, ("OW", "insert")),
+        event=None,
+    ),
     command(
         "msetex",
         -4,
@@ -456,6 +504,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "write denyoom movablekeys",
         "string",
         keys=KeySpec(flags=("OW", "update"), count_at=1, counted_step=2),
+        event=None,
     ),
     command(
         "append",
@@ -464,14 +513,15 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "write denyoom fast",
         "string",
         keys=KeySpec(1, 1, 1, ("RW", "insert")),
+        event=b"$:append",
     ),
     command("strlen", 2, on_strlen, "readonly fast", "string", keys=RO_KEY),
     command("getrange", 4, on_getrange, "readonly", "string", keys=RO_ACCESS_KEY),
     command("substr", 4, on_getrange, "readonly", "string", keys=RO_ACCESS_KEY),
-    command("setrange", 4, on_setrange, "write denyoom", "string", keys=RW_UPDATE_KEY),
-    _counter("incr", 2, on_incr),
-    _counter("decr", 2, on_decr),
-    _counter("incrby", 3, on_incrby),
-    _counter("decrby", 3, on_decrby),
-    _counter("incrbyfloat", 3, on_incrbyfloat),
+    command("setrange", 4, on_setrange, "write denyoom", "string", keys=RW_UPDATE_KEY, event=b"$:setrange"),
+    _counter("incr", 2, on_incr, event=b"$:incrby"),
+    _counter("decr", 2, on_decr, event=b"$:incrby"),
+    _counter("incrby", 3, on_incrby, event=b"$:incrby"),
+    _counter("decrby", 3, on_decrby, event=b"$:incrby"),
+    _counter("incrbyfloat", 3, on_incrbyfloat, event=b"$:incrbyfloat"),
 )

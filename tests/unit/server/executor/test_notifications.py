@@ -8,12 +8,9 @@ from __future__ import annotations
 import pytest
 
 from raftkv.server.clients import pubsub
-from raftkv.server.command_table import WRITE
 from raftkv.server.commands.admin.config import STORE_SETTINGS
-from raftkv.server.commands.data import hash_expiry
-from raftkv.server.executor.notifications import EVENT_OF
+from raftkv.server.commands.specs import command
 from raftkv.server.executor.runner import TOO_LARGE
-from raftkv.server.server import build_table
 from tests.support.driven.cluster import Client, Node, single_node, three_nodes
 from tests.support.executor import Replica, transaction
 
@@ -31,12 +28,11 @@ def heard(client: Client) -> list[bytes]:
     return [message[3] for message in client.replies()]
 
 
-def test_every_write_has_an_event_or_is_known_to_have_none() -> None:
-    specs = [each for spec in build_table() for each in (spec, *spec.subcommands.values())]
-    writes = {spec.name for spec in specs if spec.route is WRITE}
-    writes -= {spec.name for spec in hash_expiry.COMMANDS}  # they name their own events
-    of_streams = {b"xack", b"xcfgset", b"xidmprecord", b"xnack"}
-    assert writes ^ EVENT_OF.keys() == {b"flushall", b"flushdb", b"once", b"swapdb", *of_streams}
+def test_a_write_must_declare_its_event() -> None:
+    with pytest.raises(AssertionError, match="needs an event"):
+        command("new", 1, lambda *_: None, "write")
+    with pytest.raises(AssertionError, match="class:name"):
+        command("new", 1, lambda *_: None, "write", event=b"new")
 
 
 @pytest.mark.parametrize(
@@ -48,6 +44,11 @@ def test_every_write_has_an_event_or_is_known_to_have_none() -> None:
         ("ZMPOP 1 scores MIN COUNT 2", "zpopmin del"),
         ("ZADD scores GT INCR 1 incr", "zincr"),
         ("ZADD scores 1 incr", "zadd"),
+        ("ZADD scores NX INCR 1 a", ""),
+        ("ZUNIONSTORE scores 1 {scores}0", "del"),
+        ("LMOVE list list LEFT RIGHT", "rpush lpop"),
+        ("EXPIRE list -1", "del"),
+        ("SET list 1 XX EX 9", "set expire"),
     ],
 )
 def test_options_choose_the_event(request_text: str, expected: str) -> None:
