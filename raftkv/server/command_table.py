@@ -20,15 +20,16 @@ The arity was checked. For a client's mistake, handlers return an error or raise
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from functools import partial
+from inspect import iscoroutinefunction
 from itertools import islice
 from operator import itemgetter
 from types import MappingProxyType
-from typing import Any, Final, Generic, Literal, NoReturn, TypeVar
+from typing import Any, Final, Generic, Literal, NoReturn, TypeVar, cast
 
 from raftkv.server.keyspace.layout import Found
 from raftkv.server.refusals import refusal_reason
@@ -199,19 +200,28 @@ def _next_step(rows: Iterator[Found], count_max: int) -> tuple[list[Found], bool
 
 
 @dataclass(slots=True)
-class Awaited:
-    """A reply to a LOCAL command that waits for something, as WAIT does. Only the client's connection waits.
+class Suspended:
+    """An `async` handler that has reached an `await`. The client's `Task` runs the rest of the handler.
 
-    `poll` returns the reply, or None if it is too early. At the deadline, `at_last` returns it.
+    Only LOCAL handlers may be `async`, and only their own client waits. `clients.tasks` has the functions
+    that they can await.
     """
 
-    #: None if only the deadline or CLIENT UNBLOCK ends the wait.
-    poll: Callable[[], Reply] | None
-    at_last: Callable[[], Reply]
-    #: 0 if there is no deadline.
-    timeout_ms: int
-    #: (n, index): there is no reply before n replicas have the log up to index. None: poll on every tick.
-    needs: tuple[int, int] | None = None
+    coroutine: Coroutine[Any, Any, Reply]
+    #: What the coroutine has yielded to its task.
+    wait: Awaitable[Reply] | None
+
+
+def advance(coroutine: Coroutine[Any, Any, Reply], value: object = None) -> Reply | Suspended:
+    """Send a value to an `async` handler, and run the handler until it waits or returns its reply.
+
+    Raises the handler's CommandError.
+    """
+    try:
+        return Suspended(coroutine, coroutine.send(value))
+    except StopIteration as end:
+        reply: Reply = end.value
+        return reply
 
 
 @dataclass(slots=True)
@@ -227,12 +237,25 @@ class LateReply:
         self.on_reply = on_reply
 
 
+HandlerResult = Reply | Sliced | Suspended | LateReply
 #: Handlers of WRITE and READ get the Keyspace, those of LOCAL the Session, those of SCRIPT a ScriptHost.
-Handler = Callable[[Any, list[bytes]], Reply | Sliced | Awaited | LateReply]
+Handler = Callable[[Any, list[bytes]], HandlerResult]
+#: A handler as its module declares it, which may be `async`.
+DeclaredHandler = Callable[[Any, list[bytes]], HandlerResult | Coroutine[Any, Any, Reply]]
 #: Gets the Keyspace, then the first arguments of many requests, then their second ones, and so on.
 BulkHandler = Callable[..., list[Reply] | None]
 
 _Part = TypeVar("_Part")
+
+
+def eager(handler: DeclaredHandler) -> Handler:
+    """Wrap an `async` handler, so that a call runs it up to its first wait. Return other handlers unchanged.
+
+    A request that is refused, or need not wait, is then answered, counted and timed like any other.
+    """
+    if iscoroutinefunction(handler):
+        return lambda session, args: advance(handler(session, args))
+    return cast(Handler, handler)
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,7 +271,7 @@ class Needs(Generic[_Part]):
     """
 
     part: type[_Part]
-    handler: Callable[[_Part, Any, list[bytes]], Reply | Sliced | Awaited | LateReply]
+    handler: Callable[[_Part, Any, list[bytes]], HandlerResult | Coroutine[Any, Any, Reply]]
 
     def __call__(self, _owner: object, args: list[bytes]) -> NoReturn:
         raise AssertionError(f"{args[0]!r} is not bound to its {self.part.__name__}")
@@ -565,7 +588,7 @@ class CommandTable:
 
 def _bound(spec: CommandSpec, parts: Mapping[type, object]) -> CommandSpec:
     if isinstance(spec.handler, Needs):
-        spec = replace(spec, handler=partial(spec.handler.handler, parts[spec.handler.part]))
+        spec = replace(spec, handler=eager(partial(spec.handler.handler, parts[spec.handler.part])))
     if spec.subcommands:
         subcommands = {word: _bound(each, parts) for word, each in spec.subcommands.items()}
         spec = replace(spec, subcommands=subcommands)

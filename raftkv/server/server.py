@@ -35,7 +35,7 @@ from raftkv.server.clients.errors import UNBLOCKED
 from raftkv.server.clients.listener import Clients
 from raftkv.server.clients.pubsub import PubSub
 from raftkv.server.clients.sentinel import Sentinel
-from raftkv.server.command_table import Awaited, CommandTable, Sliced
+from raftkv.server.command_table import CommandTable, Sliced
 from raftkv.server.commands.admin import (
     acl,
     cluster,
@@ -49,7 +49,6 @@ from raftkv.server.commands.admin import (
     sync,
     unsupported,
 )
-from raftkv.server.commands.admin.backup import begin_backup, end_backup, read_backup
 from raftkv.server.commands.data import dump, functions, json, scripting
 from raftkv.server.commands.families import CORE_COMMANDS
 from raftkv.server.commands.modules import with_modules
@@ -65,7 +64,6 @@ from raftkv.server.export.exports import Exports
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.monitoring.observer import Observer
-from raftkv.server.resp.replies import Reply
 from raftkv.server.session.auth import default_user
 from raftkv.server.session.session import ConfigNotWritten, Session
 from raftkv.server.shards import unsupported as cluster_unsupported
@@ -244,6 +242,7 @@ class Server:
         #: Counters at the last CONFIG RESETSTAT.
         self._counters_at_reset = Counters()
         parts: dict[type, object] = {
+            Backups: self.backups,
             Engine: engine,
             Shards: self.shards,
         }
@@ -513,7 +512,7 @@ class Server:
         self.clients.context.pause.end()
 
     def unblock_client(self, client_id: int, *, with_error: bool) -> bool:
-        return self.clients.context.awaited.unblock(client_id, UNBLOCKED if with_error else None)
+        return self.clients.context.blocking.unblock(client_id, UNBLOCKED if with_error else None)
 
     @property
     def keyspace(self) -> Keyspace:
@@ -528,17 +527,6 @@ class Server:
         return self.observer.monitors
 
     # -- actions ----------------------------------------------------------------------------
-
-    def begin_backup(self, session: Session) -> Reply | Awaited:
-        return begin_backup(self.backups, lambda: session.is_closing)
-
-    def read_backup(
-        self, session: Session, backup_id: bytes, name: str, offset: int, length: int
-    ) -> Reply | Awaited:
-        return read_backup(self.backups, backup_id, name, offset, length, lambda: session.is_closing)
-
-    def end_backup(self, backup_id: bytes, *, is_complete: bool) -> Reply:
-        return end_backup(self.backups, backup_id, is_complete=is_complete)
 
     def stop(self) -> None:
         self.is_stopping = True

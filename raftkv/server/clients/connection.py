@@ -234,7 +234,7 @@ class Connection(asyncio.Protocol):
     def _end_input(self) -> None:
         """Note that the client sends nothing more, and unblock it if a command such as WAIT blocks."""
         self.state.has_ended = True
-        self._context.awaited.unblock(self.client_id)
+        self._context.blocking.unblock(self.client_id)
 
     def pause_writing(self) -> None:
         self.is_backed_up = True

@@ -25,8 +25,8 @@ from raftkv.server.clients.blocked_keys import BlockedKeys
 from raftkv.server.clients.other_shards import OtherShards
 from raftkv.server.clients.pubsub import PubSub, PushBuffer
 from raftkv.server.clients.push import send_invalidation
-from raftkv.server.clients.waiting import AwaitedReplies, Pause
-from raftkv.server.command_table import Awaited, CommandSpec, CommandTable, LateReply, Sliced
+from raftkv.server.clients.waiting import BlockingCommands, Pause
+from raftkv.server.command_table import CommandSpec, CommandTable, HandlerResult, LateReply, Sliced, Suspended
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.executor.callbacks import ServerCallbacks
 from raftkv.server.executor.executor import Executor
@@ -54,7 +54,7 @@ def run_for_script(
 ) -> Reply:
     """Run a LOCAL command that describes this node, such as INFO, for a script. Raises CommandError."""
     outcome = spec.handler(Session(0, node, user=user, is_standalone=is_standalone), args)
-    assert not isinstance(outcome, Awaited | LateReply), f"{spec.name!r} waits"
+    assert not isinstance(outcome, Suspended | LateReply), f"{spec.name!r} waits"
     return outcome.run() if isinstance(outcome, Sliced) else outcome
 
 
@@ -71,8 +71,8 @@ class ServerContext:
         "_watched",
         "allocated_bytes",
         "audit",
-        "awaited",
         "blocked_keys",
+        "blocking",
         "callbacks",
         "calls",
         "clock",
@@ -129,8 +129,8 @@ class ServerContext:
         self.audit = Audit(clock.now_ns)
         self._client_ports = client_ports
         self.pause = Pause()
-        self.awaited = AwaitedReplies(clock, lambda: group.core.match_indexes)
-        group.add_turn_listener(self.awaited.check_replicas)
+        self.blocking = BlockingCommands(clock, lambda: group.core.match_indexes)
+        group.add_turn_listener(self.blocking.check_replicas)
         self.tracked = TrackedKeys(
             executor.listeners,
             partial(send_invalidation, pubsub.push_buffers),
@@ -183,15 +183,13 @@ class ServerContext:
         has_counter = kind in counts or (len(counts) < _ERROR_KINDS_MAX and _ERROR_KIND.fullmatch(kind))
         counts[kind if has_counter else "ERR"] += 1
 
-    def run_local(
-        self, spec: CommandSpec, session: Session, args: list[bytes]
-    ) -> Reply | Sliced | Awaited | LateReply:
+    def run_local(self, spec: CommandSpec, session: Session, args: list[bytes]) -> HandlerResult:
         """Call and count the handler of a LOCAL command."""
         if session.is_standalone and spec.is_of_cluster:
             return NO_CLUSTER
         if "changes_users" not in spec.traits and is_too_early(session, spec):
             return errors.BEHIND
-        outcome: Reply | Sliced | Awaited | LateReply
+        outcome: HandlerResult
         try:
             outcome = spec.handler(session, args)
             if "admin" in spec.flags and not isinstance(outcome, Error):
@@ -271,7 +269,7 @@ class ServerContext:
         """Unblock the clients and end the shard subscriptions whose slots this shard no longer serves."""
         for session, slot in list(self.blocked_keys.slots.values()):
             if refusal := self.slot_refusal(session, slot):
-                self.awaited.unblock(session.client_id, refusal)
+                self.blocking.unblock(session.client_id, refusal)
         self.pubsub.end_shard_channels(lambda channel: not self.executor.keyspace.serves(0, channel))
 
     def with_standalone_hint(self, session: Session, refusal: Error) -> Error:
@@ -334,7 +332,7 @@ class ServerContext:
         self.monitoring.pop(client_id, None)
         self._watched.pop(client_id, None)
         self._deferred.pop(client_id, None)
-        self.awaited.remove(client_id)
+        self.blocking.remove(client_id)
         self.pause.forget(client_id)
         self.unconfirmed_logins.forget(client_id)
 
@@ -343,7 +341,7 @@ class ServerContext:
         """When a waiting client next needs a tick."""
         if self._watched or self._deferred:
             return NOW_NS
-        return min(self.awaited.tick_due_ns, self.pause.end_ns or NEVER_NS)
+        return min(self.blocking.tick_due_ns, self.pause.end_ns or NEVER_NS)
 
     def on_tick(self) -> None:
         """Check the waiting clients, then continue with the deferred ones. Each can disconnect others."""
@@ -352,10 +350,10 @@ class ServerContext:
             self.stall_end_ns = now_ns
         self.tick_ns = now_ns
         self.pause.on_tick(now_ns)
-        self.awaited.on_tick(now_ns)
+        self.blocking.on_tick(now_ns)
         if self.blocked_keys.redirectable and self.other_leader() is not None:
             for client_id in list(self.blocked_keys.redirectable):
-                self.awaited.unblock(client_id, errors.LEADER_CHANGED)  # usually it gets MOVED instead
+                self.blocking.unblock(client_id, errors.LEADER_CHANGED)  # usually it gets MOVED instead
         for client_id in list(self._watched):
             if client_id in self._watched:
                 is_over, resume = self._watched.pop(client_id)

@@ -243,7 +243,7 @@ class Clients:
     @property
     def blocked_count(self) -> int:
         """Number of clients that wait in a blocking command, or for the end of CLIENT PAUSE."""
-        return self.context.awaited.count + self.context.pause.clients_count
+        return self.context.blocking.count + self.context.pause.clients_count
 
     @property
     def tick_due_ns(self) -> int:

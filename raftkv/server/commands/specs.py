@@ -19,9 +19,11 @@ from raftkv.server.command_table import (
     BulkHandler,
     CommandSpec,
     CommandTable,
+    DeclaredHandler,
     Handler,
     KeySpec,
     Trait,
+    eager,
 )
 from raftkv.server.resp.replies import Error, Reply, Simple
 from raftkv.server.session.session import Session
@@ -109,7 +111,7 @@ RW_ACCESS_UPDATE_KEY: Final = KeySpec(1, 1, 1, ("RW", "access", "update"))
 def command(
     name: str,
     arity: int,
-    handler: Handler,
+    handler: DeclaredHandler,
     flags: str = "",
     categories: str = "",
     *,
@@ -141,7 +143,7 @@ def command(
         traits=frozenset(traits),
         event=event or None,
         keys=keys,
-        handler=handler,
+        handler=eager(handler),
         bulk_handler=bulk_handler,
         acl_categories=frozenset(acl_categories),
         cluster_refusal=cluster_refusal,

@@ -34,7 +34,7 @@ def run_call(keyspace: Keyspace, spec: CommandSpec, args: list[bytes]) -> Reply:
                 reply = finish(keyspace, reply.work)
         except Exception as failure:  # noqa: BLE001 - `error_of` raises what must not be answered
             reply = error_of(failure, args)
-        return reply  # type: ignore[no-any-return]  # it is no `Awaited`
+        return reply  # type: ignore[no-any-return]  # it is no `Suspended`
     keyspace.is_writing = True
     savepoint = keyspace.begin()
     try:
@@ -82,7 +82,7 @@ def run_in_script(keyspace: Keyspace, spec: CommandSpec, args: list[bytes]) -> R
         reply = error_of(refused, args)
     finally:
         opened.may_open = False
-    return reply  # type: ignore[no-any-return]  # it is no `Awaited`
+    return reply  # type: ignore[no-any-return]  # it is no `Suspended`
 
 
 def error_of(failure: Exception, args: list[bytes]) -> Error:

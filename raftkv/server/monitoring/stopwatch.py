@@ -23,7 +23,7 @@ from functools import partial
 from typing import Any, Final
 
 from raftkv.engine.group.clock import Clock
-from raftkv.server.command_table import Awaited, CommandSpec, CommandTable, LateReply, Sliced
+from raftkv.server.command_table import CommandSpec, CommandTable, HandlerResult, Sliced, Suspended
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.resp.replies import NULL_ARRAY, CommandError, Error, Reply
 from raftkv.server.session.session import Session
@@ -101,7 +101,7 @@ class Stopwatch:
             if duration_ns >= self._alert_ns and not _goes_on_waiting(spec, args, reply):
                 self._alert(spec, owner, args, duration_ns, isinstance(reply, Error))
 
-        def measured(owner: Any, args: list[bytes]) -> Reply | Sliced | Awaited | LateReply:
+        def measured(owner: Any, args: list[bytes]) -> HandlerResult:
             began_ns = now_ns()
             try:
                 reply = handler(owner, args)
@@ -162,4 +162,4 @@ def _goes_on_waiting(spec: CommandSpec, args: list[bytes], reply: object) -> boo
         return reply is NULL_ARRAY and b"block" in map(bytes.lower, args)
     if "blocking" in spec.flags:
         return reply is NULL_ARRAY or reply is None
-    return "waits" in spec.traits and type(reply) is Awaited
+    return "waits" in spec.traits and type(reply) is Suspended

@@ -15,7 +15,7 @@ from raftkv.engine.group.batch import ARG_MEMORY_BYTES
 from raftkv.engine.status import NodeStatus
 from raftkv.server.acl.permissions import DEFAULT_USER, User
 from raftkv.server.acl.users import Users
-from raftkv.server.command_table import Awaited, CommandSpec, CommandTable, Sliced
+from raftkv.server.command_table import CommandSpec, CommandTable, Sliced
 from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.ownership import FIRST_SHARD
@@ -234,17 +234,6 @@ class NodeView(Protocol):
 
     def digest(self) -> Sliced:
         """Return a read of [hex digest of all rows, applied index]."""
-
-    def begin_backup(self, session: Session) -> Reply | Awaited:
-        """Make a snapshot, unless there is one whose client is still connected."""
-
-    def read_backup(
-        self, session: Session, backup_id: bytes, name: str, offset: int, length: int
-    ) -> Reply | Awaited:
-        """Read a range of a file of the snapshot."""
-
-    def end_backup(self, backup_id: bytes, *, is_complete: bool) -> Reply:
-        """Delete the snapshot. `is_complete` is True if the client has stored all of it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftkv.engine.group.group import Group
+from raftkv.engine.snapshots.backups import BackupError
 from raftkv.engine.status import ClientPorts, TransferStatus
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.transport.handshake import Address, Endpoint
@@ -234,8 +235,8 @@ class NoBackups:
 
     completed_s = 0
 
-    def begin(self) -> None:
-        raise AssertionError("this node can't make backups")
+    def begin(self, _has_left: Callable[[], bool]) -> None:
+        raise BackupError("this node can't make backups")
 
     def on_tick(self) -> None:
         """Do nothing: there are no backups."""

@@ -22,8 +22,8 @@ from typing import Any
 
 from raftkv.engine.status import NodeStatus
 from raftkv.raft.types import FOLLOWER, LEADER, NOBODY, Role
-from raftkv.server.command_table import Awaited, CommandSpec, Sliced, check_count, in_slices, integer_of
-from raftkv.server.commands.admin.membership import admit, awaited, check_leader
+from raftkv.server.command_table import CommandSpec, Sliced, check_count, in_slices, integer_of
+from raftkv.server.commands.admin.membership import admit, check_leader, complete
 from raftkv.server.commands.admin.migration import MIGRATION_SPECS
 from raftkv.server.commands.admin.topology import KnownShard, known_shards, member_named
 from raftkv.server.commands.data.keys import count_present
@@ -61,13 +61,14 @@ _DISK_HANGS = Error("ERR this node can't lead, because its disk does not respond
 _FORMER_IDS_MAX = 4096
 
 
-def on_meet(session: Session, args: list[bytes]) -> Reply | Awaited:
+async def on_meet(session: Session, args: list[bytes]) -> Reply:
     """Admit the node that waits at an address, as a voter. Unlike Redis, reply once it is a member."""
     check_count(args, 5)
-    return admit(session, args[2:], reply=OK)
+    await admit(session.node.engine, session, args[2:])
+    return OK
 
 
-def on_forget(session: Session, args: list[bytes]) -> Reply | Awaited:
+async def on_forget(session: Session, args: list[bytes]) -> Reply:
     """Remove a member. Reply OK if it was removed already (redis CLUSTER FORGET)."""
     status = session.node.status()
     membership = status.membership
@@ -87,7 +88,8 @@ def on_forget(session: Session, args: list[bytes]) -> Reply | Awaited:
             f"of that shard, or the whole shard with `raftkv shard remove {shard.number}`"
         )
     check_leader(session)
-    return awaited(session, session.node.engine.remove_member(node_id), OK)
+    await complete(session, session.node.engine.remove_member(node_id))
+    return OK
 
 
 def on_failover(session: Session, args: list[bytes]) -> Reply:

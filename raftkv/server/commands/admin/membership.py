@@ -6,16 +6,15 @@ Clients of the standalone listener don't know MOVED, so they get an error with t
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from raftkv.engine.config.addresses import PEER_PORT_OFFSET, PORT_MAX, join_address
+from raftkv.engine.engine import Engine
 from raftkv.engine.status import Failed, Operation, Outcome, Succeeded, Waiting
 from raftkv.raft.types import NOBODY
-from raftkv.server.command_table import Awaited, integer_of
+from raftkv.server.clients.tasks import wait_until
+from raftkv.server.command_table import integer_of
 from raftkv.server.resp.replies import (
     CommandError,
     Error,
-    Reply,
     cluster_down,
     moved,
     printable,
@@ -34,17 +33,17 @@ _HOST_BYTES_MAX = 255
 _ID_MAX = (1 << 32) - 1
 
 
-def admit(
+async def admit(
+    engine: Engine,
     session: Session,
     address: list[bytes],
     *,
     replaces: int = NOBODY,
     is_learner: bool = False,
-    reply: Reply = None,
-) -> Awaited:
-    """Admit the node at an address: host, port, and optionally its peer port. See `awaited` for `reply`.
+) -> int:
+    """Admit the node at an address: host, port, and optionally its peer port. Return its id.
 
-    Without a peer port, it is the port + 10000 (redis CLUSTER MEET).
+    Without a peer port, it is the port + 10000 (redis CLUSTER MEET). Raises CommandError.
     """
     host, port = address[:2]
     number = integer_of(port, Error(f"ERR Invalid base port specified: {printable(port)}"))
@@ -58,13 +57,12 @@ def admit(
     check_leader(session)
     if replaces != NOBODY:
         check_member(session, replaces)
-    operation = session.node.engine.add_member(
-        host.decode("ascii"), peer_number, replaces=replaces, is_learner=is_learner
-    )
-    return awaited(session, operation, reply)
+    operation = engine.add_member(host.decode("ascii"), peer_number, replaces=replaces, is_learner=is_learner)
+    return await complete(session, operation)
 
 
 def node_id_of(text: bytes) -> int:
+    """Parse an argument as a node id. Raises CommandError."""
     error = Error(f"ERR Invalid node id: {printable(text)}")
     node_id = integer_of(text, error, least=1)
     if node_id > _ID_MAX:
@@ -73,7 +71,7 @@ def node_id_of(text: bytes) -> int:
 
 
 def check_leader(session: Session) -> None:
-    """Redirect the client to the leader, unless this node leads."""
+    """Raise CommandError with a redirect to the leader, unless this node leads."""
     status = session.cluster_status()
     if status.is_leader:
         return
@@ -87,7 +85,7 @@ def check_leader(session: Session) -> None:
 
 
 def check_member(session: Session, node_id: int) -> None:
-    """Refuse the request if the node is not a member. The error tells whether the node once was one."""
+    """Raise CommandError if the node is not a member. The error tells whether the node once was one."""
     membership = session.node.status().membership
     if node_id not in membership.member_ids:
         was_member = node_id <= membership.newest_id
@@ -95,42 +93,29 @@ def check_member(session: Session, node_id: int) -> None:
         raise CommandError(Error(f"ERR node {node_id} {reason}"))
 
 
-def awaited(
-    session: Session,
-    operation: Operation,
-    reply: Reply = None,
-    *,
-    late: Error = _LATE,
-    timeout_ms: int | None = None,
-) -> Awaited:
-    """Return a reply that waits for the outcome, by default for `request_timeout_ms` (0: without a limit).
+async def complete(
+    session: Session, operation: Operation, *, late: Error = _LATE, timeout_ms: int | None = None
+) -> int:
+    """Wait until an operation of the engine has succeeded, and return its number, such as a node id.
 
-    It is `reply`, or the outcome's number. At the deadline, it is a definite error if the change has not
-    begun, else `late`.
+    `timeout_ms` is `request_timeout_ms` by default, and 0 for no limit. Raises CommandError if the operation
+    fails or the wait ends first. The error of a timeout is `late`, unless the operation has not begun.
     """
-    change = _AwaitedChange(operation, reply, late)
-    limit_ms = session.node.settings.config.request_timeout_ms if timeout_ms is None else timeout_ms
-    return Awaited(poll=change.poll, at_last=change.at_last, timeout_ms=limit_ms)
-
-
-@dataclass(slots=True)
-class _AwaitedChange:
-    operation: Operation
-    reply: Reply
-    late: Error
-    #: Of the last poll. `at_last` must not poll again, because that could begin the change.
     outcome: Outcome | None = None
 
-    def poll(self) -> Reply:
-        self.outcome = self.operation()
-        match self.outcome:
-            case Succeeded(number):
-                return number if self.reply is None else self.reply
-            case Failed(reason, is_temporary):
-                return try_again(reason) if is_temporary else Error(f"ERR {reason}")
-        return None
+    def poll() -> Succeeded | Failed | None:
+        nonlocal outcome
+        outcome = operation()
+        return None if isinstance(outcome, Waiting) else outcome
 
-    def at_last(self) -> Reply:
-        if isinstance(self.outcome, Waiting):
-            return try_again(f"{self.outcome.reason}; nothing was done")
-        return self.late
+    if timeout_ms is None:
+        timeout_ms = session.node.settings.config.request_timeout_ms
+    try:
+        ended = await wait_until(poll, timeout_ms)
+    except TimeoutError:
+        if isinstance(outcome, Waiting):
+            raise CommandError(try_again(f"{outcome.reason}; nothing was done")) from None
+        raise CommandError(late) from None
+    if isinstance(ended, Failed):
+        raise CommandError(try_again(ended.reason) if ended.is_temporary else Error(f"ERR {ended.reason}"))
+    return ended.number

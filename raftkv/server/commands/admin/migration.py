@@ -13,12 +13,14 @@ to the source, and then asks GETSLOTMIGRATIONS for the outcome. The name of any 
 
 from __future__ import annotations
 
+from functools import partial
 from hashlib import blake2b
 from typing import Final
 
 from msgspec import msgpack
 
-from raftkv.server.command_table import Awaited, CommandSpec
+from raftkv.server.clients.tasks import wait_for_callback, wait_until
+from raftkv.server.command_table import CommandSpec
 from raftkv.server.commands.admin.membership import check_leader
 from raftkv.server.commands.admin.shard import CANCELLED, read_ranges, submit_step
 from raftkv.server.commands.admin.topology import known_shards, member_named
@@ -46,7 +48,7 @@ _INVALID_ACTION: Final = Error("ERR Invalid CLUSTER SETSLOT action or number of 
 _NO_MIGRATION: Final = Error("ERR No migrations ongoing")
 
 
-def on_setslot(session: Session, args: list[bytes]) -> Reply | Awaited:
+async def on_setslot(session: Session, args: list[bytes]) -> Reply:
     own_number = _table_of(session).shard
     slot_map = session.node.shards.map
     slot = read_slot(args[2])
@@ -60,39 +62,47 @@ def on_setslot(session: Session, args: list[bytes]) -> Reply | Awaited:
             is_own = slot_map.owner_of(slot) == own_number
             return Error(f"ERR I'm already the owner of hash slot {slot}") if is_own else OK
         case [b"migrating", name]:
-            return _move_and_wait(session, Start(((slot, slot + 1),), _shard_of(session, name)))
+            return await _move_and_wait(session, Start(((slot, slot + 1),), _shard_of(session, name)))
         case [b"node", name]:
-            number = _shard_of(session, name)
-            refusal = Error(
-                f"ERR shard {number} does not own the slot {slot}, and SETSLOT NODE does not move it;"
-                " use `raftkv shard move`, or SETSLOT MIGRATING at its owner"
-            )
-
-            def poll() -> Reply:
-                return OK if slot_map.owner_of(slot) == number else None
-
-            return poll() or Awaited(poll, lambda: refusal, session.node.settings.config.request_timeout_ms)
+            return await _wait_for_owner(session, slot, _shard_of(session, name))
     return _INVALID_ACTION
 
 
-def _move_and_wait(session: Session, step: Start) -> Awaited:
-    """Return a reply that waits for the end of a move. An election does not end the wait."""
-    check_leader(session)
-    replies: list[Reply] = []
-    session.node.shards.submit(step, replies.append)
+async def _wait_for_owner(session: Session, slot: int, number: int) -> Reply:
+    """Reply once this node's map names the shard `number` as the owner of a slot."""
 
     def poll() -> Reply:
-        if not replies or isinstance(replies[0], Error):
-            return replies[0] if replies else None
+        return OK if session.node.shards.map.owner_of(slot) == number else None
+
+    try:
+        return poll() or await wait_until(poll, session.node.settings.config.request_timeout_ms)
+    except TimeoutError:
+        return Error(
+            f"ERR shard {number} does not own the slot {slot}, and SETSLOT NODE does not move it;"
+            " use `raftkv shard move`, or SETSLOT MIGRATING at its owner"
+        )
+
+
+async def _move_and_wait(session: Session, step: Start) -> Reply:
+    """Begin a move, and reply when it has ended. An election does not end the wait."""
+
+    def reply_if_ended(epoch: Reply) -> Reply:
         for ended in _table_of(session).ended:
-            if (ended.move.epoch, ended.move.slots) == (replies[0], step.slots):
+            if (ended.move.epoch, ended.move.slots) == (epoch, step.slots):
                 return Error(f"ERR the slot stays here: {ended.failure}") if ended.failure else OK
         return None
 
-    return Awaited(poll, lambda: _STILL_MOVING, _MOVE_MS_MAX)
+    check_leader(session)
+    try:
+        epoch: Reply = await wait_for_callback(partial(session.node.shards.submit, step), _MOVE_MS_MAX)
+        if isinstance(epoch, Error):
+            return epoch
+        return await wait_until(partial(reply_if_ended, epoch), _MOVE_MS_MAX)
+    except TimeoutError:
+        return _STILL_MOVING
 
 
-def on_migrateslots(session: Session, args: list[bytes]) -> Reply | Awaited:
+async def on_migrateslots(session: Session, args: list[bytes]) -> Reply:
     """Begin a move: `SLOTSRANGE first last [first last ...] NODE name`."""
     _table_of(session)
     words = [word.lower().rstrip(b"\0") for word in args[2:]]  # valkey-cli 9.1 ends SLOTSRANGE with a NUL
@@ -100,13 +110,14 @@ def on_migrateslots(session: Session, args: list[bytes]) -> Reply | Awaited:
         return _ONE_TARGET
     if (words[0], words[-2]) != (b"slotsrange", b"node"):
         return SYNTAX_ERROR
-    return submit_step(session, Start(read_ranges(words[1:-2]), _shard_of(session, args[-1])), reply=OK)
+    reply = await submit_step(session, Start(read_ranges(words[1:-2]), _shard_of(session, args[-1])))
+    return reply if isinstance(reply, Error) else OK
 
 
-def on_cancelslotmigrations(session: Session, _args: list[bytes]) -> Reply | Awaited:
+async def on_cancelslotmigrations(session: Session, _args: list[bytes]) -> Reply:
     outgoing = _table_of(session).outgoing
     check_leader(session)
-    return _NO_MIGRATION if outgoing is None else submit_step(session, Cancel(outgoing.move, CANCELLED))
+    return _NO_MIGRATION if outgoing is None else await submit_step(session, Cancel(outgoing.move, CANCELLED))
 
 
 def on_getslotmigrations(session: Session, _args: list[bytes]) -> Reply:

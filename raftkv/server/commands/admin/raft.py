@@ -10,13 +10,14 @@ from collections.abc import Callable, Iterable
 
 from msgspec import json
 
-from raftkv.engine.snapshots.backups import READ_BYTES_MAX
+from raftkv.engine.snapshots.backups import Backups
 from raftkv.engine.status import MemberStatus, NodeStatus, Operation
 from raftkv.raft.types import NOBODY
-from raftkv.server.command_table import Awaited, CommandSpec, Sliced, integer_of
+from raftkv.server.command_table import CommandSpec, Needs, Sliced, integer_of
+from raftkv.server.commands.admin.backup import on_backup
 from raftkv.server.commands.admin.config import on_raft_config
 from raftkv.server.commands.admin.info import Fields, InfoReport, section_text, text_of
-from raftkv.server.commands.admin.membership import admit, awaited, check_leader, check_member, node_id_of
+from raftkv.server.commands.admin.membership import admit, check_leader, check_member, complete, node_id_of
 from raftkv.server.commands.admin.report import node_report
 from raftkv.server.commands.specs import command, container
 from raftkv.server.resp.replies import (
@@ -26,12 +27,10 @@ from raftkv.server.resp.replies import (
     Error,
     Reply,
     Verbatim,
-    cluster_down,
     try_again,
     unknown_outcome,
 )
 from raftkv.server.session.session import Session
-from raftkv.server.slots.rules import NO_TABLE, refusal_of_all
 from raftkv.server.status import member_name
 
 _KEEP_NEGATIVE = Error("ERR value is out of range, must be positive")
@@ -45,19 +44,20 @@ def on_digest(session: Session, _args: list[bytes]) -> Sliced | Error:
     return session.node.digest()
 
 
-def on_add(session: Session, args: list[bytes]) -> Reply | Awaited:
+async def on_add(session: Session, args: list[bytes]) -> Reply:
     """Admit the node that waits at an address. Return its id once it is a member.
 
     It becomes a voter once it has caught up. With LEARNER, it never does.
     """
     is_learner = args[2].lower() == b"learner"
-    return admit(session, _address_in(args[3:] if is_learner else args[2:]), is_learner=is_learner)
+    address = _address_in(args[3:] if is_learner else args[2:])
+    return await admit(session.node.engine, session, address, is_learner=is_learner)
 
 
-def on_replace(session: Session, args: list[bytes]) -> Reply | Awaited:
+async def on_replace(session: Session, args: list[bytes]) -> Reply:
     """Like ADD, but the new node replaces a voter once it has caught up."""
     replaces = node_id_of(args[2])
-    return admit(session, _address_in(args[3:]), replaces=replaces)
+    return await admit(session.node.engine, session, _address_in(args[3:]), replaces=replaces)
 
 
 def _address_in(words: list[bytes]) -> list[bytes]:
@@ -69,24 +69,25 @@ def _address_in(words: list[bytes]) -> list[bytes]:
     return words
 
 
-def on_remove(session: Session, args: list[bytes]) -> Reply | Awaited:
+async def on_remove(session: Session, args: list[bytes]) -> Reply:
     """Remove a member. Reply once the removal is committed."""
-    return _change_member(session, args[2], session.node.engine.remove_member)
+    return await _change_member(session, args[2], session.node.engine.remove_member)
 
 
-def on_promote(session: Session, args: list[bytes]) -> Reply | Awaited:
+async def on_promote(session: Session, args: list[bytes]) -> Reply:
     """Make a learner that has caught up a voter. Reply once that is committed."""
-    return _change_member(session, args[2], session.node.engine.promote_member)
+    return await _change_member(session, args[2], session.node.engine.promote_member)
 
 
-def _change_member(session: Session, text: bytes, begin: Callable[[int], Operation]) -> Awaited:
+async def _change_member(session: Session, text: bytes, begin: Callable[[int], Operation]) -> Reply:
     node_id = node_id_of(text)
     check_leader(session)
     check_member(session, node_id)
-    return awaited(session, begin(node_id), OK)
+    await complete(session, begin(node_id))
+    return OK
 
 
-def on_transfer(session: Session, args: list[bytes]) -> Reply | Awaited:
+async def on_transfer(session: Session, args: list[bytes]) -> Reply:
     """Transfer leadership, by default to the most up-to-date voter. Return the new leader's id."""
     if len(args) > 3:
         return SYNTAX_ERROR
@@ -96,23 +97,23 @@ def on_transfer(session: Session, args: list[bytes]) -> Reply | Awaited:
     late = try_again(f"{to} did not take over in time; RAFT MEMBERS shows the leader")
     timeout_ms = _TRANSFER_ELECTION_TIMEOUTS * session.node.settings.config.election_timeout_ms
     operation = session.node.engine.transfer_leadership(node_id)
-    return awaited(session, operation, late=late, timeout_ms=timeout_ms)
+    return await complete(session, operation, late=late, timeout_ms=timeout_ms)
 
 
-def on_clock(session: Session, args: list[bytes]) -> Reply | Awaited:
+async def on_clock(session: Session, args: list[bytes]) -> Reply:
     """RAFT CLOCK RESET: set the cluster's time back to the clocks of a majority. Return by how many ms."""
     if args[2].lower() != b"reset":
         return SYNTAX_ERROR
     check_leader(session)
-    return awaited(session, session.node.engine.reset_clock(), late=_RESET_UNCONFIRMED)
+    return await complete(session, session.node.engine.reset_clock(), late=_RESET_UNCONFIRMED)
 
 
-def on_snapshot(session: Session, _args: list[bytes]) -> Awaited:
+async def on_snapshot(session: Session, _args: list[bytes]) -> Reply:
     """Flush this node's state. Return the log index up to which it is durable."""
-    return awaited(session, session.node.engine.flush(), late=_FLUSHING, timeout_ms=0)
+    return await complete(session, session.node.engine.flush(), late=_FLUSHING, timeout_ms=0)
 
 
-def on_compact(session: Session, args: list[bytes]) -> Reply | Awaited:
+async def on_compact(session: Session, args: list[bytes]) -> Reply:
     """Flush, then drop log entries that this node no longer needs. Return the first index that is left."""
     if len(args) > 2 and (len(args) != 4 or args[2].lower() != b"keep"):
         return SYNTAX_ERROR
@@ -120,7 +121,7 @@ def on_compact(session: Session, args: list[bytes]) -> Reply | Awaited:
     if keep_count < 0:
         return _KEEP_NEGATIVE
     operation = session.node.engine.compact(keep_count)
-    return awaited(session, operation, late=_FLUSHING, timeout_ms=0)
+    return await complete(session, operation, late=_FLUSHING, timeout_ms=0)
 
 
 def on_info(session: Session, args: list[bytes]) -> Reply:
@@ -232,38 +233,6 @@ def _described(status: NodeStatus, member: MemberStatus) -> dict[bytes, str | in
     }
 
 
-def on_backup(session: Session, args: list[bytes]) -> Reply | Awaited:
-    """Let a client copy a consistent state of this node, file by file, while the node serves.
-
-        RAFT BACKUP BEGIN [STALE]                  ->  [id, manifest, cluster id, node id]
-        RAFT BACKUP READ id file offset length     ->  the bytes
-        RAFT BACKUP END id [COMPLETE]              ->  OK
-
-    A node keeps one backup at a time. It removes a backup that no client has read for a minute. If the client
-    has left, the next BEGIN removes its backup. A node without a leader refuses BEGIN, because it may have
-    been removed from the cluster long ago, and its data would be old. With STALE it makes the backup anyway.
-    COMPLETE tells the node that the client has verified and stored the backup. The metrics show when.
-    """
-    word = args[2].lower()
-    if word == b"begin" and [arg.lower() for arg in args[3:]] in ([], [b"stale"]):
-        if not session.node.status().has_leader and len(args) == 3:
-            return cluster_down(
-                "this node has no contact to a leader, so its data may be old; use another node"
-            )
-        if refusal_of_all(session.node.keyspace.ownership) is NO_TABLE:  # it may have lost all its data
-            return NO_TABLE
-        return session.node.begin_backup(session)
-    if word == b"read" and len(args) == 7:
-        offset = integer_of(args[5])
-        length = integer_of(args[6])
-        if not 0 < length <= READ_BYTES_MAX:
-            return Error(f"ERR length must be between 1 and {READ_BYTES_MAX}")
-        return session.node.read_backup(session, args[3], args[4].decode("utf-8", "replace"), offset, length)
-    if word == b"end" and len(args) >= 4 and [arg.lower() for arg in args[4:]] in ([], [b"complete"]):
-        return session.node.end_backup(args[3], is_complete=len(args) == 5)
-    return SYNTAX_ERROR
-
-
 _CHANGE = "admin noscript stale no_multi"
 
 COMMANDS: tuple[CommandSpec, ...] = (
@@ -281,6 +250,6 @@ COMMANDS: tuple[CommandSpec, ...] = (
         command("raft|snapshot", 2, on_snapshot, _CHANGE),
         command("raft|compact", -2, on_compact, _CHANGE),
         command("raft|digest", 2, on_digest, "noscript", "keyspace dangerous"),
-        command("raft|backup", -3, on_backup, "admin noscript loading stale"),
+        command("raft|backup", -3, Needs(Backups, on_backup), "admin noscript loading stale"),
     ),
 )

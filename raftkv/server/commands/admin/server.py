@@ -6,10 +6,13 @@ writes are in the log on a majority's disks already. It shortens what a node rep
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 
 from raftkv import __version__
-from raftkv.server.command_table import Awaited, CommandSpec, integer_of
+from raftkv.server.clients.tasks import wait_until
+from raftkv.server.clients.waiting import Replicated, Trigger
+from raftkv.server.command_table import CommandSpec, integer_of
 from raftkv.server.commands.admin.info import InfoReport, sections_of, text_of
 from raftkv.server.commands.connection.client import read_timeout_ms
 from raftkv.server.commands.specs import command, flagged_local
@@ -71,7 +74,7 @@ def on_role(session: Session, _args: list[bytes]) -> Reply:
     return [b"slave", master.host.encode(), master.port, state, status.raft.last_applied]
 
 
-def on_wait(session: Session, args: list[bytes]) -> Reply | Awaited:
+async def on_wait(session: Session, args: list[bytes]) -> Reply:
     """Wait until this many replicas have the connection's last write.
 
     Acknowledged writes are on a majority's disks already, so this is only useful for more replicas than that.
@@ -85,11 +88,18 @@ def on_wait(session: Session, args: list[bytes]) -> Reply | Awaited:
     reply = count(replicas_count)
     if reply is not None:
         return reply
-    return Awaited(lambda: count(replicas_count), lambda: count(0), timeout_ms, (replicas_count, index))
+    try:
+        return await wait_until(partial(count, replicas_count), timeout_ms, Replicated(replicas_count, index))
+    except TimeoutError:
+        return count(0)
 
 
 def _replicas_with(session: Session, index: int, least: int) -> Reply:
-    """Return the number of replicas that have a write, or None if the leader may still see `least`."""
+    """Return how many replicas have synced the log up to `index`.
+
+    The leader returns None while they are fewer than `least`, so that WAIT keeps waiting. Other nodes can't
+    count: they answer with the guaranteed minimum, or on the cluster port with an error.
+    """
     reached = session.node.engine.replicas_at(index)
     if reached is not None:
         return reached if reached >= least else None
@@ -97,7 +107,7 @@ def _replicas_with(session: Session, index: int, least: int) -> Reply:
     return len(session.node.status().membership.voters) // 2 if session.is_standalone else _NO_LONGER_LEADER
 
 
-def on_waitaof(session: Session, args: list[bytes]) -> Reply | Awaited:
+async def on_waitaof(session: Session, args: list[bytes]) -> Reply:
     """Wait until this node and this many replicas have the connection's last write on their disks.
 
     Acknowledged writes are already on the disks of this node and of a majority, so this is only useful for
@@ -122,8 +132,11 @@ def on_waitaof(session: Session, args: list[bytes]) -> Reply | Awaited:
         return [local, replicas] if local >= local_least else None
 
     poll = partial(counts, local_count, replicas_count)
-    needs = (replicas_count, index) if status.is_leader else None
-    return poll() or Awaited(poll, lambda: counts(0, 0), timeout_ms, needs)
+    trigger: Trigger = Replicated(replicas_count, index) if status.is_leader else "tick"
+    try:
+        return poll() or await wait_until(poll, timeout_ms, trigger)
+    except TimeoutError:
+        return counts(0, 0)
 
 
 _VERSION = 7
@@ -166,7 +179,7 @@ _NOT_STOPPING = Error("ERR No shutdown in progress.")
 _TOO_LATE_TO_STAY = Error("ERR this shutdown can't be cancelled any more; start the node again")
 
 
-def on_save(session: Session, _args: list[bytes]) -> Reply | Awaited:
+async def on_save(session: Session, _args: list[bytes]) -> Reply:
     """Flush the state, and reply when that is done. Other connections are served meanwhile.
 
     If the client does not wait, because it was unblocked or has closed its sending side, it gets the reply of
@@ -176,8 +189,11 @@ def on_save(session: Session, _args: list[bytes]) -> Reply | Awaited:
         return _NO_SPACE
     if session.node.engine.flushes.status().under_way_s is not None:
         return _SAVE_UNDER_WAY
-    outcome = session.node.engine.flush()
-    return Awaited(poll=lambda: OK if outcome() else None, at_last=lambda: _SAVING_STARTED, timeout_ms=0)
+    try:
+        await wait_until(session.node.engine.flush())
+    except TimeoutError:
+        return _SAVING_STARTED
+    return OK
 
 
 def on_bgsave(session: Session, args: list[bytes]) -> Reply:
@@ -208,7 +224,7 @@ def on_lastsave(session: Session, _args: list[bytes]) -> Reply:
     return session.node.engine.flushes.status().last_time_s
 
 
-def on_shutdown(session: Session, args: list[bytes]) -> Reply | Awaited:
+async def on_shutdown(session: Session, args: list[bytes]) -> Reply:
     """Stop this node cleanly (redis SHUTDOWN). Its connections are closed, this one without a reply.
 
     The state is always flushed and nothing is lost. NOSAVE, SAVE, NOW and FORCE are accepted without effect.
@@ -223,7 +239,9 @@ def on_shutdown(session: Session, args: list[bytes]) -> Reply | Awaited:
     if b"abort" in options:
         return _TOO_LATE_TO_STAY if session.node.is_stopping else _NOT_STOPPING
     session.node.stop()
-    return Awaited(poll=lambda: None, at_last=lambda: OK, timeout_ms=0)
+    with suppress(TimeoutError):  # only a client that is unblocked gets a reply
+        await wait_until(lambda: None)
+    return OK
 
 
 COMMANDS: tuple[CommandSpec, ...] = (

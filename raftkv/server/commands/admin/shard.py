@@ -22,7 +22,8 @@ from typing import Final
 
 from msgspec import Struct, json
 
-from raftkv.server.command_table import Awaited, integer_of
+from raftkv.server.clients.tasks import wait_for_callback
+from raftkv.server.command_table import integer_of
 from raftkv.server.commands.admin.membership import check_leader
 from raftkv.server.commands.data.scan import read_slot
 from raftkv.server.commands.specs import command
@@ -117,7 +118,7 @@ def _init_state_of(node: NodeView) -> InitState:
     )
 
 
-def on_shard(session: Session, args: list[bytes]) -> Reply | Awaited:
+async def on_shard(session: Session, args: list[bytes]) -> Reply:
     shards = session.node.shards
     table = shards.map.own_table
     word = args[2].lower()
@@ -128,21 +129,23 @@ def on_shard(session: Session, args: list[bytes]) -> Reply | Awaited:
             )
         if shards.replaces_first_shard:
             return INIT_OF_REPLACEMENT
-        return submit_step(session, Create(shards.listed_as(FIRST_SHARD)))
+        return await submit_step(session, Create(shards.listed_as(FIRST_SHARD)))
     if word == b"initstate" and len(args) == 3:
         return json.encode(_init_state_of(session.node))
     if word == b"move" and len(args) > 3:
-        return submit_step(session, _read_move(args[3:]))
+        return await submit_step(session, _read_move(args[3:]))
     if word == b"remove" and len(args) == 4:
-        return submit_step(session, BeginRemoval(_read_number(args[3])))
+        return await submit_step(session, BeginRemoval(_read_number(args[3])))
     if (word, len(args)) in ((b"survey", 3), (b"shared", 3), (b"repair", 4)):
-        return _on_repair(session, word, args[-1]) if shards.number else NOT_SHARDED
+        return await _on_repair(session, word, args[-1]) if shards.number else NOT_SHARDED
     if word != b"cancel" or len(args) != 3:
         return SYNTAX_ERROR
     check_leader(session)
     if table is None:
         return refusal_of_all(session.node.keyspace.ownership) or NOT_SHARDED
-    return OK if table.outgoing is None else submit_step(session, Cancel(table.outgoing.move, CANCELLED))
+    return (
+        OK if table.outgoing is None else await submit_step(session, Cancel(table.outgoing.move, CANCELLED))
+    )
 
 
 def _read_number(word: bytes) -> int:
@@ -169,7 +172,7 @@ def read_ranges(words: list[bytes]) -> SlotRanges:
     return union(ranges)
 
 
-def _on_repair(session: Session, word: bytes, text: bytes) -> Awaited:
+async def _on_repair(session: Session, word: bytes, text: bytes) -> Reply:
     shards = session.node.shards
     step: RepairStep
     if word == b"survey":
@@ -178,22 +181,20 @@ def _on_repair(session: Session, word: bytes, text: bytes) -> Awaited:
         step = AskShared()
     else:
         step = read_step(text)
-    return _awaited(session, partial(shards.submit_repair, step))
+    return await _submit(session, partial(shards.submit_repair, step))
 
 
-def submit_step(session: Session, step: Step, *, reply: Reply = None) -> Awaited:
-    """Take a step at the leader. `reply` replaces the step's own, unless that is an error."""
-    return _awaited(session, partial(session.node.shards.submit, step), reply)
+async def submit_step(session: Session, step: Step) -> Reply:
+    """Take a step through the log, and return its reply. Raises CommandError unless this node leads."""
+    return await _submit(session, partial(session.node.shards.submit, step))
 
 
-def _awaited(
-    session: Session, submit: Callable[[Callable[[Reply], None]], None], reply: Reply = None
-) -> Awaited:
+async def _submit(session: Session, submit: Callable[[Callable[[Reply], None]], None]) -> Reply:
     check_leader(session)
-    replies: list[Reply] = []
-    submit(lambda own: replies.append(own if reply is None or isinstance(own, Error) else reply))
-    timeout_ms = session.node.settings.config.request_timeout_ms
-    return Awaited(lambda: replies[0] if replies else None, lambda: _LATE, timeout_ms)
+    try:
+        return await wait_for_callback(submit, session.node.settings.config.request_timeout_ms)
+    except TimeoutError:
+        return _LATE
 
 
 def on_shards(session: Session, _args: list[bytes]) -> Reply:

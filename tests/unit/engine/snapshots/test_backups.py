@@ -9,15 +9,12 @@ from typing import Any
 
 import pytest
 
-from raftkv.engine.snapshots.backups import Backups
+from raftkv.engine.snapshots.backups import BackupError, Backups
 from raftkv.engine.storage.directory import DataDir, Identity
 from raftkv.engine.storage.errors import StorageFailure
 from raftkv.engine.storage.space import Disks
 from raftkv.engine.storage.state.manifest import Manifest
 from raftkv.engine.storage.state.store import KvStore
-from raftkv.server.command_table import Awaited
-from raftkv.server.commands.admin.backup import begin_backup, end_backup, read_backup
-from raftkv.server.resp.replies import OK, Error, Reply
 from tests.support.clock import DrivenClock
 from tests.unit.engine.snapshots.rig import Jobs
 from tests.unit.engine.storage.states import fill
@@ -48,20 +45,20 @@ class Bench:
             worker=self.jobs,  # type: ignore[arg-type]  # it is driven
         )
 
-    def replied(self, reply: Reply | Awaited) -> Any:
-        """Return the reply after the disk has finished its work."""
+    def replied(self, poll: Callable[[], Any]) -> Any:
+        """Return the result after the disk has finished its work."""
         self.jobs.run()
-        return reply.poll() if isinstance(reply, Awaited) else reply
+        return poll()
 
     def begun(self, has_left: Callable[[], bool] = stays) -> bytes:
         """Begin a backup. Return its id."""
-        backup_id, manifest, cluster_id, node_id = self.replied(begin_backup(self.backups, has_left))
-        assert (cluster_id, node_id) == (CLUSTER_ID.hex().encode(), 1)
-        self.manifest = Manifest.decode(manifest)
-        return bytes(backup_id)
+        backup = self.replied(self.backups.begin(has_left))
+        assert (backup.cluster_id, backup.node_id) == (CLUSTER_ID, 1)
+        self.manifest = Manifest.decode(backup.manifest)
+        return bytes(backup.backup_id)
 
     def read(self, backup_id: bytes, name: str = "CURRENT", offset: int = 0, length: int = 8) -> Any:
-        return self.replied(read_backup(self.backups, backup_id, name, offset, length, stays))
+        return self.replied(self.backups.read(backup_id, name, offset, length, stays))
 
     def snapshots(self) -> list[str]:
         return sorted(path.name for path in self.data_dir.snapshots_path.iterdir())
@@ -79,14 +76,13 @@ def bench(tmp_path: Path) -> Iterator[Bench]:
 
 def test_nothing_waits_for_the_disk(bench: Bench) -> None:
     """The event loop only checks if the result is ready."""
-    began = begin_backup(bench.backups, stays)
-    assert isinstance(began, Awaited)
-    assert began.poll() is None
-    assert "being created" in str(begin_backup(bench.backups, stays))
-    backup_id = bench.replied(began)[0]
-    read = read_backup(bench.backups, backup_id, "CURRENT", 0, 8, stays)
-    assert isinstance(read, Awaited)
-    assert read.poll() is None
+    began = bench.backups.begin(stays)
+    assert began() is None
+    with pytest.raises(BackupError, match="being created"):
+        bench.backups.begin(stays)
+    backup_id = bench.replied(began).backup_id
+    read = bench.backups.read(backup_id, "CURRENT", 0, 8, stays)
+    assert read() is None
     assert bench.replied(read) == b"MANIFEST"
 
 
@@ -94,12 +90,11 @@ def test_what_comes_next_is_read_ahead(bench: Bench) -> None:
     """The next request then finds its data. Only one chunk is read ahead."""
     backup_id = bench.begun()
     table = next(file for file in bench.manifest.files if file.is_table)
-    read_backup(bench.backups, backup_id, table.name, 0, 100, stays)
+    bench.backups.read(backup_id, table.name, 0, 100, stays)
     assert len(bench.jobs.waiting) == 2
     bench.jobs.run()
-    second = read_backup(bench.backups, backup_id, table.name, 100, 100, stays)
-    assert isinstance(second, Awaited)
-    assert len(second.poll() or b"") == 100  # type: ignore[arg-type]
+    second = bench.backups.read(backup_id, table.name, 100, 100, stays)
+    assert len(second() or b"") == 100
     assert len(bench.jobs.waiting) == 1
     assert len(bench.read(backup_id, table.name, table.size_bytes - 7, 7)) == 7
 
@@ -109,20 +104,23 @@ def test_what_comes_next_is_read_ahead(bench: Bench) -> None:
 )
 def test_only_the_files_of_the_snapshot_are_read(bench: Bench, name: str, offset: int) -> None:
     """Whatever the name says."""
-    assert "not part of the snapshot" in str(bench.read(bench.begun(), name, offset))
+    with pytest.raises(BackupError, match="not part of the snapshot"):
+        bench.read(bench.begun(), name, offset)
 
 
 def test_what_can_not_be_read_is_told(bench: Bench) -> None:
     """The node continues. Only the client gets an error."""
     backup_id = bench.begun()
     (bench.data_dir.snapshots_path / "1" / "CURRENT").unlink()
-    assert isinstance(bench.read(backup_id), Error)
+    with pytest.raises(BackupError):
+        bench.read(backup_id)
 
 
 def test_no_backup_is_made_while_the_disk_is_short(bench: Bench) -> None:
     """A backup needs space, and a node with a full disk stops."""
     bench.space.is_short = True
-    assert "is short of disk space" in str(begin_backup(bench.backups, stays))
+    with pytest.raises(BackupError, match="is short of disk space"):
+        bench.backups.begin(stays)
     bench.space.is_short = False
     assert bench.begun()
 
@@ -140,16 +138,19 @@ def test_backup_that_nobody_reads_is_removed(bench: Bench) -> None:
     bench.backups.on_tick()
     bench.jobs.run()
     assert bench.snapshots() == []
-    assert "no such backup" in str(bench.read(backup_id))
+    with pytest.raises(BackupError, match="no such backup"):
+        bench.read(backup_id)
     bench.begun()
 
 
 def test_backup_is_one_at_a_time(bench: Bench) -> None:
     """Until it is ended with its id."""
     backup_id = bench.begun()
-    assert "there is a backup already" in str(begin_backup(bench.backups, stays))
-    assert "no such backup" in str(end_backup(bench.backups, b"other"))
-    assert end_backup(bench.backups, backup_id) is OK
+    with pytest.raises(BackupError, match="there is a backup already"):
+        bench.backups.begin(stays)
+    with pytest.raises(BackupError, match="no such backup"):
+        bench.backups.end(b"other")
+    bench.backups.end(backup_id)
     bench.jobs.run()
     assert bench.snapshots() == []
     bench.begun()
@@ -157,13 +158,15 @@ def test_backup_is_one_at_a_time(bench: Bench) -> None:
 
 def test_only_a_backup_that_its_client_completed_sets_the_time(bench: Bench) -> None:
     """Also if the snapshot was removed while the client verified its copy."""
-    end_backup(bench.backups, bench.begun())
+    bench.backups.end(bench.begun())
     backup_id = bench.begun()
-    end_backup(bench.backups, b"other", is_complete=True)
+    with pytest.raises(BackupError, match="no such backup"):
+        bench.backups.end(b"other", is_complete=True)
     assert bench.backups.completed_s == 0
     bench.clock.advance(91_000)
     bench.backups.on_tick()
-    assert "no such backup" in str(end_backup(bench.backups, backup_id, is_complete=True))
+    with pytest.raises(BackupError, match="no such backup"):
+        bench.backups.end(backup_id, is_complete=True)
     assert bench.backups.completed_s == bench.clock.wall_ms() // 1000
 
 
@@ -175,18 +178,20 @@ def test_who_was_refused_is_not_given_the_backup_of_who_came_next(
     def fail(path: Path) -> None:
         raise StorageFailure("making a checkpoint", str(path))
 
-    first = begin_backup(bench.backups, stays)
+    first = bench.backups.begin(stays)
     with monkeypatch.context() as patch:
         patch.setattr(bench.kv_store, "checkpoint", fail)
         bench.jobs.run()
     bench.begun()
-    assert isinstance(bench.replied(first), Error)
+    with pytest.raises(BackupError):
+        bench.replied(first)
 
 
 def test_empty_node_has_nothing_to_back_up(tmp_path: Path) -> None:
     """A snapshot belongs to an entry of the log."""
     bench = Bench(tmp_path / "data")
-    assert "nothing to back up" in str(begin_backup(bench.backups, stays))
+    with pytest.raises(BackupError, match="nothing to back up"):
+        bench.backups.begin(stays)
     bench.kv_store.close()
     bench.data_dir.close()
 
@@ -195,7 +200,8 @@ def test_a_backup_whose_client_has_left_makes_way_for_the_next(bench: Bench) -> 
     """After `raftkv backup` was killed, the next backup was refused for a minute."""
     is_gone = False
     bench.begun(lambda: is_gone)
-    assert "there is a backup already" in str(begin_backup(bench.backups, stays))
+    with pytest.raises(BackupError, match="there is a backup already"):
+        bench.backups.begin(stays)
     is_gone = True
     bench.begun()
     assert len(bench.snapshots()) == 1
@@ -204,26 +210,27 @@ def test_a_backup_whose_client_has_left_makes_way_for_the_next(bench: Bench) -> 
 def test_a_client_may_go_on_with_its_backup_over_another_connection(bench: Bench) -> None:
     """The backup belongs to the connection that has read it last."""
     bench.read(bench.begun(lambda: True))
-    assert "there is a backup already" in str(begin_backup(bench.backups, stays))
+    with pytest.raises(BackupError, match="there is a backup already"):
+        bench.backups.begin(stays)
 
 
 def test_concurrent_reads_get_their_own_ranges(bench: Bench) -> None:
     """Also if they begin at the same offset, and if they are more than the sender's window."""
     backup_id = bench.begun()
     ranges = [(offset, length) for offset in range(6) for length in (1, 2)]
-    reads = {each: read_backup(bench.backups, backup_id, "CURRENT", *each, stays) for each in ranges}
+    reads = {each: bench.backups.read(backup_id, "CURRENT", *each, stays) for each in ranges}
     replies: dict[tuple[int, int], Any] = {}
     for _ in ranges:
         bench.jobs.run()
         for each, read in reads.items():
-            assert isinstance(read, Awaited)
-            replies[each] = replies.get(each) or read.poll()
+            replies[each] = replies.get(each) or read()
     assert replies == {(offset, length): b"MANIFEST"[offset:][:length] for offset, length in ranges}
 
 
 def test_pending_read_is_answered_when_the_backup_ends(bench: Bench) -> None:
     """It has no deadline."""
     backup_id = bench.begun()
-    read = read_backup(bench.backups, backup_id, "CURRENT", 0, 8, stays)
-    end_backup(bench.backups, backup_id)
-    assert "no such backup" in str(bench.replied(read))
+    read = bench.backups.read(backup_id, "CURRENT", 0, 8, stays)
+    bench.backups.end(backup_id)
+    with pytest.raises(BackupError, match="no such backup"):
+        bench.replied(read)

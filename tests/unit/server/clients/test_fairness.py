@@ -133,7 +133,7 @@ def test_a_client_that_wakes_parses_nothing_while_the_tick_is_overdue() -> None:
     client.send_bytes(b"PING\n" * 50_000)
     node.cluster.run(20)
     node.clock.advance(60)
-    node.clients.context.awaited.unblock(client.connection.client_id)
+    node.clients.context.blocking.unblock(client.connection.client_id)
     assert client.connection.request_queue.unparsed_bytes == 250_000
 
 

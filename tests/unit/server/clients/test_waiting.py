@@ -1,9 +1,8 @@
-"""Clients that are blocked by WAIT and similar commands (`raftkv.server.clients.waiting.AwaitedReplies`)."""
+"""Clients that are blocked by WAIT and similar commands."""
 
 from __future__ import annotations
 
-from raftkv.server.clients.waiting import AwaitedReplies
-from raftkv.server.command_table import Awaited
+from raftkv.server.clients.waiting import BlockingCommands, Replicated
 from raftkv.server.resp.replies import Reply
 from tests.support.clock import DrivenClock
 from tests.support.driven.cluster import three_nodes
@@ -15,27 +14,29 @@ class Waits:
     def __init__(self) -> None:
         self.clock = DrivenClock()
         self.match_indexes = [5, 7]
-        self.replies = AwaitedReplies(self.clock, lambda: self.match_indexes)
+        self.blocking = BlockingCommands(self.clock, lambda: self.match_indexes)
         self.looks: dict[int, int] = {}
         self.told: dict[int, Reply] = {}
 
     def add(self, client_id: int, count: int, index: int, *, timeout_ms: int = 0) -> None:
         self.looks[client_id] = 0
 
-        def look() -> Reply:
-            self.looks[client_id] += 1
-            reached = at_last()
-            return reached if reached >= count else None
-
-        def at_last() -> int:
+        def reached_count() -> int:
             return sum(match_index >= index for match_index in self.match_indexes)
 
-        awaited = Awaited(look, at_last, timeout_ms, (count, index))
-        self.replies.add(client_id, awaited, lambda reply: self.told.__setitem__(client_id, reply))
+        def look() -> None:
+            self.looks[client_id] += 1
+            if reached_count() >= count:
+                self.blocking.unblock(client_id)
+
+        def answer(error: Reply) -> None:
+            self.told[client_id] = error or reached_count()
+
+        self.blocking.add(client_id, timeout_ms, Replicated(count, index), on_check=look, on_end=answer)
 
     def tick(self, ms: int = 10) -> None:
         self.clock.advance(ms)
-        self.replies.on_tick(self.clock.ns)
+        self.blocking.on_tick(self.clock.ns)
 
 
 def test_clients_are_looked_at_when_their_replicas_have_come_up_to_them() -> None:
@@ -68,8 +69,8 @@ def test_clients_hear_at_their_deadlines_how_many_replicas_there_are() -> None:
     assert waits.told == {2: 1, 1: 1}
     waits.tick(100_000)
     assert 3 not in waits.told
-    assert waits.replies.unblock(3)
-    assert not waits.replies.unblock(3)
+    assert waits.blocking.unblock(3)
+    assert not waits.blocking.unblock(3)
     assert waits.told[3] == 1
 
 
@@ -77,11 +78,11 @@ def test_a_client_that_left_is_forgotten() -> None:
     """No data about the client is kept."""
     waits = Waits()
     waits.add(1, 2, 6, timeout_ms=30)
-    waits.replies.remove(1)
+    waits.blocking.remove(1)
     waits.match_indexes = [9, 9]
     waits.tick(100)
     assert waits.told == {}
-    assert not any(waits.replies._needs.values())
+    assert not any(waits.blocking._needs.values())
 
 
 def test_a_leader_that_steps_down_answers_those_who_wait_for_replicas() -> None:

@@ -20,7 +20,7 @@ from raftkv.engine.status import (
 from raftkv.raft.membership import initial_membership
 from raftkv.raft.types import FOLLOWER, LEADER, RaftStatus
 from raftkv.server.acl.users import Users
-from raftkv.server.command_table import Awaited, CommandTable, Sliced
+from raftkv.server.command_table import CommandTable, Sliced, Suspended
 from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.keyspace.keyspace import Keyspace
@@ -123,13 +123,6 @@ class FakeAdministration:
 
 
 @dataclass
-class FakeBackups:
-    """Records the calls."""
-
-    asked: list[tuple[object, ...]] = field(default_factory=list)
-
-
-@dataclass
 class FakeSaves:
     """Counts the flushes."""
 
@@ -170,7 +163,6 @@ class FakeNode:
     resets: int = 0
     rewrites: int = 0
     is_damaged: bool = False
-    backups: FakeBackups = field(default_factory=lambda: FakeBackups())
     #: Actions on other clients: the action, and the client's id.
     control: list[tuple[str, int]] = field(default_factory=list)
     #: Reason why CONFIG REWRITE fails.
@@ -235,21 +227,6 @@ class FakeNode:
     def _begin(self, *what: object) -> Operation:
         self.admin.asked.append(what)
         return lambda: self.admin.outcome
-
-    def begin_backup(self, session: Session) -> Reply:
-        assert not session.is_closing
-        return self._note("begin")
-
-    def read_backup(self, session: Session, backup_id: bytes, name: str, offset: int, length: int) -> Reply:
-        assert not session.is_closing
-        return self._note("read", backup_id, name, offset, length)
-
-    def end_backup(self, backup_id: bytes, *, is_complete: bool) -> Reply:
-        return self._note("complete" if is_complete else "end", backup_id)
-
-    def _note(self, *asked: object) -> Reply:
-        self.backups.asked.append(asked)
-        return b"from the desk"
 
     def status(self) -> NodeStatus:
         return self.look
@@ -347,7 +324,7 @@ def open_session(node: FakeNode | None = None) -> Session:
     return session
 
 
-def ask(session: Session, *args: str | bytes) -> Reply | Awaited:
+def ask(session: Session, *args: str | bytes) -> Reply | Suspended:
     """Run a request as a connection does. Long replies are computed at once."""
     request = [arg.encode() if isinstance(arg, str) else arg for arg in args]
     try:

@@ -6,30 +6,19 @@ import pytest
 
 from raftkv.engine.snapshots.backups import READ_BYTES_MAX
 from raftkv.server.resp.replies import NOT_AN_INTEGER, SYNTAX_ERROR, Error
-from tests.unit.server.commands.fake_node import FakeNode, ask, node_status, open_session
+from tests.support.driven.cluster import single_node, three_nodes
 
 
 def test_a_node_without_a_leader_gives_no_backup_unless_it_may_be_stale() -> None:
     """The node could have been removed long ago. Daily backups of it would then all be the same."""
-    node = FakeNode()
-    node.look = node_status(leader_id=0)
-    session = open_session(node)
-    assert ask(session, "RAFT", "BACKUP", "BEGIN") == Error(
+    cluster = three_nodes()
+    cluster.isolate(3)
+    cluster.run_until(lambda: not cluster[3].server.status().has_leader)
+    refusal, begun = cluster[3].ask("RAFT BACKUP BEGIN", "RAFT BACKUP BEGIN stale")
+    assert str(refusal) == (
         "CLUSTERDOWN this node has no contact to a leader, so its data may be old; use another node"
     )
-    assert node.backups.asked == []
-    assert ask(session, "RAFT", "BACKUP", "BEGIN", "stale") == b"from the desk"
-
-
-def test_requests_go_to_the_desk() -> None:
-    """`tests.unit.engine.snapshots.test_backups` tests the replies."""
-    node = FakeNode()
-    session = open_session(node)
-    for words in ("BEGIN",), ("read", "1234", "CURRENT", "2", "3"), ("END", "1234"):
-        assert ask(session, "RAFT", "backup", *words) == b"from the desk"
-    assert node.backups.asked == [("begin",), ("read", b"1234", "CURRENT", 2, 3), ("end", b"1234")]
-    assert ask(session, "RAFT", "backup", "END", "1234", "complete") == b"from the desk"
-    assert node.backups.asked[3:] == [("complete", b"1234")]
+    assert str(begun) == "ERR this node can't make backups"
 
 
 @pytest.mark.parametrize(
@@ -50,4 +39,4 @@ def test_requests_go_to_the_desk() -> None:
 )
 def test_what_it_does_not_understand_is_refused(words: tuple[str, ...], error: Error) -> None:
     """Every size has a maximum."""
-    assert ask(open_session(), "RAFT", "BACKUP", *words) == error
+    assert str(*single_node().ask(" ".join(("RAFT BACKUP", *words)))) == error.text

@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.engine.status import HealthStatus, SaveStatus
-from raftkv.server.command_table import Awaited
-from raftkv.server.resp.replies import OK, SYNTAX_ERROR, Error, Simple
+from raftkv.server.resp.replies import SYNTAX_ERROR, Error, Simple
 from tests.unit.server.commands.fake_node import FakeNode, FakeSaves, ask, open_session
 
 UNDER_WAY = Error("ERR Background save already in progress")
@@ -15,23 +14,6 @@ UNDER_WAY = Error("ERR Background save already in progress")
 def saving_node() -> FakeNode:
     """Return a node with a flush in progress."""
     return FakeNode(saves=FakeSaves(SaveStatus(last_time_s=1_700_000_000, under_way_s=0)))
-
-
-def test_save_answers_when_its_flush_is_done() -> None:
-    """redis SAVE: waits without a deadline."""
-    node = FakeNode()
-    waiting = ask(open_session(node), "SAVE")
-    assert isinstance(waiting, Awaited)
-    assert (waiting.timeout_ms, waiting.poll(), node.saves.begun_count) == (0, None, 1)
-    node.saves.done_count = 1
-    assert waiting.poll() is OK
-
-
-def test_save_has_only_started_if_its_client_does_not_wait() -> None:
-    """`echo SAVE | nc -N` got OK at once, and so did a client that another one unblocked."""
-    waiting = ask(open_session(FakeNode()), "SAVE")
-    assert isinstance(waiting, Awaited)
-    assert waiting.at_last() == Simple("Background saving started")
 
 
 def test_bgsave_only_begins() -> None:
@@ -68,16 +50,6 @@ def test_nothing_is_saved_to_a_full_disk(line: str) -> None:
 def test_lastsave_is_when_the_last_flush_ended() -> None:
     """redis LASTSAVE."""
     assert ask(open_session(saving_node()), "LASTSAVE") == 1_700_000_000
-
-
-@pytest.mark.parametrize("options", ["", "SAVE", "nosave", "NOW", "SAVE FORCE NOW"])
-def test_shutdown_stops_the_node_and_is_never_answered(options: str) -> None:
-    """redis SHUTDOWN: the connection is closed."""
-    node = FakeNode()
-    waiting = ask(open_session(node), "SHUTDOWN", *options.split())
-    assert node.is_stopping
-    assert isinstance(waiting, Awaited)
-    assert (waiting.poll(), waiting.timeout_ms) == (None, 0)
 
 
 @pytest.mark.parametrize(

@@ -10,16 +10,13 @@ from raftkv.engine.status import (
     STAGED,
     STRANGER,
     VOTER,
-    Failed,
-    Succeeded,
     TransferStatus,
-    Waiting,
     suffrage_of,
 )
 from raftkv.raft.membership import Membership, Staged
 from raftkv.raft.types import NOBODY
-from raftkv.server.command_table import Awaited
-from raftkv.server.resp.replies import NOT_AN_INTEGER, OK, SYNTAX_ERROR, Error, Reply, Verbatim
+from raftkv.server.command_table import Suspended
+from raftkv.server.resp.replies import NOT_AN_INTEGER, SYNTAX_ERROR, Error, Verbatim
 from raftkv.server.status import member_name
 from tests.unit.server.commands.fake_node import CLUSTER_ID, FakeNode, ask, node_status, open_session
 
@@ -46,9 +43,8 @@ def test_each_command_begins_its_undertaking(line: str, asked: tuple[object, ...
     """The reply comes when the change is complete."""
     node = FakeNode()
     waiting = ask(open_session(node), "RAFT", *line.split())
-    assert isinstance(waiting, Awaited)
+    assert isinstance(waiting, Suspended)
     assert node.admin.asked == [asked]
-    assert waiting.poll() is None
 
 
 @pytest.mark.parametrize(
@@ -85,55 +81,6 @@ def test_what_is_not_understood_begins_nothing(line: str, error: Error) -> None:
     refused = ask(open_session(node), "RAFT", *line.split())
     assert refused == error
     assert node.admin.asked == []
-
-
-@pytest.mark.parametrize(
-    ("line", "reply"),
-    [("ADD h 1", 4), ("REMOVE 3", OK), ("PROMOTE 3", OK), ("TRANSFER", 4), ("COMPACT", 4)],
-)
-def test_the_outcome_is_answered(line: str, reply: Reply) -> None:
-    """The reply is an id or an index if the client can't know it."""
-    node = FakeNode()
-    waiting = ask(open_session(node), "RAFT", *line.split())
-    assert isinstance(waiting, Awaited)
-    node.admin.outcome = Succeeded(4)
-    assert waiting.poll() == reply
-    node.admin.outcome = Failed("for a reason")
-    assert waiting.poll() == Error("ERR for a reason")
-    node.admin.outcome = Failed("for a moment", is_temporary=True)
-    assert waiting.poll() == Error("TRYAGAIN for a moment")
-
-
-def test_time_is_limited_but_for_the_disk() -> None:
-    """request_timeout_ms. A transfer has two election timeouts, and a flush has no limit."""
-    session = open_session()
-    limits = {}
-    for line in ("REMOVE 3", "TRANSFER", "SNAPSHOT"):
-        waiting = ask(session, "RAFT", *line.split())
-        assert isinstance(waiting, Awaited)
-        last = waiting.at_last()
-        assert isinstance(last, Error)
-        limits[line] = (waiting.timeout_ms, last.prefix)
-    assert limits == {
-        "REMOVE 3": (5000, "UNKNOWN"),
-        "TRANSFER": (1000, "TRYAGAIN"),
-        "SNAPSHOT": (0, "TRYAGAIN"),
-    }
-
-
-def test_what_never_began_was_not_done() -> None:
-    """At the deadline the error is definite, unless the change has started after all."""
-    node = FakeNode()
-    waiting = ask(open_session(node), "RAFT", "REMOVE", "3")
-    assert isinstance(waiting, Awaited)
-    node.admin.outcome = Waiting("it is not its turn")
-    assert waiting.poll() is None
-    assert waiting.at_last() == Error("TRYAGAIN it is not its turn; nothing was done")
-    node.admin.outcome = None
-    assert waiting.poll() is None
-    last = waiting.at_last()
-    assert isinstance(last, Error)
-    assert last.prefix == "UNKNOWN"
 
 
 def test_a_leader_whose_address_is_unknown_is_none() -> None:

@@ -8,7 +8,6 @@ import pytest
 
 from raftkv.engine.status import LEARNER, STAGED, STRANGER, NodeStatus, SaveStatus, TransferStatus
 from raftkv.raft.types import NOBODY
-from raftkv.server.command_table import Awaited
 from raftkv.server.commands.admin.info import human_size
 from raftkv.server.resp.replies import NOT_AN_INTEGER, Error, Verbatim
 from raftkv.server.stats import Timing, Totals
@@ -214,18 +213,6 @@ def test_wait_answers_at_once_when_enough_replicas_have_it() -> None:
     assert node.replicas_asked_at == [77, 77]
 
 
-def test_wait_waits_for_more() -> None:
-    """redis WAIT: waits for enough replicas or the timeout."""
-    node = FakeNode(replicas=1)
-    waiting = ask(open_session(node), "WAIT", "2", "500")
-    assert isinstance(waiting, Awaited)
-    assert waiting.timeout_ms == 500
-    assert waiting.poll() is None
-    assert waiting.at_last() == 1
-    node.replicas = 2
-    assert waiting.poll() == 2
-
-
 @pytest.mark.parametrize(
     ("line", "error"),
     [
@@ -293,21 +280,6 @@ def test_time_of_commands_is_that_of_the_measured_ones() -> None:
     )
 
 
-def test_waitaof_answers_what_is_on_disks() -> None:
-    """redis WAITAOF: returns [this node, replicas] for the last write of this connection."""
-    node = FakeNode(replicas=2)
-    session = open_session(node)
-    session.last_write_index = 77
-    assert ask(session, "WAITAOF", "1", "1", "0") == [1, 2]
-    assert node.replicas_asked_at == [77]
-    waiting = ask(session, "WAITAOF", "1", "3", "500")
-    assert isinstance(waiting, Awaited)
-    assert waiting.poll() is None
-    assert waiting.at_last() == [1, 2]
-    node.replicas = 3
-    assert waiting.poll() == [1, 3]
-
-
 @pytest.mark.parametrize(
     ("line", "error"),
     [
@@ -330,17 +302,6 @@ def test_waitaof_at_a_follower_is_refused_after_its_arguments() -> None:
     refused = ask(follower, "WAITAOF", "0", "0", "0")
     assert isinstance(refused, Error)
     assert refused.text.startswith("ERR WAITAOF cannot be used with replica instances.")
-
-
-def test_waitaof_on_the_standalone_port_of_a_follower_counts_a_majority() -> None:
-    """That port presents every node as a master. Only the leader knows of further replicas."""
-    session = open_session(FakeNode(node_status(2), replicas=None))
-    session.is_standalone = True
-    assert ask(session, "WAITAOF", "1", "2", "0") == [1, 1]
-    session.last_write_index = 1 << 40
-    waiting = ask(session, "WAITAOF", "1", "0", "0")
-    assert isinstance(waiting, Awaited)
-    assert (waiting.at_last(), waiting.needs) == ([0, 1], None)
 
 
 def test_lolwut_draws_the_same_for_the_same_words() -> None:
