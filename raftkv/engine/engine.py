@@ -35,7 +35,6 @@ from raftkv.engine.status import Operation, Succeeded
 from raftkv.engine.storage.directory import Identity
 from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.log.protocols import AnyGroupLog
-from raftkv.engine.storage.log.store import GROUP_ID
 from raftkv.engine.storage.space import Disks
 from raftkv.engine.storage.state.damage import DAMAGED_FILE
 from raftkv.engine.storage.threads import Loop
@@ -98,7 +97,7 @@ class Engine:
         config = settings.config
         clock = resources.clock
         loop = resources.loop
-        group_log = disks.log_store.group(GROUP_ID)
+        group_log = disks.log_store.log()
         core = _recovered_core(config, resources, machine, group_log)
         disk_stalls = DiskStallDetector(clock, settings, lambda: group_log.appended_bytes)
         flushes = self.flushes = Flushes(
@@ -120,7 +119,6 @@ class Engine:
             loop=loop,
         )
         self.group: Group = Group(
-            group_id=GROUP_ID,
             settings=settings,
             core=core,
             durable_log=group_log,

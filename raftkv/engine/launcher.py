@@ -38,7 +38,7 @@ from raftkv.engine.storage.directory import NO_ID, DataDir, Identity
 from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.healing import open_state
 from raftkv.engine.storage.log.protocols import AnyLogStore
-from raftkv.engine.storage.log.store import GROUP_ID, LogStore
+from raftkv.engine.storage.log.store import LogStore
 from raftkv.engine.storage.space import Disks, DiskSpace, clear_leftovers, room_for_state
 from raftkv.engine.storage.state.recovery import recover_log
 from raftkv.engine.storage.state.store import KvStore
@@ -190,7 +190,7 @@ class Launcher:
         self._log_store = stack.enter_context(closing(self._environment.open_log(data_dir.log_path, is_new)))
         self._kv_store = open_state(
             data_dir,
-            self._log_store.group(GROUP_ID).boundary,
+            self._log_store.log().boundary,
             lambda path, create: self._environment.open_state(path, create, config),
             is_new=is_new,
         )
@@ -285,7 +285,7 @@ class Launcher:
         data_dir = self._data_dir
         environment = self._environment
         transport = self._transport
-        group_log = self._log_store.group(GROUP_ID)
+        group_log = self._log_store.log()
         data_dir.save_members(self._kv_store.applied)
         recover_log(group_log, self._kv_store.applied, data_dir.installed)
         space = DiskSpace(lambda: room_for_state(data_dir, self._kv_store), settings)
@@ -300,7 +300,7 @@ class Launcher:
             group_log=group_log,
             clock=environment.clock,
             loop=self.loop,
-            send=lambda to, body: transport.send_snapshot(to, GROUP_ID, body),
+            send=transport.send_snapshot,
         )
         return Resources(
             identity=self._identity,
@@ -364,16 +364,14 @@ class Launcher:
             self._tick_timer.cancel()
         self._tick_timer = self.loop.call_later(wait_ns / 1e9, ticker.tick)
 
-    def _received(self, handle: Callable[[int, _Content], None]) -> Callable[[int, int, _Content], None]:
-        """Return a function that checks the group's id, then calls `handle` with the sender and the content.
+    def _received(self, handle: Callable[[int, _Content], None]) -> Callable[[int, _Content], None]:
+        """Return a function that passes a sender and its content to `handle` while the node runs.
 
         A ProtocolError closes the sender's connection. Any other exception is a failure of the node.
         """
         loop = self.loop
 
-        def on_received(sender: int, group_id: int, content: _Content) -> None:
-            if group_id != GROUP_ID:
-                raise ProtocolError(f"node {sender} sent a message for the unknown group {group_id}")
+        def on_received(sender: int, content: _Content) -> None:
             try:
                 if loop.is_running:
                     handle(sender, content)

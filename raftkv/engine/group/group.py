@@ -84,7 +84,6 @@ class Group:
         "clock",
         "core",
         "deadline_clock",
-        "group_id",
         "log_clock",
         "machine",
         "proposals",
@@ -96,7 +95,6 @@ class Group:
     def __init__(
         self,
         *,
-        group_id: int,
         settings: RuntimeSettings,
         core: RaftCore,
         durable_log: AnyGroupLog,
@@ -120,7 +118,6 @@ class Group:
         UnknownClusterVersion if this release can't apply later entries. For the snapshots, see
         `SnapshotManager.send_to` and `install`.
         """
-        self.group_id = group_id
         self.core = core
         self._durable_log = durable_log
         self.machine = machine
@@ -160,7 +157,7 @@ class Group:
             machine=machine,
             callbacks=callbacks,
             incarnation=incarnation,
-            send=lambda message: links.send(message.to, group_id, [message]),
+            send=lambda message: links.send(message.to, [message]),
             wake=self.wake,
             wake_in=self._wake_in,
         )
@@ -579,7 +576,7 @@ class Group:
                 message.clock_us = max(0, self.clock.wall_us())
             elif type(message) is ReadIndexReply or (type(message) is Heartbeat and self.core.is_serving):
                 message.time_ms = self.log_clock.now_ms()
-            self._links.send(message.to, self.group_id, [message])
+            self._links.send(message.to, [message])
 
     def _may_apply_later(self) -> bool:
         """True if a follower should sync and acknowledge new entries before it applies older ones.

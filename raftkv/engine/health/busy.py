@@ -12,7 +12,6 @@ from typing import Final
 from raftkv.engine.config.settings import ConfigError, EngineConfig
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.group import Group
-from raftkv.engine.storage.log.store import GROUP_ID
 from raftkv.engine.transport.certificates import load_certificates
 from raftkv.engine.transport.limits import TransportLimits
 from raftkv.engine.transport.link import Link
@@ -77,7 +76,7 @@ class BusySender:
             node_id = target.hello.sender.node_id
             to = target.hello.to
             if leader_id in (node_id, to):
-                link.send(GROUP_ID, encode(Busy(term, node_id, to)))
+                link.send(encode(Busy(term, node_id, to)))
                 link.flush()
 
 

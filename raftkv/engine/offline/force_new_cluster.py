@@ -17,7 +17,7 @@ from raftkv.engine.offline.check import Report
 from raftkv.engine.storage.directory import DataDir, Identity
 from raftkv.engine.storage.errors import DataDirRefused, disk_failures
 from raftkv.engine.storage.files import remove_tree
-from raftkv.engine.storage.log.store import GROUP_ID, LogStore
+from raftkv.engine.storage.log.store import LogStore
 from raftkv.engine.storage.state.recovery import recover_log
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.raft.membership import Membership, decode_membership, encode_membership, initial_membership
@@ -91,7 +91,7 @@ def force_new_cluster(recovery: Recovery) -> bytes:
         closing(LogStore(data_dir.log_path, create=False)) as log_store,
         closing(KvStore(data_dir.state_path, create=False)) as kv_store,
     ):
-        group_log = log_store.group(GROUP_ID)
+        group_log = log_store.log()
         recover_log(group_log, kv_store.applied, data_dir.installed)
         last = EntryId(group_log.term_at(group_log.last_index), group_log.last_index)
         if last != recovery.last:

@@ -19,8 +19,19 @@ from raftkv.engine.group.batch import CorruptEntry, decode_payload
 from raftkv.engine.offline.findings import Findings, OnProgress
 from raftkv.engine.storage.errors import LogCorrupted, StorageFailure
 from raftkv.engine.storage.log.integrity import check_integrity
-from raftkv.engine.storage.log.rows import COUNT_KEY, LogKeys, boundary_of, entry_of, hard_state_of, index_of
-from raftkv.engine.storage.log.store import GROUP_ID, log_options
+from raftkv.engine.storage.log.rows import (
+    BOUNDARY_KEY,
+    COUNT_KEY,
+    ENTRIES_END,
+    ENTRIES_FIRST,
+    HARD_STATE_KEY,
+    boundary_of,
+    entry_key,
+    entry_of,
+    hard_state_of,
+    index_of,
+)
+from raftkv.engine.storage.log.store import log_options
 from raftkv.engine.storage.rocks import opened_to_read, rows_between
 from raftkv.raft.membership import decode_membership
 from raftkv.raft.types import COMMAND, EMPTY, MEMBERSHIP, Entry, EntryId, HardState, ProtocolError
@@ -69,43 +80,39 @@ class LogSummary:
 
 
 class ClosedLog:
-    """Reads one group's log in a database that is open for reading."""
+    """Reads the Raft log in a database that is open for reading."""
 
-    def __init__(self, database: Rdict, group_id: int) -> None:
+    def __init__(self, database: Rdict) -> None:
         """Use `closed_log` to open one."""
         self._database = database
-        self._keys = LogKeys(group_id)
 
     def head(self) -> tuple[HardState, EntryId]:
         """Return the hard state and the last entry that was dropped. Raises LogCorrupted."""
         get = self._database.get
-        keys = self._keys
-        return hard_state_of(get(keys.hard_state)), boundary_of(get(keys.boundary))
+        return hard_state_of(get(HARD_STATE_KEY)), boundary_of(get(BOUNDARY_KEY))
 
     def entries(self, first: int = 0, end: int | None = None) -> Iterator[Entry | LogCorrupted]:
         """Yield the entries of [first, end) that exist. For a damaged one, yield the exception."""
-        end_key = self._keys.entries_end if end is None else self._keys.entry(end)
-        for key, row in rows_between(self._database, self._keys.entry(first), end_key):
+        end_key = ENTRIES_END if end is None else entry_key(end)
+        for key, row in rows_between(self._database, entry_key(first), end_key):
             try:
                 yield entry_of(index_of(key), key, row)
             except LogCorrupted as fault:
                 yield fault
 
     def foreign_rows(self) -> Iterator[bytes]:
-        """Yield the keys of rows that don't belong to this group."""
-        for first, end in ((b"", self._keys.entries_first), (self._keys.entries_end, None)):
+        """Yield the keys of rows that are no part of a Raft log."""
+        for first, end in ((b"", ENTRIES_FIRST), (ENTRIES_END, None)):
             for key, _ in rows_between(self._database, first, end):
-                if key not in (self._keys.hard_state, self._keys.boundary, COUNT_KEY):
+                if key not in (HARD_STATE_KEY, BOUNDARY_KEY, COUNT_KEY):
                     yield key
 
 
 @contextmanager
-def closed_log(
-    path: Path, group_id: int = GROUP_ID, cut: dict[str, int] | None = None
-) -> Iterator[ClosedLog]:
+def closed_log(path: Path, cut: dict[str, int] | None = None) -> Iterator[ClosedLog]:
     """Open the log at `path` for reading, with the `cut` of `check_integrity`. Raises StorageFailure."""
     with opened_to_read(path, log_options(), what="the Raft log", cut=cut) as database:
-        yield ClosedLog(database, group_id)
+        yield ClosedLog(database)
 
 
 def check_log(path: Path, findings: Findings, on_progress: OnProgress) -> LogSummary | None:

@@ -21,7 +21,7 @@ from raftkv.engine.offline.backups import Backup, BackupDamaged, OnBytes
 from raftkv.engine.storage.directory import DataDir, Identity
 from raftkv.engine.storage.errors import disk_failures
 from raftkv.engine.storage.files import sync_directory
-from raftkv.engine.storage.log.store import GROUP_ID, LogStore
+from raftkv.engine.storage.log.store import LogStore
 from raftkv.engine.storage.row_store import CLUSTER_VERSION_ROW, AppliedState
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.engine.storage.state.verify import verify_tables
@@ -44,7 +44,7 @@ def restore(
         verify_tables(state_path, scratch=path)
         last = _remove_members(backup, state_path, data_dir)
         with closing(LogStore(path / "log", create=True)) as log_store:
-            group_log = log_store.group(GROUP_ID)
+            group_log = log_store.log()
             group_log.reset(last)
             group_log.append(HardState(last.term, NOBODY), [])
             log_store.sync()

@@ -1,6 +1,6 @@
 """Reads and writes the file FORMAT of a data directory, which says which releases can use the directory.
 
-It has one line, "raftkv 9, level <n>, needs raftkv <release>". It is read before anything else, so a release
+It has one line, "raftkv 10, level <n>, needs raftkv <release>". It is read before anything else, so a release
 that does not know the format or the cluster version leaves the directory unchanged.
 """
 
@@ -19,10 +19,10 @@ from raftkv.engine.version import (
     release_of,
 )
 
-_FORMAT = re.compile(r"raftkv 9, level ([0-9]+), needs raftkv (.+)")
+_FORMAT = re.compile(r"raftkv 10, level ([0-9]+), needs raftkv (.+)")
 #: FORMAT before the first release. The cluster versions and releases that it names have other meanings.
 _DEVELOPMENT_FORMAT = re.compile(
-    rb"raftkv ([1-3]|4, level [2-5], needs raftkv 0\.[2-5]\.0|[5-8], level 1, .+)\s*"
+    rb"raftkv ([1-3]|4, level [2-5], needs raftkv 0\.[2-5]\.0|[5-9], level 1, .+)\s*"
 )
 #: A damaged line can look like that of another release, so each refusal ends with this advice.
 _IF_DAMAGED = "If no other release has used the directory, FORMAT is damaged: copy it from another node"
@@ -60,4 +60,4 @@ def read_format(path: Path) -> int:
 
 
 def _line_of(version: int) -> str:
-    return f"raftkv 9, level {version}, needs raftkv {release_of(version)}"
+    return f"raftkv 10, level {version}, needs raftkv {release_of(version)}"

@@ -5,21 +5,21 @@ preamble never changes between releases. The handshake negotiates the protocol v
 
     preamble     0              6             8
                  +--------------+-------------+
-                 | "raftkv"     | 4 u16       |
+                 | "raftkv"     | 5 u16       |
                  +--------------+-------------+
 
-    frame        0            4         5              9           13
-                 +------------+---------+--------------+-----------+-----------------+
-                 | length u32 | kind u8 | group id u32 | crc32 u32 | body            |
-                 +------------+---------+--------------+-----------+-----------------+
-                   of the body  + MORE                   of the first 9 bytes and the body
+    frame        0            4         5           9
+                 +------------+---------+-----------+-----------------+
+                 | length u32 | kind u8 | crc32 u32 | body            |
+                 +------------+---------+-----------+-----------------+
+                   of the body  + MORE    of the first 5 bytes and the body
 
     MESSAGES     +------------+---------+------------+---------+----
     body         | length u32 | message | length u32 | message | ...
                  +------------+---------+------------+---------+----
 
-A body larger than `chunk_bytes` is sent in pieces. Each piece is a frame with the same kind and group id, and
-all but the last have the MORE bit set in their kind. Pieces of different bodies are never interleaved.
+A body larger than `chunk_bytes` is sent in pieces. Each piece is a frame with the same kind, and all but the
+last have the MORE bit set in their kind. Pieces of different bodies are never interleaved.
 
 Invariant: a piece's length is checked before waiting for its bytes, a body's before storing them.
 """
@@ -35,7 +35,7 @@ from zlib import crc32
 from raftkv.raft.types import ProtocolError
 
 #: Version of the handshake. Development builds before release 0.1.0 used the lower numbers.
-_HANDSHAKE_VERSION: Final = 4
+_HANDSHAKE_VERSION: Final = 5
 _MAGIC: Final = b"raftkv"
 _PREAMBLE: Final = struct.Struct(">6sH")
 PREAMBLE: Final = _PREAMBLE.pack(_MAGIC, _HANDSHAKE_VERSION)
@@ -56,8 +56,8 @@ _KINDS: Final = frozenset((HELLO, WELCOME, REFUSAL, QUESTION, MESSAGES, CHALLENG
 MORE: Final = 0x80
 
 #: The header without the checksum, which covers these fields and the body. Then the complete header.
-_LEAD: Final = struct.Struct(">IBI")
-_HEADER: Final = struct.Struct(">IBII")
+_LEAD: Final = struct.Struct(">IB")
+_HEADER: Final = struct.Struct(">IBI")
 _LENGTH: Final = struct.Struct(">I")
 LEAD_BYTES: Final = _LEAD.size
 HEADER_BYTES: Final = _HEADER.size
@@ -73,27 +73,26 @@ class Frame:
     """A complete body, reassembled if it came in pieces."""
 
     kind: int
-    group_id: int
     #: Shares memory with the receive buffer: copy it to keep it.
     body: memoryview
 
 
-def frame_header(kind: int, group_id: int, parts: list[Buffer]) -> bytes:
-    """Return the 13-byte header for a body that consists of `parts`."""
+def frame_header(kind: int, parts: list[Buffer]) -> bytes:
+    """Return the header for a body that consists of `parts`."""
     length = 0
     for part in parts:
         length += len(part)
-    lead = _LEAD.pack(length, kind, group_id)
+    lead = _LEAD.pack(length, kind)
     checksum = crc32(lead)
     for part in parts:
         checksum = crc32(part, checksum)
     return lead + _LENGTH.pack(checksum)
 
 
-def encode_frame(kind: int, body: bytes, *, group_id: int = 0) -> bytes:
+def encode_frame(kind: int, body: bytes) -> bytes:
     """Return a frame with a body that fits in one piece."""
     assert len(body) <= CHUNK_BYTES_MAX, f"a body of {len(body)} bytes needs several pieces"
-    return frame_header(kind, group_id, [body]) + body
+    return frame_header(kind, [body]) + body
 
 
 def split_messages(body: memoryview) -> Iterator[memoryview]:
@@ -127,7 +126,6 @@ class FrameReader:
         #: The received pieces of an incomplete body. Empty between bodies.
         self._pieces = bytearray()
         self._pieces_kind = 0
-        self._pieces_group_id = 0
         #: Number of complete pieces received.
         self.pieces_count = 0
 
@@ -154,7 +152,7 @@ class FrameReader:
             pos = self._read_preamble(view)
         size = len(view)
         while size - pos >= HEADER_BYTES:
-            length, kind, group_id, checksum = _HEADER.unpack_from(view, pos)
+            length, kind, checksum = _HEADER.unpack_from(view, pos)
             if kind & ~MORE not in _KINDS:
                 raise ProtocolError(f"unknown frame kind {kind & ~MORE}")
             if length > CHUNK_BYTES_MAX:
@@ -170,7 +168,7 @@ class FrameReader:
                 raise ProtocolError("wrong checksum")
             pos = first + length
             self.pieces_count += 1
-            frame = self._on_piece(kind, group_id, body)
+            frame = self._on_piece(kind, body)
             if frame is not None:
                 yield frame
         else:
@@ -206,19 +204,18 @@ class FrameReader:
         self.has_preamble = True
         return len(PREAMBLE)
 
-    def _on_piece(self, kind: int, group_id: int, body: memoryview) -> Frame | None:
+    def _on_piece(self, kind: int, body: memoryview) -> Frame | None:
         """Process one piece. Return the frame if it was the last piece."""
         if len(self._pieces) + len(body) > self.frame_bytes_max:
             raise ProtocolError(f"frame longer than the maximum of {self.frame_bytes_max} bytes")
         if not kind & MORE and not self._pieces:
-            return Frame(kind, group_id, body)
-        if self._pieces and (kind & ~MORE != self._pieces_kind or group_id != self._pieces_group_id):
+            return Frame(kind, body)
+        if self._pieces and kind & ~MORE != self._pieces_kind:
             raise ProtocolError("a frame begins before the previous one is complete")
         self._pieces += body
         self._pieces_kind = kind & ~MORE
-        self._pieces_group_id = group_id
         if kind & MORE:
             return None
         whole = self._pieces
         self._pieces = bytearray()
-        return Frame(self._pieces_kind, group_id, memoryview(whole))
+        return Frame(self._pieces_kind, memoryview(whole))

@@ -69,7 +69,7 @@ def describe() -> descriptor_pb2.FileDescriptorProto:
         {"data": bytes, "batch": "Batch", "batch_part": bytes, "last_batch_part": bytes},
         "content",
     )
-    add("Batch", {"group_id": int, "messages": list["Message"]})
+    add("Batch", {"messages": list["Message"]})
     add("Message", _KINDS, "kind")
     for kind, fields in _FIELDS.items():
         add(kind.__name__, fields)
@@ -133,7 +133,7 @@ class Translator:
             {_NAMES[type(message)]: msgspec.to_builtins(message, builtin_types=[bytes])}
             for message in map(decode, split_messages(frame.body))
         ]
-        envelope = _Envelope(batch={"group_id": frame.group_id, "messages": messages})
+        envelope = _Envelope(batch={"messages": messages})
         if len(whole := envelope.SerializeToString()) <= PART_BYTES:
             yield whole
             return
@@ -174,6 +174,6 @@ class Translator:
             if (name := message.WhichOneof("kind")) is None:
                 raise ProtocolError("message of unknown kind")
             encoded = encode(_from_protobuf(_KINDS[name], getattr(message, name)))
-            if not send_queue.add(batch.group_id, encoded):
+            if not send_queue.add(encoded):
                 raise ProtocolError(f"batch longer than the maximum of {bytes_max} bytes")
         return iter(send_queue.take, b"")

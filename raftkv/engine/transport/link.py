@@ -305,9 +305,9 @@ class Link:
         with contextlib.suppress(asyncio.CancelledError):
             await self._task
 
-    def send(self, group_id: int, message: bytes) -> bool:
+    def send(self, message: bytes) -> bool:
         """Queue an encoded message for the next `flush`. Return False if it was dropped, which is counted."""
-        if self.maybe_send(group_id, message):
+        if self.maybe_send(message):
             return True
         self.dropped += 1
         if self._connection is not None:
@@ -317,14 +317,10 @@ class Link:
             self._context.limited_log.warn(f"drop {self._hello.to}", f"{self._name}: {text}")
         return False
 
-    def maybe_send(self, group_id: int, message: bytes) -> bool:
+    def maybe_send(self, message: bytes) -> bool:
         """Queue an encoded message for the next `flush`. Return False without a connection or enough room."""
         connection = self._connection
-        return (
-            connection is not None
-            and not connection.ended.done()
-            and connection.send_queue.add(group_id, message)
-        )
+        return connection is not None and not connection.ended.done() and connection.send_queue.add(message)
 
     def flush(self) -> None:
         """Write as much of the send queue as the connection takes. The rest follows when it has room."""

@@ -71,12 +71,12 @@ class Callbacks:
     """What a transport calls once it has started."""
 
     check_peer: CheckPeer
-    #: (sender, group id, messages). May raise ProtocolError, which closes the sender's connection.
-    on_messages: Callable[[int, int, list[Message]], None]
-    #: (sender, group id, what the peer passed to `send_snapshot`). May raise ProtocolError, as above.
-    on_snapshot: Callable[[int, int, bytes], None]
-    #: (sender, 0, what the peer passed to `send_pubsub`). May raise ProtocolError, as above.
-    on_pubsub: Callable[[int, int, bytes], None]
+    #: (sender, messages). May raise ProtocolError, which closes the sender's connection.
+    on_messages: Callable[[int, list[Message]], None]
+    #: (sender, what the peer passed to `send_snapshot`). May raise ProtocolError, as above.
+    on_snapshot: Callable[[int, bytes], None]
+    #: (sender, what the peer passed to `send_pubsub`). May raise ProtocolError, as above.
+    on_pubsub: Callable[[int, bytes], None]
     #: (node id, address): an accepted node listens at an address that `peers` doesn't have. May call
     #: `set_peers`.
     on_peer_address: Callable[[int, Address], None]
@@ -359,20 +359,15 @@ class IncomingConnection(asyncio.Protocol):
                 raise ProtocolError(f"frame kind {frame.kind} instead of messages")
             for body in split_messages(frame.body):
                 if self._transport is not None:
-                    on_body(sender, frame.group_id, bytes(body))
+                    on_body(sender, bytes(body))
 
     def _receive_messages(self, sender: int, to: int, frames: Iterable[Frame]) -> None:
-        """Decode messages, and pass them on with one callback per run of frames of the same group."""
-        group_id = 0
+        """Decode messages, and pass them on with one callback."""
         messages: list[Message] = []
         try:
             for frame in frames:
                 if frame.kind != MESSAGES:
                     raise ProtocolError(f"frame kind {frame.kind} instead of messages")
-                if frame.group_id != group_id:
-                    self._deliver(sender, group_id, messages)
-                    group_id = frame.group_id
-                    messages = []
                 for encoded in split_messages(frame.body):
                     message = decode(encoded)
                     if message.sender != sender or message.to != to:
@@ -382,9 +377,9 @@ class IncomingConnection(asyncio.Protocol):
                         )
                     messages.append(message)
         except ProtocolError:
-            self._deliver(sender, group_id, messages)  # the messages before the error are valid
+            self._deliver(sender, messages)  # the messages before the error are valid
             raise
-        self._deliver(sender, group_id, messages)
+        self._deliver(sender, messages)
 
     def _check_progress(self) -> None:
         """Raise ProtocolError if a piece takes too long to arrive: its length must be wrong."""
@@ -403,9 +398,9 @@ class IncomingConnection(asyncio.Protocol):
         if self._held_s > limit_s:
             raise ProtocolError("timed out in the middle of a frame")
 
-    def _deliver(self, sender: int, group_id: int, messages: list[Message]) -> None:
+    def _deliver(self, sender: int, messages: list[Message]) -> None:
         if messages and self._transport is not None:
-            self._listener.started.on_messages(sender, group_id, messages)
+            self._listener.started.on_messages(sender, messages)
 
     def _receive_handshake(self, data: bytes) -> None:
         is_first_data = not (self._reader.held_bytes or self._reader.has_preamble)

@@ -1,6 +1,6 @@
 """Queues messages for one connection and packs them into frames. No I/O.
 
-Messages are sent in order. Consecutive messages of one group share a frame of up to `chunk_bytes`. A larger
+Messages are sent in order. Consecutive messages share a frame of up to `chunk_bytes`. A larger
 message is sent in pieces. Each piece is created only when the connection has room for it, so a large entry is
 never copied and checksummed all at once.
 
@@ -32,11 +32,9 @@ class SendQueue:
         self._queue_bytes_max = queue_bytes_max
         self._chunk_bytes = chunk_bytes
         self._frame_bytes_max = frame_bytes_max
-        #: (group id, encoded message)
-        self._queue: deque[tuple[int, bytes]] = deque()
+        self._queue: deque[bytes] = deque()
         #: The remaining part of a large message that is being sent.
         self._rest: memoryview | None = None
-        self._rest_group_id = 0
 
     def __len__(self) -> int:
         """Number of queued messages, including one that is partly sent."""
@@ -46,14 +44,14 @@ class SendQueue:
         """True if every peer would reject this message because of its size."""
         return LENGTH_BYTES + len(message) > self._frame_bytes_max
 
-    def add(self, group_id: int, message: bytes) -> bool:
+    def add(self, message: bytes) -> bool:
         """Queue an encoded message. Return False if the queue is full or the message is too large."""
         size = len(message)
         if self.queued_bytes and self.queued_bytes + size > self._queue_bytes_max:
             return False
         if LENGTH_BYTES + size > self._frame_bytes_max:
             return False
-        self._queue.append((group_id, message))
+        self._queue.append(message)
         self.queued_bytes += size
         return True
 
@@ -68,30 +66,29 @@ class SendQueue:
         return b"".join(out)
 
     def _take_messages(self) -> list[Buffer]:
-        """Return a frame with the next messages of one group, or with the first piece of a large message."""
+        """Return a frame with the next messages, or with the first piece of a large message."""
         queue = self._queue
-        group_id, message = queue[0]
+        message = queue[0]
         parts: list[Buffer]
         if LENGTH_BYTES + len(message) > self._chunk_bytes:
             queue.popleft()
             first = self._chunk_bytes - LENGTH_BYTES
             view = memoryview(message)
             self._rest = view[first:]
-            self._rest_group_id = group_id
             self.queued_bytes -= first
             parts = [pack_length(len(message)), view[:first]]
-            return [frame_header(MESSAGES | MORE, group_id, parts), *parts]
+            return [frame_header(MESSAGES | MORE, parts), *parts]
         parts = []
         room = self._chunk_bytes
-        while queue and queue[0][0] == group_id:
-            message = queue[0][1]
+        while queue:
+            message = queue[0]
             room -= LENGTH_BYTES + len(message)
             if room < 0:
                 break
             queue.popleft()
             parts += (pack_length(len(message)), message)
             self.queued_bytes -= len(message)
-        return [frame_header(MESSAGES, group_id, parts), *parts]
+        return [frame_header(MESSAGES, parts), *parts]
 
     def _take_piece(self) -> list[Buffer]:
         """Return the next piece of a large message."""
@@ -100,4 +97,4 @@ class SendQueue:
         self._rest = self._rest[len(piece) :] if len(piece) < len(self._rest) else None
         self.queued_bytes -= len(piece)
         kind = MESSAGES if self._rest is None else MESSAGES | MORE
-        return [frame_header(kind, self._rest_group_id, [piece]), piece]
+        return [frame_header(kind, [piece]), piece]

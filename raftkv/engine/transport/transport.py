@@ -253,7 +253,7 @@ class Transport:
         await self._listener.close()
         await asyncio.gather(*(peer.close() for peer in self._linked.values()), *self._closing)
 
-    def send(self, to: int, group_id: int, messages: list[Message]) -> None:
+    def send(self, to: int, messages: list[Message]) -> None:
         """Queue messages for the node `to` until the next `flush`. Never blocks or raises.
 
         A message is dropped if `to` is no peer, its channel is not connected, or the queue is full. Order is
@@ -266,7 +266,7 @@ class Transport:
             link = peer.bulk if isinstance(message, _BULK_MESSAGES) else peer.urgent
             if not link.is_up:
                 link.dropped += 1
-            elif link.send(group_id, encode(message)):
+            elif link.send(encode(message)):
                 self._unflushed[link] = None
 
     def flush(self) -> None:
@@ -275,7 +275,7 @@ class Transport:
             link.flush()
         self._unflushed.clear()
 
-    def send_snapshot(self, to: int, group_id: int, body: bytes) -> bool:
+    def send_snapshot(self, to: int, body: bytes) -> bool:
         """Queue one frame of a snapshot transfer, and write as much as the connection takes.
 
         Return False if the peer isn't connected or its queue is full: try again later. A frame that was
@@ -283,7 +283,7 @@ class Transport:
         """
         assert body, "empty snapshot message"
         peer = self._linked.get(to)
-        if peer is None or not peer.snapshot.maybe_send(group_id, body):
+        if peer is None or not peer.snapshot.maybe_send(body):
             return False
         peer.snapshot.flush()
         return True
@@ -296,7 +296,7 @@ class Transport:
     def send_pubsub(self, to: int, body: bytes) -> bool:
         """Send a pub/sub frame. Return False if it is dropped: the peer is away, or its queue is full."""
         peer = self._linked.get(to)
-        if peer is None or not peer.pubsub.send(0, body):  # pub/sub belongs to no Raft group
+        if peer is None or not peer.pubsub.send(body):
             return False
         peer.pubsub.flush()
         return True

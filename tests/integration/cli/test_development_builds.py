@@ -11,7 +11,7 @@ from tests.integration.cli.command import raftkv
 from tests.integration.offline.closed_node import fingerprint, make_closed_node
 
 NODE = "--node-id 1 --members 1=127.0.0.1:7001"
-NEWEST_FORMAT = "raftkv 8, level 1, needs raftkv 0.1.0\n"
+NEWEST_FORMAT = "raftkv 9, level 1, needs raftkv 0.1.0\n"
 
 
 @pytest.mark.parametrize(

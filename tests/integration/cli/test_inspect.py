@@ -155,7 +155,7 @@ def test_log_that_damage_cuts_off_is_not_shown_as_whole(tmp_path: Path, is_json:
     """RocksDB silently takes the first damaged record for the end of the write-ahead log."""
     store = LogStore(tmp_path / "log", create=True)
     for index in range(1, 4):
-        store.group(0).append(HardState(1, 1), [Entry(1, index, EMPTY, b"")])
+        store.log().append(HardState(1, 1), [Entry(1, index, EMPTY, b"")])
     store.sync()
     store.mark_synced()
     copy = tmp_path / "copied"

@@ -56,14 +56,14 @@ def make_closed_node(path: Path, *, applied_index: int = APPLIED_INDEX) -> Path:
     log_store = LogStore(data_dir.log_path, create=True)
     kv_store = KvStore(data_dir.state_path, create=True)
     executor = Replica(kv_store).executor
-    log_store.group(0).append(HardState(TERM, 3), entries())
+    log_store.log().append(HardState(TERM, 3), entries())
     for entry in entries()[:applied_index]:
         apply(executor, entry)
         if entry.index % 100 == 0:
             executor.store()
             kv_store.flush()
     executor.store()
-    log_store.group(0).compact(20)
+    log_store.log().compact(20)
     kv_store.close()
     log_store.close()
     data_dir.close()

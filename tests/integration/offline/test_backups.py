@@ -261,7 +261,7 @@ def assert_is_restored(path: Path) -> None:
     assert store.applied.log_time_ms == INDEX * 10
     store.close()
     log_store = LogStore(directory.log_path, create=False)
-    log = log_store.group(0)
+    log = log_store.log()
     assert (log.boundary, log.last_index, log.hard_state) == (EntryId(2, INDEX), INDEX, HardState(2, NOBODY))
     log_store.close()
     directory.close()
@@ -287,7 +287,7 @@ def test_a_restored_directory_is_for_releases_that_know_the_cluster_version(tmp_
         writer.finish(INFO)
     with opened_backup(tmp_path / "known backup") as opened:
         restore(opened, tmp_path / "restored", 1, MEMBERS, nobody)
-    assert (tmp_path / "restored" / "FORMAT").read_text() == "raftkv 9, level 2, needs raftkv 0.2.0\n"
+    assert (tmp_path / "restored" / "FORMAT").read_text() == "raftkv 10, level 2, needs raftkv 0.2.0\n"
     with (
         opened_backup(tmp_path / "unknown backup") as opened,
         pytest.raises(BackupDamaged, match=r"needs raftkv 9\.9\.9"),

@@ -15,7 +15,14 @@ from raftkv.engine.offline.check import Report, check_fully, check_quickly, lock
 from raftkv.engine.offline.findings import FINDINGS_MAX
 from raftkv.engine.storage.directory import DataDir
 from raftkv.engine.storage.errors import DataDirRefused
-from raftkv.engine.storage.log.rows import LogKeys, boundary_row, entry_row, hard_state_row
+from raftkv.engine.storage.log.rows import (
+    BOUNDARY_KEY,
+    HARD_STATE_KEY,
+    boundary_row,
+    entry_key,
+    entry_row,
+    hard_state_row,
+)
 from raftkv.engine.storage.log.store import LogStore, log_options
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.state.store import KvStore
@@ -34,7 +41,7 @@ from tests.integration.offline.closed_node import (
 )
 from tests.support.executor import Replica
 
-KEYS = LogKeys(0)
+KEYS = {"hard_state": HARD_STATE_KEY, "boundary": BOUNDARY_KEY}
 SEED = 20
 
 
@@ -60,11 +67,11 @@ def found_in(path: Path) -> list[tuple[str, str]]:
 
 
 def change_log(path: Path, **puts: bytes | None) -> None:
-    """Change rows of the log in the database directly. Names are those of `LogKeys`, or e<index>."""
+    """Change rows of the log in the database directly. Names are those of `KEYS`, or e<index>."""
     database = Rdict(str(path / "log"), log_options())
     batch = WriteBatch(raw_mode=True)
     for name, row in puts.items():
-        key = KEYS.entry(int(name[1:])) if name[1:].isdigit() else getattr(KEYS, name)
+        key = entry_key(int(name[1:])) if name[1:].isdigit() else KEYS[name]
         if row is None:
             batch.delete(key)
         else:
@@ -271,7 +278,7 @@ def test_damaged_entry_is_found_and_passed_by(copy: Path) -> None:
 def test_state_ahead_of_the_log_is_found(copy: Path) -> None:
     """An entry is synced before it is applied, so the log has lost its end."""
     store = LogStore(copy / "log", create=False)
-    store.group(0).append(
+    store.log().append(
         None, [Entry(TERM, APPLIED_INDEX - 10, COMMAND, encode_payload(Payload(0, 0, Changes())))]
     )
     store.close()

@@ -66,7 +66,7 @@ def planned(path: Path) -> Recovery:
 def last_entry(path: Path) -> Entry:
     """Return the newest entry of the log."""
     store = LogStore(path / "log", create=False)
-    log = store.group(0)
+    log = store.log()
     (entry,) = log.read(log.last_index, log.last_index + 1, 1 << 20)
     store.close()
     return entry
@@ -96,7 +96,7 @@ def test_survivor_becomes_the_only_voter_in_a_new_term(copy: Path) -> None:
 def test_new_term_is_above_any_that_the_survivor_knows(copy: Path) -> None:
     """Raft Figure 2: it may have voted since its last entry. No entry is above the current term."""
     store = LogStore(copy / "log", create=False)
-    store.group(0).append(HardState(TERM + 5, 3), [])
+    store.log().append(HardState(TERM + 5, 3), [])
     store.close()
     force_new_cluster(planned(copy))
     assert last_entry(copy).term == TERM + 6
@@ -120,7 +120,7 @@ def test_membership_of_the_state_counts_when_the_log_has_none(tmp_path: Path) ->
     """Applied entries are dropped at some time."""
     path = make_closed_node(tmp_path / "data", applied_index=LAST_INDEX)
     store = LogStore(path / "log", create=False)
-    store.group(0).compact(LAST_INDEX)
+    store.log().compact(LAST_INDEX)
     store.close()
     assert planned(path).old == MEMBERS
 
@@ -165,10 +165,8 @@ def test_what_has_come_of_a_snapshot_goes(copy: Path, tmp_path: Path) -> None:
 def test_initial_members_count_when_no_membership_was_ever_written(copy: Path) -> None:
     """For example, if the first leader was lost at once."""
     store = LogStore(copy / "log", create=False)
-    store.group(0).append(
-        None, [Entry(TERM, LAST_INDEX, MEMBERSHIP, encode_membership(Membership((1, 2, 3))))]
-    )
-    store.group(0).append(None, [Entry(TERM, LAST_INDEX - 1, 0, b"")])  # cuts it off
+    store.log().append(None, [Entry(TERM, LAST_INDEX, MEMBERSHIP, encode_membership(Membership((1, 2, 3))))])
+    store.log().append(None, [Entry(TERM, LAST_INDEX - 1, 0, b"")])  # cuts it off
     store.close()
     recovery = planned(copy)
     assert recovery.old.voters == (1, 2, 3)
@@ -221,7 +219,7 @@ def test_directory_that_has_changed_is_refused(copy: Path) -> None:
     """The confirmed warning must still be correct."""
     recovery = planned(copy)
     store = LogStore(copy / "log", create=False)
-    store.group(0).append(None, [Entry(TERM, LAST_INDEX + 1, 0, b"")])
+    store.log().append(None, [Entry(TERM, LAST_INDEX + 1, 0, b"")])
     store.close()
     with pytest.raises(DataDirRefused, match="has changed since"):
         force_new_cluster(recovery)

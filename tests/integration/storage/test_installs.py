@@ -84,11 +84,11 @@ def test_a_snapshot_brings_its_cluster_version_to_the_directory_or_is_not_instal
     assert incoming.finish() == []
     if is_known:
         data_dir.install_state(incoming)
-        assert (node / "FORMAT").read_text() == "raftkv 9, level 2, needs raftkv 0.2.0\n"
+        assert (node / "FORMAT").read_text() == "raftkv 10, level 2, needs raftkv 0.2.0\n"
     else:
         with pytest.raises(UnknownClusterVersion, match=r"needs raftkv 9\.9\.9"):
             data_dir.install_state(incoming)
-        assert (node / "FORMAT").read_text() == "raftkv 9, level 1, needs raftkv 0.1.0\n"
+        assert (node / "FORMAT").read_text() == "raftkv 10, level 1, needs raftkv 0.1.0\n"
     assert (data_dir.installed is not None) is is_known
     data_dir.close()
 

@@ -68,7 +68,7 @@ from raftkv.engine.storage.log.store import LogStore
 from raftkv.engine.storage.threads import SyncWriter
 
 store = LogStore(Path(sys.argv[1]), create=True)
-log = store.group(0)
+log = store.log()
 dice = random.Random(log.last_index)
 ends = {}
 synced = log.last_index
@@ -139,7 +139,7 @@ def test_synced_entries_survive_every_kill(tmp_path: Path, seed: int) -> None:
         report = last_report_before_kill(LOG_WRITER, [str(tmp_path / "log")], dice)
         index, term = map(int, report.split())
         store = LogStore(tmp_path / "log", create=False)
-        log = store.group(0)
+        log = store.log()
         assert log.last_index >= index
         assert index < log.boundary.index or log.term_at(index) == term
         assert log.hard_state.current_term >= log.term_at(log.last_index)

@@ -97,7 +97,7 @@ def oversized_frames(arena: Arena, source: random.Random) -> None:
     for port in in_turn(source, 30, list(arena.peer_ports.values())):
         length = source.choice((1 << 31, (1 << 32) - 1, (256 << 10) + 1, 17 << 10))
         kind = source.choice((HELLO, MESSAGES, QUESTION, MESSAGES | MORE))
-        header = struct.pack(">IBII", length, kind, source.randrange(3), 0)
+        header = struct.pack(">IBI", length, kind, 0)
         assert _say(port, PREAMBLE + header + bytes(1000)) == []
     for port in arena.peer_ports.values():
         with Bare(port) as bare:

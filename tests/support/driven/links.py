@@ -68,8 +68,7 @@ class Links:
         answer = self._cluster.answer_at(address, kind, question, sender=self._node_id)
         self._cluster[self._node_id].loop.call_soon(lambda: on_answer(answer))
 
-    def send(self, to: int, group_id: int, messages: list[Message]) -> None:
-        assert group_id == 0
+    def send(self, to: int, messages: list[Message]) -> None:
         self._queued += [(to, encode(message)) for message in messages]
 
     @property

@@ -122,7 +122,7 @@ class DrivenDisk(MemoryLog):
         #: True if fsyncs only end when the test calls `finish`. Otherwise `Cluster.settle` ends them.
         self.is_slow = False
 
-    def group(self, _group_id: int) -> DrivenDisk:
+    def log(self) -> DrivenDisk:
         return self
 
     def size_bytes(self) -> int:

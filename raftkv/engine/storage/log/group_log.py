@@ -1,4 +1,4 @@
-"""Stores one group's Raft log and hard state in the database that all groups share.
+"""Stores the Raft log and the hard state in the database that `LogStore` has opened.
 
 The oldest entries are dropped by compaction (Raft §7). The log remembers the last one dropped, the boundary:
 
@@ -6,7 +6,7 @@ The oldest entries are dropped by compaction (Raft §7). The log remembers the l
                                                              empty: last_index == boundary.index
 
 Invariants:
-* The indexes of a group's entries have no gap, and their terms never fall (Raft §5.3, log matching).
+* The indexes of the entries have no gap, and their terms never fall (Raft §5.3, log matching).
 * Entries are dropped and the boundary is moved in one batch.
 """
 
@@ -19,9 +19,13 @@ from rocksdict import ReadOptions, WriteBatch
 
 from raftkv.engine.storage.errors import LogCorrupted
 from raftkv.engine.storage.log.rows import (
-    LogKeys,
+    BOUNDARY_KEY,
+    ENTRIES_END,
+    ENTRIES_FIRST,
+    HARD_STATE_KEY,
     boundary_of,
     boundary_row,
+    entry_key,
     entry_of,
     entry_row,
     hard_state_of,
@@ -40,9 +44,9 @@ _POINT_DELETES_MAX = 256
 
 
 class GroupLog:
-    """One group's log and hard state. Implements the Raft core's `LogReader`."""
+    """The group's log and hard state. Implements the Raft core's `LogReader`."""
 
-    def __init__(self, writes: LogWrites, group_id: int) -> None:
+    def __init__(self, writes: LogWrites) -> None:
         """Find both ends of the log and check the newest entries. Raises LogCorrupted, StorageFailure."""
         self._database = writes.database
         #: Total size of the entries that were written since the log was opened.
@@ -50,16 +54,15 @@ class GroupLog:
         #: The space of dropped entries below this index was given back. Written only by `reclaim`'s thread.
         self._reclaimed_index = 0
         self._writes = writes
-        self._keys = LogKeys(group_id)
-        #: Limit an iterator to this group's entries.
+        #: Limit an iterator to the entries.
         self._bounds = ReadOptions()
-        self._bounds.set_iterate_lower_bound(self._keys.entries_first)
-        self._bounds.set_iterate_upper_bound(self._keys.entries_end)
+        self._bounds.set_iterate_lower_bound(ENTRIES_FIRST)
+        self._bounds.set_iterate_upper_bound(ENTRIES_END)
         with log_failures("reading the Raft log"):
             #: The hard state that was written last.
-            self.hard_state = hard_state_of(self._database.get(self._keys.hard_state))
+            self.hard_state = hard_state_of(self._database.get(HARD_STATE_KEY))
             #: The last entry that was dropped; (0, 0) if none ever was.
-            self.boundary = boundary_of(self._database.get(self._keys.boundary))
+            self.boundary = boundary_of(self._database.get(BOUNDARY_KEY))
             #: The oldest and the newest entry. In an empty log, the one after the boundary and the boundary.
             self.first_index = self.boundary.index + 1
             self.last_index = self._find_last_index()
@@ -90,12 +93,11 @@ class GroupLog:
         """
         batch = WriteBatch(raw_mode=True)
         if hard_state is not None:
-            batch.put(self._keys.hard_state, hard_state_row(hard_state))
+            batch.put(HARD_STATE_KEY, hard_state_row(hard_state))
         if entries:
             self._check_fits(entries)
-            prefix = self._keys.entries_first
             for entry in entries:
-                batch.put(prefix + entry.index.to_bytes(8, "big"), entry_row(entry))
+                batch.put(ENTRIES_FIRST + entry.index.to_bytes(8, "big"), entry_row(entry))
                 self.appended_bytes += len(entry.payload) + ENTRY_HEADER_BYTES
             self._delete(batch, first=entries[-1].index + 1, end=self.last_index + 1)
         self._writes.write(batch)
@@ -106,7 +108,7 @@ class GroupLog:
             self.last_index = entries[-1].index
 
     def sync(self) -> None:
-        """Make everything durable that was written. Covers the logs of all groups; see `LogStore.sync`."""
+        """Make everything durable that was written; see `LogStore.sync`."""
         self._writes.sync()
 
     def compact(self, to_index: int) -> None:
@@ -133,7 +135,7 @@ class GroupLog:
         """Give back the disk space of the dropped entries; see `LogStore.reclaim`."""
         first_index = self.first_index
         with self._writes.noting_damage("compacting the Raft log"):
-            self._database.compact_range(self._keys.entries_first, self._keys.entry(first_index))
+            self._database.compact_range(ENTRIES_FIRST, entry_key(first_index))
         self._reclaimed_index = first_index
 
     def reset(self, boundary: EntryId) -> None:
@@ -152,7 +154,7 @@ class GroupLog:
         """Delete the entries below `end`, and move the boundary, in one batch."""
         batch = WriteBatch(raw_mode=True)
         self._delete(batch, first=self.first_index, end=end)
-        batch.put(self._keys.boundary, boundary_row(boundary))
+        batch.put(BOUNDARY_KEY, boundary_row(boundary))
         self._writes.write(batch)
         self.boundary = boundary
         self.first_index = boundary.index + 1
@@ -169,7 +171,7 @@ class GroupLog:
         size = 0
         with self._writes.noting_damage("reading the Raft log"):
             iterator = self._database.iter(self._bounds)
-            iterator.seek(self._keys.entry(first))
+            iterator.seek(entry_key(first))
             for index in range(first, end):
                 if not iterator.valid():
                     iterator.status()
@@ -195,15 +197,15 @@ class GroupLog:
     def _delete(self, batch: WriteBatch, *, first: int, end: int) -> None:
         """Add the deletion of the entries [first, end) to the batch."""
         if end - first > _POINT_DELETES_MAX:
-            batch.delete_range(self._keys.entry(first), self._keys.entry(end))
+            batch.delete_range(entry_key(first), entry_key(end))
         else:
             for index in range(first, end):
-                batch.delete(self._keys.entry(index))
+                batch.delete(entry_key(index))
 
     def _find_last_index(self) -> int:
         """Return the index of the last entry. Check that the first entry follows the boundary."""
         iterator = self._database.iter(self._bounds)
-        iterator.seek(self._keys.entries_first)
+        iterator.seek(ENTRIES_FIRST)
         if not iterator.valid():
             iterator.status()
             return self.boundary.index
@@ -240,7 +242,7 @@ class GroupLog:
             iterator.prev()
 
     def _stored_term(self, index: int) -> int:
-        key = self._keys.entry(index)
+        key = entry_key(index)
         return entry_of(index, key, self._database.get(key)).term
 
 

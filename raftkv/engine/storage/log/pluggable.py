@@ -18,7 +18,6 @@ from typing import Protocol
 
 from raftkv.engine.storage.errors import LogCorrupted, StorageFailure
 from raftkv.engine.storage.log.group_log import VERIFIED_ENTRIES_MAX, TermRuns
-from raftkv.engine.storage.log.store import GROUP_ID
 from raftkv.raft.codec import ENTRY_HEADER_BYTES
 from raftkv.raft.types import Compacted, Entry, EntryId, HardState
 
@@ -75,7 +74,7 @@ class LogStorage(Protocol):
 
 
 class BufferedLog:
-    """A `LogStorage` as the engine needs it: both an `AnyLogStore` and its only `AnyGroupLog`.
+    """A `LogStorage` as the engine needs it: both an `AnyLogStore` and its `AnyGroupLog`.
 
     Only `sync` and `reclaim` may be called on other threads than the owner's.
     """
@@ -114,9 +113,8 @@ class BufferedLog:
                 storage.close()
             raise
 
-    def group(self, group_id: int) -> BufferedLog:
-        """Return this object, which is the log of the only group. `group_id` must be GROUP_ID."""
-        assert group_id == GROUP_ID, f"a LogStorage has no group {group_id}"
+    def log(self) -> BufferedLog:
+        """Return this object, which is both the store and its log."""
         return self
 
     def term_at(self, index: int) -> int:

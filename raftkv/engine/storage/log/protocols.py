@@ -9,7 +9,7 @@ from raftkv.raft.types import EntryId, HardState, LogReader
 
 
 class AnyGroupLog(LogReader, DurableLog, Protocol):
-    """One group's log and hard state. See `GroupLog` for the members."""
+    """The group's log and hard state. See `GroupLog` for the members."""
 
     hard_state: HardState
     boundary: EntryId
@@ -25,8 +25,8 @@ class AnyGroupLog(LogReader, DurableLog, Protocol):
 class AnyLogStore(Protocol):
     """The open log database. See `LogStore` for the members."""
 
-    def group(self, group_id: int) -> AnyGroupLog:
-        """Return a group's log, always the same object. Raises LogCorrupted, StorageFailure."""
+    def log(self) -> AnyGroupLog:
+        """Return the log, always the same object. Raises LogCorrupted, StorageFailure."""
 
     def sync(self) -> None:
         """Make all earlier writes durable. Blocks; may run on a thread. Raises StorageFailure."""

@@ -1,18 +1,10 @@
-"""Encodes and decodes the rows of the Raft logs. Every key starts with the id of its group:
+"""Encodes and decodes the rows of the Raft log. The numbers are sizes in bytes:
 
-    +----------+------+----------+        +-------+---------------------- ... -+
-    | group id | 0x01 | index    |   ->   | crc32 | entry, as raft.codec has it |
-    | 4        | 1    | 8        |        | 4     |                            |
-    +----------+------+----------+        +-------+---------------------- ... -+
-    | group id | 0x00 |                   | crc32 | current_term | voted_for   |
-    | 4        | 1    |                   | 4     | 8            | 8           |
-    +----------+------+                   +-------+--------------+-------------+
-    | group id | 0x02 |                   | crc32 | boundary     | boundary    |
-    |          |      |                   |       | term         | index       |
-    | 4        | 1    |                   | 4     | 8            | 8           |
-    +----------+------+                   +-------+--------------+-------------+
-
-One row belongs to no group. Its key is 0xffffffff, and it has a crc32 and the count of `integrity` (8 bytes).
+    key                 row
+    0x00                crc32 4 | current_term 8 | voted_for 8
+    0x01 | index 8      crc32 4 | entry, as raft.codec has it
+    0x02                crc32 4 | term 8 | index 8 of the boundary, the last entry that was dropped
+    0x03                crc32 4 | count of operations 8; see `integrity`
 
 RocksDB has checksums for its blocks and its write-ahead log. The row's own checksum also covers the time that
 the row spends in memory.
@@ -27,37 +19,24 @@ from raftkv.engine.storage.errors import LogCorrupted
 from raftkv.raft.codec import decode_entry, encode_entry
 from raftkv.raft.types import Entry, EntryId, HardState, ProtocolError
 
-COUNT_KEY = b"\xff\xff\xff\xff"
-_HARD_STATE_TABLE = b"\x00"
-_ENTRY_TABLE = b"\x01"
-_BOUNDARY_TABLE = b"\x02"
+HARD_STATE_KEY = b"\x00"
+#: The keys of all entries are in [ENTRIES_FIRST, ENTRIES_END).
+ENTRIES_FIRST = b"\x01"
+ENTRIES_END = b"\x02"
+BOUNDARY_KEY = b"\x02"
+COUNT_KEY = b"\x03"
 _CHECKSUM = struct.Struct(">I")
 _PAIR = struct.Struct(">QQ")
-#: Length of the part of an entry's key before the index.
-_ENTRY_PREFIX_BYTES = 5
 
 
-class LogKeys:
-    """The keys of one group's rows."""
-
-    __slots__ = ("boundary", "entries_end", "entries_first", "hard_state")
-
-    def __init__(self, group_id: int) -> None:
-        prefix = group_id.to_bytes(4, "big")
-        self.hard_state = prefix + _HARD_STATE_TABLE
-        self.boundary = prefix + _BOUNDARY_TABLE
-        #: The keys of all entries are in [entries_first, entries_end).
-        self.entries_first = prefix + _ENTRY_TABLE
-        self.entries_end = prefix + _BOUNDARY_TABLE
-
-    def entry(self, index: int) -> bytes:
-        """Return the key of the entry at `index`. Keys sort like their indexes."""
-        return self.entries_first + index.to_bytes(8, "big")
+def entry_key(index: int) -> bytes:
+    """Return the key of the entry at `index`. Keys sort like their indexes."""
+    return ENTRIES_FIRST + index.to_bytes(8, "big")
 
 
-def index_of(entry_key: bytes) -> int:
-    """Return the log index in a key that `LogKeys.entry` made."""
-    return int.from_bytes(entry_key[_ENTRY_PREFIX_BYTES:], "big")
+def index_of(key: bytes) -> int:
+    """Return the log index in a key that `entry_key` made."""
+    return int.from_bytes(key[1:], "big")
 
 
 def entry_row(entry: Entry) -> bytes:

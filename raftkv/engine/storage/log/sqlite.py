@@ -18,8 +18,11 @@ from typing import Any
 from raftkv.engine.storage.errors import LogCorrupted, StorageFailure
 from raftkv.engine.storage.files import decode_fields, encode_fields, make_directory, sync_directory
 from raftkv.engine.storage.log.pluggable import LogChange, StoredLog
-from raftkv.engine.storage.log.rows import LogKeys, entry_of, entry_row
-from raftkv.engine.storage.log.store import GROUP_ID
+from raftkv.engine.storage.log.rows import (
+    entry_key,
+    entry_of,
+    entry_row,
+)
 from raftkv.raft.types import Entry, EntryId, HardState
 
 #: SQLITE_ERROR stands for a missing table or column, since the statements are fixed.
@@ -89,11 +92,10 @@ class SqliteLog:
 
     def read(self, first: int, end: int) -> Generator[Entry, None, None]:
         """Yield the entries of [first, end) that exist, in order. Raises LogCorrupted, StorageFailure."""
-        keys = LogKeys(GROUP_ID)
         query = "SELECT id, CAST(content AS BLOB) FROM entries WHERE id >= ? AND id < ? ORDER BY id"
         with self._failures("reading"), closing(self._reader.execute(query, (first, end))) as rows:
             for index, row in rows:
-                yield entry_of(index, keys.entry(index), row)
+                yield entry_of(index, entry_key(index), row)
 
     def close(self) -> None:
         """Close the database and the file with the count of writes. Raises StorageFailure."""

@@ -1,4 +1,4 @@
-"""The database that holds the Raft logs and hard states of all groups. One fsync covers all groups.
+"""Opens, syncs and closes the database that holds the Raft log and the hard state.
 
 A write is durable once a `sync` that began after it has returned.
 
@@ -11,7 +11,6 @@ from __future__ import annotations
 import os
 import shutil
 from pathlib import Path
-from typing import Final
 
 from rocksdict import DBRecoveryMode, Options
 
@@ -29,8 +28,6 @@ from raftkv.engine.storage.rocks import (
     shared_options,
 )
 
-#: The only group so far.
-GROUP_ID: Final = 0
 #: RocksDB keeps one write-ahead log file per write buffer, until the buffer is in a table. So a start replays
 #: at most four buffers, usually one or two. Tables have the same size limit, because a table is rewritten if
 #: only some of its entries were dropped.
@@ -62,14 +59,13 @@ class LogStore(LogWrites):
             super().__init__(open_database(path, log_options(), create=create, what="the Raft log"), path)
             if create:
                 replace_file(path / SYNCED_FILE, count_row(0))
-        self._groups: dict[int, GroupLog] = {}
+        self._log: GroupLog | None = None
 
-    def group(self, group_id: int) -> GroupLog:
-        """Return a group's log, always the same object. Raises LogCorrupted if its newest part is damaged."""
-        log = self._groups.get(group_id)
-        if log is None:
-            log = self._groups[group_id] = GroupLog(self, group_id)
-        return log
+    def log(self) -> GroupLog:
+        """Return the log, always the same object. Raises LogCorrupted if its newest part is damaged."""
+        if self._log is None:
+            self._log = GroupLog(self)
+        return self._log
 
     def reclaim(self) -> None:
         """Give back the disk space of dropped entries. Blocks, but releases the GIL.
@@ -77,16 +73,14 @@ class LogStore(LogWrites):
         RocksDB would do it too, but only after writing several times the log's size. Does nothing if no
         entries were dropped since the last call, or if the disk lacks room. Raises StorageFailure.
         """
-        logs = [log for log in list(self._groups.values()) if log.has_unreclaimed]
-        if not logs:
+        if self._log is None or not self._log.has_unreclaimed:
             return
         # The entries that are left are rewritten. If that fills the disk, the next write stops the node.
         with self.noting_damage("measuring the Raft log"):
             room_bytes = shutil.disk_usage(self._path).free - SLACK_BYTES
             if self.size_bytes() > room_bytes and not rows_fit(self.database, room_bytes):
                 return
-        for log in logs:
-            log.reclaim()
+        self._log.reclaim()
 
     def size_bytes(self) -> int:
         """Return the size of the database's files, including the write-ahead log. Raises StorageFailure."""

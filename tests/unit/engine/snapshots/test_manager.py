@@ -43,7 +43,7 @@ class Side:
         stack.callback(log_store.close)
         self.kv_store = KvStore(self.data_dir.state_path, create=True)
         stack.callback(lambda: self.kv_store.close())
-        self.log = log_store.group(0)
+        self.log = log_store.log()
         self.log.append(
             HardState(TERM, 1), [Entry(TERM, each, COMMAND, b"x") for each in range(1, index + 1)]
         )
@@ -59,7 +59,6 @@ class Side:
         self.sent_to: list[tuple[int, int]] = []
         self.offered: list[tuple[EntryId, bytes]] = []
         self.group: Any = SimpleNamespace(
-            group_id=0,
             is_leader=is_leader,
             commit_index=index,
             is_caught_up=True,

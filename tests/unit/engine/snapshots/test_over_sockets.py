@@ -31,14 +31,14 @@ class Ends:
         self.sender = SnapshotSender(
             node_id=1,
             limits=LIMITS,
-            send=lambda to, message: first.transport.send_snapshot(to, 0, encode(message)),
+            send=lambda to, message: first.transport.send_snapshot(to, encode(message)),
             worker=reads,
             now_ns=time.monotonic_ns,
             on_end=lambda *ended: self.ended.append(ended),
         )
         self.receiver = SnapshotReceiver(
             limits=LIMITS,
-            send=lambda to, message: second.transport.send_snapshot(to, 0, encode(message)),
+            send=lambda to, message: second.transport.send_snapshot(to, encode(message)),
             worker=disk,
             now_ns=time.monotonic_ns,
             check_offer=disk.check_offer,
@@ -47,7 +47,7 @@ class Ends:
         for node in (first, second):
             node.transport._listener.started.on_snapshot = self._on_snapshot
 
-    def _on_snapshot(self, sender: int, _group_id: int, body: bytes) -> None:
+    def _on_snapshot(self, sender: int, body: bytes) -> None:
         message = decode(body)
         end = self.receiver if isinstance(message, Offer | Chunk | Refuse) else self.sender
         end.on_message(sender, message)

@@ -51,7 +51,7 @@ def make_follower(folder: Path) -> None:
     data_dir.save_identity(IDENTITY)
     log_store = LogStore(data_dir.log_path, create=True)
     entries = [Entry(1, index, COMMAND, b"old") for index in range(1, OLD_LOG_END + 1)]
-    log_store.group(0).append(HardState(1, 1), entries)
+    log_store.log().append(HardState(1, 1), entries)
     log_store.close()
     kv_store = KvStore(data_dir.state_path, create=True)
     fill(kv_store, OLD.index, term=OLD.term)
@@ -69,7 +69,7 @@ def live(folder: Path, leader: Path) -> None:
         kv_store = KvStore(data_dir.state_path, create=False)
         closing = stack.enter_context(ExitStack())
         closing.callback(kv_store.close)
-        group_log = log_store.group(0)
+        group_log = log_store.log()
         recover_log(group_log, kv_store.applied, data_dir.installed)
         log_store.sync()
         if data_dir.installed is None:
@@ -97,7 +97,7 @@ def check(folder: Path) -> EntryId:
         stack.callback(log_store.close)
         kv_store = KvStore(data_dir.state_path, create=False)
         stack.callback(kv_store.close)
-        group_log = log_store.group(0)
+        group_log = log_store.log()
         recover_log(group_log, kv_store.applied, data_dir.installed)
         found = OLD if data_dir.installed is None else NEW
         assert data_dir.installed in (None, NEW)

@@ -46,7 +46,7 @@ def test_a_new_directory_has_no_identity_and_a_format(tmp_path: Path) -> None:
     path = tmp_path / "some" / "where"
     directory = DataDir.open(path, 1)
     assert directory.identity is None
-    assert (path / "FORMAT").read_text() == "raftkv 9, level 1, needs raftkv 0.1.0\n"
+    assert (path / "FORMAT").read_text() == "raftkv 10, level 1, needs raftkv 0.1.0\n"
     assert (directory.log_path, directory.state_path) == (path / "log", path / "state")
     directory.close()
 
@@ -93,10 +93,10 @@ def test_a_cluster_version_is_in_force_in_the_directory_before_it_is_stored(tmp_
     """So an older release never reads an entry or a row of a cluster version that it does not know."""
     directory = DataDir.open(tmp_path, 1)
     directory.prepare_cluster_version(encode_cluster_version(1))
-    assert (tmp_path / "FORMAT").read_text() == "raftkv 9, level 1, needs raftkv 0.1.0\n"
+    assert (tmp_path / "FORMAT").read_text() == "raftkv 10, level 1, needs raftkv 0.1.0\n"
     directory.prepare_cluster_version(encode_cluster_version(2))
     directory.prepare_cluster_version(encode_cluster_version(1))
-    assert (tmp_path / "FORMAT").read_text() == "raftkv 9, level 2, needs raftkv 0.2.0\n"
+    assert (tmp_path / "FORMAT").read_text() == "raftkv 10, level 2, needs raftkv 0.2.0\n"
     directory.close()
     DataDir.open(tmp_path, 1).close()
 
@@ -105,7 +105,7 @@ def test_a_directory_of_a_newer_cluster_version_is_refused_with_the_release_that
     tmp_path: Path,
 ) -> None:
     """The directory does not change."""
-    (tmp_path / "FORMAT").write_text("raftkv 9, level 99, needs raftkv 9.9.9\n")
+    (tmp_path / "FORMAT").write_text("raftkv 10, level 99, needs raftkv 9.9.9\n")
     (tmp_path / "something-new").write_text("x")
     assert refusal_of(tmp_path).startswith(str(UnknownClusterVersion(99, "9.9.9")))
     assert not (tmp_path / "LOCK").exists()
@@ -124,7 +124,7 @@ def test_a_damaged_or_missing_format_file_is_refused_with_the_remedy(tmp_path: P
     (tmp_path / "log").mkdir()
     (tmp_path / "IDENTITY").touch()
     assert refusal_of(tmp_path) == "its FORMAT file is missing: copy it from another node"
-    line = b"raftkv 9, level 1, needs raftkv 0.1.0"
+    line = b"raftkv 10, level 1, needs raftkv 0.1.0"
     for bit in range(8 * len(line)):
         (tmp_path / "FORMAT").write_bytes((int.from_bytes(line) ^ 1 << bit).to_bytes(len(line)))
         assert refusal_of(tmp_path).endswith("FORMAT is damaged: copy it from another node")

@@ -78,10 +78,10 @@ class Node:
     peers: dict[int, Address]
     #: Returns the refusal of a node. If it is None, only peers are accepted.
     check_peer: Callable[[int], PeerRefusal | None] | None
-    received: list[tuple[int, int, list[Message]]] = field(default_factory=list)
-    #: (sender, group id, body)
-    snapshots: list[tuple[int, int, bytes]] = field(default_factory=list)
-    published: list[tuple[int, int, bytes]] = field(default_factory=list)
+    received: list[tuple[int, list[Message]]] = field(default_factory=list)
+    #: (sender, body)
+    snapshots: list[tuple[int, bytes]] = field(default_factory=list)
+    published: list[tuple[int, bytes]] = field(default_factory=list)
     #: New addresses that nodes have announced.
     told: list[tuple[int, Address]] = field(default_factory=list)
     #: Refusals that this node has received.
@@ -93,7 +93,7 @@ class Node:
 
     @property
     def messages(self) -> list[Message]:
-        return [message for _, _, messages in self.received for message in messages]
+        return [message for _, messages in self.received for message in messages]
 
 
 class Net:

@@ -22,11 +22,11 @@ from raftkv.engine.transport.frames import (
 )
 from raftkv.raft.types import ProtocolError
 
-Frames = list[tuple[int, int, bytes]]
+Frames = list[tuple[int, bytes]]
 
 
 def read(reader: FrameReader, data: bytes) -> Frames:
-    return [(frame.kind, frame.group_id, bytes(frame.body)) for frame in reader.feed(data)]
+    return [(frame.kind, bytes(frame.body)) for frame in reader.feed(data)]
 
 
 def new_reader(frame_bytes_max: int = 1000) -> FrameReader:
@@ -41,10 +41,10 @@ def reader_after_preamble(frame_bytes_max: int = 1000) -> FrameReader:
 
 def test_a_frame_is_its_header_and_its_body() -> None:
     """The diagram in `frames`."""
-    frame = encode_frame(MESSAGES, b"abc", group_id=7)
-    assert frame[:9] == b"\x00\x00\x00\x03" + b"\x05" + b"\x00\x00\x00\x07"
+    frame = encode_frame(MESSAGES, b"abc")
+    assert frame[:5] == b"\x00\x00\x00\x03" + b"\x05"
     assert frame[HEADER_BYTES:] == b"abc"
-    assert read(reader_after_preamble(), frame) == [(MESSAGES, 7, b"abc")]
+    assert read(reader_after_preamble(), frame) == [(MESSAGES, b"abc")]
 
 
 @given(
@@ -57,22 +57,22 @@ def test_frames_come_out_however_the_stream_is_cut(
     bodies: list[tuple[int, bytes]], data: st.DataObject
 ) -> None:
     """TCP does not preserve message borders."""
-    stream = PREAMBLE + b"".join(encode_frame(kind, body, group_id=3) for kind, body in bodies)
+    stream = PREAMBLE + b"".join(encode_frame(kind, body) for kind, body in bodies)
     cuts = sorted(data.draw(st.lists(st.integers(0, len(stream)), max_size=10)))
     reader = new_reader()
     found: Frames = []
     for first, end in zip([0, *cuts], [*cuts, len(stream)], strict=True):
         found += read(reader, stream[first:end])
-    assert found == [(kind, 3, body) for kind, body in bodies]
+    assert found == [(kind, body) for kind, body in bodies]
     assert reader.held_bytes == 0
 
 
 def test_frames_come_out_byte_by_byte() -> None:
     """The smallest possible pieces."""
     reader = new_reader()
-    stream = PREAMBLE + encode_frame(HELLO, b"x" * 20) + encode_frame(MESSAGES, b"", group_id=1)
+    stream = PREAMBLE + encode_frame(HELLO, b"x" * 20) + encode_frame(MESSAGES, b"")
     found = [frame for byte in stream for frame in read(reader, bytes([byte]))]
-    assert found == [(HELLO, 0, b"x" * 20), (MESSAGES, 1, b"")]
+    assert found == [(HELLO, b"x" * 20), (MESSAGES, b"")]
 
 
 def test_an_unfinished_frame_is_gathered_in_one_buffer() -> None:
@@ -89,20 +89,18 @@ def test_an_unfinished_frame_is_gathered_in_one_buffer() -> None:
 def test_pieces_are_put_together() -> None:
     """The diagram in `frames`: all but the last piece have the MORE bit."""
     reader = reader_after_preamble()
-    assert read(reader, encode_frame(MESSAGES | MORE, b"one ", group_id=2)) == []
-    assert read(reader, encode_frame(MESSAGES | MORE, b"two ", group_id=2)) == []
+    assert read(reader, encode_frame(MESSAGES | MORE, b"one ")) == []
+    assert read(reader, encode_frame(MESSAGES | MORE, b"two ")) == []
     assert reader.held_bytes == 8
-    assert read(reader, encode_frame(MESSAGES, b"three", group_id=2)) == [(MESSAGES, 2, b"one two three")]
-    assert read(reader, encode_frame(MESSAGES, b"next", group_id=1)) == [(MESSAGES, 1, b"next")]
+    assert read(reader, encode_frame(MESSAGES, b"three")) == [(MESSAGES, b"one two three")]
+    assert read(reader, encode_frame(MESSAGES, b"next")) == [(MESSAGES, b"next")]
 
 
-@pytest.mark.parametrize(
-    "second", [encode_frame(MESSAGES, b"b", group_id=3), encode_frame(HELLO | MORE, b"b", group_id=2)]
-)
+@pytest.mark.parametrize("second", [encode_frame(HELLO, b"b"), encode_frame(HELLO | MORE, b"b")])
 def test_pieces_of_two_bodies_do_not_mix(second: bytes) -> None:
     """The docstring of the module."""
     reader = reader_after_preamble()
-    read(reader, encode_frame(MESSAGES | MORE, b"a", group_id=2))
+    read(reader, encode_frame(MESSAGES | MORE, b"a"))
     with pytest.raises(ProtocolError, match="before the previous one is complete"):
         read(reader, second)
 
@@ -111,7 +109,7 @@ def test_a_body_of_the_allowed_size_passes_and_one_more_byte_does_not() -> None:
     """`frame_bytes_max` counts all pieces."""
     reader = reader_after_preamble(frame_bytes_max=10)
     read(reader, encode_frame(MESSAGES | MORE, b"x" * 6))
-    assert read(reader, encode_frame(MESSAGES, b"y" * 4)) == [(MESSAGES, 0, b"xxxxxxyyyy")]
+    assert read(reader, encode_frame(MESSAGES, b"y" * 4)) == [(MESSAGES, b"xxxxxxyyyy")]
     read(reader, encode_frame(MESSAGES | MORE, b"x" * 6))
     with pytest.raises(ProtocolError, match="maximum of 10 bytes"):
         read(reader, encode_frame(MESSAGES, b"y" * 5))
@@ -119,7 +117,7 @@ def test_a_body_of_the_allowed_size_passes_and_one_more_byte_does_not() -> None:
 
 def test_a_too_long_piece_is_refused_before_its_bytes_are_waited_for() -> None:
     """The invariant of the module."""
-    header = frame_header(MESSAGES, 0, [bytes(CHUNK_BYTES_MAX + 1)])
+    header = frame_header(MESSAGES, [bytes(CHUNK_BYTES_MAX + 1)])
     with pytest.raises(ProtocolError, match="piece of 262145 bytes"):
         read(reader_after_preamble(frame_bytes_max=1 << 30), header)
 
@@ -133,14 +131,14 @@ def test_a_single_piece_above_the_frame_limit_is_refused() -> None:
 def test_an_unknown_kind_is_refused_at_its_header() -> None:
     """Frames of a later version come with the preamble of that version."""
     with pytest.raises(ProtocolError, match="unknown frame kind 99"):
-        read(reader_after_preamble(), frame_header(99, 0, [b"abc"]))
+        read(reader_after_preamble(), frame_header(99, [b"abc"]))
 
 
 @pytest.mark.parametrize("pos", range(HEADER_BYTES + 3))
 def test_each_flipped_bit_is_noticed(pos: int) -> None:
     """The checksum covers header and body."""
     for bit in range(8):
-        frame = bytearray(encode_frame(MESSAGES, b"abc", group_id=7))
+        frame = bytearray(encode_frame(MESSAGES, b"abc"))
         frame[pos] ^= 1 << bit
         with pytest.raises(ProtocolError):
             # If the length has grown, the error is noticed after more data.
@@ -164,8 +162,8 @@ def test_another_protocol_is_named_at_its_first_bytes(stream: bytes) -> None:
 
 def test_a_node_with_another_handshake_version_is_named() -> None:
     """The cluster versions of a development build have other meanings, so it must never become a member."""
-    with pytest.raises(ProtocolError, match="handshake version 3, this node 4: it is a development build"):
-        read(new_reader(), b"raftkv\x00\x03")
+    with pytest.raises(ProtocolError, match="handshake version 4, this node 5: it is a development build"):
+        read(new_reader(), b"raftkv\x00\x04")
 
 
 @given(st.binary(max_size=300), st.booleans())
@@ -188,7 +186,7 @@ def read_all(chunks: list[bytes]) -> tuple[Frames, str]:
         for chunk in chunks:
             fed_bytes += len(chunk)
             for frame in reader.feed(chunk):
-                found.append((frame.kind, frame.group_id, bytes(frame.body)))
+                found.append((frame.kind, bytes(frame.body)))
             assert reader.held_bytes <= fed_bytes
     except ProtocolError as error:
         return found, str(error)

@@ -28,7 +28,7 @@ from tests.unit.engine.transport.loopback import CLUSTER, dialed, listened
 #: The fields with the numbers 1, 2, 3 and so on. Released nodes rely on them: only add at the end of a line.
 FROZEN = {
     "Envelope": "data batch batch_part last_batch_part",
-    "Batch": "group_id messages",
+    "Batch": "messages",
     "Message": "request_vote request_vote_reply append_entries append_entries_reply heartbeat heartbeat_reply"
     " timeout_now transfer_request forward disk_pressure_report read_index_request read_index_reply busy",
     "Entry": "term index kind payload",
@@ -100,7 +100,7 @@ def test_every_message_travels_typed_and_arrives_as_it_was(kind: Any, envelope_c
         name: samples.get(hint, pos) for pos, (name, hint) in enumerate(get_type_hints(kind).items(), 1)
     }
     encoded = encode(kind(**values))
-    frame = encode_frame(MESSAGES, pack_length(len(encoded)) + encoded, group_id=7)
+    frame = encode_frame(MESSAGES, pack_length(len(encoded)) + encoded)
     (envelope,) = after_handshake(PREAMBLE + dialed(HELLO, Hello(BULK, NODE, 2))).pack(frame)
     ((_, sent),) = envelope_class.FromString(envelope).batch.messages[0].ListFields()
     assert sent.DESCRIPTOR.name == kind.__name__
@@ -116,7 +116,6 @@ def test_every_message_travels_typed_and_arrives_as_it_was(kind: Any, envelope_c
         ({}, "with nothing in it"),
         ({"batch": {"messages": [{}]}}, "unknown kind"),
         ({"batch": {"messages": [{"heartbeat": {"sender": 2**32}}]}}, "invalid envelope"),
-        ({"batch": {"group_id": 2**32, "messages": [{"heartbeat": {}}]}}, "invalid envelope"),
         ({"batch": {"messages": [{"forward": {"payload": bytes(1000)}}]}}, "longer than the maximum"),
         ({"batch_part": bytes(3 << 20)}, "longer than the maximum"),
     ],

@@ -110,7 +110,7 @@ def with_strangers(with_net: WithNet, body: Callable[[Net, Node], Awaitable[None
         (b"*1\r\n$4\r\nPING\r\n", "not a raftkv node"),
         (b"raftkv\x00\x09", "handshake version 9"),
         (PREAMBLE + b"\xff" * 20, "unknown frame kind 127"),
-        (PREAMBLE + struct.pack(">IBII", 1 << 31, HELLO, 0, 0), "piece of 2147483648 bytes"),
+        (PREAMBLE + struct.pack(">IBI", 1 << 31, HELLO, 0), "piece of 2147483648 bytes"),
         (PREAMBLE + encode_frame(HELLO, bytes(17 << 10)), "longer than the maximum of 16384 bytes"),
         (PREAMBLE + encode_frame(HELLO, b"short"), "invalid signed message"),
         (PREAMBLE + dialed(HELLO, "short"), "invalid hello"),
@@ -155,7 +155,7 @@ def test_messages_before_the_garbage_are_handed_on(with_net: WithNet) -> None:
     async def body(_net: Net, node: Node) -> None:
         stranger = await Stranger.connect(node)
         await (await stranger.say(GOOD_HELLO + GOOD_FRAME + GOOD_FRAME + b"\xff" * 20)).hear_to_the_end()
-        assert node.received == [(2, 0, [Heartbeat(1, 2, 1, 0, 1)] * 2)]
+        assert node.received == [(2, [Heartbeat(1, 2, 1, 0, 1)] * 2)]
 
     with_strangers(with_net, body)
 
@@ -171,7 +171,7 @@ def test_a_message_that_the_core_calls_nonsense_closes_its_connection(with_net: 
 
         second.transport._listener.started.on_messages = refuse
         before = first.transport.status(2).conn_errors
-        first.transport.send(2, 0, [Heartbeat(1, 1, 2, 0, 1)])
+        first.transport.send(2, [Heartbeat(1, 1, 2, 0, 1)])
         first.transport.flush()
         await eventually(lambda: first.transport.status(2).conn_errors > before)
 
@@ -369,7 +369,7 @@ def test_a_peer_that_stops_reading_costs_a_bounded_queue(with_net: WithNet) -> N
         sent = 0
         while transport.status(2).dropped == 0:
             entry = Entry(1, sent + 1, COMMAND, bytes(100_000))
-            transport.send(2, 0, [AppendEntries(1, 1, 2, sent, 1, 0, 1, [entry])])
+            transport.send(2, [AppendEntries(1, 1, 2, sent, 1, 0, 1, [entry])])
             transport.flush()
             assert transport.status(2).queued_bytes <= 4 << 20
             await asyncio.sleep(0)

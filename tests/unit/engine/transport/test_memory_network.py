@@ -44,7 +44,7 @@ async def three_hosts(network: MemoryNetwork) -> Net:
 
 def broadcast(net: Net, round: int) -> None:
     for to in (2, 3):
-        net.nodes[1].transport.send(to, 0, [heartbeat(round, to=to)])
+        net.nodes[1].transport.send(to, [heartbeat(round, to=to)])
     net.nodes[1].transport.flush()
 
 

@@ -10,6 +10,6 @@ def test_a_published_message_reaches_the_peer(with_any_net: WithNet) -> None:
     async def body(net: Net) -> None:
         first, second = await net.pair()
         await eventually(lambda: first.transport.send_pubsub(2, b"news"))
-        await eventually(lambda: second.published == [(1, 0, b"news")])
+        await eventually(lambda: second.published == [(1, b"news")])
 
     with_any_net(body)

@@ -28,32 +28,23 @@ def take_all(send_queue: SendQueue) -> list[bytes]:
     return taken
 
 
-def read_back(stream: bytes) -> list[list[tuple[int, bytes]]]:
-    """Return the frames in a stream, each as its (group id, message) pairs."""
+def read_back(stream: bytes) -> list[list[bytes]]:
+    """Return the frames in a stream, each as its messages."""
     reader = FrameReader(frame_bytes_max=FRAME_MAX)
     return [
-        [(frame.group_id, bytes(message)) for message in split_messages(frame.body)]
-        for frame in reader.feed(PREAMBLE + stream)
+        [bytes(message) for message in split_messages(frame.body)] for frame in reader.feed(PREAMBLE + stream)
     ]
 
 
-def test_messages_of_one_group_share_a_frame() -> None:
+def test_consecutive_messages_share_a_frame() -> None:
     """This saves the cost of a frame for each message."""
     send_queue = new_queue()
     for message in (b"a", b"bb", b"ccc"):
-        assert send_queue.add(5, message)
+        assert send_queue.add(message)
     assert len(send_queue) == 3
     assert send_queue.queued_bytes == 6
-    assert read_back(send_queue.take()) == [[(5, b"a"), (5, b"bb"), (5, b"ccc")]]
+    assert read_back(send_queue.take()) == [[b"a", b"bb", b"ccc"]]
     assert (len(send_queue), send_queue.queued_bytes, send_queue.take()) == (0, 0, b"")
-
-
-def test_frames_of_several_groups_leave_in_one_write() -> None:
-    """One write has the messages of all groups for a peer, channel and turn."""
-    send_queue = new_queue()
-    for group_id, message in ((1, b"a"), (1, b"b"), (2, b"c"), (1, b"d")):
-        send_queue.add(group_id, message)
-    assert read_back(send_queue.take()) == [[(1, b"a"), (1, b"b")], [(2, b"c")], [(1, b"d")]]
 
 
 def test_a_large_message_leaves_in_pieces_between_its_neighbours() -> None:
@@ -61,27 +52,27 @@ def test_a_large_message_leaves_in_pieces_between_its_neighbours() -> None:
     send_queue = new_queue()
     large = bytes(range(256)) * 2
     for message in (b"before", large, b"after"):
-        send_queue.add(0, message)
+        send_queue.add(message)
     writes = take_all(send_queue)
     assert len(writes) > 4
     assert max(map(len, writes)) < 2 * (CHUNK + HEADER_BYTES)
-    assert read_back(b"".join(writes)) == [[(0, b"before")], [(0, large)], [(0, b"after")]]
+    assert read_back(b"".join(writes)) == [[b"before"], [large], [b"after"]]
 
 
 def test_a_full_queue_drops_the_newest_message() -> None:
     """Raft sends the message again. The queued ones keep their order."""
     send_queue = new_queue(queue_bytes_max=10)
-    assert send_queue.add(0, b"x" * 6)
-    assert not send_queue.add(0, b"y" * 5)
-    assert send_queue.add(0, b"z" * 4)
-    assert read_back(send_queue.take()) == [[(0, b"x" * 6), (0, b"z" * 4)]]
+    assert send_queue.add(b"x" * 6)
+    assert not send_queue.add(b"y" * 5)
+    assert send_queue.add(b"z" * 4)
+    assert read_back(send_queue.take()) == [[b"x" * 6, b"z" * 4]]
 
 
 def test_a_message_above_the_queue_limit_travels_alone() -> None:
     """Otherwise its follower would never get it."""
     send_queue = new_queue(queue_bytes_max=10)
-    assert send_queue.add(0, b"x" * 50)
-    assert not send_queue.add(0, b"y")
+    assert send_queue.add(b"x" * 50)
+    assert not send_queue.add(b"y")
 
 
 def test_a_message_that_no_peer_would_take_is_dropped() -> None:
@@ -89,33 +80,31 @@ def test_a_message_that_no_peer_would_take_is_dropped() -> None:
     send_queue = new_queue()
     largest = bytes(FRAME_MAX - LENGTH_BYTES)
     assert not send_queue.is_too_large(largest)
-    assert send_queue.add(0, largest)
+    assert send_queue.add(largest)
     assert send_queue.is_too_large(largest + b"x")
-    assert not send_queue.add(0, largest + b"x")
-    assert read_back(b"".join(take_all(send_queue))) == [[(0, largest)]]
+    assert not send_queue.add(largest + b"x")
+    assert read_back(b"".join(take_all(send_queue))) == [[largest]]
 
 
 @pytest.mark.parametrize("size", range(CHUNK - LENGTH_BYTES - 1, CHUNK - LENGTH_BYTES + 3))
 def test_a_message_around_the_chunk_size_survives(size: int) -> None:
     """The limit between one frame and several pieces."""
     send_queue = new_queue()
-    send_queue.add(0, b"m" * size)
-    assert read_back(b"".join(take_all(send_queue))) == [[(0, b"m" * size)]]
+    send_queue.add(b"m" * size)
+    assert read_back(b"".join(take_all(send_queue))) == [[b"m" * size]]
 
 
-@given(st.lists(st.tuples(st.integers(0, 2), st.binary(min_size=1, max_size=300)), max_size=12), st.data())
-def test_everything_queued_comes_out_once_and_in_order(
-    messages: list[tuple[int, bytes]], data: st.DataObject
-) -> None:
+@given(st.lists(st.binary(min_size=1, max_size=300), max_size=12), st.data())
+def test_everything_queued_comes_out_once_and_in_order(messages: list[bytes], data: st.DataObject) -> None:
     """For all sizes, and any order of adding and taking."""
     send_queue = new_queue()
     stream = b""
-    for group_id, message in messages:
-        assert send_queue.add(group_id, message)
+    for message in messages:
+        assert send_queue.add(message)
         if data.draw(st.booleans()):
             stream += send_queue.take()
     stream += b"".join(take_all(send_queue))
-    assert [pair for frame in read_back(stream) for pair in frame] == messages
+    assert [message for frame in read_back(stream) for message in frame] == messages
     assert send_queue.queued_bytes == 0
 
 

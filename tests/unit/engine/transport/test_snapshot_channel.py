@@ -33,18 +33,18 @@ async def snapshot_pair(net: Net, **limits: int) -> tuple[Node, Node]:
 
 @pytest.mark.parametrize("size", [1, 1 << 10, (256 << 10) + 30, 3 << 20])
 def test_frames_arrive_as_they_were_without_a_flush(with_any_net: WithNet, size: int) -> None:
-    """In order, with any content, and with their group."""
+    """In order, and with any content."""
 
     async def body(net: Net) -> None:
         first, second = await snapshot_pair(net)
         bodies = [bytes([count]) * size for count in range(3)]
-        for count, body in enumerate(bodies):
-            while not first.transport.send_snapshot(2, count, body):
+        for body in bodies:
+            while not first.transport.send_snapshot(2, body):
                 await asyncio.sleep(0)
-        assert second.transport.send_snapshot(1, 0, b"want")
+        assert second.transport.send_snapshot(1, b"want")
         await eventually(lambda: len(second.snapshots) == 3 and first.snapshots)
-        assert second.snapshots == [(1, count, body) for count, body in enumerate(bodies)]
-        assert first.snapshots == [(2, 0, b"want")]
+        assert second.snapshots == [(1, body) for body in bodies]
+        assert first.snapshots == [(2, b"want")]
 
     with_any_net(body)
 
@@ -55,10 +55,10 @@ def test_nothing_is_taken_for_a_peer_that_is_away_or_unknown(with_any_net: WithN
     async def body(net: Net) -> None:
         for node_id in (1, 2):
             await net.listen(node_id)
-        assert not net.nodes[1].transport.send_snapshot(2, 0, b"x")
+        assert not net.nodes[1].transport.send_snapshot(2, b"x")
         first = net.start(1)
-        assert not first.transport.send_snapshot(2, 0, b"x")
-        assert not first.transport.send_snapshot(9, 0, b"x")
+        assert not first.transport.send_snapshot(2, b"x")
+        assert not first.transport.send_snapshot(9, b"x")
         assert first.transport.status(2).dropped == 0
 
     with_any_net(body)
@@ -72,17 +72,17 @@ def test_what_waits_is_bounded_and_heartbeats_pass(
     async def body(net: Net) -> None:
         first, second = await snapshot_pair(net, snapshot_queue_bytes_max=1 << 20)
         taken = 0
-        while first.transport.send_snapshot(2, 0, bytes(256 << 10)):
+        while first.transport.send_snapshot(2, bytes(256 << 10)):
             taken += 1
             assert taken < 1000
         assert first.transport._linked[2].snapshot.queued_bytes <= 1 << 20
         assert first.transport.status(2).queued_bytes == 0
-        first.transport.send(2, 0, [Heartbeat(1, 1, 2, 0, 1)])
+        first.transport.send(2, [Heartbeat(1, 1, 2, 0, 1)])
         first.transport.flush()
         await eventually(lambda: second.messages)
         await eventually(lambda: len(second.snapshots) == taken)
-        assert first.transport.send_snapshot(2, 0, b"again")
-        await eventually(lambda: second.snapshots[-1] == (1, 0, b"again"))
+        assert first.transport.send_snapshot(2, b"again")
+        await eventually(lambda: second.snapshots[-1] == (1, b"again"))
 
     with_any_net(body)
     assert not any("dropped" in text for text in caplog.messages)
@@ -93,8 +93,8 @@ def test_a_frame_above_the_limit_is_never_taken(with_any_net: WithNet) -> None:
 
     async def body(net: Net) -> None:
         first, second = await snapshot_pair(net, snapshot_frame_bytes_max=1 << 20)
-        assert not first.transport.send_snapshot(2, 0, bytes(1 << 20))
-        assert first.transport.send_snapshot(2, 0, bytes((1 << 20) - 4))
+        assert not first.transport.send_snapshot(2, bytes(1 << 20))
+        assert first.transport.send_snapshot(2, bytes((1 << 20) - 4))
         await eventually(lambda: second.snapshots)
 
     with_any_net(body)
@@ -111,7 +111,7 @@ def test_a_frame_that_can_not_be_read_closes_this_channel_alone(with_any_net: Wi
 
         second.transport._listener.started.on_snapshot = refuse
         link = first.transport._linked[2].snapshot
-        assert first.transport.send_snapshot(2, 0, b"garbage")
+        assert first.transport.send_snapshot(2, b"garbage")
         await eventually(lambda: link.conn_errors == 1)
         await eventually(lambda: link.is_up)
         assert first.transport.status(2).conn_errors == 0
@@ -130,9 +130,9 @@ def test_messages_on_the_snapshot_channel_are_taken_for_none(with_net: WithNet) 
         hello = Hello(SNAPSHOT, Endpoint(2, CLUSTER, b"stranger"), to=1)
         said = dialed(HELLO, hello)
         reader, writer = await asyncio.open_connection(HOST, node.transport.port)
-        writer.write(PREAMBLE + said + encode_frame(MESSAGES, b"\x00\x00\x00\x01?", group_id=5))
+        writer.write(PREAMBLE + said + encode_frame(MESSAGES, b"\x00\x00\x00\x01?"))
         await eventually(lambda: node.snapshots)
-        assert node.snapshots == [(2, 5, b"?")]
+        assert node.snapshots == [(2, b"?")]
         assert node.received == []
         writer.write(encode_frame(WELCOME, b""))
         heard = FrameReader(frame_bytes_max=1 << 14).feed(await reader.read(-1))

@@ -64,7 +64,7 @@ def test_every_kind_of_message_arrives_as_it_was(with_any_net: WithNet) -> None:
 
     async def body(net: Net) -> None:
         first, second = await net.pair()
-        first.transport.send(2, 0, messages)
+        first.transport.send(2, messages)
         first.transport.flush()
         await eventually(lambda: len(second.messages) == len(messages))
         assert sorted(map(repr, second.messages)) == sorted(map(repr, messages))
@@ -77,7 +77,7 @@ def test_the_receiver_sees_a_large_entry_arrive(with_any_net: WithNet) -> None:
 
     async def body(net: Net) -> None:
         first, second = await net.pair()
-        first.transport.send(2, 0, [append(1, bytes(16 << 20))])
+        first.transport.send(2, [append(1, bytes(16 << 20))])
         first.transport.flush()
         sizes = set()
         async with asyncio.timeout(60):
@@ -109,27 +109,13 @@ def test_messages_of_one_turn_and_channel_arrive_in_one_call(with_any_net: WithN
     async def body(net: Net) -> None:
         first, second = await net.pair()
         bulk: list[Message] = [append(index, b"x") for index in (1, 2, 3)]
-        first.transport.send(2, 0, bulk[:2])
-        first.transport.send(2, 0, [heartbeat(1), bulk[2], heartbeat(2)])
+        first.transport.send(2, bulk[:2])
+        first.transport.send(2, [heartbeat(1), bulk[2], heartbeat(2)])
         first.transport.flush()
         await eventually(lambda: len(second.messages) == 5)
         assert sorted(map(repr, second.received)) == sorted(
-            map(repr, [(1, 0, bulk), (1, 0, [heartbeat(1), heartbeat(2)])])
+            map(repr, [(1, bulk), (1, [heartbeat(1), heartbeat(2)])])
         )
-
-    with_any_net(body)
-
-
-def test_groups_are_kept_apart(with_any_net: WithNet) -> None:
-    """Every frame has a group id."""
-
-    async def body(net: Net) -> None:
-        first, second = await net.pair()
-        for group_id in (0, 7, 8):
-            first.transport.send(2, group_id, [heartbeat(group_id)])
-        first.transport.flush()
-        await eventually(lambda: len(second.messages) == 3)
-        assert second.received == [(1, group_id, [heartbeat(group_id)]) for group_id in (0, 7, 8)]
 
     with_any_net(body)
 
@@ -139,9 +125,9 @@ def test_nothing_leaves_before_the_flush(with_any_net: WithNet) -> None:
 
     async def body(net: Net) -> None:
         first, second = await net.pair()
-        first.transport.send(2, 0, [heartbeat(1)])
+        first.transport.send(2, [heartbeat(1)])
         assert first.transport.status(2).queued_bytes > 0
-        second.transport.send(1, 0, [heartbeat(2, sender=2, to=1)])
+        second.transport.send(1, [heartbeat(2, sender=2, to=1)])
         second.transport.flush()
         await eventually(lambda: first.messages)
         assert second.messages == []
@@ -157,7 +143,7 @@ def test_a_large_entry_arrives_whole_and_lets_heartbeats_pass(with_any_net: With
 
     async def body(net: Net) -> None:
         first, second = await net.pair()
-        first.transport.send(2, 0, [large, heartbeat(1)])
+        first.transport.send(2, [large, heartbeat(1)])
         first.transport.flush()
         assert first.transport.status(2).queued_bytes > 10 << 20  # pieces wait until the queue has space
         await eventually(lambda: len(second.messages) == 2)
@@ -172,7 +158,7 @@ def test_messages_behind_a_slow_peer_are_bounded_and_counted(with_any_net: WithN
     async def body(net: Net) -> None:
         first, second = await net.pair(queue_bytes_max=8 << 20)
         for index in range(1, 31):
-            first.transport.send(2, 0, [append(index, bytes(1 << 20))])
+            first.transport.send(2, [append(index, bytes(1 << 20))])
         status = first.transport.status(2)
         assert status.queued_bytes <= 8 << 20
         assert status.dropped == 23
@@ -190,7 +176,7 @@ def test_a_message_above_the_frame_limit_is_dropped_here(
 
     async def body(net: Net) -> None:
         first, second = await net.pair(frame_bytes_max=1 << 20)
-        first.transport.send(2, 0, [append(1, bytes(2 << 20)), append(2, b"small")])
+        first.transport.send(2, [append(1, bytes(2 << 20)), append(2, b"small")])
         first.transport.flush()
         await eventually(lambda: second.messages)
         assert second.messages == [append(2, b"small")]
@@ -208,7 +194,7 @@ def test_messages_to_a_peer_that_is_away_are_dropped_and_counted(with_any_net: W
         for node_id in (1, 2):
             await net.listen(node_id)
         first = net.start(1)
-        first.transport.send(2, 0, [heartbeat(1), heartbeat(2)])
+        first.transport.send(2, [heartbeat(1), heartbeat(2)])
         first.transport.flush()
         status = first.transport.status(2)
         assert (status.is_connected, status.dropped, status.conn_oks, status.queued_bytes) == (False, 2, 0, 0)
@@ -232,7 +218,7 @@ def test_a_peer_that_comes_back_is_found_again(with_any_net: WithNet) -> None:
         after = first.transport.status(2)
         assert after.conn_oks >= before.conn_oks + 2
         assert after.last_error == ""
-        first.transport.send(2, 0, [heartbeat(1)])
+        first.transport.send(2, [heartbeat(1)])
         first.transport.flush()
         await eventually(lambda: again.messages == [heartbeat(1)])
 
@@ -350,7 +336,7 @@ def test_what_was_flushed_before_the_close_arrives(with_any_net: WithNet) -> Non
 
     async def body(net: Net) -> None:
         first, second = await net.pair(write_high_bytes=32 << 20, closing_timeout_ms=10_000)
-        first.transport.send(2, 0, [TimeoutNow(1, 1, 2), append(1, bytes(24 << 20))])
+        first.transport.send(2, [TimeoutNow(1, 1, 2), append(1, bytes(24 << 20))])
         first.transport.flush()
         assert first.transport.status(2).queued_bytes == 0
         await first.transport.close()
@@ -364,7 +350,7 @@ def test_what_waits_is_dropped_and_counted_when_the_connection_breaks(with_any_n
 
     async def body(net: Net) -> None:
         first, second = await net.pair()
-        first.transport.send(2, 0, [heartbeat(1), append(1, b"x"), append(2, b"y")])
+        first.transport.send(2, [heartbeat(1), append(1, b"x"), append(2, b"y")])
         await second.transport.close()
         await eventually(lambda: first.transport.status(2).dropped == 3)
         assert first.transport.status(2).queued_bytes == 0

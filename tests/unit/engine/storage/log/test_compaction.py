@@ -15,9 +15,9 @@ from raftkv.engine.storage.log.store import LogStore
 from raftkv.engine.storage.rocks import SLACK_BYTES
 from raftkv.raft.types import Compacted, EntryId, HardState
 from tests.unit.engine.storage.log.test_files import sizes_of
-from tests.unit.engine.storage.log.test_store import GROUP, change_rows, entry, entry_key, row_of, write_log
+from tests.unit.engine.storage.log.test_store import change_rows, entry, entry_key, row_of, write_log
 
-BOUNDARY_KEY = GROUP.to_bytes(4, "big") + b"\x02"
+BOUNDARY_KEY = b"\x02"
 BUFFER_BYTES = 1 << 20
 
 
@@ -25,7 +25,7 @@ def compacted_log(path: Path, *, count: int, to_index: int) -> None:
     """Make a log of `count` entries of term 2, drop those up to `to_index`, and close it."""
     write_log(path, [entry(index, term=2) for index in range(1, count + 1)])
     store = LogStore(path, create=False)
-    store.group(GROUP).compact(to_index)
+    store.log().compact(to_index)
     store.close()
 
 
@@ -35,11 +35,11 @@ def test_read_below_the_first_entry_is_compacted(tmp_path: Path, dropped: int, i
     """Contract of LogReader: reading a dropped entry raises an exception with the first index."""
     write_log(tmp_path, [entry(index, term=2) for index in range(1, dropped + 7)])
     store = LogStore(tmp_path, create=False)
-    store.group(GROUP).compact(dropped)
+    store.log().compact(dropped)
     if is_reopened:
         store.close()
         store = LogStore(tmp_path, create=False)
-    group = store.group(GROUP)
+    group = store.log()
     assert (group.first_index, group.last_index) == (dropped + 1, dropped + 6)
     for refused in (
         lambda: group.read(dropped, dropped + 2, 1),
@@ -59,7 +59,7 @@ def test_log_of_which_all_was_dropped_goes_on_behind_it(tmp_path: Path) -> None:
     """Invariant: an empty log ends at its boundary."""
     compacted_log(tmp_path, count=10, to_index=10)
     store = LogStore(tmp_path, create=False)
-    group = store.group(GROUP)
+    group = store.log()
     assert (group.first_index, group.last_index, group.term_at(10)) == (11, 10, 2)
     with pytest.raises(AssertionError, match="after term"):
         group.append(None, [entry(11, term=1)])
@@ -72,11 +72,11 @@ def test_reset_keeps_the_hard_state_and_nothing_else(tmp_path: Path) -> None:
     """Raft Figure 13, receiver step 7: the entire log is discarded, but the vote is kept."""
     write_log(tmp_path, [entry(index, term=2) for index in range(1, 400)])
     store = LogStore(tmp_path, create=False)
-    store.group(GROUP).append(HardState(7, 3), [])
-    store.group(GROUP).reset(EntryId(5, 1000))
+    store.log().append(HardState(7, 3), [])
+    store.log().reset(EntryId(5, 1000))
     store.close()
     store = LogStore(tmp_path, create=False)
-    group = store.group(GROUP)
+    group = store.log()
     assert (group.boundary, group.first_index, group.last_index) == (EntryId(5, 1000), 1001, 1000)
     assert group.hard_state == HardState(7, 3)
     assert group.term_at(1000) == 5
@@ -87,7 +87,7 @@ def test_compaction_of_what_is_gone_is_no_news(tmp_path: Path) -> None:
     """Compactions for different reasons can come in any order."""
     compacted_log(tmp_path, count=10, to_index=6)
     store = LogStore(tmp_path, create=False)
-    group = store.group(GROUP)
+    group = store.log()
     for to_index in (0, 3, 6):
         group.compact(to_index)
         assert group.boundary == EntryId(2, 6)
@@ -98,26 +98,12 @@ def test_compaction_beyond_the_end_and_reset_below_the_boundary_are_bugs(tmp_pat
     """Both would create a log without content."""
     compacted_log(tmp_path, count=10, to_index=6)
     store = LogStore(tmp_path, create=False)
-    group = store.group(GROUP)
+    group = store.log()
     with pytest.raises(AssertionError, match="the last entry is 10"):
         group.compact(11)
     with pytest.raises(AssertionError, match="below what was dropped"):
         group.reset(EntryId(9, 5))
     assert (group.boundary, group.last_index) == (EntryId(2, 6), 10)
-    store.close()
-
-
-def test_groups_are_compacted_one_by_one(tmp_path: Path) -> None:
-    """A process may host several groups. Each has its own log."""
-    store = LogStore(tmp_path, create=True)
-    for group_id in range(3):
-        store.group(group_id).append(None, [entry(index) for index in range(1, 601)])
-    store.group(1).compact(500)
-    store.group(2).reset(EntryId(4, 900))
-    store.close()
-    store = LogStore(tmp_path, create=False)
-    assert [store.group(group_id).first_index for group_id in range(3)] == [1, 501, 901]
-    assert [len(store.group(group_id).read(501, 601, 1 << 30)) for group_id in range(2)] == [100, 100]
     store.close()
 
 
@@ -150,7 +136,7 @@ def test_front_that_disagrees_with_the_boundary_is_refused(
     change_rows(tmp_path / "log", changes[damage])
     store = LogStore(tmp_path / "log", create=False)
     with pytest.raises(LogCorrupted, match="must not vote") as corrupted:
-        store.group(GROUP)
+        store.log()
     assert corrupted.value.index == index
     store.close()
 
@@ -159,7 +145,7 @@ def test_space_comes_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     """Writes a hundred buffers to a log that keeps an eighth of one. The number of files stays small."""
     monkeypatch.setattr(log_store, "WRITE_BUFFER_BYTES", BUFFER_BYTES)
     store = LogStore(tmp_path, create=True)
-    log = store.group(0)
+    log = store.log()
     entry_bytes = BUFFER_BYTES // 1024
     for first in range(1, 102_400, 512):
         log.append(None, [entry(index, payload=bytes(entry_bytes)) for index in range(first, first + 512)])
@@ -177,7 +163,7 @@ def test_reclaimed_space_comes_back_at_once(tmp_path: Path, monkeypatch: pytest.
     """LogStore.reclaim frees space at once. Entries that are kept survive it, also after a restart."""
     monkeypatch.setattr(log_store, "WRITE_BUFFER_BYTES", BUFFER_BYTES)
     store = LogStore(tmp_path, create=True)
-    log = store.group(GROUP)
+    log = store.log()
     random = Random(1)
     for first in range(1, 3_001, 100):
         log.append(
@@ -194,7 +180,7 @@ def test_reclaimed_space_comes_back_at_once(tmp_path: Path, monkeypatch: pytest.
     kept = log.read(2_991, 3_001, 1 << 30)
     store.close()
     store = LogStore(tmp_path, create=False)
-    assert store.group(GROUP).read(2_991, 3_001, 1 << 30) == kept
+    assert store.log().read(2_991, 3_001, 1 << 30) == kept
     assert len(kept) == 10
     store.close()
 
@@ -204,7 +190,7 @@ def test_space_is_given_back_only_where_there_is_room_for_the_work(
 ) -> None:
     """A compaction on a full disk made the next write fail, which stopped the node. Ten entries stay."""
     store = LogStore(tmp_path, create=True)
-    log = store.group(GROUP)
+    log = store.log()
     log.append(None, [entry(index, payload=Random(index).randbytes(1024)) for index in range(1, 1_001)])
     log.compact(990)
     usage = shutil.disk_usage(tmp_path)

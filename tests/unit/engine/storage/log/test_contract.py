@@ -81,7 +81,7 @@ def test_log_is_what_was_written_and_a_crash_loses_only_unsynced_writes(
         place, model, hard_state = Place(kind, Path(folder)), Model(), HardState()
         synced = (Model(), hard_state)
         for step, event in script:
-            take_step(step, place.store.group(0), model)
+            take_step(step, place.store.log(), model)
             hard_state = step.hard_state or hard_state
             if event == "sync":
                 place.store.sync()
@@ -94,19 +94,19 @@ def test_log_is_what_was_written_and_a_crash_loses_only_unsynced_writes(
             elif step.is_reopened:
                 place.reopen(is_crash=False)
                 synced = deepcopy((model, hard_state))
-            assert place.store.group(0).hard_state == hard_state
-            check_against(place.store.group(0), model, step.bytes_max)
+            assert place.store.log().hard_state == hard_state
+            check_against(place.store.log(), model, step.bytes_max)
         place.store.close()
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_dropped_entries_are_refused_and_a_reset_drops_later_ones_too(kind: str, tmp_path: Path) -> None:
     place = Place(kind, tmp_path)
-    place.store.group(0).append(None, [entry(index) for index in range(1, 6)])
+    place.store.log().append(None, [entry(index) for index in range(1, 6)])
     place.store.sync()
-    place.store.group(0).reset(EntryId(2, 3))
+    place.store.log().reset(EntryId(2, 3))
     place.reopen(is_crash=False)
-    log = place.store.group(0)
+    log = place.store.log()
     assert (log.first_index, log.last_index, log.term_at(3)) == (4, 3, 2)
     with pytest.raises(Compacted):
         log.read(3, 4, 1)
@@ -184,10 +184,10 @@ def test_read_stops_at_the_first_entry_beyond_the_limit() -> None:
 def test_reclaim_gives_space_back(kind: str, tmp_path: Path) -> None:
     """For RocksDB, see test_compaction.py."""
     with closing(Place(kind, tmp_path).store) as store:
-        store.group(0).append(None, [entry(index, payload=bytes(10_000)) for index in range(1, 101)])
+        store.log().append(None, [entry(index, payload=bytes(10_000)) for index in range(1, 101)])
         store.sync()
         assert store.size_bytes() > 1_000_000
-        store.group(0).compact(99)
+        store.log().compact(99)
         store.reclaim()
         assert store.size_bytes() < 100_000
         assert sum(file.stat().st_size for file in tmp_path.glob("*/*")) < 100_000

@@ -31,7 +31,7 @@ def test_write_ahead_logs_go_with_their_write_buffers(
     """Forty buffers are written. At most four of them, each with a log file, are not in tables yet."""
     monkeypatch.setattr(log_store, "WRITE_BUFFER_BYTES", BUFFER_BYTES)
     store = LogStore(tmp_path, create=True)
-    log = store.group(0)
+    log = store.log()
     entry_bytes = BUFFER_BYTES // 8
     for index in range(1, 321):
         log.append(None, [Entry(1, index, COMMAND, bytes(entry_bytes))])
@@ -40,8 +40,8 @@ def test_write_ahead_logs_go_with_their_write_buffers(
     while sum(sizes_of(tmp_path)) > 4 * (BUFFER_BYTES + entry_bytes):
         assert time.monotonic() < deadline, f"write-ahead logs of {sizes_of(tmp_path)} bytes stay"
         time.sleep(0.01)
-    assert store.group(0).last_index == 320
-    assert len(store.group(0).read(1, 321, 1 << 30)) == 320
+    assert store.log().last_index == 320
+    assert len(store.log().read(1, 321, 1 << 30)) == 320
     store.close()
 
 

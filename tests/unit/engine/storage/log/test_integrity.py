@@ -33,7 +33,7 @@ from pathlib import Path
 from raftkv.raft.types import COMMAND, Entry, HardState
 from raftkv.engine.storage.log.store import LogStore
 store = LogStore(Path(sys.argv[1]), create=True)
-group = store.group(0)
+group = store.log()
 for index in range(1, {ENTRY_COUNT} + 2):
     group.append(HardState(3, 2), [Entry(3, index, COMMAND, b"payload %d" % index * 4)])
     if index % 20 == 0:
@@ -50,7 +50,7 @@ from pathlib import Path
 from raftkv.raft.types import COMMAND, Entry, HardState
 from raftkv.engine.storage.log.store import LogStore
 store = LogStore(Path(sys.argv[1]), create=True)
-group = store.group(0)
+group = store.log()
 for index in range(1, 21):
     group.append(HardState(3, 2), [Entry(3, index, COMMAND, b"payload %d" % index * 4)])
 store.sync()
@@ -108,7 +108,7 @@ def entries_of(path: Path) -> list[Entry]:
     """Open the log and read all entries."""
     store = LogStore(path, create=False)
     try:
-        group = store.group(0)
+        group = store.log()
         assert group.hard_state == HARD_STATE
         return group.read(1, group.last_index + 1, 1 << 30)
     finally:
@@ -199,7 +199,7 @@ def test_log_torn_anywhere_is_a_prefix_and_grows_again(killed_log: Path, tmp_pat
         (torn / "SYNCED").write_bytes(count_row(0))
         left = len(entries_of(torn))
         store = LogStore(torn, create=False)
-        store.group(0).append(HARD_STATE, [Entry(3, left + 1, COMMAND, b"next")])
+        store.log().append(HARD_STATE, [Entry(3, left + 1, COMMAND, b"next")])
         store.close()
         assert entries_of(torn) == [*expected(left), Entry(3, left + 1, COMMAND, b"next")]
 
@@ -303,7 +303,7 @@ def test_write_that_does_not_lengthen_the_log_is_missed_only_if_lost(tmp_path: P
     """The last index would miss the vote, and take the two shorter logs for damaged."""
     path = tmp_path / "log"
     with closing(LogStore(path, create=True)) as store:
-        group = store.group(0)
+        group = store.log()
         group.append(HardState(4, 0), expected(300))
         store.sync()
         store.mark_synced()
@@ -324,7 +324,7 @@ def test_table_that_the_manifest_has_forgotten_is_missed(tmp_path: Path) -> None
     """The end of the log is there, and the indexes have no gap. But a replaced entry would come back."""
     path = tmp_path / "log"
     with closing(LogStore(path, create=True)) as store:
-        group = store.group(0)
+        group = store.log()
         group.append(HARD_STATE, [Entry(2, 1, COMMAND, b"replaced")])
         store.database.flush()
         (manifest,) = path.glob("MANIFEST-*")
@@ -362,9 +362,9 @@ def test_damage_to_any_file_is_refused_or_loses_nothing(tmp_path: Path, kind: st
     """The log does not depend on RocksDB's lock, id, stored options and diagnostic log."""
     path = tmp_path / "log"
     with closing(LogStore(path, create=True)) as store:
-        store.group(0).append(HARD_STATE, expected(1000))
+        store.log().append(HARD_STATE, expected(1000))
         store.database.flush()
-        store.group(0).append(None, expected(1010)[1000:])
+        store.log().append(None, expected(1010)[1000:])
         crashed = crash(store, path)
     for name in sorted(os.listdir(crashed)):
         damaged = Path(shutil.copytree(crashed, tmp_path / f"damaged-{name}"))
@@ -382,7 +382,7 @@ def test_damage_that_a_running_node_finds_is_remembered(tmp_path: Path, finder: 
     """The next read may succeed, but the disk has returned wrong bytes once."""
     path = tmp_path / "log"
     store = LogStore(path, create=True)
-    group = store.group(0)
+    group = store.log()
     group.append(HARD_STATE, expected(3000))
     store.database.flush()
     (table,) = path.glob("*.sst")
@@ -405,9 +405,9 @@ def test_damage_that_a_running_node_finds_is_remembered(tmp_path: Path, finder: 
 def test_mark_names_only_writes_that_a_sync_has_covered(tmp_path: Path) -> None:
     """Otherwise a loss of power would look like damage. The mark also restores a deleted file."""
     with closing(LogStore(tmp_path, create=True)) as store:
-        store.group(0).append(HARD_STATE, [])
+        store.log().append(HARD_STATE, [])
         store.sync()
-        store.group(0).append(None, expected(5))
+        store.log().append(None, expected(5))
         (tmp_path / "SYNCED").unlink()
         store.mark_synced()
         assert (tmp_path / "SYNCED").read_bytes() == count_row(2)

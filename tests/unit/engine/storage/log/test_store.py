@@ -19,18 +19,16 @@ from raftkv.engine.storage.log.protocols import AnyGroupLog
 from raftkv.engine.storage.log.store import LogStore
 from raftkv.raft.types import COMMAND, EMPTY, Entry, EntryId, HardState
 
-GROUP = 0
-
 
 def entry(index: int, term: int = 1, payload: bytes = b"x") -> Entry:
     """Return an entry with a command."""
     return Entry(term, index, COMMAND, payload)
 
 
-def write_log(path: Path, entries: list[Entry], group_id: int = GROUP) -> None:
+def write_log(path: Path, entries: list[Entry]) -> None:
     """Make a log of `entries`, and close it."""
     store = LogStore(path, create=True)
-    store.group(group_id).append(HardState(entries[-1].term, 1), entries)
+    store.log().append(HardState(entries[-1].term, 1), entries)
     store.close()
 
 
@@ -54,12 +52,12 @@ def row_of(path: Path, key: bytes) -> bytes:
     return row
 
 
-def entry_key(index: int, group_id: int = GROUP) -> bytes:
+def entry_key(index: int) -> bytes:
     """Return the key of an entry's row, as in the module's diagram."""
-    return group_id.to_bytes(4, "big") + b"\x01" + index.to_bytes(8, "big")
+    return b"\x01" + index.to_bytes(8, "big")
 
 
-HARD_STATE_KEY = GROUP.to_bytes(4, "big") + b"\x00"
+HARD_STATE_KEY = b"\x00"
 
 
 @dataclass
@@ -176,20 +174,20 @@ def test_log_is_the_list_that_was_written(script: list[Step]) -> None:
         model = Model()
         hard_state = HardState()
         for step in script:
-            take_step(step, store.group(GROUP), model)
+            take_step(step, store.log(), model)
             hard_state = step.hard_state or hard_state
             if step.is_reopened:
                 store.close()
                 store = LogStore(Path(folder) / "log", create=False)
-            assert store.group(GROUP).hard_state == hard_state
-            check_against(store.group(GROUP), model, step.bytes_max)
+            assert store.log().hard_state == hard_state
+            check_against(store.log(), model, step.bytes_max)
         store.close()
 
 
 def test_empty_log_begins_at_one(tmp_path: Path) -> None:
     """Raft Figure 2: the first index is 1, after term 0."""
     store = LogStore(tmp_path / "log", create=True)
-    group = store.group(GROUP)
+    group = store.log()
     assert (group.first_index, group.last_index, group.term_at(0)) == (1, 0, 0)
     assert group.hard_state == HardState()
     store.close()
@@ -201,36 +199,16 @@ def test_conflict_cuts_short_and_long_suffixes(tmp_path: Path, count: int) -> No
     path = tmp_path / "log"
     write_log(path, [entry(index) for index in range(1, count + 11)])
     store = LogStore(path, create=False)
-    store.group(GROUP).append(None, [entry(10, term=2)])
+    store.log().append(None, [entry(10, term=2)])
     store.close()
     store = LogStore(path, create=False)
-    group = store.group(GROUP)
+    group = store.log()
     assert group.read(1, 11, 1 << 30) == [*(entry(index) for index in range(1, 10)), entry(10, term=2)]
     assert group.last_index == 10
     group.append(None, [entry(11, term=2)])
     store.close()
     store = LogStore(path, create=False)
-    assert store.group(GROUP).last_index == 11
-    store.close()
-
-
-def test_groups_do_not_see_each_other(tmp_path: Path) -> None:
-    """A process may host several groups. Each has its own log and hard state."""
-    store = LogStore(tmp_path / "log", create=True)
-    ids = [0, 1, 255, 256, 2**32 - 1]
-    for count, group_id in enumerate(ids, 1):
-        group = store.group(group_id)
-        assert store.group(group_id) is group
-        entries = [entry(index, term=count, payload=b"%d" % group_id) for index in range(1, count + 1)]
-        group.append(HardState(count, group_id), entries)
-    store.close()
-    store = LogStore(tmp_path / "log", create=False)
-    for count, group_id in enumerate(ids, 1):
-        group = store.group(group_id)
-        assert group.hard_state == HardState(count, group_id)
-        assert [each.payload for each in group.read(1, count + 1, 1 << 30)] == [b"%d" % group_id] * count
-    store.group(1).append(None, [entry(1, term=9)])
-    assert (store.group(0).last_index, store.group(1).last_index, store.group(255).last_index) == (1, 1, 3)
+    assert store.log().last_index == 11
     store.close()
 
 
@@ -250,9 +228,9 @@ def test_entries_that_do_not_fit_are_a_bug(tmp_path: Path, entries: list[Entry],
     write_log(path, [entry(index) for index in range(1, 6)])
     store = LogStore(path, create=False)
     with pytest.raises(AssertionError, match=text):
-        store.group(GROUP).append(HardState(9, 9), entries)
-    assert store.group(GROUP).last_index == 5
-    assert store.group(GROUP).hard_state == HardState(1, 1)
+        store.log().append(HardState(9, 9), entries)
+    assert store.log().last_index == 5
+    assert store.log().hard_state == HardState(1, 1)
     store.close()
 
 
@@ -298,7 +276,7 @@ def test_damaged_row_is_refused_by_its_index(tmp_path: Path, name: str) -> None:
     change_rows(path, changes)
     store = LogStore(path, create=False)
     with pytest.raises(LogCorrupted, match="must not vote") as corrupted:
-        store.group(GROUP)
+        store.log()
     assert corrupted.value.index == index
     store.close()
 
@@ -312,7 +290,7 @@ def test_term_that_falls_is_refused(tmp_path: Path) -> None:
     change_rows(path, {entry_key(3): row_of(old, entry_key(3))})
     store = LogStore(path, create=False)
     with pytest.raises(LogCorrupted) as corrupted:
-        store.group(GROUP)
+        store.log()
     assert corrupted.value.index == 2
     store.close()
 
@@ -328,7 +306,7 @@ def long_log(path: Path, damage: dict[bytes, bytes | None]) -> LogStore:
 def test_opening_reads_the_newest_entries_and_bisects_for_the_rest(tmp_path: Path) -> None:
     """A log of any length opens quickly. Damage far from the end is found when it is read."""
     store = long_log(tmp_path / "log", {entry_key(1234): b"damaged"})
-    group = store.group(GROUP)
+    group = store.log()
     assert group.last_index == 2 * VERIFIED_ENTRIES_MAX
     assert [group.term_at(index) for index in (1, 3999, 4000, 7999, 8000, 20000)] == [1, 1, 2, 2, 3, 6]
     assert group.read(1, 1234, 1 << 30)[-1] == entry(1233)
@@ -346,7 +324,7 @@ def test_bisection_believes_no_damaged_row(tmp_path: Path) -> None:
     row[4 + 7] = 1
     store = long_log(tmp_path / "long", {entry_key(1): bytes(row)})
     with pytest.raises(LogCorrupted) as corrupted:
-        store.group(GROUP)
+        store.log()
     assert corrupted.value.index == 1
     store.close()
 
@@ -362,7 +340,7 @@ from raftkv.engine.storage.errors import StorageFailure
 from raftkv.engine.storage.log.store import LogStore
 signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
 store = LogStore(Path(sys.argv[1]), create=True)
-group = store.group(0)
+group = store.log()
 group.append(HardState(1, 1), [Entry(1, 1, COMMAND, b"whole")])
 store.sync()
 _, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
@@ -403,8 +381,8 @@ def test_store_that_failed_once_refuses_for_good(tmp_path: Path) -> None:
     assert again[:4] == ["True"] * 4, again
     assert again[5].endswith(" 1"), "a refused hard state was remembered"
     store = LogStore(tmp_path / "log", create=False)
-    assert store.group(0).last_index >= int(synced)
-    assert store.group(0).hard_state == HardState(1, 1)
+    assert store.log().last_index >= int(synced)
+    assert store.log().hard_state == HardState(1, 1)
     store.close()
 
 
@@ -421,7 +399,7 @@ def test_size_grows_with_what_is_written(tmp_path: Path) -> None:
     """The node uses the size for a warning."""
     store = LogStore(tmp_path / "log", create=True)
     before = store.size_bytes()
-    store.group(GROUP).append(None, [entry(1, payload=bytes(1 << 20))])
+    store.log().append(None, [entry(1, payload=bytes(1 << 20))])
     store.sync()
     assert store.size_bytes() - before >= 1 << 20
     store.close()

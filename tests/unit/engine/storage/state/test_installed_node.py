@@ -29,11 +29,11 @@ def install_and_crash(node: NodeProcess, snapshot: Snapshot) -> None:
     """Install the snapshot, but don't reset the log."""
     data_dir = DataDir.open(node.data_dir, node.node_id)
     log_store = LogStore(data_dir.log_path, create=False)
-    assert log_store.group(0).last_index < snapshot.manifest.index
+    assert log_store.log().last_index < snapshot.manifest.index
     incoming = IncomingSnapshot(data_dir.incoming_path, snapshot.manifest, have=[data_dir.state_path])
     send(snapshot, incoming, chunk_bytes=1 << 16)
     assert incoming.finish() == []
-    log_store.group(0).append(HardState(snapshot.manifest.term, 0), [])
+    log_store.log().append(HardState(snapshot.manifest.term, 0), [])
     log_store.close()
     data_dir.install_state(incoming)
     data_dir.close()
@@ -62,6 +62,6 @@ def test_a_node_goes_on_from_an_install_that_a_crash_cut_off(tmp_path: Path) -> 
         check(follower, KEY_COUNT + 10)
         cluster.wait_for_equal_digests()
     log_store = LogStore(follower.data_dir / "log", create=False)
-    assert log_store.group(0).boundary == snapshot.manifest.entry_id
+    assert log_store.log().boundary == snapshot.manifest.entry_id
     log_store.close()
     assert not (follower.data_dir / "state").exists()

@@ -23,7 +23,7 @@ INSTALLED = EntryId(5, 20)
 def log(tmp_path: Path) -> Iterator[GroupLog]:
     """Return a log with entries 1 to 10 of term 3, of which those up to 4 were dropped, in term 6."""
     store = LogStore(tmp_path, create=True)
-    group = store.group(0)
+    group = store.log()
     group.append(HardState(6, 2), [entry(index, term=3) for index in range(1, 11)])
     group.compact(4)
     yield group
@@ -46,8 +46,8 @@ def test_a_state_that_the_log_goes_on_behind_is_left_alone(
 
 def test_a_fresh_node_agrees_with_itself(tmp_path: Path) -> None:
     store = LogStore(tmp_path, create=True)
-    recover_log(store.group(0), AppliedState(), None)
-    assert store.group(0).last_index == 0
+    recover_log(store.log(), AppliedState(), None)
+    assert store.log().last_index == 0
     store.close()
 
 
