@@ -7,9 +7,10 @@ import gc
 import logging
 import os
 import sys
-from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+
+import uvloop
 
 from raftkv.engine.health.watchdog import Watchdog
 from raftkv.engine.membership.join import JoinRefused
@@ -50,7 +51,7 @@ def run_node(
     sys.setswitchinterval(SWITCH_INTERVAL_SECONDS)
     gc.set_threshold(*_GC_THRESHOLDS)
     try:
-        with asyncio.Runner(loop_factory=_loop_factory(config)) as runner:
+        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             return runner.run(RunningNode(config, output, config_path, watchdog).run(serve_http))
     except JoinRefused as refusal:
         log.critical("this node can't join the cluster: %s", refusal, extra={"event": "fatal"})
@@ -74,14 +75,6 @@ def _config_that_fits(config: ServerConfig) -> ServerConfig:
         "the limit of open files (ulimit -n) lowers maxclients to %d from %d", room, config.clients_max
     )
     return replace(config, clients_max=room)
-
-
-def _loop_factory(config: ServerConfig) -> Callable[[], asyncio.AbstractEventLoop]:
-    if config.loop == "asyncio":
-        return asyncio.new_event_loop
-    import uvloop
-
-    return uvloop.new_event_loop
 
 
 def advice_on(failure: StorageFailure | DataDirRefused, config: ServerConfig) -> str:

@@ -148,6 +148,7 @@ class EngineConfig:
         Number(0, 1000),
         "longest time that writes are gathered into one log entry while others are replicated",
         scope=Scope.CLUSTER,
+        is_hidden=True,
     )
     #: A write needs up to nine times this much memory on every node.
     command_bytes_max: int = _setting(
@@ -192,9 +193,6 @@ class EngineConfig:
         scope=Scope.NODE,
     )
     #: The log only grows this large if a flush or a snapshot does not finish.
-    log_warn_bytes: int = _setting(
-        4 * _GB, _ANY_SIZE, "size of the log from which the node logs a warning", scope=Scope.NODE
-    )
     disk_free_min: int = _setting(
         256 * _MB,
         Size(0, _TB),
@@ -220,6 +218,7 @@ class EngineConfig:
         Integer(1, 1000),
         "time that long commands use the event loop before other clients are served",
         scope=Scope.CLUSTER,
+        is_hidden=True,
     )
 
     # -- TLS --

@@ -79,7 +79,7 @@ def setting_field(
 ) -> Any:
     """Return the dataclass field of a setting.
 
-    `is_hidden`: it is for tests, and no help lists it.
+    `is_hidden`: it is for tests and experiments, and no help lists it.
     `is_secret`: `repr` leaves it out, so that no log shows it.
     """
     metadata = {

@@ -35,6 +35,7 @@ from raftkv.engine.storage.threads import Loop
 
 log = logging.getLogger(__name__)
 
+_LOG_WARNING_BYTES = 4 << 30
 #: A node is quiet if it has stored fewer bytes in the last second.
 _QUIET_BYTES: Final = 256 << 10
 
@@ -163,9 +164,9 @@ class Compactor:
         return self._log.first_index
 
     def _maybe_warn(self) -> None:
-        """Warn when the log exceeds the limit, and again each time its size has doubled."""
+        """Warn when the log is very large, and again each time its size has doubled."""
         log_bytes = self._disks.log_store.size_bytes()
-        if log_bytes >= max(self._settings.config.log_warn_bytes, 2 * self._warned_bytes):
+        if log_bytes >= max(_LOG_WARNING_BYTES, 2 * self._warned_bytes):
             self._warned_bytes = log_bytes
             log.warning(
                 "the Raft log has grown to %d MB; check the free disk space and the followers",

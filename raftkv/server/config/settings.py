@@ -165,7 +165,6 @@ class ServerConfig(EngineConfig):
 
     # -- the process --
 
-    loop: str = _setting("uvloop", Choice(("uvloop", "asyncio")), "event loop")
     log_level: str = _setting(
         "info",
         Choice(LOG_LEVELS),

@@ -51,7 +51,7 @@ _LISTED_AFTER = {
     "port": "bind",
     "announce_host": "peer_port",
     "requirepass": "cluster_secret_file",
-    "loop": "data_dir",
+    "log_level": "data_dir",
     "clients_max": "batch_wait_ms",
     "memory": "snapshot_rate_bytes_max",
     "script_ms_max": "slice_ms",

@@ -70,8 +70,8 @@ def test_unknown_key_in_the_file_names_file_and_key(tmp_path: Path) -> None:
 
 def test_wrong_value_in_the_environment_names_the_variable(tmp_path: Path) -> None:
     """The error names the variable and the allowed values."""
-    assert refusal(tmp_path, RAFTKV_LOOP="trio") == (
-        "raftkv: environment RAFTKV_LOOP: 'trio' is invalid: it must be one of uvloop, asyncio"
+    assert refusal(tmp_path, RAFTKV_LOG_FORMAT="xml") == (
+        "raftkv: environment RAFTKV_LOG_FORMAT: 'xml' is invalid: it must be one of text, json"
     )
 
 

@@ -74,7 +74,7 @@ def _server(report: InfoReport) -> Fields:
     yield "os", process.os_name
     yield "arch_bits", 64
     yield "monotonic_clock", "CLOCK_BOOTTIME"
-    yield "multiplexing_api", report.config.loop
+    yield "multiplexing_api", "uvloop"
     yield "process_id", process.pid
     yield "process_supervised", "no"
     yield "run_id", process.run_id

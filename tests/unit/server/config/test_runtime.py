@@ -218,9 +218,9 @@ def test_a_file_with_windows_line_ends_keeps_them() -> None:
 
 def test_a_size_with_a_unit_is_left_as_it_is_written() -> None:
     """A value that is already in the file is not written again."""
-    data = b'log_warn_bytes = "1gb"\n'
+    data = b'disk_free_min = "1gb"\n'
     assert rewritten(data) == data.decode()
-    assert rewritten(data, log_warn_bytes="2gb") == f"log_warn_bytes = {2 << 30}\n"
+    assert rewritten(data, disk_free_min="2gb") == f"disk_free_min = {2 << 30}\n"
 
 
 def test_quoted_keys_and_long_strings_are_rewritten() -> None:

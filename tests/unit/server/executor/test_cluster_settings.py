@@ -37,12 +37,12 @@ def test_raft_config_shows_scope_value_and_source() -> None:
     node = single_node(slice_ms=4)
     node.ask("CONFIG SET timeout 70 disk-stall-ms 900")
     assert [
-        list(described(node, name).values()) for name in ("timeout", "disk-stall-ms", "slice-ms", "loop")
+        list(described(node, name).values()) for name in ("timeout", "disk-stall-ms", "slice-ms", "bind")
     ] == [
         [b"timeout", b"cluster", b"70", b"cluster"],
         [b"disk-stall-ms", b"node", b"900", b"node"],
         [b"slice-ms", b"cluster", b"4", b"start"],
-        [b"loop", b"start", b"uvloop", b"default"],
+        [b"bind", b"start", b"127.0.0.1", b"default"],
     ]
     assert len(node.ask("RAFT CONFIG")[0]) > 50
 
