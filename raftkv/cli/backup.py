@@ -20,7 +20,7 @@ import hiredis
 
 from raftkv import __version__
 from raftkv.cli.backup_set import SetWriter, opened_shard, origin_of_set, read_shards
-from raftkv.cli.client import Address, CliFailure, ConnectionBroken, NodeClient, encode_request
+from raftkv.cli.client import Address, CliFailure, ConnectionBroken, Login, NodeClient, encode_request
 from raftkv.cli.inspect import progress_bar
 from raftkv.cli.row_texts import time_text
 from raftkv.cli.transfer.shards import ASK_SHARDS, view_in
@@ -69,8 +69,7 @@ def run_backup(
     node: Address,
     target: Path,
     *,
-    password: str = "",
-    user: str = "default",
+    login: Login,
     rate_bytes_max: int = 0,
     may_be_stale: bool = False,
     shard: int | None = None,
@@ -87,7 +86,7 @@ def run_backup(
         raise CliFailure(f"the directory {target.absolute().parent} does not exist")
     logging.basicConfig(format="raftkv: %(message)s")  # for the warnings of the receiver
     with progress_bar(is_in_bytes=True) as on_progress:
-        job = _Job(node, password, user, TokenBucket(rate_bytes_max), may_be_stale, on_progress)
+        job = _Job(node, login, TokenBucket(rate_bytes_max), may_be_stale, on_progress)
         summary = asyncio.run(job.run(target, shard))
     sys.stdout.write(f"{target}: {summary}\n")
 
@@ -189,8 +188,7 @@ class _Job:
     """One run of `raftkv backup`. The downloads of all shards share its rate and its progress bars."""
 
     node: Address
-    password: str
-    user: str
+    login: Login
     bucket: TokenBucket
     may_be_stale: bool
     on_progress: OnProgress
@@ -258,7 +256,7 @@ class _Download:
         self._job = job
         self._node = node
         self._title = title
-        self._client = NodeClient(node, password=job.password, user=job.user, encoding=None)
+        self._client = NodeClient(node, login=job.login, encoding=None)
         #: Identifies the backup that the node holds ready.
         self._backup_id = b""
 

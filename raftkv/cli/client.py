@@ -69,6 +69,14 @@ def encode_request(*words: str | bytes | int) -> bytes:
     return packed
 
 
+@dataclass(frozen=True, slots=True)
+class Login:
+    """The arguments of AUTH. If `user` is empty, AUTH names no user, as Redis before 6 requires."""
+
+    user: str = "default"
+    password: str = field(default="", repr=False)
+
+
 class NodeClient:
     """A connection to a node. The first request opens it, and the next one after a failure opens another."""
 
@@ -79,19 +87,14 @@ class NodeClient:
         self,
         address: Address,
         *,
-        password: str,
-        user: str = "default",
+        login: Login,
         encoding: str | None = "utf-8",
         resolver: Resolver | None = None,
     ) -> None:
-        """An empty `password` sends none. With `encoding` None, replies contain `bytes`, not `str`.
-
-        With `user` "", AUTH names no user.
-        """
+        """With `encoding` None, replies contain `bytes`, not `str`."""
         self._address = address
         self._resolver = resolver or Resolver()
-        self._user = user
-        self._password = password
+        self._login = login
         self._encoding = encoding
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
@@ -161,9 +164,12 @@ class NodeClient:
         login: tuple[bytes, ...] = ()
         if is_new := self._streams is None:
             self._streams = await self._open(ips)
-            if self._password or self._user not in ("", "default"):  # users without a password accept any
-                user = (self._user,) if self._user else ()
-                login = (encode_request("AUTH", *user, self._password),)
+            user = self._login.user
+            password = self._login.password
+            if password or user not in ("", "default"):  # users without a password accept any
+                login = (
+                    encode_request("AUTH", user, password) if user else encode_request("AUTH", password),
+                )
         reader, writer = self._streams
         writer.write(b"".join((*login, *requests)))
         parser = hiredis.Reader(encoding=self._encoding, errors="replace")
@@ -197,13 +203,12 @@ class NodeClient:
 async def ask_once(
     address: Address,
     *requests: bytes,
-    password: str,
-    user: str = "default",
+    login: Login,
     seconds_max: float,
     resolver: Resolver | None = None,
 ) -> list[object]:
     """Ask over a connection of its own; see `NodeClient.ask`."""
-    client = NodeClient(address, password=password, user=user, resolver=resolver)
+    client = NodeClient(address, login=login, resolver=resolver)
     try:
         return await client.ask(*requests, seconds_max=seconds_max)
     finally:

@@ -18,7 +18,7 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Table
 
-from raftkv.cli.client import Address, CliFailure, NodeUnavailable, as_map, ask_once, encode_request
+from raftkv.cli.client import Address, CliFailure, Login, NodeUnavailable, as_map, ask_once, encode_request
 from raftkv.cli.status import shown
 from raftkv.engine.config.addresses import join_address
 from raftkv.engine.transport.resolver import Resolver
@@ -75,15 +75,13 @@ class Leader:
         self,
         address: Address,
         *,
-        password: str,
-        user: str = "default",
+        login: Login,
         timeout_seconds: float,
         others: Sequence[Address] = (),
     ) -> None:
         """`address` is the address of any member. `others` are tried if it can't be reached."""
         self._first = self._address = address
-        self._user = user
-        self._password = password
+        self._login = login
         self._resolver = Resolver()
         self._timeout_seconds = timeout_seconds
         self._deadline_s = time.monotonic() + timeout_seconds
@@ -153,8 +151,7 @@ class Leader:
         (reply,) = await ask_once(
             replace(self._address, tls=self._first.tls),
             encode_request(*words),
-            password=self._password,
-            user=self._user,
+            login=self._login,
             seconds_max=seconds_max,
             resolver=self._resolver,
         )

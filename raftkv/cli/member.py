@@ -6,26 +6,20 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
-import json
 import sys
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass, field
-from functools import partial, wraps
-from ssl import SSLContext
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
-from raftkv.cli.client import Address
+from raftkv.cli.client import Address, Login
 from raftkv.cli.options import (
-    NodeOption,
-    PasswordFileOption,
-    PasswordOption,
-    UserOption,
+    EXIT_CODES,
+    Options,
     address_of,
-    with_password,
-    with_tls,
+    with_options,
+    write_result,
 )
 from raftkv.engine.config.addresses import parse_address
 from raftkv.engine.config.settings import ConfigError
@@ -34,8 +28,6 @@ if TYPE_CHECKING:
     from raftkv.cli.leader import Leader
 
 _Outcome = TypeVar("_Outcome")
-_Command = Callable[..., None]
-EXIT_CODES = "Exit codes: 0 done, 1 failed, 2 the command line is wrong."
 
 app = typer.Typer(
     add_completion=False,
@@ -51,41 +43,6 @@ _Address = Annotated[
         help="Address of a node started with --join invitation. PEER_PORT defaults to PORT + 10000.",
     ),
 ]
-
-
-@dataclass(frozen=True, kw_only=True)
-class Options:
-    """The options that all of these commands have, and those of `raftkv shard`."""
-
-    node: NodeOption = "127.0.0.1:7001"
-    is_json: Annotated[bool, typer.Option("--json", help="Write one JSON value.")] = False
-    timeout_s: Annotated[
-        float, typer.Option("--timeout", min=0.1, metavar="SECONDS", help="Give up after this time.")
-    ]
-    user: UserOption = "default"
-    password: PasswordOption = field(default=None, repr=False)
-    password_path: PasswordFileOption = None
-    tls: SSLContext | None = None
-
-
-def with_options(*, timeout_s: int) -> Callable[[_Command], _Command]:
-    """Add the fields of `Options` to a command's options. Its first parameter gets their values."""
-
-    def decorate(command: _Command) -> _Command:
-        shared = dict(inspect.signature(Options, eval_str=True).parameters)
-        shared["timeout_s"] = shared["timeout_s"].replace(default=timeout_s)
-        _, *own = inspect.signature(command, eval_str=True).parameters.values()
-
-        @wraps(command)
-        def run(**values: Any) -> None:
-            options = Options(**{name: values.pop(name) for name in shared})
-            command(options, **values)
-
-        # typer reads a command's parameters from here.
-        run.__signature__ = inspect.Signature([*own, *shared.values()])  # type: ignore[attr-defined]
-        return with_tls(run)
-
-    return decorate
 
 
 @app.command("list", epilog=EXIT_CODES)
@@ -195,19 +152,14 @@ def _ask_leader(options: Options, work: Callable[[Leader], Coroutine[None, None,
 
     address = address_of(options.node, options.tls)
 
-    async def begin(password: str) -> _Outcome:
-        leader = Leader(address, password=password, user=options.user, timeout_seconds=options.timeout_s)
+    async def begin(login: Login) -> _Outcome:
+        leader = Leader(address, login=login, timeout_seconds=options.timeout_s)
         outcome = await work(leader)
         if leader.shard and not options.is_json:  # the nodes of different shards can have the same ids
             sys.stdout.write(f"in shard {leader.shard}:\n")
         return outcome
 
-    return with_password(options.password, options.password_path, lambda given: asyncio.run(begin(given)))
-
-
-def write_result(text: str, value: object, *, is_json: bool) -> None:
-    """Write `value` for --json, else `text`."""
-    sys.stdout.write(f"{json.dumps(value, indent=2) if is_json else text}\n")
+    return options.with_login(lambda login: asyncio.run(begin(login)))
 
 
 def _newcomer_of(text: str) -> tuple[Address, int]:

@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec import json
 
-from raftkv.cli.client import Address, CliFailure
+from raftkv.cli.client import Address, CliFailure, Login
 from raftkv.cli.leader import Leader
 from raftkv.server.commands.admin.shard import ClusterView, ShardState
 from raftkv.server.keyspace.ownership import SlotRanges, common, minus, union
@@ -36,8 +36,7 @@ class Cluster:
 
     #: Of any node.
     address: Address
-    password: str
-    user: str = "default"
+    login: Login
     #: For each question, and for each batch.
     timeout_seconds: float = 600
 
@@ -46,8 +45,7 @@ class Cluster:
         nodes = [Address(*node, self.address.tls) for node in shard.nodes] if shard else [self.address]
         return Leader(
             nodes[0],
-            password=self.password,
-            user=self.user,
+            login=self.login,
             timeout_seconds=self.timeout_seconds,
             others=nodes[1:],
         )

@@ -1,26 +1,30 @@
-"""Command-line options that several commands share: the node's address, its password, and TLS."""
+"""Command-line options that several commands share: the node's address, the login, and TLS."""
 
 from __future__ import annotations
 
 import functools
 import inspect
+import json
 import os
 import ssl
 import sys
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from getpass import getpass
-from inspect import Parameter
 from pathlib import Path
 from typing import Annotated, Any, TypeVar
 
 import typer
 
-from raftkv.cli.client import Address, PasswordRefused
+from raftkv.cli.client import Address, Login, PasswordRefused
 from raftkv.engine.config.addresses import parse_address
 from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.transport.sockets import failure_text
 
 _Result = TypeVar("_Result")
+_Command = Callable[..., None]
+
+EXIT_CODES = "Exit codes: 0 done, 1 failed, 2 the command line is wrong."
 
 #: The password for commands that talk to a node. `_SETTING_VARIABLE`, the node's own setting, is used if this
 #: is not set, for example by `raftkv status` in a node's container.
@@ -29,19 +33,15 @@ _SETTING_VARIABLE = "RAFTKV_REQUIREPASS"
 USER_VARIABLE = "RAFTKV_USER"
 #: The password of the Redis or Valkey server in a URL that has none.
 SOURCE_PASSWORD_VARIABLE = "RAFTKV_SOURCE_PASSWORD"
-#: The options for TLS, named as those of redis-cli, with their help. Each file implies --tls.
-_TLS_OPTIONS = {
-    "tls": "Connect with TLS. Without --cacert, trust the CAs of the system.",
-    "cacert": "Connect with TLS, and trust the CAs in this file.",
-    "cert": "Connect with TLS, and show the certificate in this file.",
-    "key": "The private key of --cert, unless that file has it.",
-}
 #: The environment variables that are not settings of a node.
 CLIENT_VARIABLES = (
     USER_VARIABLE,
     PASSWORD_VARIABLE,
     SOURCE_PASSWORD_VARIABLE,
-    *(f"RAFTKV_{name.upper()}" for name in _TLS_OPTIONS),
+    "RAFTKV_TLS",
+    "RAFTKV_CACERT",
+    "RAFTKV_CERT",
+    "RAFTKV_KEY",
 )
 
 
@@ -76,59 +76,95 @@ def ask_for_confirmation(phrase: str) -> bool:
     return input(f"\nType '{phrase}' to continue: ").strip() == phrase
 
 
-def with_password(password: str | None, path: Path | None, run: Callable[[str], _Result]) -> _Result:
-    """Return `run(password)`. If a node needs a password and none was given, ask for it on a terminal.
+def _tls_option(name: str, text: str, metavar: str | None = "FILE") -> Any:
+    variable = f"RAFTKV_{name.upper()}"
+    return typer.Option(f"--{name}", metavar=metavar, envvar=variable, help=text, rich_help_panel="TLS")
 
-    `password` and `path` are the values of the password options. Raises PasswordRefused.
+
+@dataclass(frozen=True, kw_only=True)
+class LoginOptions:
+    """The options of each command that talks to a cluster. Those for TLS have the names of redis-cli."""
+
+    user: Annotated[
+        str, typer.Option("--user", metavar="NAME", envvar=USER_VARIABLE, help="The user to log in as.")
+    ] = "default"
+    password: Annotated[
+        str | None,
+        typer.Option(
+            "--password",
+            metavar="TEXT",
+            help=f"The nodes' password. The process list shows it, so prefer {PASSWORD_VARIABLE}, "
+            "--password-file, or the question on a terminal.",
+        ),
+    ] = field(default=None, repr=False)
+    password_path: Annotated[
+        Path | None,
+        typer.Option("--password-file", metavar="FILE", help="A file whose first line is the password."),
+    ] = None
+    uses_tls: Annotated[
+        bool, _tls_option("tls", "Connect with TLS. Without --cacert, trust the CAs of the system.", None)
+    ] = False
+    cacert: Annotated[str, _tls_option("cacert", "Connect with TLS, and trust the CAs in this file.")] = ""
+    cert: Annotated[str, _tls_option("cert", "Connect with TLS, and show the certificate in this file.")] = ""
+    key: Annotated[str, _tls_option("key", "The private key of --cert, unless that file has it.")] = ""
+
+    @functools.cached_property
+    def tls(self) -> ssl.SSLContext | None:
+        """The context for connections, or None without TLS. Raises ConfigError if a file can't be used."""
+        if self.uses_tls or self.cacert or self.cert or self.key:
+            return client_context(self.cacert, self.cert, self.key)
+        return None
+
+    def with_login(self, run: Callable[[Login], _Result]) -> _Result:
+        """Return `run(login)`. If a node needs a password and none was given, ask for one on the terminal.
+
+        `run` is then called again. Raises ConfigError, PasswordRefused.
+        """
+        given = given_password(password=self.password, path=self.password_path, environ=os.environ)
+        try:
+            return run(Login(self.user, given))
+        except PasswordRefused as refusal:
+            if given or not sys.stdin.isatty():
+                raise
+            address = refusal.address
+        return run(Login(self.user, getpass(f"Password of {address}: ")))
+
+
+@dataclass(frozen=True, kw_only=True)
+class Options(LoginOptions):
+    """The options of the commands that manage members and shards."""
+
+    node: Annotated[
+        str, typer.Option("--node", metavar="HOST:PORT", help="Client address of any member.")
+    ] = "127.0.0.1:7001"
+    is_json: Annotated[bool, typer.Option("--json", help="Write one JSON value.")] = False
+    timeout_s: Annotated[
+        float, typer.Option("--timeout", min=0.1, metavar="SECONDS", help="Give up after this time.")
+    ]
+
+
+def with_options(**defaults: object) -> Callable[[_Command], _Command]:
+    """Return a decorator for a command whose first parameter is a `LoginOptions` or an `Options`.
+
+    Each field of that class becomes an option of the command. `defaults` replaces the defaults of fields.
     """
-    given = given_password(password=password, path=path, environ=os.environ)
-    try:
-        return run(given)
-    except PasswordRefused as refusal:
-        if given or not sys.stdin.isatty():
-            raise
-        address = refusal.address
-    return run(getpass(f"Password of {address}: "))
 
+    def decorate(command: _Command) -> _Command:
+        first, *own = inspect.signature(command, eval_str=True).parameters.values()
+        shared = dict(inspect.signature(first.annotation, eval_str=True).parameters)
+        for name, default in defaults.items():
+            shared[name] = shared[name].replace(default=default)
 
-NodeOption = Annotated[str, typer.Option("--node", metavar="HOST:PORT", help="Client address of any member.")]
-UserOption = Annotated[
-    str, typer.Option("--user", metavar="NAME", envvar=USER_VARIABLE, help="The user to log in as.")
-]
-PasswordOption = Annotated[
-    str | None,
-    typer.Option(
-        "--password",
-        metavar="TEXT",
-        help=f"The nodes' password. The process list shows it, so prefer {PASSWORD_VARIABLE}, "
-        "--password-file, or the question on a terminal.",
-    ),
-]
-PasswordFileOption = Annotated[
-    Path | None,
-    typer.Option("--password-file", metavar="FILE", help="A file whose first line is the password."),
-]
+        @functools.wraps(command)
+        def run(**values: Any) -> None:
+            options = first.annotation(**{name: values.pop(name) for name in shared})
+            command(options, **values)
 
+        # typer reads a command's parameters from here.
+        run.__signature__ = inspect.Signature([*own, *shared.values()])  # type: ignore[attr-defined]
+        return run
 
-def with_tls(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the TLS options to a command. Its parameter `tls` gets the resulting context, or None."""
-
-    @functools.wraps(command)
-    def run(*, tls: bool, cacert: str, cert: str, key: str, **others: Any) -> None:
-        command(tls=client_context(cacert, cert, key) if tls or cacert or cert or key else None, **others)
-
-    signature = inspect.signature(command, eval_str=True)
-    parameters = [each for each in signature.parameters.values() if each.name != "tls"]
-    for name, text in _TLS_OPTIONS.items():
-        kind, metavar = (bool, None) if name == "tls" else (str, "FILE")
-        option = typer.Option(
-            f"--{name}", metavar=metavar, envvar=f"RAFTKV_{name.upper()}", help=text, rich_help_panel="TLS"
-        )
-        annotation: Any = Annotated[kind, option]
-        parameters.append(Parameter(name, Parameter.KEYWORD_ONLY, default=kind(), annotation=annotation))
-    # typer reads a command's parameters from here.
-    run.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
-    return run
+    return decorate
 
 
 def client_context(ca_path: str, cert_path: str, key_path: str) -> ssl.SSLContext:
@@ -160,3 +196,8 @@ def address_of(text: str, tls: ssl.SSLContext | None = None, *, option: str = "-
     except ValueError as refusal:
         raise ConfigError(f"{text!r} {refusal}", source=option) from None
     return Address(host, port, tls)
+
+
+def write_result(text: str, value: object, *, is_json: bool) -> None:
+    """Write `value` for --json, else `text`."""
+    sys.stdout.write(f"{json.dumps(value, indent=2) if is_json else text}\n")

@@ -154,8 +154,8 @@ class Repair:
         for node in nodes:
             cluster = replace(self._cluster, address=replace(node, tls=self._cluster.address.tls))
             # An empty group knows only the default user.
-            for user in dict.fromkeys((cluster.user, "default")):
-                leader = replace(cluster, user=user).leader_of()
+            for user in dict.fromkeys((cluster.login.user, "default")):
+                leader = replace(cluster, login=replace(cluster.login, user=user)).leader_of()
                 try:
                     await leader.members()
                 except NodeUnavailable as failure:

@@ -12,9 +12,15 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
-from raftkv.cli.client import CliFailure
-from raftkv.cli.member import EXIT_CODES, Options, with_options, write_result
-from raftkv.cli.options import address_of, ask_for_confirmation, with_password
+from raftkv.cli.client import CliFailure, Login
+from raftkv.cli.options import (
+    EXIT_CODES,
+    Options,
+    address_of,
+    ask_for_confirmation,
+    with_options,
+    write_result,
+)
 from raftkv.engine.config.settings import ConfigError
 from raftkv.server.keyspace.ownership import SlotRanges, union
 from raftkv.server.keyspace.slots import SLOT_COUNT
@@ -87,7 +93,7 @@ def list_shards(options: Options) -> None:
 
     from raftkv.cli.shard_status import ask_overview, table_of_shards
 
-    overview = _run(options, lambda each: ask_overview(each.address, password=each.password, user=each.user))
+    overview = _run(options, lambda each: ask_overview(each.address, login=each.login))
     if options.is_json:
         write_result("", list(map(asdict, overview.shards)), is_json=True)
     else:
@@ -320,7 +326,7 @@ def _run(options: Options, work: Callable[[Cluster], Coroutine[None, None, _Outc
 
     address = address_of(options.node, options.tls)
 
-    def run(password: str) -> _Outcome:
-        return asyncio.run(work(Cluster(address, password, options.user, options.timeout_s)))
+    def run(login: Login) -> _Outcome:
+        return asyncio.run(work(Cluster(address, login, options.timeout_s)))
 
-    return with_password(options.password, options.password_path, run)
+    return options.with_login(run)

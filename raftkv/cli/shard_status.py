@@ -12,7 +12,7 @@ from functools import partial
 from msgspec import json
 from rich.table import Table
 
-from raftkv.cli.client import Address, CliFailure, NodeUnavailable, ask_once, encode_request
+from raftkv.cli.client import Address, CliFailure, Login, NodeUnavailable, ask_once, encode_request
 from raftkv.cli.status import ANSWER_SECONDS_MAX, ask_cluster, ask_group
 from raftkv.engine.config.addresses import parse_address
 from raftkv.server.commands.admin.shard import ClusterView, ShardState
@@ -33,15 +33,13 @@ class NotSharded(CliFailure):
         self.repair_reason = repair_reason_in(error_text)
 
 
-async def ask_overview(
-    address: Address, own: GroupStatus | None = None, *, password: str, user: str
-) -> Overview:
+async def ask_overview(address: Address, own: GroupStatus | None = None, *, login: Login) -> Overview:
     """Ask the node at `address` for the shards, then ask all their nodes. Raises CliFailure.
 
     `own` is the status of that node's shard, if the caller has it already.
     """
-    ask = partial(_ask_state, password=password, user=user)
-    own = own or await ask_cluster(address, password=password, user=user)
+    ask = partial(_ask_state, login=login)
+    own = own or await ask_cluster(address, login=login)
 
     def address_of(node: NodeSummary) -> Address:
         host, port, _ = parse_address(node.address, for_clients=True)
@@ -56,7 +54,7 @@ async def ask_overview(
     async def ask_shard(shard: ShardState) -> None:
         if shard.number not in groups:
             addresses = [Address(*node, address.tls) for node in shard.nodes]
-            reports, refusals = await ask_group(addresses, password=password, user=user, tls=address.tls)
+            reports, refusals = await ask_group(addresses, login=login, tls=address.tls)
             groups[shard.number] = judge_shard(shard, reports, refusals)
         group = groups[shard.number]
         if group.serves_reads:
@@ -68,9 +66,9 @@ async def ask_overview(
     return overview_of(view, groups, answers)
 
 
-async def _ask_state(address: Address, *, password: str, user: str) -> ClusterView:
+async def _ask_state(address: Address, *, login: Login) -> ClusterView:
     request = encode_request("RAFT", "SHARDS")
-    (reply,) = await ask_once(address, request, password=password, user=user, seconds_max=ANSWER_SECONDS_MAX)
+    (reply,) = await ask_once(address, request, login=login, seconds_max=ANSWER_SECONDS_MAX)
     if isinstance(reply, str):
         return json.decode(reply, type=ClusterView)
     if str(reply) in (NOT_SHARDED.text, NO_TABLE.text, TABLE_DAMAGED.text) or repair_reason_in(str(reply)):

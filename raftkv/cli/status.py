@@ -15,6 +15,7 @@ from rich.table import Table
 
 from raftkv.cli.client import (
     Address,
+    Login,
     NodeUnavailable,
     PasswordRefused,
     TooManyClients,
@@ -42,20 +43,19 @@ _REFUSALS: dict[type[BaseException], Refusal] = {
 }
 
 
-async def ask_cluster(address: Address, *, password: str = "", user: str = "default") -> GroupStatus:
+async def ask_cluster(address: Address, *, login: Login) -> GroupStatus:
     """Ask the node at `address`, and then the other members. Raises NodeUnavailable if the first one fails.
 
-    All nodes have the same `password`. "" means that none was given.
+    All nodes are asked with the same `login`.
     """
-    first = await ask_node(address, password=password, user=user)
-    return judge(*await ask_group([], password=password, user=user, tls=address.tls, first=first))
+    first = await ask_node(address, login=login)
+    return judge(*await ask_group([], login=login, tls=address.tls, first=first))
 
 
 async def ask_group(
     addresses: Iterable[Address],
     *,
-    password: str,
-    user: str = "default",
+    login: Login,
     tls: SSLContext | None = None,
     first: NodeReport | None = None,
 ) -> tuple[list[NodeReport], dict[str, Refusal]]:
@@ -68,7 +68,7 @@ async def ask_group(
     asked: set[Address] = set()
     pending = list(addresses)
     while True:
-        questions = (ask_node(address, password=password, user=user) for address in pending)
+        questions = (ask_node(address, login=login) for address in pending)
         replies = await asyncio.gather(*questions, return_exceptions=True)
         for address, reply in zip(pending, replies, strict=True):
             if isinstance(reply, NodeReport):
@@ -86,11 +86,9 @@ async def ask_group(
             return reports, refusals
 
 
-async def ask_node(address: Address, *, password: str = "", user: str = "default") -> NodeReport:
+async def ask_node(address: Address, *, login: Login) -> NodeReport:
     """Ask one node for its report. Raises NodeUnavailable."""
-    (reply,) = await ask_once(
-        address, b"RAFT INFO JSON\r\n", password=password, user=user, seconds_max=ANSWER_SECONDS_MAX
-    )
+    (reply,) = await ask_once(address, b"RAFT INFO JSON\r\n", login=login, seconds_max=ANSWER_SECONDS_MAX)
     try:
         return msgspec.json.decode(str(reply), type=NodeReport)
     except msgspec.DecodeError as failure:

@@ -10,15 +10,15 @@ from typing import Any
 
 from rich.console import Console
 
-from raftkv.cli.client import Address
+from raftkv.cli.client import Address, Login
 from raftkv.cli.status import address_lines, ask_cluster, releases, table_of, usage_table_of
 
 _STYLES = {"ok": "bold green", "degraded": "bold yellow", "failed": "bold red"}
 
 
-def run_status(address: Address, *, password: str, user: str, is_json: bool) -> bool:
+def run_status(address: Address, *, login: Login, is_json: bool) -> bool:
     """Print the status. Return True if the cluster serves all reads and writes. Raises CliFailure."""
-    group = asyncio.run(ask_cluster(address, password=password, user=user))
+    group = asyncio.run(ask_cluster(address, login=login))
     fields = asdict(group)
     if group.shard:
         # These import much of the server, which takes a while.
@@ -26,7 +26,7 @@ def run_status(address: Address, *, password: str, user: str, is_json: bool) -> 
         from raftkv.server.shards.overview import sharded_status, without_table
 
         try:
-            overview = asyncio.run(ask_overview(address, group, password=password, user=user))
+            overview = asyncio.run(ask_overview(address, group, login=login))
         except NotSharded as failure:
             overview = without_table(group, repair_reason=failure.repair_reason)
         fields = sharded_status(group, overview)

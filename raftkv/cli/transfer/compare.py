@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 
 import hiredis
 
-from raftkv.cli.client import Address, CliFailure, NodeClient, as_map, info_fields, quoted
+from raftkv.cli.client import Address, CliFailure, Login, NodeClient, as_map, info_fields, quoted
 from raftkv.cli.inspect import progress_bar
 from raftkv.cli.transfer.differences import (
     PAGE_BYTES,
@@ -45,10 +45,10 @@ _SHOWN_COUNT_MAX: Final = 100
 _ERRORS_OF_KEYS: Final = ("WRONGTYPE", "NOGROUP", "ERR no such key", "Existing key has wrong Redis type")
 
 
-def run_compare(source: Source, node: Address, *, password: str, user: str) -> bool:
+def run_compare(source: Source, node: Address, *, login: Login) -> bool:
     """Print the differences and a verdict. Return True if there are none. Raises CliFailure."""
     with progress_bar() as on_progress:
-        comparison = _Comparison(password, user, on_progress)
+        comparison = _Comparison(login, on_progress)
         asyncio.run(comparison.run(source, node))
     for line in comparison.shown:
         sys.stdout.write(f"{line}\n")
@@ -146,9 +146,8 @@ class _Master(_Server):
 class _Comparison:
     """One run of the comparison, and its results."""
 
-    def __init__(self, password: str, user: str, on_progress: OnProgress) -> None:
-        self._password = password
-        self._user = user
+    def __init__(self, login: Login, on_progress: OnProgress) -> None:
+        self._login = login
         self._on_progress = on_progress
         self._db = 0
         self.keys_count = 0
@@ -169,7 +168,7 @@ class _Comparison:
             shards = await _shards_of(given, node)
             targets = []
             for shard in shards:
-                address = await reachable_node(shard, password=self._password, user=self._user)
+                address = await reachable_node(shard, login=self._login)
                 targets.append(target := self._server_at(address, shard.slots))
                 stack.callback(target.client.close)
                 await target.ask([(b"READONLY",)])  # so that a follower answers on its cluster port
@@ -195,7 +194,7 @@ class _Comparison:
                 raise CliFailure("slots have moved in raftkv meanwhile; compare when that is over")
 
     def _server_at(self, address: Address, slots: SlotRanges) -> _Server:
-        client = NodeClient(address, password=self._password, user=self._user, encoding=None)
+        client = NodeClient(address, login=self._login, encoding=None)
         return _Server(client, str(address), [range(*each) for each in slots])
 
     def _report(self, difference: str) -> None:

@@ -24,7 +24,7 @@ from typing import Any, BinaryIO, Final
 import hiredis
 
 from raftkv.cli.backup_set import opened_shard, read_shards
-from raftkv.cli.client import Address, CliFailure, NodeClient, encode_request
+from raftkv.cli.client import Address, CliFailure, Login, NodeClient, encode_request
 from raftkv.cli.inspect import progress_bar
 from raftkv.cli.transfer.rdb_reader import Limits, RdbReader
 from raftkv.cli.transfer.shards import (
@@ -153,12 +153,12 @@ def _warn(text: str) -> None:
     sys.stderr.write(f"raftkv: warning: {text}\n")
 
 
-def export_node(node: Address, target: Path, loader: Loader, *, password: str, user: str) -> None:
+def export_node(node: Address, target: Path, loader: Loader, *, login: Login) -> None:
     """Export the data of a running cluster. Raises CliFailure."""
     request = encode_request("REPLCONF", "export", loader)
 
     async def find_shards() -> list[Shard]:
-        with contextlib.closing(NodeClient(node, password=password, user=user, encoding=None)) as client:
+        with contextlib.closing(NodeClient(node, login=login, encoding=None)) as client:
             reply, shards = await client.ask(
                 request, encode_request(*ASK_SHARDS), seconds_max=_ANSWER_SECONDS_MAX
             )
@@ -167,8 +167,8 @@ def export_node(node: Address, target: Path, loader: Loader, *, password: str, u
         return shards_in(shards, node)
 
     async def download(shard: Shard, output: _Output, own: _ShardFile) -> None:
-        address = await reachable_node(shard, password=password, user=user)
-        with contextlib.closing(NodeClient(address, password=password, user=user)) as client:
+        address = await reachable_node(shard, login=login)
+        with contextlib.closing(NodeClient(address, login=login)) as client:
             await client.ask(request, seconds_max=_ANSWER_SECONDS_MAX)
             reader, writer = client.detach()
         try:

@@ -25,7 +25,7 @@ from itertools import starmap
 from pathlib import Path
 from typing import Any, BinaryIO, Final, TypeVar
 
-from raftkv.cli.client import Address, CliFailure, ConnectionBroken, info_fields, quoted
+from raftkv.cli.client import Address, CliFailure, ConnectionBroken, Login, info_fields, quoted
 from raftkv.cli.transfer.batches import (
     MustStartOver,
     Step,
@@ -85,15 +85,14 @@ def run(
     work: Callable[[Target | None], Coroutine[Any, Any, _Item]],
     address: Address | None,
     *,
-    password: str,
-    user: str,
+    login: Login,
 ) -> _Item:
     """Run `work` with the cluster at `address`, if there is one. Raises CliFailure, OSError."""
 
     async def connected() -> _Item:
         if address is None:
             return await work(None)
-        with contextlib.closing(await Target.connect(address, password=password, user=user)) as target:
+        with contextlib.closing(await Target.connect(address, login=login)) as target:
             return await work(target)
 
     return asyncio.run(connected())

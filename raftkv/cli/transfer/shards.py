@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from msgspec import DecodeError, json
 
-from raftkv.cli.client import Address, CliFailure, ConnectionBroken, NodeClient, encode_request
+from raftkv.cli.client import Address, CliFailure, ConnectionBroken, Login, NodeClient, encode_request
 from raftkv.cli.transfer.batches import Step
 from raftkv.cli.transfer.rdb_reader import Command
 from raftkv.server.command_table import keys_of
@@ -69,13 +69,13 @@ def shards_in(reply: object, asked: Address) -> list[Shard]:
     return shards
 
 
-async def reachable_node(shard: Shard, *, password: str, user: str) -> Address:
+async def reachable_node(shard: Shard, *, login: Login) -> Address:
     """Return the first node of a shard that answers. Raises CliFailure."""
     if shard.number == NO_SHARD:  # its only node has answered already
         return shard.nodes[0]
     failures = []
     for node in shard.nodes:
-        with contextlib.closing(NodeClient(node, password=password, user=user)) as client:
+        with contextlib.closing(NodeClient(node, login=login)) as client:
             try:
                 await client.ask(encode_request("PING"), seconds_max=_ANSWER_SECONDS_MAX)
             except ConnectionBroken as failure:

@@ -17,7 +17,15 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 import hiredis
 
-from raftkv.cli.client import Address, CliFailure, NodeClient, PasswordRefused, encode_request, info_fields
+from raftkv.cli.client import (
+    Address,
+    CliFailure,
+    Login,
+    NodeClient,
+    PasswordRefused,
+    encode_request,
+    info_fields,
+)
 from raftkv.cli.options import SOURCE_PASSWORD_VARIABLE, client_context
 from raftkv.engine.config.settings import ConfigError
 
@@ -92,7 +100,7 @@ class SourceClient(NodeClient):
     tls_hint = "use rediss://"
 
     def __init__(self, source: Source) -> None:
-        super().__init__(source.address, password=source.password, user=source.user, encoding=None)
+        super().__init__(source.address, login=Login(source.user, source.password), encoding=None)
         self.source = source
 
     async def ask(self, *requests: bytes, seconds_max: float = ANSWER_SECONDS_MAX) -> list[Any]:

@@ -29,6 +29,7 @@ from raftkv.cli.client import (
     Address,
     CliFailure,
     ConnectionBroken,
+    Login,
     NodeClient,
     NodeUnavailable,
     as_map,
@@ -132,10 +133,9 @@ class PositionMoved(Exception):
 class ShardClient:
     """A client of one Raft group, for one task at a time. It stays with the first node until that fails."""
 
-    def __init__(self, addresses: Sequence[Address], *, password: str, user: str) -> None:
+    def __init__(self, addresses: Sequence[Address], *, login: Login) -> None:
         """With one address, the first failure is final, until `connect` has returned."""
-        self._user = user
-        self._password = password
+        self._login = login
         self._given = addresses[0]
         #: The current address comes first.
         self._addresses = list(addresses)
@@ -144,11 +144,11 @@ class ShardClient:
         self.trouble = ""
 
     def _new_client(self) -> NodeClient:
-        return NodeClient(self._addresses[0], password=self._password, user=self._user, encoding=None)
+        return NodeClient(self._addresses[0], login=self._login, encoding=None)
 
     def another(self) -> ShardClient:
         """Return a client of the same group, with a connection of its own."""
-        return ShardClient(self._addresses, password=self._password, user=self._user)
+        return ShardClient(self._addresses, login=self._login)
 
     async def connect(self) -> None:
         """Learn the members. Raises NodeUnavailable if the given node can't be reached."""
@@ -222,20 +222,20 @@ class Target:
         self._shards = shards
 
     @classmethod
-    async def connect(cls, address: Address, *, password: str, user: str) -> Target:
+    async def connect(cls, address: Address, *, login: Login) -> Target:
         """Find the shards. Raises NodeUnavailable if the given node can't be reached."""
-        with contextlib.closing(ShardClient([address], password=password, user=user)) as given:
+        with contextlib.closing(ShardClient([address], login=login)) as given:
             await given.connect()
             shards = await given.shards()
         clients = {}
         for shard in shards:
-            node = await reachable_node(shard, password=password, user=user)
+            node = await reachable_node(shard, login=login)
             clients[shard.number] = (
                 given.another()
                 if shard.number == NO_SHARD
-                else ShardClient([node, *shard.nodes], password=password, user=user)
+                else ShardClient([node, *shard.nodes], login=login)
             )
-        return cls(clients, user, shards)
+        return cls(clients, login.user, shards)
 
     def another(self) -> Target:
         """Return a client of the same cluster, with connections of its own."""

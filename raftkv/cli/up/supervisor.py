@@ -23,7 +23,7 @@ from rich.console import Console, Group
 from rich.live import Live
 
 from raftkv.cli import moves
-from raftkv.cli.client import Address, CliFailure
+from raftkv.cli.client import Address, CliFailure, Login
 from raftkv.cli.leader import Leader
 from raftkv.cli.status import ask_group, changes, table_of
 from raftkv.cli.up.directory import DEFAULT_PORT, HOST, TLS_PORTS, ClusterDir, ClusterShape, continued_shape
@@ -75,7 +75,7 @@ class Supervisor:
         """`config` is that of any node. Raises ConfigError if its password file can't be read."""
         self._directory = directory
         self._config = config
-        self._password = config.requirepass or read_password(config.requirepass_file)
+        self._login = Login(password=config.requirepass or read_password(config.requirepass_file))
         self._screen = screen
         self._stop_requests = 0
         self._stop = asyncio.Event()
@@ -153,7 +153,7 @@ class Supervisor:
 
     async def _ask_group(self, addresses: Mapping[int, Address]) -> GroupStatus:
         """Return the status of a group, with a row for exactly these nodes."""
-        reports, refusals = await ask_group(addresses.values(), password=self._password)
+        reports, refusals = await ask_group(addresses.values(), login=self._login)
         status = judge(reports, refusals)
         known = {node.id: node for node in status.nodes}
         nodes = []
@@ -172,7 +172,7 @@ class Supervisor:
         if not shape.shards:
             return True
         if not shape.began_unsharded and not directory.spread_path.exists():
-            cluster = moves.Cluster(self._addresses[node_id], self._password, timeout_seconds=_SPREAD_SECONDS)
+            cluster = moves.Cluster(self._addresses[node_id], self._login, timeout_seconds=_SPREAD_SECONDS)
             try:
                 await moves.spread(cluster, shape.shards)
             except CliFailure as failure:
@@ -211,7 +211,7 @@ class Supervisor:
 
     async def _shards_at(self, node_id: int) -> ClusterView | None:
         """Return the shards as a node sees them. None if it does not answer, or is not a shard yet."""
-        node = Leader(self._addresses[node_id], password=self._password, timeout_seconds=_ANSWER_SECONDS)
+        node = Leader(self._addresses[node_id], login=self._login, timeout_seconds=_ANSWER_SECONDS)
         with contextlib.suppress(CliFailure):
             if isinstance(reply := await node.say("RAFT", "SHARDS"), str):
                 return json.decode(reply, type=ClusterView)

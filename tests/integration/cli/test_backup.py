@@ -5,13 +5,14 @@ from __future__ import annotations
 import socket
 import threading
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from raftkv.cli import backup
 from raftkv.cli.backup import back_up_any, run_backup, run_verify
-from raftkv.cli.client import Address, CliFailure, ConnectionBroken, NodeUnavailable
+from raftkv.cli.client import Address, CliFailure, ConnectionBroken, Login, NodeUnavailable
 from raftkv.cli.options import address_of
 from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.storage.errors import SnapshotRefused
@@ -23,6 +24,9 @@ from tests.support.wire import Decoder, bulk
 from tests.unit.engine.storage.states import snapshot_at
 
 ID = b"1234"
+
+
+back_up = partial(run_backup, login=Login())
 
 
 class Node:
@@ -111,17 +115,17 @@ def test_a_node_without_a_leader_is_waited_for_or_has_to_be_asked_for_old_data(
 ) -> None:
     """An election takes a second or two. A removed node never hears from a leader again."""
     node.refusals_left = 3
-    run_backup(node.place, tmp_path / "backup")
+    back_up(node.place, tmp_path / "backup")
     node.refusals_left = 100
     with pytest.raises(CliFailure, match="answers: CLUSTERDOWN no leader; use --stale to back it up anyway"):
-        run_backup(node.place, tmp_path / "other")
-    run_backup(node.place, tmp_path / "other", may_be_stale=True)
+        back_up(node.place, tmp_path / "other")
+    back_up(node.place, tmp_path / "other", may_be_stale=True)
 
 
 def test_backup_is_fetched_verified_and_let_go(node: Node, tmp_path: Path) -> None:
     """Each chunk is requested once."""
     target = tmp_path / "backup"
-    run_backup(node.place, target)
+    back_up(node.place, target)
     assert len(node.reads) == len(set(node.reads)) > 3
     assert node.ended == [[ID, b"COMPLETE"]]
     assert run_verify(target) == 0
@@ -136,7 +140,7 @@ def test_download_goes_on_over_another_connection(node: Node, tmp_path: Path) ->
         return data
 
     node.spoil = break_off
-    run_backup(node.place, tmp_path / "backup")
+    back_up(node.place, tmp_path / "backup")
     assert len(node.reads) == len(set(node.reads)) + 2
     assert run_verify(tmp_path / "backup") == 0
 
@@ -152,12 +156,12 @@ def test_node_that_is_gone_leaves_what_has_come(node: Node, tmp_path: Path) -> N
     node.spoil = break_off
     target = tmp_path / "backup"
     with pytest.raises(ConnectionBroken):
-        run_backup(node.place, target)
+        back_up(node.place, target)
     assert not target.exists()
     first = set(node.reads[:3])
     node.reads.clear()
     node.spoil = lambda data: data
-    run_backup(node.place, target)
+    back_up(node.place, target)
     assert not first & set(node.reads)
     assert run_verify(target) == 0
 
@@ -165,7 +169,7 @@ def test_node_that_is_gone_leaves_what_has_come(node: Node, tmp_path: Path) -> N
 def test_damaged_file_is_fetched_once_more(node: Node, tmp_path: Path) -> None:
     """The digest detects the damage. A damaged backup never gets its final name."""
     node.spoil = lambda data: bytes((data[0] ^ 1,)) + data[1:] if len(node.reads) == 4 else data
-    run_backup(node.place, tmp_path / "backup")
+    back_up(node.place, tmp_path / "backup")
     assert run_verify(tmp_path / "backup") == 0
 
 
@@ -173,7 +177,7 @@ def test_file_that_is_damaged_at_its_source_makes_no_backup(node: Node, tmp_path
     """The command gives up after some attempts."""
     node.spoil = lambda data: bytes((data[0] ^ 1,)) + data[1:]
     with pytest.raises(SnapshotRefused, match="files arrived damaged"):
-        run_backup(node.place, tmp_path / "backup")
+        back_up(node.place, tmp_path / "backup")
     assert node.ended == [[ID]]
     assert not (tmp_path / "backup").exists()
 
@@ -185,16 +189,16 @@ def test_answer_of_another_length_makes_no_backup(
     """Replies of a wrong length or type."""
     node.spoil = spoil
     with pytest.raises(CliFailure, match=r"did not send the requested|sent an invalid backup"):
-        run_backup(node.place, tmp_path / "backup")
+        back_up(node.place, tmp_path / "backup")
 
 
 def test_existing_target_is_left_alone(node: Node, tmp_path: Path) -> None:
     """It could be the last good backup."""
     (tmp_path / "backup").write_text("mine")
     with pytest.raises(CliFailure, match="already exists"):
-        run_backup(node.place, tmp_path / "backup")
+        back_up(node.place, tmp_path / "backup")
     with pytest.raises(CliFailure, match="does not exist"):
-        run_backup(node.place, tmp_path / "nowhere" / "backup")
+        back_up(node.place, tmp_path / "nowhere" / "backup")
     assert node.connections_count == 0
 
 
@@ -212,7 +216,7 @@ def test_node_that_can_not_be_reached_is_named(tmp_path: Path) -> None:
 def test_what_can_be_no_host_name_is_told(tmp_path: Path, host: str) -> None:
     """As raftkv status."""
     with pytest.raises(NodeUnavailable, match=r"can't be reached: .* is not a host name"):
-        run_backup(Address(host, 1), tmp_path / "b")
+        back_up(Address(host, 1), tmp_path / "b")
 
 
 def test_what_is_no_node_is_refused(tmp_path: Path) -> None:
@@ -228,7 +232,7 @@ def test_what_is_no_node_is_refused(tmp_path: Path) -> None:
         thread = threading.Thread(target=answer)
         thread.start()
         with pytest.raises(NodeUnavailable, match="does not speak Redis's protocol"):
-            run_backup(Address("127.0.0.1", listener.getsockname()[1]), tmp_path / "b")
+            back_up(Address("127.0.0.1", listener.getsockname()[1]), tmp_path / "b")
         thread.join()
 
 
@@ -260,16 +264,16 @@ def test_next_node_is_tried_and_only_a_new_backup_deletes_an_old_one(
 ) -> None:
     """With --keep 1. Nodes behind the first one that works are not asked."""
     old, gone = tmp_path / "raftkv-19700101T000000Z", Address("127.0.0.1", 1)
-    run_backup(node.place, old)
+    back_up(node.place, old)
     with pytest.raises(ConnectionBroken):
-        back_up_any([gone, gone], tmp_path, 1, run_backup)
+        back_up_any([gone, gone], tmp_path, 1, back_up)
     assert list(tmp_path.glob("raftkv-*")) == [old]
     capsys.readouterr()
-    back_up_any([gone, node.place, gone], tmp_path, 1, run_backup)
+    back_up_any([gone, node.place, gone], tmp_path, 1, back_up)
     told = capsys.readouterr()
     assert told.err == "raftkv: 127.0.0.1:1 can't be reached: Connection refused; trying the next node\n"
     assert told.out.endswith(f"{old}: deleted\n")
     (new,) = tmp_path.glob("raftkv-*")
     assert run_verify(new) == 0
     with pytest.raises(CliFailure, match="does not exist"):
-        back_up_any([node.place], tmp_path / "not-mounted", 1, run_backup)
+        back_up_any([node.place], tmp_path / "not-mounted", 1, back_up)

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from raftkv.cli.client import Address, CliFailure, NodeUnavailable
+from raftkv.cli.client import Address, CliFailure, Login, NodeUnavailable
 from raftkv.cli.leader import Leader, MemberRow, add, remove, shown_progress, table_of, transfer
 from raftkv.server.resp.replies import Error, Reply, encode
 from tests.integration.cli.command import raftkv
@@ -83,7 +83,7 @@ class FakeMember:
 
 def leader_at(member: FakeMember, *, timeout_seconds: float = 10) -> Leader:
     """Return a client for the leader, beginning at this member."""
-    return Leader(Address("127.0.0.1", member.port), password="", timeout_seconds=timeout_seconds)
+    return Leader(Address("127.0.0.1", member.port), login=Login(), timeout_seconds=timeout_seconds)
 
 
 def two_members() -> tuple[FakeMember, FakeMember]:
@@ -378,7 +378,7 @@ def test_a_node_that_is_not_there_ends_with_code_1(tmp_path: Path) -> None:
 def test_what_can_be_no_host_name_is_told(host: str) -> None:
     """As raftkv status."""
     with pytest.raises(NodeUnavailable, match=r"can't be reached: .* is not a host name"):
-        asyncio.run(Leader(Address(host, 1), password="", timeout_seconds=1).members())
+        asyncio.run(Leader(Address(host, 1), login=Login(), timeout_seconds=1).members())
 
 
 def test_bytes_of_an_address_that_are_no_text_are_left_to_the_node() -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.client import Address, NodeUnavailable, PasswordRefused
+from raftkv.cli.client import Address, Login, NodeUnavailable, PasswordRefused
 from raftkv.cli.options import given_password
 from raftkv.cli.status import ask_cluster, changes, table_of
 from raftkv.engine.config.settings import ConfigError
@@ -65,7 +65,7 @@ def look_at(passwords: Mapping[int, bytes], password: str) -> GroupStatus:
 
     async def ask() -> GroupStatus:
         async with guarded(passwords, places):
-            return await ask_cluster(places[1], password=password)
+            return await ask_cluster(places[1], login=Login(password=password))
 
     return asyncio.run(ask())
 
