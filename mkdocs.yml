@@ -20,6 +20,7 @@ nav:
       - start/grow.md
   - Use:
       - use/guarantees.md
+      - use/recipes.md
       - use/differences.md
       - use/applications.md
       - use/shards.md
