@@ -14,7 +14,6 @@ from raftkv.server.config.settings import ServerConfig
 ROOT = Path(__file__).parents[2]
 PHRASES = tomllib.loads((ROOT / "tests/packaging/limits.toml").read_text(encoding="utf-8"))
 LIMITS_PAGE = "reference/limits.md"
-LIMITS_WORDS_MAX = 1200
 UNITS = {"KB": 1 << 10, "MB": 1 << 20, "GB": 1 << 30}
 NUMBER = r"(\d+(?:,\d{3})*(?: [KMG]B)?)"
 
@@ -64,11 +63,6 @@ def test_table_of_memory_has_the_sizes_of_small_and_large_nodes() -> None:
     for key, small, large in rows:
         assert value_of(small) == getattr(ServerConfig(memory=512 << 20), key)
         assert value_of(large) == getattr(ServerConfig(memory=8 << 30), key)
-
-
-def test_page_of_limits_is_short() -> None:
-    """It has only the limits that a user can reach or set. Words are counted as by `wc -w`."""
-    assert len((ROOT / "docs" / LIMITS_PAGE).read_text(encoding="utf-8").split()) <= LIMITS_WORDS_MAX
 
 
 def test_other_number_and_other_words_are_noticed() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Sequence
 from copy import deepcopy
 
@@ -63,11 +64,11 @@ def test_batches_and_payloads_are_read_back_as_they_were_written(
 def test_what_is_no_payload_is_a_corrupt_entry(garbage: bytes, payload: Payload, cut: int) -> None:
     """Contract: the only exception is CorruptEntry."""
     encoded = encode_payload(payload)
-    for data in (garbage, encoded[:-cut], encoded + garbage):
-        try:
+    for data in (encoded[:-cut], encoded + b"\0" + garbage):
+        with pytest.raises(CorruptEntry):
             decode_payload(data)
-        except CorruptEntry:
-            continue
+    with contextlib.suppress(CorruptEntry):  # random bytes may be a valid payload
+        decode_payload(garbage)
 
 
 def test_payload_with_later_fields_is_read() -> None:
