@@ -533,6 +533,37 @@ def three_nodes(**settings: Any) -> Cluster:
     return cluster
 
 
+def node_of_three(node_id: int = 1, *, leader_id: int = 1) -> Node:
+    """Return one node of a new cluster of three."""
+    cluster = Cluster(3)
+    cluster.elect(leader_id)
+    return cluster[node_id]
+
+
+def node_without_leader() -> Node:
+    """Return node 2 of three. It is cut off from the others, and has given up on its leader, node 3."""
+    node = node_of_three(2, leader_id=3)
+    node.cluster.isolate(2)
+    node.cluster.run_until(lambda: not node.group.leader_id)
+    return node
+
+
+def with_learners() -> Cluster:
+    """Return three voters, the learner 4, and node 5, which is to replace node 3 but is not heard."""
+    cluster = three_nodes()
+    cluster.tell_addresses()
+    client = cluster[1].connect()
+    cluster.add_newcomer(7004)
+    client.send("RAFT ADD LEARNER 127.0.0.1 7004")
+    cluster.run_until(client.replies)
+    cluster.cut.add((5, 1))
+    cluster.add_newcomer(7005, nonce=b"another new one!")
+    client.send("RAFT REPLACE 3 127.0.0.1 7005")
+    cluster.run_until(client.replies)
+    cluster.run(200)
+    return cluster
+
+
 def cut_entries(monkeypatch: pytest.MonkeyPatch, size_bytes: int = 0) -> None:
     """End each entry with the command that brings it to this size. A changed row counts about 300 bytes."""
     monkeypatch.setattr(runner, "FULL_ENTRY_BYTES", size_bytes)

@@ -11,7 +11,8 @@ from raftkv.server.command_table import SPELLINGS_MAX, CommandSpec, CommandTable
 from raftkv.server.commands.specs import docs_of, read_docs
 from raftkv.server.resp.replies import CommandError, Reply
 from raftkv.server.server import build_table
-from tests.unit.server.commands.fake_node import TABLE
+
+TABLE = build_table()
 
 
 def spec_of(name: bytes, *, arity: int = 1, **fields: object) -> CommandSpec:

@@ -10,6 +10,7 @@ from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.sizes import size_of
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, Reply, Verbatim
 from raftkv.server.session.session import Session
+from raftkv.server.status import ProcessStatus
 
 #: MEMORY DOCTOR does not examine a process that uses less memory.
 _LITTLE_BYTES = 128 << 20
@@ -21,11 +22,13 @@ _PEAK_FACTOR_MAX = 1.5
 
 
 def on_stats(session: Session, _args: list[bytes]) -> Reply:
-    """Return the figures that have a counterpart in Redis, under Redis's names."""
     node = session.node
-    process = node.process()
-    pending_bytes = node.client_buffers.total_bytes
     keys_count = sum(count.keys for count in node.keyspace.counts_by_db().values())
+    return memory_stats(node.process(), pending_bytes=node.client_buffers.total_bytes, keys_count=keys_count)
+
+
+def memory_stats(process: ProcessStatus, *, pending_bytes: int, keys_count: int) -> dict[bytes, Reply]:
+    """Return the figures that Redis also has, by its names. The clients' buffers hold `pending_bytes`."""
     overhead_bytes = process.memory_startup_bytes + pending_bytes
     grown_bytes = max(0, process.memory_bytes - process.memory_startup_bytes)
     return {
@@ -44,18 +47,21 @@ def on_stats(session: Session, _args: list[bytes]) -> Reply:
 
 
 def on_doctor(session: Session, _args: list[bytes]) -> Reply:
-    """Return what is wrong with this node's memory use, with advice."""
     node = session.node
-    process = node.process()
-    config = node.settings.config
-    if process.memory_bytes < _LITTLE_BYTES:
-        return Verbatim(b"This node uses little memory, so there is nothing to report.\n")
     pending_bytes = node.client_buffers.total_bytes
+    text = diagnose(node.process(), pending_bytes=pending_bytes, budget_bytes=node.settings.config.memory)
+    return Verbatim(f"{text}\n".encode())
+
+
+def diagnose(process: ProcessStatus, *, pending_bytes: int, budget_bytes: int) -> str:
+    """Return what is wrong with a node's memory use, with advice. `budget_bytes` is the setting `memory`."""
+    if process.memory_bytes < _LITTLE_BYTES:
+        return "This node uses little memory, so there is nothing to report."
     found = []
     if process.memory_bytes > _SHARE_MAX * process.memory_total_bytes:
         found.append(
             "The process uses most of the machine's memory. Lower the setting memory, which is "
-            f"{config.memory} bytes. Cached keys use {process.cache_bytes}."
+            f"{budget_bytes} bytes. Cached keys use {process.cache_bytes}."
         )
     if process.memory_peak_bytes > _PEAK_FACTOR_MAX * process.memory_bytes:
         found.append(
@@ -68,8 +74,7 @@ def on_doctor(session: Session, _args: list[bytes]) -> Reply:
             f"Requests and replies of clients use {pending_bytes} bytes. "
             "CLIENT LIST shows the amount for each client (qbuf, omem)."
         )
-    text = "\n".join(f"- {each}" for each in found) or "This node's memory use is normal."
-    return Verbatim(f"{text}\n".encode())
+    return "\n".join(f"- {each}" for each in found) or "This node's memory use is normal."
 
 
 def on_malloc_stats(_session: Session, _args: list[bytes]) -> Reply:

@@ -19,8 +19,7 @@ from raftkv.engine.group.pending import (
 from raftkv.raft.types import EntryId
 from raftkv.server.executor.waiting_read import WaitingRead
 from raftkv.server.resp.replies import OK, Reply
-from raftkv.server.session.session import Session
-from tests.unit.server.commands.fake_node import FakeNode
+from tests.support.driven.sessions import open_session
 
 
 class Sink:
@@ -28,7 +27,7 @@ class Sink:
 
     def __init__(self, client_id: int = 1) -> None:
         self.client_id = client_id
-        self.session = Session(1, FakeNode())
+        self.session = open_session()
         self.told: list[object] = []
         self.replies: list[Reply] = []
         self.on_told: Callable[[], object] = lambda: None

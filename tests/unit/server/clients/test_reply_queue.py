@@ -10,12 +10,17 @@ from hypothesis import strategies as st
 
 from raftkv.server.clients.reply_queue import ReplyQueue
 from raftkv.server.session.session import Session
-from tests.unit.server.commands.fake_node import FakeNode
+from tests.support.driven.sessions import open_session
 
 
-def test_nothing_is_taken_before_the_first_reply_is_known() -> None:
+@pytest.fixture(scope="module")
+def session() -> Session:
+    return open_session()
+
+
+def test_nothing_is_taken_before_the_first_reply_is_known(session: Session) -> None:
     """A reply never overtakes an earlier one."""
-    pipeline = ReplyQueue(Session(1, FakeNode()), lambda _: None)
+    pipeline = ReplyQueue(session, lambda _: None)
     first, second = pipeline.reserve(), pipeline.reserve()
     pipeline.fill(second, [b"b"])
     assert pipeline.take() is None
@@ -29,9 +34,9 @@ def test_nothing_is_taken_before_the_first_reply_is_known() -> None:
     assert pipeline.buffered_bytes == 0
 
 
-def test_a_run_is_filled_in_one_piece_or_in_several() -> None:
+def test_a_run_is_filled_in_one_piece_or_in_several(session: Session) -> None:
     """The replies of a batch arrive together, but one may be delayed."""
-    pipeline = ReplyQueue(Session(1, FakeNode()), lambda _: None)
+    pipeline = ReplyQueue(session, lambda _: None)
     first = pipeline.reserve(4)
     pipeline.fill(first + 3, [b"d"])
     pipeline.fill(first, [b"a", b"b"])
@@ -40,9 +45,9 @@ def test_a_run_is_filled_in_one_piece_or_in_several() -> None:
     assert pipeline.take() == b"cd"
 
 
-def test_an_empty_run_changes_nothing() -> None:
+def test_an_empty_run_changes_nothing(session: Session) -> None:
     """It must not hide the run that really begins at this slot."""
-    pipeline = ReplyQueue(Session(1, FakeNode()), lambda _: None)
+    pipeline = ReplyQueue(session, lambda _: None)
     first = pipeline.reserve(2)
     pipeline.fill(first + 1, [])
     pipeline.fill(first + 1, [b"b"])
@@ -51,9 +56,9 @@ def test_an_empty_run_changes_nothing() -> None:
     assert pipeline.take() == b"ab"
 
 
-def test_a_slot_gets_one_reply() -> None:
+def test_a_slot_gets_one_reply(session: Session) -> None:
     """A second one would shift all later replies."""
-    pipeline = ReplyQueue(Session(1, FakeNode()), lambda _: None)
+    pipeline = ReplyQueue(session, lambda _: None)
     pipeline.reserve(3)
     pipeline.fill(0, [b"a"])
     with pytest.raises(AssertionError, match="already sent"):
@@ -67,10 +72,10 @@ def test_a_slot_gets_one_reply() -> None:
 
 @given(st.lists(st.integers(1, 4), min_size=1, max_size=30), st.randoms(use_true_random=False), st.data())
 def test_whatever_order_replies_come_in_they_leave_in_order(
-    sizes: list[int], random: Random, data: st.DataObject
+    session: Session, sizes: list[int], random: Random, data: st.DataObject
 ) -> None:
     """Random orders of replies."""
-    pipeline = ReplyQueue(Session(1, FakeNode()), lambda _: None)
+    pipeline = ReplyQueue(session, lambda _: None)
     runs = [(pipeline.reserve(size), size) for size in sizes]
     random.shuffle(runs)
     taken = b""
@@ -84,8 +89,8 @@ def test_whatever_order_replies_come_in_they_leave_in_order(
     assert pipeline.pending == 0
 
 
-def test_replies_are_sent_at_once_only_if_no_others_are_pending() -> None:
-    replies = ReplyQueue(Session(1, FakeNode()), lambda _: None)
+def test_replies_are_sent_at_once_only_if_no_others_are_pending(session: Session) -> None:
+    replies = ReplyQueue(session, lambda _: None)
     assert replies.resolve(replies.reserve(2), [1, 2]) == b":1\r\n:2\r\n"
     first, second = replies.reserve(), replies.reserve(2)
     assert replies.resolve(second, [4, 5]) is None
@@ -93,9 +98,9 @@ def test_replies_are_sent_at_once_only_if_no_others_are_pending() -> None:
     assert (replies.pending, replies.take(), replies.reserve()) == (0, None, 5)
 
 
-def test_encoded_replies_are_sent_at_once_unless_others_come_first() -> None:
+def test_encoded_replies_are_sent_at_once_unless_others_come_first(session: Session) -> None:
     """Contract of `resolve_encoded`: the bytes of several replies."""
-    replies = ReplyQueue(Session(1, FakeNode()), lambda _: None)
+    replies = ReplyQueue(session, lambda _: None)
     assert replies.resolve_encoded(replies.reserve(2), 2, b"+a\r\n+b\r\n") == b"+a\r\n+b\r\n"
     slot = replies.reserve()
     assert replies.resolve_encoded(replies.reserve(2), 2, b"+d\r\n+e\r\n") is None

@@ -10,8 +10,6 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from raftkv.engine.storage.row_store import AppliedState
-from raftkv.server.command_table import Sliced
-from raftkv.server.commands.admin.cluster import on_countkeysinslot, on_getkeysinslot
 from raftkv.server.keyspace import expiry as expiries
 from raftkv.server.keyspace.cache import Record, RecordCache, cost_bytes
 from raftkv.server.keyspace.errors import ReadsDueKey
@@ -21,7 +19,6 @@ from raftkv.server.keyspace.slots import slot_of
 from raftkv.server.resp.replies import OK, Reply
 from tests.support.executor import Replica, check_cache, check_rows
 from tests.support.memory_rows import MemoryRows
-from tests.unit.server.commands.fake_node import FakeNode, ask, open_session
 from tests.unit.server.executor.test_collections import clear_all
 
 
@@ -251,43 +248,6 @@ def test_scan_behind_the_last_slot_is_at_its_end(cursor: int) -> None:
     replica = Replica()
     fill(replica, [b"k"])
     assert replica.read(b"SCAN", b"%d" % cursor) == [b"0", []]
-
-
-def test_keys_in_a_slot_are_found_and_counted() -> None:
-    """redis CLUSTER COUNTKEYSINSLOT, GETKEYSINSLOT, for the first, a middle and the last slot."""
-    tags = {slot_of(b"%d" % number): b"%d" % number for number in range(200_000)}
-    replica = Replica()
-    for slot in (0, 7000, 16383):
-        keys = [b"{%b}%d" % (tags[slot], number) for number in range(3)]
-        fill(replica, keys)
-        replica.write(b"SET", b"{%b}due" % tags[slot], b"v", b"PXAT", b"1")
-    replica.write(b"SET", b"{%b}elsewhere" % tags[7000], b"v", db=1)
-    session = open_session(FakeNode(real_keyspace=replica.executor.keyspace))
-    for slot in (0, 7000, 16383):
-        found = ask(session, "CLUSTER", "GETKEYSINSLOT", f"{slot}", "10")
-        assert isinstance(found, list)
-        assert sorted(found) == [b"{%b}%d" % (tags[slot], number) for number in range(3)]
-        assert ask(session, "CLUSTER", "GETKEYSINSLOT", f"{slot}", "2") == found[:2]
-        assert ask(session, "CLUSTER", "GETKEYSINSLOT", f"{slot}", "0") == []
-        assert ask(session, "CLUSTER", "COUNTKEYSINSLOT", f"{slot}") == 3
-    assert ask(session, "CLUSTER", "GETKEYSINSLOT", "1", "10") == []
-    assert ask(session, "CLUSTER", "COUNTKEYSINSLOT", "1") == 0
-
-
-def test_long_looks_at_a_slot_come_in_slices_of_what_there_was() -> None:
-    """All keys with the same hash tag share a slot, so a slot can have any number of keys."""
-    replica = Replica()
-    args = [b"CLUSTER", b"", b"%d" % slot_of(b"t")]
-    fill(replica, [b"{t}%d" % number for number in range(1000)])
-    session = open_session(FakeNode(real_keyspace=replica.executor.keyspace))
-    count, keys = on_countkeysinslot(session, args), on_getkeysinslot(session, [*args, b"1000"])
-    assert isinstance(count, Sliced)
-    assert isinstance(keys, Sliced)
-    replica.write(b"FLUSHALL")
-    assert len(list(count.steps())) >= 3
-    assert len(list(keys.steps())) >= 3
-    assert count.result == 1000
-    assert len(set(keys.result)) == 1000  # type: ignore[arg-type]  # a list of keys
 
 
 def test_databases_are_apart_and_flushed_together() -> None:

@@ -10,8 +10,8 @@ from raftkv.server.server import build_table
 from raftkv.server.session.session import Session
 from raftkv.server.stats import LatencyMonitor, Monitors, SlowLog
 from tests.support.clock import MILLISECOND, DrivenClock
+from tests.support.driven.sessions import open_session
 from tests.support.executor import Replica
-from tests.unit.server.commands.fake_node import FakeNode, open_session
 
 
 class Bench:
@@ -120,7 +120,7 @@ def test_a_long_read_takes_as_long_as_its_pieces() -> None:
 def test_clients_of_local_commands_are_named_and_secrets_kept() -> None:
     """redis SLOWLOG: address and name of the client. The arguments of AUTH are hidden."""
     bench = Bench(slowlog_slower_than_us=0)
-    session = open_session(FakeNode(commands=bench.table))
+    session = open_session()
     session.name = b"me"
     bench.local(session, b"AUTH", b"user", b"secret")
     bench.local(session, b"client", b"ID")
@@ -128,7 +128,7 @@ def test_clients_of_local_commands_are_named_and_secrets_kept() -> None:
     assert older.args == [b"AUTH", b"(redacted)", b"(redacted)"]
     assert (newest.args, newest.address, newest.client_name) == (
         [b"client", b"ID"],
-        "127.0.0.1:50000",
+        "127.0.0.1:50001",
         b"me",
     )
 
@@ -136,7 +136,7 @@ def test_clients_of_local_commands_are_named_and_secrets_kept() -> None:
 def test_refused_config_set_is_redacted() -> None:
     """The name of a secret setting may be mistyped."""
     bench = Bench(slowlog_slower_than_us=0)
-    bench.local(open_session(FakeNode(commands=bench.table)), b"CONFIG", b"SET", b"requirepas", b"sesame")
+    bench.local(open_session(), b"CONFIG", b"SET", b"requirepas", b"sesame")
     assert bench.slow_commands() == [[b"CONFIG", *[b"(redacted)"] * 3]]
 
 

@@ -1,4 +1,4 @@
-"""RAFT BACKUP: the accepted requests and their replies."""
+"""RAFT BACKUP: the refused requests. `tests.integration.test_backup` makes real backups."""
 
 from __future__ import annotations
 
@@ -6,19 +6,19 @@ import pytest
 
 from raftkv.engine.snapshots.backups import READ_BYTES_MAX
 from raftkv.server.resp.replies import NOT_AN_INTEGER, SYNTAX_ERROR, Error
-from tests.support.driven.cluster import single_node, three_nodes
+from tests.support.driven.cluster import (
+    node_without_leader,
+    single_node,
+)
 
 
 def test_a_node_without_a_leader_gives_no_backup_unless_it_may_be_stale() -> None:
     """The node could have been removed long ago. Daily backups of it would then all be the same."""
-    cluster = three_nodes()
-    cluster.isolate(3)
-    cluster.run_until(lambda: not cluster[3].server.status().has_leader)
-    refusal, begun = cluster[3].ask("RAFT BACKUP BEGIN", "RAFT BACKUP BEGIN stale")
-    assert str(refusal) == (
-        "CLUSTERDOWN this node has no contact to a leader, so its data may be old; use another node"
-    )
-    assert str(begun) == "ERR this node can't make backups"
+    replies = node_without_leader().ask("RAFT BACKUP BEGIN", "RAFT BACKUP BEGIN stale")
+    assert list(map(str, replies)) == [
+        "CLUSTERDOWN this node has no contact to a leader, so its data may be old; use another node",
+        "ERR this node can't make backups",
+    ]
 
 
 @pytest.mark.parametrize(
@@ -39,4 +39,4 @@ def test_a_node_without_a_leader_gives_no_backup_unless_it_may_be_stale() -> Non
 )
 def test_what_it_does_not_understand_is_refused(words: tuple[str, ...], error: Error) -> None:
     """Every size has a maximum."""
-    assert str(*single_node().ask(" ".join(("RAFT BACKUP", *words)))) == error.text
+    assert str(single_node().ask(f"RAFT BACKUP {' '.join(words)}")[0]) == error.text

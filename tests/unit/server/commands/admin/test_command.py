@@ -6,7 +6,10 @@ import pytest
 
 from raftkv.server.commands.admin import command
 from raftkv.server.resp.replies import NULL_ARRAY, SYNTAX_ERROR, Error, ReplySet, Simple, encode
-from tests.unit.server.commands.fake_node import TABLE, ask, open_session
+from raftkv.server.server import build_table
+from tests.support.driven.sessions import ask, open_session
+
+TABLE = build_table()
 
 RAFT_NAMES = [
     *(b"raft|info", b"raft|members", b"raft|add", b"raft|remove", b"raft|promote", b"raft|replace"),

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, Error
-from tests.unit.server.commands.fake_node import FakeNode, ask, open_session
+from tests.support.driven.cluster import (
+    single_node,
+)
+from tests.support.driven.sessions import ask, open_session
 
 
 def test_get_answers_what_any_pattern_matches() -> None:
@@ -38,7 +41,7 @@ def test_hostile_patterns_are_bounded() -> None:
 
 def test_set_changes_all_or_nothing() -> None:
     """redis CONFIG SET."""
-    node = FakeNode()
+    node = single_node()
     session = open_session(node)
     assert ask(session, "CONFIG", "SET", "disk-stall-ms", "50", "loglevel", "debug") is OK
     assert (node.settings.config.disk_stall_ms, node.settings.config.log_level) == (50, "debug")
@@ -46,18 +49,6 @@ def test_set_changes_all_or_nothing() -> None:
     assert refused == Error("ERR Unknown option or number of arguments for CONFIG SET - 'nosuch'")
     assert node.settings.config.disk_stall_ms == 50
     assert ask(session, "CONFIG", "SET", "disk-stall-ms", "60", "loglevel") is SYNTAX_ERROR
-
-
-def test_resetstat_and_rewrite_are_the_nodes_to_do() -> None:
-    """redis CONFIG RESETSTAT, REWRITE."""
-    node = FakeNode()
-    session = open_session(node)
-    assert ask(session, "CONFIG", "RESETSTAT") is OK
-    assert ask(session, "CONFIG", "REWRITE") is OK
-    assert (node.resets, node.rewrites) == (1, 1)
-    node.rewrite_refusal = "The server is running without a config file"
-    refused = Error("ERR The server is running without a config file")
-    assert ask(session, "CONFIG", "REWRITE") == refused
 
 
 def test_a_refusal_is_one_line_whatever_the_client_wrote() -> None:

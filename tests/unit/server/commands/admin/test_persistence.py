@@ -4,52 +4,98 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.engine.status import HealthStatus, SaveStatus
-from raftkv.server.resp.replies import SYNTAX_ERROR, Error, Simple
-from tests.unit.server.commands.fake_node import FakeNode, FakeSaves, ask, open_session
+from raftkv.engine.storage.space import Room
+from raftkv.server.resp.replies import SYNTAX_ERROR, Simple
+from tests.support.driven.cluster import (
+    Node,
+    single_node,
+)
+from tests.support.driven.sessions import ask, open_session
 
-UNDER_WAY = Error("ERR Background save already in progress")
+UNDER_WAY = "ERR Background save already in progress"
 
 
-def saving_node() -> FakeNode:
-    """Return a node with a flush in progress."""
-    return FakeNode(saves=FakeSaves(SaveStatus(last_time_s=1_700_000_000, under_way_s=0)))
+def flushes_of(node: Node) -> int:
+    """Complete the requested flushes. Return how many there have been."""
+    node.flush()
+    node.cluster.settle()
+    return node.engine.flushes.status().count
+
+
+def test_save_answers_when_its_flush_is_done() -> None:
+    """redis SAVE: waits without a deadline."""
+    node = single_node()
+    client = node.connect()
+    client.send("SAVE")
+    node.cluster.run(node.settings.config.request_timeout_ms + 100)
+    assert client.replies() == []
+    assert flushes_of(node) == 1
+    node.cluster.run(20)
+    assert client.replies() == [b"OK"]
+
+
+def test_save_has_only_started_if_its_client_does_not_wait() -> None:
+    """`echo SAVE | nc -N` got OK at once, and so did a client that another one unblocked."""
+    node = single_node()
+    client = node.connect()
+    assert client.ask("SAVE") == []
+    node.ask("CLIENT UNBLOCK 1")
+    node.cluster.run(20)
+    assert client.replies() == [b"Background saving started"]
 
 
 def test_bgsave_only_begins() -> None:
     """redis BGSAVE."""
-    node = FakeNode()
+    node = single_node()
     session = open_session(node)
     assert ask(session, "BGSAVE") == Simple("Background saving started")
+    assert flushes_of(node) == 1
     assert ask(session, "BGSAVE", "schedule") == Simple("Background saving started")
+    assert flushes_of(node) == 2
     assert ask(session, "BGREWRITEAOF") == Simple("Background append only file rewriting started")
-    assert node.saves.begun_count == 3
+    assert flushes_of(node) == 3
 
 
 def test_a_flush_under_way_refuses_others_or_lets_them_wait() -> None:
     """redis SAVE, BGSAVE, BGREWRITEAOF while another save is in progress."""
-    node = saving_node()
+    node = single_node()
+    node.ask("BGSAVE")
     session = open_session(node)
-    assert ask(session, "SAVE") == ask(session, "BGSAVE") == UNDER_WAY
-    assert node.saves.begun_count == 0
+    assert list(map(str, node.ask("SAVE", "BGSAVE"))) == [UNDER_WAY, UNDER_WAY]
     assert ask(session, "BGSAVE", "SCHEDULE") == Simple("Background saving scheduled")
     assert ask(session, "BGREWRITEAOF") == Simple("Background append only file rewriting scheduled")
-    assert node.saves.begun_count == 2
+    assert flushes_of(node) == 3
 
 
 @pytest.mark.parametrize("line", ["SAVE", "BGSAVE", "BGSAVE SCHEDULE", "BGREWRITEAOF"])
 def test_nothing_is_saved_to_a_full_disk(line: str) -> None:
     """BGSAVE replied that it had started, but nothing happened until there was free space."""
-    node = FakeNode(health=HealthStatus(is_short_of_space=True))
-    assert ask(open_session(node), *line.split()) == Error(
-        "ERR this node is short of disk space, nothing was saved"
-    )
-    assert node.saves.begun_count == 0
+    node = single_node()
+    node.room = Room(free_bytes=1 << 20, disk_bytes=200 << 30)
+    node.cluster.run_until(lambda: node.engine.health.status().is_short_of_space)
+    before = flushes_of(node)
+    assert str(node.ask(line)[0]) == "ERR this node is short of disk space, nothing was saved"
+    assert flushes_of(node) == before
 
 
 def test_lastsave_is_when_the_last_flush_ended() -> None:
     """redis LASTSAVE."""
-    assert ask(open_session(saving_node()), "LASTSAVE") == 1_700_000_000
+    node = single_node()
+    started_s = node.server.status().started_ms // 1000
+    assert node.ask("BGSAVE", "LASTSAVE")[1] == started_s
+    flushes_of(node)
+    assert node.ask("LASTSAVE")[0] == node.clock.wall_ms() // 1000 > started_s
+
+
+@pytest.mark.parametrize("options", ["", "SAVE", "nosave", "NOW", "SAVE FORCE NOW"])
+def test_shutdown_stops_the_node_and_is_never_answered(options: str) -> None:
+    """redis SHUTDOWN: the connection is closed."""
+    node = single_node()
+    client = node.connect()
+    client.send(f"SHUTDOWN {options}".strip())
+    node.cluster.run(node.settings.config.request_timeout_ms + 100)
+    assert node.was_told_to_stop
+    assert client.replies() == []
 
 
 @pytest.mark.parametrize(
@@ -57,17 +103,14 @@ def test_lastsave_is_when_the_last_flush_ended() -> None:
 )
 def test_mistakes_are_refused_in_rediss_words(line: str) -> None:
     """The errors of redis 7.0.15."""
-    node = FakeNode()
-    assert ask(open_session(node), *line.split()) is SYNTAX_ERROR
-    assert not node.is_stopping
+    node = single_node()
+    assert str(node.ask(line)[0]) == SYNTAX_ERROR.text
+    assert not node.was_told_to_stop
 
 
 def test_an_end_can_not_be_called_off() -> None:
     """redis SHUTDOWN ABORT: a node that transfers its leadership can't cancel the shutdown."""
-    node = FakeNode()
-    session = open_session(node)
-    assert ask(session, "SHUTDOWN", "ABORT") == Error("ERR No shutdown in progress.")
-    ask(session, "SHUTDOWN")
-    refused = ask(session, "SHUTDOWN", "ABORT")
-    assert isinstance(refused, Error)
-    assert "can't be cancelled" in refused.text
+    node = single_node()
+    assert str(node.ask("SHUTDOWN ABORT")[0]) == "ERR No shutdown in progress."
+    node.ask("SHUTDOWN")
+    assert "can't be cancelled" in str(node.ask("SHUTDOWN ABORT")[0])

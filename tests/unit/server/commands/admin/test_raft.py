@@ -14,37 +14,30 @@ from raftkv.engine.status import (
     suffrage_of,
 )
 from raftkv.raft.membership import Membership, Staged
-from raftkv.raft.types import NOBODY
-from raftkv.server.command_table import Suspended
 from raftkv.server.resp.replies import NOT_AN_INTEGER, SYNTAX_ERROR, Error, Verbatim
 from raftkv.server.status import member_name
-from tests.unit.server.commands.fake_node import CLUSTER_ID, FakeNode, ask, node_status, open_session
-
-
-@pytest.mark.parametrize(
-    ("line", "asked"),
-    [
-        ("ADD h 7004", ("add", "h", 17004, 0, False)),
-        ("ADD h 7004 peerport 9", ("add", "h", 9, 0, False)),
-        ("add learner ::1 7004", ("add", "::1", 17004, 0, True)),
-        ("ADD LEARNER h 7004 PEERPORT 9", ("add", "h", 9, 0, True)),
-        ("REPLACE 3 h 7004", ("add", "h", 17004, 3, False)),
-        ("REPLACE 3 h 7004 PEERPORT 9", ("add", "h", 9, 3, False)),
-        ("REMOVE 3", ("remove", 3)),
-        ("PROMOTE 3", ("promote", 3)),
-        ("TRANSFER", ("transfer", 0)),
-        ("TRANSFER 3", ("transfer", 3)),
-        ("SNAPSHOT", ("flush",)),
-        ("COMPACT", ("compact", 0)),
-        ("COMPACT keep 7", ("compact", 7)),
-    ],
+from tests.support.driven.cluster import (
+    CLUSTER_ID,
+    Cluster,
+    node_of_three,
+    node_without_leader,
+    single_node,
+    three_nodes,
+    with_learners,
 )
-def test_each_command_begins_its_undertaking(line: str, asked: tuple[object, ...]) -> None:
-    """The reply comes when the change is complete."""
-    node = FakeNode()
-    waiting = ask(open_session(node), "RAFT", *line.split())
-    assert isinstance(waiting, Suspended)
-    assert node.admin.asked == [asked]
+from tests.support.driven.sessions import ask, open_session
+from tests.support.wire import error_prefix
+
+
+@pytest.mark.parametrize("words", ["ADD", "add learner", "REPLACE 3"])
+def test_a_node_is_invited_at_the_given_peer_port(words: str) -> None:
+    cluster = three_nodes()
+    cluster.tell_addresses()
+    cluster.add_newcomer(7004)
+    client = cluster[1].connect()
+    assert client.ask(f"RAFT {words} 127.0.0.1 9 peerport 17004") == []
+    cluster.run_until(lambda: client.owes_nothing)
+    assert client.replies() == [4]
 
 
 @pytest.mark.parametrize(
@@ -77,17 +70,31 @@ def test_each_command_begins_its_undertaking(line: str, asked: tuple[object, ...
 )
 def test_what_is_not_understood_begins_nothing(line: str, error: Error) -> None:
     """The errors are Redis's where it has some."""
-    node = FakeNode()
-    refused = ask(open_session(node), "RAFT", *line.split())
-    assert refused == error
-    assert node.admin.asked == []
+    node = single_node()
+    before = node.server.status()
+    assert str(node.ask(f"RAFT {line}")[0]) == error.text
+    assert node.server.status() == before
 
 
-def test_a_leader_whose_address_is_unknown_is_none() -> None:
+@pytest.mark.parametrize(
+    ("line", "limit_ms", "prefixes"),
+    [("REMOVE 3", 5000, ["UNKNOWN"]), ("TRANSFER", 1000, ["TRYAGAIN"]), ("SNAPSHOT", 6000, [])],
+)
+def test_only_a_flush_waits_without_a_limit(line: str, limit_ms: int, prefixes: list[str]) -> None:
+    """request_timeout_ms. A transfer has two election timeouts."""
+    cluster = three_nodes()
+    cluster.is_held = True
+    client = cluster[1].connect()
+    client.send(f"RAFT {line}")
+    cluster.run(limit_ms - 50)
+    assert client.replies() == []
+    cluster.run(100)
+    assert list(map(error_prefix, client.replies())) == prefixes
+
+
+def test_a_change_is_refused_without_a_leader() -> None:
     """There is no address to redirect the client to."""
-    refused = ask(open_session(FakeNode(node_status(2, leader_id=7))), "RAFT", "REMOVE", "3")
-    assert isinstance(refused, Error)
-    assert refused.prefix == "CLUSTERDOWN"
+    assert error_prefix(node_without_leader().ask("RAFT REMOVE 3")[0]) == "CLUSTERDOWN"
 
 
 def test_suffrages_follow_the_membership() -> None:
@@ -99,45 +106,45 @@ def test_suffrages_follow_the_membership() -> None:
 
 def test_members_are_rows_of_names_and_values() -> None:
     """RAFT MEMBERS: unknown values are null."""
-    status = node_status(1)
-    status.members[2].suffrage = STAGED
-    status.members[2].replaces = 2
-    status.members[2].replication = "snapshot"
-    status.members[2].snapshot = TransferStatus(5, 10)
-    rows = ask(open_session(FakeNode(status)), "RAFT", "MEMBERS")
+    leader = with_learners()[1]
+    leader.copies.transfers[5] = TransferStatus(5, 10)
+    rows = ask(open_session(leader), "RAFT", "MEMBERS")
     assert isinstance(rows, list)
-    assert rows[2] == {
-        b"id": 3,
-        b"name": member_name(CLUSTER_ID, 3).encode(),
+    assert rows[4] == {
+        b"id": 5,
+        b"name": member_name(CLUSTER_ID, 5).encode(),
         b"role": b"staged",
         b"host": b"127.0.0.1",
-        b"port": 7003,
-        b"peer-port": 17003,
-        b"match-index": 83,
-        b"lag": 7,
+        b"port": 7005,
+        b"peer-port": 17005,
+        b"match-index": 0,
+        b"lag": leader.core.commit_index,
         b"heard-ms-ago": None,
-        b"state": b"snapshot",
-        b"replaces": 2,
+        b"state": b"probe",
+        b"replaces": 3,
         b"snapshot-bytes-done": 5,
         b"snapshot-bytes-total": 10,
     }
-    status = node_status(2, leader_id=NOBODY)
-    status.members[2].is_reachable = False
-    rows = ask(open_session(FakeNode(status)), "RAFT", "MEMBERS")
+    node = Cluster(3)[2]
+    node.cluster.isolate(3)
+    rows = ask(open_session(node), "RAFT", "MEMBERS")
     assert isinstance(rows, list)
     shown = [(row[b"role"], row[b"match-index"], row[b"state"]) for row in rows]
     assert shown == [
         (b"voter", None, b"connected"),
-        (b"voter", 95, b"self"),
+        (b"voter", 0, b"self"),
         (b"voter", None, b"unreachable"),
     ]
 
 
 def test_info_has_everything_in_sections() -> None:
     """RAFT INFO: INFO raft and additional fields, which Redis monitors don't need."""
-    status = node_status(1)
-    status.members[1].snapshot = TransferStatus(5, 0)
-    reply = ask(open_session(FakeNode(status)), "RAFT", "INFO")
+    node = node_of_three(1)
+    node.cluster[2].disk.is_slow = True
+    for _ in range(8):
+        node.ask("INCR a")
+    node.copies.transfers[2] = TransferStatus(5, 0)
+    reply = ask(open_session(node), "RAFT", "INFO")
     assert isinstance(reply, Verbatim)
     lines = reply.text.decode().split("\r\n")
     assert [line for line in lines if line.startswith("#")] == [
@@ -152,9 +159,10 @@ def test_info_has_everything_in_sections() -> None:
         "membership_learners:",
         "membership_newest_id:3",
         "membership_changing:0",
-        "membership_node2:role=voter,addr=127.0.0.1,port=7002,peer_port=17002,match_index=82,lag=8",
-        "log_first_index:41",
-        "log_entries:60",
-        "log_dropped_to_index:40",
+        "membership_node2:role=voter,addr=127.0.0.1,port=7002,peer_port=17002,match_index=1,lag=8"
+        ",heard_ms=0,state=replicate",
+        "log_first_index:1",
+        "log_entries:9",
+        "log_dropped_to_index:0",
         "snapshot_to_node2:to=2,bytes_done=5,bytes_total=0,percent=0",
     } <= set(lines)

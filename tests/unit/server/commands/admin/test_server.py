@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+import os
 
 import pytest
 
-from raftkv.engine.status import LEARNER, STAGED, STRANGER, NodeStatus, SaveStatus, TransferStatus
-from raftkv.raft.types import NOBODY
+from raftkv import __version__
+from raftkv.engine.status import TransferStatus
 from raftkv.server.commands.admin.info import human_size
 from raftkv.server.resp.replies import NOT_AN_INTEGER, Error, Verbatim
 from raftkv.server.stats import Timing, Totals
-from tests.unit.server.commands.fake_node import (
+from tests.support.driven.cluster import (
     CLUSTER_ID,
-    FakeNode,
-    FakeSaves,
-    ask,
-    node_status,
-    open_session,
+    Cluster,
+    Node,
+    node_of_three,
+    node_without_leader,
+    single_node,
+    three_nodes,
+    with_learners,
 )
+from tests.support.driven.sessions import ask, open_session
 
 ALL_SECTIONS = [
     *("Server", "Clients", "Memory", "Persistence", "Stats", "Replication"),
@@ -26,21 +29,16 @@ ALL_SECTIONS = [
 ]
 
 
-def info(status: NodeStatus, *sections: str) -> str:
-    """Return the text of INFO on a node with this view of the cluster."""
-    return info_of(FakeNode(status, keys_by_slot={5: [b"a", b"b"]}), *sections)
-
-
-def info_of(node: FakeNode, *sections: str) -> str:
+def info(node: Node, *sections: str) -> str:
     """Return the text of INFO on a node."""
     reply = ask(open_session(node), "INFO", *sections)
     assert isinstance(reply, Verbatim)
     return reply.text.decode()
 
 
-def fields(status: NodeStatus, section: str) -> dict[str, str]:
+def fields(node: Node, section: str) -> dict[str, str]:
     """Return the fields of one section."""
-    title, *lines = info(status, section).splitlines()
+    title, *lines = info(node, section).splitlines()
     assert title.lower() == f"# {section}"
     return dict(line.split(":", 1) for line in lines)
 
@@ -53,101 +51,105 @@ def titles(text: str) -> list[str]:
 @pytest.mark.parametrize("sections", [["all"], ["everything"], ["raft", "EVERYTHING"]])
 def test_all_sections_are_shown(sections: list[str]) -> None:
     """redis INFO."""
-    assert titles(info(node_status(), *sections)) == ALL_SECTIONS
+    assert titles(info(single_node(), *sections)) == ALL_SECTIONS
 
 
 def test_statistics_of_commands_are_shown_on_request() -> None:
     """redis INFO: these sections are not part of the default."""
     usual = [title for title in ALL_SECTIONS if title not in ("Commandstats", "Latencystats")]
-    assert titles(info(node_status())) == titles(info(node_status(), "default")) == usual
-    assert titles(info(node_status(), "latencystats", "commandstats")) == ["Commandstats", "Latencystats"]
-    assert "Latencystats" in titles(info(node_status(), "default", "latencystats"))
+    assert titles(info(single_node())) == titles(info(single_node(), "default")) == usual
+    assert titles(info(single_node(), "latencystats", "commandstats")) == ["Commandstats", "Latencystats"]
+    assert "Latencystats" in titles(info(single_node(), "default", "latencystats"))
 
 
 def test_sections_are_shown_once_in_their_order() -> None:
     """redis 7 INFO with several sections; unknown ones are ignored."""
-    assert titles(info(node_status(), "raft", "nosuch", "SERVER", "raft")) == ["Server", "Raft"]
-    assert info(node_status(), "nosuch") == ""
-    assert info(node_status(), "cluster", "keyspace") == (
+    assert titles(info(single_node(), "raft", "nosuch", "SERVER", "raft")) == ["Server", "Raft"]
+    assert info(single_node(), "nosuch") == ""
+    node = single_node()
+    node.ask("SET a 1", "SET b 2 EX 100")
+    assert info(node, "cluster", "keyspace") == (
         "# Cluster\r\ncluster_enabled:1\r\n\r\n# Keyspace\r\ndb0:keys=2,expires=1,avg_ttl=0,subexpiry=0\r\n"
     )
 
 
 def test_server_section_names_the_process() -> None:
     """redis INFO server; `raftkv status` reads process_id."""
-    server = fields(node_status(), "server")
+    node = Cluster(1)[1]
+    node.clock.advance(90_000_000)
+    server = fields(node, "server")
     assert server["redis_version"] == "7.4.0"
     assert server["redis_mode"] == "cluster"
-    assert (server["process_id"], server["tcp_port"]) == ("4242", "7001")
+    assert (server["process_id"], server["tcp_port"]) == (str(os.getpid()), "7001")
     assert (server["uptime_in_seconds"], server["uptime_in_days"]) == ("90000", "1")
-    assert server["run_id"] == "ab" * 20
-    assert (server["os"], server["config_file"]) == ("Linux", "/etc/node1.toml")
+    assert len(bytes.fromhex(server["run_id"])) == 20
+    assert (server["os"].split()[0], server["config_file"]) == ("Linux", "")
 
 
 def test_sizes_are_written_for_people_too() -> None:
     """redis bytesToHuman."""
-    memory = fields(node_status(), "memory")
-    assert (memory["used_memory"], memory["used_memory_human"]) == (str(2 << 20), "2.00M")
-    assert (memory["used_memory_rss"], memory["used_memory_rss_human"]) == (str(3 << 20), "3.00M")
+    node = single_node()
+    node.ask(f"SET a {'x' * 5000}")
+    memory = fields(node, "memory")
+    assert [int(memory["used_memory"])] == node.ask("MEMORY USAGE a")
+    for name in ("used_memory", "used_memory_rss"):
+        assert memory[f"{name}_human"] == human_size(int(memory[name]))
     assert [human_size(size) for size in (0, 1023, 1024, 1535760)] == ["0B", "1023B", "1.00K", "1.46M"]
 
 
 def test_counts_are_shown() -> None:
     """redis INFO clients, stats, persistence, errorstats, cpu."""
-    status = node_status()
-    assert fields(status, "clients")["connected_clients"] == "1"
-    stats = fields(status, "stats")
-    assert (stats["total_connections_received"], stats["total_error_replies"]) == ("7", "3")
-    assert (stats["total_commands_processed"], stats["keyspace_hits"]) == ("42", "30")
-    assert stats["keyspace_misses"] == "10"
-    assert fields(status, "errorstats") == {"errorstat_ERR": "count=2", "errorstat_MOVED": "count=1"}
-    assert fields(status, "cpu") == {"used_cpu_sys": "0.250000", "used_cpu_user": "1.500000"}
-
-
-def heard(status: NodeStatus) -> NodeStatus:
-    """Return the status of a node that has heard all others within an election timeout."""
-    return replace(status, members=[replace(member, heard_ms_ago=499) for member in status.members])
+    node = single_node()
+    node.ask("SET a 1")
+    node.ask("GET a", "GET a", "GET b", "NOSUCH", "GET", "MGET a b")
+    assert fields(node, "clients")["connected_clients"] == "3"
+    stats = fields(node, "stats")
+    assert (stats["total_connections_received"], stats["total_error_replies"]) == ("4", "3")
+    assert (stats["total_commands_processed"], stats["keyspace_hits"]) == ("4", "2")
+    assert stats["keyspace_misses"] == "1"
+    assert fields(node, "errorstats") == {"errorstat_ERR": "count=2", "errorstat_CROSSSLOT": "count=1"}
+    assert float(fields(node, "cpu")["used_cpu_user"]) > 0
 
 
 def test_a_leader_is_a_master_with_its_replicas() -> None:
     """redis INFO replication."""
-    replication = fields(heard(node_status(1)), "replication")
+    replication = fields(node_of_three(1), "replication")
     assert (replication["role"], replication["connected_slaves"]) == ("master", "2")
-    assert replication["slave0"] == "ip=127.0.0.1,port=7002,state=online,offset=82,lag=0"
-    assert replication["master_repl_offset"] == "90"
+    assert replication["slave0"] == "ip=127.0.0.1,port=7002,state=online,offset=1,lag=0"
+    assert replication["master_repl_offset"] == "1"
 
 
 def test_a_follower_is_a_replica_of_the_leader() -> None:
     """redis INFO replication."""
-    replication = fields(node_status(2, leader_id=3), "replication")
+    replication = fields(node_of_three(2, leader_id=3), "replication")
     assert replication["role"] == "slave"
     assert (replication["master_port"], replication["master_link_status"]) == ("7003", "up")
-    assert fields(node_status(2, leader_id=NOBODY), "replication")["master_link_status"] == "down"
+    assert fields(node_without_leader(), "replication")["master_link_status"] == "down"
 
 
 def test_raft_section_has_redisrafts_names() -> None:
     """RedisRaft's INFO raft, which `raftkv status` reads. It lists only the other nodes."""
     node = "state=connected,voting=yes,addr=127.0.0.1"
-    last = "last_conn_secs=-1,conn_errors=0,conn_oks=0"
-    assert fields(node_status(2, leader_id=3), "raft") == {
+    last = f"conn_errors=0,conn_oks=1,release={__version__}"
+    assert fields(node_of_three(2, leader_id=3), "raft") == {
         "raft_cluster_id": CLUSTER_ID.hex(),
         "raft_node_id": "2",
         "raft_state": "up",
         "raft_role": "follower",
         "raft_is_voting": "yes",
         "raft_leader_id": "3",
-        "raft_current_term": "4",
+        "raft_current_term": "1",
         "raft_num_nodes": "3",
         "raft_num_voting_nodes": "3",
         "raft_voters": "1,2,3",
         "raft_learners": "",
-        "raft_node1": f"id=1,{node},port=7001,{last}",
-        "raft_node3": f"id=3,{node},port=7003,{last}",
-        "raft_log_entries": "100",
-        "raft_current_index": "100",
-        "raft_commit_index": "90",
-        "raft_last_applied_index": "90",
-        "raft_persisted_index": "95",
+        "raft_node1": f"id=1,{node},port=7001,last_conn_secs=-1,{last}",
+        "raft_node3": f"id=3,{node},port=7003,last_conn_secs=0,{last}",
+        "raft_log_entries": "1",
+        "raft_current_index": "1",
+        "raft_commit_index": "1",
+        "raft_last_applied_index": "1",
+        "raft_persisted_index": "1",
         "raft_commit_stalled": "0",
         "raft_disk": "ok",
         "raft_cluster_secret": "none",
@@ -163,54 +165,64 @@ def test_raft_section_has_redisrafts_names() -> None:
         "raft_time_lead_ms": "0",
         "raft_importing": "0",
     }
-    assert fields(node_status(2, leader_id=NOBODY), "raft")["raft_leader_id"] == "-1"
+    assert fields(node_without_leader(), "raft")["raft_leader_id"] == "-1"
 
 
 def test_raft_section_tells_who_is_no_voter() -> None:
     """`raftkv status` shows the roles. Only the leader knows how far the others are."""
-    status = node_status(1)
-    status.members[1].suffrage = LEARNER
-    status.members[2].suffrage = STAGED
-    status.members[2].snapshot = TransferStatus(3, 4)
-    shown = fields(status, "raft")
-    assert (shown["raft_num_nodes"], shown["raft_num_voting_nodes"]) == ("3", "1")
-    last = "last_conn_secs=-1,conn_errors=0,conn_oks=0"
-    node = f"state=connected,voting=no,addr=127.0.0.1,port=7002,{last}"
-    assert shown["raft_node2"] == f"id=2,{node},role=learner,lag=8"
-    assert shown["raft_node3"].endswith(",role=staged,lag=7,snapshot_percent=75")
-    assert "state=send_bulk" in fields(heard(status), "replication")["slave1"]
-    status = node_status(2)
-    status.members[1].suffrage = STRANGER
-    assert fields(status, "raft")["raft_state"] == "removed"
-    assert fields(status, "raft")["raft_is_voting"] == "no"
+    cluster = with_learners()
+    leader = cluster[1]
+    leader.copies.transfers[4] = TransferStatus(3, 4)
+    shown = fields(leader, "raft")
+    assert (shown["raft_num_nodes"], shown["raft_num_voting_nodes"]) == ("5", "3")
+    assert shown["raft_node4"].startswith("id=4,state=connected,voting=no,addr=127.0.0.1,port=7004,")
+    assert shown["raft_node4"].endswith(",role=learner,lag=0,snapshot_percent=75")
+    assert shown["raft_node5"].endswith(f",role=staged,lag={leader.core.commit_index}")
+    assert "state=send_bulk" in fields(leader, "replication")["slave2"]
+    leader.ask("RAFT REMOVE 2")
+    cluster.run_until(lambda: fields(cluster[2], "raft")["raft_state"] == "removed")
+    assert fields(cluster[2], "raft")["raft_is_voting"] == "no"
 
 
 def test_time_is_two_numbers_in_strings() -> None:
     """redis TIME."""
-    assert ask(open_session(), "TIME") == [b"1700000000", b"123456"]
+    node = Cluster(1)[1]
+    node.clock.advance(123.5)
+    assert ask(open_session(node), "TIME") == [b"1700000001", b"123500"]
 
 
 def test_role_of_a_leader_and_of_a_follower() -> None:
     """redis ROLE."""
-    assert ask(open_session(FakeNode(heard(node_status(1)))), "ROLE") == [
+    assert ask(open_session(node_of_three(1)), "ROLE") == [
         b"master",
-        90,
-        [[b"127.0.0.1", b"7002", b"82"], [b"127.0.0.1", b"7003", b"83"]],
+        1,
+        [[b"127.0.0.1", b"7002", b"1"], [b"127.0.0.1", b"7003", b"1"]],
     ]
-    follower = open_session(FakeNode(node_status(2, leader_id=3)))
-    assert ask(follower, "ROLE") == [b"slave", b"127.0.0.1", 7003, b"connected", 90]
-    alone = open_session(FakeNode(node_status(2, leader_id=NOBODY)))
-    assert ask(alone, "ROLE") == [b"slave", b"127.0.0.1", 7001, b"connect", 90]
+    follower = open_session(node_of_three(2, leader_id=3))
+    assert ask(follower, "ROLE") == [b"slave", b"127.0.0.1", 7003, b"connected", 1]
+    alone = open_session(node_without_leader())
+    assert ask(alone, "ROLE") == [b"slave", b"127.0.0.1", 7003, b"connect", 1]
 
 
 def test_wait_answers_at_once_when_enough_replicas_have_it() -> None:
     """redis WAIT: returns how many replicas have the last write of this connection."""
-    node = FakeNode(replicas=2)
-    session = open_session(node)
-    session.last_write_index = 77
-    assert ask(session, "WAIT", "1", "0") == 2
-    assert ask(session, "WAIT", "-1", "0") == 2
-    assert node.replicas_asked_at == [77, 77]
+    client = node_of_three().connect()
+    client.ask("SET a 1")
+    assert client.ask("WAIT 1 0", "WAIT -1 0") == [2, 2]
+
+
+def test_wait_waits_for_more() -> None:
+    """redis WAIT: waits for enough replicas or the timeout."""
+    cluster = three_nodes()
+    cluster[3].disk.is_slow = True
+    client = cluster[1].connect()
+    assert client.ask("SET a 1", "WAIT 1 0", "WAIT 2 500", "WAIT 2 0") == [b"OK", 1]
+    cluster.run(490)
+    assert client.replies() == []
+    cluster.run(30)
+    assert client.replies() == [1]
+    cluster.heal()
+    assert client.ask() == [2]
 
 
 @pytest.mark.parametrize(
@@ -224,24 +236,23 @@ def test_wait_answers_at_once_when_enough_replicas_have_it() -> None:
 )
 def test_wait_refuses_in_rediss_words(line: str, error: Error) -> None:
     """redis WAIT."""
-    assert ask(open_session(), "WAIT", *line.split()) == error
+    assert str(single_node().ask(f"WAIT {line}")[0]) == error.text
 
 
 def test_wait_at_a_follower_is_refused() -> None:
     """redis WAIT: a replica does not know how far the others are."""
-    refused = ask(open_session(FakeNode(node_status(2))), "WAIT", "0", "0")
-    assert isinstance(refused, Error)
-    assert refused.text.startswith("ERR WAIT cannot be used with replica instances.")
+    (refused,) = node_of_three(2).ask("WAIT 0 0")
+    assert str(refused).startswith("ERR WAIT cannot be used with replica instances.")
 
 
 def test_rates_and_lateness_are_shown() -> None:
     """redis INFO stats. The loop_lag fields are specific to raftkv."""
-    node = FakeNode()
-    node.monitors.rates.per_second = Totals(commands_count=900, input_bytes=2048, output_bytes=512)
+    node = single_node()
+    node.server.monitors.rates.per_second = Totals(commands_count=900, input_bytes=2048, output_bytes=512)
     for due_s, late_us in ((0, 7000), (11, 300), (22, 20)):
-        node.monitors.loop_lag.due_ns = due_s * 10**9
-        node.monitors.loop_lag.on_tick(due_s * 10**9 + late_us * 1000)
-    text = info_of(node, "stats")
+        node.server.monitors.loop_lag.due_ns = due_s * 10**9
+        node.server.monitors.loop_lag.on_tick(due_s * 10**9 + late_us * 1000)
+    text = info(node, "stats")
     assert "instantaneous_ops_per_sec:900\r\n" in text
     assert "instantaneous_input_kbps:2.00\r\ninstantaneous_output_kbps:0.50\r\n" in text
     assert "loop_lag_usec:20\r\nloop_lag_recent_max_usec:300\r\nloop_lag_max_usec:7000\r\n" in text
@@ -249,35 +260,56 @@ def test_rates_and_lateness_are_shown() -> None:
 
 def test_saves_are_shown() -> None:
     """redis INFO persistence: -1 before the first save."""
-    assert fields(node_status(), "persistence")["rdb_last_bgsave_time_sec"] == "-1"
-    saves = SaveStatus(last_time_s=1_700_000_005, count=3, last_took_s=2, under_way_s=1, changes_count=40)
-    text = info_of(FakeNode(saves=FakeSaves(saves)), "persistence")
+    assert fields(single_node(), "persistence")["rdb_last_bgsave_time_sec"] == "-1"
+    node = single_node()
+    node.ask("BGSAVE")
+    node.cluster.run(2000)
+    node.flush()
+    node.ask("SET a 1", "SET b 1", "BGSAVE")
+    node.cluster.run(1000)
+    text = info(node, "persistence")
     for line in (
-        "rdb_changes_since_last_save:40",
+        "rdb_changes_since_last_save:2",
         "rdb_bgsave_in_progress:1",
-        "rdb_last_save_time:1700000005",
+        "rdb_last_save_time:1700000004",
         "rdb_last_bgsave_time_sec:2",
         "rdb_current_bgsave_time_sec:1",
-        "rdb_saves:3",
+        "rdb_saves:1",
     ):
         assert line in text.splitlines()
 
 
 def test_time_of_commands_is_that_of_the_measured_ones() -> None:
     """redis INFO commandstats, latencystats: the time of all calls is estimated from the measured ones."""
-    node = FakeNode()
-    timing = node.monitors.timings[b"get"] = Timing()
+    node = single_node()
+    node.ask("LPUSH list a")
+    node.ask("CONFIG RESETSTAT", *["GET a"] * 37, *["GET list"] * 3, "SET")
+    timing = node.server.monitors.timings[b"get"] = Timing()
     for duration_ns in (1000, 1000, 4000):
         timing.add(duration_ns)
-    assert info_of(node, "commandstats") == (
+    assert info(node, "commandstats") == (
         "# Commandstats\r\n"
-        "cmdstat_client|list:calls=2,usec=0,usec_per_call=0.00,rejected_calls=0,failed_calls=0\r\n"
+        "cmdstat_config|resetstat:calls=1,usec=0,usec_per_call=0.00,rejected_calls=0,failed_calls=0\r\n"
         "cmdstat_get:calls=40,usec=80,usec_per_call=2.00,rejected_calls=0,failed_calls=3\r\n"
         "cmdstat_set:calls=0,usec=0,usec_per_call=0.00,rejected_calls=1,failed_calls=0\r\n"
     )
-    assert info_of(node, "latencystats") == (
+    assert info(node, "latencystats") == (
         "# Latencystats\r\nlatency_percentiles_usec_get:p50=1.023,p99=4.095,p99.9=4.095\r\n"
     )
+
+
+def test_waitaof_answers_what_is_on_disks() -> None:
+    """redis WAITAOF: returns [this node, replicas] for the last write of this connection."""
+    cluster = three_nodes()
+    cluster[3].disk.is_slow = True
+    client = cluster[1].connect()
+    assert client.ask("SET a 1", "WAITAOF 1 1 0", "WAITAOF 1 2 500", "WAITAOF 1 2 0") == [b"OK", [1, 1]]
+    cluster.run(490)
+    assert client.replies() == []
+    cluster.run(30)
+    assert client.replies() == [[1, 1]]
+    cluster.heal()
+    assert client.ask() == [[1, 2]]
 
 
 @pytest.mark.parametrize(
@@ -292,16 +324,28 @@ def test_time_of_commands_is_that_of_the_measured_ones() -> None:
 )
 def test_waitaof_refuses_in_rediss_words(line: str, error: Error) -> None:
     """redis 7.2 WAITAOF."""
-    assert ask(open_session(), "WAITAOF", *line.split()) == error
+    assert str(single_node().ask(f"WAITAOF {line}")[0]) == error.text
 
 
 def test_waitaof_at_a_follower_is_refused_after_its_arguments() -> None:
     """redis 7.2 WAITAOF."""
-    follower = open_session(FakeNode(node_status(2)))
-    assert ask(follower, "WAITAOF", "a", "0", "0") == NOT_AN_INTEGER
-    refused = ask(follower, "WAITAOF", "0", "0", "0")
-    assert isinstance(refused, Error)
-    assert refused.text.startswith("ERR WAITAOF cannot be used with replica instances.")
+    malformed, refused = node_of_three(2).ask("WAITAOF a 0 0", "WAITAOF 0 0 0")
+    assert str(malformed) == NOT_AN_INTEGER.text
+    assert str(refused).startswith("ERR WAITAOF cannot be used with replica instances.")
+
+
+def test_waitaof_on_the_standalone_port_of_a_follower_counts_a_majority() -> None:
+    """That port presents every node as a master. Only the leader knows of further replicas."""
+    node = node_of_three(2)
+    client = node.connect_standalone()
+    assert client.ask("WAITAOF 1 2 0") == [[1, 1]]
+    client.connection.session.note_write(node.core.commit_index + 1)
+    assert client.ask("WAITAOF 1 0 50", "WAITAOF 1 0 0") == []
+    node.cluster.run(100)
+    assert client.replies() == [[0, 1]]
+    node.cluster[1].ask("SET a 1")
+    node.cluster.run(20)
+    assert client.replies() == [[1, 1]]
 
 
 def test_lolwut_draws_the_same_for_the_same_words() -> None:

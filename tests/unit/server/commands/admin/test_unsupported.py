@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.server.resp.replies import Error
-from tests.unit.server.commands.fake_node import ask, open_session
+from tests.support.driven.sessions import ask, open_session
 
 
 @pytest.mark.parametrize(

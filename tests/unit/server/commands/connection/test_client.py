@@ -7,7 +7,10 @@ import pytest
 from raftkv.server.commands.connection import client
 from raftkv.server.resp.replies import OK, REPLY_TOO_LONG, SYNTAX_ERROR, Error, Verbatim
 from raftkv.server.session.session import Session
-from tests.unit.server.commands.fake_node import FakeNode, ask, open_session
+from tests.support.driven.cluster import (
+    single_node,
+)
+from tests.support.driven.sessions import ask, open_session
 
 
 def test_a_connection_has_a_number_and_may_have_a_name() -> None:
@@ -51,10 +54,15 @@ def test_a_connection_keeps_no_long_names(words: str) -> None:
 
 def test_info_describes_this_connection() -> None:
     """redis 7.2 CLIENT INFO: the fields and their order."""
-    session = open_session()
-    ask(session, "HELLO", "3", "SETNAME", "me")
+    node = single_node()
+    client = node.connect()
+    session = client.connection.session
+    node.cluster.run(3000)
+    client.ask("HELLO 3 SETNAME me")
+    node.cluster.run(2500)
+    node.ask("CLIENT LIST")  # updates the idle times
     assert ask(session, "CLIENT", "INFO") == Verbatim(
-        b"id=1 addr=127.0.0.1:50000 laddr=127.0.0.1:7001 fd=-1 name=me age=5 idle=2 flags=N db=0 sub=0 "
+        b"id=1 addr=127.0.0.1:50001 laddr=127.0.0.1:7001 fd=-1 name=me age=5 idle=2 flags=N db=0 sub=0 "
         b"psub=0 ssub=0 multi=-1 qbuf=0 qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem=0 "
         b"tot-mem=0 events=r cmd=client|info user=default redir=-1 resp=3 lib-name= lib-ver=\n"
     )
@@ -68,7 +76,7 @@ def ids_of(reply: object) -> list[int]:
 
 def test_list_describes_all_connections_or_some() -> None:
     """redis CLIENT LIST."""
-    node = FakeNode()
+    node = single_node()
     session, _, _ = (open_session(node) for _ in range(3))
     assert ids_of(ask(session, "CLIENT", "LIST")) == [1, 2, 3]
     assert ids_of(ask(session, "CLIENT", "LIST", "TYPE", "normal")) == [1, 2, 3]

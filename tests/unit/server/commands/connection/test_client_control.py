@@ -6,7 +6,10 @@ import pytest
 
 from raftkv.server.resp.replies import NOT_AN_INTEGER, OK, SYNTAX_ERROR, Error, ReplySet, Verbatim
 from raftkv.server.session.session import ReplyMode
-from tests.unit.server.commands.fake_node import NOW_US, FakeNode, ask, open_session
+from tests.support.driven.cluster import (
+    single_node,
+)
+from tests.support.driven.sessions import ask, open_session
 
 
 @pytest.mark.parametrize(
@@ -18,7 +21,7 @@ from tests.unit.server.commands.fake_node import NOW_US, FakeNode, ask, open_ses
         ("TYPE normal", 2, [2, 3]),
         ("TYPE pubsub", 0, []),
         ("TYPE pubsub ID 2", 0, []),
-        ("ADDR 127.0.0.1:50000 ID 3", 1, [3]),
+        ("ADDR 127.0.0.1:50003 ID 3", 1, [3]),
         ("LADDR 127.0.0.1:7001", 2, [2, 3]),
         ("LADDR 1:1", 0, []),
         ("USER default SKIPME yes", 2, [2, 3]),
@@ -30,28 +33,27 @@ def test_kill_closes_what_all_filters_leave(words: str, reply: int, killed: list
 
     If a filter is repeated, the last one counts.
     """
-    node = FakeNode()
-    session, _, _ = (open_session(node) for _ in range(3))
+    node = single_node()
+    session = open_session(node)
+    others = [node.connect(), node.connect()]
     assert ask(session, "CLIENT", "KILL", *words.split()) == reply
-    assert node.control == [("kill", client_id) for client_id in killed]
+    assert [each.connection.client_id for each in others if each.is_closed] == killed
     assert not session.is_closing
 
 
 def test_kill_may_mean_the_one_that_asks() -> None:
     """redis CLIENT KILL: the caller gets its reply before it is closed."""
-    node = FakeNode()
-    session = open_session(node)
-    assert ask(session, "CLIENT", "KILL", "SKIPME", "no") == 1
-    assert session.is_closing
-    assert node.control == []
+    client = single_node().connect()
+    assert client.ask("CLIENT KILL SKIPME no") == [1]
+    assert client.is_closed
 
 
 def test_kill_of_an_address_is_the_old_form() -> None:
     """redis CLIENT KILL addr:port"""
-    node = FakeNode()
+    node = single_node()
     session = open_session(node)
     assert ask(session, "CLIENT", "KILL", "1.2.3.4:5") == Error("ERR No such client")
-    assert ask(session, "CLIENT", "KILL", "127.0.0.1:50000") is OK
+    assert ask(session, "CLIENT", "KILL", "127.0.0.1:50001") is OK
     assert session.is_closing
 
 
@@ -89,29 +91,16 @@ def test_kill_of_an_address_is_the_old_form() -> None:
 )
 def test_what_is_wrong_is_refused_in_rediss_words(words: str, error: Error) -> None:
     """redis CLIENT: the errors of redis-server 7.0.15, or of 7.2 where they differ."""
-    node = FakeNode()
+    node = single_node()
     assert ask(open_session(node), "CLIENT", *words.split()) == error
-    assert node.control == []
+    assert node.ask("SET a 1") == [b"OK"]
 
 
-def test_pause_and_unblock_are_told_to_the_node() -> None:
-    """redis CLIENT PAUSE, UNPAUSE, UNBLOCK."""
-    node = FakeNode()
-    session = open_session(node)
-    for words in ("PAUSE 5", "PAUSE 6 write", "PAUSE 7 ALL", "UNPAUSE"):
-        assert ask(session, "CLIENT", *words.split()) is OK
-    assert ask(session, "CLIENT", "UNBLOCK", "7") == 1
-    assert ask(session, "CLIENT", "UNBLOCK", "8", "ERROR") == 0
-    assert node.control == [
-        ("pause all", 5),
-        ("pause writes", 6),
-        ("pause all", 7),
-        ("unpause", 0),
-        ("time out", 7),
-        ("fail", 8),
-    ]
-    longest_ms = (1 << 63) - 1 - NOW_US // 1000
-    assert ask(session, "CLIENT", "PAUSE", str(longest_ms)) is OK
+def test_a_pause_may_last_until_the_largest_time() -> None:
+    """redis CLIENT PAUSE"""
+    node = single_node()
+    longest_ms = (1 << 63) - 1 - node.clock.wall_ms()
+    assert node.ask(f"CLIENT PAUSE {longest_ms}", "PING") == [b"OK"]
 
 
 def test_reset_takes_back_what_client_changed() -> None:

@@ -8,7 +8,10 @@ import pytest
 
 from raftkv.server.commands.connection.connection import on_hello
 from raftkv.server.resp.replies import NOT_AN_INTEGER, OK, PONG, SYNTAX_ERROR, Error, Simple
-from tests.unit.server.commands.fake_node import FakeNode, ask, node_status, open_session
+from tests.support.driven.cluster import (
+    node_of_three,
+)
+from tests.support.driven.sessions import ask, open_session
 
 
 def test_ping_answers_pong_or_the_message() -> None:
@@ -69,7 +72,7 @@ def test_names_consist_of_visible_characters() -> None:
 
 def test_hello_at_a_follower_says_replica() -> None:
     """redis HELLO: role."""
-    reply = ask(open_session(FakeNode(node_status(2))), "HELLO", "3")
+    reply = ask(open_session(node_of_three(2)), "HELLO", "3")
     assert isinstance(reply, dict)
     assert reply[b"role"] == b"replica"
 

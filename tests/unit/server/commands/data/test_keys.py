@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from raftkv.server.resp.replies import NO_SUCH_KEY, NOT_AN_INTEGER, OK, SYNTAX_ERROR, Error, Reply, Simple
+from raftkv.server.server import build_table
+from tests.support.driven.sessions import ask, open_session
 from tests.support.executor import Replica
-from tests.unit.server.commands.fake_node import TABLE, ask, open_session
 from tests.unit.server.commands.script import replies
 
 
@@ -174,7 +175,7 @@ def test_samples_of_memory_usage_are_checked(options: list[bytes], error: Error 
 def test_help_names_the_subcommands(name: bytes) -> None:
     """redis OBJECT HELP, MEMORY HELP"""
     lines = ask(open_session(), name, "HELP")
-    container = TABLE.lookup(name)
+    container = build_table().lookup(name)
     assert isinstance(lines, list)
     assert container is not None
     texts = [line.text for line in lines if isinstance(line, Simple)]
