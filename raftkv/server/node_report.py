@@ -70,7 +70,7 @@ class Reports:
 
     def on_second(self) -> None:
         """Take a sample."""
-        durations = self.server.monitors.durations
+        durations = self.server.statistics.durations
         clock = self.server.clock
         reads = durations.read.cumulated()
         writes = list(
@@ -108,7 +108,7 @@ class Reports:
                     each.duration_us,
                     b" ".join(each.args)[:_SLOW_BYTES_MAX].decode(errors="replace"),
                 )
-                for each in server.monitors.slowlog.newest(_SLOW_COUNT_MAX)
+                for each in server.statistics.slowlog.newest(_SLOW_COUNT_MAX)
             ],
         )
 

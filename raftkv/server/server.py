@@ -72,7 +72,7 @@ from raftkv.server.shards.shards import Shards
 from raftkv.server.shards.writer import StepWriter
 from raftkv.server.slots.storage import StoredShard, shard_writes
 from raftkv.server.smallest_node import SmallestNodeTracker
-from raftkv.server.stats import Monitors, Totals
+from raftkv.server.stats import Statistics, Totals
 from raftkv.server.status import ClientBuffers, Counters, ProcessStatus
 
 log = logging.getLogger(__name__)
@@ -169,7 +169,7 @@ class Server:
         config = settings.config  # the executor has added the cluster's values
         prefetcher = Prefetcher(store, executor, loader, clock.now_ns)
         observer = self.observer = Observer(clock, resources.loop, config)
-        make_callbacks = partial(ServerCallbacks, settings, executor, prefetcher, observer.monitors)
+        make_callbacks = partial(ServerCallbacks, settings, executor, prefetcher, observer.statistics)
         engine = self.engine = Engine(settings, resources, executor, make_callbacks, observer.timed)
         group = self._group = engine.group
         group.ticker.add_listener(observer.await_tick)
@@ -276,7 +276,7 @@ class Server:
         """Do what is done once a second, before the tick."""
         context = self.clients.context
         totals = Totals(sum(context.calls.values()), context.input_bytes, context.output_bytes)
-        self.monitors.rates.sample(self.clock.now_ns(), totals)
+        self.statistics.rates.sample(self.clock.now_ns(), totals)
         self.engine.admission.on_tick()
         if not (self.engine.admission.is_removed or self._group.core.has_lost_state):
             self.quorum_loss.on_second()
@@ -472,8 +472,8 @@ class Server:
     def reset_statistics(self) -> None:
         """Reset all counters and measurements."""
         self._counters_at_reset = replace(self._counted(), blocked_clients=0)
-        self.monitors.loop_lag.reset()
-        for timing in self.monitors.timings.values():
+        self.statistics.loop_lag.reset()
+        for timing in self.statistics.timings.values():
             timing.reset()
 
     def now_us(self) -> int:
@@ -522,9 +522,9 @@ class Server:
         return self.executor.digest()
 
     @property
-    def monitors(self) -> Monitors:
+    def statistics(self) -> Statistics:
         """How fast the node is."""
-        return self.observer.monitors
+        return self.observer.statistics
 
     # -- actions ----------------------------------------------------------------------------
 

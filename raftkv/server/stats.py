@@ -295,7 +295,7 @@ class Rates:
 
 
 @dataclass(slots=True)
-class Monitors:
+class Statistics:
     """Everything that a node records about its speed."""
 
     slowlog: SlowLog

@@ -213,7 +213,7 @@ class ServerContext:
         """Add a blocking command to the slow log when its wait ends. As in Redis, waiting takes no time."""
         if self.config.slowlog_slower_than_us == 0:
             time_s = self.clock.wall_ms() // 1000
-            self.node.monitors.slowlog.note(
+            self.node.statistics.slowlog.note(
                 args,
                 time_s=time_s,
                 duration_us=0,

@@ -25,7 +25,7 @@ from raftkv.server.resp.replies import (
     Error,
     Reply,
 )
-from raftkv.server.stats import Monitors
+from raftkv.server.stats import Statistics
 
 #: Types of the replies that are or contain errors.
 _MAY_HAVE_FAILED: Final = frozenset({Error, list})
@@ -41,7 +41,7 @@ class ServerCallbacks(GroupCallbacks):
         settings: ServerSettings,
         executor: Executor,
         prefetcher: Prefetcher,
-        monitors: Monitors,
+        statistics: Statistics,
         group: Group,
     ) -> None:
         self._settings = settings
@@ -49,11 +49,11 @@ class ServerCallbacks(GroupCallbacks):
         self._prefetcher = prefetcher
         self._loader = prefetcher.loader
         self._group = group
-        self._durations = monitors.durations
+        self._durations = statistics.durations
         self.long_reads = LongReads(group.clock, executor.stored_bytes, settings.config.reply_bytes_max)
-        self._runner = ReadRunner(group, executor, self.long_reads, monitors)
+        self._runner = ReadRunner(group, executor, self.long_reads, statistics)
         self.used_keys = UsedKeys(settings, executor, group)
-        self._write_times = WriteTimes(settings, monitors, group.clock)
+        self._write_times = WriteTimes(settings, statistics, group.clock)
         #: Numbers of applied commands and of expired or evicted items at the last `take_sole_writer`.
         self._taken_counts = 0, 0
 

@@ -29,7 +29,7 @@ from raftkv.server.resp.replies import (
     encode_run,
 )
 from raftkv.server.session.session import Session
-from raftkv.server.stats import Monitors
+from raftkv.server.stats import Statistics
 
 #: Connections whose keys are looked up in one loop.
 _READERS_MAX: Final = 256
@@ -45,7 +45,9 @@ _Bulk = tuple[CommandSpec, int, int]
 class ReadRunner:
     """Runs confirmed reads on the state machine, and passes on their replies."""
 
-    def __init__(self, group: Group, executor: Executor, long_reads: LongReads, monitors: Monitors) -> None:
+    def __init__(
+        self, group: Group, executor: Executor, long_reads: LongReads, statistics: Statistics
+    ) -> None:
         self._group = group
         self._executor = executor
         self._clock = group.clock
@@ -53,7 +55,7 @@ class ReadRunner:
         #: Replies of the current call of `run`, by database, protocol, time and request. The state does not
         #: change during that call, so clients that request the same part of a collection share the work.
         self._shared: dict[tuple[object, ...], Encoded] = {}
-        self._durations = monitors.durations.read
+        self._durations = statistics.durations.read
         #: Requests that the current call of `run` has taken up, but not answered.
         self._unanswered_count = 0
 

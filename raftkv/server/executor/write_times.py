@@ -15,7 +15,7 @@ from raftkv.engine.group.pending import PendingBatch
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.session.session import Session
-from raftkv.server.stats import Monitors
+from raftkv.server.stats import Statistics
 
 log = logging.getLogger(__name__)
 
@@ -29,9 +29,9 @@ OldestWrite = tuple[Session, bytes, list[bytes]]
 class WriteTimes:
     """The times of the writes that this node has proposed or forwarded."""
 
-    def __init__(self, settings: ServerSettings, monitors: Monitors, clock: Clock) -> None:
+    def __init__(self, settings: ServerSettings, statistics: Statistics, clock: Clock) -> None:
         self._settings = settings
-        self._monitors = monitors
+        self._statistics = statistics
         self._clock = clock
         self._limited_log = RateLimitedLog(log, interval_ms=_LINE_INTERVAL_MS, clock_ns=clock.now_ns)
 
@@ -44,7 +44,7 @@ class WriteTimes:
         result.deliver(is_stored=True)
         if was_answered or result.replies is None:
             return
-        durations = self._monitors.durations
+        durations = self._statistics.durations
         config = self._settings.config
         # A batch that has only commands from other nodes has no `begin_ns`.
         took_ns = now_ns - (batch.begin_ns or batch.proposed_ns)
@@ -63,7 +63,7 @@ class WriteTimes:
         name = name if spec is None else spec.name
         # The slow log's own threshold alone is too low for this: on many disks, each fsync would exceed it.
         if is_slow and 0 <= config.slowlog_slower_than_us * 1000 <= took_ns:
-            self._monitors.slowlog.note(
+            self._statistics.slowlog.note(
                 name.split(b"|") if spec is None or spec.has_secrets else args,
                 time_s=self._clock.wall_ms() // 1000,
                 duration_us=took_ns // 1000,
@@ -74,7 +74,7 @@ class WriteTimes:
         command_choice, sub_batch_choice = divmod(now_ns // 1000, len(sub_batches))
         commands = sub_batches[sub_batch_choice].commands
         chosen = table.find(commands[command_choice % len(commands)])
-        self._monitors.timings[name if chosen is None else chosen.name].add(took_ns, batch.count)
+        self._statistics.timings[name if chosen is None else chosen.name].add(took_ns, batch.count)
 
 
 def _slow_line(batch: PendingBatch, took_ns: int, now_ns: int) -> str:

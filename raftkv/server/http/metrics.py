@@ -49,7 +49,7 @@ class Scrape:
         self.keyspace = server.keyspace
         self.key_counts = server.keyspace.counts_by_db()
         self.scripts = scripts_info(server.keyspace.rows)
-        self.durations = server.monitors.durations
+        self.durations = server.statistics.durations
         self.shards = server.shards
         self.table = server.shards.map.own_table
 

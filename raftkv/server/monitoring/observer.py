@@ -13,7 +13,7 @@ from raftkv.engine.storage.threads import Loop
 from raftkv.server.command_table import CommandTable
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.monitoring.stopwatch import Stopwatch
-from raftkv.server.stats import LatencyMonitor, Monitors, Rates, SlowLog
+from raftkv.server.stats import LatencyMonitor, Rates, SlowLog, Statistics
 
 
 class Observer:
@@ -22,12 +22,12 @@ class Observer:
     def __init__(self, clock: Clock, loop: Loop, config: ServerConfig) -> None:
         self._clock = clock
         self._loop = loop
-        self.monitors = Monitors(
+        self.statistics = Statistics(
             SlowLog(count_max=config.slowlog_count_max),
             LatencyMonitor(threshold_ms=config.latency_threshold_ms),
             rates=Rates(clock.now_ns()),
         )
-        self.stopwatch = Stopwatch(self.monitors, clock, config)
+        self.stopwatch = Stopwatch(self.statistics, clock, config)
         self._second = Interval(clock, 1)
 
     def attach(self, *tables: CommandTable) -> None:
@@ -42,19 +42,19 @@ class Observer:
 
     def on_tick(self) -> bool:
         """Record a tick. Return True about once a second."""
-        late_ns = self.monitors.loop_lag.on_tick(self._clock.now_ns())
-        self.monitors.durations.loop_lag.observe(late_ns)
+        late_ns = self.statistics.loop_lag.on_tick(self._clock.now_ns())
+        self.statistics.durations.loop_lag.observe(late_ns)
         self.note("event-loop", late_ns)
         self.stopwatch.on_tick()
         return self._second.maybe_advance()
 
     def await_tick(self, due_ns: int) -> None:
         """Record when the next tick is due."""
-        self.monitors.loop_lag.due_ns = due_ns
+        self.statistics.loop_lag.due_ns = due_ns
 
     def note(self, event: str, took_ns: int) -> None:
         """Report the duration of an event to LATENCY."""
-        latency = self.monitors.latency
+        latency = self.statistics.latency
         if latency.threshold_ms:
             latency.note(event, took_ns // 1_000_000, time_s=self._clock.wall_ms() // 1000)
 
@@ -66,8 +66,8 @@ class Observer:
             work()
             took_ns = self._clock.now_ns() - began_ns
             if event == "fsync":
-                self.monitors.durations.fsync.observe(took_ns)
-            if 0 < self.monitors.latency.threshold_ms <= took_ns // 1_000_000:
+                self.statistics.durations.fsync.observe(took_ns)
+            if 0 < self.statistics.latency.threshold_ms <= took_ns // 1_000_000:
                 self._loop.call_soon_threadsafe(lambda: self.note(event, took_ns))
 
         return timed

@@ -27,7 +27,7 @@ from raftkv.server.command_table import CommandSpec, CommandTable, HandlerResult
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.resp.replies import NULL_ARRAY, CommandError, Error, Reply
 from raftkv.server.session.session import Session
-from raftkv.server.stats import Monitors
+from raftkv.server.stats import Statistics
 
 #: If the slow log's threshold is lower than this, all commands are measured.
 _THOROUGH_BELOW_US: Final = 1000
@@ -42,8 +42,8 @@ _SECRET_ENDINGS: Final = (b"pass", b"secret", b"auth")
 class Stopwatch:
     """The stopwatches of all commands of one node."""
 
-    def __init__(self, monitors: Monitors, clock: Clock, config: ServerConfig) -> None:
-        self._monitors = monitors
+    def __init__(self, statistics: Statistics, clock: Clock, config: ServerConfig) -> None:
+        self._statistics = statistics
         self._clock = clock
         self._tables: list[CommandTable] = []
         #: name -> spec that is used most of the time, and name -> spec during a sample.
@@ -71,8 +71,8 @@ class Stopwatch:
         latency_ms = config.latency_threshold_ms
         self._alert_ns = min(self._slow_ns, latency_ms * 1_000_000 if latency_ms else _NEVER_NS)
         self._is_thorough = 0 <= slower_than_us < _THOROUGH_BELOW_US
-        self._monitors.slowlog.resize(config.slowlog_count_max)
-        self._monitors.latency.threshold_ms = latency_ms
+        self._statistics.slowlog.resize(config.slowlog_count_max)
+        self._statistics.latency.threshold_ms = latency_ms
         self._sample(self._is_thorough)
 
     def on_tick(self) -> None:
@@ -93,7 +93,7 @@ class Stopwatch:
         """Return the spec with a stopwatch."""
         handler = spec.handler
         now_ns = self._clock.now_ns
-        timing = self._monitors.timings[spec.name]
+        timing = self._statistics.timings[spec.name]
 
         def note(owner: object, args: list[bytes], duration_ns: int, reply: object) -> None:
             if self._is_sampling and not spec.may_write:
@@ -139,7 +139,7 @@ class Stopwatch:
         """Report a slow call to LATENCY and the slow log. `owner` is the handler's first argument."""
         time_s = self._clock.wall_ms() // 1000
         event = "fast-command" if "fast" in spec.flags else "command"
-        self._monitors.latency.note(event, duration_ns // 1_000_000, time_s=time_s)
+        self._statistics.latency.note(event, duration_ns // 1_000_000, time_s=time_s)
         if duration_ns < self._slow_ns or "skip_slowlog" in spec.flags:
             return
         session = owner if isinstance(owner, Session) else None
@@ -147,7 +147,7 @@ class Stopwatch:
         sets_password = "changes_config" in spec.traits and (
             is_refused or any(arg.lower().endswith(_SECRET_ENDINGS) for arg in args)
         )
-        self._monitors.slowlog.note(
+        self._statistics.slowlog.note(
             [args[0], *[_REDACTED] * (len(args) - 1)] if spec.has_secrets or sets_password else args,
             time_s=time_s,
             duration_us=duration_ns // 1000,

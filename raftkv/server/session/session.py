@@ -28,7 +28,7 @@ from raftkv.server.slots.map import ShardReport, SlotMap
 from raftkv.server.slots.repair import RepairStep
 from raftkv.server.slots.shared import ChangeOutcome
 from raftkv.server.slots.table import ListedShard
-from raftkv.server.stats import Monitors
+from raftkv.server.stats import Statistics
 from raftkv.server.status import ClientBuffers, Counters, ProcessStatus
 
 #: `Session.context` is the database plus these.
@@ -136,7 +136,7 @@ class NodeView(Protocol):
     is_stopping: bool
 
     @property
-    def monitors(self) -> Monitors:
+    def statistics(self) -> Statistics:
         """How fast the node is, for SLOWLOG, LATENCY and INFO."""
 
     @property

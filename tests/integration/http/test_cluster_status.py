@@ -15,7 +15,7 @@ from tests.support.driven.cluster import three_nodes
 
 def test_sample_counts_the_requests_since_the_last_one() -> None:
     cluster = three_nodes()
-    reports, durations = Reports(cluster[1].server), cluster[1].server.monitors.durations
+    reports, durations = Reports(cluster[1].server), cluster[1].server.statistics.durations
     for count in (1, 100):
         durations.read.observe(40_000, 6 * count)
         durations.write.observe(4_000_000, 2 * count)
@@ -37,9 +37,9 @@ def test_quantile_beyond_the_last_bound_is_that_bound() -> None:
 
 def test_largest_activity_fits_into_an_answer() -> None:
     cluster = three_nodes()
-    reports, monitors = Reports(cluster[1].server), cluster[1].server.monitors
+    reports, statistics = Reports(cluster[1].server), cluster[1].server.statistics
     for _ in range(400):
-        monitors.slowlog.note([b"\xff" * 500] * 9, time_s=1 << 31, duration_us=1 << 31)
+        statistics.slowlog.note([b"\xff" * 500] * 9, time_s=1 << 31, duration_us=1 << 31)
         reports.on_second()
     report = reports.activity()
     report.samples = [type(each)(1 << 41, *[1 << 31] * 5) for each in report.samples]

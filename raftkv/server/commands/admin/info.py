@@ -172,9 +172,9 @@ def _persistence(report: InfoReport) -> Fields:
 
 def _stats(report: InfoReport) -> Fields:
     counters = report.counters
-    monitors = report.node.monitors
-    rates = monitors.rates.per_second
-    lag = monitors.loop_lag
+    statistics = report.node.statistics
+    rates = statistics.rates.per_second
+    lag = statistics.loop_lag
     yield "total_connections_received", counters.connections_received
     yield "total_commands_processed", counters.commands_processed
     yield "instantaneous_ops_per_sec", rates.commands_count
@@ -264,7 +264,7 @@ def _commandstats(report: InfoReport) -> Fields:
     counters = report.counters
     for name in sorted(counters.calls + counters.rejected_calls):
         calls = counters.calls[name]
-        timing = report.node.monitors.timings.get(name)
+        timing = report.node.statistics.timings.get(name)
         us_per_call = timing.total_ns / timing.count / 1000 if timing is not None and timing.count else 0.0
         yield (
             f"cmdstat_{name.decode()}",
@@ -274,7 +274,7 @@ def _commandstats(report: InfoReport) -> Fields:
 
 
 def _latencystats(report: InfoReport) -> Fields:
-    for name, timing in sorted(report.node.monitors.timings.items()):
+    for name, timing in sorted(report.node.statistics.timings.items()):
         if timing.count:
             shares = (f"p{percent:g}={timing.percentile_ns(percent) / 1000:.3f}" for percent in _PERCENTILES)
             yield f"latency_percentiles_usec_{name.decode()}", ",".join(shares)

@@ -56,7 +56,7 @@ _ADVICE: Final[Mapping[str, str]] = MappingProxyType(
 def on_graph(session: Session, args: list[bytes]) -> Reply:
     """Draw the newest samples as columns, each labelled with its age (redis LATENCY GRAPH)."""
     name = decode_text(args[2])
-    event = session.node.monitors.latency.events.get(name)
+    event = session.node.statistics.latency.events.get(name)
     if event is None:
         return Error(f"ERR No samples available for event '{printable(args[2])}'")
     samples = list(event.samples)[-_COLUMNS:]
@@ -93,7 +93,7 @@ def _age(seconds: int) -> str:
 
 def on_doctor(session: Session, _args: list[bytes]) -> Reply:
     """Return a report about the observed events, with advice."""
-    monitor = session.node.monitors.latency
+    monitor = session.node.statistics.latency
     if not monitor.threshold_ms:
         return Verbatim(
             b"Latency monitoring is off on this node. Turn it on with CONFIG SET latency-monitor-threshold "
@@ -128,7 +128,7 @@ def _spikes(samples: Sequence[LatencySample]) -> str:
 
 def on_latest(session: Session, _args: list[bytes]) -> Reply:
     """Return each event's name, the time and latency of its newest sample, and its maximum ever."""
-    events = session.node.monitors.latency.events
+    events = session.node.statistics.latency.events
     return [
         [name.encode(), event.samples[-1].time_s, event.samples[-1].latency_ms, event.max_ms]
         for name, event in events.items()
@@ -137,13 +137,13 @@ def on_latest(session: Session, _args: list[bytes]) -> Reply:
 
 def on_history(session: Session, args: list[bytes]) -> Reply:
     """Return an event's samples, oldest first. An unknown event has none."""
-    event = session.node.monitors.latency.events.get(decode_text(args[2]))
+    event = session.node.statistics.latency.events.get(decode_text(args[2]))
     return [] if event is None else [[sample.time_s, sample.latency_ms] for sample in event.samples]
 
 
 def on_reset(session: Session, args: list[bytes]) -> Reply:
     """Delete the records of some events, or of all. Return how many events had records."""
-    return session.node.monitors.latency.reset([decode_text(arg) for arg in args[2:]])
+    return session.node.statistics.latency.reset([decode_text(arg) for arg in args[2:]])
 
 
 def on_histogram(session: Session, args: list[bytes]) -> Reply:
@@ -151,7 +151,7 @@ def on_histogram(session: Session, args: list[bytes]) -> Reply:
 
     `calls` is the number of measurements. Commands without any are left out, and so are unknown ones.
     """
-    timings = session.node.monitors.timings
+    timings = session.node.statistics.timings
     names = timings if len(args) == 2 else dict.fromkeys(_names(session.node.commands, args[2:]))
     return {
         name: {b"calls": timings[name].count, b"histogram_usec": dict(timings[name].cumulated())}
@@ -175,12 +175,12 @@ def on_slowlog_get(session: Session, args: list[bytes]) -> Reply:
     count = 10 if len(args) == 2 else integer_of(args[2], _BAD_COUNT, least=-1)
     return [
         [each.number, each.time_s, each.duration_us, each.args, each.address.encode(), each.client_name]
-        for each in session.node.monitors.slowlog.newest(count)
+        for each in session.node.statistics.slowlog.newest(count)
     ]
 
 
 def on_slowlog_reset(session: Session, _args: list[bytes]) -> Reply:
-    session.node.monitors.slowlog.reset()
+    session.node.statistics.slowlog.reset()
     return OK
 
 
@@ -200,7 +200,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         command(
             "slowlog|len",
             2,
-            lambda session, _: len(session.node.monitors.slowlog),
+            lambda session, _: len(session.node.statistics.slowlog),
             "admin loading stale",
             traits=["only_reads"],
         ),

@@ -8,7 +8,7 @@ from raftkv.server.monitoring.stopwatch import Stopwatch
 from raftkv.server.resp.replies import Reply
 from raftkv.server.server import build_table
 from raftkv.server.session.session import Session
-from raftkv.server.stats import LatencyMonitor, Monitors, SlowLog
+from raftkv.server.stats import LatencyMonitor, SlowLog, Statistics
 from tests.support.clock import MILLISECOND, DrivenClock
 from tests.support.driven.sessions import open_session
 from tests.support.executor import Replica
@@ -20,9 +20,9 @@ class Bench:
     def __init__(self, **settings: int) -> None:
         self.table = build_table()
         self.replica = Replica(commands=self.table)
-        self.monitors = Monitors(SlowLog(count_max=128), LatencyMonitor(threshold_ms=0))
+        self.statistics = Statistics(SlowLog(count_max=128), LatencyMonitor(threshold_ms=0))
         self.clock = DrivenClock(step_ns=20 * MILLISECOND)
-        self.stopwatch = Stopwatch(self.monitors, self.clock, ServerConfig(**settings))  # type: ignore[arg-type]
+        self.stopwatch = Stopwatch(self.statistics, self.clock, ServerConfig(**settings))  # type: ignore[arg-type]
         self.stopwatch.attach(self.table)
         self.stopwatch.attach(self.replica.executor.commands)
 
@@ -33,7 +33,7 @@ class Bench:
 
     def slow_commands(self) -> list[list[bytes]]:
         """Return the commands in the slow log, oldest first."""
-        return [entry.args for entry in reversed(self.monitors.slowlog.newest(-1))]
+        return [entry.args for entry in reversed(self.statistics.slowlog.newest(-1))]
 
 
 def test_commands_that_grow_with_their_data_are_always_measured() -> None:
@@ -47,7 +47,7 @@ def test_commands_that_grow_with_their_data_are_always_measured() -> None:
     assert bench.slow_commands() == [[b"mset", b"a", b"1"]]
     assert bench.replica.read(b"MGET", b"a") == [b"1"]
     assert bench.replica.read(b"KEYS", b"*") == [b"a"]
-    newest, older = bench.monitors.slowlog.newest(-1)
+    newest, older = bench.statistics.slowlog.newest(-1)
     assert (older.args, older.duration_us, older.address) == ([b"mset", b"a", b"1"], 20_000, "")
     assert newest.args == [b"KEYS", b"*"]
 
@@ -84,13 +84,13 @@ def test_one_tick_in_a_hundred_is_a_sample_of_all_commands() -> None:
     for _ in range(100):
         bench.replica.read(b"GET", b"a")
         bench.stopwatch.on_tick()
-    assert bench.monitors.timings[b"get"].count == 0
+    assert bench.statistics.timings[b"get"].count == 0
     for _ in range(2):
         bench.replica.read(b"GET", b"a")
         bench.replica.read(b"LRANGE", b"list", b"0", b"1")
         bench.replica.write(b"SET", b"a", b"1")
         bench.stopwatch.on_tick()
-    timings = bench.monitors.timings
+    timings = bench.statistics.timings
     assert (timings[b"get"].count, timings[b"lrange"].count, timings[b"set"].count) == (1, 1, 0)
     assert timings[b"get"].total_ns == 20_000_000
 
@@ -112,8 +112,8 @@ def test_a_long_read_takes_as_long_as_its_pieces() -> None:
     assert steps == 3
     assert isinstance(sliced.result, list)
     assert len(sliced.result) == 800
-    assert bench.monitors.timings[b"keys"].total_ns == 5_000_000
-    (entry,) = bench.monitors.slowlog.newest(1)
+    assert bench.statistics.timings[b"keys"].total_ns == 5_000_000
+    (entry,) = bench.statistics.slowlog.newest(1)
     assert (entry.args, entry.duration_us) == ([b"KEYS", b"*"], 5000)
 
 
@@ -124,7 +124,7 @@ def test_clients_of_local_commands_are_named_and_secrets_kept() -> None:
     session.name = b"me"
     bench.local(session, b"AUTH", b"user", b"secret")
     bench.local(session, b"client", b"ID")
-    newest, older = bench.monitors.slowlog.newest(-1)
+    newest, older = bench.statistics.slowlog.newest(-1)
     assert older.args == [b"AUTH", b"(redacted)", b"(redacted)"]
     assert (newest.args, newest.address, newest.client_name) == (
         [b"client", b"ID"],
@@ -145,16 +145,16 @@ def test_slow_commands_are_events_of_latency() -> None:
     bench = Bench(slowlog_slower_than_us=0)
     bench.stopwatch.adopt(ServerConfig(slowlog_slower_than_us=-1, latency_threshold_ms=20))
     bench.replica.write(b"MSET", b"a", b"1")
-    assert list(bench.monitors.latency.events) == ["command"]
+    assert list(bench.statistics.latency.events) == ["command"]
     bench.stopwatch.adopt(ServerConfig(slowlog_slower_than_us=0, latency_threshold_ms=20))
     bench.replica.read(b"GET", b"a")
-    event = bench.monitors.latency.events["fast-command"]
+    event = bench.statistics.latency.events["fast-command"]
     assert [sample.latency_ms for sample in event.samples] == [20]
 
 
 def test_the_machines_own_command_is_nobodys() -> None:
     """Internal commands, such as that for a transaction, aren't measured."""
     bench = Bench()
-    assert all(not name.startswith(b"\x00") for name in bench.monitors.timings)
+    assert all(not name.startswith(b"\x00") for name in bench.statistics.timings)
     table = CommandTable(bench.replica.executor.commands)
     assert len(table) == len(bench.table) + 8
