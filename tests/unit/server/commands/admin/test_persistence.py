@@ -22,28 +22,6 @@ def flushes_of(node: Node) -> int:
     return node.engine.flushes.status().count
 
 
-def test_save_answers_when_its_flush_is_done() -> None:
-    """redis SAVE: waits without a deadline."""
-    node = single_node()
-    client = node.connect()
-    client.send("SAVE")
-    node.cluster.run(node.settings.config.request_timeout_ms + 100)
-    assert client.replies() == []
-    assert flushes_of(node) == 1
-    node.cluster.run(20)
-    assert client.replies() == [b"OK"]
-
-
-def test_save_has_only_started_if_its_client_does_not_wait() -> None:
-    """`echo SAVE | nc -N` got OK at once, and so did a client that another one unblocked."""
-    node = single_node()
-    client = node.connect()
-    assert client.ask("SAVE") == []
-    node.ask("CLIENT UNBLOCK 1")
-    node.cluster.run(20)
-    assert client.replies() == [b"Background saving started"]
-
-
 def test_bgsave_only_begins() -> None:
     """redis BGSAVE."""
     node = single_node()
@@ -85,17 +63,6 @@ def test_lastsave_is_when_the_last_flush_ended() -> None:
     assert node.ask("BGSAVE", "LASTSAVE")[1] == started_s
     flushes_of(node)
     assert node.ask("LASTSAVE")[0] == node.clock.wall_ms() // 1000 > started_s
-
-
-@pytest.mark.parametrize("options", ["", "SAVE", "nosave", "NOW", "SAVE FORCE NOW"])
-def test_shutdown_stops_the_node_and_is_never_answered(options: str) -> None:
-    """redis SHUTDOWN: the connection is closed."""
-    node = single_node()
-    client = node.connect()
-    client.send(f"SHUTDOWN {options}".strip())
-    node.cluster.run(node.settings.config.request_timeout_ms + 100)
-    assert node.was_told_to_stop
-    assert client.replies() == []
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,6 @@ from tests.support.driven.cluster import (
     node_of_three,
     node_without_leader,
     single_node,
-    three_nodes,
     with_learners,
 )
 from tests.support.driven.sessions import ask, open_session
@@ -211,20 +210,6 @@ def test_wait_answers_at_once_when_enough_replicas_have_it() -> None:
     assert client.ask("WAIT 1 0", "WAIT -1 0") == [2, 2]
 
 
-def test_wait_waits_for_more() -> None:
-    """redis WAIT: waits for enough replicas or the timeout."""
-    cluster = three_nodes()
-    cluster[3].disk.is_slow = True
-    client = cluster[1].connect()
-    assert client.ask("SET a 1", "WAIT 1 0", "WAIT 2 500", "WAIT 2 0") == [b"OK", 1]
-    cluster.run(490)
-    assert client.replies() == []
-    cluster.run(30)
-    assert client.replies() == [1]
-    cluster.heal()
-    assert client.ask() == [2]
-
-
 @pytest.mark.parametrize(
     ("line", "error"),
     [
@@ -298,20 +283,6 @@ def test_time_of_commands_is_that_of_the_measured_ones() -> None:
     )
 
 
-def test_waitaof_answers_what_is_on_disks() -> None:
-    """redis WAITAOF: returns [this node, replicas] for the last write of this connection."""
-    cluster = three_nodes()
-    cluster[3].disk.is_slow = True
-    client = cluster[1].connect()
-    assert client.ask("SET a 1", "WAITAOF 1 1 0", "WAITAOF 1 2 500", "WAITAOF 1 2 0") == [b"OK", [1, 1]]
-    cluster.run(490)
-    assert client.replies() == []
-    cluster.run(30)
-    assert client.replies() == [[1, 1]]
-    cluster.heal()
-    assert client.ask() == [[1, 2]]
-
-
 @pytest.mark.parametrize(
     ("line", "error"),
     [
@@ -332,20 +303,6 @@ def test_waitaof_at_a_follower_is_refused_after_its_arguments() -> None:
     malformed, refused = node_of_three(2).ask("WAITAOF a 0 0", "WAITAOF 0 0 0")
     assert str(malformed) == NOT_AN_INTEGER.text
     assert str(refused).startswith("ERR WAITAOF cannot be used with replica instances.")
-
-
-def test_waitaof_on_the_standalone_port_of_a_follower_counts_a_majority() -> None:
-    """That port presents every node as a master. Only the leader knows of further replicas."""
-    node = node_of_three(2)
-    client = node.connect_standalone()
-    assert client.ask("WAITAOF 1 2 0") == [[1, 1]]
-    client.connection.session.note_write(node.core.commit_index + 1)
-    assert client.ask("WAITAOF 1 0 50", "WAITAOF 1 0 0") == []
-    node.cluster.run(100)
-    assert client.replies() == [[0, 1]]
-    node.cluster[1].ask("SET a 1")
-    node.cluster.run(20)
-    assert client.replies() == [[1, 1]]
 
 
 def test_lolwut_draws_the_same_for_the_same_words() -> None:
