@@ -163,7 +163,7 @@ class RunningNode:
         for port, bound in sockets.items():
             await self._listen(server, port, bound)
         self.server = server
-        self.reports = Reports(server)
+        self.reports = Reports(server.probe)
         self._notifier.ready(server.summary)
         await self._stop.wait()
         self._notifier.stopping()

@@ -4,28 +4,20 @@ from __future__ import annotations
 
 import logging
 import os
-import resource
-import sys
-from collections import Counter
 from collections.abc import Callable, Iterable
-from dataclasses import fields, replace
 from functools import partial
 from random import Random
 from typing import Final
 
 from raftkv import __version__
-from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.engine import Engine, Resources
-from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.ticker import NOW_NS
 from raftkv.engine.health.busy import StarvationDetector
 from raftkv.engine.health.quorum_loss import QuorumLossDetector
 from raftkv.engine.membership.upgrade import raise_cluster_version
 from raftkv.engine.snapshots.backups import Backups
 from raftkv.engine.status import NO_PORTS, MemberStatus, NodeStatus, suffrage_of
-from raftkv.engine.storage.files import replace_file
 from raftkv.engine.storage.loader import Loader
-from raftkv.engine.storage.space import Disks
 from raftkv.engine.version import own_cluster_version
 from raftkv.raft.types import NOBODY
 from raftkv.server.acl.permissions import User
@@ -35,12 +27,13 @@ from raftkv.server.clients.errors import UNBLOCKED
 from raftkv.server.clients.listener import Clients
 from raftkv.server.clients.pubsub import PubSub
 from raftkv.server.clients.sentinel import Sentinel
-from raftkv.server.command_table import CommandTable, Sliced
+from raftkv.server.command_table import CommandTable
 from raftkv.server.commands.admin import (
     acl,
     cluster,
     command,
     imports,
+    info,
     latency,
     memory,
     raft,
@@ -64,16 +57,16 @@ from raftkv.server.export.exports import Exports
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.monitoring.observer import Observer
+from raftkv.server.monitoring.probe import NodeProbe
 from raftkv.server.session.auth import default_user
-from raftkv.server.session.session import ConfigNotWritten, Session
+from raftkv.server.session.session import Session
 from raftkv.server.shards import unsupported as cluster_unsupported
 from raftkv.server.shards.messages import Links
 from raftkv.server.shards.shards import Shards
 from raftkv.server.shards.writer import StepWriter
 from raftkv.server.slots.storage import StoredShard, shard_writes
 from raftkv.server.smallest_node import SmallestNodeTracker
-from raftkv.server.stats import Statistics, Totals
-from raftkv.server.status import ClientBuffers, Counters, ProcessStatus
+from raftkv.server.stats import Statistics
 
 log = logging.getLogger(__name__)
 
@@ -98,6 +91,7 @@ def build_table() -> CommandTable:
         *sync.COMMANDS,
         imports.IMPORT_COMMAND,
         # monitoring
+        *info.COMMANDS,
         *latency.COMMANDS,
         *memory.COMMANDS,
         # admin
@@ -208,6 +202,7 @@ class Server:
             callbacks=self.callbacks,
             clock=clock,
             node=self,
+            slowlog=observer.statistics.slowlog,
             address_book=self.engine.address_book,
             pubsub=self.pubsub,
             other_shards=self.shards,
@@ -237,13 +232,24 @@ class Server:
             log.warning(message, extra={"event": "setting_differs"})
         #: True once the node was told to stop.
         self.is_stopping = False
-        self._process = ProcessProbe(clock)
         self._started_ms = clock.wall_ms()
-        #: Counters at the last CONFIG RESETSTAT.
-        self._counters_at_reset = Counters()
+        self.probe = NodeProbe(
+            self,
+            engine=engine,
+            executor=executor,
+            loader=loader,
+            clients=self.clients,
+            statistics=observer.statistics,
+            shards=self.shards,
+            backups=backups,
+            secrets=secrets,
+        )
         parts: dict[type, object] = {
             Backups: self.backups,
             Engine: engine,
+            Executor: executor,
+            NodeProbe: self.probe,
+            Statistics: observer.statistics,
             Shards: self.shards,
         }
         table.bind(parts)
@@ -274,9 +280,7 @@ class Server:
 
     def on_second(self) -> None:
         """Do what is done once a second, before the tick."""
-        context = self.clients.context
-        totals = Totals(sum(context.calls.values()), context.input_bytes, context.output_bytes)
-        self.statistics.rates.sample(self.clock.now_ns(), totals)
+        self.probe.on_second()
         self.engine.admission.on_tick()
         if not (self.engine.admission.is_removed or self._group.core.has_lost_state):
             self.quorum_loss.on_second()
@@ -429,52 +433,7 @@ class Server:
             return "waiting for the users of shard 1"
         return "" if self._group.is_current else "catching up"
 
-    # -- statistics -------------------------------------------------------------------------
-
-    def process(self) -> ProcessStatus:
-        status = self._process.status(self.engine.disks)
-        status.config_file = "" if self.settings.path is None else str(self.settings.path)
-        status.cache_bytes = self.executor.keyspace.cache.size_bytes
-        return status
-
-    def counters(self) -> Counters:
-        counted = self._counted()
-        at_reset = self._counters_at_reset
-        names = (field.name for field in fields(Counters))
-        return Counters(**{name: getattr(counted, name) - getattr(at_reset, name) for name in names})
-
-    def _counted(self) -> Counters:
-        """Return the counters since the start."""
-        clients = self.clients
-        executor = self.executor
-        missed_count = executor.lookups.missed_count
-        return Counters(
-            connections_received=clients.accepted_count,
-            rejected_connections=clients.rejected_count,
-            calls=Counter(executor.counts.calls),
-            failed_calls=executor.counts.failed.copy(),
-            rejected_calls=executor.counts.rejected.copy(),
-            input_bytes=clients.context.input_bytes,
-            output_bytes=clients.context.output_bytes,
-            # A read may look a key up twice.
-            keyspace_hits=max(0, executor.lookups.count - missed_count),
-            keyspace_misses=missed_count,
-            expired_keys=executor.expired_count,
-            expired_subkeys=executor.expired_fields_count,
-            evicted_keys=executor.evicted_count,
-            prefetched_rows=self.loader.loaded_count,
-            dropped_messages=self.pubsub.dropped_count,
-            errors=clients.context.errors.copy(),
-            denials=self.users.denials.copy(),
-            blocked_clients=clients.blocked_count,
-        )
-
-    def reset_statistics(self) -> None:
-        """Reset all counters and measurements."""
-        self._counters_at_reset = replace(self._counted(), blocked_clients=0)
-        self.statistics.loop_lag.reset()
-        for timing in self.statistics.timings.values():
-            timing.reset()
+    # -- clients ----------------------------------------------------------------------------
 
     def now_us(self) -> int:
         """Return microseconds since the epoch."""
@@ -485,14 +444,6 @@ class Server:
 
     def client_ids_at(self, address: str) -> list[int]:
         return self.clients.ids_at(address)
-
-    @property
-    def client_buffers(self) -> ClientBuffers:
-        return self.clients.buffers
-
-    @property
-    def clients_count(self) -> int:
-        return self.clients.connected_count
 
     def has_client(self, client_id: int) -> bool:
         return client_id in self.pubsub.push_buffers
@@ -518,9 +469,6 @@ class Server:
     def keyspace(self) -> Keyspace:
         return self.executor.keyspace
 
-    def digest(self) -> Sliced:
-        return self.executor.digest()
-
     @property
     def statistics(self) -> Statistics:
         """How fast the node is."""
@@ -531,58 +479,3 @@ class Server:
     def stop(self) -> None:
         self.is_stopping = True
         self._request_stop()
-
-    def rewrite_config(self) -> None:
-        if self.settings.path is None:
-            raise ConfigNotWritten("The server is running without a config file")
-        path = self.settings.path.resolve()  # the file, not a link to it
-        try:
-            replace_file(path, self.settings.rewritten(path.read_bytes(), name=str(path)))
-        except OSError as failure:
-            raise ConfigNotWritten(f"Rewriting config file: {failure.strerror}") from None
-        except ConfigError as refusal:
-            raise ConfigNotWritten(f"Rewriting config file: {refusal}") from None
-
-
-class ProcessProbe:
-    """Reads information about this process from the operating system."""
-
-    def __init__(self, clock: Clock) -> None:
-        self.clock = clock
-        self._started_ns = clock.now_ns()
-        uname = os.uname()
-        self._os_name = f"{uname.sysname} {uname.release} {uname.machine}"
-        self._run_id = os.urandom(20).hex()
-        self._memory_total_bytes = os.sysconf("SC_PHYS_PAGES") * resource.getpagesize()
-        self._memory_startup_bytes = resident_bytes()
-
-    def status(self, disks: Disks) -> ProcessStatus:
-        """Return the current information."""
-        usage = resource.getrusage(resource.RUSAGE_SELF)
-        memory_bytes = resident_bytes()
-        return ProcessStatus(
-            pid=os.getpid(),
-            run_id=self._run_id,
-            uptime_s=(self.clock.now_ns() - self._started_ns) // 1_000_000_000,
-            memory_bytes=memory_bytes,
-            # The kernel updates the peak with a delay.
-            memory_peak_bytes=max(usage.ru_maxrss * 1024, memory_bytes),
-            memory_startup_bytes=self._memory_startup_bytes,
-            memory_total_bytes=self._memory_total_bytes,
-            cpu_user_s=usage.ru_utime,
-            cpu_system_s=usage.ru_stime,
-            log_bytes=disks.log_store.size_bytes(),
-            state_bytes=disks.kv_store.size_bytes(),
-            state_durable_index=disks.kv_store.durable_index,
-            os_name=self._os_name,
-            executable=sys.executable,
-        )
-
-
-def resident_bytes() -> int:
-    """Return the resident memory of this process."""
-    descriptor = os.open("/proc/self/statm", os.O_RDONLY)  # a file object would add 0.1 ms to each scrape
-    try:
-        return int(os.read(descriptor, 256).split()[1]) * resource.getpagesize()
-    finally:
-        os.close(descriptor)

@@ -46,11 +46,11 @@ ELECTIONS = as_sent(DASHBOARD["annotations"]["list"][0]["expr"])
 def leaders_page() -> bytes:
     leader = three_nodes()[1]
     leader.ask("SET a 1", "GET a", "LPOP a")
-    return render_metrics(leader.server)
+    return render_metrics(leader.server.probe)
 
 
 def shards_page() -> bytes:
-    return render_metrics(Shards(nodes_count=1).leader(1).server)
+    return render_metrics(Shards(nodes_count=1).leader(1).server.probe)
 
 
 def promtool(*words: str | Path, page: bytes = b"") -> None:

@@ -36,6 +36,7 @@ from raftkv.server.resp.replies import NO_CLUSTER, CommandError, Error, Reply, m
 from raftkv.server.session.session import NodeView, Session
 from raftkv.server.session.tracking import TrackedKeys
 from raftkv.server.slots.rules import ONLY_CLUSTER_PORT, not_served, refusal_of_all
+from raftkv.server.stats import SlowLog
 
 log = logging.getLogger(__name__)
 
@@ -67,6 +68,7 @@ class ServerContext:
         "_client_ports",
         "_deferred",
         "_served_ns",
+        "_slowlog",
         "_turn_end_ns",
         "_watched",
         "allocated_bytes",
@@ -109,6 +111,7 @@ class ServerContext:
         callbacks: ServerCallbacks,
         clock: Clock,
         node: NodeView,
+        slowlog: SlowLog,
         address_book: AddressBook,
         pubsub: PubSub,
         other_shards: OtherShards,
@@ -123,6 +126,7 @@ class ServerContext:
         self.callbacks = callbacks
         self.clock = clock
         self.node = node
+        self._slowlog = slowlog
         self.pubsub = pubsub
         self.exports = exports
         self._address_book = address_book
@@ -213,7 +217,7 @@ class ServerContext:
         """Add a blocking command to the slow log when its wait ends. As in Redis, waiting takes no time."""
         if self.config.slowlog_slower_than_us == 0:
             time_s = self.clock.wall_ms() // 1000
-            self.node.statistics.slowlog.note(
+            self._slowlog.note(
                 args,
                 time_s=time_s,
                 duration_us=0,

@@ -16,12 +16,11 @@ from typing import Any, Final, Generic, TypeVar
 from raftkv.engine.transport.handshake import REPORT, Address, decode_struct
 from raftkv.engine.transport.link import Refused
 from raftkv.raft.types import ProtocolError
-from raftkv.server.commands.admin.report import node_report
 from raftkv.server.commands.admin.shard import ClusterView, cluster_view
+from raftkv.server.monitoring.probe import NodeProbe
 from raftkv.server.monitoring.report import NodeReport
 from raftkv.server.monitoring.verdict import GroupStatus, judge
-from raftkv.server.node_report import ACTIVITY, Activity, Reports
-from raftkv.server.server import Server
+from raftkv.server.node_report import ACTIVITY, Activity, Reports, node_report
 from raftkv.server.shards.overview import judge_shard, overview_of, sharded_status, without_table
 
 #: Longest wait for an answer, and the time for which the answers are cached.
@@ -81,24 +80,24 @@ class StatusCollector(logging.Handler):
         """Return the newest log lines, the oldest of them first."""
         return list(self._events)
 
-    async def group_status(self, server: Server) -> GroupStatus:
+    async def group_status(self, probe: NodeProbe) -> GroupStatus:
         """Return the verdict on this node's own group."""
 
         async def fetch() -> GroupStatus:
-            others = await _ask_all(server, _peers_of(server), b"", NodeReport)
-            return judge([node_report(server), *others], {})
+            others = await _ask_all(probe, _peers_of(probe), b"", NodeReport)
+            return judge([node_report(probe), *others], {})
 
         return await self._group.get(fetch)
 
-    async def status(self, server: Server) -> dict[str, Any]:
+    async def status(self, probe: NodeProbe) -> dict[str, Any]:
         """Return the object of /v1/status."""
-        own = await self.group_status(server)
+        own = await self.group_status(probe)
         if not own.shard:
             return asdict(own)
-        if server.shards.map.own_table is None:
-            return sharded_status(own, without_table(own, repair_reason=server.shards.repair_reason))
-        seconds = _ASK_SECONDS * max(1, len(server.shards.map.reports) / _ASKED_SHARDS_MAX)
-        view, others = await self._shards.get(lambda: _ask_shards(server), seconds)
+        if probe.shards.map.own_table is None:
+            return sharded_status(own, without_table(own, repair_reason=probe.shards.repair_reason))
+        seconds = _ASK_SECONDS * max(1, len(probe.shards.map.reports) / _ASKED_SHARDS_MAX)
+        view, others = await self._shards.get(lambda: _ask_shards(probe), seconds)
         answers = {view.own_number: view} if view.is_leader else {}
         return sharded_status(own, overview_of(view, {**others, view.own_number: own}, answers))
 
@@ -107,41 +106,41 @@ class StatusCollector(logging.Handler):
 
         async def fetch() -> list[Activity]:
             own = reports.activity()
-            others = await _ask_all(reports.server, _peers_of(reports.server), ACTIVITY, Activity)
+            others = await _ask_all(reports.probe, _peers_of(reports.probe), ACTIVITY, Activity)
             return [own, *(each for each in others if each.cluster_id == own.cluster_id)]
 
         return await self._activities.get(fetch)
 
 
-def _peers_of(server: Server) -> Iterable[Address]:
-    return server.engine.address_book.peer_addresses(server.engine.group.core.membership.member_ids).values()
+def _peers_of(probe: NodeProbe) -> Iterable[Address]:
+    return probe.engine.address_book.peer_addresses(probe.engine.group.core.membership.member_ids).values()
 
 
-async def _ask_shards(server: Server) -> tuple[ClusterView, dict[int, GroupStatus]]:
+async def _ask_shards(probe: NodeProbe) -> tuple[ClusterView, dict[int, GroupStatus]]:
     """Return this node's view of the shards, and the verdicts on the other shards by number."""
-    view = cluster_view(server, is_tls=False)
-    known = server.shards.map.others()
+    view = cluster_view(probe.node, is_tls=False)
+    known = probe.shards.map.others()
     groups = {}
     pending = (shard for shard in view.shards if shard.number != view.own_number)
 
     async def ask_pending() -> None:
         for shard in pending:
             addresses = [(each.node.peer_host, each.node.peer_port) for each in known[shard.number].members]
-            groups[shard.number] = judge_shard(shard, await _ask_all(server, addresses, b"", NodeReport), {})
+            groups[shard.number] = judge_shard(shard, await _ask_all(probe, addresses, b"", NodeReport), {})
 
     await asyncio.gather(*(ask_pending() for _ in range(_ASKED_SHARDS_MAX)))
     return view, groups
 
 
 async def _ask_all(
-    server: Server, addresses: Iterable[Address], question: bytes, kind: type[_Answer]
+    probe: NodeProbe, addresses: Iterable[Address], question: bytes, kind: type[_Answer]
 ) -> list[_Answer]:
     """Return the answers of the nodes that give one. The links log why the others don't."""
 
     async def ask(address: Address) -> _Answer | None:
         with suppress(OSError, Refused, ProtocolError):
             async with asyncio.timeout(_ASK_SECONDS):
-                answer = await server.engine.links.ask_address(address, question, kind=REPORT)
+                answer = await probe.engine.links.ask_address(address, question, kind=REPORT)
             return decode_struct(kind, answer)
         return None
 

@@ -19,8 +19,8 @@ from typing import Any, Final, Literal
 from raftkv import __version__
 from raftkv.server.config.settings import REDIS_VERSION
 from raftkv.server.keyspace.scripts import scripts_info
+from raftkv.server.monitoring.probe import NodeProbe, resident_bytes
 from raftkv.server.monitoring.verdict import GroupStatus
-from raftkv.server.server import Server, resident_bytes
 from raftkv.server.slots.table import count_slots, shared_version
 from raftkv.server.stats import BOUNDS_NS, Histogram
 
@@ -34,24 +34,24 @@ _FAILURES: Final = ("UNKNOWN", "TRYAGAIN", "CLUSTERDOWN", "LOADING", "MISCONF")
 class Scrape:
     """The sources of the metrics. Those that several metrics need are read once."""
 
-    def __init__(self, server: Server, verdict: GroupStatus | None) -> None:
-        self.server = server
+    def __init__(self, probe: NodeProbe, verdict: GroupStatus | None) -> None:
+        self.probe = probe
         self.verdict = verdict
-        self.status = server.status()
+        self.status = probe.node.status()
         self.raft = self.status.raft
         self.others = [member for member in self.status.members if member.node_id != self.status.node_id]
-        self.heard = self.status.heard_others(server.settings.config.election_timeout_ms)
+        self.heard = self.status.heard_others(probe.node.settings.config.election_timeout_ms)
         #: Empty unless this node leads.
         self.followers = self.others if self.status.is_leader else []
-        self.health = server.engine.health.status()
-        self.clients = server.clients
-        self.context = server.clients.context
-        self.keyspace = server.keyspace
-        self.key_counts = server.keyspace.counts_by_db()
-        self.scripts = scripts_info(server.keyspace.rows)
-        self.durations = server.statistics.durations
-        self.shards = server.shards
-        self.table = server.shards.map.own_table
+        self.health = probe.engine.health.status()
+        self.clients = probe.clients
+        self.context = probe.clients.context
+        self.keyspace = probe.node.keyspace
+        self.key_counts = probe.node.keyspace.counts_by_db()
+        self.scripts = scripts_info(probe.node.keyspace.rows)
+        self.durations = probe.statistics.durations
+        self.shards = probe.shards
+        self.table = probe.shards.map.own_table
 
 
 Found = float | Histogram | dict[Any, Any] | None
@@ -166,12 +166,12 @@ METRICS: Final = {
         Metric(
             "raftkv_tls_certificate_expiry_timestamp_seconds", "gauge",
             "Unix time at which the first certificate of a file expires.",
-            lambda s: s.server.secrets.certificates.expiries if s.server.secrets else None, ("file",),
+            lambda s: s.probe.secrets.certificates.expiries if s.probe.secrets else None, ("file",),
         ),
         Metric(
             "raftkv_config_last_reload_successful", "gauge",
             "0 if the last attempt to read certificates and secrets again has failed.",
-            lambda s: not s.server.secrets.has_reload_failed if s.server.secrets else None,
+            lambda s: not s.probe.secrets.has_reload_failed if s.probe.secrets else None,
         ),
     ),
     "Clients": (
@@ -212,7 +212,7 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_auth_failures_total", "counter", "Failed logins.",
-            lambda s: s.server.users.denials["auth"],
+            lambda s: s.probe.node.users.denials["auth"],
         ),
         Metric(
             "redis_net_input_bytes_total", "counter", "Bytes from clients.", lambda s: s.context.input_bytes
@@ -230,7 +230,7 @@ METRICS: Final = {
         Metric(
             "raftkv_server_leader_changes_seen_total", "counter",
             "Times that this node has learned of a new leader, including the first one.",
-            lambda s: s.server.engine.group.proposals.leaders_count,
+            lambda s: s.probe.engine.group.proposals.leaders_count,
         ),
         Metric(
             "raftkv_commit_stalled", "gauge",
@@ -295,15 +295,15 @@ METRICS: Final = {
         ),
         Metric(
             "redis_memory_max_bytes", "gauge", "The setting `maxmemory`; 0 if there is no limit.",
-            lambda s: s.server.settings.config.maxmemory,
+            lambda s: s.probe.node.settings.config.maxmemory,
         ),
         Metric(
             "raftkv_eviction_enabled", "gauge", "1 unless `maxmemory-policy` is noeviction.",
-            lambda s: s.server.settings.config.maxmemory_policy != "noeviction",
+            lambda s: s.probe.node.settings.config.maxmemory_policy != "noeviction",
         ),
         Metric(
             "redis_evicted_keys_total", "counter", "Keys that were evicted to stay within `maxmemory`.",
-            lambda s: s.server.executor.evicted_count,
+            lambda s: s.probe.executor.evicted_count,
         ),
         Metric(
             "redis_number_of_cached_scripts", "gauge", "Stored Lua scripts.", lambda s: s.scripts.count
@@ -323,7 +323,7 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_disk_size_bytes", "gauge",
-            "Size of the data directory's disk.", lambda s: s.server.engine.disks.space.disk_bytes,
+            "Size of the data directory's disk.", lambda s: s.probe.engine.disks.space.disk_bytes,
         ),
         Metric("raftkv_disk_free_bytes", "gauge", "Free space on that disk.", lambda s: s.health.free_bytes),
         Metric(
@@ -351,7 +351,7 @@ METRICS: Final = {
         Metric(
             "raftkv_backup_last_success_timestamp_seconds", "gauge",
             "Unix time at which a backup from this node was last completed. 0 if none was since its start.",
-            lambda s: s.server.backups.completed_s,
+            lambda s: s.probe.backups.completed_s,
         ),
     ),
     _SHARDS: (
@@ -407,11 +407,11 @@ METRICS: Final = {
 }  # fmt: skip
 
 
-def render_metrics(server: Server, verdict: GroupStatus | None = None) -> bytes:
+def render_metrics(probe: NodeProbe, verdict: GroupStatus | None = None) -> bytes:
     """Return the page, in version 0.0.4 of the format. Only a leader passes the `verdict` on its group."""
-    scrape = Scrape(server, verdict)
+    scrape = Scrape(probe, verdict)
     lines: list[str] = []
-    shard = server.shards.number
+    shard = probe.shards.number
     for heading, metrics in METRICS.items():
         if shard or heading != _SHARDS:
             for metric in metrics:

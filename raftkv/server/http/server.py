@@ -208,10 +208,10 @@ class _Site:
                 caller.check(b"info")
         verdict = None
         if server.engine.group.is_leader:
-            verdict = await self._collector.group_status(server)
+            verdict = await self._collector.group_status(server.probe)
             await _connection_of(request).take_turn()
         return web.Response(
-            body=render_metrics(self._server(), verdict), headers={"Content-Type": _METRICS_TYPE}
+            body=render_metrics(self._server().probe, verdict), headers={"Content-Type": _METRICS_TYPE}
         )
 
     # -- the API ----------------------------------------------------------------------------
@@ -242,12 +242,12 @@ class _Site:
         if self._node.reports is None:
             raise HttpRefusal("TRYAGAIN this node is stopping")
         if request.path == "/v1/status":
-            status = await self._collector.status(caller.server)
+            status = await self._collector.status(caller.server.probe)
         else:
             # Ask before the wait too: a node that catches up meanwhile has still admitted this client.
             may_see_requests = caller.may(b"slowlog", b"get")
             status, activities = await asyncio.gather(
-                self._collector.status(caller.server), self._collector.activities(self._node.reports)
+                self._collector.status(caller.server.probe), self._collector.activities(self._node.reports)
             )
             status["node_id"] = caller.server.settings.config.node_id
             status["user"] = caller.session.user.name.decode(errors="replace")

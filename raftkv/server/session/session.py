@@ -15,7 +15,7 @@ from raftkv.engine.group.batch import ARG_MEMORY_BYTES
 from raftkv.engine.status import NodeStatus
 from raftkv.server.acl.permissions import DEFAULT_USER, User
 from raftkv.server.acl.users import Users
-from raftkv.server.command_table import CommandSpec, CommandTable, Sliced
+from raftkv.server.command_table import CommandSpec, CommandTable
 from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.ownership import FIRST_SHARD
@@ -28,8 +28,6 @@ from raftkv.server.slots.map import ShardReport, SlotMap
 from raftkv.server.slots.repair import RepairStep
 from raftkv.server.slots.shared import ChangeOutcome
 from raftkv.server.slots.table import ListedShard
-from raftkv.server.stats import Statistics
-from raftkv.server.status import ClientBuffers, Counters, ProcessStatus
 
 #: `Session.context` is the database plus these.
 _STANDALONE: Final = 16
@@ -46,10 +44,6 @@ def split_context(context: int, *, is_sharded: bool = False) -> tuple[int, bool,
     acl_version, rest = divmod(context, _ACL_VERSION_UNIT)
     is_standalone = bool(rest & _STANDALONE) and not (is_sharded and rest & _CAN_REDIRECT)
     return rest % _STANDALONE, is_standalone, rest % _CAN_REDIRECT // _PROTOCOL_UNIT, acl_version
-
-
-class ConfigNotWritten(Exception):
-    """CONFIG REWRITE failed, and the file is unchanged. The text is the reason."""
 
 
 class SharingView(Protocol):
@@ -125,7 +119,10 @@ class ShardsView(Protocol):
 
 
 class NodeView(Protocol):
-    """The node, as handlers of LOCAL commands see it. Only `rewrite_config` blocks, on the disk."""
+    """The node, as the commands about connections see it. No method blocks.
+
+    A handler that uses another part of the server declares that part with `Needs`.
+    """
 
     #: The commands that the node serves.
     commands: CommandTable
@@ -134,10 +131,6 @@ class NodeView(Protocol):
     engine: Engine
     #: True once the node was told to stop.
     is_stopping: bool
-
-    @property
-    def statistics(self) -> Statistics:
-        """How fast the node is, for SLOWLOG, LATENCY and INFO."""
 
     @property
     def pubsub(self) -> PubSubView:
@@ -180,18 +173,6 @@ class NodeView(Protocol):
     def status(self) -> NodeStatus:
         """Return a new status object. This is cheap, because it only reads memory."""
 
-    def process(self) -> ProcessStatus:
-        """Return the current state of the process and its files. This is expensive."""
-
-    def counters(self) -> Counters:
-        """Return the counters since the start or the last CONFIG RESETSTAT."""
-
-    def reset_statistics(self) -> None:
-        """Reset all counters and measurements (redis CONFIG RESETSTAT)."""
-
-    def rewrite_config(self) -> None:
-        """Write the current settings to the configuration file. Raises ConfigNotWritten."""
-
     def stop(self) -> None:
         """Stop the node as SIGTERM does."""
 
@@ -203,14 +184,6 @@ class NodeView(Protocol):
 
     def client_ids_at(self, address: str) -> list[int]:
         """Return the ids of the clients that have connected from "host:port", oldest first."""
-
-    @property
-    def client_buffers(self) -> ClientBuffers:
-        """The sizes of the clients' buffers. As in Redis, they are up to a second old."""
-
-    @property
-    def clients_count(self) -> int:
-        """Number of client connections."""
 
     def has_client(self, client_id: int) -> bool:
         """True if this client is connected."""
@@ -229,11 +202,6 @@ class NodeView(Protocol):
 
     def unblock_client(self, client_id: int, *, with_error: bool) -> bool:
         """Unblock a client with an error or as if it had timed out. Return False if it isn't blocked."""
-
-    # -- the data on disk -------------------------------------------------------------------
-
-    def digest(self) -> Sliced:
-        """Return a read of [hex digest of all rows, applied index]."""
 
 
 @dataclass(frozen=True, slots=True)

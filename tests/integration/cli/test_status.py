@@ -19,8 +19,8 @@ from rich.console import Console
 from raftkv.cli import status as status_module
 from raftkv.cli.client import Address, Login, NodeUnavailable
 from raftkv.cli.status import ask_cluster, changes, headline, releases, table_of
-from raftkv.server.commands.admin.report import node_report
 from raftkv.server.monitoring.verdict import GroupStatus, NodeSummary
+from raftkv.server.node_report import node_report
 from tests.integration.cli.command import raftkv
 from tests.integration.http.client import fetch
 from tests.support.cluster import Cluster
@@ -34,7 +34,7 @@ CLUSTER_ID = "0123456789abcdef0123456789abcdef"
 
 def replies_of(node_id: int, places: dict[int, Address], *, role: str, leader: int) -> list[bytes]:
     """Return the reply to RAFT INFO JSON of a voter, as the only item of a list."""
-    report = node_report(single_node().server)
+    report = node_report(single_node().server.probe)
     report.members = [
         msgspec.structs.replace(
             report.myself, node_id=each, host=place.host, port=place.port, is_heard=role == "leader"

@@ -7,15 +7,14 @@ from msgspec.structs import replace
 
 from raftkv.engine.transport.limits import TransportLimits
 from raftkv.raft.membership import MEMBERS_MAX
-from raftkv.server.commands.admin.report import node_report
-from raftkv.server.node_report import Reports, quantile_us
+from raftkv.server.node_report import Reports, node_report, quantile_us
 from raftkv.server.stats import Histogram
 from tests.support.driven.cluster import three_nodes
 
 
 def test_sample_counts_the_requests_since_the_last_one() -> None:
     cluster = three_nodes()
-    reports, durations = Reports(cluster[1].server), cluster[1].server.statistics.durations
+    reports, durations = Reports(cluster[1].server.probe), cluster[1].server.statistics.durations
     for count in (1, 100):
         durations.read.observe(40_000, 6 * count)
         durations.write.observe(4_000_000, 2 * count)
@@ -37,7 +36,7 @@ def test_quantile_beyond_the_last_bound_is_that_bound() -> None:
 
 def test_largest_activity_fits_into_an_answer() -> None:
     cluster = three_nodes()
-    reports, statistics = Reports(cluster[1].server), cluster[1].server.statistics
+    reports, statistics = Reports(cluster[1].server.probe), cluster[1].server.statistics
     for _ in range(400):
         statistics.slowlog.note([b"\xff" * 500] * 9, time_s=1 << 31, duration_us=1 << 31)
         reports.on_second()
@@ -47,7 +46,7 @@ def test_largest_activity_fits_into_an_answer() -> None:
 
 
 def test_report_on_the_most_members_with_long_names_fits_into_an_answer() -> None:
-    report = node_report(three_nodes()[1].server)
+    report = node_report(three_nodes()[1].server.probe)
     member = replace(report.myself, host="h" * 150, ports=(65535,) * 5, clock_error_ms=1 << 40)
     report.members = [member] * MEMBERS_MAX
     report.damage = report.repair_advice = report.import_source = "x" * 400

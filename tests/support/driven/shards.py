@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from raftkv.server.commands.admin.report import node_report
 from raftkv.server.commands.admin.shard import ClusterView
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.slots import SLOT_COUNT, slot_of
+from raftkv.server.node_report import node_report
 from raftkv.server.shards.messages import Request, Transfer
 from raftkv.server.shards.overview import Overview, judge_shard, overview_of
 from raftkv.server.slots.table import SlotTable
@@ -212,6 +212,6 @@ def overview_in(shards: Shards, view: ClusterView, answers: dict[int, ClusterVie
     """Judge the shards in a node's view by the reports of all nodes."""
     groups = {}
     for shard in view.shards:
-        reports = [node_report(node.server) for node in shards[shard.number].nodes.values()]
+        reports = [node_report(node.server.probe) for node in shards[shard.number].nodes.values()]
         groups[shard.number] = judge_shard(shard, reports, {})
     return overview_of(view, groups, answers)

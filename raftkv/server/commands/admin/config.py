@@ -1,4 +1,4 @@
-"""CONFIG and RAFT CONFIG: show and change the settings of `config.runtime`, and reset the node's counters.
+"""CONFIG and RAFT CONFIG: show and change the settings of `config.runtime`.
 
 A change has two steps. The leader runs the write that `replicated_change` returns. Then the handler runs at
 the client's node, and does the rest.
@@ -18,7 +18,7 @@ from raftkv.server.keyspace.databases import DATABASE_COUNT
 from raftkv.server.keyspace.glob import GLOB_BYTES_MAX, compile_glob
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, CommandError, Error, Reply, printable
 from raftkv.server.session.auth import default_user, with_passwords
-from raftkv.server.session.session import ConfigNotWritten, Session
+from raftkv.server.session.session import Session
 
 #: What the leader runs; see `executor.cluster_settings`. The first takes names and texts, the second names.
 STORE_SETTINGS: Final = b"\x00store-settings"
@@ -157,20 +157,6 @@ def _encoded(text: str) -> bytes:
     return text.encode("utf-8", "surrogateescape")
 
 
-def on_resetstat(session: Session, _args: list[bytes]) -> Reply:
-    session.node.reset_statistics()
-    return OK
-
-
-def on_rewrite(session: Session, _args: list[bytes]) -> Reply:
-    """Write the current settings to the configuration file that the node was started with."""
-    try:
-        session.node.rewrite_config()
-    except ConfigNotWritten as refused:
-        return Error("ERR " + printable(_encoded(str(refused)), 1024))
-    return OK
-
-
 COMMANDS: tuple[CommandSpec, ...] = (
     container(
         "config",
@@ -178,7 +164,5 @@ COMMANDS: tuple[CommandSpec, ...] = (
             "config|get", -3, on_get, "admin noscript loading stale", traits=["needs_catch_up", "only_reads"]
         ),
         command("config|set", -4, on_set, "admin noscript loading stale", traits=["changes_config"]),
-        command("config|resetstat", 2, on_resetstat, "admin noscript loading stale"),
-        command("config|rewrite", 2, on_rewrite, "admin noscript loading stale"),
     ),
 )

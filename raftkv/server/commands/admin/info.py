@@ -1,4 +1,4 @@
-"""INFO: builds the report. Each section is a function that yields its fields.
+"""INFO and CONFIG RESETSTAT. Each section of INFO is a function that yields its fields.
 
 Fields have Redis's names if it has them. Redis's fields without a counterpart in raftkv are left out, unless
 clients or monitoring tools read them.
@@ -14,11 +14,14 @@ from typing import Final
 from raftkv import __version__
 from raftkv.engine.status import VOTER, MemberStatus, NodeStatus
 from raftkv.raft.types import NOBODY
+from raftkv.server.command_table import CommandSpec, Needs
 from raftkv.server.commands.admin.cluster import role_name
 from raftkv.server.commands.admin.imports import import_state
+from raftkv.server.commands.specs import command
 from raftkv.server.config.settings import JSON_MODULE, JSON_MODULE_VERSION, REDIS_VERSION
 from raftkv.server.keyspace.scripts import scripts_info
-from raftkv.server.resp.replies import printable
+from raftkv.server.monitoring.probe import NodeProbe
+from raftkv.server.resp.replies import OK, Reply, Verbatim, printable
 from raftkv.server.session.session import Session
 from raftkv.server.session.subscriptions import CHANNEL, PATTERN, SHARD
 from raftkv.server.status import Counters, ProcessStatus, master_of, member_name
@@ -34,7 +37,8 @@ _ON_REQUEST: Final = frozenset({"commandstats", "latencystats"})
 class InfoReport:
     """The data for INFO."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, probe: NodeProbe, session: Session) -> None:
+        self.probe = probe
         self.node = session.node
         #: True if the client uses the standalone listener.
         self.is_standalone = session.is_standalone
@@ -45,11 +49,11 @@ class InfoReport:
     @cached_property
     def process(self) -> ProcessStatus:
         """Expensive, so it is read only if a section needs it, and only once."""
-        return self.node.process()
+        return self.probe.process()
 
     @cached_property
     def counters(self) -> Counters:
-        return self.node.counters()
+        return self.probe.counters()
 
 
 def human_size(size_bytes: int) -> str:
@@ -97,18 +101,18 @@ def _server(report: InfoReport) -> Fields:
 
 
 def _clients(report: InfoReport) -> Fields:
-    yield "connected_clients", report.node.clients_count
+    yield "connected_clients", report.probe.clients.connected_count
     yield "cluster_connections", len(report.status.connected_others)
     yield "maxclients", report.config.clients_max
-    yield "client_recent_max_input_buffer", report.node.client_buffers.input_bytes_max
-    yield "client_recent_max_output_buffer", report.node.client_buffers.output_bytes_max
+    yield "client_recent_max_input_buffer", report.probe.clients.buffers.input_bytes_max
+    yield "client_recent_max_output_buffer", report.probe.clients.buffers.output_bytes_max
     yield "blocked_clients", report.counters.blocked_clients
     yield "tracking_clients", len(report.node.tracked.trackers)
 
 
 def _memory(report: InfoReport) -> Fields:
     process = report.process
-    pending_bytes = report.node.client_buffers.total_bytes
+    pending_bytes = report.probe.clients.buffers.total_bytes
     data_bytes = sum(count.size_bytes for count in report.node.keyspace.counts_by_db().values())
     yield "used_memory", data_bytes  # what `maxmemory` bounds
     yield "used_memory_human", human_size(data_bytes)
@@ -141,8 +145,8 @@ def _persistence(report: InfoReport) -> Fields:
     The status is always ok, because a node stops when its disk fails.
     """
     process = report.process
-    saves = report.node.engine.flushes.status()
-    health = report.node.engine.health.status()
+    saves = report.probe.engine.flushes.status()
+    health = report.probe.engine.health.status()
     is_saving = saves.under_way_s is not None
     yield "loading", int(report.is_standalone and report.node.reports_loading)
     yield "async_loading", 0
@@ -172,7 +176,7 @@ def _persistence(report: InfoReport) -> Fields:
 
 def _stats(report: InfoReport) -> Fields:
     counters = report.counters
-    statistics = report.node.statistics
+    statistics = report.probe.statistics
     rates = statistics.rates.per_second
     lag = statistics.loop_lag
     yield "total_connections_received", counters.connections_received
@@ -264,7 +268,7 @@ def _commandstats(report: InfoReport) -> Fields:
     counters = report.counters
     for name in sorted(counters.calls + counters.rejected_calls):
         calls = counters.calls[name]
-        timing = report.node.statistics.timings.get(name)
+        timing = report.probe.statistics.timings.get(name)
         us_per_call = timing.total_ns / timing.count / 1000 if timing is not None and timing.count else 0.0
         yield (
             f"cmdstat_{name.decode()}",
@@ -274,7 +278,7 @@ def _commandstats(report: InfoReport) -> Fields:
 
 
 def _latencystats(report: InfoReport) -> Fields:
-    for name, timing in sorted(report.node.statistics.timings.items()):
+    for name, timing in sorted(report.probe.statistics.timings.items()):
         if timing.count:
             shares = (f"p{percent:g}={timing.percentile_ns(percent) / 1000:.3f}" for percent in _PERCENTILES)
             yield f"latency_percentiles_usec_{name.decode()}", ",".join(shares)
@@ -299,7 +303,7 @@ def _keyspace(report: InfoReport) -> Fields:
 def _raft(report: InfoReport) -> Fields:
     """The names up to `raft_last_applied_index` are those of RedisRaft."""
     status = report.status
-    health = report.node.engine.health.status()
+    health = report.probe.engine.health.status()
     raft = status.raft
     yield "raft_cluster_id", status.cluster_id.hex()
     yield "raft_node_id", status.node_id
@@ -408,3 +412,27 @@ def text_of(report: InfoReport, sections: list[str]) -> str:
 
 def section_text(title: str, fields: Fields) -> str:
     return f"# {title}\r\n" + "".join(f"{name}:{value}\r\n" for name, value in fields)
+
+
+def on_info(probe: NodeProbe, session: Session, args: list[bytes]) -> Reply:
+    """Return the requested sections, or the default ones."""
+    names = [arg[:32].lower().decode("latin-1") for arg in args[1:]]  # no section has such a long name
+    return Verbatim(text_of(InfoReport(probe, session), sections_of(names)).encode())
+
+
+def on_resetstat(probe: NodeProbe, _session: Session, _args: list[bytes]) -> Reply:
+    probe.reset_statistics()
+    return OK
+
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    command(
+        "info",
+        -1,
+        Needs(NodeProbe, on_info),
+        "loading stale",
+        "dangerous",
+        traits=["brief", "for_new_shards"],
+    ),
+    command("config|resetstat", 2, Needs(NodeProbe, on_resetstat), "admin noscript loading stale"),
+)

@@ -11,11 +11,11 @@ from itertools import pairwise, zip_longest
 from types import MappingProxyType
 from typing import Final
 
-from raftkv.server.command_table import CommandSpec, CommandTable, check_count, decode_text, integer_of
+from raftkv.server.command_table import CommandSpec, CommandTable, Needs, check_count, decode_text, integer_of
 from raftkv.server.commands.specs import command, container
 from raftkv.server.resp.replies import OK, Error, Reply, Verbatim, printable
 from raftkv.server.session.session import Session
-from raftkv.server.stats import LatencySample
+from raftkv.server.stats import LatencySample, Statistics
 
 #: Redis's text.
 _BAD_COUNT: Final = Error("ERR count should be greater than or equal to -1")
@@ -53,10 +53,10 @@ _ADVICE: Final[Mapping[str, str]] = MappingProxyType(
 )
 
 
-def on_graph(session: Session, args: list[bytes]) -> Reply:
+def on_graph(statistics: Statistics, session: Session, args: list[bytes]) -> Reply:
     """Draw the newest samples as columns, each labelled with its age (redis LATENCY GRAPH)."""
     name = decode_text(args[2])
-    event = session.node.statistics.latency.events.get(name)
+    event = statistics.latency.events.get(name)
     if event is None:
         return Error(f"ERR No samples available for event '{printable(args[2])}'")
     samples = list(event.samples)[-_COLUMNS:]
@@ -91,9 +91,9 @@ def _age(seconds: int) -> str:
     return f"{seconds // unit_s}{unit}"
 
 
-def on_doctor(session: Session, _args: list[bytes]) -> Reply:
+def on_doctor(statistics: Statistics, _session: Session, _args: list[bytes]) -> Reply:
     """Return a report about the observed events, with advice."""
-    monitor = session.node.statistics.latency
+    monitor = statistics.latency
     if not monitor.threshold_ms:
         return Verbatim(
             b"Latency monitoring is off on this node. Turn it on with CONFIG SET latency-monitor-threshold "
@@ -126,32 +126,32 @@ def _spikes(samples: Sequence[LatencySample]) -> str:
     )
 
 
-def on_latest(session: Session, _args: list[bytes]) -> Reply:
+def on_latest(statistics: Statistics, _session: Session, _args: list[bytes]) -> Reply:
     """Return each event's name, the time and latency of its newest sample, and its maximum ever."""
-    events = session.node.statistics.latency.events
+    events = statistics.latency.events
     return [
         [name.encode(), event.samples[-1].time_s, event.samples[-1].latency_ms, event.max_ms]
         for name, event in events.items()
     ]
 
 
-def on_history(session: Session, args: list[bytes]) -> Reply:
+def on_history(statistics: Statistics, _session: Session, args: list[bytes]) -> Reply:
     """Return an event's samples, oldest first. An unknown event has none."""
-    event = session.node.statistics.latency.events.get(decode_text(args[2]))
+    event = statistics.latency.events.get(decode_text(args[2]))
     return [] if event is None else [[sample.time_s, sample.latency_ms] for sample in event.samples]
 
 
-def on_reset(session: Session, args: list[bytes]) -> Reply:
+def on_reset(statistics: Statistics, _session: Session, args: list[bytes]) -> Reply:
     """Delete the records of some events, or of all. Return how many events had records."""
-    return session.node.statistics.latency.reset([decode_text(arg) for arg in args[2:]])
+    return statistics.latency.reset([decode_text(arg) for arg in args[2:]])
 
 
-def on_histogram(session: Session, args: list[bytes]) -> Reply:
+def on_histogram(statistics: Statistics, session: Session, args: list[bytes]) -> Reply:
     """Return for each command how many measurements took less than a number of microseconds.
 
     `calls` is the number of measurements. Commands without any are left out, and so are unknown ones.
     """
-    timings = session.node.statistics.timings
+    timings = statistics.timings
     names = timings if len(args) == 2 else dict.fromkeys(_names(session.node.commands, args[2:]))
     return {
         name: {b"calls": timings[name].count, b"histogram_usec": dict(timings[name].cumulated())}
@@ -169,41 +169,77 @@ def _names(table: CommandTable, words: Iterable[bytes]) -> Iterator[bytes]:
             yield from (each.name for each in spec.subcommands.values())
 
 
-def on_slowlog_get(session: Session, args: list[bytes]) -> Reply:
+def on_slowlog_get(statistics: Statistics, _session: Session, args: list[bytes]) -> Reply:
     """Return the newest slow commands: ten by default, all with -1."""
     check_count(args, 3)
     count = 10 if len(args) == 2 else integer_of(args[2], _BAD_COUNT, least=-1)
     return [
         [each.number, each.time_s, each.duration_us, each.args, each.address.encode(), each.client_name]
-        for each in session.node.statistics.slowlog.newest(count)
+        for each in statistics.slowlog.newest(count)
     ]
 
 
-def on_slowlog_reset(session: Session, _args: list[bytes]) -> Reply:
-    session.node.statistics.slowlog.reset()
+def on_slowlog_len(statistics: Statistics, _session: Session, _args: list[bytes]) -> Reply:
+    return len(statistics.slowlog)
+
+
+def on_slowlog_reset(statistics: Statistics, _session: Session, _args: list[bytes]) -> Reply:
+    statistics.slowlog.reset()
     return OK
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
     container(
         "latency",
-        command("latency|doctor", 2, on_doctor, "admin noscript loading stale", traits=["only_reads"]),
-        command("latency|graph", 3, on_graph, "admin noscript loading stale", traits=["only_reads"]),
-        command("latency|histogram", -2, on_histogram, "admin noscript loading stale", traits=["only_reads"]),
-        command("latency|history", 3, on_history, "admin noscript loading stale", traits=["only_reads"]),
-        command("latency|latest", 2, on_latest, "admin noscript loading stale", traits=["only_reads"]),
-        command("latency|reset", -2, on_reset, "admin noscript loading stale"),
+        command(
+            "latency|doctor",
+            2,
+            Needs(Statistics, on_doctor),
+            "admin noscript loading stale",
+            traits=["only_reads"],
+        ),
+        command(
+            "latency|graph",
+            3,
+            Needs(Statistics, on_graph),
+            "admin noscript loading stale",
+            traits=["only_reads"],
+        ),
+        command(
+            "latency|histogram",
+            -2,
+            Needs(Statistics, on_histogram),
+            "admin noscript loading stale",
+            traits=["only_reads"],
+        ),
+        command(
+            "latency|history",
+            3,
+            Needs(Statistics, on_history),
+            "admin noscript loading stale",
+            traits=["only_reads"],
+        ),
+        command(
+            "latency|latest",
+            2,
+            Needs(Statistics, on_latest),
+            "admin noscript loading stale",
+            traits=["only_reads"],
+        ),
+        command("latency|reset", -2, Needs(Statistics, on_reset), "admin noscript loading stale"),
     ),
     container(
         "slowlog",
-        command("slowlog|get", -2, on_slowlog_get, "admin loading stale", traits=["only_reads"]),
+        command(
+            "slowlog|get", -2, Needs(Statistics, on_slowlog_get), "admin loading stale", traits=["only_reads"]
+        ),
         command(
             "slowlog|len",
             2,
-            lambda session, _: len(session.node.statistics.slowlog),
+            Needs(Statistics, on_slowlog_len),
             "admin loading stale",
             traits=["only_reads"],
         ),
-        command("slowlog|reset", 2, on_slowlog_reset, "admin loading stale"),
+        command("slowlog|reset", 2, Needs(Statistics, on_slowlog_reset), "admin loading stale"),
     ),
 )

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import gc
 
-from raftkv.server.command_table import CommandSpec, KeySpec, integer_of
+from raftkv.server.command_table import CommandSpec, KeySpec, Needs, integer_of
 from raftkv.server.commands.specs import command, container
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.sizes import size_of
+from raftkv.server.monitoring.probe import NodeProbe
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, Reply, Verbatim
 from raftkv.server.session.session import Session
 from raftkv.server.status import ProcessStatus
@@ -21,10 +22,12 @@ _CLIENTS_SHARE_MAX = 0.25
 _PEAK_FACTOR_MAX = 1.5
 
 
-def on_stats(session: Session, _args: list[bytes]) -> Reply:
+def on_stats(probe: NodeProbe, session: Session, _args: list[bytes]) -> Reply:
     node = session.node
     keys_count = sum(count.keys for count in node.keyspace.counts_by_db().values())
-    return memory_stats(node.process(), pending_bytes=node.client_buffers.total_bytes, keys_count=keys_count)
+    return memory_stats(
+        probe.process(), pending_bytes=probe.clients.buffers.total_bytes, keys_count=keys_count
+    )
 
 
 def memory_stats(process: ProcessStatus, *, pending_bytes: int, keys_count: int) -> dict[bytes, Reply]:
@@ -46,10 +49,10 @@ def memory_stats(process: ProcessStatus, *, pending_bytes: int, keys_count: int)
     }
 
 
-def on_doctor(session: Session, _args: list[bytes]) -> Reply:
+def on_doctor(probe: NodeProbe, session: Session, _args: list[bytes]) -> Reply:
     node = session.node
-    pending_bytes = node.client_buffers.total_bytes
-    text = diagnose(node.process(), pending_bytes=pending_bytes, budget_bytes=node.settings.config.memory)
+    pending_bytes = probe.clients.buffers.total_bytes
+    text = diagnose(probe.process(), pending_bytes=pending_bytes, budget_bytes=node.settings.config.memory)
     return Verbatim(f"{text}\n".encode())
 
 
@@ -113,9 +116,9 @@ COMMANDS: tuple[CommandSpec, ...] = (
         command(
             "memory|usage", -3, on_usage, "readonly", keys=KeySpec(2, 2, 1, ("RO",)), traits=["no_touch"]
         ),
-        command("memory|doctor", 2, on_doctor),
+        command("memory|doctor", 2, Needs(NodeProbe, on_doctor)),
         command("memory|malloc-stats", 2, on_malloc_stats),
         command("memory|purge", 2, on_purge),
-        command("memory|stats", 2, on_stats),
+        command("memory|stats", 2, Needs(NodeProbe, on_stats)),
     ),
 )

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 
 from msgspec import json
 
+from raftkv.engine.engine import Engine
 from raftkv.engine.snapshots.backups import Backups
 from raftkv.engine.status import MemberStatus, NodeStatus, Operation
 from raftkv.raft.types import NOBODY
@@ -18,8 +19,10 @@ from raftkv.server.commands.admin.backup import on_backup
 from raftkv.server.commands.admin.config import on_raft_config
 from raftkv.server.commands.admin.info import Fields, InfoReport, section_text, text_of
 from raftkv.server.commands.admin.membership import admit, check_leader, check_member, complete, node_id_of
-from raftkv.server.commands.admin.report import node_report
 from raftkv.server.commands.specs import command, container
+from raftkv.server.executor.executor import Executor
+from raftkv.server.monitoring.probe import NodeProbe
+from raftkv.server.node_report import node_report
 from raftkv.server.resp.replies import (
     OK,
     SYNTAX_ERROR,
@@ -40,24 +43,24 @@ _RESET_UNCONFIRMED = unknown_outcome("no majority confirmed the reset in time; i
 _TRANSFER_ELECTION_TIMEOUTS = 2
 
 
-def on_digest(session: Session, _args: list[bytes]) -> Sliced | Error:
-    return session.node.digest()
+def on_digest(executor: Executor, _session: Session, _args: list[bytes]) -> Sliced | Error:
+    return executor.digest()
 
 
-async def on_add(session: Session, args: list[bytes]) -> Reply:
+async def on_add(engine: Engine, session: Session, args: list[bytes]) -> Reply:
     """Admit the node that waits at an address. Return its id once it is a member.
 
     It becomes a voter once it has caught up. With LEARNER, it never does.
     """
     is_learner = args[2].lower() == b"learner"
     address = _address_in(args[3:] if is_learner else args[2:])
-    return await admit(session.node.engine, session, address, is_learner=is_learner)
+    return await admit(engine, session, address, is_learner=is_learner)
 
 
-async def on_replace(session: Session, args: list[bytes]) -> Reply:
+async def on_replace(engine: Engine, session: Session, args: list[bytes]) -> Reply:
     """Like ADD, but the new node replaces a voter once it has caught up."""
     replaces = node_id_of(args[2])
-    return await admit(session.node.engine, session, _address_in(args[3:]), replaces=replaces)
+    return await admit(engine, session, _address_in(args[3:]), replaces=replaces)
 
 
 def _address_in(words: list[bytes]) -> list[bytes]:
@@ -69,14 +72,14 @@ def _address_in(words: list[bytes]) -> list[bytes]:
     return words
 
 
-async def on_remove(session: Session, args: list[bytes]) -> Reply:
+async def on_remove(engine: Engine, session: Session, args: list[bytes]) -> Reply:
     """Remove a member. Reply once the removal is committed."""
-    return await _change_member(session, args[2], session.node.engine.remove_member)
+    return await _change_member(session, args[2], engine.remove_member)
 
 
-async def on_promote(session: Session, args: list[bytes]) -> Reply:
+async def on_promote(engine: Engine, session: Session, args: list[bytes]) -> Reply:
     """Make a learner that has caught up a voter. Reply once that is committed."""
-    return await _change_member(session, args[2], session.node.engine.promote_member)
+    return await _change_member(session, args[2], engine.promote_member)
 
 
 async def _change_member(session: Session, text: bytes, begin: Callable[[int], Operation]) -> Reply:
@@ -87,7 +90,7 @@ async def _change_member(session: Session, text: bytes, begin: Callable[[int], O
     return OK
 
 
-async def on_transfer(session: Session, args: list[bytes]) -> Reply:
+async def on_transfer(engine: Engine, session: Session, args: list[bytes]) -> Reply:
     """Transfer leadership, by default to the most up-to-date voter. Return the new leader's id."""
     if len(args) > 3:
         return SYNTAX_ERROR
@@ -96,46 +99,46 @@ async def on_transfer(session: Session, args: list[bytes]) -> Reply:
     to = "another node" if node_id == NOBODY else f"node {node_id}"
     late = try_again(f"{to} did not take over in time; RAFT MEMBERS shows the leader")
     timeout_ms = _TRANSFER_ELECTION_TIMEOUTS * session.node.settings.config.election_timeout_ms
-    operation = session.node.engine.transfer_leadership(node_id)
+    operation = engine.transfer_leadership(node_id)
     return await complete(session, operation, late=late, timeout_ms=timeout_ms)
 
 
-async def on_clock(session: Session, args: list[bytes]) -> Reply:
+async def on_clock(engine: Engine, session: Session, args: list[bytes]) -> Reply:
     """RAFT CLOCK RESET: set the cluster's time back to the clocks of a majority. Return by how many ms."""
     if args[2].lower() != b"reset":
         return SYNTAX_ERROR
     check_leader(session)
-    return await complete(session, session.node.engine.reset_clock(), late=_RESET_UNCONFIRMED)
+    return await complete(session, engine.reset_clock(), late=_RESET_UNCONFIRMED)
 
 
-async def on_snapshot(session: Session, _args: list[bytes]) -> Reply:
+async def on_snapshot(engine: Engine, session: Session, _args: list[bytes]) -> Reply:
     """Flush this node's state. Return the log index up to which it is durable."""
-    return await complete(session, session.node.engine.flush(), late=_FLUSHING, timeout_ms=0)
+    return await complete(session, engine.flush(), late=_FLUSHING, timeout_ms=0)
 
 
-async def on_compact(session: Session, args: list[bytes]) -> Reply:
+async def on_compact(engine: Engine, session: Session, args: list[bytes]) -> Reply:
     """Flush, then drop log entries that this node no longer needs. Return the first index that is left."""
     if len(args) > 2 and (len(args) != 4 or args[2].lower() != b"keep"):
         return SYNTAX_ERROR
     keep_count = integer_of(args[3]) if len(args) > 2 else 0
     if keep_count < 0:
         return _KEEP_NEGATIVE
-    operation = session.node.engine.compact(keep_count)
+    operation = engine.compact(keep_count)
     return await complete(session, operation, late=_FLUSHING, timeout_ms=0)
 
 
-def on_info(session: Session, args: list[bytes]) -> Reply:
+def on_info(probe: NodeProbe, session: Session, args: list[bytes]) -> Reply:
     """Return INFO's section on Raft, then the membership, the log and the snapshot transfers.
 
     With JSON, return the node's `NodeReport` instead.
     """
     if len(args) > 2:
         is_json = len(args) == 3 and args[2].lower() == b"json"
-        return json.encode(node_report(session.node, session)) if is_json else SYNTAX_ERROR
-    report = InfoReport(session)
+        return json.encode(node_report(probe, session)) if is_json else SYNTAX_ERROR
+    report = InfoReport(probe, session)
     sections = {
         "Membership": _membership(report.status),
-        "Log": _log(report, session.node.engine.compactor.first_index),
+        "Log": _log(report, probe.engine.compactor.first_index),
         "Snapshots": _snapshots(report.status),
     }
     texts = [text_of(report, ["raft"]), *(section_text(title, fields) for title, fields in sections.items())]
@@ -238,18 +241,25 @@ _CHANGE = "admin noscript stale no_multi"
 COMMANDS: tuple[CommandSpec, ...] = (
     container(
         "raft",
-        command("raft|info", -2, on_info, "noscript loading stale", "dangerous", traits=["for_new_shards"]),
+        command(
+            "raft|info",
+            -2,
+            Needs(NodeProbe, on_info),
+            "noscript loading stale",
+            "dangerous",
+            traits=["for_new_shards"],
+        ),
         command("raft|members", 2, on_members, "noscript stale", "dangerous", traits=["for_new_shards"]),
-        command("raft|add", -4, on_add, _CHANGE),
-        command("raft|remove", 3, on_remove, _CHANGE),
-        command("raft|promote", 3, on_promote, _CHANGE),
-        command("raft|replace", -5, on_replace, _CHANGE),
-        command("raft|transfer", -2, on_transfer, _CHANGE),
-        command("raft|clock", 3, on_clock, _CHANGE),
+        command("raft|add", -4, Needs(Engine, on_add), _CHANGE),
+        command("raft|remove", 3, Needs(Engine, on_remove), _CHANGE),
+        command("raft|promote", 3, Needs(Engine, on_promote), _CHANGE),
+        command("raft|replace", -5, Needs(Engine, on_replace), _CHANGE),
+        command("raft|transfer", -2, Needs(Engine, on_transfer), _CHANGE),
+        command("raft|clock", 3, Needs(Engine, on_clock), _CHANGE),
         command("raft|config", -2, on_raft_config, "admin noscript loading stale", traits=["changes_config"]),
-        command("raft|snapshot", 2, on_snapshot, _CHANGE),
-        command("raft|compact", -2, on_compact, _CHANGE),
-        command("raft|digest", 2, on_digest, "noscript", "keyspace dangerous"),
+        command("raft|snapshot", 2, Needs(Engine, on_snapshot), _CHANGE),
+        command("raft|compact", -2, Needs(Engine, on_compact), _CHANGE),
+        command("raft|digest", 2, Needs(Executor, on_digest), "noscript", "keyspace dangerous"),
         command("raft|backup", -3, Needs(Backups, on_backup), "admin noscript loading stale"),
     ),
 )

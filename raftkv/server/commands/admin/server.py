@@ -1,4 +1,4 @@
-"""Commands about the server as a whole, such as INFO, WAIT, SAVE and SHUTDOWN.
+"""Commands about the server as a whole, such as ROLE, WAIT, SAVE and SHUTDOWN.
 
 SAVE, BGSAVE and BGREWRITEAOF flush this node's state to disk. No data depends on that, because acknowledged
 writes are in the log on a majority's disks already. It shortens what a node replays after a crash.
@@ -10,15 +10,17 @@ from contextlib import suppress
 from functools import partial
 
 from raftkv import __version__
+from raftkv.engine.config.settings import ConfigError
+from raftkv.engine.engine import Engine
+from raftkv.engine.storage.files import replace_file
 from raftkv.server.clients.tasks import wait_until
 from raftkv.server.clients.waiting import Replicated, Trigger
-from raftkv.server.command_table import CommandSpec, integer_of
-from raftkv.server.commands.admin.info import InfoReport, sections_of, text_of
+from raftkv.server.command_table import CommandSpec, Needs, integer_of
 from raftkv.server.commands.connection.client import read_timeout_ms
 from raftkv.server.commands.specs import command, flagged_local
 from raftkv.server.config.settings import REDIS_VERSION
 from raftkv.server.refusals import refused_option
-from raftkv.server.resp.replies import OK, SYNTAX_ERROR, Error, Reply, Simple, Verbatim
+from raftkv.server.resp.replies import OK, SYNTAX_ERROR, Error, Reply, Simple, Verbatim, printable
 from raftkv.server.session.session import Session
 from raftkv.server.status import master_of
 
@@ -38,12 +40,6 @@ _WAITAOF_AT_REPLICA = Error(
 _NO_LONGER_LEADER = Error(
     "UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)"
 )
-
-
-def on_info(session: Session, args: list[bytes]) -> Reply:
-    """Return the requested sections, or the default ones."""
-    names = [arg[:32].lower().decode("latin-1") for arg in args[1:]]  # no section has such a long name
-    return Verbatim(text_of(InfoReport(session), sections_of(names)).encode())
 
 
 def on_time(session: Session, _args: list[bytes]) -> Reply:
@@ -74,7 +70,7 @@ def on_role(session: Session, _args: list[bytes]) -> Reply:
     return [b"slave", master.host.encode(), master.port, state, status.raft.last_applied]
 
 
-async def on_wait(session: Session, args: list[bytes]) -> Reply:
+async def on_wait(engine: Engine, session: Session, args: list[bytes]) -> Reply:
     """Wait until this many replicas have the connection's last write.
 
     Acknowledged writes are on a majority's disks already, so this is only useful for more replicas than that.
@@ -84,7 +80,7 @@ async def on_wait(session: Session, args: list[bytes]) -> Reply:
     replicas_count = integer_of(args[1])
     timeout_ms = read_timeout_ms(session, args[2])
     index = session.last_write_index
-    count = partial(_replicas_with, session, index)
+    count = partial(_replicas_with, engine, session, index)
     reply = count(replicas_count)
     if reply is not None:
         return reply
@@ -94,20 +90,20 @@ async def on_wait(session: Session, args: list[bytes]) -> Reply:
         return count(0)
 
 
-def _replicas_with(session: Session, index: int, least: int) -> Reply:
+def _replicas_with(engine: Engine, session: Session, index: int, least: int) -> Reply:
     """Return how many replicas have synced the log up to `index`.
 
     The leader returns None while they are fewer than `least`, so that WAIT keeps waiting. Other nodes can't
     count: they answer with the guaranteed minimum, or on the cluster port with an error.
     """
-    reached = session.node.engine.replicas_at(index)
+    reached = engine.replicas_at(index)
     if reached is not None:
         return reached if reached >= least else None
     # A node that does not lead learns nothing more by waiting. Acknowledged writes are on a majority.
     return len(session.node.status().membership.voters) // 2 if session.is_standalone else _NO_LONGER_LEADER
 
 
-async def on_waitaof(session: Session, args: list[bytes]) -> Reply:
+async def on_waitaof(engine: Engine, session: Session, args: list[bytes]) -> Reply:
     """Wait until this node and this many replicas have the connection's last write on their disks.
 
     Acknowledged writes are already on the disks of this node and of a majority, so this is only useful for
@@ -126,7 +122,7 @@ async def on_waitaof(session: Session, args: list[bytes]) -> Reply:
 
     def counts(local_least: int, least: int) -> Reply:
         local = int(node.status().raft.persisted_index >= index)
-        replicas = _replicas_with(session, index, least)
+        replicas = _replicas_with(engine, session, index, least)
         if not isinstance(replicas, int):
             return replicas
         return [local, replicas] if local >= local_least else None
@@ -179,49 +175,49 @@ _NOT_STOPPING = Error("ERR No shutdown in progress.")
 _TOO_LATE_TO_STAY = Error("ERR this shutdown can't be cancelled any more; start the node again")
 
 
-async def on_save(session: Session, _args: list[bytes]) -> Reply:
+async def on_save(engine: Engine, _session: Session, _args: list[bytes]) -> Reply:
     """Flush the state, and reply when that is done. Other connections are served meanwhile.
 
     If the client does not wait, because it was unblocked or has closed its sending side, it gets the reply of
     BGSAVE.
     """
-    if session.node.engine.health.status().is_short_of_space:
+    if engine.health.status().is_short_of_space:
         return _NO_SPACE
-    if session.node.engine.flushes.status().under_way_s is not None:
+    if engine.flushes.status().under_way_s is not None:
         return _SAVE_UNDER_WAY
     try:
-        await wait_until(session.node.engine.flush())
+        await wait_until(engine.flush())
     except TimeoutError:
         return _SAVING_STARTED
     return OK
 
 
-def on_bgsave(session: Session, args: list[bytes]) -> Reply:
+def on_bgsave(engine: Engine, _session: Session, args: list[bytes]) -> Reply:
     """Start a flush. With SCHEDULE, it may follow the one in progress."""
     is_scheduled = len(args) == 2 and args[1].lower() == b"schedule"
     if len(args) > 1 and not is_scheduled:
         return refused_option(args[0], args[1]) if args[1].lower() == b"cancel" else SYNTAX_ERROR
-    if session.node.engine.health.status().is_short_of_space:
+    if engine.health.status().is_short_of_space:
         return _NO_SPACE
-    is_under_way = session.node.engine.flushes.status().under_way_s is not None
+    is_under_way = engine.flushes.status().under_way_s is not None
     if is_under_way and not is_scheduled:
         return _SAVE_UNDER_WAY
-    session.node.engine.flush()
+    engine.flush()
     return _SAVING_SCHEDULED if is_under_way else _SAVING_STARTED
 
 
-def on_bgrewriteaof(session: Session, _args: list[bytes]) -> Reply:
+def on_bgrewriteaof(engine: Engine, _session: Session, _args: list[bytes]) -> Reply:
     """Start a flush, or schedule it after the one in progress."""
-    if session.node.engine.health.status().is_short_of_space:
+    if engine.health.status().is_short_of_space:
         return _NO_SPACE
-    is_under_way = session.node.engine.flushes.status().under_way_s is not None
-    session.node.engine.flush()
+    is_under_way = engine.flushes.status().under_way_s is not None
+    engine.flush()
     return _REWRITE_SCHEDULED if is_under_way else _REWRITE_STARTED
 
 
-def on_lastsave(session: Session, _args: list[bytes]) -> Reply:
+def on_lastsave(engine: Engine, _session: Session, _args: list[bytes]) -> Reply:
     """Return the time of the last flush, requested or not. Before the first, it is the node's start time."""
-    return session.node.engine.flushes.status().last_time_s
+    return engine.flushes.status().last_time_s
 
 
 async def on_shutdown(session: Session, args: list[bytes]) -> Reply:
@@ -244,17 +240,34 @@ async def on_shutdown(session: Session, args: list[bytes]) -> Reply:
     return OK
 
 
+def on_rewrite(session: Session, _args: list[bytes]) -> Reply:
+    """Write the current settings to the node's configuration file. The event loop waits for the disk."""
+    settings = session.node.settings
+    if settings.path is None:
+        return Error("ERR The server is running without a config file")
+    path = settings.path.resolve()  # the file, not a link to it
+    try:
+        replace_file(path, settings.rewritten(path.read_bytes(), name=str(path)))
+    except (OSError, ConfigError) as failure:
+        reason = failure.strerror if isinstance(failure, OSError) else failure
+        text = f"Rewriting config file: {reason}".encode("utf-8", "surrogateescape")
+        return Error(f"ERR {printable(text, 1024)}")
+    return OK
+
+
 COMMANDS: tuple[CommandSpec, ...] = (
-    command("info", -1, on_info, "loading stale", "dangerous", traits=["brief", "for_new_shards"]),
+    command("config|rewrite", 2, on_rewrite, "admin noscript loading stale"),
     command("time", 1, on_time, "loading stale fast"),
     command("role", 1, on_role, "noscript loading stale fast", "admin dangerous", traits=["for_new_shards"]),
-    command("wait", 3, on_wait, "", "connection", traits=["waits", "brief"]),
-    command("waitaof", 4, on_waitaof, "noscript", "connection", traits=["waits", "brief"]),
+    command("wait", 3, Needs(Engine, on_wait), "", "connection", traits=["waits", "brief"]),
+    command("waitaof", 4, Needs(Engine, on_waitaof), "noscript", "connection", traits=["waits", "brief"]),
     flagged_local(command("lolwut", -1, on_lolwut, "fast", "read"), "readonly"),
-    command("save", 1, on_save, "admin noscript no_async_loading no_multi"),
-    command("bgsave", -1, on_bgsave, "admin noscript no_async_loading", traits=["brief"]),
-    command("bgrewriteaof", 1, on_bgrewriteaof, "admin noscript no_async_loading", traits=["brief"]),
-    command("lastsave", 1, on_lastsave, "loading stale fast", "admin dangerous"),
+    command("save", 1, Needs(Engine, on_save), "admin noscript no_async_loading no_multi"),
+    command("bgsave", -1, Needs(Engine, on_bgsave), "admin noscript no_async_loading", traits=["brief"]),
+    command(
+        "bgrewriteaof", 1, Needs(Engine, on_bgrewriteaof), "admin noscript no_async_loading", traits=["brief"]
+    ),
+    command("lastsave", 1, Needs(Engine, on_lastsave), "loading stale fast", "admin dangerous"),
     command(
         "shutdown", -1, on_shutdown, "admin noscript loading stale no_multi allow_busy", traits=["brief"]
     ),

@@ -89,7 +89,7 @@ def test_passwords_are_neither_stored_nor_shown() -> None:
     assert short(replies)[12] == [b"OK", "ERR", "ERR", "ERR", "ERR", None]
     assert "app" in str(cluster[1].disk.entries)
     assert "secret" not in str([replies, cluster[1].disk.entries])
-    assert len({str(node.server.digest().run()) for node in cluster.nodes.values()}) == 1  # type: ignore[union-attr]  # no long entry
+    assert len({str(node.executor.digest().run()) for node in cluster.nodes.values()}) == 1  # type: ignore[union-attr]  # no long entry
 
 
 def test_exec_checks_again() -> None:

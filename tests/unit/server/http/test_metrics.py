@@ -18,7 +18,7 @@ def parsed(text: str) -> dict[tuple[str, ...], float]:
 
 
 def scraped(node: Node) -> dict[tuple[str, ...], float]:
-    return parsed(render_metrics(node.server).decode())
+    return parsed(render_metrics(node.server.probe).decode())
 
 
 def test_the_page_counts_what_clients_did() -> None:

@@ -10,10 +10,10 @@ import pytest
 from msgspec import json
 from msgspec.structs import replace
 
-from raftkv.server.commands.admin.report import node_report
 from raftkv.server.http.metrics import render_metrics
 from raftkv.server.monitoring.report import NodeReport
 from raftkv.server.monitoring.verdict import GroupStatus, judge
+from raftkv.server.node_report import node_report
 from tests.support.driven.cluster import Cluster, three_nodes
 
 SERVES = "serves: 3 of 3 voters answer"
@@ -68,7 +68,7 @@ def test_an_import_degrades_the_cluster() -> None:
         1,
         ["clients can't write until the import of dump.rdb has ended"],
     )
-    lines = render_metrics(cluster[1].server, status).splitlines()
+    lines = render_metrics(cluster[1].server.probe, status).splitlines()
     assert {b"raftkv_health 1", b"raftkv_survivable_failures 1", b"raftkv_importing 1"} <= set(lines)
 
 
@@ -88,7 +88,7 @@ def test_a_leader_at_maxclients_gets_the_same_verdict_with_and_without_its_repor
     assert judge(reports_of(cluster), {}).health == "ok", "the connection that asks does not count"
     cluster = three_nodes(clients_max=1)
     cluster[1].connect()
-    reports = [node_report(node.server) for node in cluster.nodes.values()]
+    reports = [node_report(node.server.probe) for node in cluster.nodes.values()]
     by_peers = judge(reports, {})
     by_client = judge(reports[1:], {by_peers.nodes[0].address: "maxclients"})
     problems = ["node 1 has reached maxclients, and refuses new connections"]

@@ -1,0 +1,137 @@
+"""Gives INFO, the metrics and the reports access to the parts of a node, its counters and its process."""
+
+from __future__ import annotations
+
+import os
+import resource
+import sys
+from collections import Counter
+from dataclasses import fields, replace
+
+from raftkv.engine.engine import Engine
+from raftkv.engine.snapshots.backups import Backups
+from raftkv.engine.storage.loader import Loader
+from raftkv.server.clients.listener import Clients
+from raftkv.server.config.secrets import ServerSecrets
+from raftkv.server.executor.executor import Executor
+from raftkv.server.session.session import NodeView
+from raftkv.server.shards.shards import Shards
+from raftkv.server.stats import Statistics, Totals
+from raftkv.server.status import Counters, ProcessStatus
+
+
+class NodeProbe:
+    """The parts of one node that monitoring reads. It changes none of them, except for the statistics."""
+
+    def __init__(
+        self,
+        node: NodeView,
+        *,
+        engine: Engine,
+        executor: Executor,
+        loader: Loader,
+        clients: Clients,
+        statistics: Statistics,
+        shards: Shards,
+        backups: Backups,
+        secrets: ServerSecrets | None,
+    ) -> None:
+        self.node = node
+        self.engine = engine
+        self.executor = executor
+        self._loader = loader
+        self.clients = clients
+        self.statistics = statistics
+        self.shards = shards
+        self.backups = backups
+        self.secrets = secrets
+        self.clock = engine.group.clock
+        #: Counters at the last CONFIG RESETSTAT.
+        self._counters_at_reset = Counters()
+        self._started_ns = self.clock.now_ns()
+        uname = os.uname()
+        self._os_name = f"{uname.sysname} {uname.release} {uname.machine}"
+        self._run_id = os.urandom(20).hex()
+        self._memory_total_bytes = os.sysconf("SC_PHYS_PAGES") * resource.getpagesize()
+        self._memory_startup_bytes = resident_bytes()
+
+    def on_second(self) -> None:
+        """Update the rates of commands and bytes."""
+        context = self.clients.context
+        totals = Totals(sum(context.calls.values()), context.input_bytes, context.output_bytes)
+        self.statistics.rates.sample(self.clock.now_ns(), totals)
+
+    def counters(self) -> Counters:
+        """Return the counters since the start or the last CONFIG RESETSTAT."""
+        counted = self._counted()
+        at_reset = self._counters_at_reset
+        names = (field.name for field in fields(Counters))
+        return Counters(**{name: getattr(counted, name) - getattr(at_reset, name) for name in names})
+
+    def _counted(self) -> Counters:
+        """Return the counters since the start."""
+        clients = self.clients
+        executor = self.executor
+        missed_count = executor.lookups.missed_count
+        return Counters(
+            connections_received=clients.accepted_count,
+            rejected_connections=clients.rejected_count,
+            calls=Counter(executor.counts.calls),
+            failed_calls=executor.counts.failed.copy(),
+            rejected_calls=executor.counts.rejected.copy(),
+            input_bytes=clients.context.input_bytes,
+            output_bytes=clients.context.output_bytes,
+            # A read may look a key up twice.
+            keyspace_hits=max(0, executor.lookups.count - missed_count),
+            keyspace_misses=missed_count,
+            expired_keys=executor.expired_count,
+            expired_subkeys=executor.expired_fields_count,
+            evicted_keys=executor.evicted_count,
+            prefetched_rows=self._loader.loaded_count,
+            dropped_messages=clients.context.pubsub.dropped_count,
+            errors=clients.context.errors.copy(),
+            denials=executor.users.denials.copy(),
+            blocked_clients=clients.blocked_count,
+        )
+
+    def reset_statistics(self) -> None:
+        """Reset all counters and measurements."""
+        self._counters_at_reset = replace(self._counted(), blocked_clients=0)
+        self.statistics.loop_lag.reset()
+        for timing in self.statistics.timings.values():
+            timing.reset()
+
+    def process(self) -> ProcessStatus:
+        """Return the state of the process and its files. This is expensive."""
+        disks = self.engine.disks
+        path = self.node.settings.path
+        usage = resource.getrusage(resource.RUSAGE_SELF)
+        memory_bytes = resident_bytes()
+        return ProcessStatus(
+            pid=os.getpid(),
+            run_id=self._run_id,
+            uptime_s=(self.clock.now_ns() - self._started_ns) // 1_000_000_000,
+            memory_bytes=memory_bytes,
+            # The kernel updates the peak with a delay.
+            memory_peak_bytes=max(usage.ru_maxrss * 1024, memory_bytes),
+            memory_startup_bytes=self._memory_startup_bytes,
+            memory_total_bytes=self._memory_total_bytes,
+            cpu_user_s=usage.ru_utime,
+            cpu_system_s=usage.ru_stime,
+            log_bytes=disks.log_store.size_bytes(),
+            state_bytes=disks.kv_store.size_bytes(),
+            state_durable_index=disks.kv_store.durable_index,
+            os_name=self._os_name,
+            config_file="" if path is None else str(path),
+            cache_bytes=self.executor.keyspace.cache.size_bytes,
+            executable=sys.executable,
+        )
+
+
+def resident_bytes() -> int:
+    """Return the resident memory of this process."""
+    descriptor = os.open("/proc/self/statm", os.O_RDONLY)  # a file object would add 0.1 ms to each scrape
+    try:
+        return int(os.read(descriptor, 256).split()[1]) * resource.getpagesize()
+    finally:
+        os.close(descriptor)
