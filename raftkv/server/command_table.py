@@ -289,7 +289,6 @@ Trait = Literal[
     "needs_catch_up",  # its reply depends on the users or settings, so a follower catches up first
     "changes_users",  # its LOCAL handler returns an internal command for the leader
     "changes_config",  # the replicated settings among its arguments go through the log first
-    "sends_rdb",  # SYNC
     "publishes",  # sends a message to a channel
     "while_subscribed",  # subscribers may run it in RESP2
     "sets_tracking",  # CLIENT TRACKING
@@ -317,7 +316,7 @@ Trait = Literal[
 WRAPPED_AT: Final = 3
 #: LOCAL commands with one of these are compound.
 _COMPOUND_TRAITS: Final[frozenset[Trait]] = frozenset(
-    {"begins_multi", "watches", "runs_queued", "changes_users", "changes_config", "sends_rdb"}
+    {"begins_multi", "watches", "runs_queued", "changes_users", "changes_config"}
 )
 #: The group "cluster" of Redis's commands.
 _OF_CLUSTER: Final = frozenset({b"cluster", b"asking", b"readonly", b"readwrite"})

@@ -206,7 +206,6 @@ class Server:
             address_book=self.engine.address_book,
             pubsub=self.pubsub,
             other_shards=self.shards,
-            exports=Exports(resources.disks, resources.snapshots.outgoing),
             client_ports=self.engine.links.client_ports,
         )
         self.clients = Clients(context)
@@ -250,6 +249,7 @@ class Server:
             Executor: executor,
             NodeProbe: self.probe,
             Statistics: observer.statistics,
+            Exports: Exports(resources.disks, resources.snapshots.outgoing),
             Shards: self.shards,
         }
         table.bind(parts)

@@ -30,7 +30,6 @@ from raftkv.server.command_table import CommandSpec, CommandTable, HandlerResult
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.executor.callbacks import ServerCallbacks
 from raftkv.server.executor.executor import Executor
-from raftkv.server.export.exports import Exports
 from raftkv.server.resp.parser import Limits
 from raftkv.server.resp.replies import NO_CLUSTER, CommandError, Error, Reply, moved
 from raftkv.server.session.session import NodeView, Session
@@ -82,7 +81,6 @@ class ServerContext:
         "counts",
         "errors",
         "executor",
-        "exports",
         "group",
         "input_bytes",
         "is_unavailable",
@@ -115,7 +113,6 @@ class ServerContext:
         address_book: AddressBook,
         pubsub: PubSub,
         other_shards: OtherShards,
-        exports: Exports,
         client_ports: Mapping[int, ClientPorts],
     ) -> None:
         """`client_ports` has the nodes' current optional ports for clients, by node id."""
@@ -128,7 +125,6 @@ class ServerContext:
         self.node = node
         self._slowlog = slowlog
         self.pubsub = pubsub
-        self.exports = exports
         self._address_book = address_book
         self.audit = Audit(clock.now_ns)
         self._client_ports = client_ports
