@@ -14,14 +14,13 @@ from __future__ import annotations
 
 import io
 import re
-import struct
 from array import array
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 from math import isnan
 from random import Random
-from typing import BinaryIO, Final, NamedTuple
+from typing import Any, BinaryIO, Final, NamedTuple
 
 from raftkv.cli.client import CliFailure, quoted
 from raftkv.engine.storage.overlay import TooLarge, WriteBatch
@@ -35,16 +34,16 @@ from raftkv.server.keyspace.errors import StringTooLong
 from raftkv.server.keyspace.keyspace import Keyspace, Lookups
 from raftkv.server.resp.replies import CommandError
 from raftkv.server.types.rdb import (
-    PACKED_TYPES,
+    COLLECTION_KINDS,
     REDIS_EXPIRING_TYPES,
     STREAM_TYPES,
     VALKEY_9,
     Opcode,
     Packing,
     RdbBytes,
+    RdbDecoder,
     RdbType,
     checksum_of,
-    decompress,
     require,
 )
 from raftkv.server.types.streams import ID_BYTES
@@ -69,10 +68,6 @@ _ADDING: Final = {
     layout.SET: b"SADD",
     layout.SORTED_SET: b"ZADD",
 }
-#: The types that `RdbReader._elements` reads.
-_PLAIN_COLLECTIONS: Final = frozenset(
-    {*range(RdbType.LIST, RdbType.SORTED_SET + 1), RdbType.ZIPLISTS, RdbType.LISTPACKS, *PACKED_TYPES}
-)
 #: The notes that consist of so many lengths.
 _LENGTHS_OF_NOTES: Final[dict[int, int]] = {Opcode.IDLE_TIME: 1, Opcode.DB_SIZES: 2, Opcode.SLOT_SIZES: 3}
 #: The beginning of a stream without entries: no listpacks, and eight counters of 0.
@@ -80,7 +75,6 @@ _EMPTY_STREAM: Final = bytes(9)
 
 _JSON_MODULE: Final = "ReJSON-RL"
 _MODULE_LETTERS: Final = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
-_SCORE: Final = struct.Struct("<d")
 _UNKNOWN_COUNT: Final = (1 << 64) - 1
 
 
@@ -106,7 +100,7 @@ class DamagedFile(CliFailure):
     """The file can't be read any further. The text has the offset and the key."""
 
 
-class RdbReader(RdbBytes):
+class RdbReader(RdbDecoder):
     """An RDB file. Its methods and the commands of its records raise DamagedFile."""
 
     def __init__(self, file: BinaryIO, name: str, limits: Limits) -> None:
@@ -126,15 +120,15 @@ class RdbReader(RdbBytes):
         self._seek(0)
         if not (header := re.fullmatch(rb"REDIS(\d{4})|VALKEY(\d{3})", file.read(_HEADER_BYTES))):
             raise self._damage("it does not begin like an RDB file")
-        self._version = int(header[1] or header[2])
-        self._is_valkey = self._version >= VALKEY_9
+        self.version = int(header[1] or header[2])
+        self._is_valkey = self.version >= VALKEY_9
         self._seek(_HEADER_BYTES)
         #: The database that is selected in the replication stream which continues this file.
         self.stream_db = 0
         try:
             while self.take(1)[0] == Opcode.PROPERTY:
-                field = self._string()
-                value = self._string()
+                field = self.string()
+                value = self.string()
                 if field == b"repl-stream-db" and value.isdigit():
                     self.stream_db = int(value[:9])
         except CommandError:
@@ -170,7 +164,7 @@ class RdbReader(RdbBytes):
             for _ in record.commands:
                 if self._pos - last >= _CHECKED_AT_ONCE:
                     yield (last := self._pos)
-        if any(stored) and self._version >= _FIRST_VERSION_WITH_CHECKSUM:
+        if any(stored) and self.version >= _FIRST_VERSION_WITH_CHECKSUM:
             raise self._damage("the checksum is wrong, so some value before it is damaged")
 
     def records(self, offset: int = 0, db: int = 0) -> Iterator[Record]:
@@ -181,7 +175,7 @@ class RdbReader(RdbBytes):
             while (code := self.take(1)[0]) != Opcode.END:
                 if code < Opcode.METADATA or code == Opcode.LIBRARY:
                     self.obstacle = "" if db < DATABASE_COUNT else f"raftkv has {DATABASE_COUNT} databases"
-                    self._key = key = None if code == Opcode.LIBRARY else self._string()
+                    self._key = key = None if code == Opcode.LIBRARY else self.string()
                     yield Record(offset, db, key, self._commands(code, key, expires_ms))
                     self._last_key = key
                     self._key = expires_ms = None
@@ -198,7 +192,7 @@ class RdbReader(RdbBytes):
                     self._skip_note(code)
         except CommandError:
             raise self._damage() from None
-        if self._version >= _FIRST_VERSION_WITH_CHECKSUM:
+        if self.version >= _FIRST_VERSION_WITH_CHECKSUM:
             self.take(8)
         if self.has_more:
             raise self._damage("more data follows its end, as in an append-only file; make a file with SAVE")
@@ -221,7 +215,7 @@ class RdbReader(RdbBytes):
                 self.take(4)
                 self._skip_module_value()
         else:
-            raise self._damage(f"the opcode {code} of RDB version {self._version} is unknown")
+            raise self._damage(f"the opcode {code} of RDB version {self.version} is unknown")
 
     # -- strings ----------------------------------------------------------------------------
 
@@ -245,31 +239,21 @@ class RdbReader(RdbBytes):
     def _lengths(self, count: int) -> list[int]:
         return [self.length() for _ in range(count)]
 
-    def _string(self, *, is_skipped: bool = False) -> bytes:
-        """Read a string; see `PayloadReader.string`. One that is too long is skipped, and is an obstacle."""
-        mark = self.take(1)[0]
-        if mark < 0x40:
-            return self.take(mark)
-        if 0xC0 <= mark <= 0xC2:
-            return b"%d" % self.integer(1 << mark - 0xC0, signed=True)
-        stored_bytes = self.length() if mark == 0xC3 else self._length_from(mark)
-        size_bytes = self.length() if mark == 0xC3 else stored_bytes
-        is_too_long = max(size_bytes, stored_bytes) > self._limits.string_bytes_max
-        if is_skipped or is_too_long:
-            self._seek(self._pos + stored_bytes)
-            if not is_skipped:
-                self.obstacle = f"it has a string of {size_bytes} bytes, which exceeds proto-max-bulk-len"
-            return b""
-        if mark != 0xC3:
-            return self.take(size_bytes)
-        return decompress(self.take(stored_bytes), size_bytes)
+    def _admit_string(self, stored_bytes: int, expanded_bytes: int) -> bool:
+        """Skip a string that exceeds the limit, and note it as the obstacle of its record."""
+        size_bytes = max(stored_bytes, expanded_bytes)
+        if size_bytes <= self._limits.string_bytes_max:
+            return True
+        self._seek(self._pos + stored_bytes)
+        self.obstacle = f"it has a string of {size_bytes} bytes, which exceeds proto-max-bulk-len"
+        return False
 
     def _skip_string(self) -> None:
-        self._string(is_skipped=True)
+        stored_bytes, _ = self._string_sizes(self.take(1)[0])
+        self._seek(self._pos + stored_bytes)
 
-    def _items(self, packing: Packing) -> Iterator[bytes]:
-        """Read a string, and return the items in it."""
-        packed = self._string()
+    def items(self, packing: Packing) -> Iterator[bytes]:
+        packed = self.string()
         return iter(()) if self.obstacle else packing(RdbBytes(packed))
 
     # -- values -----------------------------------------------------------------------------
@@ -277,10 +261,10 @@ class RdbReader(RdbBytes):
     def _commands(self, code: int, key: bytes | None, expires_ms: int | None) -> Iterator[Command]:
         try:
             if key is None:
-                yield [b"FUNCTION", b"LOAD", b"REPLACE", self._string()]
+                yield [b"FUNCTION", b"LOAD", b"REPLACE", self.string()]
                 return
             if code == RdbType.STRING:
-                value = self._string()
+                value = self.string()
                 yield [b"SET", key, value[:COMMAND_BYTES]]
                 for first in range(COMMAND_BYTES, len(value), COMMAND_BYTES):
                     yield [b"APPEND", key, value[first : first + COMMAND_BYTES]]
@@ -294,13 +278,12 @@ class RdbReader(RdbBytes):
     def _value(self, code: int, key: bytes) -> Iterable[Command]:
         """Return the commands for any value but a string."""
         if self._is_valkey and code == RdbType.VALKEY_EXPIRING_HASH:
-            return _expiring_hash(key, self._valkey_fields())
+            return _expiring_hash(key, self.expiring_fields(code))
         if code <= RdbType.STREAM_7_2 or not self._is_valkey:
-            if code in _PLAIN_COLLECTIONS:
-                name, elements = self._elements(code)
-                return chain([[b"DEL", key]], ([name, key, *chain(*some)] for some in _chunks(elements)))
+            if code in COLLECTION_KINDS:
+                return self._collection(code, key)
             if code in REDIS_EXPIRING_TYPES:
-                return _expiring_hash(key, self._redis_fields(code))
+                return _expiring_hash(key, self.expiring_fields(code))
             if code in STREAM_TYPES:
                 return self._stream(code, key)
             if code == RdbType.MODULE_VALUE:
@@ -309,34 +292,16 @@ class RdbReader(RdbBytes):
                 self._skip_array()
                 self.obstacle = "raftkv has no arrays"
                 return ()
-        raise self._damage(f"the type {code} of RDB version {self._version} is unknown")
+        raise self._damage(f"the type {code} of RDB version {self.version} is unknown")
 
-    def _elements(self, code: int) -> tuple[bytes, Iterator[Element]]:
-        """Return the command that adds the elements of a collection, and these elements."""
-        if code in PACKED_TYPES:
-            kind, packing = PACKED_TYPES[code]
-            name = _ADDING[kind]
-            elements = _grouped(self._items(packing), 2 if name in (b"HSET", b"ZADD") else 1)
-            return name, self._scored(elements) if name == b"ZADD" else elements
-        each = range(self.length())
-        if code == RdbType.HASH:
-            return b"HSET", ((self._string(), self._string()) for _ in each)
-        if code == RdbType.SORTED_SET_OF_TEXTS:
-            return b"ZADD", self._scored((self._string(), self.score_text()) for _ in each)
-        if code == RdbType.SORTED_SET:
-            return b"ZADD", self._scored((self._string(), b"%r" % _SCORE.unpack(self.take(8))) for _ in each)
-        if code in (RdbType.LIST, RdbType.SET):
-            return b"RPUSH" if code == RdbType.LIST else b"SADD", ((self._string(),) for _ in each)
-        return b"RPUSH", ((item,) for _ in each for item in self._list_node(code))
+    def _collection(self, code: int, key: bytes) -> Iterator[Command]:
+        kind = COLLECTION_KINDS[code]
+        elements = self.elements(code)
+        yield [b"DEL", key]
+        for some in _chunks(self._scored(elements) if kind == layout.SORTED_SET else elements):
+            yield [_ADDING[kind], key, *chain(*some)]
 
-    def _list_node(self, code: int) -> Iterator[bytes]:
-        if code == RdbType.ZIPLISTS:
-            return self._items(RdbBytes.ziplist)
-        container = self.length()
-        require(container in (1, 2))  # one plain element, or a listpack
-        return self._items(RdbBytes.whole if container == 1 else RdbBytes.listpack)
-
-    def _scored(self, elements: Iterable[Element]) -> Iterator[Element]:
+    def _scored(self, elements: Iterable[tuple[Any, ...]]) -> Iterator[Element]:
         """Validate each (member, score), and yield it as (score, member) for ZADD."""
         for member, score in elements:
             try:
@@ -345,21 +310,7 @@ class RdbReader(RdbBytes):
                 raise self._damage("a score is not a number") from None
             if len(member) > MEMBER_BYTES_MAX:
                 self.obstacle = f"it has a member of more than {MEMBER_BYTES_MAX} bytes"
-            yield score, member
-
-    def _redis_fields(self, code: int) -> Iterator[Element]:
-        """Yield each field of a hash with its value and its expiry time, which is 0 if it has none."""
-        earliest_ms = self.integer(8) if code >= RdbType.EXPIRING_HASH else 1
-        if code in (RdbType.EXPIRING_LISTPACK_BETA, RdbType.EXPIRING_LISTPACK):
-            yield from _grouped(self._items(RdbBytes.listpack), 3)
-            return
-        for _ in range(self.length()):
-            later_ms = self.length()  # 1 stands for the earliest time
-            yield self._string(), self._string(), b"%d" % (later_ms and earliest_ms + later_ms - 1)
-
-    def _valkey_fields(self) -> Iterator[Element]:
-        for _ in range(self.length()):
-            yield self._string(), self._string(), b"%d" % max(0, self.integer(8, signed=True))
+            yield (b"%r" % score if isinstance(score, float) else score), member
 
     def _skip_array(self) -> None:
         count = self.length()
@@ -402,7 +353,7 @@ class RdbReader(RdbBytes):
 
     def _restore(self, key: bytes, code: int, value: bytes) -> Command:
         """Return a RESTORE of the value. It is an obstacle if a node would refuse it."""
-        payload = b"%c%b%b" % (code, value, self._version.to_bytes(2, "little"))
+        payload = b"%c%b%b" % (code, value, self.version.to_bytes(2, "little"))
         command = [b"RESTORE", key, b"0", payload + checksum_of(payload), b"REPLACE"]
         self.obstacle = self.obstacle or _refusal_of(command, self._limits)
         return command
@@ -449,8 +400,8 @@ class RdbReader(RdbBytes):
 
     def _entries(self) -> Iterator[tuple[bytes, list[bytes]]]:
         for _ in range(self.length()):
-            base_id = self._string()
-            items = self._items(RdbBytes.listpack)
+            base_id = self.string()
+            items = self.items(RdbBytes.listpack)
             if not self.obstacle:
                 require(len(base_id) == ID_BYTES)
                 yield from entries_in(items, base_id)
@@ -510,7 +461,7 @@ class RdbReader(RdbBytes):
         empty = ([b"XTRIM", key, b"MAXLEN", b"0"], [b"XSETID", key, b"0-0"])
         last_id = b""
         for _ in range(self.length()):
-            group = self._string()
+            group = self.string()
             self._lengths(2 if code == RdbType.STREAM_6 else 3)
             # The group lists the deliveries in the order of their ids, and then each consumer lists its ids.
             offsets = array("Q")
@@ -546,7 +497,7 @@ class RdbReader(RdbBytes):
     def _owners(self, code: int) -> Iterator[tuple[bytes | None, bytes]]:
         """Yield the pending ids of a group with their consumers, which are None after XNACK."""
         for _ in range(self.length()):
-            consumer = self._string()
+            consumer = self.string()
             self.take(16 if code >= RdbType.STREAM_7_2 else 8)
             for _ in range(self.length()):
                 yield consumer, self.take(ID_BYTES)
@@ -601,13 +552,6 @@ def _refusal_of(restore: Command, limits: Limits) -> str:
     return ""
 
 
-def _grouped(items: Iterator[bytes], width: int) -> Iterator[Element]:
-    try:
-        yield from zip(*[items] * width, strict=True)
-    except ValueError:
-        require(False)
-
-
 def _chunks(elements: Iterable[Element]) -> Iterator[list[Element]]:
     """Yield the elements for one command at a time."""
     some = []
@@ -623,9 +567,9 @@ def _chunks(elements: Iterable[Element]) -> Iterator[list[Element]]:
         yield some
 
 
-def _expiring_hash(key: bytes, fields: Iterator[Element]) -> Iterator[Command]:
+def _expiring_hash(key: bytes, fields: Iterator[tuple[bytes, bytes, int]]) -> Iterator[Command]:
     yield [b"DEL", key]
-    for some in _chunks(fields):
+    for some in _chunks((name, value, b"%d" % time_ms) for name, value, time_ms in fields):
         command = [b"HSET", key]
         by_time: dict[bytes, list[bytes]] = {}
         for name, value, expires_ms in some:

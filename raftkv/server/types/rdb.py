@@ -1,4 +1,4 @@
-"""Reads and writes the parts of Redis's RDB format: lengths, strings, packed lists and the checksum.
+"""Reads and writes the parts of Redis's RDB format: lengths, strings, collections and the checksum.
 
 The numbers are sizes in bytes:
 
@@ -14,16 +14,19 @@ Anybody can compute a checksum, so the reader trusts no length or count. DUMP wo
 from __future__ import annotations
 
 import struct
+from abc import ABC, abstractmethod
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator
 from enum import IntEnum
-from typing import Final
+from typing import Any, Final
 
 import anycrc
 import lzf
 
+from raftkv.server.command_table import integer_of
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.resp.integers import INT64_MAX
 from raftkv.server.resp.replies import HELD_ITEM_BYTES, REPLY_TOO_LONG, CommandError, Error
 
 #: The RDB versions of these releases.
@@ -94,6 +97,11 @@ _ZIPLIST_WIDTHS: Final = {0xFE: 1, 0xC0: 2, 0xF0: 3, 0xD0: 4, 0xE0: 8}
 #: Each item of a listpack ends with its size. That trailer grows by one byte at each of these sizes.
 _TRAILER_STEPS: Final = (0, 128, (1 << 14) - 1, (1 << 21) - 1, (1 << 28) - 1)
 _UNKNOWN_COUNT: Final = 0xFFFF
+#: Widths of strings that are stored as integers, by their first byte.
+_INTEGER_WIDTHS: Final = {0xC0: 1, 0xC1: 2, 0xC2: 4}
+#: The first byte of a compressed string.
+_COMPRESSED: Final = 0xC3
+SCORE: Final = struct.Struct("<d")
 
 _CRC_64: Final = anycrc.Model("CRC64-REDIS")
 #: LZF's longest instruction has 3 bytes, and gives 264.
@@ -212,7 +220,7 @@ class RdbBytes:
 #: The way in which a string holds items, such as `RdbBytes.listpack`.
 Packing = Callable[[RdbBytes], Iterator[bytes]]
 #: The RDB types that are one packed list, each with the type byte of its key and its packing.
-PACKED_TYPES: Final[dict[int, tuple[int, Packing]]] = {
+_PACKED_TYPES: Final[dict[int, tuple[int, Packing]]] = {
     9: (layout.HASH, RdbBytes.zipmap),
     10: (layout.LIST, RdbBytes.ziplist),
     11: (layout.SET, RdbBytes.intset),
@@ -222,9 +230,116 @@ PACKED_TYPES: Final[dict[int, tuple[int, Packing]]] = {
     17: (layout.SORTED_SET, RdbBytes.listpack),
     20: (layout.SET, RdbBytes.listpack),
 }
+#: The RDB types that `RdbDecoder.elements` reads, each with the type byte of its key.
+COLLECTION_KINDS: Final[dict[int, int]] = {
+    RdbType.LIST: layout.LIST,
+    RdbType.SET: layout.SET,
+    RdbType.SORTED_SET_OF_TEXTS: layout.SORTED_SET,
+    RdbType.HASH: layout.HASH,
+    RdbType.SORTED_SET: layout.SORTED_SET,
+    RdbType.ZIPLISTS: layout.LIST,
+    RdbType.LISTPACKS: layout.LIST,
+    **{code: kind for code, (kind, _) in _PACKED_TYPES.items()},
+}
 
 
-class PayloadReader(RdbBytes):
+class RdbDecoder(RdbBytes, ABC):
+    """Decodes strings and collections, for RESTORE and for RDB files.
+
+    The methods raise CommandError if the format is invalid. Each subclass adds its own limits on memory.
+    """
+
+    #: The RDB version of the server that has written the bytes.
+    version: int
+
+    def string(self) -> bytes:
+        """Read a string. It is stored after its length, as an integer, or compressed."""
+        mark = self.take(1)[0]
+        if mark < 0x40:
+            return self.take(mark)
+        if mark in _INTEGER_WIDTHS:
+            return b"%d" % self.integer(_INTEGER_WIDTHS[mark], signed=True)
+        stored_bytes, expanded_bytes = self._string_sizes(mark)
+        if not self._admit_string(stored_bytes, expanded_bytes):
+            return b""
+        data = self.take(stored_bytes)
+        return decompress(data, expanded_bytes) if mark == _COMPRESSED else data
+
+    def _string_sizes(self, mark: int) -> tuple[int, int]:
+        """Read the rest of the header of a string whose first byte is `mark`.
+
+        Return how many bytes follow, and their size after decompression, or 0 if they are not compressed.
+        """
+        if mark == _COMPRESSED:
+            return self.length(), self.length()
+        return _INTEGER_WIDTHS.get(mark) or self._length_from(mark), 0
+
+    @abstractmethod
+    def _admit_string(self, stored_bytes: int, expanded_bytes: int) -> bool:
+        """Return True if a string of these sizes may be decoded. Else raise, or skip it and return False."""
+
+    @abstractmethod
+    def items(self, packing: Packing) -> Iterator[bytes]:
+        """Read a string, and return the items that are packed in it."""
+
+    def elements(self, code: int) -> Iterator[tuple[Any, ...]]:
+        """Return the elements of a collection whose type is in `COLLECTION_KINDS`. They are read lazily.
+
+        An element of a list or set is (item,), that of a hash (field, value), and that of a sorted set
+        (member, score). A score is a float or a text, and is not validated.
+        """
+        if code in _PACKED_TYPES:
+            kind, packing = _PACKED_TYPES[code]
+            return _grouped(self.items(packing), 2 if kind in (layout.HASH, layout.SORTED_SET) else 1)
+        each = range(self.length())
+        if code == RdbType.HASH:
+            return ((self.string(), self.string()) for _ in each)
+        if code == RdbType.SORTED_SET_OF_TEXTS:
+            return ((self.string(), self.score_text()) for _ in each)
+        if code == RdbType.SORTED_SET:
+            return ((self.string(), SCORE.unpack(self.take(8))[0]) for _ in each)
+        if code in (RdbType.LIST, RdbType.SET):
+            return ((self.string(),) for _ in each)
+        return ((item,) for _ in each for item in self._list_node(code))
+
+    def _list_node(self, code: int) -> Iterator[bytes]:
+        if code == RdbType.ZIPLISTS:
+            return self.items(RdbBytes.ziplist)
+        container = self.length()
+        require(container in (1, 2))  # one plain element, or a listpack
+        return self.items(RdbBytes.whole if container == 1 else RdbBytes.listpack)
+
+    def expiring_fields(self, code: int) -> Iterator[tuple[bytes, bytes, int]]:
+        """Yield the name, value and expiry time in ms of each field of a hash. The time 0 means never."""
+        earliest_ms = self.integer(8) if code in (RdbType.EXPIRING_HASH, RdbType.EXPIRING_LISTPACK) else 1
+        if code in (RdbType.EXPIRING_LISTPACK_BETA, RdbType.EXPIRING_LISTPACK):
+            for name, value, text in _grouped(self.items(RdbBytes.listpack), 3):
+                yield name, value, integer_of(text, BAD_FORMAT, least=0)
+            return
+        for _ in range(self.length()):
+            if self.version >= VALKEY_9:
+                name = self.string()
+                value = self.string()
+                stored_ms = self.integer(8, signed=True)
+                expires_ms = 0 if stored_ms == -1 else stored_ms
+            else:
+                later_ms = self.length()  # 1 stands for the earliest time
+                name = self.string()
+                value = self.string()
+                expires_ms = later_ms and earliest_ms + later_ms - 1
+            require(0 <= expires_ms <= INT64_MAX)
+            yield name, value, expires_ms
+
+
+def _grouped(items: Iterator[bytes], width: int) -> Iterator[tuple[bytes, ...]]:
+    """Yield tuples of `width` consecutive items. Raises CommandError if items are left over."""
+    try:
+        yield from zip(*[items] * width, strict=True)
+    except ValueError:
+        raise CommandError(BAD_FORMAT) from None
+
+
+class PayloadReader(RdbDecoder):
     """Reads a payload with limited work and memory. Call `verify` first."""
 
     def __init__(self, keyspace: Keyspace, payload: bytes) -> None:
@@ -232,11 +347,7 @@ class PayloadReader(RdbBytes):
         self._keyspace = keyspace
         self._end -= 10  # the version and the checksum
         self._size_bytes = 0
-
-    @property
-    def version(self) -> int:
-        """The RDB version of the server that has made the payload."""
-        return int.from_bytes(self._data[-10:-8], "little")
+        self.version = int.from_bytes(payload[-10:-8], "little")
 
     def verify(self) -> None:
         """Check the checksum. Any version is valid, because a new format always gets a new type."""
@@ -251,28 +362,21 @@ class PayloadReader(RdbBytes):
         self._keyspace.check_time()
 
     def string(self) -> bytes:
-        """Read a string. It is stored as an integer (C0 to C2), compressed (C3), or after its length."""
-        mark = self.take(1)[0]
-        if 0xC0 <= mark <= 0xC2:
-            self.count_item()
-            return b"%d" % self.integer(1 << mark - 0xC0, signed=True)
-        if mark != 0xC3:
-            text = self.take(self._length_from(mark))
-            self.count_item(len(text))
-            return text
-        compressed_bytes = self.length()
-        size_bytes = self.length()
-        self._keyspace.check_length(size_bytes)
-        self.count_item(size_bytes)
-        return decompress(self.take(compressed_bytes), size_bytes)
+        """Read a string, and count its memory. Also raises StringTooLong, TooLarge and TooSlow."""
+        text = super().string()
+        self.count_item(len(text))
+        return text
 
-    def items(self, packing: Packing) -> list[bytes]:
-        """Read a string, and return the items in it."""
-        items = []
+    def _admit_string(self, _stored_bytes: int, expanded_bytes: int) -> bool:
+        if expanded_bytes:  # other strings are no longer than the payload
+            self._keyspace.check_length(expanded_bytes)
+            self._keyspace.rows.check_room(self._size_bytes + expanded_bytes)
+        return True
+
+    def items(self, packing: Packing) -> Iterator[bytes]:
         for item in packing(RdbBytes(self.string())):
             self.count_item()
-            items.append(item)
-        return items
+            yield item
 
 
 def decompress(data: bytes, size_bytes: int) -> bytes:

@@ -28,15 +28,15 @@ from raftkv.server.types.collections import Collection, Hash, List, NamedElement
 from raftkv.server.types.producers import Producers
 from raftkv.server.types.rdb import (
     BAD_FORMAT,
-    PACKED_TYPES,
+    COLLECTION_KINDS,
     REDIS_6,
     REDIS_7_0,
     REDIS_7_2,
     REDIS_7_4,
     REDIS_EXPIRING_TYPES,
+    SCORE,
     STREAM_TYPES,
     VALKEY_9,
-    Packing,
     PayloadReader,
     PayloadWriter,
     RdbBytes,
@@ -48,15 +48,12 @@ from raftkv.server.types.streams import GROUPS_TAG, ID, ID_BYTES, Consumer, Cons
 #: What the types that raftkv lacks hold, for the error message.
 _LACKING_OF_BOTH: Final[dict[int, str]] = {RdbType.MODULE_VALUE_BETA: "the value of a module"}
 _LACKING_OF_REDIS: Final = _LACKING_OF_BOTH | {RdbType.ARRAY: "an array"}
-#: These types have a count, followed by that many elements or packed lists.
-_COUNTED: Final[dict[int, type[Collection]]] = {
-    RdbType.LIST: List,
-    RdbType.SET: Set,
-    RdbType.SORTED_SET_OF_TEXTS: SortedSet,
-    RdbType.HASH: Hash,
-    RdbType.SORTED_SET: SortedSet,
-    RdbType.ZIPLISTS: List,
-    RdbType.LISTPACKS: List,
+#: The class of a collection, by the type byte of its key.
+_CLASSES: Final[dict[int, type[Collection]]] = {
+    layout.LIST: List,
+    layout.SET: Set,
+    layout.HASH: Hash,
+    layout.SORTED_SET: SortedSet,
 }
 #: The types that DUMP writes. Redis chooses its own encoding when it loads them.
 _DUMPED: Final = {
@@ -80,7 +77,6 @@ _SCORE_TEXT_MAX: Final = 127
 _OWNER_WORK: Final = 1024
 #: A string in chunks is written in pieces of this size.
 _PIECE_BYTES: Final = 256 << 10
-_SCORE: Final = struct.Struct("<d")
 _TIME: Final = struct.Struct("<q")
 
 
@@ -122,7 +118,7 @@ def dump_value(
         rdb_json.write_text(out, documents.text_in(value))
     else:
         code = _DUMPED[kind]
-        source = _COUNTED[code](keyspace, key, value=value)
+        source = _CLASSES[kind](keyspace, key, value=value)
         out.begin_value(code)
         out.lengths(len(source))
         for page in source.tree.slices(0, len(source)):
@@ -131,7 +127,7 @@ def dump_value(
                 if code == RdbType.HASH:
                     out.string(page[name])
                 elif code == RdbType.SORTED_SET:
-                    out.put(_SCORE.pack(page[name]))
+                    out.put(SCORE.pack(page[name]))
             yield
     return REDIS_6
 
@@ -254,7 +250,7 @@ def on_restore(keyspace: Keyspace, args: list[bytes]) -> Reply:
         size_bytes = value.new_bytes()
     elif code in REDIS_EXPIRING_TYPES:
         value = Hash(keyspace, key, value=b"")
-        _fill_expiring_hash(keyspace, value, list(_read_expiring_fields(reader, code)))
+        _fill_expiring_hash(keyspace, value, list(reader.expiring_fields(code)))
         size_bytes = value.size_bytes()
     else:
         value = _read_collection(reader, code, keyspace, key)
@@ -314,11 +310,10 @@ def _cannot_restore(content: str) -> CommandError:
 
 
 def _read_collection(reader: PayloadReader, code: int, keyspace: Keyspace, key: bytes) -> Collection:
-    require(code in _COUNTED or code in PACKED_TYPES)
-    key_kind, packing = PACKED_TYPES.get(code, (None, None))
-    kind = _COUNTED[code if key_kind is None else _DUMPED[key_kind]]
-    items = _read_elements(reader, code, kind, packing)
-    target = kind(keyspace, key, value=b"")
+    require(code in COLLECTION_KINDS)
+    items = list(chain.from_iterable(reader.elements(code)))
+    require(items)
+    target = _CLASSES[COLLECTION_KINDS[code]](keyspace, key, value=b"")
     if isinstance(target, List):
         target.push_all(items)
     elif isinstance(target, NamedElements):
@@ -326,31 +321,8 @@ def _read_collection(reader: PayloadReader, code: int, keyspace: Keyspace, key: 
     return target
 
 
-def _read_elements(
-    reader: PayloadReader, code: int, kind: type[Collection], packing: Packing | None
-) -> list[Any]:
-    """Return the elements as one list. In a hash or sorted set, a value follows each name."""
-    width = 2 if kind in (Hash, SortedSet) else 1
-    items: list[Any] = reader.items(packing) if packing else []
-    for _ in range(0 if packing else reader.length()):
-        if code == RdbType.LISTPACKS:
-            container = reader.length()
-            require(container in (1, 2))  # one plain element, or a listpack
-            items += reader.items(RdbBytes.whole if container == 1 else RdbBytes.listpack)
-        elif code == RdbType.ZIPLISTS:
-            items += reader.items(RdbBytes.ziplist)
-        else:
-            items.append(reader.string())
-        if code == RdbType.SORTED_SET_OF_TEXTS:
-            items.append(reader.score_text())
-        elif width == 2:
-            items.append(reader.string() if kind is Hash else _SCORE.unpack(reader.take(8))[0])
-    require(len(items) // width and len(items) % width == 0)
-    return items
-
-
 def _fill_table(target: NamedElements[Any], items: list[Any]) -> None:
-    """Add the result of `_read_elements` to a hash, set or sorted set. Refuse duplicates."""
+    """Fill a set with names, or a hash or sorted set with names and values in turn. Refuse duplicates."""
     names, values = (items, [True] * len(items)) if isinstance(target, Set) else (items[::2], items[1::2])
     for position in by_page(names):
         name = names[position]
@@ -365,33 +337,12 @@ def _fill_table(target: NamedElements[Any], items: list[Any]) -> None:
         require(is_new)
 
 
-def _read_expiring_fields(reader: PayloadReader, code: int) -> Iterator[tuple[bytes, bytes, int]]:
-    """Yield the name, value and expiry of each field of a hash, where 0 means never."""
-    first_ms = reader.integer(8) if code in (RdbType.EXPIRING_HASH, RdbType.EXPIRING_LISTPACK) else 1
-    if code in (RdbType.EXPIRING_LISTPACK_BETA, RdbType.EXPIRING_LISTPACK):
-        items = reader.items(RdbBytes.listpack)
-        require(len(items) % 3 == 0)
-        times = (integer_of(text, BAD_FORMAT) for text in items[2::3])
-        yield from zip(items[::3], items[1::3], times, strict=True)
-        return
-    for _ in range(reader.length()):
-        if reader.version >= VALKEY_9:
-            name = reader.string()
-            value = reader.string()
-            expires_ms = reader.integer(8, signed=True)
-            yield name, value, 0 if expires_ms == -1 else expires_ms
-        else:
-            offset_ms = reader.length()
-            yield reader.string(), reader.string(), offset_ms and first_ms + offset_ms - 1
-
-
 def _fill_expiring_hash(keyspace: Keyspace, target: Hash, fields: list[tuple[bytes, bytes, int]]) -> None:
-    """Add the result of `_read_expiring_fields` to a hash, except for expired fields. Refuse duplicates."""
+    """Add each (name, value, expiry time) to a hash, except for expired fields. Refuse duplicates."""
     names = [name for name, _, _ in fields]
     require(0 < len(names) == len(set(names)))
     for position in by_page(names):
         name, value, expires_ms = fields[position]
-        require(0 <= expires_ms <= INT64_MAX)
         if not 0 < expires_ms <= keyspace.due_ms:
             target.set_with_expiry(name, value, expires_ms)
 
@@ -443,7 +394,7 @@ def _read_id(reader: PayloadReader) -> bytes:
 
 
 def _read_entries(reader: PayloadReader, base_id: bytes, stream: Stream) -> None:
-    for entry_id, pairs in entries_in(iter(reader.items(RdbBytes.listpack)), base_id):
+    for entry_id, pairs in entries_in(reader.items(RdbBytes.listpack), base_id):
         reader.count_item(sum(map(len, pairs[::2])) + len(pairs) // 2)  # common fields are copied
         require(entry_id > stream.counters.last_id)
         stream.append([entry_id + pack(pairs)])
