@@ -16,8 +16,6 @@ from raftkv.engine.transport.resolver import Resolver
 from raftkv.engine.transport.sockets import failure_text
 
 _READ_BYTES = 1 << 18
-#: A message shows this much of a key or value.
-SHOWN_BYTES_MAX = 100
 
 
 class CliFailure(Exception):
@@ -224,9 +222,3 @@ def info_fields(text: str) -> dict[str, str]:
     """Parse lines of name:value (redis INFO)."""
     lines = (line.partition(":") for line in text.splitlines() if not line.startswith("#"))
     return {name: value for name, colon, value in lines if colon}
-
-
-def quoted(data: bytes) -> str:
-    """Return the beginning of a name or value, safe for a terminal."""
-    rest = "..." if len(data) > SHOWN_BYTES_MAX else ""
-    return repr(data[:SHOWN_BYTES_MAX])[1:] + rest

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 
 import hiredis
 
-from raftkv.cli.client import Address, CliFailure, Login, NodeClient, as_map, info_fields, quoted
+from raftkv.cli.client import Address, CliFailure, Login, NodeClient, as_map, info_fields
 from raftkv.cli.inspect import progress_bar
 from raftkv.cli.transfer.differences import (
     PAGE_BYTES,
@@ -33,6 +33,7 @@ from raftkv.cli.transfer.source import ANSWER_SECONDS_MAX, Source, SourceClient,
 from raftkv.engine.offline.findings import OnProgress
 from raftkv.server.keyspace.ownership import ALL_SLOTS, SlotRanges
 from raftkv.server.keyspace.slots import SLOT_COUNT, slot_of
+from raftkv.server.resp.replies import quoted
 
 _Owner = TypeVar("_Owner", bound="_Server")
 

@@ -17,9 +17,10 @@ from dataclasses import dataclass
 from itertools import count, zip_longest
 from typing import Any, Final, TypeVar
 
-from raftkv.cli.client import SHOWN_BYTES_MAX, as_map, quoted
+from raftkv.cli.client import as_map
 from raftkv.cli.row_texts import time_text
 from raftkv.server.commands.data.hyperloglog import have_same_registers
+from raftkv.server.resp.replies import SHOWN_BYTES_MAX, quoted
 
 Request = tuple[bytes | int, ...]
 _Result = TypeVar("_Result")

@@ -25,7 +25,7 @@ from itertools import starmap
 from pathlib import Path
 from typing import Any, BinaryIO, Final, TypeVar
 
-from raftkv.cli.client import Address, CliFailure, ConnectionBroken, Login, info_fields, quoted
+from raftkv.cli.client import Address, CliFailure, ConnectionBroken, Login, info_fields
 from raftkv.cli.transfer.batches import (
     MustStartOver,
     Step,
@@ -36,7 +36,7 @@ from raftkv.cli.transfer.batches import (
     obstacle_text,
     snapshot_steps,
 )
-from raftkv.cli.transfer.rdb_reader import Limits, RdbReader
+from raftkv.cli.transfer.rdb_reader import DamagedFile, Limits, RdbReader
 from raftkv.cli.transfer.shards import NO_SHARD, Router, Unroutable, together
 from raftkv.cli.transfer.source import Source, SourceClient, masters_of
 from raftkv.cli.transfer.spool import Receiver, Spool
@@ -52,6 +52,7 @@ from raftkv.cli.transfer.target import (
 )
 from raftkv.cli.transfer.users import user_commands
 from raftkv.server.config.settings import ServerConfig
+from raftkv.server.resp.replies import quoted
 
 _Item = TypeVar("_Item")
 
@@ -267,7 +268,7 @@ class _Part:
             applying = asyncio.create_task(self._apply(batch, reader))
             try:
                 batch = await _next_of(remaining)
-            except CliFailure:
+            except (CliFailure, DamagedFile):
                 await applying  # so that the import stops at the key that has failed
                 raise
             except asyncio.CancelledError:
@@ -435,7 +436,7 @@ async def copy(source: Path | Source, target: Target, options: ImportOptions) ->
         if not options.follows:
             raise
         sys.stdout.write("the import was ended by --finish or --abort\n")
-    except (CliFailure, OSError, sqlite3.Error) as failure:
+    except (CliFailure, DamagedFile, OSError, sqlite3.Error) as failure:
         now = await target.running_import()
         if now is not None and now.id != running.id:  # another process has begun at the same time
             raise

@@ -22,7 +22,6 @@ from math import isnan
 from random import Random
 from typing import Any, BinaryIO, Final, NamedTuple
 
-from raftkv.cli.client import CliFailure, quoted
 from raftkv.engine.storage.overlay import TooLarge, WriteBatch
 from raftkv.server.commands.data.dump import entries_in, on_restore
 from raftkv.server.commands.data.sorted_sets import MEMBER_BYTES_MAX
@@ -32,7 +31,7 @@ from raftkv.server.keyspace.cache import RecordCache
 from raftkv.server.keyspace.databases import DATABASE_COUNT
 from raftkv.server.keyspace.errors import StringTooLong
 from raftkv.server.keyspace.keyspace import Keyspace, Lookups
-from raftkv.server.resp.replies import CommandError
+from raftkv.server.resp.replies import CommandError, quoted
 from raftkv.server.types.rdb import (
     COLLECTION_KINDS,
     REDIS_EXPIRING_TYPES,
@@ -96,7 +95,7 @@ class Record(NamedTuple):
     commands: Iterable[Command]
 
 
-class DamagedFile(CliFailure):
+class DamagedFile(Exception):
     """The file can't be read any further. The text has the offset and the key."""
 
 

@@ -238,6 +238,14 @@ def printable_at_end(data: bytes) -> str:
     return printable(data.partition(b"\0")[0].rstrip(b"\r\n"))
 
 
+def quoted(data: bytes) -> str:
+    """Return the beginning of a name or value, safe for a terminal."""
+    rest = "..." if len(data) > SHOWN_BYTES_MAX else ""
+    return repr(data[:SHOWN_BYTES_MAX])[1:] + rest
+
+
+#: `quoted` cuts a name or value after this many bytes.
+SHOWN_BYTES_MAX: Final = 100
 _LINE_BREAKS_TO_SPACES: Final = bytes.maketrans(b"\r\n", b"  ")
 
 #: Types whose replies are never long.
