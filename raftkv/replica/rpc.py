@@ -19,7 +19,7 @@ from raftkv.engine.credentials import Secrets
 from raftkv.engine.transport.handshake import Address
 from raftkv.engine.transport.link import Refused
 from raftkv.engine.transport.network import Network
-from raftkv.engine.transport.rpc import call
+from raftkv.engine.transport.rpc import MessageSplitter, call, with_length
 from raftkv.engine.transport.sockets import failure_text
 from raftkv.raft.types import ProtocolError
 from raftkv.replica.errors import NotDone, OutcomeUnknown, ReplicaError, error_reply
@@ -50,8 +50,7 @@ class _Messages(asyncio.Protocol):
     _timer: asyncio.TimerHandle
 
     def __init__(self, bytes_max: int) -> None:
-        self._bytes_max = bytes_max + _SLACK_BYTES
-        self._buffer = bytearray()
+        self._splitter = MessageSplitter(bytes_max + _SLACK_BYTES)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's don't inherit from asyncio's
@@ -65,13 +64,8 @@ class _Messages(asyncio.Protocol):
 
     def _next_message(self) -> tuple[int, list[bytes]] | None:
         """Take a message from the buffer. None if it is incomplete. Raises ProtocolError."""
-        end = 4 + int.from_bytes(self._buffer[:4].ljust(4, b"\0"))
-        if end > self._bytes_max:
-            raise ProtocolError(f"a message of {end} bytes exceeds command_bytes_max")
-        if len(self._buffer) < end:
+        if (data := self._splitter.take()) is None:
             return None
-        data = self._buffer[4:end]
-        del self._buffer[:end]
         try:
             return _decode(data)
         except msgspec.DecodeError as fault:
@@ -79,8 +73,7 @@ class _Messages(asyncio.Protocol):
 
     def _send(self, number: int, words: list[bytes]) -> None:
         if not self._transport.is_closing():
-            data = msgspec.msgpack.encode((number, words))
-            self._transport.write(len(data).to_bytes(4) + data)
+            self._transport.write(with_length(msgspec.msgpack.encode((number, words))))
 
 
 class RpcServer(_Messages):
@@ -98,7 +91,7 @@ class RpcServer(_Messages):
 
     def data_received(self, data: bytes) -> None:
         """Start the requests that are complete. Raises ProtocolError, which ends the connection."""
-        self._buffer += data
+        self._splitter.feed(data)
         self._start_calls()
 
     def _start_calls(self) -> None:
@@ -215,7 +208,7 @@ class RpcClient(_Messages):
     def data_received(self, data: bytes) -> None:
         """Pass complete replies to their requests. Any data counts as a heartbeat. Raises ProtocolError."""
         self._missed_count = 0
-        self._buffer += data
+        self._splitter.feed(data)
         while (message := self._next_message()) is not None:
             if (answer := self._waiting.get(message[0])) is not None and not answer.done():
                 answer.set_result(b"".join(message[1]))

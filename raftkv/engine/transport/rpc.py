@@ -2,6 +2,7 @@
 
 The caller opens with a question of the kind CALL, so it needs the cluster's secret and TLS. After the
 answer, the connection carries the application's bytes without frames. The node's side is in `listener`.
+A protocol that needs messages can use `with_length` and `MessageSplitter`.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from random import Random
+from typing import Final
 
 from raftkv.engine.transport.certificates import PeerTls
 from raftkv.engine.transport.handshake import CALL, NO_SECRET, RUN_ID_BYTES, Address, Question
@@ -19,6 +21,47 @@ from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.raft.types import ProtocolError
 
 log = logging.getLogger(__name__)
+
+_LENGTH_BYTES: Final = 4
+
+
+def with_length(body: bytes) -> bytes:
+    """Return a message as it is sent: its length in 4 bytes, big-endian, and then its body."""
+    return len(body).to_bytes(_LENGTH_BYTES) + body
+
+
+class MessageSplitter:
+    """Splits a stream into the messages that `with_length` has made."""
+
+    def __init__(self, bytes_max: int) -> None:
+        """`bytes_max` limits each message, including its length."""
+        self._bytes_max = bytes_max
+        self._buffer = bytearray()
+
+    @property
+    def has_bytes(self) -> bool:
+        """True if some received bytes have not been taken yet."""
+        return bool(self._buffer)
+
+    def feed(self, data: bytes) -> None:
+        """Append received bytes."""
+        self._buffer += data
+
+    def take(self) -> bytes | None:
+        """Remove the next message, and return its body. None if the message is incomplete.
+
+        Raises ProtocolError as soon as a length exceeds the limit, so that the body is never buffered.
+        """
+        if len(self._buffer) < _LENGTH_BYTES:
+            return None
+        end = _LENGTH_BYTES + int.from_bytes(self._buffer[:_LENGTH_BYTES])
+        if end > self._bytes_max:
+            raise ProtocolError(f"a message of {end} bytes exceeds the limit of {self._bytes_max}")
+        if len(self._buffer) < end:
+            return None
+        body = bytes(memoryview(self._buffer)[_LENGTH_BYTES:end])
+        del self._buffer[:end]
+        return body
 
 
 async def call(

@@ -10,7 +10,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
-from typing import Final, cast
+from typing import cast
 
 from msgspec import DecodeError
 
@@ -19,6 +19,7 @@ from raftkv.engine.launcher import MESSAGE_BYTES_MAX
 from raftkv.engine.storage.threads import Loop
 from raftkv.engine.transport.handshake import Address
 from raftkv.engine.transport.link import Refused
+from raftkv.engine.transport.rpc import MessageSplitter, with_length
 from raftkv.engine.transport.sockets import failure_text
 from raftkv.engine.transport.timeouts import peer_timeout
 from raftkv.engine.transport.transport import Transport
@@ -33,15 +34,13 @@ from raftkv.server.shards.messages import (
     encode,
 )
 
-_LENGTH_BYTES: Final = 4
-
 
 class _Connection(asyncio.Protocol, ABC):
-    """Splits a stream into messages."""
+    """Either end of a link. It sends and receives one message at a time."""
 
     def __init__(self) -> None:
         self.transport: asyncio.Transport | None = None
-        self._received = bytearray()
+        self._splitter = MessageSplitter(MESSAGE_BYTES_MAX)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -51,20 +50,14 @@ class _Connection(asyncio.Protocol, ABC):
 
     def send(self, message: Request | Answer) -> None:
         if self.transport is not None and not self.transport.is_closing():
-            body = encode(message)
-            self.transport.write(len(body).to_bytes(_LENGTH_BYTES) + body)
+            self.transport.write(with_length(encode(message)))
 
     def data_received(self, data: bytes) -> None:
-        received = self._received
-        received += data
-        if len(received) < _LENGTH_BYTES:
-            return
-        end = _LENGTH_BYTES + int.from_bytes(received[:_LENGTH_BYTES])
-        if end > MESSAGE_BYTES_MAX or len(received) > end:
-            raise ProtocolError("another shard has sent a message that is too long, or two at once")
-        if len(received) == end:
-            self._received = bytearray()
-            self.on_message(bytes(memoryview(received)[_LENGTH_BYTES:]))
+        self._splitter.feed(data)
+        if (body := self._splitter.take()) is not None:
+            if self._splitter.has_bytes:
+                raise ProtocolError("another shard has sent two messages at once")
+            self.on_message(body)
 
     @abstractmethod
     def on_message(self, body: bytes) -> None:

@@ -10,7 +10,7 @@ import pytest
 from raftkv.engine.transport.frames import ANSWER, PREAMBLE, QUESTION, FrameReader, encode_frame
 from raftkv.engine.transport.handshake import CALL, Question
 from raftkv.engine.transport.link import Refused
-from raftkv.engine.transport.rpc import call
+from raftkv.engine.transport.rpc import MessageSplitter, call, with_length
 from raftkv.raft.types import ProtocolError
 from tests.support.certificates import Authority
 from tests.unit.engine.transport.conftest import WithNet
@@ -173,3 +173,23 @@ def test_the_bytes_after_a_frame_are_returned_wherever_the_stream_is_split() -> 
         assert reader.feed_one(stream[:pos]) == (None, b"")
         frame, rest = reader.feed_one(stream[pos:] + b"no frame, and longer than a header")
         assert (bytes(frame.body), rest) == (b"answer", b"no frame, and longer than a header")
+
+
+@pytest.mark.parametrize("chunk_bytes", [1, 5, 100])
+def test_messages_are_split_wherever_the_chunks_end(chunk_bytes: int) -> None:
+    bodies = [b"first", b"", b"longest"]
+    stream = b"".join(map(with_length, bodies))
+    splitter = MessageSplitter(11)
+    taken: list[bytes] = []
+    for first in range(0, len(stream), chunk_bytes):
+        splitter.feed(stream[first : first + chunk_bytes])
+        taken += iter(splitter.take, None)
+    assert taken == bodies
+    assert not splitter.has_bytes
+
+
+def test_too_long_a_message_is_refused_before_its_body() -> None:
+    splitter = MessageSplitter(11)
+    splitter.feed(with_length(bytes(8))[:4])
+    with pytest.raises(ProtocolError, match="a message of 12 bytes exceeds the limit of 11"):
+        splitter.take()
