@@ -378,8 +378,6 @@ class CommandSpec:
     has_one_key: bool = field(init=False)
     #: True if its arguments or the client's state decide how it runs; see `clients.compound`.
     is_compound: bool = field(init=False)
-    #: True for a read or a write that is not compound.
-    is_simple: bool = field(init=False)
 
     def __post_init__(self) -> None:
         route = WRITE if "write" in self.flags else READ if "readonly" in self.flags else LOCAL
@@ -391,7 +389,6 @@ class CommandSpec:
             self.runs_scripts or is_blocking or bool(self.read_form or self.traits & _COMPOUND_TRAITS)
         )
         object.__setattr__(self, "is_compound", is_compound)
-        object.__setattr__(self, "is_simple", route is not LOCAL and not is_compound)
         object.__setattr__(self, "is_of_cluster", self.name.partition(b"|")[0] in _OF_CLUSTER)
         object.__setattr__(self, "is_of_client", self.name.startswith(b"client|"))
         object.__setattr__(self, "args_min", abs(self.arity))
@@ -409,11 +406,6 @@ class CommandSpec:
         if self.bulk_handler is not None:
             assert has_one_key, f"{self.name!r} does not have exactly one key"
             assert self.route is WRITE or self.arity == 2, f"{self.name!r} has arguments besides its key"
-
-    @property
-    def is_slow(self) -> bool:
-        """True if the node that receives a request may need milliseconds for it at once."""
-        return self.route is not WRITE and "fast" not in self.flags
 
     @property
     def may_write(self) -> bool:

@@ -110,6 +110,8 @@ def test_a_long_pipeline_of_confirmed_reads_does_not_hold_up_the_node() -> None:
     follower.clients.context._turn_end_ns = 0
     before_count = client.socket.writes_count
     cluster.settle()
+    assert follower.clients.context.is_deferred(client.connection.client_id)
+    cluster.run(20)
     assert client.take() == b"$1\r\n1\r\n" * 300
     assert client.socket.writes_count - before_count >= 300 // 64
 

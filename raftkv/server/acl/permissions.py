@@ -249,19 +249,6 @@ class User(Struct, array_like=True, dict=True):
         """By command. `denial` adds the shortcut of the selector that has last allowed a request."""
         return {}
 
-    @cached_property
-    def may_compile(self) -> bool:
-        """True if a request may have to compile patterns, which can take milliseconds."""
-        return self.is_restricted
-
-    def compile_patterns(self) -> None:
-        """Compile all patterns now, so that no later request has to."""
-        for permit in self.permits:
-            _ = permit.channels
-            for flags in ("access",), ("update",), ("access", "update"), ():
-                permit.keys_for(flags)
-        vars(self)["may_compile"] = False
-
     def denial(self, spec: CommandSpec, args: list[bytes]) -> Denial | None:
         """Return why the user may not run a request of valid arity, or None if it may."""
         denials = []

@@ -39,8 +39,6 @@ _UNPARSED_BYTES_MAX: Final = 32 << 20
 _READ_AHEAD_BYTES: Final = 1 << 20
 #: Minimum number of received bytes between two checks of the input buffers.
 _CHECK_BYTES: Final = 64 << 10
-#: After quick requests, the clock is checked only once per this many bytes. A check costs 1 % of a GET.
-_CLOCK_CHECK_BYTES: Final = 512
 #: Unsent reply bytes at which a client counts as slow, unless an output limit is lower.
 _SLOW_BYTES: Final = 1 << 20
 #: Replaces `_SLOW_BYTES` if a client does not read before it has sent more than `_UNPARSED_BYTES_MAX`.
@@ -77,7 +75,7 @@ class Connection(asyncio.Protocol):
     ) -> None:
         """`on_made` returns False if there are too many connections. `on_buffered` gets a buffer's growth.
 
-        `on_overdue` is called when input arrives while the tick is overdue; see `_CLOCK_CHECK_BYTES`.
+        `on_overdue` is called when input arrives while the tick is overdue.
         """
         self.client_id = client_id
         self.state = ConnectionState()
@@ -169,11 +167,9 @@ class Connection(asyncio.Protocol):
         self.active_ns = context.tick_ns
         self.input_bytes += size_bytes
         context.input_bytes += size_bytes
-        was_quick = self.client.receive(data)
+        self.client.receive(data)
         if self.input_bytes > self._next_check_bytes:
             self._check_input()
-        if was_quick and context.input_bytes % _CLOCK_CHECK_BYTES >= size_bytes:
-            return  # the total has not passed another multiple
         if context.is_overdue():
             self._on_overdue()
 

@@ -198,7 +198,7 @@ class Clients:
         """Stop reading from all clients until the tick, if that is long overdue.
 
         The event loop reads from every socket that is ready before it runs a timer. With thousands of clients
-        that takes seconds, in which a leader sends no heartbeats, and closed connections keep their memory.
+        that takes seconds, in which no waiting client resumes, and closed connections keep their memory.
         """
         now_ns = self.context.clock.now_ns()
         if self._reading_end_ns is None:

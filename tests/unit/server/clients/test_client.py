@@ -498,6 +498,7 @@ def test_a_run_of_reads_ends_at_a_due_key_and_behind_long_replies() -> None:
     leader, long = cluster[1], bytes(300_000)
     leader.ask("SET k v PX 50", "SET l w", [b"SET", b"long", long], "GET l")
     leader.clock.advance(55)
+    leader.clients.on_tick()  # otherwise the pipeline yields to the overdue tick
     client = leader.connect()
     cluster.is_held = True
     client.send("GET l", "GET long", "GET l", "GET k", "GET l")

@@ -89,14 +89,6 @@ def test_pipelined_gets_of_many_clients_take_several_turns(monkeypatch: pytest.M
     assert [client.owes_nothing for client in clients] == [True, False, False]
 
 
-def test_a_pipeline_of_local_commands_yields_to_the_tick(monkeypatch: pytest.MonkeyPatch) -> None:
-    """64 times COMMAND took a second."""
-    client = single_node().connect()
-    monkeypatch.setattr(ServerContext, "is_overdue", lambda context: context.calls[b"command"] > 0)
-    client.send("COMMAND", "COMMAND")
-    assert len(client.replies()) == 1
-
-
 def test_chunks_without_requests_yield_to_the_tick(monkeypatch: pytest.MonkeyPatch) -> None:
     node = single_node()
     client = node.connect()
@@ -108,7 +100,7 @@ def test_chunks_without_requests_yield_to_the_tick(monkeypatch: pytest.MonkeyPat
     assert client.connection.request_queue.unparsed_bytes == 6
 
 
-@pytest.mark.parametrize("line", ["PING", "GET " + "k" * 512], ids=["local", "512"])
+@pytest.mark.parametrize("line", ["PING", "GET k"])
 def test_reading_pauses_if_the_tick_is_long_overdue(line: str) -> None:
     """Thousands of short pipelines, or 150 long transactions, stalled a leader for seconds."""
     node = single_node()
@@ -221,19 +213,6 @@ def test_a_node_keeps_reading_from_a_blocked_client_to_notice_that_it_leaves() -
     client = single_node().connect()
     client.send_bytes(b"WAIT 9 0\r\n" + b"PING\r\n" * 21_000)
     assert not client.socket.is_paused
-
-
-def test_slow_local_commands_wait_for_an_overdue_tick() -> None:
-    """250 clients that sent INFO at the same time cost a busy leader its role."""
-    node = single_node()
-    client = node.connect()
-    node.cluster.run(20)
-    node.group.ticker.on_input()  # another client's, which takes long
-    node.clock.advance(60)
-    client.send("PING", "INFO")
-    assert client.replies() == [b"PONG"]
-    node.cluster.run(20)
-    assert len(client.replies()) == 1
 
 
 def test_requests_behind_reads_count_towards_the_time_slice() -> None:
@@ -439,6 +418,7 @@ def test_the_slow_log_has_a_bounded_length() -> None:
 @pytest.mark.parametrize(
     "requests",
     [
+        ["INFO server"] * 20,
         ["RAFT CONFIG LOCAL timeout 0"] * 20,
         ["ACL SETUSER refused x"] * 20,
         ["MULTI"] + ["ACL SETUSER queued"] * 20,

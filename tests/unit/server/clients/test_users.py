@@ -8,7 +8,6 @@ import pytest
 
 from raftkv.server.acl import permissions
 from raftkv.server.clients import access
-from raftkv.server.clients.context import ServerContext
 from raftkv.server.session import tracking
 from tests.support.driven.cluster import Client, Cluster, Node, single_node, three_nodes
 from tests.support.wire import error_prefix
@@ -101,36 +100,16 @@ def test_exec_checks_again() -> None:
     assert ask(client, "EXEC") == [["NOPERM", 1, "NOPERM"]]
 
 
-def test_exec_yields_to_the_tick_while_it_checks_again() -> None:
-    """Checking a transaction of 16 MB at once cost the leader its role."""
-    node = single_node()
-    node.ask(APP)
-    client, context = app_at(node), node.clients.context
-    client.ask("MULTI", "INCR a", "SET a 1")
-    node.ask("ACL SETUSER app -set")
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(ServerContext, "is_overdue", lambda _: True)
-        client.send("EXEC")
-    assert context.is_deferred(client.connection.client_id)
-    assert ask(client) == [[1, "NOPERM"]]
-
-
-def test_a_waiting_transaction_is_refused_if_there_is_no_time_to_check_it_again(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_waiting_transaction_runs_if_its_user_has_lost_only_other_rights() -> None:
     cluster, admin = with_app()
-    client, context = app_at(cluster[2]), cluster[2].clients.context
+    client = app_at(cluster[2])
     ask(client, "WATCH a", "MULTI", "INCR a", "INCR a")
     cluster.cut.add((1, 2))
     ask(admin, "ACL SETUSER app -keys")
     assert ask(client, "EXEC") == []
-    monkeypatch.setattr(
-        ServerContext, "is_overdue", lambda each: each is context
-    )  # as if each check took long
     cluster.heal()
     cluster.run(400)
-    assert ask(client) == ["ERR"]
-    assert ask(admin, "GET a") == [None]
+    assert ask(client) == [[1, 2]]
 
 
 def test_a_transaction_that_revokes_its_own_right_reports_what_it_has_done() -> None:
@@ -441,47 +420,6 @@ def test_denials_are_counted_and_logged() -> None:
     for counts in b"auth:1 cmd:2 key:3 channel:4", b"auth:0 cmd:0 key:0 channel:0":
         info = node.ask("INFO stats", "CONFIG RESETSTAT")[0]
         assert re.findall(rb"acl_access_denied_(\S+)", info) == counts.split()
-
-
-def test_short_requests_of_a_restricted_user_yield_to_the_tick() -> None:
-    """The first one compiles the user's patterns. 2000 users at once cost the leader its role."""
-    node = single_node()
-    node.ask(APP)
-    restricted, other = app_at(node), node.connect()
-    node.clock.advance(30)
-    assert (restricted.ask("GET a"), other.ask("GET a")) == ([], [None])
-    assert ask(restricted) == [None]
-
-
-def test_only_the_first_request_of_a_user_compiles_patterns(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Later ones do not yield. The first SETs of 2000 users, after their GETs, stalled a node for 860 ms."""
-    node = single_node()
-    node.ask([*APP.encode().split(), b"%R~r*", b"%W~w*", b"(+@all ~b* &b*)"])
-    client = app_at(node)
-    assert client.ask("GET a") == [None]
-    monkeypatch.delattr(permissions, "Patterns")
-    node.clock.advance(30)
-    assert client.ask("SET w 1", "INCR a", "STRLEN r", "GET b") == [b"OK", 1, 0, None]
-    assert ask(client, "SUBSCRIBE b") == [[b"subscribe", b"b", 1]]
-
-
-def test_a_login_yields_to_the_tick() -> None:
-    """A request in the same chunk compiles the patterns of the new user."""
-    node = single_node()
-    node.ask(APP)
-    client = node.connect()
-    node.clock.advance(30)
-    assert client.ask("AUTH app secret", "GET a") == []
-    assert ask(client) == [b"OK", None]
-
-
-def test_long_requests_of_a_transaction_yield_to_the_tick(monkeypatch: pytest.MonkeyPatch) -> None:
-    node = single_node()
-    client = node.connect()
-    client.ask("MULTI")
-    monkeypatch.setattr(ServerContext, "is_overdue", lambda _: True)  # as if each took long
-    client.send_bytes((b"ACL SETUSER u" + b" on" * 300 + b"\n") * 2)
-    assert client.replies() == [b"QUEUED"]
 
 
 def test_a_new_client_of_a_lagging_follower_needs_a_password_at_once() -> None:
