@@ -4,40 +4,20 @@ from __future__ import annotations
 
 from typing import Final
 
-_OWN_COMMANDS: Final = """
-raft|info raft|members raft|add raft|remove raft|promote raft|replace raft|transfer raft|snapshot raft|compact
-raft|clock raft|config raft|import raft|shard raft|shards
-raft|digest raft|backup raft|help
-"""
-_FIELD_EXPIRY: Final = """
-hexpire hpexpire hexpireat hpexpireat hexpiretime hpexpiretime httl hpttl hpersist hgetex hsetex
-"""
+from raftkv.server.commands.specs import read_docs
 
-_SLOT_MIGRATION: Final = "migrateslots getslotmigrations cancelslotmigrations"
-
-_JSON_COMMANDS: Final = """
-arrappend arrindex arrinsert arrlen arrpop arrtrim clear debug debug|help debug|memory del forget get merge
-mget mset numincrby nummultby objkeys objlen resp set strappend strlen toggle type
-"""
-
-#: Commands that Redis 7.2 doesn't know.
-NEW_COMMANDS: Final = {
-    "once": "raftkv's own",
-    "raft": "raftkv's own",
-    **dict.fromkeys(_OWN_COMMANDS.split(), "raftkv's own"),
-    **{f"json.{name}": "of the module RedisJSON" for name in _JSON_COMMANDS.split()},
-    "sentinel": "only a Sentinel has it",
-    **dict.fromkeys(("delex", "hgetdel", "msetex", "xackdel", "xdelex"), "came with Redis 8"),
-    **dict.fromkeys(_FIELD_EXPIRY.split(), "came with Redis 7.4 or 8.0"),
-    **dict.fromkeys(("digest", "increx", "xcfgset", "xidmprecord", "xnack"), "came with Redis 8"),
-    **dict.fromkeys(("client|capa", "cluster|slot-stats", "script|show"), "came with Valkey 8"),
-    **dict.fromkeys(("clusterscan", "delifeq"), "came with Valkey 9"),
-    **{f"cluster|{name}": "came with Valkey 9" for name in _SLOT_MIGRATION.split()},
-}
 #: The `since` of arguments that Redis 7.2 doesn't know.
 LATER_VERSIONS: Final = frozenset({"7.4.0", "8.0.0", "8.1.0", "8.2.0", "8.4.0", "8.6.0", "8.8.0", "9.0.0"})
-#: Further commands that Redis 7.0 doesn't know.
+#: The commands that came with Redis 7.2.
 NEW_IN_7_2: Final = frozenset({"client|no-touch", "client|setinfo", "cluster|myshardid", "waitaof"})
+#: Commands that Redis 7.2 doesn't know: those of later releases, of RedisJSON and of Sentinel, and our own,
+#: whose `since` is 7.2.0.
+NEW_COMMANDS: Final = {
+    name: "Redis 7.2 lacks it"
+    for name, docs in read_docs().items()
+    if name.startswith(("json.", "raft", "sentinel"))
+    or (tuple(map(int, docs.since.split("."))) >= (7, 2) and name not in NEW_IN_7_2)
+}
 
 #: Commands whose arguments 7.2 names, nests or dates otherwise.
 _OTHER_ARGUMENTS: Final = """
