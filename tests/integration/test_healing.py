@@ -133,7 +133,7 @@ def test_a_damaged_node_of_a_shard_misleads_no_cluster_client(tmp_path: Path, se
     """The snapshot would take two minutes."""
     settings = {"snapshot_rate_bytes_max": 256 << 10}
     with ShardedCluster(tmp_path, 2, first_node_count=3, node_count=1, settings=settings) as sharded:
-        sharded.start()
+        sharded.start_and_wait()
         sharded.run("move", "0", "--to", "2")
         shard = sharded.shards[0]
         leader = shard.wait_for_leader()

@@ -93,7 +93,7 @@ def move(leader: NodeProcess) -> int:
 
 def test_a_large_hash_moves_under_a_full_load_of_writes(tmp_path: Path) -> None:
     with ShardedCluster(tmp_path, 2) as cluster, ThreadPoolExecutor(_WRITERS_COUNT) as pool:
-        cluster.start()
+        cluster.start_and_wait()
         source = cluster.shards[0].wait_for_leader()
         fill(source)
         writers = [Writer(source.port, Random(seed)) for seed in range(_WRITERS_COUNT)]

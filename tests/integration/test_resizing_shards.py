@@ -21,7 +21,7 @@ KEYS = [f"key{number}" for number in range(300)]
 
 def test_a_cluster_grows_and_shrinks_although_a_command_is_interrupted(tmp_path: Path) -> None:
     with ShardedCluster(tmp_path, 4, node_count=1) as cluster:
-        cluster.start()
+        cluster.start_and_wait()
         port = cluster.nodes[0].port
         options = "--node", f"127.0.0.1:{port}"
         client = RedisCluster(host="127.0.0.1", port=port)

@@ -29,7 +29,7 @@ def next_message(get_message: Callable[..., Any]) -> tuple[str, Any]:
 def test_redis_py_publishes_and_caches_over_links_with_tls(tmp_path: Path) -> None:
     settings = Authority(tmp_path / "ca").cluster_settings()
     with ShardedCluster(tmp_path, 2, node_count=1, settings=settings) as cluster:
-        cluster.start()
+        cluster.start_and_wait()
         cluster.run("move", "0", "--to", "2")
         address: dict[str, Any] = {"host": "127.0.0.1", "port": cluster.nodes[0].port}
         client = RedisCluster(**address)
@@ -79,7 +79,7 @@ def test_a_new_shard_that_does_not_fit_says_why(tmp_path: Path, difference: str,
         "secret": {"cluster_secret_file": write_private(tmp_path / "secret", "another-secret-" * 3)},
     }
     with ShardedCluster(tmp_path, 1, node_count=1, settings=settings) as cluster:
-        cluster.start()
+        cluster.start_and_wait()
         first = cluster.nodes[0]
         own: dict[str, int | str] = {
             "shard": 2,
@@ -105,7 +105,7 @@ def test_a_shard_whose_certificate_is_of_another_ca_is_named_until_it_is_right_a
     ca = Authority(tmp_path / "ca")
     settings = ca.cluster_settings()
     with ShardedCluster(tmp_path, 2, node_count=1, settings=settings) as cluster:
-        cluster.start()
+        cluster.start_and_wait()
         first, second = cluster.nodes
         config = second.directory / "node.toml"
         right = config.read_text()

@@ -163,7 +163,7 @@ def test_one_shard_comes_back_from_an_old_backup_by_recovery_and_empty(
 
 def test_a_repair_names_a_refused_password_and_outlasts_the_copy_of_the_users(tmp_path: Path) -> None:
     with ShardedCluster(tmp_path, 2, node_count=1) as cluster:
-        cluster.start()
+        cluster.start_and_wait()
         cluster.run("move", "0-9", "--to", "2")
         first, second = cluster.nodes
         repair = "shard", "repair", "--accept-loss", "--node", address(first)

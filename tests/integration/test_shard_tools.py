@@ -42,7 +42,7 @@ def _standing(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ShardedClust
     # The tools fail during an election, which a busy machine could cause.
     settings = {"election_timeout_ms": 3000, "request_timeout_ms": 60_000}
     with ShardedCluster(tmp_path_factory.mktemp("shards"), 3, node_count=2, settings=settings) as cluster:
-        cluster.start()
+        cluster.start_and_wait()
         yield cluster
 
 

@@ -33,7 +33,7 @@ def shard(cluster: Cluster, *arguments: str) -> subprocess.CompletedProcess[str]
 def two_shards(tmp_path: Path) -> Iterator[ShardedCluster]:
     """A cluster that has become shard 1, and an empty second shard."""
     with ShardedCluster(tmp_path, 2) as sharded:
-        sharded.start()
+        sharded.start_and_wait()
         yield sharded
 
 
@@ -105,7 +105,7 @@ def test_a_shard_with_another_secret_is_not_registered(tmp_path: Path) -> None:
     secret.write_text("a" * 64)
     secret.chmod(0o600)
     settings = {"cluster_secret_file": str(secret)}
-    with ShardedCluster(tmp_path, 2, node_count=1, further_settings=settings) as sharded:
+    with ShardedCluster(tmp_path, 2, node_count=1, other_settings=settings) as sharded:
         first, second = sharded.shards
         first.start_and_wait()
         assert "nothing was changed" in shard(first, "init", "--dry-run").stdout

@@ -22,7 +22,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Self, TypeVar
 
 from raftkv.server.config.sources import DERIVED_FROM
 from tests.support.ports import free_ports
@@ -353,7 +353,7 @@ class Cluster:
         for place in range(node_count):
             self._make(hosts[place], ports[place], {"node_id": first_id + place}, members)
 
-    def __enter__(self) -> Cluster:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
-import json
 import subprocess
 import sys
-from collections.abc import Mapping
+import time
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from msgspec import json
+
+from raftkv.server.commands.admin.shard import ClusterView
 from raftkv.server.keyspace.slots import SLOT_COUNT
 from tests.support.cluster import CHECKOUT, Cluster, NodeProcess
-from tests.support.waiting import SECONDS_MAX, wait_until
+from tests.support.waiting import SECONDS_MAX
+from tests.support.wire import NoAnswer
+
+#: A leader that has rows to purge makes an entry at each tick. So none are left after this time without one.
+_REST_SECONDS = 1.0
 
 
-class ShardedCluster:
-    """Shards 1..N in subdirectories of one directory. They run from `start` to `close`."""
+class ShardedCluster(Cluster):
+    """Shards 1..N in subdirectories of one directory. `nodes` has the nodes of all shards."""
 
     def __init__(
         self,
@@ -25,46 +32,85 @@ class ShardedCluster:
         node_count: int = 3,
         settings: Mapping[str, int | str] | None = None,
         first_node_count: int | None = None,
-        further_settings: Mapping[str, int | str] | None = None,
+        other_settings: Mapping[str, int | str] | None = None,
+        module: str = "raftkv",
+        peer_relays: Sequence[int] = (),
         with_http: bool = False,
     ) -> None:
-        """`node_count` is per shard. `settings` are for all nodes, `further_settings` not for shard 1."""
-        first = Cluster(
-            directory / "shard-1",
-            node_count=first_node_count or node_count,
-            settings=settings,
-            with_http=with_http,
+        """`node_count` is per shard. `settings` are for all nodes, and `other_settings` not for shard 1.
+
+        `peer_relays` has a port for each node of each shard. The ids then continue from shard to shard,
+        because the relay knows nodes by their ids. `Cluster` documents the other arguments.
+        """
+        super().__init__(directory, node_count=0)
+        self.shards: list[Cluster] = []
+
+        def add_shard(count: int, own: Mapping[str, int | str] | None) -> None:
+            shard = Cluster(
+                directory / f"shard-{len(self.shards) + 1}",
+                node_count=count,
+                first_id=len(self.nodes) + 1 if peer_relays else 1,
+                settings=own,
+                module=module,
+                peer_relays=peer_relays[len(self.nodes) :][:count],
+                with_http=with_http,
+            )
+            self.shards.append(shard)
+            self.nodes += shard.nodes
+
+        add_shard(first_node_count or node_count, settings)
+        peer_ports = peer_relays or [node.peer_port for node in self.nodes]
+        addresses = ",".join(
+            f"{node.host.announced}:{node.port}@{peer_port}"
+            for node, peer_port in zip(self.nodes, peer_ports, strict=False)
         )
-        addresses = ",".join(f"{node.host.announced}:{node.port}@{node.peer_port}" for node in first.nodes)
-        self.shards = [first]
+        common = {"standalone_port": 0, "sentinel_port": 0, **(settings or {}), "first_shard": addresses}
         for number in range(2, shards_count + 1):
-            own: dict[str, int | str] = {"shard": number, "first_shard": addresses}
-            own |= {"standalone_port": 0, "sentinel_port": 0, **(settings or {}), **(further_settings or {})}
-            shard_dir = directory / f"shard-{number}"
-            self.shards.append(Cluster(shard_dir, node_count=node_count, settings=own, with_http=with_http))
+            add_shard(node_count, {**common, "shard": number, **(other_settings or {})})
 
-    def __enter__(self) -> ShardedCluster:
-        return self
+    def shard(self, number: int) -> Cluster:
+        return self.shards[number - 1]
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    def start_and_wait(self) -> NodeProcess:
+        """Start all nodes, and wait until each shard knows all others.
 
-    @property
-    def nodes(self) -> list[NodeProcess]:
-        return [node for shard in self.shards for node in shard.nodes]
+        Return the leader of shard 1, which owns all slots.
+        """
+        self.start()
+        self.wait_for(self._maybe_init, "RAFT SHARD INIT")
+        return self.wait_until_whole()
 
-    def start(self) -> None:
-        """Start all nodes, and wait until all shards are listed. Shard 1 then owns all slots."""
-        for shard in self.shards:
-            shard.start()
-        self.shards[0].wait_until_whole()
-        self.run("init", "--yes")
-        states = ["ok"] * len(self.shards)
-        wait_until(lambda: [row["state"] for row in self.listed()] == states, "all shards to register")
+    def _maybe_init(self) -> bool:
+        leaders = [node for node in self.shard(1).nodes if node.raft().get("raft_role") == "leader"]
+        return any(node.ask("RAFT", "SHARD", "INIT") == b"OK" for node in leaders)
+
+    def wait_until_whole(self) -> NodeProcess:
+        """Wait until all nodes serve and know all shards, and no slots move. Return the leader of shard 1."""
+
+        def is_settled(node: NodeProcess) -> bool:
+            state = _view_at(node)
+            shards = [] if state is None else state.shards
+            is_busy = any(each.failure or each.outgoing or each.incoming for each in shards)
+            return len(shards) == len(self.shards) and not is_busy
+
+        self.wait_for(lambda: all(map(is_settled, self.nodes)), "all shards to report, and all moves to end")
+        first, *_ = [shard.wait_until_whole() for shard in self.shards]
+        return first
+
+    def wait_for_equal_digests(self) -> bytes:
+        """Wait until the logs rest. The replicas of each shard must be equal. Return the shards' digests."""
+
+        def have_rested() -> bool:
+            before = [node.raft().get("raft_current_index") for node in self.nodes]
+            time.sleep(_REST_SECONDS)
+            return all(before) and before == [node.raft().get("raft_current_index") for node in self.nodes]
+
+        self.wait_for(have_rested, "the end of all purges")
+        return b" ".join(shard.wait_for_equal_digests() for shard in self.shards)
 
     def start_and_spread(self) -> None:
         """Start all nodes, and give each shard an equal range of slots."""
-        self.start()
+        self.start_and_wait()
         count = len(self.shards)
         for place in range(1, count):
             slots = f"{SLOT_COUNT * place // count}-{SLOT_COUNT * (place + 1) // count - 1}"
@@ -83,10 +129,19 @@ class ShardedCluster:
 
     def listed(self) -> list[dict[str, Any]]:
         """Return the rows of `raftkv shard list`."""
-        rows: list[dict[str, Any]] = json.loads(self.run("list", "--json"))
+        rows: list[dict[str, Any]] = json.decode(self.run("list", "--json"))
         return rows
 
     def close(self) -> None:
         """Kill all processes."""
         for shard in self.shards:
             shard.close()
+
+
+def _view_at(node: NodeProcess) -> ClusterView | None:
+    """Return a node's RAFT SHARDS, or None if it does not tell it."""
+    try:
+        reply = node.ask("RAFT", "SHARDS")
+    except NoAnswer:
+        return None
+    return json.decode(reply, type=ClusterView) if isinstance(reply, bytes) else None

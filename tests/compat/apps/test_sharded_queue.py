@@ -16,7 +16,7 @@ from tests.support.waiting import SECONDS_MAX, wait_until
 def test_bullmq_does_each_job_once_while_its_slot_moves(tmp_path: Path) -> None:
     journal = tmp_path / "journal"
     with ShardedCluster(tmp_path, 2, node_count=1) as cluster, journal.open("w") as output:
-        cluster.start()
+        cluster.start_and_wait()
         command = ["node", str(Path(__file__).with_name("sharded_queue.js")), str(cluster.nodes[0].port)]
 
         def wait_for_jobs() -> None:

@@ -31,9 +31,9 @@ from raftkv.server.slots.table import Move, slots_text
 from tests.robustness.consistency.faults import Faults
 from tests.robustness.consistency.recorder import Recorder
 from tests.robustness.consistency.relay import UNNAMED, Relay
-from tests.robustness.consistency.relayed_shards import RelayedShards, own_part
 from tests.robustness.consistency.ways import Way
 from tests.support.cluster import Cluster, NodeProcess
+from tests.support.shards import ShardedCluster
 from tests.support.wire import AsyncWire, NoAnswer
 
 STEPS = ("start", "copy", "release", "last piece", "finish")
@@ -80,7 +80,7 @@ class Operator:
     """Watches the shards. Whenever one of them is idle, moves some of its slots to another."""
 
     def __init__(
-        self, cluster: RelayedShards, recorder: Recorder, source: random.Random, slots: Collection[int]
+        self, cluster: ShardedCluster, recorder: Recorder, source: random.Random, slots: Collection[int]
     ) -> None:
         """Only these slots move."""
         self._cluster = cluster
@@ -139,7 +139,8 @@ class Operator:
         reply = await _call(wire, "RAFT", "SHARDS")
         if not isinstance(reply, bytes) or not (state := json.decode(reply, type=ClusterView)).is_leader:
             return False
-        shard = own_part(state)
+        shard = state.own
+        assert shard is not None, "no shard is removed in these runs"
         now = time.monotonic()
         self._looks[shard.number] = _Look(node, shard, now)
         self._just_finished.pop(shard.number, None)
@@ -181,7 +182,7 @@ class MoveFaults(Faults):
 
     def __init__(
         self,
-        cluster: RelayedShards,
+        cluster: ShardedCluster,
         relay: Relay,
         recorder: Recorder,
         source: random.Random,

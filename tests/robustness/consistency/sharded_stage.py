@@ -8,7 +8,14 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from raftkv.server.keyspace.slots import slot_of
+from raftkv.engine.offline.findings import Findings
+from raftkv.engine.offline.state_check import closed_state
+from raftkv.engine.storage.rocks import rows_between
+from raftkv.engine.storage.state.installs import read_pointer
+from raftkv.server.check.rows import check_rows
+from raftkv.server.keyspace import layout
+from raftkv.server.keyspace.ownership import Ownership, SlotRanges, decode_ranges
+from raftkv.server.keyspace.slots import SLOT_COUNT, slot_of
 from tests.robustness.consistency.caching import CachingClient
 from tests.robustness.consistency.commands import (
     drawn_append,
@@ -23,7 +30,6 @@ from tests.robustness.consistency.faces import CLUSTER, CLUSTER_TRACKING, READON
 from tests.robustness.consistency.faults import Faults
 from tests.robustness.consistency.moves import MoveFaults
 from tests.robustness.consistency.recorder import Recorder
-from tests.robustness.consistency.relayed_shards import RelayedShards
 from tests.robustness.consistency.stage import Drawers, Loopback, Others, clients_of
 from tests.robustness.consistency.transactions import (
     LEDGER_TAGS,
@@ -34,7 +40,8 @@ from tests.robustness.consistency.transactions import (
     Teller,
 )
 from tests.robustness.consistency.workload import Client, named_node
-from tests.support.cluster import Cluster
+from tests.support.cluster import Cluster, NodeProcess
+from tests.support.shards import ShardedCluster
 from tests.support.wire import error_prefix
 
 #: There are more processes than with one group, so elections get more time. Logs are a few pieces long.
@@ -68,6 +75,10 @@ _OTHER_CLIENTS: Others = (
     ("producer", QueueProducer, (CLUSTER,)),
     ("consumer", QueueConsumer, (CLUSTER, CLUSTER)),
 )
+#: By table: where the slot is in the keys of its rows.
+_SLOT_OFFSETS = dict.fromkeys((layout.KEYS, layout.ELEMENTS, layout.LAZY_FREE), 2) | dict.fromkeys(
+    (layout.EXPIRES, layout.FIELDS), layout.EXPIRES_SLOT_OFFSET
+)
 
 
 class ShardedStage(Loopback):
@@ -83,11 +94,11 @@ class ShardedStage(Loopback):
         self._shards_count = shards_count
 
     async def open(self) -> Cluster:
-        self._cluster = RelayedShards(
+        self._cluster = ShardedCluster(
             self._directory,
             shards_count=self._shards_count,
             node_count=self._node_count,
-            settings=self._settings,
+            settings={"shard": 1, "standalone_port": 0, "sentinel_port": 0, **self._settings},
             module=self._module,
             peer_relays=await self._relay.open(range(1, self._shards_count * self._node_count + 1)),
         )
@@ -117,7 +128,7 @@ class ShardedStage(Loopback):
     def check_stored_rows(self, recorder: Recorder) -> None:
         for tag in self._moving_tags:
             assert self._ask("LRANGE", tag, 0, -1) == _BALLAST, f"the list {tag!r} has changed in its moves"
-        self._cluster.stop_and_check()
+        _stop_and_check(self._cluster)
         recorder.figures.ledger_lines.append(
             "each slot has one owner, and no replica has rows of other slots"
         )
@@ -133,3 +144,33 @@ class ShardedStage(Loopback):
             return None if error_prefix(reply) else [reply]
 
         return self._cluster.wait_for(answered, f"the reply to {words[0]!r}")[0]
+
+
+def _stop_and_check(cluster: ShardedCluster) -> None:
+    """Stop all nodes. Each slot must have one owner, and no other shard may have a row of it."""
+    owned: list[int] = []
+    for shard in cluster.shards:
+        assert [node.terminate() for node in shard.nodes] == [0] * len(shard.nodes), shard.logs()
+        ranges, *others = map(_checked_slots, shard.nodes)
+        assert all(each == ranges for each in others), f"replicas serve other slots: {ranges}, {others}"
+        owned += [slot for first, end in ranges for slot in range(first, end)]
+    assert len(owned) == len(set(owned)) == SLOT_COUNT, (
+        f"{len(owned) - len(set(owned))} slots have two owners, {SLOT_COUNT - len(set(owned))} have none"
+    )
+
+
+def _checked_slots(node: NodeProcess) -> SlotRanges:
+    """Return the slots that a stopped node serves. Its rows must be valid, and all belong to these."""
+    path = node.data_dir / read_pointer(node.data_dir).directory
+    findings = Findings()
+    check_rows(path, findings, lambda *_: None)
+    assert not findings.all(), f"node {node.node_id}: {findings.all()}"
+    with closed_state(path) as database:
+        ownership = Ownership(decode_ranges(database[layout.OWNED_SLOTS_ROW]), 0)
+        foreign = [
+            row_key
+            for row_key, _ in rows_between(database)
+            if row_key[0] in _SLOT_OFFSETS and ownership.hides(row_key, _SLOT_OFFSETS[row_key[0]])
+        ]
+    assert not foreign, f"node {node.node_id} has {len(foreign)} rows of other slots: {foreign[:3]}"
+    return ownership.ranges

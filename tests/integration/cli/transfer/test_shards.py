@@ -40,7 +40,7 @@ def running_shards(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[C
     """Shard 1 has one node, and shard 2 has three."""
     directory = tmp_path_factory.mktemp("shards")
     with ShardedCluster(directory, 2, first_node_count=1) as sharded:
-        sharded.start()
+        sharded.start_and_wait()
         sharded.run("move", _SECOND_SLOTS, "--to", "2")
         first, second = sharded.shards
         yield first, second
