@@ -9,11 +9,16 @@ from raftkv.server.commands.admin.shard import ClusterView
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.slots import SLOT_COUNT, slot_of
 from raftkv.server.node_report import node_report
+from raftkv.server.shards.examiner import Examiner
 from raftkv.server.shards.messages import Request, Transfer
 from raftkv.server.shards.overview import Overview, judge_shard, overview_of
 from raftkv.server.slots.table import SlotTable
+from tests.support.broken_rules import returning
 from tests.support.driven.cluster import Cluster, Node
 from tests.support.executor import check_all_rows
+
+#: Some broken rules make a shard stop itself, which would hide what they do to the data.
+NEVER_STOPS = returning(Examiner, "_contradicts", False)
 
 
 def texts(replies: list[Any]) -> list[Any]:

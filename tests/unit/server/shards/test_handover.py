@@ -1,17 +1,15 @@
 """The rules by which slots move between shards: those of `tests.simulation.handover_model`, and more.
 
-Each scenario passes as it is, and fails once a line of the real code is changed to break its rule.
+Each scenario passes as it is, and fails once the real code is changed to break its rule.
 """
 
 from __future__ import annotations
 
-import inspect
-import textwrap
 from collections.abc import Callable
-from types import CodeType
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from raftkv.engine.group.group import Group
 from raftkv.server.executor.eviction import Eviction
@@ -22,18 +20,30 @@ from raftkv.server.executor.scripts import ScriptRunner
 from raftkv.server.executor.transactions import Call, Transaction
 from raftkv.server.keyspace.expiry import Expiries
 from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.keyspace.ownership import ALL_SLOTS, Ownership
 from raftkv.server.keyspace.pages import LazyFreeQueue
 from raftkv.server.keyspace.scan import KeyScans
 from raftkv.server.keyspace.slots import slot_of
-from raftkv.server.keyspace.watch import guard_of
+from raftkv.server.keyspace.watch import KeyListeners, guard_of
 from raftkv.server.resp.replies import NULL_ARRAY
-from raftkv.server.shards.examiner import Examiner
+from raftkv.server.shards import mover
+from raftkv.server.shards.messages import OnAnswer, Taken, Transfer
 from raftkv.server.shards.mover import Mover
 from raftkv.server.shards.receiver import Receiver
 from raftkv.server.slots import handover, pieces, purge, rules
 from raftkv.server.slots.handover import Drop, Finish, Release, Step
-from raftkv.server.slots.table import Move, read_position
-from tests.support.driven.shards import Gate, Shards, texts
+from raftkv.server.slots.pieces import Piece
+from raftkv.server.slots.table import Move, read_position, read_table
+from tests.support.broken_rules import (
+    BrokenRule,
+    Scenario,
+    assert_catches,
+    edited,
+    replaced,
+    returning,
+    wrapped,
+)
+from tests.support.driven.shards import NEVER_STOPS, Gate, Shards, texts
 
 KEYS = [f"{{t}}{number}" for number in range(20)]
 MOVED_TO_2 = f"MOVED {slot_of(b't')} 127.0.0.1:7201"
@@ -540,177 +550,184 @@ def a_release_breaks_a_watch_even_if_the_slot_returns() -> None:
 
 # -- the broken variants ----------------------------------------------------------------------------
 
-#: A function, a part of its source, and what replaces that part.
-Change = tuple[Callable[..., Any], str, str]
 
-#: Some broken rules make a shard stop itself, which would hide what they do to the data.
-NEVER_STOPS: Change = (Examiner._contradicts, "table is None", "True")
-_NEWEST = "self._executor._open_newest()"
-_NEWEST_TABLE = f"__import__('raftkv').server.slots.table.read_table({_NEWEST})"
-_NO_LEASE_CHECK = Group.has_lease, "return not", "return self.is_leader or not"
-_NO_READ_CHECK = ReadRunner._shard_refusal, "return self", "return None and self"
-_NO_WRITE_CHECK = Runner._run_call, "keyspace.ownership is not None", "False"
+def _send_newest_rows(advance: Callable[[Mover], None], source: Mover) -> None:
+    executor = source._executor
+    with pytest.MonkeyPatch.context() as patch:
+        if source._group.is_serving:
+            patch.setattr(executor.keyspace, "rows", executor._open_newest().rows)
+        advance(source)
 
-VARIANTS: list[tuple[Callable[[], None], Change]] = [
-    (
-        rows_of_a_lost_entry_are_not_sent,
-        (
-            Mover.advance,
-            "stored = self._executor.keyspace",
-            f"stored = __import__('copy').copy(self._executor.keyspace); stored.rows = {_NEWEST}.rows",
-        ),
-    ),
-    (
-        a_lost_release_does_not_count,
-        (
-            Mover.advance,
-            "outgoing = table.outgoing",
-            f"newest = {_NEWEST_TABLE}.outgoing or table.outgoing; outgoing = Outgoing("
-            "newest.move, release_index=min(newest.release_index, self._executor.keyspace.index))",
-        ),
-    ),
-    (
-        a_lost_last_piece_is_sent_again,
-        (
-            Receiver.on_transfer,
-            "piece), on_reply)",
-            "piece), on_reply); piece.is_last and on_reply(b'\\x91\\xa4done')",
-        ),
-    ),
-    (
-        a_write_behind_the_release_is_redirected,
-        (
-            handover.release,
-            "(keyspace), move.slots))",
-            "(keyspace), move.slots)); keyspace.ownership = type(keyspace.ownership)(ALL_SLOTS, 0)",
-        ),
-    ),
+
+def _trust_newest_release(advance: Callable[[Mover], None], source: Mover) -> None:
+    executor = source._executor
+    stored = source._map.own_table
+    newest = read_table(executor._open_newest()) if source._group.is_serving else None
+    with pytest.MonkeyPatch.context() as patch:
+        if stored and stored.outgoing and newest and newest.outgoing:
+            index = min(newest.outgoing.release_index, executor.keyspace.index)
+            outgoing = replace(newest.outgoing, release_index=index)
+            patch.setattr(source._map, "own_table", replace(stored, outgoing=outgoing))
+        advance(source)
+
+
+def _confirm_before_storing(
+    on_transfer: Callable[..., None], target: Receiver, transfer: Transfer, answer: OnAnswer
+) -> None:
+    on_transfer(target, transfer, answer)
+    if transfer.piece.is_last:
+        answer(Taken(handover.Receipt("done"), target._group.now_ms()))
+
+
+def _serve_after_release(release: Callable[..., None], keyspace: Keyspace, *args: object) -> None:
+    release(keyspace, *args)
+    keyspace.ownership = Ownership(ALL_SLOTS, 0)
+
+
+def _omit_deletions(make_piece: Callable[..., Piece | None], *args: object) -> Piece | None:
+    piece = make_piece(*args)
+    return piece and replace(piece, rows={key: row for key, row in piece.rows.items() if row})
+
+
+def _omit_time(make_piece: Callable[..., Piece | None], *args: object) -> Piece | None:
+    piece = make_piece(*args)
+    return piece and replace(piece, time_ms=0)
+
+
+_NO_LEASE_CHECK = wrapped(
+    Group, "has_lease", lambda real, group, now_ns: group.is_leader or real(group, now_ns)
+)
+_NO_READ_CHECK = returning(ReadRunner, "_shard_refusal", None)
+_NO_WRITE_CHECK = edited(Runner._run_call, "keyspace.ownership is not None", "False")
+
+VARIANTS: list[tuple[Scenario, BrokenRule]] = [
+    (rows_of_a_lost_entry_are_not_sent, wrapped(Mover, "advance", _send_newest_rows)),
+    (a_lost_release_does_not_count, wrapped(Mover, "advance", _trust_newest_release)),
+    (a_lost_last_piece_is_sent_again, wrapped(Receiver, "on_transfer", _confirm_before_storing)),
+    (a_write_behind_the_release_is_redirected, wrapped(handover, "release", _serve_after_release)),
     (
         writes_in_bulk_behind_the_release_are_redirected,
-        (Runner._run_in_bulk, "ownership is not None", "False"),
+        edited(Runner._run_in_bulk, "ownership is not None", "False"),
     ),
     (
         a_transaction_behind_the_release_is_redirected_as_a_whole,
-        (Runner._run_transaction, "keyspace.ownership is not None", "False"),
+        edited(Runner._run_transaction, "keyspace.ownership is not None", "False"),
     ),
     (once_behind_the_release_leaves_no_record, _NO_WRITE_CHECK),
-    (a_script_can_not_write_to_a_released_slot, (ScriptRunner._refusal, "ownership is not None", "False")),
+    (
+        a_script_can_not_write_to_a_released_slot,
+        edited(ScriptRunner._refusal, "ownership is not None", "False"),
+    ),
     (
         a_script_can_not_sort_by_the_keys_of_other_slots,
-        (rules.shard_refusal, "spec.cluster_refusal is not None", "False"),
+        edited(rules.shard_refusal, "spec.cluster_refusal is not None", "False"),
     ),
-    (a_script_can_not_rename_across_slots, (rules.shard_refusal, "len(slots) > 1", "False")),
-    (the_guard_of_a_key_that_has_left_fails, (Transaction.refusal, "if has_left or", "if")),
+    (a_script_can_not_rename_across_slots, edited(rules.shard_refusal, "len(slots) > 1", "False")),
+    (the_guard_of_a_key_that_has_left_fails, edited(Transaction.refusal, "if has_left or", "if")),
     (
         the_target_reads_nothing_before_the_last_piece_is_stored,
-        (Executor.read_refusal, "self.keyspace.ownership", "(self._newest or self.keyspace).ownership"),
+        edited(Executor.read_refusal, "self.keyspace.ownership", "(self._newest or self.keyspace).ownership"),
     ),
     (a_read_checks_the_owner_after_its_wait, _NO_READ_CHECK),
-    (
-        a_read_in_bulk_checks_the_owner_after_its_wait,
-        (Executor.read_keys, "not ownership.serves(db, keys)", "False"),
-    ),
+    (a_read_in_bulk_checks_the_owner_after_its_wait, returning(Ownership, "serves", True)),
     (watch_checks_the_owner_after_its_wait, _NO_READ_CHECK),
     (a_deposed_leader_does_not_read_a_slot_that_has_left, _NO_LEASE_CHECK),
     (a_new_leader_reads_only_after_it_has_applied_the_release, _NO_LEASE_CHECK),
-    (a_released_move_can_not_be_cancelled, (handover.cancel, "if table.outgoing.is_released", "if False")),
-    (the_pieces_of_a_finished_move_are_ignored, (handover.is_done, "return table", "return False and table")),
+    (
+        a_released_move_can_not_be_cancelled,
+        edited(handover.cancel, "if table.outgoing.is_released", "if False"),
+    ),
+    (the_pieces_of_a_finished_move_are_ignored, returning(handover, "is_done", False)),
     (
         the_pieces_of_a_finished_move_are_ignored,
-        (handover.finish, "with_claim(move,", "with_claim(replace(move, epoch=0),"),
+        edited(handover.finish, "with_claim(move,", "with_claim(replace(move, epoch=0),"),
     ),
     (
         a_move_after_a_cancelled_one_has_a_higher_epoch,
-        (handover.start, "table.with_claim(move, table.shard)", "table"),
+        edited(handover.start, "table.with_claim(move, table.shard)", "table"),
     ),
     (
         the_end_of_an_earlier_move_does_not_end_this_one,
-        (handover.finish, "table.outgoing.move == move", "True"),
+        edited(handover.finish, "table.outgoing.move == move", "True"),
     ),
     (
         an_empty_slot_that_returns_before_its_move_is_finished_keeps_its_epoch,
-        (handover._is_busy, "table.outgoing is not None", "False"),
+        wrapped(
+            handover,
+            "_is_busy",
+            lambda real, keyspace, table, move: real(keyspace, replace(table, outgoing=None), move),
+        ),
     ),
     (
         a_repeated_piece_does_not_bring_old_rows_back,
-        (handover.take_piece, "piece.start != position", "False"),
+        edited(handover.take_piece, "piece.start != position", "False"),
     ),
-    (a_node_that_lags_behind_the_position_makes_no_piece, (pieces.make_piece, "> stored.index:", "< 0:")),
     (
-        deletions_follow_the_copied_rows,
-        (pieces.make_piece, "end, rows,", "end, {key: row for key, row in rows.items() if row},"),
+        a_node_that_lags_behind_the_position_makes_no_piece,
+        edited(pieces.make_piece, "> stored.index:", "< 0:"),
     ),
+    (deletions_follow_the_copied_rows, wrapped(mover, "make_piece", _omit_deletions)),
     (
         all_changes_arrive_before_the_target_serves,
-        (pieces.make_piece, "is_complete(end, stored, outgoing)", "cursor == SCANNED"),
+        replaced(pieces, "is_complete", lambda position, *_: position.cursor == pieces.SCANNED),
     ),
-    (writes_in_the_entry_of_the_release_arrive, (handover.release, "keyspace.index", "keyspace.index - 1")),
-    (a_released_move_needs_no_later_entry, (pieces._last_index, "outgoing.release_index or ", "")),
-    (edits_of_long_rows_follow_the_copied_rows, (pieces._changed_keys, "in changes.splices", "in ()")),
+    (
+        writes_in_the_entry_of_the_release_arrive,
+        edited(handover.release, "keyspace.index", "keyspace.index - 1"),
+    ),
+    (
+        a_released_move_needs_no_later_entry,
+        replaced(pieces, "_last_index", lambda stored, _outgoing: stored.index),
+    ),
+    (edits_of_long_rows_follow_the_copied_rows, edited(pieces._changed_keys, "in changes.splices", "in ()")),
     (
         the_copy_begins_again_if_the_log_was_trimmed,
-        (pieces.make_piece, "return Piece(move, start, None)", "index = stored.index"),
+        edited(pieces.make_piece, "return Piece(move, start, None)", "index = stored.index"),
     ),
-    (flushall_at_the_source_reaches_the_copy, (pieces._changed_keys, "changes.has_cleared", "False")),
+    (flushall_at_the_source_reaches_the_copy, edited(pieces._changed_keys, "changes.has_cleared", "False")),
     (
         flushall_at_the_target_makes_the_copy_begin_again,
-        (handover.flush_shard, "table.incoming is not None", "False"),
+        edited(handover.flush_shard, "table.incoming is not None", "False"),
     ),
-    (flushall_spares_released_slots, (handover.flush_shard, "table.outgoing.is_released", "False")),
+    (flushall_spares_released_slots, edited(handover.flush_shard, "table.outgoing.is_released", "False")),
+    (a_copy_does_not_begin_on_the_rows_of_an_earlier_one, returning(handover, "has_rows", False)),
     (
-        a_copy_does_not_begin_on_the_rows_of_an_earlier_one,
-        (handover.has_rows, "return any", "return False and any"),
+        the_source_keeps_released_rows_until_the_target_has_them,
+        wrapped(
+            purge, "abandoned_slots", lambda real, table, owned: real(replace(table, outgoing=None), owned)
+        ),
     ),
-    (the_source_keeps_released_rows_until_the_target_has_them, (purge.abandoned_slots, "*outgoing, ", "")),
     (
         versions_and_ids_continue_above_those_of_the_source,
-        (Keyspace.continue_after, "version >= self.version", "False"),
+        wrapped(Keyspace, "continue_after", lambda real, keyspace, _version: real(keyspace, 0)),
     ),
     (
         an_expired_key_does_not_come_back_at_a_target_with_a_late_clock,
-        (pieces.make_piece, "stored.now_ms", "0"),
+        wrapped(mover, "make_piece", _omit_time),
     ),
     (
         a_copied_key_does_not_expire_before_its_slot_has_arrived,
-        (Expiries.due, "if ownership and", "if False and"),
+        edited(Expiries.due, "if ownership and", "if False and"),
     ),
-    (a_copied_key_is_not_evicted, (Eviction._is_hidden, "ownership is not None", "False")),
+    (a_copied_key_is_not_evicted, returning(Eviction, "_is_hidden", False)),
     (
         the_target_frees_no_pages_of_an_incomplete_copy,
-        (LazyFreeQueue._scan, "self._ownership is None", "True"),
+        edited(LazyFreeQueue._scan, "self._ownership is None", "True"),
     ),
     (
         a_cached_absence_does_not_outlast_the_arrival_of_the_key,
-        (Keyspace.put_row, "self.cache.drop_rows((row_key,))", "pass"),
+        edited(Keyspace.put_row, "self.cache.drop_rows((row_key,))", "pass"),
     ),
-    (listings_omit_keys_that_arrive_or_have_left, (KeyScans._keys_in, "ownership is not None", "False")),
     (
-        a_release_breaks_a_watch_even_if_the_slot_returns,
-        (Executor._load_slot_table, "ownership.is_serving", "False"),
+        listings_omit_keys_that_arrive_or_have_left,
+        edited(KeyScans._keys_in, "ownership is not None", "False"),
     ),
+    (a_release_breaks_a_watch_even_if_the_slot_returns, returning(KeyListeners, "notify_moved", None)),
 ]
 
 
-def change_code(monkeypatch: pytest.MonkeyPatch, function: Callable[..., Any], old: str, new: str) -> None:
-    """Replace a part of a function's source, for all that have imported it."""
-    source = textwrap.dedent(inspect.getsource(function))
-    assert source.count(old) == 1, f"{function.__name__} has changed; adapt its broken variant"
-    module = compile("from __future__ import annotations\n" + source.replace(old, new), "<broken>", "exec")
-    code = next(
-        each for each in module.co_consts if isinstance(each, CodeType) and each.co_name == function.__name__
-    )
-    monkeypatch.setattr(function, "__code__", code)
-
-
 @pytest.mark.parametrize(
-    ("scenario", "change"), VARIANTS, ids=[scenario.__name__ for scenario, _ in VARIANTS]
+    ("scenario", "broken_rule"), VARIANTS, ids=[scenario.__name__ for scenario, _ in VARIANTS]
 )
-def test_scenario_holds_and_catches_its_broken_rule(
-    scenario: Callable[[], None], change: Change, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    scenario()
-    change_code(monkeypatch, *change)
-    change_code(monkeypatch, *NEVER_STOPS)
-    with pytest.raises(AssertionError) as failure:
-        scenario()
-    assert failure.traceback[-1].path.name == "test_handover.py"
+def test_scenario_holds_and_catches_its_broken_rule(scenario: Scenario, broken_rule: BrokenRule) -> None:
+    assert_catches(scenario, broken_rule, NEVER_STOPS)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from copy import deepcopy
 from typing import Any
 
@@ -19,10 +18,16 @@ from raftkv.server.slots.handover import Examine
 from raftkv.server.slots.repair import RepairRefused
 from raftkv.server.slots.rules import needs_repair
 from raftkv.server.slots.table import Move, SlotTable
+from tests.support.broken_rules import (
+    BrokenRule,
+    Scenario,
+    assert_catches,
+    edited,
+    replaced,
+    wrapped,
+)
 from tests.support.driven.cluster import Cluster
-from tests.support.driven.shards import Gate, Shards, overview_in, texts
-from tests.unit.server.shards.test_handover import Change, change_code
-from tests.unit.server.shards.test_repair import (
+from tests.support.driven.repairs import (
     FILL,
     ONLY_SLOT,
     SLOT,
@@ -36,6 +41,7 @@ from tests.unit.server.shards.test_repair import (
     take_steps,
     values_at,
 )
+from tests.support.driven.shards import Gate, Shards, overview_in, texts
 
 OUTDATED = f"is outdated: shard 2 knows a later move of slot {SLOT}"
 #: By node: its log and its flushed rows.
@@ -320,46 +326,52 @@ def a_new_cluster_at_one_address_of_a_living_shard_1_goes_on() -> None:
 _FIND = proofs.find_proof
 _COMPARE = proofs._first_outdated_slot
 
-VARIANTS: list[tuple[Callable[[], None], Change]] = [
-    (a_source_from_before_a_move_stops_and_keeps_its_keys, (handover.examine, " + step.id_suffix", "")),
+VARIANTS: list[tuple[Scenario, BrokenRule]] = [
+    (
+        a_source_from_before_a_move_stops_and_keeps_its_keys,
+        wrapped(
+            handover,
+            "examine",
+            lambda real, keyspace, table, step: real(keyspace, table, replace(step, id_suffix=b"")),
+        ),
+    ),
     (
         a_source_from_the_middle_of_a_move_stops,
-        (_COMPARE, "is_later or is_rival", "theirs.epoch > ours.epoch"),
+        edited(_COMPARE, "is_later or is_rival", "theirs.epoch > ours.epoch"),
     ),
-    (a_source_that_has_forgotten_its_open_move_stops, (_FIND, "witness.incoming", "None")),
-    (a_target_from_before_a_move_stops, (_COMPARE, "theirs.owner == own.shard", "False")),
-    (a_shard_1_from_before_the_second_shard_stops, (ReportExchange._ask, "self._witness()", "None")),
-    (a_shard_1_from_before_a_repair_stops, (_FIND, "id_here in missed", "False")),
-    (a_third_shard_passes_the_proof_on, (_FIND, "not is_listed_there and not", "True or not")),
-    (a_slot_that_was_given_away_twice_gets_one_owner, (_COMPARE, "is_later or is_rival", "is_later")),
-    (the_old_nodes_of_a_restored_shard_stop, (_FIND, "own.cluster_id in missed", "False")),
-    (a_second_shard_1_stops, (handover._create, "+ NEW_MS", "")),
+    (a_source_that_has_forgotten_its_open_move_stops, edited(_FIND, "witness.incoming", "None")),
+    (a_target_from_before_a_move_stops, edited(_COMPARE, "theirs.owner == own.shard", "False")),
+    (a_shard_1_from_before_the_second_shard_stops, edited(ReportExchange._ask, "self._witness()", "None")),
+    (a_shard_1_from_before_a_repair_stops, edited(_FIND, "id_here in missed", "False")),
+    (a_third_shard_passes_the_proof_on, edited(_FIND, "not is_listed_there and not", "True or not")),
+    (a_slot_that_was_given_away_twice_gets_one_owner, edited(_COMPARE, "is_later or is_rival", "is_later")),
+    (the_old_nodes_of_a_restored_shard_stop, edited(_FIND, "own.cluster_id in missed", "False")),
+    (a_second_shard_1_stops, replaced(handover, "NEW_MS", 0)),
     (
         a_lagging_follower_stops_nothing,
-        (handover.examine, "step.proof_in(keyspace, table, keyspace.now_ms)", "Proof('outdated', 'lags')"),
+        edited(
+            handover.examine, "step.proof_in(keyspace, table, keyspace.now_ms)", "Proof('outdated', 'lags')"
+        ),
     ),
-    (no_earlier_table_stops_a_shard, (_FIND, "own.cluster_id in missed", "True")),
-    (a_copy_and_its_original_do_not_stop_each_other, (repair._replacements, "not each.is_restored", "True")),
-    (a_copy_and_its_original_do_not_stop_each_other, (handover._register, ", new_until_ms=0", "")),
-    (a_shard_1_that_has_stayed_alone_for_a_day_is_established, (_FIND, "now_ms < own", "0 < own")),
+    (no_earlier_table_stops_a_shard, edited(_FIND, "own.cluster_id in missed", "True")),
+    (
+        a_copy_and_its_original_do_not_stop_each_other,
+        edited(repair._replacements, "not each.is_restored", "True"),
+    ),
+    (a_copy_and_its_original_do_not_stop_each_other, edited(handover._register, ", new_until_ms=0", "")),
+    (a_shard_1_that_has_stayed_alone_for_a_day_is_established, edited(_FIND, "now_ms < own", "0 < own")),
     (
         a_new_cluster_at_one_address_of_a_living_shard_1_goes_on,
-        (ReportExchange._ask, "absences_count", "failures_count"),
+        edited(ReportExchange._ask, "absences_count", "failures_count"),
     ),
 ]
 
 
 @pytest.mark.parametrize(
-    ("scenario", "change"), VARIANTS, ids=[scenario.__name__ for scenario, _ in VARIANTS]
+    ("scenario", "broken_rule"), VARIANTS, ids=[scenario.__name__ for scenario, _ in VARIANTS]
 )
-def test_scenario_holds_and_catches_its_broken_rule(
-    scenario: Callable[[], None], change: Change, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    scenario()
-    change_code(monkeypatch, *change)
-    with pytest.raises(AssertionError) as failure:
-        scenario()
-    assert failure.traceback[-1].path.name == "test_proofs.py"
+def test_scenario_holds_and_catches_its_broken_rule(scenario: Scenario, broken_rule: BrokenRule) -> None:
+    assert_catches(scenario, broken_rule)
 
 
 def test_all_nodes_of_a_stopped_shard_tell_their_clients_and_work_again_after_the_repair() -> None:

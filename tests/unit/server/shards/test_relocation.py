@@ -1,11 +1,10 @@
 """A cluster with renamed collections becomes shard 1. No move may separate a key from its pages.
 
-Each scenario passes as it is, and fails once a line of the real code is changed to break its rule.
+Each scenario passes as it is, and fails once the real code is changed to break its rule.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -18,9 +17,15 @@ from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.slots import handover, relocation
 from raftkv.server.slots.relocation import Relocation, read_relocation
+from raftkv.server.slots.storage import StoredShard
+from tests.support.broken_rules import (
+    BrokenRule,
+    Scenario,
+    edited,
+    returning,
+)
 from tests.support.driven.cluster import Cluster, single_node
 from tests.support.driven.shards import Shards, texts
-from tests.unit.server.shards.test_handover import Change, change_code
 
 _MANY = [f"element{number}" for number in range(400)]
 #: Their scan takes seconds.
@@ -146,18 +151,15 @@ def a_new_leader_continues_the_copy() -> None:
     twins.assert_moves()
 
 
-VARIANTS: list[tuple[Callable[[], None], Change]] = [
-    (every_type_is_copied_while_it_changes, (Keyspace.put_page, "self.mirror is not None", "False")),
-    (the_pages_follow_a_key_that_leaves_first, (relocation.begin_relocation, "if 0 in", "if 0 not in")),
-    (no_move_begins_before_the_end, (handover.start, "read_relocation(keyspace) is not None", "False")),
-    (a_stray_that_is_renamed_behind_the_scan_is_found, (relocation.note_renamed, "db == 0", "db < 0")),
-    (
-        the_copy_of_a_deleted_collection_is_deleted,
-        (relocation._Step._delete_pages, "self._rows.put(row_key, None)", "pass"),
-    ),
+VARIANTS: list[tuple[Scenario, BrokenRule]] = [
+    (every_type_is_copied_while_it_changes, edited(Keyspace.put_page, "self.mirror is not None", "False")),
+    (the_pages_follow_a_key_that_leaves_first, returning(handover, "begin_relocation", None)),
+    (no_move_begins_before_the_end, returning(handover, "read_relocation", None)),
+    (a_stray_that_is_renamed_behind_the_scan_is_found, returning(StoredShard, "note_renamed", None)),
+    (the_copy_of_a_deleted_collection_is_deleted, returning(relocation._Step, "_delete_pages", True)),
     (
         a_new_leader_continues_the_copy,
-        (
+        edited(
             relocation._Step._copy_pages,
             "page_row(old, state.next_number),",
             "page_row(old, state.next_number + 1),",
@@ -166,12 +168,12 @@ VARIANTS: list[tuple[Callable[[], None], Change]] = [
 ]
 
 
-@pytest.mark.parametrize(("scenario", "change"), VARIANTS, ids=[each.__name__ for each, _ in VARIANTS])
+@pytest.mark.parametrize(("scenario", "broken_rule"), VARIANTS, ids=[each.__name__ for each, _ in VARIANTS])
 def test_scenario_holds_and_catches_its_broken_rule(
-    scenario: Callable[[], None], change: Change, monkeypatch: pytest.MonkeyPatch
+    scenario: Scenario, broken_rule: BrokenRule, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     scenario()
-    change_code(monkeypatch, *change)
+    broken_rule(monkeypatch)
     with pytest.raises(AssertionError):
         scenario()
 

@@ -2,134 +2,51 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import replace
-from typing import Any
-
 import pytest
 from msgspec import json, structs
 
 from raftkv.cli.repair import effects_of
-from raftkv.engine.storage.row_store import AppliedState
-from raftkv.raft.types import NOBODY, EntryId, HardState
+from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.ownership import ALL_SLOTS, minus
-from raftkv.server.keyspace.slots import slot_of
 from raftkv.server.shards.shards import Shards as NodeShards
 from raftkv.server.slots import handover, pieces, repair
-from raftkv.server.slots.handover import CopyList, Finish, Relayed, Step
+from raftkv.server.slots.handover import CopyList, Finish, Relayed
 from raftkv.server.slots.map import SlotMap
-from raftkv.server.slots.repair import Fence, RepairRefused, Settle, Survey
+from raftkv.server.slots.repair import RepairRefused, Survey
 from raftkv.server.slots.rules import needs_repair
-from raftkv.server.slots.shared import SharedCopy
 from raftkv.server.slots.table import RESTORED, SlotTable, newest_claims
-from tests.support.driven.cluster import Cluster, Node
-from tests.support.driven.parts import DrivenDisk, StallingRows
-from tests.support.driven.shards import Gate, Shards, texts
-from tests.unit.server.shards.test_handover import NEVER_STOPS, Change, change_code
+from tests.support.broken_rules import (
+    BrokenRule,
+    Scenario,
+    assert_catches,
+    edited,
+    replaced,
+    returning,
+)
+from tests.support.driven.repairs import (
+    FILL,
+    ONLY_SLOT,
+    SLOT,
+    back_up,
+    end_of_moves,
+    fence_all,
+    filled,
+    owners,
+    restore,
+    send,
+    submit,
+    surveys_of,
+    take_steps,
+    values_at,
+)
+from tests.support.driven.shards import NEVER_STOPS, Gate, Shards, texts
 
-Backup = tuple[dict[bytes, bytes], AppliedState]
-FILL = "MSET " + " ".join(f"{{t}}{number} old" for number in range(20))
-SLOT = slot_of(b"t")
 NEEDS_REPAIR = needs_repair(RESTORED)
-ONLY_SLOT = ((SLOT, SLOT + 1),)
 
 
 @pytest.fixture(autouse=True)
 def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pieces, "PIECE_BYTES", 350)
-
-
-def filled(count: int = 2) -> Shards:
-    """Return shards of one node each. The first has 20 keys in the slot of the tag t."""
-    shards = Shards(count, nodes_count=1)
-    shards.ask(1, FILL)
-    return shards
-
-
-def back_up(shards: Shards, number: int) -> Backup:
-    rows = shards.leader(number).rows
-    return dict(rows.rows), rows.applied
-
-
-def restore(shards: Shards, number: int, backup: Backup | None, *, keeps_addresses: bool = False) -> Cluster:
-    """Stop a shard, and start a new group in its place. Return the stopped one."""
-    old = shards[number]
-    config = old[1].settings.config
-    new = Cluster(
-        len(old.nodes),
-        group=old.cluster_id[0] + 10,
-        shard=number,
-        first_shard=config.first_shard,
-        requirepass=config.requirepass,
-    )
-    for node_id, node in new.nodes.items():
-        rows = StallingRows()
-        disk = DrivenDisk()
-        if backup is not None:
-            rows.rows = dict(backup[0])
-            rows.applied = replace(backup[1], membership=b"", log_time_ms=0)  # the new clock begins at 0
-            rows.flush()
-            disk.boundary = EntryId(rows.applied.term, rows.applied.index)
-            disk.hard_state = HardState(rows.applied.term, NOBODY)
-        config = (old[node_id] if keeps_addresses else node).settings.config
-        new.nodes[node_id] = Node(new, replace(config, shard=number), node.identity, number, disk, rows)
-        new[node_id].clock.advance((old[1].clock.ns - new[node_id].clock.ns) // 1_000_000)
-        old[node_id].is_stopped = True
-    shards.clusters[number - 1] = new
-    new.neighbours = shards.clusters
-    shards.run(4000)  # the others notice that the old group is silent, and the new one elects a node
-    return old
-
-
-def surveys_of(shards: Shards) -> list[Survey]:
-    replies = [shards.ask(number, "RAFT SHARD SURVEY")[0] for number in shards.numbers]
-    return repair.classified([json.decode(reply, type=Survey) for reply in replies])
-
-
-def send(shards: Shards, number: int, step: Fence | Settle) -> Any:
-    return shards.ask(number, [b"RAFT", b"SHARD", b"REPAIR", json.encode(step)])[0]
-
-
-def take_steps(shards: Shards, count_max: int = 10) -> None:
-    """Repair as the command does, but as if it were interrupted after each step that has changed a table."""
-    for _ in range(count_max):
-        surveys = surveys_of(shards)
-        steps = repair.next_steps(surveys)
-        if not steps:
-            shards.run(1500)
-            return
-        for number, step in steps:
-            if isinstance(step, Fence):
-                send(shards, number, step)
-                continue
-            source = repair.shared_source(surveys)
-            shared = source and json.decode(shards.ask(source, "RAFT SHARD SHARED")[0], type=SharedCopy)
-            send(shards, number, structs.replace(step, shared=shared or None))
-            break
-
-
-def fence_all(shards: Shards) -> None:
-    take_steps(shards, 1)
-
-
-def submit(shards: Shards, number: int, step: Step) -> None:
-    shards.leader(number).server.shards.submit(step, lambda _reply: None)
-    shards.settle()
-
-
-def owners(shards: Shards, tag: str = "t") -> list[int]:
-    return [number for number in shards.numbers if shards.owns(number, tag)]
-
-
-def values_at(shards: Shards, number: int) -> Any:
-    (reply,) = shards.ask(number, "MGET " + " ".join(f"{{t}}{each}" for each in range(20)))
-    return set(reply) if isinstance(reply, list) else reply
-
-
-def end_of_moves(shards: Shards) -> None:
-    shards.heal()
-    shards.run(3000)
-    assert [shards.table(number).outgoing for number in shards.numbers] == [None] * len(shards.clusters)
 
 
 # -- scenarios ----------------------------------------------------------------------------------
@@ -359,78 +276,68 @@ def a_restored_shard_1_lists_no_removed_shard_again() -> None:
     assert shards.table(1).shard_list.removed == (3,)
 
 
-_RELAYS_ALL = (handover._on_step, "sender.cluster_id != step.cluster_id", "False")
+_RELAYS_ALL = edited(handover._on_step, "sender.cluster_id != step.cluster_id", "False")
 
-VARIANTS: list[tuple[Callable[[], None], Change]] = [
-    (
-        a_restored_shard_never_serves_a_slot_that_it_has_given_away,
-        (SlotTable.repair_reason, "else RESTORED", "else ''"),
-    ),
+VARIANTS: list[tuple[Scenario, BrokenRule]] = [
+    (a_restored_shard_never_serves_a_slot_that_it_has_given_away, returning(SlotTable, "repair_reason", "")),
     (
         a_copy_does_not_know_the_original_before_its_repair,
-        (NodeShards._adopt_table, "None if self.is_restored else table", "table"),
+        edited(NodeShards._adopt_table, "None if self.is_restored else table", "table"),
     ),
     (
         the_newer_of_two_backups_gets_a_slot_that_moved_between_them,
-        (repair.new_claims, "for each in restored.values()", "for each in list(restored.values())[:1]"),
+        edited(repair.new_claims, "for each in restored.values()", "for each in list(restored.values())[:1]"),
     ),
     (
         a_backup_from_the_middle_of_a_move_does_not_take_the_slot_from_the_target,
-        (newest_claims, "claim.rank", "(claim.epoch, not claim.has_arrived)"),
+        edited(newest_claims, "claim.rank", "(claim.epoch, not claim.has_arrived)"),
     ),
     (
         a_slot_that_arrived_after_the_backup_comes_back_without_its_incomplete_copy,
-        (repair.fence, "replace(table, incoming=None)", "table"),
+        edited(repair.fence, "replace(table, incoming=None)", "table"),
     ),
-    (a_released_move_to_a_restored_shard_begins_again, (repair.new_claims, "claim.epoch - 1", "claim.epoch")),
+    (
+        a_released_move_to_a_restored_shard_begins_again,
+        edited(repair.new_claims, "claim.epoch - 1", "claim.epoch"),
+    ),
     (
         a_move_of_which_one_slot_was_passed_on_does_not_begin_again,
-        (repair._open_moves, "and had_arrived", "and False"),
+        edited(repair._open_moves, "and had_arrived", "and False"),
     ),
     (the_old_group_can_not_give_a_slot, _RELAYS_ALL),
     (the_old_group_can_not_take_a_slot, _RELAYS_ALL),
-    (a_copy_from_the_old_group_is_dropped, (handover.with_list, "table.incoming is not None", "False")),
-    (the_old_shard_1_does_not_get_back_into_the_map, (handover.is_successor, "len(first_ids) == 1", "True")),
+    (a_copy_from_the_old_group_is_dropped, edited(handover.with_list, "table.incoming is not None", "False")),
     (
         the_old_shard_1_does_not_get_back_into_the_map,
-        (SlotMap._forget_others_than, "del self._reports[shard.number]", "pass"),
+        replaced(handover, "is_successor", lambda new, old: new.revision > old.revision),
     ),
+    (the_old_shard_1_does_not_get_back_into_the_map, returning(SlotMap, "_forget_others_than", None)),
     (
         a_backup_from_before_an_earlier_restore_takes_no_slot,
-        (repair.new_claims, "by_running.owner in running_numbers", "by_all.owner in running_numbers"),
+        edited(repair.new_claims, "by_running.owner in running_numbers", "by_all.owner in running_numbers"),
     ),
     (
         a_plan_from_before_another_restore_is_refused,
-        (repair.settle, "step.cluster_ids != _ids_in(table.shard_list)", "False"),
+        edited(repair.settle, "step.cluster_ids != _ids_in(table.shard_list)", "False"),
     ),
-    (an_empty_group_replaces_a_shard_without_a_backup, (repair.fence, "step.is_restored", "False")),
+    (an_empty_group_replaces_a_shard_without_a_backup, edited(repair.fence, "step.is_restored", "False")),
     (
         an_empty_shard_1_gets_the_users_and_the_list_of_the_others,
-        (repair.settle, "step.shared is not None", "False"),
+        edited(repair.settle, "step.shared is not None", "False"),
     ),
-    (
-        an_empty_shard_1_gets_the_users_and_the_list_of_the_others,
-        (repair.settle, "keyspace.continue_after(step.shared.version.number)", "pass"),
-    ),
+    (an_empty_shard_1_gets_the_users_and_the_list_of_the_others, returning(Keyspace, "continue_after", None)),
     (
         a_restored_shard_1_lists_no_removed_shard_again,
-        (repair.known_shards, "by_number.keys() - removed", "by_number"),
+        edited(repair.known_shards, "by_number.keys() - removed", "by_number"),
     ),
 ]
 
 
 @pytest.mark.parametrize(
-    ("scenario", "change"), VARIANTS, ids=[scenario.__name__ for scenario, _ in VARIANTS]
+    ("scenario", "broken_rule"), VARIANTS, ids=[scenario.__name__ for scenario, _ in VARIANTS]
 )
-def test_scenario_holds_and_catches_its_broken_rule(
-    scenario: Callable[[], None], change: Change, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    scenario()
-    change_code(monkeypatch, *change)
-    change_code(monkeypatch, *NEVER_STOPS)
-    with pytest.raises(AssertionError) as failure:
-        scenario()
-    assert failure.traceback[-1].path.name == "test_repair.py"
+def test_scenario_holds_and_catches_its_broken_rule(scenario: Scenario, broken_rule: BrokenRule) -> None:
+    assert_catches(scenario, broken_rule, NEVER_STOPS)
 
 
 def test_a_repair_needs_every_shard_that_any_list_has() -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -15,16 +14,24 @@ from raftkv.server.clients.listener import Clients
 from raftkv.server.clients.lookup import Lookup
 from raftkv.server.clients.tasks import Task
 from raftkv.server.keyspace import layout
+from raftkv.server.shards import receiver
 from raftkv.server.shards.messages import AskCopy, Change
-from raftkv.server.shards.receiver import Receiver
 from raftkv.server.shards.settings_sync import SettingsSync
 from raftkv.server.slots import shared
 from raftkv.server.slots.repair import Fence
 from raftkv.server.slots.shared import STORE_COPY, SharedCopy, make_copy
 from raftkv.server.slots.table import ShardList, SharedVersion
+from tests.support.broken_rules import (
+    BrokenRule,
+    Scenario,
+    assert_catches,
+    edited,
+    replaced,
+    returning,
+    wrapped,
+)
 from tests.support.driven.cluster import Client, Cluster, Node
 from tests.support.driven.shards import Shards, texts
-from tests.unit.server.shards.test_handover import change_code
 
 QUICK: dict[str, Any] = {"request_timeout_ms": 1500, "leader_wait_ms": 1500}
 LAGS = "UNKNOWN the change is stored and will reach all shards, but these still lag: "
@@ -426,57 +433,56 @@ def a_restored_shard_1_reuses_no_acl_version() -> None:
     assert node.server.users.by_name[b"admin"].acl_version != lost_version
 
 
-VARIANTS: list[tuple[Callable[[], None], tuple[Callable[..., Any], str, str]]] = [
+VARIANTS: list[tuple[Scenario, BrokenRule]] = [
+    (the_reply_waits_for_a_shard_that_elects_a_leader, returning(SettingsSync, "lagging", [])),
     (
-        the_reply_waits_for_a_shard_that_elects_a_leader,
-        (Task.change_shared, "sharing.lagging(outcome)", "[]"),
+        a_shard_that_was_cut_off_is_named_and_catches_up,
+        edited(shared.replace_shared_rows, "before.keys() | ", ""),
     ),
-    (a_shard_that_was_cut_off_is_named_and_catches_up, (shared.replace_shared_rows, "before.keys() | ", "")),
-    (a_shard_that_was_cut_off_is_named_and_catches_up, (Task.run_local, "lag or outcome", "outcome")),
-    (
-        a_late_copy_does_not_replace_a_newer_one,
-        (shared.take_copy, "includes(table.copied, copy.version)", "0"),
-    ),
+    (a_shard_that_was_cut_off_is_named_and_catches_up, edited(Task.run_local, "lag or outcome", "outcome")),
+    (a_late_copy_does_not_replace_a_newer_one, returning(shared, "includes", False)),
     (
         a_copy_of_a_restored_shard_1_replaces_one_with_a_higher_number,
-        (SharedVersion.includes, "self.cluster_id == other.cluster_id and ", ""),
+        replaced(SharedVersion, "includes", lambda own, other: own.number >= other.number),
     ),
-    (a_copy_of_another_shard_1_is_refused, (shared.take_copy, "!= copy.version.cluster_id", "is None")),
+    (a_copy_of_another_shard_1_is_refused, edited(shared.take_copy, "!= copy.version.cluster_id", "is None")),
     (
         a_shard_that_lags_passes_no_change_of_a_client_with_an_old_password,
-        (SettingsSync.on_change, "change.user_row !=", "False and"),
+        returning(SettingsSync, "_row_of", None),
     ),
     (
         a_change_behind_the_revocation_of_its_rights_is_refused,
-        (SettingsSync.on_change, "change.context", "0"),
+        wrapped(
+            SettingsSync,
+            "on_change",
+            lambda real, sync, change, answer: real(sync, replace(change, context=0), answer),
+        ),
     ),
-    (a_removed_shard_passes_no_change, (SettingsSync.on_change, "table.shard_list.removed", "()")),
+    (a_removed_shard_passes_no_change, edited(SettingsSync.on_change, "table.shard_list.removed", "()")),
     (
         a_change_is_repeated_while_shard_1_takes_no_writes,
-        (SettingsSync.on_change, "reply is NOT_TAKEN", "False"),
+        edited(SettingsSync.on_change, "reply is NOT_TAKEN", "False"),
     ),
-    (a_shard_that_lags_gets_no_slots, (Receiver._refusal, "transfer.shared", "None")),
-    (a_new_shard_only_answers_probes, (Lookup.update, "if self.predates_users:", "if False:")),
+    (a_shard_that_lags_gets_no_slots, returning(receiver, "includes", True)),
+    (a_new_shard_only_answers_probes, edited(Lookup.update, "if self.predates_users:", "if False:")),
     (
         a_login_before_the_first_copy_does_not_count_afterwards,
-        (Clients.adopt_users, " or connection.client.predates_users", ""),
+        edited(Clients.adopt_users, " or connection.client.predates_users", ""),
     ),
     (
         a_follower_that_lags_gives_a_new_shard_no_copy,
-        (SettingsSync.on_ask_copy, "request.shard", "FIRST_SHARD"),
+        wrapped(
+            SettingsSync,
+            "on_ask_copy",
+            lambda real, sync, request, answer: real(sync, replace(request, shard=1), answer),
+        ),
     ),
-    (a_restored_shard_1_reuses_no_acl_version, (users._next_acl_version, "keyspace.now_ms", "0")),
+    (a_restored_shard_1_reuses_no_acl_version, edited(users._next_acl_version, "keyspace.now_ms", "0")),
 ]
 
 
 @pytest.mark.parametrize(
-    ("scenario", "change"), VARIANTS, ids=[scenario.__name__ for scenario, _ in VARIANTS]
+    ("scenario", "broken_rule"), VARIANTS, ids=[scenario.__name__ for scenario, _ in VARIANTS]
 )
-def test_scenario_holds_and_catches_its_broken_rule(
-    scenario: Callable[[], None], change: tuple[Callable[..., Any], str, str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    scenario()
-    change_code(monkeypatch, *change)
-    with pytest.raises(AssertionError) as failure:
-        scenario()
-    assert failure.traceback[-1].path.name == "test_settings_sync.py"
+def test_scenario_holds_and_catches_its_broken_rule(scenario: Scenario, broken_rule: BrokenRule) -> None:
+    assert_catches(scenario, broken_rule)
