@@ -40,18 +40,6 @@ NOT_AUTHENTICATED: Final = Error("NOAUTH Authentication required.")
 TOO_MANY_CLIENTS: Final = encode(Error("ERR max number of clients reached"), 2)
 
 
-def no_first_shard(reason: str) -> Error:
-    return cluster_down(
-        f"users and cluster settings can't change without shard 1, nothing was done: {reason}"
-    )
-
-
-def shards_lag(numbers: list[int]) -> Error:
-    """Return the reply to a change that shard 1 has stored. Only UNKNOWN says that it may have an effect."""
-    names = ", ".join(f"shard {number}" for number in numbers)
-    return unknown_outcome(f"the change is stored and will reach all shards, but these still lag: {names}")
-
-
 def while_subscribed(name: bytes) -> Error:
     """Return Redis's error for a command that subscribers can't use in RESP2."""
     return Error(

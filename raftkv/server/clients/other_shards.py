@@ -5,11 +5,25 @@ The core knows only which slots its own group serves; see `keyspace.ownership`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Protocol
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Protocol, TypeVar
 
 from raftkv.server.resp.replies import Error, Reply
 from raftkv.server.session.session import Session
+
+_Result = TypeVar("_Result")
+
+
+class WritingTask(Protocol):
+    """The task of a client that changes users or settings. `tasks.Task` implements and documents it."""
+
+    session: Session
+
+    async def write(self, command: list[bytes]) -> Reply: ...
+
+    async def wait_for_outcome(self, is_known: Callable[[], bool]) -> None: ...
+
+    async def retry(self, attempt: Callable[[], Awaitable[_Result | str]]) -> _Result | str: ...
 
 
 class OtherShards(Protocol):
@@ -33,6 +47,13 @@ class OtherShards(Protocol):
         Return None if one of the slots is being handed over. `deliver` then gets the replies later.
         """
 
+    async def change_shared(self, task: WritingTask, command: list[bytes]) -> tuple[Reply, Error | None]:
+        """Have shard 1 run a write that changes users or cluster settings, and wait until all shards follow.
+
+        Return the write's reply, and the error that replaces it if some shards lag, or else None.
+        Raises CommandError if the client's user loses the right to the change.
+        """
+
 
 class SingleGroup:
     """The `OtherShards` of a server without the sharding feature."""
@@ -46,3 +67,6 @@ class SingleGroup:
         self, _session: Session, replies: Sequence[Reply], _deliver: Callable[[list[Reply]], None]
     ) -> Sequence[Reply]:
         return replies
+
+    async def change_shared(self, task: WritingTask, command: list[bytes]) -> tuple[Reply, Error | None]:
+        return await task.write(command), None

@@ -26,7 +26,6 @@ from raftkv.server.session.tracking import TrackedKeys, Tracker
 from raftkv.server.slots.handover import FinishRemoval, Step
 from raftkv.server.slots.map import ShardReport, SlotMap
 from raftkv.server.slots.repair import RepairStep
-from raftkv.server.slots.shared import ChangeOutcome
 from raftkv.server.slots.table import ListedShard
 
 #: `Session.context` is the database plus these.
@@ -44,24 +43,6 @@ def split_context(context: int, *, is_sharded: bool = False) -> tuple[int, bool,
     acl_version, rest = divmod(context, _ACL_VERSION_UNIT)
     is_standalone = bool(rest & _STANDALONE) and not (is_sharded and rest & _CAN_REDIRECT)
     return rest % _STANDALONE, is_standalone, rest % _CAN_REDIRECT // _PROTOCOL_UNIT, acl_version
-
-
-class SharingView(Protocol):
-    """The users and settings of a sharded cluster. `shards.settings_sync` implements it."""
-
-    def pass_change(
-        self, session: Session, command: list[bytes], on_done: Callable[[ChangeOutcome | str], None]
-    ) -> None:
-        """Send a client's change to shard 1, and call `on_done` now or later.
-
-        It gets the reason as a text if nothing was done, and the change may succeed later.
-        """
-
-    def outcome_of(self, reply: Reply) -> ChangeOutcome:
-        """In shard 1, return the outcome of a change that has just got this reply."""
-
-    def lagging(self, outcome: ChangeOutcome) -> list[int]:
-        """Return the numbers of the shards that are not known to have a change."""
 
 
 class ShardsView(Protocol):
@@ -88,10 +69,6 @@ class ShardsView(Protocol):
 
     def submit_repair(self, step: RepairStep, on_reply: Callable[[Reply], None]) -> None:
         """Like `submit`, for a step of `slots.repair`."""
-
-    @property
-    def settings_sync(self) -> SharingView:
-        """The users and settings of all shards."""
 
     def own_report(self) -> ShardReport:
         """Return what this node tells the other shards about its own."""

@@ -3,7 +3,7 @@
     a client's node      passes a change to any node of shard 1, which submits it like a client's write
     shard 1              reports the new version
     the other leaders    ask for a copy, and log it
-    the client's node    replies once all shards report that version; see `Task.change_shared`
+    the client's node    replies once all shards report that version
 
 Only the version is pushed. So a shard that has missed changes needs nothing but one report to catch up.
 """
@@ -12,22 +12,24 @@ from __future__ import annotations
 
 import hmac
 import logging
-from collections.abc import Callable
 from functools import partial
 from typing import Final
 
 from msgspec import msgpack
 
+from raftkv.engine.group.batch import memory_of
 from raftkv.engine.group.group import Group
 from raftkv.engine.group.ticker import NEVER_NS
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
+from raftkv.server.clients.errors import TOO_LARGE
+from raftkv.server.clients.other_shards import WritingTask
 from raftkv.server.executor.cluster_settings import SHARED_CHANGES
 from raftkv.server.executor.executor import Executor
 from raftkv.server.keyspace.layout import USERS_FIRST
 from raftkv.server.keyspace.ownership import FIRST_SHARD
-from raftkv.server.resp.replies import Error, Reply, unknown_outcome
+from raftkv.server.resp.replies import Error, Reply, cluster_down, unknown_outcome
 from raftkv.server.session.auth import default_user, required_digest
-from raftkv.server.session.session import NodeView, Session
+from raftkv.server.session.session import NodeView
 from raftkv.server.shards.messages import (
     Answer,
     AskCopy,
@@ -41,6 +43,7 @@ from raftkv.server.shards.reports import ReportExchange
 from raftkv.server.shards.writer import NOT_TAKEN, StepWriter
 from raftkv.server.slots.map import SlotMap
 from raftkv.server.slots.removal import removed_text
+from raftkv.server.slots.rules import needs_repair
 from raftkv.server.slots.shared import STORE_COPY, ChangeOutcome, SharedCopy, includes, make_copy
 from raftkv.server.slots.storage import StoredShard
 
@@ -55,7 +58,7 @@ _LOG_INTERVAL_MS: Final = 10_000
 
 
 class SettingsSync:
-    """Implements `SharingView`, which documents the methods for clients."""
+    """A node's three parts in a change: as the client's node, in shard 1, and as another shard's leader."""
 
     def __init__(
         self,
@@ -84,47 +87,73 @@ class SettingsSync:
 
     # -- the client's node ------------------------------------------------------------------
 
-    def pass_change(
-        self, session: Session, command: list[bytes], on_done: Callable[[ChangeOutcome | str], None]
-    ) -> None:
+    async def change(self, task: WritingTask, command: list[bytes]) -> tuple[Reply, Error | None]:
+        """Run a client's change on all shards. Raises CommandError; see `OtherShards.change_shared`."""
+        ownership = self._executor.keyspace.ownership
+        if ownership is None:
+            return await task.write(command), None
+        if ownership.is_restored:  # the repair would replace the change
+            return needs_repair(ownership.repair_reason), None
+        if ownership.is_first_shard:
+            outcome = self._outcome_of(await task.write(command))
+        elif memory_of(command) > self._node.settings.config.command_bytes_max:
+            return TOO_LARGE, None
+        else:
+            passed = await task.retry(lambda: self._pass_to_first_shard(task, command))
+            if isinstance(passed, str):
+                return _no_first_shard(passed), None
+            outcome = passed
+
+        clock = self._group.deadline_clock
+        deadline_ns = clock.now_ns + self._node.settings.config.request_timeout_ms * 1_000_000
+        await task.wait_for_outcome(lambda: not self._lagging(outcome) or clock.now_ns >= deadline_ns)
+        lagging = self._lagging(outcome)
+        return outcome.reply, _shards_lag(lagging) if lagging else None
+
+    async def _pass_to_first_shard(self, task: WritingTask, command: list[bytes]) -> ChangeOutcome | str:
+        """Send a change to shard 1 once. Return the reason as a text if nothing was done."""
         address = self._reports.address_of(FIRST_SHARD)
         first = self._map.shard_list.find(FIRST_SHARD)
         if address is None or first is None:
-            on_done(self._reports.failure_of(FIRST_SHARD) or "it is not registered")
-            return
+            return self._reports.failure_of(FIRST_SHARD) or "it is not registered"
         if self._is_passing:
-            on_done("earlier changes wait for it")
-            return
+            return "earlier changes wait for it"
+        answer: Answer | None = None
 
-        def on_answer(answer: Answer) -> None:
-            self._is_passing = False
-            if isinstance(answer, ChangeOutcome):
-                on_done(answer)
-            elif isinstance(answer, RequestRefused):
-                on_done(answer.reason)
-            else:
-                reason = answer.reason if isinstance(answer, RequestFailed) else "its answer is invalid"
-                text = f"the change was sent to shard 1, but its outcome is unknown: {reason}"
-                on_done(ChangeOutcome.of_error(unknown_outcome(text)))
+        def on_answer(received: Answer) -> None:
+            nonlocal answer
+            answer = received
+            self._is_passing = False  # here, because the task ends early if its client leaves
 
-        name = session.user.name
+        name = task.session.user.name
         change = Change(
-            self._map.own_number, first.cluster_id, session.context, name, self._row_of(name), command
+            self._map.own_number, first.cluster_id, task.session.context, name, self._row_of(name), command
         )
         timeout_ms = self._node.settings.config.request_timeout_ms + _TRAVEL_MS
         self._is_passing = True
         self._links.ask("change", address, change, timeout_ms, on_answer)
+        await task.wait_for_outcome(lambda: answer is not None)
+
+        if isinstance(answer, ChangeOutcome):
+            return answer
+        if isinstance(answer, RequestRefused):
+            return answer.reason
+        reason = answer.reason if isinstance(answer, RequestFailed) else "its answer is invalid"
+        text = f"the change was sent to shard 1, but its outcome is unknown: {reason}"
+        return ChangeOutcome.of_error(unknown_outcome(text))
 
     def _row_of(self, user_name: bytes) -> bytes | None:
         return self._executor.keyspace.rows.get(USERS_FIRST + user_name)
 
-    def outcome_of(self, reply: Reply) -> ChangeOutcome:
+    def _outcome_of(self, reply: Reply) -> ChangeOutcome:
+        """In shard 1, return the outcome of a change that has just got this reply."""
         if isinstance(reply, Error):
             return ChangeOutcome.of_error(reply)
         numbers = tuple(shard.number for shard in self._map.shard_list.shards)
         return ChangeOutcome(reply if isinstance(reply, int) else None, self._shard.shared_version, numbers)
 
-    def lagging(self, outcome: ChangeOutcome) -> list[int]:
+    def _lagging(self, outcome: ChangeOutcome) -> list[int]:
+        """Return the numbers of the shards that are not known to have a change."""
         versions = {number: report.shared for number, report in self._map.reports.items()}
         versions[FIRST_SHARD] = outcome.version
         versions[self._map.own_number] = self._shard.shared_version
@@ -141,7 +170,7 @@ class SettingsSync:
         """
 
         def on_reply(reply: Reply) -> None:
-            answer(RequestRefused("it takes no writes") if reply is NOT_TAKEN else self.outcome_of(reply))
+            answer(RequestRefused("it takes no writes") if reply is NOT_TAKEN else self._outcome_of(reply))
 
         table = self._map.own_table
         if table is None or table.cluster_id != change.cluster_id:
@@ -215,3 +244,15 @@ class SettingsSync:
         if reason:
             text = f"this shard lacks the newest users and cluster settings of shard 1: {reason}"
             self._limited_log.warn("lags", text, extra={"event": "shared_lags"})
+
+
+def _no_first_shard(reason: str) -> Error:
+    return cluster_down(
+        f"users and cluster settings can't change without shard 1, nothing was done: {reason}"
+    )
+
+
+def _shards_lag(numbers: list[int]) -> Error:
+    """Return the reply to a change that shard 1 has stored. Only UNKNOWN says that it may have an effect."""
+    names = ", ".join(f"shard {number}" for number in numbers)
+    return unknown_outcome(f"the change is stored and will reach all shards, but these still lag: {names}")

@@ -22,6 +22,7 @@ from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.threads import Loop
 from raftkv.engine.transport.listener import NO_CALLERS
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
+from raftkv.server.clients.other_shards import WritingTask
 from raftkv.server.executor.executor import Executor
 from raftkv.server.keyspace.ownership import FIRST_SHARD
 from raftkv.server.resp.replies import Error, Reply
@@ -382,6 +383,9 @@ class Shards:
         self, session: Session, replies: Sequence[Reply], deliver: Callable[[list[Reply]], None]
     ) -> Sequence[Reply] | None:
         return self.redirects.resolve(session, replies, deliver) if Error in map(type, replies) else replies
+
+    async def change_shared(self, task: WritingTask, command: list[bytes]) -> tuple[Reply, Error | None]:
+        return await self.settings_sync.change(task, command)
 
     # -- for commands -----------------------------------------------------------------------
 

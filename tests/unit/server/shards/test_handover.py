@@ -435,7 +435,7 @@ def a_copy_does_not_begin_on_the_rows_of_an_earlier_one() -> None:
     shards, gate = moving(pieces_count=2)
     shards.ask(1, "DEL " + " ".join(KEYS))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(purge.Purge, "find_work", lambda _: False)  # as with millions of rows
+        patch.setattr(purge.Purge, "find_work", lambda *_: False)  # as with millions of rows
         shards.ask(1, "RAFT SHARD CANCEL")
         shards.run_until(lambda: shards.table(2).incoming is None)
         shards.start_move("t", 1, 2)

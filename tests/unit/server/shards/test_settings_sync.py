@@ -434,7 +434,7 @@ def a_restored_shard_1_reuses_no_acl_version() -> None:
 
 
 VARIANTS: list[tuple[Scenario, BrokenRule]] = [
-    (the_reply_waits_for_a_shard_that_elects_a_leader, returning(SettingsSync, "lagging", [])),
+    (the_reply_waits_for_a_shard_that_elects_a_leader, returning(SettingsSync, "_lagging", [])),
     (
         a_shard_that_was_cut_off_is_named_and_catches_up,
         edited(shared.replace_shared_rows, "before.keys() | ", ""),
