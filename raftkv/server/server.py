@@ -187,11 +187,11 @@ class Server:
             if port
         }
         self.shards: Shards = Shards(
-            self, group, executor, stored_shard, shard_links, resources.loop, subscribers=pubsub
+            self, engine, executor, stored_shard, shard_links, resources.loop, subscribers=pubsub
         )
         pubsub.on_published = self.shards.publisher.publish
         writer = StepWriter(group, resources.loop, Session(0, self, last_command=b"config|set"))
-        self._smallest_node = SmallestNodeTracker(self, writer)
+        self._smallest_node = SmallestNodeTracker(self, group, self.shards, writer)
         settings.find_smallest_node = lambda: self._smallest_node.find(self.status())
         # Made here, because the sessions of clients refer to this object.
         context = ServerContext(

@@ -9,18 +9,21 @@ only rises while all nodes are connected: a missing one may be small, and has to
 
 from __future__ import annotations
 
+from raftkv.engine.group.group import Group
 from raftkv.engine.status import NodeStatus
 from raftkv.server.commands.admin.config import RESET_SETTINGS, STORE_SETTINGS
 from raftkv.server.config.memory import MEMORY_MIN, SMALLEST_NODE, SmallestNode
-from raftkv.server.keyspace.ownership import FIRST_SHARD
 from raftkv.server.resp.replies import Reply
 from raftkv.server.session.session import NodeView
+from raftkv.server.shards.shards import Shards
 from raftkv.server.shards.writer import StepWriter
 
 
 class SmallestNodeTracker:
-    def __init__(self, node: NodeView, writer: StepWriter) -> None:
+    def __init__(self, node: NodeView, group: Group, shards: Shards, writer: StepWriter) -> None:
         self._node = node
+        self._group = group
+        self._shards = shards
         self._writer = writer
         self._is_writing = False
 
@@ -35,7 +38,7 @@ class SmallestNodeTracker:
 
     def _nodes(self, status: NodeStatus) -> list[SmallestNode]:
         """Return the nodes of all shards. The memory of those that are not connected is 0."""
-        shards = self._node.shards
+        shards = self._shards
         suffix = f" of shard {shards.number}" if shards.number else ""
         nodes = [SmallestNode(each.memory, f"node {each.node_id}{suffix}") for each in status.members]
         for number in {shard.number for shard in shards.map.shard_list.shards} - {shards.number}:
@@ -50,8 +53,8 @@ class SmallestNodeTracker:
         """As the leader, store the smallest node if it has changed. The next call repeats a failed write."""
         node = self._node
         ownership = node.keyspace.ownership
-        owns_settings = ownership is None or (ownership.is_serving and node.shards.number == FIRST_SHARD)
-        if self._is_writing or not (owns_settings and node.engine.group.is_serving):
+        owns_settings = ownership is None or (ownership.is_serving and ownership.is_first_shard)
+        if self._is_writing or not (owns_settings and self._group.is_serving):
             return
         smallest = self.find(status)
         if smallest != node.settings.smallest_node:

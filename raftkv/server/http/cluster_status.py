@@ -118,7 +118,7 @@ def _peers_of(probe: NodeProbe) -> Iterable[Address]:
 
 async def _ask_shards(probe: NodeProbe) -> tuple[ClusterView, dict[int, GroupStatus]]:
     """Return this node's view of the shards, and the verdicts on the other shards by number."""
-    view = cluster_view(probe.node, is_tls=False)
+    view = cluster_view(probe.shards, probe.node, is_tls=False)
     known = probe.shards.map.others()
     groups = {}
     pending = (shard for shard in view.shards if shard.number != view.own_number)

@@ -5,12 +5,11 @@ The package `clients` makes one Session per connection. `server.Server` implemen
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import Final, Protocol
 
-from raftkv.engine.engine import Engine
 from raftkv.engine.group.batch import ARG_MEMORY_BYTES
 from raftkv.engine.status import NodeStatus
 from raftkv.server.acl.permissions import DEFAULT_USER, User
@@ -20,13 +19,8 @@ from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.ownership import FIRST_SHARD
 from raftkv.server.keyspace.watch import KeyListeners, Watch
-from raftkv.server.resp.replies import Reply
 from raftkv.server.session.subscriptions import PubSubView, Subscriptions
 from raftkv.server.session.tracking import TrackedKeys, Tracker
-from raftkv.server.slots.handover import FinishRemoval, Step
-from raftkv.server.slots.map import ShardReport, SlotMap
-from raftkv.server.slots.repair import RepairStep
-from raftkv.server.slots.table import ListedShard
 
 #: `Session.context` is the database plus these.
 _STANDALONE: Final = 16
@@ -45,56 +39,6 @@ def split_context(context: int, *, is_sharded: bool = False) -> tuple[int, bool,
     return rest % _STANDALONE, is_standalone, rest % _CAN_REDIRECT // _PROTOCOL_UNIT, acl_version
 
 
-class ShardsView(Protocol):
-    """The other shards, and the moves of slots. `shards.shards` implements it."""
-
-    #: It is empty unless the cluster is sharded.
-    map: SlotMap
-
-    @property
-    def number(self) -> int:
-        """The number of this node's shard, also before it has a slot table. 0 without shards."""
-
-    @property
-    def is_restored(self) -> bool:
-        """True while this node's shard waits for its repair. The map is empty meanwhile."""
-
-    @property
-    def repair_reason(self) -> str:
-        """Why the shard waits for its repair, to follow the words "this shard". "" if it does not."""
-
-    @property
-    def replaces_first_shard(self) -> bool:
-        """True if this node has no slot table, and other shards have asked it for another group's report."""
-
-    def submit_repair(self, step: RepairStep, on_reply: Callable[[Reply], None]) -> None:
-        """Like `submit`, for a step of `slots.repair`."""
-
-    def own_report(self) -> ShardReport:
-        """Return what this node tells the other shards about its own."""
-
-    def other_reports(self) -> dict[int, ShardReport]:
-        """Return the other shards by number. Nodes that have failed since the report are unreachable."""
-
-    def listed_as(self, number: int) -> ListedShard:
-        """Return this node's group as an item of the list of shards."""
-
-    def failure_of(self, number: int) -> str:
-        """Return why a shard does not report to this node, or why its own is not registered. Else ""."""
-
-    def removals(self) -> dict[int, FinishRemoval | str]:
-        """Return for each leaving shard the step that removes it, or why that has to wait."""
-
-    def move_progress(self) -> tuple[int, str]:
-        """Return how many rows this leader has sent in the outgoing move, and what delays it, if anything."""
-
-    def cached(self, name: str, inputs: object, build: Callable[[], bytes]) -> bytes:
-        """Return the result of `build`. It is only called if `inputs` differ from the last ones of `name`."""
-
-    def submit(self, step: Step, on_reply: Callable[[Reply], None]) -> None:
-        """Take a step through the log. `on_reply` is called in a later turn."""
-
-
 class NodeView(Protocol):
     """The node, as the commands about connections see it. No method blocks.
 
@@ -104,18 +48,12 @@ class NodeView(Protocol):
     #: The commands that the node serves.
     commands: CommandTable
     settings: ServerSettings
-    #: Changes of the membership, flushes, and the health of disk and clock.
-    engine: Engine
     #: True once the node was told to stop.
     is_stopping: bool
 
     @property
     def pubsub(self) -> PubSubView:
         """Pub/sub."""
-
-    @property
-    def shards(self) -> ShardsView:
-        """The other shards."""
 
     @property
     def tracked(self) -> TrackedKeys:

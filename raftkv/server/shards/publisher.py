@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Protocol
 
+from raftkv.engine.engine import Engine
 from raftkv.engine.transport.handshake import Address
 from raftkv.server.session.session import NodeView
 from raftkv.server.shards.messages import Accepted, Answer, Links, Published, RequestRefused
@@ -75,11 +76,13 @@ class _Queue:
 class Publisher:
     """Exchanges one node's messages with the other shards."""
 
-    def __init__(self, node: NodeView, slot_map: SlotMap, links: Links, subscribers: Subscribers) -> None:
-        self._name = node.engine.admission.cluster_id, node.settings.config.node_id
+    def __init__(
+        self, node: NodeView, engine: Engine, slot_map: SlotMap, links: Links, subscribers: Subscribers
+    ) -> None:
+        self._name = engine.admission.cluster_id, node.settings.config.node_id
         self._map = slot_map
         self._links = links
-        self._clock = node.engine.group.clock
+        self._clock = engine.group.clock
         self._subscribers = subscribers
         self._queues: dict[_NodeName, _Queue] = {}
         self._sent_bytes = 0

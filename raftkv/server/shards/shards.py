@@ -16,7 +16,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raftkv.engine.group.group import Group
+from raftkv.engine.engine import Engine
 from raftkv.engine.group.ticker import NEVER_NS, NOW_NS
 from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.threads import Loop
@@ -98,12 +98,15 @@ class MoveStats:
 
 
 class Shards:
-    """Implements `ShardsView`, which documents the methods for commands."""
+    """The sharding feature of one node. Its commands are bound to this object.
+
+    Implements `OtherShards`, which documents the methods for clients.
+    """
 
     def __init__(
         self,
         node: NodeView,
-        group: Group,
+        engine: Engine,
         executor: Executor,
         stored: StoredShard,
         links: Links,
@@ -114,11 +117,13 @@ class Shards:
         """Raises DataDirRefused if the state is of another shard."""
         settings = node.settings
         self._node = node
-        self._group = group
+        self.engine = engine
+        group = self._group = engine.group
         self._executor = executor
         self.stored = stored
         self._links = links
         self._loop = loop
+        #: Empty unless the cluster is sharded.
         self.map = SlotMap()
         self._writer = StepWriter(group, loop, Session(0, node, last_command=b"raft|shard"))
         self._mover = Mover(settings, group, executor, stored, self.map, links, writer=self._writer)
@@ -139,7 +144,7 @@ class Shards:
         self.settings_sync = SettingsSync(
             node, group, executor, stored, self.map, links, writer=self._writer, reports=self._reports
         )
-        self.publisher = Publisher(node, self.map, links, subscribers)
+        self.publisher = Publisher(node, engine, self.map, links, subscribers)
         self.redirects = Redirects(node, group, executor, self.map)
         self._release_listeners: list[Callable[[], None]] = []
         #: `SlotTable.releases_count` when the release listeners were last called.
@@ -211,15 +216,18 @@ class Shards:
 
     @property
     def is_restored(self) -> bool:
+        """True while this node's shard waits for its repair. The map is empty meanwhile."""
         return bool(self.repair_reason)
 
     @property
     def repair_reason(self) -> str:
+        """Why the shard waits for its repair, to follow the words "this shard". "" if it does not."""
         ownership = self._executor.keyspace.ownership
         return "" if ownership is None else ownership.repair_reason
 
     @property
     def replaces_first_shard(self) -> bool:
+        """True if this node has no slot table, and other shards have asked it for another group's report."""
         expected_id = self._reports.expected_first_id
         return self.stored.table is None and expected_id not in (b"", self._node.status().cluster_id)
 
@@ -307,6 +315,7 @@ class Shards:
     # -- the list of shards -----------------------------------------------------------------
 
     def listed_as(self, number: int) -> ListedShard:
+        """Return this node's group as an item of the list of shards."""
         report = report_of(self._node.status())
         table = self.stored.table
         cluster_id = report.cluster_id if table is None else table.id_in(report.cluster_id)
@@ -346,6 +355,7 @@ class Shards:
             self._warn_unregistered(f"shard 1 can't be asked: {failure}")
 
     def removals(self) -> dict[int, FinishRemoval | str]:
+        """Return for each leaving shard the step that removes it, or why that has to wait."""
         table = self.stored.table
         if table is None or table.shard != FIRST_SHARD:
             return dict.fromkeys(self.map.shard_list.leaving, "shard 1 has not removed it yet")
@@ -390,12 +400,15 @@ class Shards:
     # -- for commands -----------------------------------------------------------------------
 
     def submit(self, step: Step, on_reply: Callable[[Reply], None]) -> None:
+        """Take a step through the log. `on_reply` is called in a later turn."""
         self._writer.submit(step, on_reply)
 
     def submit_repair(self, step: RepairStep, on_reply: Callable[[Reply], None]) -> None:
+        """Like `submit`, for a step of `slots.repair`."""
         self._writer.submit_command(repair_command(self.listed_as(self.number), step), 0, on_reply)
 
     def own_report(self) -> ShardReport:
+        """Return what this node tells the other shards about its own."""
         table = self.stored.table
         if table is not None and table.shard != FIRST_SHARD:
             # Only the list of shard 1 is news.
@@ -411,6 +424,7 @@ class Shards:
 
     @property
     def number(self) -> int:
+        """The number of this node's shard, also before it has a slot table. 0 without shards."""
         return self._executor.keyspace.shard_number
 
     @property
@@ -418,11 +432,13 @@ class Shards:
         return self._mover.sent_rows_count
 
     def cached(self, name: str, inputs: object, build: Callable[[], bytes]) -> bytes:
+        """Return the result of `build`. It is only called if `inputs` differ from the last ones of `name`."""
         if name not in self._cache or self._cache[name][0] != inputs:
             self._cache[name] = inputs, build()
         return self._cache[name][1]
 
     def failure_of(self, number: int) -> str:
+        """Return why a shard does not report to this node, or why its own is not registered. Else ""."""
         if number != self.map.own_number:
             return self._reports.failure_of(number)
         listed = self.map.shard_list.find(number)
@@ -431,6 +447,7 @@ class Shards:
         return "" if listed.cluster_id == self.listed_as(number).cluster_id else _NUMBER_IS_TAKEN
 
     def other_reports(self) -> dict[int, ShardReport]:
+        """Return the other shards by number. Nodes that have failed since the report are unreachable."""
         reports = self.map.others()
         for number, report in reports.items():
             if self._reports.failure_of(number):
@@ -448,6 +465,7 @@ class Shards:
         return reports
 
     def move_progress(self) -> tuple[int, str]:
+        """Return how many rows this leader has sent in the outgoing move, and what delays it, if anything."""
         progress = self._mover.progress
         return (0, "") if progress is None else (progress.rows_count, progress.obstacle)
 

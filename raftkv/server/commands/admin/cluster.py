@@ -20,9 +20,10 @@ from collections.abc import Iterable, Iterator
 from operator import itemgetter
 from typing import Any
 
+from raftkv.engine.engine import Engine
 from raftkv.engine.status import NodeStatus
 from raftkv.raft.types import FOLLOWER, LEADER, NOBODY, Role
-from raftkv.server.command_table import CommandSpec, Sliced, check_count, in_slices, integer_of
+from raftkv.server.command_table import CommandSpec, Needs, Sliced, check_count, in_slices, integer_of
 from raftkv.server.commands.admin.membership import admit, check_leader, complete
 from raftkv.server.commands.admin.migration import MIGRATION_SPECS
 from raftkv.server.commands.admin.topology import KnownShard, known_shards, member_named
@@ -42,6 +43,7 @@ from raftkv.server.resp.replies import (
     encode,
 )
 from raftkv.server.session.session import Session
+from raftkv.server.shards.shards import Shards
 from raftkv.server.slots.map import NodeState
 from raftkv.server.slots.removal import removed_text
 from raftkv.server.slots.table import RESTORED, count_slots, slots_text
@@ -61,14 +63,14 @@ _DISK_HANGS = Error("ERR this node can't lead, because its disk does not respond
 _FORMER_IDS_MAX = 4096
 
 
-async def on_meet(session: Session, args: list[bytes]) -> Reply:
+async def on_meet(engine: Engine, session: Session, args: list[bytes]) -> Reply:
     """Admit the node that waits at an address, as a voter. Unlike Redis, reply once it is a member."""
     check_count(args, 5)
-    await admit(session.node.engine, session, args[2:])
+    await admit(engine, session, args[2:])
     return OK
 
 
-async def on_forget(session: Session, args: list[bytes]) -> Reply:
+async def on_forget(shards: Shards, session: Session, args: list[bytes]) -> Reply:
     """Remove a member. Reply OK if it was removed already (redis CLUSTER FORGET)."""
     status = session.node.status()
     membership = status.membership
@@ -82,17 +84,17 @@ async def on_forget(session: Session, args: list[bytes]) -> Reply:
         former_ids = range(membership.newest_id, max(0, membership.newest_id - _FORMER_IDS_MAX), -1)
         if any(map(has_name, former_ids)):
             return OK
-        shard, _ = member_named(session, args[2])
+        shard, _ = member_named(shards, session, args[2])
         return Error(
             f"ERR this node belongs to shard {shard.number}; remove it with `raftkv member remove` at a node "
             f"of that shard, or the whole shard with `raftkv shard remove {shard.number}`"
         )
     check_leader(session)
-    await complete(session, session.node.engine.remove_member(node_id))
+    await complete(session, shards.engine.remove_member(node_id))
     return OK
 
 
-def on_failover(session: Session, args: list[bytes]) -> Reply:
+def on_failover(engine: Engine, session: Session, args: list[bytes]) -> Reply:
     """Ask the leader to transfer leadership to this node. With FORCE, also ask the voters directly.
 
     A majority decides in any case, and voters that heard a leader within an election timeout refuse. So FORCE
@@ -109,14 +111,14 @@ def on_failover(session: Session, args: list[bytes]) -> Reply:
         return _NO_TAKEOVER
     if not status.myself.is_voter:
         return _NO_VOTER
-    if session.node.engine.health.status().is_disk_stalled:
+    if engine.health.status().is_disk_stalled:
         return _DISK_HANGS
     if not status.has_leader and not option:
         return _MASTER_IS_DOWN
     if status.has_leader:
-        session.node.engine.group.request_leadership()
+        engine.group.request_leadership()
     if option:  # the known leader may be down
-        session.node.engine.group.campaign()
+        engine.group.campaign()
     return OK
 
 
@@ -132,11 +134,11 @@ def role_name(role: Role) -> str:
     return "leader" if role is LEADER else "follower" if role is FOLLOWER else "candidate"
 
 
-def on_slots(session: Session, _args: list[bytes]) -> Reply:
+def on_slots(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
     """Return which nodes serve which slots, the master first."""
     is_tls = session.connection.is_tls
     serving = []
-    for shard in known_shards(session):
+    for shard in known_shards(shards, session):
         report = shard.report
         # Redis leaves out replicas that have failed, or have no data yet (isReplicaAvailable).
         replicas = [each.node for each in report.replicas if each.is_ready and not each.has_failed]
@@ -161,10 +163,10 @@ def on_slots(session: Session, _args: list[bytes]) -> Reply:
         return build()
     # All clients ask after an election, and with 128 shards the reply takes 6 ms to build.
     name = f"slots {session.protocol} {is_tls}"
-    return Encoded(session.node.shards.cached(name, serving, lambda: encode(build(), session.protocol)))
+    return Encoded(shards.cached(name, serving, lambda: encode(build(), session.protocol)))
 
 
-def on_shards(session: Session, _args: list[bytes]) -> Reply:
+def on_shards(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
     """Return the shards with their slots and nodes."""
     return [
         {
@@ -173,7 +175,7 @@ def on_shards(session: Session, _args: list[bytes]) -> Reply:
                 _node_of_shard(session, shard, each) for each in (shard.report.master, *shard.report.replicas)
             ],
         }
-        for shard in known_shards(session)
+        for shard in known_shards(shards, session)
     ]
 
 
@@ -194,16 +196,16 @@ def _node_of_shard(session: Session, shard: KnownShard, member: NodeState) -> Re
     }
 
 
-def on_nodes(session: Session, _args: list[bytes]) -> Reply:
+def on_nodes(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
     """Describe all nodes, one per line (redis CLUSTER NODES)."""
-    if session.node.keyspace.ownership is not None and session.node.shards.map.is_removed:
-        return Error(f"ERR {removed_text(session.node.shards.map.own_number)}")
+    if session.node.keyspace.ownership is not None and shards.map.is_removed:
+        return Error(f"ERR {removed_text(shards.map.own_number)}")
     status = session.node.status()
     # `redis-cli --cluster backup` sends SYNC next, without REPLCONF. A replica never asks for the nodes.
     session.rdb_form = session.rdb_form or "keys"
     lines = (
         line
-        for shard in known_shards(session)
+        for shard in known_shards(shards, session)
         for line in _node_lines(session, status, shard, shard.report.members)
     )
     return Verbatim("".join(f"{line}\n" for line in lines).encode())
@@ -238,20 +240,20 @@ def _node_lines(
         yield " ".join(words)
 
 
-def on_info(session: Session, _args: list[bytes]) -> Reply:
+def on_info(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
     """Return the state of the cluster and of Raft. The `cluster_raft_` names are those planned for Valkey."""
     status = session.node.status()
     raft = status.raft
-    shards = known_shards(session)
-    own = next((shard for shard in shards if shard.report.cluster_id == status.cluster_id), None)
-    assigned = sum(count_slots(shard.slots) for shard in shards)
+    known = known_shards(shards, session)
+    own = next((shard for shard in known if shard.report.cluster_id == status.cluster_id), None)
+    assigned = sum(count_slots(shard.slots) for shard in known)
     failed = 0 if status.has_leader or own is None else count_slots(own.slots)
     doubtful = sum(
         count_slots(shard.slots)
-        for shard in shards
+        for shard in known
         if shard is not own and not shard.report.master.is_reachable
     )
-    has_stopped = session.node.shards.is_restored and session.node.shards.repair_reason != RESTORED
+    has_stopped = shards.is_restored and shards.repair_reason != RESTORED
     is_ok = status.has_leader and own is not None and not has_stopped
     fields: dict[str, object] = {
         "cluster_state": "ok" if is_ok else "fail",
@@ -259,9 +261,9 @@ def on_info(session: Session, _args: list[bytes]) -> Reply:
         "cluster_slots_ok": assigned - doubtful - failed,
         "cluster_slots_pfail": doubtful,
         "cluster_slots_fail": failed,
-        "cluster_known_nodes": sum(len(shard.report.members) for shard in shards),
-        "cluster_size": sum(bool(shard.slots) for shard in shards),
-        "cluster_current_epoch": max(shard.epoch for shard in shards),
+        "cluster_known_nodes": sum(len(shard.report.members) for shard in known),
+        "cluster_size": sum(bool(shard.slots) for shard in known),
+        "cluster_current_epoch": max(shard.epoch for shard in known),
         "cluster_my_epoch": 0 if own is None else own.epoch,
         "cluster_stats_messages_sent": 0,
         "cluster_stats_messages_received": 0,
@@ -359,9 +361,9 @@ def _keys_in(session: Session, slots: range) -> Iterator[Found]:
     return keyspace.scans().keys_in_slots(slots)
 
 
-def on_replicas(session: Session, args: list[bytes]) -> Reply:
+def on_replicas(shards: Shards, session: Session, args: list[bytes]) -> Reply:
     """Describe the replicas of a master, one per line."""
-    shard, member = member_named(session, args[2])
+    shard, member = member_named(shards, session, args[2])
     if member is not shard.report.master:
         return _NOT_A_MASTER
     return [
@@ -387,34 +389,38 @@ def on_links(session: Session, _args: list[bytes]) -> Reply:
     ]
 
 
-def on_count_failure_reports(session: Session, args: list[bytes]) -> Reply:
+def on_count_failure_reports(shards: Shards, session: Session, args: list[bytes]) -> Reply:
     """Return 0 for any member. Nodes hold elections instead of reporting failures of others."""
-    member_named(session, args[2])
+    member_named(shards, session, args[2])
     return 0
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
     container(
         "cluster",
-        command("cluster|slots", 2, on_slots, "loading stale"),
-        command("cluster|shards", 2, on_shards, "loading stale"),
-        command("cluster|nodes", 2, on_nodes, "stale", traits=["for_new_shards"]),
-        command("cluster|info", 2, on_info, "stale", traits=["for_new_shards"]),
+        command("cluster|slots", 2, Needs(Shards, on_slots), "loading stale"),
+        command("cluster|shards", 2, Needs(Shards, on_shards), "loading stale"),
+        command("cluster|nodes", 2, Needs(Shards, on_nodes), "stale", traits=["for_new_shards"]),
+        command("cluster|info", 2, Needs(Shards, on_info), "stale", traits=["for_new_shards"]),
         command("cluster|myid", 2, on_myid, "stale", traits=["for_new_shards"]),
         command("cluster|myshardid", 2, on_myshardid, "stale"),
         command("cluster|keyslot", 3, lambda _, args: slot_of(args[2]), "stale"),
         command("cluster|countkeysinslot", 3, on_countkeysinslot, "stale"),
         command("cluster|getkeysinslot", 4, on_getkeysinslot, "stale", traits=["lists_keys"]),
         command("cluster|slot-stats", -4, on_slot_stats, "loading stale"),
-        command("cluster|replicas", 3, on_replicas, "admin stale", traits=["only_reads"]),
-        command("cluster|slaves", 3, on_replicas, "admin stale", traits=["only_reads"]),
+        command("cluster|replicas", 3, Needs(Shards, on_replicas), "admin stale", traits=["only_reads"]),
+        command("cluster|slaves", 3, Needs(Shards, on_replicas), "admin stale", traits=["only_reads"]),
         command("cluster|links", 2, on_links, "stale"),
         command(
-            "cluster|count-failure-reports", 3, on_count_failure_reports, "admin stale", traits=["only_reads"]
+            "cluster|count-failure-reports",
+            3,
+            Needs(Shards, on_count_failure_reports),
+            "admin stale",
+            traits=["only_reads"],
         ),
-        command("cluster|meet", -4, on_meet, "admin stale no_async_loading"),
-        command("cluster|forget", 3, on_forget, "admin stale no_async_loading"),
-        command("cluster|failover", -2, on_failover, "admin stale no_async_loading"),
+        command("cluster|meet", -4, Needs(Engine, on_meet), "admin stale no_async_loading"),
+        command("cluster|forget", 3, Needs(Shards, on_forget), "admin stale no_async_loading"),
+        command("cluster|failover", -2, Needs(Engine, on_failover), "admin stale no_async_loading"),
         *MIGRATION_SPECS,
     ),
 )

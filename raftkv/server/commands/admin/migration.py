@@ -20,7 +20,7 @@ from typing import Final
 from msgspec import msgpack
 
 from raftkv.server.clients.tasks import wait_for_callback, wait_until
-from raftkv.server.command_table import CommandSpec
+from raftkv.server.command_table import CommandSpec, Needs
 from raftkv.server.commands.admin.membership import check_leader
 from raftkv.server.commands.admin.shard import CANCELLED, read_ranges, submit_step
 from raftkv.server.commands.admin.topology import known_shards, member_named
@@ -35,6 +35,7 @@ from raftkv.server.resp.replies import (
     unknown_outcome,
 )
 from raftkv.server.session.session import Session
+from raftkv.server.shards.shards import Shards
 from raftkv.server.slots.handover import Cancel, Start
 from raftkv.server.slots.rules import NOT_SHARDED
 from raftkv.server.slots.table import Move, SlotTable
@@ -48,9 +49,9 @@ _INVALID_ACTION: Final = Error("ERR Invalid CLUSTER SETSLOT action or number of 
 _NO_MIGRATION: Final = Error("ERR No migrations ongoing")
 
 
-async def on_setslot(session: Session, args: list[bytes]) -> Reply:
-    own_number = _table_of(session).shard
-    slot_map = session.node.shards.map
+async def on_setslot(shards: Shards, session: Session, args: list[bytes]) -> Reply:
+    own_number = _table_of(shards).shard
+    slot_map = shards.map
     slot = read_slot(args[2])
     # Valkey's TIMEOUT limits a wait for the replicas. Here a majority has stored a step before its reply.
     words = args[3:-2] if len(args) > 5 and args[-2].lower() == b"timeout" else args[3:]
@@ -58,21 +59,23 @@ async def on_setslot(session: Session, args: list[bytes]) -> Reply:
         case [b"stable"]:
             return OK
         case [b"importing", name]:
-            _shard_of(session, name)
+            _shard_of(shards, session, name)
             is_own = slot_map.owner_of(slot) == own_number
             return Error(f"ERR I'm already the owner of hash slot {slot}") if is_own else OK
         case [b"migrating", name]:
-            return await _move_and_wait(session, Start(((slot, slot + 1),), _shard_of(session, name)))
+            return await _move_and_wait(
+                shards, session, Start(((slot, slot + 1),), _shard_of(shards, session, name))
+            )
         case [b"node", name]:
-            return await _wait_for_owner(session, slot, _shard_of(session, name))
+            return await _wait_for_owner(shards, session, slot, _shard_of(shards, session, name))
     return _INVALID_ACTION
 
 
-async def _wait_for_owner(session: Session, slot: int, number: int) -> Reply:
+async def _wait_for_owner(shards: Shards, session: Session, slot: int, number: int) -> Reply:
     """Reply once this node's map names the shard `number` as the owner of a slot."""
 
     def poll() -> Reply:
-        return OK if session.node.shards.map.owner_of(slot) == number else None
+        return OK if shards.map.owner_of(slot) == number else None
 
     try:
         return poll() or await wait_until(poll, session.node.settings.config.request_timeout_ms)
@@ -83,18 +86,18 @@ async def _wait_for_owner(session: Session, slot: int, number: int) -> Reply:
         )
 
 
-async def _move_and_wait(session: Session, step: Start) -> Reply:
+async def _move_and_wait(shards: Shards, session: Session, step: Start) -> Reply:
     """Begin a move, and reply when it has ended. An election does not end the wait."""
 
     def reply_if_ended(epoch: Reply) -> Reply:
-        for ended in _table_of(session).ended:
+        for ended in _table_of(shards).ended:
             if (ended.move.epoch, ended.move.slots) == (epoch, step.slots):
                 return Error(f"ERR the slot stays here: {ended.failure}") if ended.failure else OK
         return None
 
     check_leader(session)
     try:
-        epoch: Reply = await wait_for_callback(partial(session.node.shards.submit, step), _MOVE_MS_MAX)
+        epoch: Reply = await wait_for_callback(partial(shards.submit, step), _MOVE_MS_MAX)
         if isinstance(epoch, Error):
             return epoch
         return await wait_until(partial(reply_if_ended, epoch), _MOVE_MS_MAX)
@@ -102,30 +105,36 @@ async def _move_and_wait(session: Session, step: Start) -> Reply:
         return _STILL_MOVING
 
 
-async def on_migrateslots(session: Session, args: list[bytes]) -> Reply:
+async def on_migrateslots(shards: Shards, session: Session, args: list[bytes]) -> Reply:
     """Begin a move: `SLOTSRANGE first last [first last ...] NODE name`."""
-    _table_of(session)
+    _table_of(shards)
     words = [word.lower().rstrip(b"\0") for word in args[2:]]  # valkey-cli 9.1 ends SLOTSRANGE with a NUL
     if words.count(b"node") > 1:
         return _ONE_TARGET
     if (words[0], words[-2]) != (b"slotsrange", b"node"):
         return SYNTAX_ERROR
-    reply = await submit_step(session, Start(read_ranges(words[1:-2]), _shard_of(session, args[-1])))
+    reply = await submit_step(
+        shards, session, Start(read_ranges(words[1:-2]), _shard_of(shards, session, args[-1]))
+    )
     return reply if isinstance(reply, Error) else OK
 
 
-async def on_cancelslotmigrations(session: Session, _args: list[bytes]) -> Reply:
-    outgoing = _table_of(session).outgoing
+async def on_cancelslotmigrations(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
+    outgoing = _table_of(shards).outgoing
     check_leader(session)
-    return _NO_MIGRATION if outgoing is None else await submit_step(session, Cancel(outgoing.move, CANCELLED))
+    return (
+        _NO_MIGRATION
+        if outgoing is None
+        else await submit_step(shards, session, Cancel(outgoing.move, CANCELLED))
+    )
 
 
-def on_getslotmigrations(session: Session, _args: list[bytes]) -> Reply:
+def on_getslotmigrations(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
     """Describe the outgoing moves, newest first, and the incoming one."""
-    table = session.node.shards.map.own_table
+    table = shards.map.own_table
     if table is None:
         return []
-    masters = {shard.number: shard.name_of(shard.report.master) for shard in known_shards(session)}
+    masters = {shard.number: shard.name_of(shard.report.master) for shard in known_shards(shards, session)}
 
     def describe(move: Move, state: bytes, message: str = "") -> Reply:
         return {
@@ -141,7 +150,7 @@ def on_getslotmigrations(session: Session, _args: list[bytes]) -> Reply:
     moves = []
     if table.outgoing is not None:
         state = b"failover-granted" if table.outgoing.is_released else b"replicating"
-        _, obstacle = session.node.shards.move_progress()
+        _, obstacle = shards.move_progress()
         moves.append(describe(table.outgoing.move, state, obstacle))
     for ended in reversed(table.ended):
         state = {"": b"success", CANCELLED: b"cancelled"}.get(ended.failure, b"failed")
@@ -151,22 +160,24 @@ def on_getslotmigrations(session: Session, _args: list[bytes]) -> Reply:
     return moves
 
 
-def _table_of(session: Session) -> SlotTable:
-    if (table := session.node.shards.map.own_table) is None:
+def _table_of(shards: Shards) -> SlotTable:
+    if (table := shards.map.own_table) is None:
         raise CommandError(NOT_SHARDED)
     return table
 
 
-def _shard_of(session: Session, name: bytes) -> int:
+def _shard_of(shards: Shards, session: Session, name: bytes) -> int:
     """Return the number of the shard that has a node with this name. Raises CommandError."""
-    return member_named(session, name)[0].number
+    return member_named(shards, session, name)[0].number
 
 
 _FLAGS: Final = "admin stale no_async_loading"
 
 MIGRATION_SPECS: tuple[CommandSpec, ...] = (
-    command("cluster|setslot", -4, on_setslot, _FLAGS),
-    command("cluster|migrateslots", -4, on_migrateslots, _FLAGS),
-    command("cluster|getslotmigrations", 2, on_getslotmigrations, _FLAGS, traits=["only_reads"]),
-    command("cluster|cancelslotmigrations", 2, on_cancelslotmigrations, _FLAGS),
+    command("cluster|setslot", -4, Needs(Shards, on_setslot), _FLAGS),
+    command("cluster|migrateslots", -4, Needs(Shards, on_migrateslots), _FLAGS),
+    command(
+        "cluster|getslotmigrations", 2, Needs(Shards, on_getslotmigrations), _FLAGS, traits=["only_reads"]
+    ),
+    command("cluster|cancelslotmigrations", 2, Needs(Shards, on_cancelslotmigrations), _FLAGS),
 )

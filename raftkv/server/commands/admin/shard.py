@@ -23,13 +23,14 @@ from typing import Final
 from msgspec import Struct, json
 
 from raftkv.server.clients.tasks import wait_for_callback
-from raftkv.server.command_table import integer_of
+from raftkv.server.command_table import Needs, integer_of
 from raftkv.server.commands.admin.membership import check_leader
 from raftkv.server.commands.data.scan import read_slot
 from raftkv.server.commands.specs import command
 from raftkv.server.keyspace.ownership import FIRST_SHARD, SlotRanges, union
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, CommandError, Error, Reply, unknown_outcome
 from raftkv.server.session.session import NodeView, Session
+from raftkv.server.shards.shards import Shards
 from raftkv.server.slots.handover import INIT_OF_REPLACEMENT, BeginRemoval, Cancel, Create, Start, Step
 from raftkv.server.slots.relocation import Relocation, read_relocation
 from raftkv.server.slots.repair import AskShared, AskSurvey, RepairStep, read_step
@@ -97,7 +98,7 @@ class InitState(Struct):
     relocation: Relocation | None
 
 
-def _init_state_of(node: NodeView) -> InitState:
+def _init_state_of(shards: Shards, node: NodeView) -> InitState:
     keyspace = node.keyspace
     hosts = (
         session.connection.address.rpartition(":")[0]
@@ -107,19 +108,18 @@ def _init_state_of(node: NodeView) -> InitState:
         and not (session.sentinel or session.is_subscribed)
     )
     return InitState(
-        shard=node.shards.number,
-        has_table=node.shards.map.own_table is not None,
-        replaces_first_shard=node.shards.replaces_first_shard,
+        shard=shards.number,
+        has_table=shards.map.own_table is not None,
+        replaces_first_shard=shards.replaces_first_shard,
         is_importing=keyspace.is_importing,
-        is_short_of_space=bool(node.engine.group.proposals.disk_pressure),
+        is_short_of_space=bool(shards.engine.group.proposals.disk_pressure),
         keys_by_db={db: count.keys for db, count in keyspace.counts_by_db().items()},
         clients_by_host=dict(Counter(hosts)),
         relocation=read_relocation(keyspace),
     )
 
 
-async def on_shard(session: Session, args: list[bytes]) -> Reply:
-    shards = session.node.shards
+async def on_shard(shards: Shards, session: Session, args: list[bytes]) -> Reply:
     table = shards.map.own_table
     word = args[2].lower()
     if word == b"init" and len(args) == 3:
@@ -129,22 +129,24 @@ async def on_shard(session: Session, args: list[bytes]) -> Reply:
             )
         if shards.replaces_first_shard:
             return INIT_OF_REPLACEMENT
-        return await submit_step(session, Create(shards.listed_as(FIRST_SHARD)))
+        return await submit_step(shards, session, Create(shards.listed_as(FIRST_SHARD)))
     if word == b"initstate" and len(args) == 3:
-        return json.encode(_init_state_of(session.node))
+        return json.encode(_init_state_of(shards, session.node))
     if word == b"move" and len(args) > 3:
-        return await submit_step(session, _read_move(args[3:]))
+        return await submit_step(shards, session, _read_move(args[3:]))
     if word == b"remove" and len(args) == 4:
-        return await submit_step(session, BeginRemoval(_read_number(args[3])))
+        return await submit_step(shards, session, BeginRemoval(_read_number(args[3])))
     if (word, len(args)) in ((b"survey", 3), (b"shared", 3), (b"repair", 4)):
-        return await _on_repair(session, word, args[-1]) if shards.number else NOT_SHARDED
+        return await _on_repair(shards, session, word, args[-1]) if shards.number else NOT_SHARDED
     if word != b"cancel" or len(args) != 3:
         return SYNTAX_ERROR
     check_leader(session)
     if table is None:
         return refusal_of_all(session.node.keyspace.ownership) or NOT_SHARDED
     return (
-        OK if table.outgoing is None else await submit_step(session, Cancel(table.outgoing.move, CANCELLED))
+        OK
+        if table.outgoing is None
+        else await submit_step(shards, session, Cancel(table.outgoing.move, CANCELLED))
     )
 
 
@@ -172,8 +174,7 @@ def read_ranges(words: list[bytes]) -> SlotRanges:
     return union(ranges)
 
 
-async def _on_repair(session: Session, word: bytes, text: bytes) -> Reply:
-    shards = session.node.shards
+async def _on_repair(shards: Shards, session: Session, word: bytes, text: bytes) -> Reply:
     step: RepairStep
     if word == b"survey":
         step = AskSurvey(tuple(number for number in shards.map.reports if not shards.failure_of(number)))
@@ -184,9 +185,9 @@ async def _on_repair(session: Session, word: bytes, text: bytes) -> Reply:
     return await _submit(session, partial(shards.submit_repair, step))
 
 
-async def submit_step(session: Session, step: Step) -> Reply:
+async def submit_step(shards: Shards, session: Session, step: Step) -> Reply:
     """Take a step through the log, and return its reply. Raises CommandError unless this node leads."""
-    return await _submit(session, partial(session.node.shards.submit, step))
+    return await _submit(session, partial(shards.submit, step))
 
 
 async def _submit(session: Session, submit: Callable[[Callable[[Reply], None]], None]) -> Reply:
@@ -197,18 +198,17 @@ async def _submit(session: Session, submit: Callable[[Callable[[Reply], None]], 
         return _LATE
 
 
-def on_shards(session: Session, _args: list[bytes]) -> Reply:
+def on_shards(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
     """Answer RAFT SHARDS. It is a command of its own, so that a user may read this and change nothing."""
     if session.node.is_damaged:
         return TABLE_DAMAGED
-    if session.node.shards.map.own_table is None:
+    if shards.map.own_table is None:
         return refusal_of_all(session.node.keyspace.ownership) or NOT_SHARDED
-    return json.encode(cluster_view(session.node, is_tls=session.connection.is_tls))
+    return json.encode(cluster_view(shards, session.node, is_tls=session.connection.is_tls))
 
 
-def cluster_view(node: NodeView, *, is_tls: bool) -> ClusterView:
+def cluster_view(shards: Shards, node: NodeView, *, is_tls: bool) -> ClusterView:
     """Return the view of a node that has a slot table. `is_tls` selects the ports for clients."""
-    shards = node.shards
     status = node.status()
     own_number = shards.map.own_number
     slots = shards.map.slots_by_owner()
@@ -237,7 +237,7 @@ def cluster_view(node: NodeView, *, is_tls: bool) -> ClusterView:
     removals = shards.removals()
     return ClusterView(
         own_number,
-        node.engine.group.is_serving,
+        shards.engine.group.is_serving,
         [state for state in states if state.number not in shards.map.shard_list.removed],
         *shards.move_progress(),
         leaving={
@@ -248,6 +248,13 @@ def cluster_view(node: NodeView, *, is_tls: bool) -> ClusterView:
 
 
 SHARD_SPECS: Final = (
-    command("raft|shard", -3, on_shard, "admin noscript stale no_multi", has_secrets=True),
-    command("raft|shards", 2, on_shards, "noscript loading stale", "dangerous", traits=["for_new_shards"]),
+    command("raft|shard", -3, Needs(Shards, on_shard), "admin noscript stale no_multi", has_secrets=True),
+    command(
+        "raft|shards",
+        2,
+        Needs(Shards, on_shards),
+        "noscript loading stale",
+        "dangerous",
+        traits=["for_new_shards"],
+    ),
 )

@@ -12,6 +12,7 @@ from raftkv.server.resp.replies import (
     printable_at_end,
 )
 from raftkv.server.session.session import Session
+from raftkv.server.shards.shards import Shards
 from raftkv.server.slots.map import NodeState, ShardReport, report_of
 from raftkv.server.slots.rules import TABLE_DAMAGED
 from raftkv.server.status import member_name
@@ -34,24 +35,24 @@ class KnownShard:
         return member_name(self.report.cluster_id, member.node.node_id).encode()
 
 
-def known_shards(session: Session) -> list[KnownShard]:
+def known_shards(shards: Shards, session: Session) -> list[KnownShard]:
     """Return all shards, by number. A cluster that is not sharded counts as one. Raises CommandError."""
     if session.node.is_damaged:
         raise CommandError(TABLE_DAMAGED)
     own = report_of(session.node.status())
     if session.node.keyspace.ownership is None:
         return [KnownShard(0, own, ALL_SLOTS)]
-    slot_map = session.node.shards.map
+    slot_map = shards.map
     slots = slot_map.slots_by_owner()
-    reports = session.node.shards.other_reports()
+    reports = shards.other_reports()
     if not slot_map.is_removed:
         reports[slot_map.own_number] = own
     return [KnownShard(number, reports[number], slots.get(number, ())) for number in sorted(reports)]
 
 
-def member_named(session: Session, name: bytes) -> tuple[KnownShard, NodeState]:
+def member_named(shards: Shards, session: Session, name: bytes) -> tuple[KnownShard, NodeState]:
     """Return the member with this name, and its shard. Raises CommandError if no member has it."""
-    for shard in known_shards(session):
+    for shard in known_shards(shards, session):
         for member in shard.report.members:
             if shard.name_of(member) == name.lower():
                 return shard, member

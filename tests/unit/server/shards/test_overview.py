@@ -18,7 +18,7 @@ SLOT = slot_of(b"t")
 
 
 def view_of(node: Node) -> ClusterView:
-    return cluster_view(node.server, is_tls=False)
+    return cluster_view(node.server.shards, node.server, is_tls=False)
 
 
 def test_each_series_has_the_label_once_a_cluster_is_a_shard() -> None:

@@ -396,7 +396,9 @@ def test_all_nodes_of_a_stopped_shard_tell_their_clients_and_work_again_after_th
         assert texts(node.ask("READONLY", "GET other")) == [b"OK", needs_repair(reason).text]
         assert b"cluster_state:fail" in node.ask("CLUSTER INFO")[0]
         assert node.server.unready_reason() == "waiting for raftkv shard repair"
-    overview = overview_in(shards, cluster_view(shards.leader(2).server, is_tls=False), {})
+    overview = overview_in(
+        shards, cluster_view(shards.leader(2).server.shards, shards.leader(2).server, is_tls=False), {}
+    )
     assert not overview.is_serving
     assert overview.problems == [f"shard 1 is down: it {reason}; run `raftkv shard repair`"]
 
