@@ -20,6 +20,7 @@ from msgspec import msgpack
 from raftkv.engine.group.batch import memory_of
 from raftkv.engine.group.group import Group
 from raftkv.engine.group.ticker import NEVER_NS
+from raftkv.engine.transport.handshake import Address
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.server.clients.errors import TOO_LARGE
 from raftkv.server.clients.other_shards import WritingTask
@@ -118,22 +119,11 @@ class SettingsSync:
             return self._reports.failure_of(FIRST_SHARD) or "it is not registered"
         if self._is_passing:
             return "earlier changes wait for it"
-        answer: Answer | None = None
-
-        def on_answer(received: Answer) -> None:
-            nonlocal answer
-            answer = received
-            self._is_passing = False  # here, because the task ends early if its client leaves
-
         name = task.session.user.name
         change = Change(
             self._map.own_number, first.cluster_id, task.session.context, name, self._row_of(name), command
         )
-        timeout_ms = self._node.settings.config.request_timeout_ms + _TRAVEL_MS
-        self._is_passing = True
-        self._links.ask("change", address, change, timeout_ms, on_answer)
-        await task.wait_for_outcome(lambda: answer is not None)
-
+        answer: Answer = await task.write_elsewhere(partial(self._send, address, change))
         if isinstance(answer, ChangeOutcome):
             return answer
         if isinstance(answer, RequestRefused):
@@ -141,6 +131,15 @@ class SettingsSync:
         reason = answer.reason if isinstance(answer, RequestFailed) else "its answer is invalid"
         text = f"the change was sent to shard 1, but its outcome is unknown: {reason}"
         return ChangeOutcome.of_error(unknown_outcome(text))
+
+    def _send(self, address: Address, change: Change, on_answer: OnAnswer) -> None:
+        def free_link(answer: Answer) -> None:
+            self._is_passing = False  # not in the task, which ends early if its client leaves
+            on_answer(answer)
+
+        timeout_ms = self._node.settings.config.request_timeout_ms + _TRAVEL_MS
+        self._is_passing = True
+        self._links.ask("change", address, change, timeout_ms, free_link)
 
     def _row_of(self, user_name: bytes) -> bytes | None:
         return self._executor.keyspace.rows.get(USERS_FIRST + user_name)
