@@ -6,5 +6,5 @@ the rows. `purge` deletes the rows of slots that have left. `rules` says which r
 
 `removal` decides when a shard may be removed. `proofs` stops an outdated or replaced shard, and `repair`
 lets a stopped or restored shard serve again. `relocation` prepares the renamed collections of a new shard 1
-for moves. `shared` has the users and cluster settings.
+for moves. `shared` has the users and cluster settings. `storage` connects all of this to the executor.
 """
