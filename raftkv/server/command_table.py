@@ -244,6 +244,8 @@ Handler = Callable[[Any, list[bytes]], HandlerResult]
 DeclaredHandler = Callable[[Any, list[bytes]], HandlerResult | Coroutine[Any, Any, Reply]]
 #: Gets the Keyspace, then the first arguments of many requests, then their second ones, and so on.
 BulkHandler = Callable[..., list[Reply] | None]
+#: Gets the Keyspace and a request.
+DeclaredFlags = Callable[[Any, list[bytes]], frozenset[str] | None]
 
 _Part = TypeVar("_Part")
 
@@ -297,7 +299,7 @@ Trait = Literal[
     "health_check",  # must fail on the standalone port while the node can't serve
     "lists_keys",  # shows keys although it is LOCAL, so a starting node guards it like "admin"
     "needs_master",  # names the master on a Sentinel port, so it waits for the end of an election
-    "declares_writes",  # runs a script that may declare that it does not write
+    "first_shard_only",  # an internal write of users or settings, which the other shards copy from shard 1
     "wraps",  # ONCE: its last arguments are a write; see `CommandSpec.wrapped`
     "only_reads",  # changes nothing, although it lacks "readonly": no log entry, and no line in the audit log
     "no_touch",  # a read that does not count as a use of its keys (redis LOOKUP_NOTOUCH)
@@ -358,6 +360,9 @@ class CommandSpec:
     wrapped: CommandSpec | None = None
     #: Runs instead if a script calls the command.
     script_form: CommandSpec | None = None
+    #: Only for EVAL, EVALSHA and FCALL: returns the flags that a request's script declares, such as
+    #: "no-writes". It returns None for a missing script, and for one without a shebang.
+    declared_flags: DeclaredFlags | None = None
     #: True if the arguments may hold a password. The slow log hides them (redis redactClientCommandArgument).
     has_secrets: bool = False
     #: Without the "@".

@@ -151,7 +151,7 @@ class RunningNode:
         settings.watchers.append(lambda _config: self._update_watchdog(server))
         self._output.set_shard(server.shards.number)
         server.shards.add_listener(lambda: self._output.set_shard(server.shards.number))
-        server.executor.scripts.engine.on_begin = self._watchdog.on_script
+        server.scripts.engine.on_begin = self._watchdog.on_script
         launcher.start(
             server.engine,
             on_tick=lambda: self._on_tick(server),

@@ -51,8 +51,9 @@ from raftkv.server.config.secrets import ServerSecrets
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.executor.callbacks import ServerCallbacks
 from raftkv.server.executor.executor import Executor
+from raftkv.server.executor.interfaces import NodeHooks
 from raftkv.server.executor.prefetch import Prefetcher
-from raftkv.server.executor.scripts import NodeHooks
+from raftkv.server.executor.scripts import Scripts
 from raftkv.server.export.exports import Exports
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.keyspace import Keyspace
@@ -149,6 +150,7 @@ class Server:
         store = resources.disks.kv_store
         loader = self.loader = Loader(store, settings, resources.loop, clock.now_ns)
         stored_shard = StoredShard(settings, resources.identity.cluster_id or b"")
+        self.scripts = Scripts(settings, hooks)
         executor = self.executor = Executor(
             store,
             table,
@@ -156,6 +158,7 @@ class Server:
             random=random,
             timer_ns=clock.now_ns,
             hooks=hooks,
+            scripting=self.scripts,
             reader=loader,
             shard_storage=stored_shard,
             internal_writes=shard_writes(settings),

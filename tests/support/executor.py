@@ -15,6 +15,7 @@ from raftkv.server.command_table import CommandTable, Sliced
 from raftkv.server.config.runtime import ServerSettings
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.executor.executor import Executor
+from raftkv.server.executor.scripts import Scripts
 from raftkv.server.executor.transactions import Call, Transaction
 from raftkv.server.keyspace.functions import library_fault
 from raftkv.server.keyspace.layout import (
@@ -59,7 +60,12 @@ class Replica:
         #: What the machine's timer shows.
         self.now_ns = 0
         self.executor = Executor(
-            self.store, self.commands, self.settings, random=Random(0), timer_ns=lambda: self.now_ns
+            self.store,
+            self.commands,
+            self.settings,
+            random=Random(0),
+            timer_ns=lambda: self.now_ns,
+            scripting=Scripts(self.settings),
         )
         #: The entries that it has made and not applied, and the last one that it has made, encoded.
         self.proposed: list[tuple[EntryId, Payload]] = []

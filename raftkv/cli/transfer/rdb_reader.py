@@ -30,7 +30,7 @@ from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.cache import RecordCache
 from raftkv.server.keyspace.databases import DATABASE_COUNT
 from raftkv.server.keyspace.errors import StringTooLong
-from raftkv.server.keyspace.keyspace import Keyspace, Lookups
+from raftkv.server.keyspace.keyspace import CallRules, Keyspace, Lookups
 from raftkv.server.resp.replies import CommandError, quoted
 from raftkv.server.types.rdb import (
     COLLECTION_KINDS,
@@ -539,7 +539,7 @@ def _refusal_of(restore: Command, limits: Limits) -> str:
         rows, RecordCache(COMMAND_BYTES), index=1, lookups=Lookups(), random=Random(0), timer_ns=int
     )
     keyspace.is_writing = True
-    keyspace.string_bytes_max = limits.string_bytes_max
+    keyspace.enter(CallRules(string_bytes_max=limits.string_bytes_max))
     try:
         on_restore(keyspace, restore)
     except CommandError as refused:

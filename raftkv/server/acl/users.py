@@ -201,6 +201,12 @@ def _replace(keyspace: Keyspace, name: bytes, new: User | None) -> bool:
 
 
 USER_WRITES: Final = tuple(
-    CommandSpec(name=name, arity=-2, flags=frozenset({"write"}), handler=handler)
+    CommandSpec(
+        name=name,
+        arity=-2,
+        flags=frozenset({"write"}),
+        traits=frozenset({"first_shard_only"}),
+        handler=handler,
+    )
     for name, handler in ((SET_USER, _on_set), (DELETE_USERS, _on_delete))
 )

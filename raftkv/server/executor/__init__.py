@@ -1,8 +1,9 @@
 """The server's state machine: runs commands at the leader, and stores the rows of entries on every node.
 
 Start with `Executor` in `executor`. A write goes from there to `runner`, which enforces the limits, and to
-`calls`, which calls its handler. `transactions` and `scripts` run several commands as one, `notifications`
-derives keyspace events, and `answers` encodes the replies that the log carries to other nodes.
+`calls`, which calls its handler. `transactions` runs several commands as one, and `answers` encodes the
+replies that the log carries to other nodes. `interfaces` has the context of the running request, and the
+protocols through which the executor runs scripts.
 `cluster_settings` stores what CONFIG SET changes for all nodes. `eviction` keeps the data within `maxmemory`,
 and `used_keys` tells it what the other nodes read.
 

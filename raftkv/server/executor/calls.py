@@ -8,9 +8,9 @@ from typing import Any, Final
 from raftkv.engine.storage.overlay import LimitExceeded
 from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.server.command_table import READ, CommandSpec, Sliced, keys_of
+from raftkv.server.executor.interfaces import ScriptAborted
 from raftkv.server.keyspace.errors import ReadsDueKey, StringTooLong, WrongType
 from raftkv.server.keyspace.keyspace import Keyspace, finish
-from raftkv.server.lua.interpreter import ScriptAborted
 from raftkv.server.resp.replies import STRING_TOO_LONG, WRONG_TYPE, CommandError, Error, Reply
 
 log = logging.getLogger(__name__)

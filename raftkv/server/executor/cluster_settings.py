@@ -8,19 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from functools import partial
-from typing import Final
 
-from raftkv.server.acl.users import DELETE_USERS, SET_USER, set_default_password
+from raftkv.server.acl.users import set_default_password
 from raftkv.server.command_table import CommandSpec, decode_text
 from raftkv.server.commands.admin.config import RESET_SETTINGS, STORE_SETTINGS, error_for
 from raftkv.server.config.runtime import ServerSettings, SettingRefused, is_storable
-from raftkv.server.keyspace.events import Events
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.layout import CONFIG_VERSION_ROW, SETTINGS_END, SETTINGS_FIRST
 from raftkv.server.resp.replies import OK, Error, Reply, printable
-
-#: The writes that change users or settings. In a sharded cluster, only shard 1 runs them.
-SHARED_CHANGES: Final = frozenset({SET_USER, DELETE_USERS, STORE_SETTINGS, RESET_SETTINGS})
 
 
 def load_settings(settings: ServerSettings, stored: Keyspace, row_keys: Iterable[bytes] = ()) -> None:
@@ -32,15 +27,20 @@ def load_settings(settings: ServerSettings, stored: Keyspace, row_keys: Iterable
 def load_events(settings: ServerSettings, newest: Keyspace) -> None:
     """Make the newest state follow `notify-keyspace-events`."""
     flags = settings.config_with(_read_all(newest)).notify_keyspace_events.encode()
-    is_on = b"K" in flags or b"E" in flags
-    newest.events = Events(newest.rows, flags, newest.history.events) if is_on else None
+    newest.set_event_flags(flags)
 
 
 def setting_writes(settings: ServerSettings) -> list[CommandSpec]:
     """Return the commands of CONFIG SET and RAFT CONFIG RESET. They are in no transaction."""
     handlers = {STORE_SETTINGS: _on_store, RESET_SETTINGS: _on_reset}
     return [
-        CommandSpec(name=name, arity=-2, flags=frozenset({"write"}), handler=partial(handler, settings))
+        CommandSpec(
+            name=name,
+            arity=-2,
+            flags=frozenset({"write"}),
+            traits=frozenset({"first_shard_only"}),
+            handler=partial(handler, settings),
+        )
         for name, handler in handlers.items()
     ]
 

@@ -16,11 +16,9 @@ from itertools import chain
 from typing import Final
 
 from raftkv.engine.group.batch import FULL_ENTRY_BYTES
-from raftkv.server.command_table import CommandSpec
 from raftkv.server.config.runtime import ServerSettings
-from raftkv.server.executor.scripts import declared_flags
 from raftkv.server.keyspace import layout
-from raftkv.server.keyspace.keyspace import NO_DEADLINE, Keyspace
+from raftkv.server.keyspace.keyspace import UNLIMITED, Keyspace
 from raftkv.server.keyspace.layout import ABSENT, ONCE_MARK, STRING, VALUE_OFFSET
 
 NO_LIMIT: Final = sys.maxsize
@@ -40,14 +38,6 @@ _SPARSE_RATIO: Final = 8
 
 #: Keys with a lower rank are evicted first.
 _Rank = tuple[int, ...]
-
-
-def is_denied_oom(spec: CommandSpec, args: list[bytes], keyspace: Keyspace) -> bool:
-    """True if a request is refused as a whole while the data exceeds `maxmemory` (redis getCommandFlags)."""
-    if "declares_writes" not in spec.traits:
-        return spec.adds_data
-    flags = declared_flags(spec, args, keyspace)
-    return flags is not None and flags.isdisjoint(("allow-oom", "no-writes"))
 
 
 class Eviction:
@@ -140,8 +130,8 @@ class Eviction:
         keyspace = self._keyspace
         rows = keyspace.rows
         db = keyspace.db
-        deadline_ns = keyspace.deadline_ns
-        keyspace.deadline_ns = NO_DEADLINE
+        rules = keyspace.rules
+        keyspace.enter(UNLIMITED)
         keyspace.is_writing = True
         rows.size_bytes_max = sys.maxsize
         full_bytes = rows.size_bytes + FULL_ENTRY_BYTES
@@ -158,7 +148,7 @@ class Eviction:
             else:
                 tries_count -= _SCANNED_COUNT_MAX // _SAMPLES
         keyspace.db = db
-        keyspace.deadline_ns = deadline_ns
+        keyspace.enter(rules)
 
     def _maybe_evict(self, row_key: bytes, sampled_rank: _Rank) -> None:
         """Evict a candidate, unless it was used or changed since it was sampled."""

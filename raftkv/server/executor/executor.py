@@ -53,14 +53,14 @@ from raftkv.server.executor.answers import pack_replies, unpack_replies
 from raftkv.server.executor.calls import error_of
 from raftkv.server.executor.cluster_settings import load_events, load_settings, setting_writes
 from raftkv.server.executor.eviction import Eviction
+from raftkv.server.executor.interfaces import NO_HOOKS, NO_SCRIPTING, NodeHooks, Scripting
 from raftkv.server.executor.runner import Runner, error_at_limit
-from raftkv.server.executor.scripts import NO_HOOKS, NeedsEntry, NodeHooks, Scripts
 from raftkv.server.executor.transactions import EXEC, Transaction
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.cache import RecordCache
 from raftkv.server.keyspace.errors import ReadsDueKey, WrongType
 from raftkv.server.keyspace.events import messages_of
-from raftkv.server.keyspace.keyspace import NO_DEADLINE, UNSHARDED, Keyspace, Lookups, ShardStorage
+from raftkv.server.keyspace.keyspace import UNLIMITED, UNSHARDED, Keyspace, Lookups, ShardStorage
 from raftkv.server.keyspace.ownership import SlotRanges, decode_ranges, minus, union
 from raftkv.server.keyspace.watch import KeyListeners, MovedSlots
 from raftkv.server.resp.replies import CommandError, Error, Reply
@@ -92,6 +92,7 @@ class Executor:
         random: Random,
         timer_ns: Callable[[], int] = int,
         hooks: NodeHooks = NO_HOOKS,
+        scripting: Scripting = NO_SCRIPTING,
         reader: RowReader | None = None,
         shard_storage: ShardStorage = UNSHARDED,
         internal_writes: Iterable[CommandSpec] = (),
@@ -113,7 +114,7 @@ class Executor:
         )
         self.users = Users()
         self.counts = CallCounts()
-        self.scripts = Scripts(settings, self.users, self.counts, hooks)
+        self._scripting = scripting
         self.listeners = KeyListeners(settings.config.watched_bytes_max)
         self.lookups = Lookups()
         #: Number of changed keys since this node started. A key counts once per write to the store.
@@ -234,7 +235,15 @@ class Executor:
         keyspace.advance(index, time_ms)
         keyspace.history.begin_entry()
         self._eviction.refresh()
-        self._runner = Runner(keyspace, self.commands, self.scripts, self._settings.config, may_add=may_add)
+        self._runner = Runner(
+            keyspace,
+            self.commands,
+            self._scripting,
+            self.users,
+            self.counts,
+            self._settings.config,
+            may_add=may_add,
+        )
 
     @property
     def is_entry_full(self) -> bool:
@@ -246,7 +255,7 @@ class Executor:
         if answer.origin is not None:
             replies = pack_replies(replies, split_context(sub_batch.context)[2])
         answer.replies += replies
-        answer.side_effects += self._runner.scripts.take_publications()
+        answer.side_effects += self._runner.publications
 
     def has_due(self, time_ms: int) -> bool:
         keyspace = self._open_newest()
@@ -261,7 +270,7 @@ class Executor:
         """Remove up to `count_max` expired keys, and about as many expired fields and unused rows."""
         keyspace = self._open_newest()
         keyspace.is_writing = True
-        keyspace.deadline_ns = NO_DEADLINE
+        keyspace.enter(UNLIMITED)
         if keyspace.events:
             keyspace.events.begin_command()
         for db, keys in keyspace.due_keys(keyspace.now_ms, count_max).items():
@@ -277,7 +286,7 @@ class Executor:
 
     def end_entry(self, entry_id: EntryId, *, has_backlog: bool = False) -> tuple[Changes, int]:
         if not has_backlog:
-            self.scripts.timed_out.clear()
+            self._scripting.on_queue_empty()
         keyspace = self._open_newest()
         keyspace.save_sizes()
         history = keyspace.history
@@ -479,7 +488,7 @@ class Executor:
         except Exception as failure:  # noqa: BLE001 - `error_of` raises what must not be answered
             return error_of(failure, [])
         finally:
-            keyspace.deadline_ns = NO_DEADLINE
+            keyspace.enter(UNLIMITED)
             keyspace.rows.size_bytes = 0
             keyspace.rows.size_bytes_max = sys.maxsize
 
@@ -489,18 +498,19 @@ class Executor:
 
     def read_script(self, session: Session, spec: CommandSpec, args: list[bytes]) -> Reply:
         """Within `read_with`, run a command such as EVAL_RO. Return [reply], or None if it needs an entry."""
-        scripts = self._make_reader().scripts
-        scripts.user = session.user
-        is_sharded = self.keyspace.ownership is not None
-        scripts.is_standalone = session.uses_standalone_rules if is_sharded else session.is_standalone
-        try:
-            return [scripts.read(spec, args)]
-        except NeedsEntry:
-            return None
+        return self._make_reader().read_script(session, spec, args)
 
     def _make_reader(self) -> Runner:
         self.keyspace.rows.size_bytes_max = self._settings.config.command_bytes_max  # until `read_with` ends
-        return Runner(self.keyspace, self.commands, self.scripts, self._settings.config, may_add=True)
+        return Runner(
+            self.keyspace,
+            self.commands,
+            self._scripting,
+            self.users,
+            self.counts,
+            self._settings.config,
+            may_add=True,
+        )
 
     def digest(self) -> Sliced:
         """Return a read of [hex digest of all stored rows, their index]."""

@@ -30,7 +30,7 @@ from raftkv.server.executor.transactions import EXEC, decode_transaction
 from raftkv.server.executor.waiting_read import WaitingRead
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.cache import RecordCache
-from raftkv.server.keyspace.keyspace import Keyspace, Lookups
+from raftkv.server.keyspace.keyspace import CallRules, Keyspace, Lookups
 from raftkv.server.keyspace.pages import has_pages
 from raftkv.server.session.session import split_context
 
@@ -173,7 +173,8 @@ class Prefetcher:
             scratch = self._open_scratch()
             self._rows.accepts_cached = spec.route is READ
             scratch.db = db
-            scratch.deadline_ns = self._now_ns() + _REHEARSAL_NS
+            deadline_ns = self._now_ns() + _REHEARSAL_NS
+            scratch.enter(CallRules(deadline_ns, string_bytes_max=_REHEARSAL_BYTES_MAX))
             savepoint = scratch.begin_outermost()
             try:
                 run_call(scratch, spec, args)
@@ -202,5 +203,4 @@ class Prefetcher:
             )
             self._scratch.advance(stored.index, stored.now_ms)
             self._scratch.rows.size_bytes_max = _REHEARSAL_BYTES_MAX
-            self._scratch.string_bytes_max = _REHEARSAL_BYTES_MAX
         return self._scratch

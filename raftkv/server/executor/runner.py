@@ -13,23 +13,27 @@ from typing import Any, Final
 from raftkv.engine.group.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS, SubBatch, memory_of
 from raftkv.engine.storage.overlay import LimitExceeded, TooLarge
 from raftkv.engine.storage.row_store import RowStoreFailure
-from raftkv.server.acl.users import RIGHTS_CHANGED
+from raftkv.server.acl.permissions import DEFAULT_USER, User
+from raftkv.server.acl.users import RIGHTS_CHANGED, Users
 from raftkv.server.command_table import SCRIPT, WRITE, CommandSpec, CommandTable
-from raftkv.server.commands.admin.imports import IMPORTING, is_refused_in_import
 from raftkv.server.commands.data.once import Once
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.executor.answers import UNCOUNTED
 from raftkv.server.executor.calls import run_call
-from raftkv.server.executor.cluster_settings import SHARED_CHANGES
-from raftkv.server.executor.eviction import NO_LIMIT, Eviction, is_denied_oom
-from raftkv.server.executor.scripts import Publication, ScriptRunner, Scripts
+from raftkv.server.executor.eviction import NO_LIMIT, Eviction
+from raftkv.server.executor.interfaces import (
+    NO_CLIENT,
+    CallContext,
+    Publication,
+    RunsScripts,
+    ScriptEnvironment,
+    Scripting,
+)
 from raftkv.server.executor.transactions import EXEC, Transaction, decode_transaction
 from raftkv.server.keyspace.errors import StringTooLong, WrongType
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.layout import SCRIPTS_FIRST
-from raftkv.server.keyspace.ownership import Ownership
 from raftkv.server.resp.replies import (
-    NO_SPACE,
     OK,
     OUT_OF_MEMORY,
     RESP2,
@@ -38,10 +42,10 @@ from raftkv.server.resp.replies import (
     Error,
     Reply,
     held_bytes_of,
-    try_again,
 )
-from raftkv.server.session.session import split_context
-from raftkv.server.slots.rules import NO_TABLE, ONLY_FIRST_SHARD, shard_refusal
+from raftkv.server.session.session import Session, split_context
+from raftkv.server.slots.rules import ONLY_FIRST_SHARD, Checks, first_refusal
+from raftkv.server.stats import CallCounts
 
 log = logging.getLogger(__name__)
 
@@ -54,7 +58,6 @@ TOO_SLOW: Final = Error(
     " do the work in parts, with fewer keys or elements each"
 )
 _EXEC_OUT_OF_MEMORY: Final = Error(f"EXECABORT Transaction discarded because of: {OUT_OF_MEMORY.text}")
-_NOT_FIRST_SHARD: Final = try_again("only shard 1 changes users and cluster settings, nothing was done")
 
 
 class Runner:
@@ -64,7 +67,9 @@ class Runner:
         self,
         keyspace: Keyspace,
         commands: CommandTable,
-        scripts: Scripts,
+        scripting: Scripting,
+        users: Users,
+        counts: CallCounts,
         config: ServerConfig,
         *,
         may_add: bool,
@@ -72,17 +77,22 @@ class Runner:
         """Without `may_add`, commands that add data are refused for lack of disk space."""
         self._keyspace = keyspace
         self._commands = commands
-        self._users = scripts.users
+        self._scripting = scripting
+        self._users = users
+        self._counts = counts
+        self._checks = Checks(keyspace, may_add)
         self._bytes_max = int(config.command_bytes_max)
-        self._may_add = may_add
-        #: The version of RESP of the client whose commands are running.
-        self._protocol = RESP2
-        self.scripts = ScriptRunner(scripts, commands, keyspace, may_add=may_add)
+        self._string_bytes_max = config.bulk_bytes_max
         now_ns = keyspace.timer_ns()
         self._full_ns = now_ns + FULL_ENTRY_NS
-        keyspace.deadline_ns = now_ns + config.work_ms_max * 1_000_000
-        keyspace.check_script_time = scripts.engine.check_time
-        keyspace.string_bytes_max = config.bulk_bytes_max
+        self._deadline_ns = now_ns + config.work_ms_max * 1_000_000
+        self._context = NO_CLIENT
+        #: True if the data exceeded `maxmemory` when the running request began.
+        self._is_out_of_memory = False
+        #: None until a script runs. Most entries have none.
+        self._scripts: RunsScripts | None = None
+        #: The messages that the last call of `run` has published.
+        self.publications: list[Publication] = []
 
     @property
     def is_full(self) -> bool:
@@ -94,16 +104,17 @@ class Runner:
         """Run the first commands until the entry is full, at least one. Return the replies."""
         keyspace = self._keyspace
         commands = sub_batch.commands
+        publications = self.publications
+        publications.clear()
         ownership = keyspace.ownership
-        db, is_standalone, self._protocol, acl_version = split_context(
+        db, is_standalone, protocol, acl_version = split_context(
             sub_batch.context, is_sharded=ownership is not None
         )
         if (user := self._users.find(keyspace, acl_version)) is None:
             return [RIGHTS_CHANGED] * len(commands)
         if ownership and is_standalone and ownership.has_table and not ownership.is_first_shard:
             return [ONLY_FIRST_SHARD] * len(commands)  # the client's node had no table yet
-        self.scripts.user = user
-        self.scripts.is_standalone = keyspace.is_standalone = is_standalone
+        self._enter(user, is_standalone, protocol)
         if keyspace.db != db:
             keyspace.db = db
         sizes = keyspace.sizes
@@ -118,9 +129,9 @@ class Runner:
         rows = keyspace.rows
         known = self._commands.known
         timer_ns = keyspace.timer_ns
-        scripts = self.scripts
+        published_count = 0
         for args in commands:
-            scripts.is_out_of_memory = sizes.total_bytes > limit_bytes and not eviction.make_room()
+            self._is_out_of_memory = sizes.total_bytes > limit_bytes and not eviction.make_room()
             savepoint = keyspace.begin_outermost()
             size_bytes = rows.size_bytes
             rows.size_bytes_max = size_bytes + self._bytes_max
@@ -137,11 +148,13 @@ class Runner:
             except LimitExceeded as exceeded:
                 keyspace.rollback(savepoint)
                 rows.size_bytes = size_bytes
-                scripts.forget()
+                del publications[published_count:]
+                self._scripts = None
+                self._checks.refresh()
                 reply = error_at_limit(exceeded)
             replies.append(reply)
-            if scripts.publications:
-                scripts.confirm_publications()
+            if publications:
+                published_count = len(publications)
             if keyspace.db != db:
                 keyspace.db = db
             if rows.size_bytes >= FULL_ENTRY_BYTES or timer_ns() > self._full_ns:
@@ -153,47 +166,65 @@ class Runner:
 
     def read_transaction(self, transaction: Transaction) -> Reply:
         """Run a transaction of READ commands. Raises ReadsDueKey, LimitExceeded."""
-        self.scripts.is_standalone = False  # only shards ask, and `Executor.read_refusal` has checked that
+        # It has no script that needs the user, and `Executor.read_refusal` has applied the standalone rules.
+        self._enter(DEFAULT_USER, is_standalone=False, protocol=RESP2)
         return self._run_transaction(transaction)
+
+    def read_script(self, session: Session, spec: CommandSpec, args: list[bytes]) -> list[Reply] | None:
+        """Run a command such as EVAL_RO. Return [reply], or None if it needs a log entry.
+
+        Raises ReadsDueKey, LimitExceeded.
+        """
+        is_sharded = self._keyspace.ownership is not None
+        is_standalone = session.uses_standalone_rules if is_sharded else session.is_standalone
+        self._enter(session.user, is_standalone, session.protocol)
+        return self._make_script_runner().read(spec, args, self._context)
+
+    def _enter(self, user: User, is_standalone: bool, protocol: int) -> None:
+        """Run the following commands for this client."""
+        self._context = CallContext(
+            self._deadline_ns,
+            self._string_bytes_max,
+            self._scripting.check_time,
+            is_standalone,
+            user,
+            protocol,
+        )
+        self._keyspace.enter(self._context)
+
+    def _make_script_runner(self) -> RunsScripts:
+        environment = ScriptEnvironment(
+            self._keyspace, self._commands, self._checks, self._users, self._counts, self.publications
+        )
+        return self._scripting.make_runner(environment)
 
     def _run_call(self, spec: CommandSpec, args: list[bytes]) -> Reply:
         """Run a command or script in the selected database, and count the memory of its reply."""
         keyspace = self._keyspace
-        if keyspace.ownership is not None and (
-            refusal := self._shard_refusal(keyspace.ownership, spec, args, keyspace.db)
-        ):
-            return refusal
-        if not self._may_add and spec.adds_data:
-            return NO_SPACE
-        if keyspace.is_importing and is_refused_in_import(spec):
-            return IMPORTING
+        if self._checks.are_needed or self._is_out_of_memory:
+            refusal = self._checks.refusal(spec, args, keyspace.db, is_out_of_memory=self._is_out_of_memory)
+            if refusal is not None:
+                return refusal
         if spec.wrapped is not None:
             return self._run_once(spec, args)
-        if self.scripts.is_out_of_memory and is_denied_oom(spec, args, keyspace):
-            return OUT_OF_MEMORY
         if spec.route is WRITE:  # first, because it is the usual case
             reply = run_call(keyspace, spec, args)
         elif spec.route is SCRIPT:
-            reply = self.scripts.run(spec, args)
+            if self._scripts is None:
+                self._scripts = self._make_script_runner()
+            reply = self._scripts.run(spec, args, self._context, is_out_of_memory=self._is_out_of_memory)
         elif "publishes" in spec.traits:  # see `Router.queue_message`
             keyspace.rows.hold(memory_of(args))
-            publication = Publication(args[1], args[2], spec.name == b"spublish", self.scripts.is_standalone)
-            self.scripts.publications.append(publication)
+            publication = Publication(args[1], args[2], spec.name == b"spublish", self._context.is_standalone)
+            self.publications.append(publication)
             reply = UNCOUNTED
         else:
             reply = run_call(keyspace, spec, args)
+        if not spec.keys.first:  # a command on keys can't begin an import, or store a slot table
+            self._checks.refresh()
         if reply is not OK and type(reply) is not int:
             keyspace.rows.hold(held_bytes_of(reply))
         return reply
-
-    def _shard_refusal(
-        self, ownership: Ownership, spec: CommandSpec, args: list[bytes], db: int
-    ) -> Error | None:
-        if spec.name in SHARED_CHANGES and not ownership.has_table:
-            return NO_TABLE
-        if spec.name in SHARED_CHANGES and not ownership.is_first_shard:
-            return _NOT_FIRST_SHARD  # the client's node had no table yet
-        return shard_refusal(ownership, spec, args, db=db, is_standalone=self.scripts.is_standalone)
 
     def _run_once(self, spec: CommandSpec, args: list[bytes]) -> Reply:
         """Run ONCE, whose handler may call back to run the wrapped command."""
@@ -201,7 +232,7 @@ class Runner:
         db = keyspace.db
 
         def run(wrapped: CommandSpec, command: list[bytes]) -> tuple[Reply, bool]:
-            published_count = len(self.scripts.publications)
+            published_count = len(self.publications)
             savepoint = keyspace.begin()
             try:
                 reply = self._run_call(wrapped, command)
@@ -210,12 +241,12 @@ class Runner:
                 keyspace.end(savepoint)
             keyspace.db = db  # a script may have selected another one
             keyspace.is_writing = True
-            return reply, has_written or len(self.scripts.publications) > published_count
+            return reply, has_written or len(self.publications) > published_count
 
         assert spec.wrapped is not None
         keyspace.is_writing = True
         try:
-            reply: Any = spec.handler(Once(keyspace, spec.wrapped, self._protocol, run), args)
+            reply: Any = spec.handler(Once(keyspace, spec.wrapped, self._context.protocol, run), args)
         except CommandError as refused:
             return refused.reply
         if type(reply) is Encoded:
@@ -226,19 +257,8 @@ class Runner:
         """Raises CommandError, before anything has run, if this release lacks one of the commands."""
         keyspace = self._keyspace
         specs = [self._commands.resolve(call.args) for call in transaction.calls]
-        if keyspace.ownership is not None:
-            for spec, call in zip(specs, transaction.calls, strict=True):
-                if error := self._shard_refusal(keyspace.ownership, spec, call.args, call.db):
-                    return error
-        if not self._may_add and any(spec.adds_data for spec in specs):
-            return NO_SPACE
-        if keyspace.is_importing and any(map(is_refused_in_import, specs)):
-            return IMPORTING
-        if self.scripts.is_out_of_memory and any(
-            is_denied_oom(spec, call.args, keyspace)
-            for spec, call in zip(specs, transaction.calls, strict=True)
-        ):
-            return _EXEC_OUT_OF_MEMORY if transaction.is_array else OUT_OF_MEMORY
+        if (error := self._transaction_refusal(transaction, specs)) is not None:
+            return error
         if (refusal := transaction.refusal(keyspace)) is not None:
             return refusal
         replies = []
@@ -249,6 +269,16 @@ class Runner:
             keyspace.check_time()
         return replies if transaction.is_array else replies[0]
 
+    def _transaction_refusal(self, transaction: Transaction, specs: list[CommandSpec]) -> Error | None:
+        """Check all commands of a transaction before the first one runs. Return the error, or None."""
+        if not (self._checks.are_needed or self._is_out_of_memory):
+            return None
+        error = first_refusal(
+            self._checks.refusal(spec, call.args, call.db, is_out_of_memory=self._is_out_of_memory)
+            for spec, call in zip(specs, transaction.calls, strict=True)
+        )
+        return _EXEC_OUT_OF_MEMORY if error is OUT_OF_MEMORY and transaction.is_array else error
+
     def _run_in_bulk(self, commands: list[list[bytes]]) -> list[Reply]:
         """Run the first of many calls of one command with its bulk handler. [] if that is not possible."""
         keyspace = self._keyspace
@@ -257,7 +287,7 @@ class Runner:
         if spec is None or spec.bulk_handler is None or spec.route is not WRITE or first[0] != commands[1][0]:
             return []
         has_plain_args = 0 <= len(first) - spec.args_min <= spec.bulk_extra_args
-        if keyspace.events or keyspace.is_importing or not self._may_add or not has_plain_args:
+        if keyspace.events or not has_plain_args:
             return []
         try:
             names, *columns = zip(*commands, strict=True)
@@ -265,10 +295,7 @@ class Runner:
             return []
         if names.count(first[0]) != len(names):
             return []
-        ownership = keyspace.ownership
-        if ownership and keyspace.db != 0 and ownership.is_serving:
-            ownership = None
-        if ownership is not None and (self.scripts.is_standalone or not ownership.has_keys(columns[0])):
+        if self._checks.are_needed and not self._checks.allows_bulk(columns[0]):
             return []
         rows = keyspace.rows
         size_bytes = keyspace.rows.size_bytes

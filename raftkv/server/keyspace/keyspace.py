@@ -20,6 +20,8 @@ from dataclasses import dataclass
 from random import Random
 from typing import Final, Protocol, TypeVar
 
+from msgspec import Struct
+
 from raftkv.engine.storage.overlay import Undo, WriteBatch
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.cache import SHARD_MASK, Record, RecordCache
@@ -56,8 +58,6 @@ _WORK_AT_ONCE_MAX: Final = 8 << 20
 
 #: Argument of `set_string` that keeps the key's expiry.
 KEEP_EXPIRY: Final = -1
-#: A `deadline_ns` that never passes.
-NO_DEADLINE: Final = sys.maxsize
 
 #: What `Keyspace.begin` returns: the undo of the outer write. Then the number of events, and the fields of
 #: `DataSizes`, before the inner one.
@@ -72,6 +72,26 @@ class Lookups:
 
     count: int = 0
     missed_count: int = 0
+
+
+class CallRules(Struct, frozen=True):
+    """The rules that a keyspace applies to the running commands.
+
+    For a client's request they are a part of the executor's `CallContext`.
+    """
+
+    #: By `Keyspace.timer_ns`. After this time, reading a row raises TooSlow.
+    deadline_ns: int = sys.maxsize
+    #: Longest string that a command may build from others.
+    string_bytes_max: int = sys.maxsize
+    #: Raises ScriptAborted if a script is running, and has used up its time.
+    check_script_time: Callable[[], None] = lambda: None
+    #: The client's `Session.is_standalone`. In a shard, its `Session.uses_standalone_rules`.
+    is_standalone: bool = False
+
+
+#: The rules for plain reads, and for the node's own work such as expiry and eviction.
+UNLIMITED: Final = CallRules()
 
 
 class History:
@@ -152,6 +172,10 @@ UNSHARDED: Final[ShardStorage] = _Unsharded()
 class Keyspace:
     """All databases of one group. Most methods are about the selected database, `db`.
 
+    The caller describes the running request with `enter`. Five fields change with each command or element,
+    where a method call would cost too much. So callers assign them directly: `db`, `work`, `is_writing`,
+    `clock_ms` and `page_view`. Only the keyspace assigns its other fields.
+
     Invariant: every cached record equals its row in the newest state.
     """
 
@@ -168,16 +192,13 @@ class Keyspace:
         "_shards",
         "_version_offset",
         "cache",
-        "check_script_time",
         "clock_ms",
         "database_map",
         "db_cache",
-        "deadline_ns",
         "events",
         "history",
         "index",
         "is_importing",
-        "is_standalone",
         "is_writing",
         "lazy_free",
         "lookups",
@@ -189,9 +210,9 @@ class Keyspace:
         "random",
         "reply_bytes_max",
         "rows",
+        "rules",
         "shard_storage",
         "sizes",
-        "string_bytes_max",
         "timer_ns",
         "version",
         "work",
@@ -228,14 +249,7 @@ class Keyspace:
         self.reload_import()
         #: True while a WRITE command runs. Rows may change only then.
         self.is_writing = False
-        #: `Session.uses_standalone_rules` of the client whose write runs. The executor sets it.
-        self.is_standalone = False
-        #: By `timer_ns`. After this time, reading a row raises TooSlow.
-        self.deadline_ns = NO_DEADLINE
-        #: Raises if a script is running, and has used up its time.
-        self.check_script_time: Callable[[], None] = lambda: None
-        #: Longest string that a command may build from others.
-        self.string_bytes_max = sys.maxsize
+        self.rules = UNLIMITED
         #: Most bytes that a read may collect.
         self.reply_bytes_max = reply_bytes_max
         #: Bytes read so far, and `ROW_WORK` for each row. It decides only when a long read pauses.
@@ -249,8 +263,17 @@ class Keyspace:
         self.page_view: Callable[[bytes], bytes | None] | None = None
         self.opened = OpenCollections()
         self.history = History(self.version)
-        #: None while keyspace notifications are off. `executor.cluster_settings` sets it.
+        #: None while keyspace notifications are off.
         self.events: Events | None = None
+
+    def enter(self, rules: CallRules) -> None:
+        """Apply these rules to all commands until the next call."""
+        self.rules = rules
+
+    def set_event_flags(self, flags: bytes) -> None:
+        """Report the events that this value of `notify-keyspace-events` selects."""
+        is_on = b"K" in flags or b"E" in flags
+        self.events = Events(self.rows, flags, self.history.events) if is_on else None
 
     @property
     def db(self) -> int:
@@ -359,9 +382,9 @@ class Keyspace:
 
     def check_time(self) -> None:
         """Raise TooSlow if the deadline has passed, and ScriptAborted if that of the calling script has."""
-        if self.timer_ns() > self.deadline_ns:
+        if self.timer_ns() > self.rules.deadline_ns:
             raise TooSlow
-        self.check_script_time()
+        self.rules.check_script_time()
 
     # -- one key ----------------------------------------------------------------------------
 
@@ -528,7 +551,7 @@ class Keyspace:
 
     def check_length(self, size_bytes: int) -> None:
         """Raise StringTooLong if a command must not build a string of this length."""
-        if size_bytes > self.string_bytes_max:
+        if size_bytes > self.rules.string_bytes_max:
             raise StringTooLong
 
     # -- collections ------------------------------------------------------------------------
@@ -583,7 +606,7 @@ class Keyspace:
                     self.db_cache.add(name, Record(b"", ABSENT, 0, 0, row, self.index))
         assert row is not None, f"the page {page_key.hex()} is missing"
         self.work += ROW_WORK + len(row)
-        if self.timer_ns() > self.deadline_ns:
+        if self.timer_ns() > self.rules.deadline_ns:
             raise TooSlow
         return row
 
@@ -786,7 +809,7 @@ class Keyspace:
 
     def _read_row(self, row_key: bytes) -> bytes | None:
         began_ns = self.timer_ns()
-        if began_ns > self.deadline_ns:
+        if began_ns > self.rules.deadline_ns:
             raise TooSlow
         row = self.rows.get(row_key)
         self.work += (self.timer_ns() - began_ns) // NS_PER_WORK

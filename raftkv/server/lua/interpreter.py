@@ -15,6 +15,7 @@ from importlib.resources import files
 from time import monotonic_ns, thread_time_ns
 from typing import Any, Final, Protocol
 
+from raftkv.server.executor.interfaces import ScriptAborted
 from raftkv.server.lua.bytecode import patch_bytecode
 from raftkv.server.lua.decoders import decode_json, decode_msgpack
 from raftkv.server.lua.values import PIECE_BYTES_MAX, PIECE_ITEMS_MAX, Piece, one_line, pieces_of, reply_from
@@ -38,14 +39,6 @@ _TOO_LONG: Final = Error("ERR Error compiling script (new function): the script 
 
 class InvalidScript(Exception):
     """The text cannot be compiled."""
-
-    def __init__(self, reply: Error) -> None:
-        super().__init__(reply.text)
-        self.reply = reply
-
-
-class ScriptAborted(Exception):
-    """The script has exceeded a limit. The caller must undo its writes."""
 
     def __init__(self, reply: Error) -> None:
         super().__init__(reply.text)

@@ -24,7 +24,6 @@ from raftkv.engine.transport.handshake import Address
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.server.clients.errors import TOO_LARGE
 from raftkv.server.clients.other_shards import WritingTask
-from raftkv.server.executor.cluster_settings import SHARED_CHANGES
 from raftkv.server.executor.executor import Executor
 from raftkv.server.keyspace.layout import USERS_FIRST
 from raftkv.server.keyspace.ownership import FIRST_SHARD
@@ -172,13 +171,14 @@ class SettingsSync:
             answer(RequestRefused("it takes no writes") if reply is NOT_TAKEN else self._outcome_of(reply))
 
         table = self._map.own_table
+        spec = self._executor.commands.known(change.command[0]) if change.command else None
         if table is None or table.cluster_id != change.cluster_id:
             answer(RequestRefused("another group of nodes has its address"))
         elif change.shard in table.shard_list.removed:
             answer(ChangeOutcome.of_error(Error(f"ERR {removed_text(change.shard)}")))
         elif change.user_row != self._row_of(change.user_name):
             answer(RequestRefused("it has changed your user, and this shard has not copied that yet"))
-        elif change.command and change.command[0] in SHARED_CHANGES:
+        elif spec is not None and "first_shard_only" in spec.traits:
             self._group.ticker.on_input()
             self._writer.submit_command(change.command, change.context, on_reply)
         else:

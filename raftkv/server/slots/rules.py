@@ -1,18 +1,29 @@
-"""Decides which requests a shard refuses. The state on which a command would run decides.
+"""Decides whether a command may run, by its slot, the disk space, a running import and `maxmemory`.
 
-That is the newest state for a write, and for a read the stored state after its wait. A check on arrival would
-not do, because the slot may be released in between.
+The state on which the command would run decides. That is the newest state for a write, and for a read the
+stored state after its wait. A check on arrival would not do, because the slot may be released in between.
+
+Start with `Checks.refusal`. A plain read needs only `shard_refusal`, because the other checks concern writes.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from raftkv.server.command_table import READ, WRITE, CommandSpec, keys_of
+from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.ownership import Ownership
 from raftkv.server.keyspace.slots import slot_of
-from raftkv.server.resp.replies import CROSS_SLOT, Error, Reply, loading, try_again
+from raftkv.server.resp.replies import CROSS_SLOT, NO_SPACE, OUT_OF_MEMORY, Error, Reply, loading, try_again
 
+IMPORTING: Final = Error(
+    "ERR clients can only read during an import; the options --finish and --abort of `raftkv import` end it"
+)
+#: The errors that follow those of a shard, in the order of their checks.
+_ERROR_ORDER: Final = (NO_SPACE, IMPORTING, OUT_OF_MEMORY)
+
+_NOT_FIRST_SHARD: Final = try_again("only shard 1 changes users and cluster settings, nothing was done")
 _NOT_SERVED: Final = try_again("nothing was done, because this shard does not serve the slot ").text
 
 #: The client's node appends the number of its port.
@@ -40,6 +51,94 @@ NO_TABLE: Final = Error(f"ERR this shard has no slot table yet, and serves nothi
 TABLE_DAMAGED: Final = loading("this node is damaged, and does not know the slots; ask another node")
 #: Redis's text.
 NON_LOCAL_KEY: Final = Error("ERR Script attempted to access a non local key in a cluster node")
+
+
+class Checks:
+    """The checks for the commands of one log entry, or of one read-only transaction or script."""
+
+    __slots__ = ("_keyspace", "are_needed", "may_add")
+
+    def __init__(self, keyspace: Keyspace, may_add: bool) -> None:
+        self._keyspace = keyspace
+        #: False while disk space is short.
+        self.may_add = may_add
+        self.refresh()
+
+    def refresh(self) -> None:
+        """Update `are_needed` after a command that may have begun an import, or stored a slot table."""
+        keyspace = self._keyspace
+        #: False if only `maxmemory` can refuse a command. Callers test it to save a call per command.
+        self.are_needed = keyspace.ownership is not None or not self.may_add or keyspace.is_importing
+
+    def refusal(
+        self,
+        spec: CommandSpec,
+        args: list[bytes],
+        db: int,
+        *,
+        is_out_of_memory: bool = False,
+        is_imported: bool = False,
+    ) -> Error | None:
+        """Return the error if a command must not run in the database `db`, else None.
+
+        `is_out_of_memory` says that the data exceeds `maxmemory`, and that the caller is not exempt.
+        `is_imported` is True for the commands of the running import itself.
+        """
+        keyspace = self._keyspace
+        if (ownership := keyspace.ownership) is not None:
+            if is_imported:
+                error = _imported_slot_refusal(ownership, spec, args) if db == 0 else None
+            else:
+                error = shard_refusal(
+                    ownership, spec, args, db=db, is_standalone=keyspace.rules.is_standalone
+                )
+            if error is not None:
+                return error
+        if not self.may_add and spec.adds_data:
+            return NO_SPACE
+        if keyspace.is_importing and not is_imported and is_refused_in_import(spec):
+            return IMPORTING
+        if is_out_of_memory and is_denied_oom(spec, args, keyspace):
+            return OUT_OF_MEMORY
+        return None
+
+    def allows_bulk(self, keys: Iterable[bytes]) -> bool:
+        """True if only `maxmemory` can refuse a write to one of these keys of the selected database."""
+        keyspace = self._keyspace
+        if not self.may_add or keyspace.is_importing:
+            return False
+        if (ownership := keyspace.ownership) is None:
+            return True
+        needs_cluster_port = keyspace.db == 0 and keyspace.rules.is_standalone
+        return not needs_cluster_port and ownership.serves(keyspace.db, keys)
+
+
+def first_refusal(refusals: Iterable[Error | None]) -> Error | None:
+    """Return the error of the earliest check among results of `Checks.refusal`. None if there is no error.
+
+    So a transaction for another shard is redirected, even if this shard's disk is full.
+    """
+
+    def position(error: Error) -> int:
+        return _ERROR_ORDER.index(error) if error in _ERROR_ORDER else -1
+
+    return min(filter(None, refusals), key=position, default=None)
+
+
+def is_refused_in_import(spec: CommandSpec) -> bool:
+    """True for the commands that change keys or functions. Internal commands have no ACL category."""
+    return "write" in spec.flags and bool(spec.acl_categories)
+
+
+def is_denied_oom(spec: CommandSpec, args: list[bytes], keyspace: Keyspace) -> bool:
+    """True if a request is refused as a whole while the data exceeds `maxmemory` (redis getCommandFlags)."""
+    if spec.declared_flags is None:
+        return spec.adds_data
+    flags = spec.declared_flags(keyspace, args)
+    return flags is not None and flags.isdisjoint(("allow-oom", "no-writes"))
+
+
+# -- slots --------------------------------------------------------------------------------------
 
 
 def not_served(slot: int) -> Error:
@@ -91,7 +190,11 @@ def shard_refusal(
     pages of a collection in the old slot, and the patterns of SORT could read any slot.
     """
     if not spec.acl_categories:  # an internal command
-        return None
+        if "first_shard_only" not in spec.traits:
+            return None
+        if not ownership.has_table:
+            return NO_TABLE
+        return None if ownership.is_first_shard else _NOT_FIRST_SHARD  # the client's node had no table yet
     if not ownership.is_serving:
         return refusal_of_all(ownership)
     if db != 0:
@@ -107,7 +210,7 @@ def shard_refusal(
     return next((not_served(slot) for slot in slots if not ownership.has_slot(slot)), None)
 
 
-def import_refusal(ownership: Ownership, spec: CommandSpec, args: list[bytes]) -> Error | None:
+def _imported_slot_refusal(ownership: Ownership, spec: CommandSpec, args: list[bytes]) -> Error | None:
     """Return the error if a shard must not import a command into database 0, else None."""
     if spec.cluster_refusal is not None and (refusal := spec.cluster_refusal(args)):
         return refusal

@@ -26,21 +26,23 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from itertools import chain
-from typing import Final, Protocol
+from typing import Final
 
 from msgspec import Struct, msgpack
 
-from raftkv.server.command_table import CommandSpec, integer_of
+from raftkv.server.command_table import SCRIPT, integer_of
+from raftkv.server.commands.data.keys import read_database
 from raftkv.server.commands.specs import command
+from raftkv.server.executor.calls import run_call
+from raftkv.server.executor.interfaces import ScriptAborted
+from raftkv.server.executor.scripts import ScriptRunner
 from raftkv.server.keyspace.functions import all_libraries
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.layout import IMPORT_ROW
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, CommandError, Error, Reply
+from raftkv.server.slots.rules import is_refused_in_import
 from raftkv.server.slots.table import read_table
 
-IMPORTING: Final = Error(
-    "ERR clients can only read during an import; the options --finish and --abort of `raftkv import` end it"
-)
 HAS_DATA: Final = Error("ERR the cluster has keys or functions")
 NO_SUCH_IMPORT: Final = Error("ERR this import has ended")
 OTHER_POSITION: Final = Error("ERR the import is at another position")
@@ -61,29 +63,13 @@ class ImportState(Struct, array_like=True):
     positions: dict[bytes, bytes] = {}
 
 
-class ImportHost(Protocol):
-    """The newest state, as the handler of RAFT IMPORT sees it."""
-
-    @property
-    def keyspace(self) -> Keyspace:
-        """The state that the command runs on."""
-
-    def run_imported(self, requests: Iterable[list[bytes]]) -> None:
-        """Run SELECT and writes, beginning in database 0. If one fails, RAFT IMPORT is undone and fails."""
-
-
 def import_state(keyspace: Keyspace) -> ImportState | None:
     """Return the import that is in progress, or None."""
     found = keyspace.rows.get(IMPORT_ROW)
     return None if found is None else msgpack.decode(found, type=ImportState)
 
 
-def is_refused_in_import(spec: CommandSpec) -> bool:
-    """True for the commands that change keys or functions. Internal commands have no ACL category."""
-    return "write" in spec.flags and bool(spec.acl_categories)
-
-
-def on_import(host: ImportHost, args: list[bytes]) -> Reply:
+def on_import(host: ScriptRunner, args: list[bytes]) -> Reply:
     keyspace = host.keyspace
     state = import_state(keyspace)
     match args[2].lower(), len(args):
@@ -128,7 +114,7 @@ def _encode(state: ImportState) -> bytes:
     return encoded
 
 
-def _apply(host: ImportHost, state: ImportState, args: list[bytes]) -> None:
+def _apply(host: ScriptRunner, state: ImportState, args: list[bytes]) -> None:
     part, before, after = args[4:7]
     position = state.positions.get(part, b"")
     if position == after:
@@ -137,8 +123,43 @@ def _apply(host: ImportHost, state: ImportState, args: list[bytes]) -> None:
         raise CommandError(OTHER_POSITION)
     state.positions[part] = after
     encoded = _encode(state)
-    host.run_imported(_requests_in(args, 7))
+    _run_all(host, _requests_in(args, 7))
     host.keyspace.set_import(encoded)
+
+
+def _run_all(host: ScriptRunner, requests: Iterable[list[bytes]]) -> None:
+    """Run SELECT and writes, beginning in database 0.
+
+    Raises ScriptAborted if one of them fails, so that the whole RAFT IMPORT is undone.
+    """
+    keyspace = host.keyspace
+    keyspace.db = 0
+    try:
+        for args in requests:
+            if type(reply := _run_one(host, args)) is Error:
+                raise ScriptAborted(reply)
+            keyspace.check_time()
+    except CommandError as refused:
+        raise ScriptAborted(refused.reply) from None
+
+
+def _run_one(host: ScriptRunner, args: list[bytes]) -> Reply:
+    spec = host.commands.resolve(args)
+    keyspace = host.keyspace
+    if spec.name == b"select":
+        keyspace.opened.close_all()
+        keyspace.db = read_database(args[1], is_standalone=True)
+        return OK
+    if not is_refused_in_import(spec) or spec.is_local or spec.wrapped is not None:
+        return Error(f"ERR raftkv can't import the command '{spec.name.decode()}'")
+    user = host.context.user
+    if user.is_restricted and (denial := user.denial(spec, args)):
+        return Error(f"NOPERM {denial.text(user)}")
+    if user.is_restricted and (refusal := user.sort_refusal(spec, args)):
+        return refusal
+    if refusal := host.checks.refusal(spec, args, keyspace.db, is_imported=True):
+        return refusal
+    return host.run(spec, args, host.context) if spec.route is SCRIPT else run_call(keyspace, spec, args)
 
 
 def _requests_in(args: list[bytes], first: int) -> Iterator[list[bytes]]:

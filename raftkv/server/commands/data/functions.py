@@ -72,6 +72,11 @@ def on_fcall(is_readonly: bool, host: FunctionHost, args: list[bytes]) -> Reply:
     return host.call_function(function, args[3:end], args[end:])
 
 
+def _function_flags(keyspace: Keyspace, args: list[bytes]) -> frozenset[str] | None:
+    function = find_function(keyspace, args[1])
+    return None if function is None else frozenset(flag.decode() for flag in function.flags)
+
+
 def on_load(host: FunctionHost, args: list[bytes]) -> Reply:
     for word in args[2:-1]:
         if word.lower() != b"replace":
@@ -229,7 +234,7 @@ def on_restore(host: FunctionHost, args: list[bytes]) -> Reply:
 
 COMMANDS: tuple[CommandSpec, ...] = (
     script_command(
-        "fcall", -3, partial(on_fcall, False), EVAL_FLAGS, WRITTEN_KEYS, traits=["declares_writes"]
+        "fcall", -3, partial(on_fcall, False), EVAL_FLAGS, WRITTEN_KEYS, declared_flags=_function_flags
     ),
     script_command("fcall_ro", -3, partial(on_fcall, True), f"readonly {EVAL_FLAGS}", READ_KEYS),
     container(

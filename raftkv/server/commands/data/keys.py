@@ -242,7 +242,7 @@ def on_flushall(keyspace: Keyspace, args: list[bytes]) -> Reply:
     _check_flush_options(args)
     if keyspace.ownership is None:
         keyspace.flush_all()
-    elif keyspace.is_standalone:
+    elif keyspace.rules.is_standalone:
         for db in sorted(keyspace.counts_by_db().keys() - {0}):
             with keyspace.selecting(db):
                 keyspace.flush_db()

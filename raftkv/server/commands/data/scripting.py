@@ -7,8 +7,19 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, Protocol
 
-from raftkv.server.command_table import NO_KEYS, CommandSpec, Handler, KeySpec, Trait, integer_of
+from raftkv.server.command_table import (
+    NO_KEYS,
+    CommandSpec,
+    DeclaredFlags,
+    Handler,
+    KeySpec,
+    Trait,
+    integer_of,
+)
 from raftkv.server.commands.specs import command, container
+from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.keyspace.scripts import script_text
+from raftkv.server.lua.interpreter import InvalidScript, split_shebang
 from raftkv.server.resp.replies import OK, Error, Reply
 
 _DIGEST_BYTES: Final = 40
@@ -49,6 +60,14 @@ def on_eval(is_text: bool, is_readonly: bool, host: ScriptHost, args: list[bytes
     return host.evaluate(sha, args[3:end], args[end:], is_readonly)
 
 
+def _script_flags(is_text: bool, keyspace: Keyspace, args: list[bytes]) -> frozenset[str] | None:
+    text = args[1] if is_text else script_text(keyspace.rows, args[1].lower())
+    try:
+        return frozenset(split_shebang(text)[0]) if text and text.startswith(b"#!") else None
+    except InvalidScript:
+        return None
+
+
 def on_exists(host: ScriptHost, args: list[bytes]) -> Reply:
     found = {sha: int(host.has(sha.lower())) for sha in set(args[2:])}
     return [found[sha] for sha in args[2:]]
@@ -75,12 +94,19 @@ def script_command(
     keys: KeySpec = NO_KEYS,
     *,
     traits: Iterable[Trait] = (),
+    declared_flags: DeclaredFlags | None = None,
 ) -> CommandSpec:
     """Return the spec of a command with the route SCRIPT."""
     words = frozenset({"noscript", *flags.split()})
     categories = words & {"write"} | {"slow", "scripting"}
     spec = CommandSpec(name=name.encode(), arity=arity, handler=handler, flags=words, keys=keys)
-    return replace(spec, runs_scripts=True, acl_categories=categories, traits=frozenset(traits))
+    return replace(
+        spec,
+        runs_scripts=True,
+        acl_categories=categories,
+        traits=frozenset(traits),
+        declared_flags=declared_flags,
+    )
 
 
 EVAL_FLAGS: Final = "stale skip_monitor no_mandatory_keys movablekeys"
@@ -92,10 +118,20 @@ _NO_DEBUGGER: Final = Error("ERR SCRIPT DEBUG is not supported: a paused script 
 
 COMMANDS: tuple[CommandSpec, ...] = (
     script_command(
-        "eval", -3, partial(on_eval, True, False), EVAL_FLAGS, WRITTEN_KEYS, traits=["declares_writes"]
+        "eval",
+        -3,
+        partial(on_eval, True, False),
+        EVAL_FLAGS,
+        WRITTEN_KEYS,
+        declared_flags=partial(_script_flags, True),
     ),
     script_command(
-        "evalsha", -3, partial(on_eval, False, False), EVAL_FLAGS, WRITTEN_KEYS, traits=["declares_writes"]
+        "evalsha",
+        -3,
+        partial(on_eval, False, False),
+        EVAL_FLAGS,
+        WRITTEN_KEYS,
+        declared_flags=partial(_script_flags, False),
     ),
     script_command("eval_ro", -3, partial(on_eval, True, True), f"readonly {EVAL_FLAGS}", READ_KEYS),
     script_command("evalsha_ro", -3, partial(on_eval, False, True), f"readonly {EVAL_FLAGS}", READ_KEYS),

@@ -366,7 +366,7 @@ def test_messages_of_a_script_are_published_in_slices_and_in_order(is_transactio
         return find(kind, channel)
 
     subscriptions.find = slow_find  # type: ignore[method-assign]  # as with many patterns
-    node.executor.scripts.count_receivers = lambda *_, **__: 0
+    node.server.scripts.count_receivers = lambda *_, **__: 0
     requests: list[Request] = [
         [b"EVAL", b"for i = 0, 99 do redis.call('publish', 'c', i) end", b"0"],
         "PUBLISH c 100",

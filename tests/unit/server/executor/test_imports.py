@@ -7,9 +7,10 @@ from collections.abc import Callable
 import pytest
 
 from raftkv.server.commands.admin import imports
-from raftkv.server.commands.admin.imports import HAS_DATA, IMPORTING, NO_SUCH_IMPORT, OTHER_POSITION
+from raftkv.server.commands.admin.imports import HAS_DATA, NO_SUCH_IMPORT, OTHER_POSITION
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, WRONG_TYPE, Reply
+from raftkv.server.slots.rules import IMPORTING
 from tests.support.driven.cluster import three_nodes
 from tests.support.executor import Replica, check_rows, transaction
 from tests.support.wire import error_prefix

@@ -18,6 +18,7 @@ from raftkv.engine.group.removal import DUE_COUNT_MAX
 from raftkv.server.command_table import Sliced
 from raftkv.server.executor.executor import Executor
 from raftkv.server.executor.runner import TOO_LARGE, TOO_SLOW
+from raftkv.server.executor.scripts import Scripts
 from raftkv.server.executor.transactions import decode_transaction
 from raftkv.server.keyspace.watch import Watch
 from raftkv.server.resp.replies import OK, REPLY_TOO_LONG, STRING_TOO_LONG, Error, Reply
@@ -226,7 +227,12 @@ def slowed(replica: Replica, step_ms: int) -> Replica:
     """Let `step_ms` pass whenever the machine looks at its timer."""
     timer = count(0, step_ms * 1_000_000)
     replica.executor = Executor(
-        replica.store, replica.commands, replica.settings, random=Random(0), timer_ns=timer.__next__
+        replica.store,
+        replica.commands,
+        replica.settings,
+        random=Random(0),
+        timer_ns=timer.__next__,
+        scripting=Scripts(replica.settings),
     )
     return replica
 
@@ -266,7 +272,7 @@ def test_a_script_gets_only_the_time_that_its_transaction_has_left() -> None:
     replica = slowed(Replica(), 600)
     loop = [b"EVAL", b"redis.call('incr', 'a') for i = 1, 2e9 do end redis.call('ping')", b"0"]
     assert replica.write(*transaction(*[INCR] * 20, loop)) is TOO_SLOW
-    calls = replica.executor.scripts.counts.calls
+    calls = replica.executor.counts.calls
     assert (calls[b"incr"], calls[b"ping"]) == (1, 0)
     assert_nothing_was_done(replica)
 

@@ -41,7 +41,7 @@ def test_only_the_leader_runs_a_script_and_only_once() -> None:
     cluster = three_nodes()
     begun: dict[int, list[bytes]] = {node_id: [] for node_id in cluster.nodes}
     for node_id, names in begun.items():
-        cluster[node_id].executor.scripts.engine.on_begin = names.append
+        cluster[node_id].server.scripts.engine.on_begin = names.append
     assert cluster[2].connect_standalone().ask(INCR) == [[1]]
     assert begun == {
         1: [b"compiler", sha1(INCR[1], usedforsecurity=False).hexdigest().encode()],
@@ -163,7 +163,7 @@ def test_lua_time_limit_stops_only_scripts_that_have_not_written(
 ) -> None:
     """redis SCRIPT KILL: any write command that has begun makes a script unkillable."""
     cluster = three_nodes()
-    calls = cluster[1].executor.scripts.counts.calls
+    calls = cluster[1].executor.counts.calls
     # Each ECHO takes six seconds.
     monkeypatch.setattr(interpreter, "thread_time_ns", lambda: calls[b"echo"] * 6_000_000_000)
     monkeypatch.setattr(interpreter, "monotonic_ns", lambda: calls[b"echo"] * 6_000_000_000)

@@ -9,8 +9,9 @@ import msgspec
 import pytest
 
 from raftkv.server.config.settings import ServerConfig
+from raftkv.server.executor.interfaces import ScriptAborted
 from raftkv.server.lua import decoders
-from raftkv.server.lua.interpreter import LuaEngine, ScriptAborted
+from raftkv.server.lua.interpreter import LuaEngine
 
 #: Describes what the function ARGV[1] makes of ARGV[2], with all that a script can find out about it.
 DESCRIBE = b"""local function describe(value)

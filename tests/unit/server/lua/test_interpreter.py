@@ -12,8 +12,9 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.server.config.settings import ServerConfig
+from raftkv.server.executor.interfaces import ScriptAborted
 from raftkv.server.lua import interpreter as engine_module
-from raftkv.server.lua.interpreter import CACHED_SCRIPTS_MAX, InvalidScript, LuaEngine, ScriptAborted
+from raftkv.server.lua.interpreter import CACHED_SCRIPTS_MAX, InvalidScript, LuaEngine
 from raftkv.server.resp.replies import OK, RESP3, Reply, encode
 
 ATTACKS = [line.split(" | ") for line in Path(__file__).with_name("attacks.txt").read_text().splitlines()[1:]]

@@ -598,7 +598,7 @@ _NO_LEASE_CHECK = wrapped(
     Group, "has_lease", lambda real, group, now_ns: group.is_leader or real(group, now_ns)
 )
 _NO_READ_CHECK = returning(ReadRunner, "_shard_refusal", None)
-_NO_WRITE_CHECK = edited(Runner._run_call, "keyspace.ownership is not None", "False")
+_NO_WRITE_CHECK = returning(rules.Checks, "refusal", None)
 
 VARIANTS: list[tuple[Scenario, BrokenRule]] = [
     (rows_of_a_lost_entry_are_not_sent, wrapped(Mover, "advance", _send_newest_rows)),
@@ -607,16 +607,16 @@ VARIANTS: list[tuple[Scenario, BrokenRule]] = [
     (a_write_behind_the_release_is_redirected, wrapped(handover, "release", _serve_after_release)),
     (
         writes_in_bulk_behind_the_release_are_redirected,
-        edited(Runner._run_in_bulk, "ownership is not None", "False"),
+        returning(rules.Checks, "allows_bulk", True),
     ),
     (
         a_transaction_behind_the_release_is_redirected_as_a_whole,
-        edited(Runner._run_transaction, "keyspace.ownership is not None", "False"),
+        returning(Runner, "_transaction_refusal", None),
     ),
     (once_behind_the_release_leaves_no_record, _NO_WRITE_CHECK),
     (
         a_script_can_not_write_to_a_released_slot,
-        edited(ScriptRunner._refusal, "ownership is not None", "False"),
+        returning(ScriptRunner, "_refusal", None),
     ),
     (
         a_script_can_not_sort_by_the_keys_of_other_slots,
