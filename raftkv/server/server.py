@@ -42,7 +42,7 @@ from raftkv.server.commands.admin import (
     sync,
     unsupported,
 )
-from raftkv.server.commands.data import dump, functions, json, scripting
+from raftkv.server.commands.data import dump, function_dump, functions, json, scripting
 from raftkv.server.commands.families import CORE_COMMANDS
 from raftkv.server.commands.modules import with_modules
 from raftkv.server.commands.specs import join_commands
@@ -89,6 +89,7 @@ def build_table() -> CommandTable:
         *cluster_unsupported.COMMANDS,
         # rdb
         *dump.COMMANDS,
+        *function_dump.COMMANDS,
         *sync.COMMANDS,
         imports.IMPORT_COMMAND,
         # monitoring

@@ -26,7 +26,7 @@ from raftkv.engine.storage.overlay import WriteBatch
 from raftkv.engine.storage.rocks import opened_to_read, rows_between
 from raftkv.engine.storage.state.store import state_options
 from raftkv.server.commands.data.dump import dump_value
-from raftkv.server.commands.data.functions import dump_libraries
+from raftkv.server.commands.data.function_dump import dump_libraries
 from raftkv.server.keyspace import layout
 from raftkv.server.keyspace.cache import RecordCache
 from raftkv.server.keyspace.keyspace import Keyspace, Lookups

@@ -28,15 +28,12 @@ from raftkv.server.keyspace.glob import compile_glob
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.keyspace.pages import pack
 from raftkv.server.resp.replies import OK, Error, Reply, ReplyMap, ReplySet, Simple, printable
-from raftkv.server.types.rdb import REDIS_7_0, PayloadReader, PayloadWriter
 
 #: Limits of all libraries together. Subcommands of FUNCTION read them without a pause.
 _FUNCTIONS_MAX: Final = 2048
 _LIBRARIES_BYTES_MAX: Final = 2 << 20
 #: functions.lua has the same limit for the names of functions.
 _NAME_BYTES_MAX: Final = 128
-#: Precedes the code of each library in a payload.
-_LIBRARY_MARK: Final = b"\xf5"
 
 
 class FunctionHost(Protocol):
@@ -81,17 +78,17 @@ def on_load(host: FunctionHost, args: list[bytes]) -> Reply:
     for word in args[2:-1]:
         if word.lower() != b"replace":
             return Error(f"ERR Unknown option given: {printable(word)}")
-    name = _name_in(args[-1])
+    name = library_name_in(args[-1])
     before = all_libraries(host.keyspace.rows)
     replaced = [library for library in before if library.name == name]
     if replaced and len(args) == 3:
         return Error(f"ERR Library '{name.decode()}' already exists")
-    _change(host, before, replaced, [host.register(name, args[-1])])
+    change_libraries(host, before, replaced, [host.register(name, args[-1])])
     return name
 
 
-def _name_in(code: bytes) -> bytes:
-    """Return the name in a library's first line, `#!lua name=...`."""
+def library_name_in(code: bytes) -> bytes:
+    """Return the name in a library's first line, `#!lua name=...`. Raises CommandError."""
     if not code.startswith(b"#!"):
         raise refusal("Missing library metadata")
     if (end := code.find(b"\n", 0, 4096)) < 0:
@@ -117,11 +114,16 @@ def _name_in(code: bytes) -> bytes:
     return name
 
 
-def _change(host: FunctionHost, before: list[Library], removed: list[Library], added: list[Library]) -> Reply:
-    """Remove and add libraries. Refuse if the result, based on `before`, repeats a name or is too large."""
+def change_libraries(
+    host: FunctionHost, before: list[Library], removed: list[Library], added: list[Library]
+) -> Reply:
+    """Remove and add libraries, and return OK. `before` are the stored ones.
+
+    Raises CommandError, before any change, if the result would repeat a name or be too large.
+    """
     gone = {library.name for library in removed}
     after = [library for library in before if library.name not in gone] + added
-    _check_size(sum(len(library.functions) for library in after), len(pack(after)))
+    check_libraries_size(sum(len(library.functions) for library in after), len(pack(after)))
     names = [("Library", library.name) for library in after]
     names += [("Function", function.name) for library in after for function in library.functions]
     seen = set()
@@ -137,7 +139,8 @@ def _change(host: FunctionHost, before: list[Library], removed: list[Library], a
     return OK
 
 
-def _check_size(functions_count: int, size_bytes: int) -> None:
+def check_libraries_size(functions_count: int, size_bytes: int) -> None:
+    """Raise CommandError if all libraries together would have too many functions or bytes."""
     if functions_count > _FUNCTIONS_MAX or size_bytes > _LIBRARIES_BYTES_MAX:
         raise refusal(
             f"the libraries would exceed {_FUNCTIONS_MAX} functions or {_LIBRARIES_BYTES_MAX >> 20} MB"
@@ -146,7 +149,7 @@ def _check_size(functions_count: int, size_bytes: int) -> None:
 
 def on_delete(host: FunctionHost, args: list[bytes]) -> Reply:
     found = [library for library in all_libraries(host.keyspace.rows) if library.name == args[2]]
-    return _change(host, found, found, []) if found else Error("ERR Library not found")
+    return change_libraries(host, found, found, []) if found else Error("ERR Library not found")
 
 
 def on_flush(host: FunctionHost, args: list[bytes]) -> Reply:
@@ -154,7 +157,7 @@ def on_flush(host: FunctionHost, args: list[bytes]) -> Reply:
     if args[2:] and args[2].lower() not in (b"sync", b"async"):
         return Error("ERR FUNCTION FLUSH only supports SYNC|ASYNC option")
     before = all_libraries(host.keyspace.rows)
-    return _change(host, before, before, [])
+    return change_libraries(host, before, before, [])
 
 
 def on_list(host: FunctionHost, args: list[bytes]) -> Reply:
@@ -189,49 +192,6 @@ def on_stats(host: FunctionHost, _args: list[bytes]) -> Reply:
     return ReplyMap([b"running_script", None, b"engines", ReplyMap([b"LUA", lua])])
 
 
-def on_dump(host: FunctionHost, _args: list[bytes]) -> Reply:
-    out = PayloadWriter(host.keyspace)
-    dump_libraries(host.keyspace, out)
-    return out.finish(REDIS_7_0)
-
-
-def dump_libraries(keyspace: Keyspace, out: PayloadWriter) -> None:
-    """Write all libraries, for a payload or an RDB file."""
-    for library in all_libraries(keyspace.rows):
-        out.put(_LIBRARY_MARK)
-        out.string(library.code)
-
-
-def _unpack_libraries(host: FunctionHost, payload: bytes) -> list[Library]:
-    """Decode a payload of FUNCTION DUMP and run its libraries."""
-    reader = PayloadReader(host.keyspace, payload)
-    libraries = []
-    functions_count = 0
-    size_bytes = 0
-    reader.verify()
-    while reader.has_more:
-        if reader.take(1) != _LIBRARY_MARK:
-            raise refusal("given type is not a function")
-        code = reader.string()
-        libraries.append(library := host.register(_name_in(code), code))
-        functions_count += len(library.functions)
-        size_bytes += len(pack(library))
-        _check_size(functions_count, size_bytes)
-    return libraries
-
-
-def on_restore(host: FunctionHost, args: list[bytes]) -> Reply:
-    check_count(args, 4)
-    policy = args[3].lower() if args[3:] else b"append"
-    if policy not in (b"append", b"replace", b"flush"):
-        return Error("ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.")
-    added = _unpack_libraries(host, args[2])
-    before = all_libraries(host.keyspace.rows)
-    replaced = {library.name for library in added if policy == b"replace"}
-    removed = before if policy == b"flush" else [each for each in before if each.name in replaced]
-    return _change(host, before, removed, added)
-
-
 COMMANDS: tuple[CommandSpec, ...] = (
     script_command(
         "fcall", -3, partial(on_fcall, False), EVAL_FLAGS, WRITTEN_KEYS, declared_flags=_function_flags
@@ -244,8 +204,6 @@ COMMANDS: tuple[CommandSpec, ...] = (
         script_command("function|flush", -2, on_flush, "write"),
         script_command("function|list", -2, on_list, "", traits=["only_reads"]),
         script_command("function|stats", 2, on_stats, "allow_busy", traits=["only_reads"]),
-        script_command("function|dump", 2, on_dump, "", traits=["only_reads"]),
-        script_command("function|restore", -3, on_restore, "write denyoom"),
         command("function|kill", 2, lambda _session, _args: NOT_BUSY, "noscript allow_busy", "scripting"),
         categories="scripting",
     ),
