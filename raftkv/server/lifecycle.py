@@ -128,7 +128,12 @@ class RunningNode:
         self._output.formatter.node_id = launcher.config.node_id
         assert isinstance(launcher.config, ServerConfig), "only the node's id has changed"
         config = self.secrets.with_password(launcher.config)
-        settings = ServerSettings(config, path=self._config_path, room_for_clients=room_for_clients)
+        settings = ServerSettings(
+            config,
+            path=self._config_path,
+            room_for_clients=room_for_clients,
+            prepare_tls=self.secrets.prepare_tls,
+        )
         self.secrets.follow(settings)
         settings.watchers.append(self._output.adopt)
         resources = launcher.resources(settings)
@@ -151,7 +156,7 @@ class RunningNode:
         settings.watchers.append(lambda _config: self._update_watchdog(server))
         self._output.set_shard(server.shards.number)
         server.shards.add_listener(lambda: self._output.set_shard(server.shards.number))
-        server.scripts.engine.on_begin = self._watchdog.on_script
+        server.scripts.engine.add_listener(self._watchdog.on_script)
         launcher.start(
             server.engine,
             on_tick=lambda: self._on_tick(server),

@@ -173,7 +173,7 @@ class Server:
         group.ticker.add_listener(observer.await_tick)
         assert isinstance(group.callbacks, ServerCallbacks), "the group has other callbacks"
         self.callbacks = group.callbacks
-        pubsub.on_used_keys = self.callbacks.used_keys.on_report
+        pubsub.add_used_keys_listener(self.callbacks.used_keys.on_report)
         #: By the port that each one serves.
         self.sentinels = {
             port: Sentinel(
@@ -193,7 +193,7 @@ class Server:
         self.shards: Shards = Shards(
             self, engine, executor, stored_shard, shard_links, resources.loop, subscribers=pubsub
         )
-        pubsub.on_published = self.shards.publisher.publish
+        pubsub.add_publish_listener(self.shards.publisher.publish)
         writer = StepWriter(group, resources.loop, Session(0, self, last_command=b"config|set"))
         self._smallest_node = SmallestNodeTracker(self, group, self.shards, writer)
         settings.find_smallest_node = lambda: self._smallest_node.find(self.status())
@@ -219,7 +219,7 @@ class Server:
         self.quorum_loss = QuorumLossDetector(self._group, config)
         self._starvation = StarvationDetector(self._group)
         self.settings.watchers += [self.observer.adopt, self.clients.adopt, self._on_settings_changed]
-        self.users.on_change = self._on_users_changed
+        self.users.add_listener(self._on_users_changed)
         self._was_current = self._must_flush = False
         #: True if the copy of the users and settings, for a damaged state, may be outdated.
         self._must_copy_users = True

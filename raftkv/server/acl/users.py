@@ -90,13 +90,16 @@ class Users:
     def __init__(self) -> None:
         self.by_name: dict[bytes, User] = {}
         self.by_acl_version: dict[int, User] = {}
-        #: Called with the names of changed and deleted users.
-        self.on_change: Callable[[set[bytes]], None] = lambda _names: None
+        self._listeners: list[Callable[[set[bytes]], None]] = []
         #: The newest first.
         self.log_entries: deque[AclLogEntry] = deque(maxlen=_LOG_ENTRIES_MAX)
         self._log_entries_count = 0
         #: Number of denials by reason.
         self.denials: Counter[str] = Counter()
+
+    def add_listener(self, listener: Callable[[set[bytes]], None]) -> None:
+        """Have a function called with the names of changed and deleted users, once they are stored."""
+        self._listeners.append(listener)
 
     def load_all(self, keyspace: Keyspace) -> None:
         row_keys = [row_key for row_key, _ in keyspace.rows.scan(USERS_FIRST, ACL_VERSIONS_FIRST)]
@@ -115,7 +118,8 @@ class Users:
                 if new:
                     self.by_name[name] = self.by_acl_version[new.acl_version] = new
         if changed:
-            self.on_change(changed)
+            for listener in self._listeners:
+                listener(changed)
 
     def find(self, keyspace: Keyspace, acl_version: int) -> User | None:
         """Return the user that has this ACL version in the newest state, or None if it is revoked."""

@@ -226,15 +226,15 @@ class PubSub:
         "_pending",
         "_postponed",
         "_postponed_bytes",
+        "_publish_listeners",
         "_resumed_count",
         "_room",
         "_seq",
         "_ticks",
         "_unflushed",
+        "_used_keys_listeners",
         "_used_ns",
         "dropped_count",
-        "on_published",
-        "on_used_keys",
         "push_buffers",
         "subscriptions",
     )
@@ -256,10 +256,8 @@ class PubSub:
         self.push_buffers = push_buffers
         #: Messages that were not sent to a peer, or not delivered here, as far as this node knows.
         self.dropped_count = 0
-        #: Gets the channel and text of each message that the other shards need too.
-        self.on_published: Callable[[Iterable[list[bytes]]], None] = lambda _messages: None
-        #: Gets the frames that only share the channel with pub/sub.
-        self.on_used_keys: Callable[[UsedKeysReport], None] = lambda _report: None
+        self._publish_listeners: list[Callable[[Iterable[list[bytes]]], None]] = []
+        self._used_keys_listeners: list[Callable[[UsedKeysReport], None]] = []
         self._is_scheduled = False
         self._unflushed: deque[PushBuffer] = deque()
         self._deliveries: deque[_Delivery] = deque()
@@ -291,6 +289,14 @@ class PubSub:
         #: Starts with the time, so that receipts from before a restart match no broadcast.
         self._seq = clock.wall_us()
         self._awaited: defaultdict[int, _AwaitedReceipts] = defaultdict(_AwaitedReceipts)
+
+    def add_publish_listener(self, listener: Callable[[Iterable[list[bytes]]], None]) -> None:
+        """Have a function called with the channels and texts of the messages that other shards need too."""
+        self._publish_listeners.append(listener)
+
+    def add_used_keys_listener(self, listener: Callable[[UsedKeysReport], None]) -> None:
+        """Have a function called with each `UsedKeysReport` of a peer. They travel with pub/sub's frames."""
+        self._used_keys_listeners.append(listener)
 
     # -- clients ----------------------------------------------------------------------------
 
@@ -584,7 +590,8 @@ class PubSub:
             elif pending.replies and self._awaited[peer].ticks < _RECEIPT_TIMEOUT_TICKS:
                 self._awaited[peer].broadcasts.append(pending)
                 pending.missing_count += 1
-        self.on_published(args for verb, kind, args in requests if verb is Verb.PUBLISH and kind is CHANNEL)
+        for listener in self._publish_listeners:
+            listener(args for verb, kind, args in requests if verb is Verb.PUBLISH and kind is CHANNEL)
 
     def _is_oldest_complete(self) -> bool:
         """True if the oldest pending broadcast waits for no peer. They end in order."""
@@ -599,7 +606,8 @@ class PubSub:
         if isinstance(frame, Receipt):
             self._on_receipt(sender, frame)
         elif isinstance(frame, UsedKeysReport):
-            self.on_used_keys(frame)
+            for listener in self._used_keys_listeners:
+                listener(frame)
         elif any(v is Verb.PUBLISH and (len(args) != 2 or k is PATTERN) for v, k, args in frame.requests):
             raise ProtocolError("a published message needs a channel and a text")
         else:

@@ -95,8 +95,13 @@ class ServerSettings(RuntimeSettings):
         *,
         path: Path | None = None,
         room_for_clients: Callable[[int], int] = lambda wanted: wanted,
+        prepare_tls: Callable[[ServerConfig], None] = lambda _config: None,
     ) -> None:
-        """`room_for_clients` returns how many of a wanted number of clients the system can handle."""
+        """`room_for_clients` returns how many of a wanted number of clients the system can handle.
+
+        `prepare_tls` loads the certificates of changed settings before they are adopted. It raises
+        ConfigError to refuse them.
+        """
         super().__init__(config)
         #: The configuration file, for CONFIG REWRITE. None if there is none.
         self.path = path
@@ -107,8 +112,7 @@ class ServerSettings(RuntimeSettings):
         self.ignored: Mapping[str, str] = {}
         #: The changes on this node alone, by key.
         self._local: dict[str, object] = {}
-        #: Loads the certificates for changed TLS settings before they are adopted. Raises ConfigError.
-        self.prepare_tls: Callable[[ServerConfig], None] = lambda _config: None
+        self._prepare_tls = prepare_tls
         #: Returns the cluster's smallest node, which may not be stored yet. None if all have the same size.
         self.find_smallest_node: Callable[[], SmallestNode | None] = lambda: self.smallest_node
         self._room_for_clients = room_for_clients
@@ -165,7 +169,7 @@ class ServerSettings(RuntimeSettings):
             raise _refused("maxclients", f"{reason} {room}")
         if tls_keys := [key for key in changes if key.startswith("tls_")]:
             try:
-                self.prepare_tls(changed)
+                self._prepare_tls(changed)
             except ConfigError as refusal:
                 raise _refused(tls_keys[0].replace("_", "-"), str(refusal)) from None
         return changed

@@ -30,12 +30,12 @@ class ServerSecrets(Secrets):
         return replace(config, requirepass=self._contents.password) if config.requirepass_file else config
 
     def follow(self, settings: ServerSettings) -> None:
-        """Keep the password in these settings up to date, and load certificates for CONFIG SET."""
+        """Keep the password in these settings up to date, and adopt the certificates of `prepare_tls`."""
         self._settings = settings
-        settings.prepare_tls = self._prepare
         settings.watchers.append(self._adopt)
 
-    def _prepare(self, config: ServerConfig) -> None:
+    def prepare_tls(self, config: ServerConfig) -> None:
+        """Load the certificates of settings that CONFIG SET is about to adopt. Raises ConfigError."""
         certificates = load_certificates(config)
         check_dates(certificates, self.certificates)
         self._prepared = config, certificates

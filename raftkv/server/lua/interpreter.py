@@ -83,8 +83,7 @@ class LuaEngine:
     def __init__(self, limits: Callable[[], Limits]) -> None:
         """`limits` returns the current settings. They apply to compiling too."""
         self._limits = limits
-        #: Called with the digest or name of each script that begins.
-        self.on_begin: Callable[[bytes], None] = lambda _name: None
+        self._listeners: list[Callable[[bytes], None]] = []
         #: Scripts by text and libraries by digest, oldest first.
         self._scripts: dict[bytes | str, Script] = {}
         self._cached_bytes = 0
@@ -107,6 +106,10 @@ class LuaEngine:
         self._began_ns = self._next_check_ns = self._log_lines = 0
         #: Processor time when the script began, and when `_begin` last read it.
         self._processor_ns = self._sampled_at_ns = 0
+
+    def add_listener(self, listener: Callable[[bytes], None]) -> None:
+        """Have a function called with the digest or name of each script that begins."""
+        self._listeners.append(listener)
 
     def compile(self, text: bytes) -> Script:
         """Return the script with this text. Raises InvalidScript."""
@@ -216,7 +219,8 @@ class LuaEngine:
         self._call = call
         self._check_deadline = check_deadline
         self.has_written = False
-        self.on_begin(name)
+        for listener in self._listeners:
+            listener(name)
         # Short scripts share one reading of the processor's clock, so a limit may come a millisecond early.
         now_ns = self._began_ns = monotonic_ns()
         if now_ns - self._sampled_at_ns > _CHECK_NS:

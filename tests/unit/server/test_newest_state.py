@@ -156,7 +156,7 @@ def a_long_script_is_answered_before_the_next_one_runs(_: MonkeyPatch) -> None:
         answered.append(len(client.replies()))
         leader.clock.advance(150)
 
-    leader.server.scripts.engine.on_begin = take_long
+    leader.server.scripts.engine.add_listener(take_long)
     client.send(*["EVAL return(1) 0"] * 3)
     cluster.run(100)
     assert answered == [0, 1, 1]
@@ -639,7 +639,7 @@ def count_script_runs(cluster: Cluster) -> list[object]:
     """Return a list that gets an item whenever the leader begins a script."""
     assert cluster[1].ask(ENDLESS[:-1]) == [1]
     runs: list[object] = []
-    cluster[1].server.scripts.engine.on_begin = runs.append
+    cluster[1].server.scripts.engine.add_listener(runs.append)
     return runs
 
 
@@ -686,7 +686,7 @@ def test_several_endless_scripts_do_not_let_each_other_run_again(texts_count: in
     skipped_ns, timer_ns = [0], leader.executor._timer_ns
     leader.executor._timer_ns = lambda: timer_ns() + skipped_ns[0]
     leader.executor._newest = None
-    leader.server.scripts.engine.on_begin = take_long
+    leader.server.scripts.engine.add_listener(take_long)
     client = leader.connect_standalone()
     client.send(*[[b"EVAL", b"while true do end --%d" % (n % texts_count), b"0"] for n in range(200)])
     cluster.run(100)
@@ -723,7 +723,7 @@ def test_the_writes_of_a_client_that_has_left_are_done_behind_slow_scripts(node_
             node.clock.advance(200)
             node.loop.call_soon(node.tick)
 
-    cluster[1].server.scripts.engine.on_begin = take_long
+    cluster[1].server.scripts.engine.add_listener(take_long)
     cluster[1].clock.step_ns = 30_000
     cluster[1].connect_standalone().send(*["EVAL return(1) 0"] * 7)
     client = cluster[node_id].connect_standalone()

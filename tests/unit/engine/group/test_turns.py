@@ -20,7 +20,7 @@ at_any_node = pytest.mark.parametrize("node_id", [1, 2])
 
 def with_slow_scripts(**settings: Any) -> Cluster:
     cluster = three_nodes(**settings)
-    cluster[1].server.scripts.engine.on_begin = lambda _name: pass_time(cluster, 11)
+    cluster[1].server.scripts.engine.add_listener(lambda _name: pass_time(cluster, 11))
     return cluster
 
 

@@ -245,7 +245,7 @@ def test_the_limit_of_scripts_has_three_names_and_depends_on_busy_ms_max() -> No
 def test_a_leader_does_not_pass_on_its_own_long_script_after_losing_its_role() -> None:
     cluster = three_nodes()
     client = cluster[1].connect_like_http()
-    cluster[1].server.scripts.engine.on_begin = lambda _name: cluster[1].clock.advance(600)
+    cluster[1].server.scripts.engine.add_listener(lambda _name: cluster[1].clock.advance(600))
     cluster.isolate(1)
     client.send(SCRIPT)
     cluster.run_until(lambda: cluster.leader not in (None, cluster[1]))

@@ -20,7 +20,7 @@ def running(ca: Authority) -> tuple[ServerSecrets, ServerSettings]:
     password_path = write_private(ca.directory / "password", "first password\n")
     config = ServerConfig(tls_port=7301, requirepass_file=password_path, **ca.cluster_settings())
     secrets = ServerSecrets(config)
-    settings = ServerSettings(secrets.with_password(config))
+    settings = ServerSettings(secrets.with_password(config), prepare_tls=secrets.prepare_tls)
     secrets.follow(settings)
     return secrets, settings
 

@@ -41,7 +41,7 @@ def test_only_the_leader_runs_a_script_and_only_once() -> None:
     cluster = three_nodes()
     begun: dict[int, list[bytes]] = {node_id: [] for node_id in cluster.nodes}
     for node_id, names in begun.items():
-        cluster[node_id].server.scripts.engine.on_begin = names.append
+        cluster[node_id].server.scripts.engine.add_listener(names.append)
     assert cluster[2].connect_standalone().ask(INCR) == [[1]]
     assert begun == {
         1: [b"compiler", sha1(INCR[1], usedforsecurity=False).hexdigest().encode()],
