@@ -1,6 +1,6 @@
 """What the handlers of LOCAL commands can access: the client's session, and the node as a `NodeView`.
 
-The package `clients` makes one Session per connection. `server.Server` implements `NodeView`.
+The package `clients` makes one Session per connection. `CoreServer` implements `NodeView`.
 """
 
 from __future__ import annotations
@@ -48,8 +48,6 @@ class NodeView(Protocol):
     #: The commands that the node serves.
     commands: CommandTable
     settings: ServerSettings
-    #: True once the node was told to stop.
-    is_stopping: bool
 
     @property
     def pubsub(self) -> PubSubView:
@@ -87,9 +85,6 @@ class NodeView(Protocol):
 
     def status(self) -> NodeStatus:
         """Return a new status object. This is cheap, because it only reads memory."""
-
-    def stop(self) -> None:
-        """Stop the node as SIGTERM does."""
 
     def now_us(self) -> int:
         """Return microseconds of the Unix epoch by this node's clock."""

@@ -139,13 +139,7 @@ class Node:
             random=random.Random(f"{seed}/{self.node_id}"),
             references=[lambda: clock.reference_ns],
         )
-        self.server = Server(
-            self.settings,
-            resources,
-            backups=NoBackups(),
-            shard_links=self.shard_links,
-            request_stop=self._note_stop,
-        )
+        self.server = self._make_server(resources)
         self.engine = self.server.engine
         self.group = self.engine.group
         self.admission = self.engine.admission
@@ -159,6 +153,15 @@ class Node:
         self._timer_ns = 0
         self.group.ticker.start(
             self._on_tick, next_due_ns=self.server.tick_due_ns, set_timer=self._set_timer, run=operator.call
+        )
+
+    def _make_server(self, resources: Resources) -> Server:
+        return Server(
+            self.settings,
+            resources,
+            backups=NoBackups(),
+            shard_links=self.shard_links,
+            request_stop=self._note_stop,
         )
 
     @property

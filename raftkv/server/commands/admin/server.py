@@ -19,6 +19,7 @@ from raftkv.server.command_table import CommandSpec, Needs, integer_of
 from raftkv.server.commands.connection.client import read_timeout_ms
 from raftkv.server.commands.specs import command, flagged_local
 from raftkv.server.config.settings import REDIS_VERSION
+from raftkv.server.core_server import CoreServer
 from raftkv.server.refusals import refused_option
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, Error, Reply, Simple, Verbatim, printable
 from raftkv.server.session.session import Session
@@ -220,7 +221,7 @@ def on_lastsave(engine: Engine, _session: Session, _args: list[bytes]) -> Reply:
     return engine.flushes.status().last_time_s
 
 
-async def on_shutdown(session: Session, args: list[bytes]) -> Reply:
+async def on_shutdown(server: CoreServer, _session: Session, args: list[bytes]) -> Reply:
     """Stop this node cleanly (redis SHUTDOWN). Its connections are closed, this one without a reply.
 
     The state is always flushed and nothing is lost. NOSAVE, SAVE, NOW and FORCE are accepted without effect.
@@ -233,8 +234,8 @@ async def on_shutdown(session: Session, args: list[bytes]) -> Reply:
     if {b"save", b"nosave"} <= options or (b"abort" in options and len(options) > 1):
         return SYNTAX_ERROR
     if b"abort" in options:
-        return _TOO_LATE_TO_STAY if session.node.is_stopping else _NOT_STOPPING
-    session.node.stop()
+        return _TOO_LATE_TO_STAY if server.is_stopping else _NOT_STOPPING
+    server.stop()
     with suppress(TimeoutError):  # only a client that is unblocked gets a reply
         await wait_until(lambda: None)
     return OK
@@ -269,6 +270,10 @@ COMMANDS: tuple[CommandSpec, ...] = (
     ),
     command("lastsave", 1, Needs(Engine, on_lastsave), "loading stale fast", "admin dangerous"),
     command(
-        "shutdown", -1, on_shutdown, "admin noscript loading stale no_multi allow_busy", traits=["brief"]
+        "shutdown",
+        -1,
+        Needs(CoreServer, on_shutdown),
+        "admin noscript loading stale no_multi allow_busy",
+        traits=["brief"],
     ),
 )
