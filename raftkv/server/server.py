@@ -21,6 +21,7 @@ from raftkv.server.commands.admin import (
     latency,
     memory,
     raft,
+    sentinel,
     server,
     shard,
     sync,
@@ -77,6 +78,8 @@ def build_table() -> CommandTable:
         *raft.COMMANDS,
         *server.COMMANDS,
         *unsupported.COMMANDS,
+        # sentinel
+        *sentinel.COMMANDS,
     )
 
 
@@ -193,8 +196,8 @@ class Server(CoreServer):
 
     def _tick_features(self) -> None:
         self.backups.on_tick()
-        for sentinel in self.sentinels.values():
-            sentinel.on_tick()
+        for each in self.sentinels.values():
+            each.on_tick()
         self.shards.on_tick()
 
     def tick_due_ns(self) -> int:

@@ -9,7 +9,6 @@ The replies have the fields of Redis Sentinel 7.2. Fields about its pings and fa
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -18,7 +17,7 @@ from raftkv.engine.status import MemberStatus, NodeStatus
 from raftkv.server.command_table import CommandSpec, CommandTable, decode_text
 from raftkv.server.commands.admin.info import Fields, section_text
 from raftkv.server.commands.connection import client, connection, pubsub
-from raftkv.server.commands.specs import command, container
+from raftkv.server.commands.specs import command, container, unsupported
 from raftkv.server.config.settings import REDIS_VERSION
 from raftkv.server.resp.replies import NULL_ARRAY, CommandError, Error, Reply, Simple, Verbatim, loading
 from raftkv.server.session.session import SentinelView, Session
@@ -248,11 +247,9 @@ def on_subscribe(kind: TopicKind, session: Session, args: list[bytes]) -> Reply:
     return pubsub.on_subscribe(kind, session, args)
 
 
-def _refused(words: str, reason: str) -> Iterator[CommandSpec]:
-    """Yield the specs of subcommands that always answer with the reason why they are not supported."""
-    for word in words.split():
-        reply = Error(f"ERR SENTINEL {word.upper()} is not supported: {reason}")
-        yield command(f"sentinel|{word}", -2, partial(_answer, reply))
+def _refused(words: str, reason: str) -> list[CommandSpec]:
+    """Return the specs of subcommands that always answer with the reason why they are not supported."""
+    return [unsupported(f"sentinel|{word}", -2, reason) for word in words.split()]
 
 
 def _answer(reply: Reply, _session: Session, _args: list[bytes]) -> Reply:
@@ -298,3 +295,18 @@ def build_sentinel_table() -> CommandTable:
             *[spec for spec in (*connection.COMMANDS, *pubsub.COMMANDS) if spec.name in _SHARED],
         )
     )
+
+
+def on_sentinel(session: Session, _args: list[bytes]) -> Reply:
+    """Tell a Sentinel client that it has connected to a data port."""
+    config = session.node.settings.config
+    if session.connection.is_tls:
+        port = config.tls_sentinel_port or config.sentinel_port
+    else:
+        port = config.sentinel_port or config.tls_sentinel_port
+    advice = f"use this node's Sentinel port {port}" if port else "set sentinel_port, and use that port"
+    return Error(f"ERR SENTINEL is not supported on this port: {advice}")
+
+
+#: For the data ports.
+COMMANDS: tuple[CommandSpec, ...] = (command("sentinel", -1, on_sentinel, "noscript loading stale"),)

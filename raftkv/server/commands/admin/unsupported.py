@@ -11,7 +11,7 @@ from dataclasses import replace
 from raftkv.server.command_table import CommandSpec, KeySpec
 from raftkv.server.commands.specs import command, container, flagged_local, unsupported
 from raftkv.server.config.settings import JSON_MODULE, JSON_MODULE_VERSION
-from raftkv.server.resp.replies import Error, Reply
+from raftkv.server.resp.replies import Reply
 from raftkv.server.session.session import Session
 
 _REPLICATION = (
@@ -35,17 +35,6 @@ def _on_module_list(_session: Session, _args: list[bytes]) -> Reply:
     return [{b"name": JSON_MODULE.encode(), b"ver": JSON_MODULE_VERSION, b"path": b"", b"args": []}]
 
 
-def on_sentinel(session: Session, _args: list[bytes]) -> Reply:
-    """Tell a Sentinel client that it has connected to a data port."""
-    config = session.node.settings.config
-    if session.connection.is_tls:
-        port = config.tls_sentinel_port or config.sentinel_port
-    else:
-        port = config.sentinel_port or config.tls_sentinel_port
-    advice = f"use this node's Sentinel port {port}" if port else "set sentinel_port, and use that port"
-    return Error(f"ERR SENTINEL is not supported on this port: {advice}")
-
-
 _MOVED_KEY = KeySpec(3, 3, 1, ("RW", "access", "delete"))
 _MIGRATE_SPEC = unsupported("migrate", -6, _MIGRATE, "movablekeys", "keyspace write dangerous", _MOVED_KEY)
 _PFDEBUG_SPEC = unsupported(
@@ -58,7 +47,6 @@ COMMANDS: tuple[CommandSpec, ...] = (
     unsupported("replicaof", 3, _REPLICATION, "admin noscript stale no_async_loading"),
     unsupported("slaveof", 3, _REPLICATION, "admin noscript stale no_async_loading"),
     unsupported("failover", -1, _FAILOVER, "admin noscript stale"),
-    command("sentinel", -1, on_sentinel, "noscript loading stale"),
     flagged_local(replace(_MIGRATE_SPEC, has_secrets=True), "write"),
     unsupported("debug", -2, _DEBUG, "admin noscript loading stale"),
     flagged_local(_PFDEBUG_SPEC, "write"),
