@@ -1,5 +1,8 @@
-"""Logging, the measurement of how fast a node works, and the verdict on a cluster.
+"""Shows how a node and its cluster are doing: INFO, SLOWLOG, LATENCY, metrics, logs and the verdict.
 
-`logs` formats log lines. `observer` owns the measurements that INFO, SLOWLOG and LATENCY show, and uses
-`stopwatch` to time commands. `verdict` judges a group by the `report` of each node.
+Start with `probe`, which has the parts of the node that INFO, the metrics and the reports read. `observer`
+owns the measurements, and uses `stopwatch` to time commands. `logs` formats log lines.
+
+Monitoring changes no replicated state, and answers without a leader. Only `verdict` judges a group, from
+each node's `report` and without I/O. So the command line, the console and the metrics agree.
 """

@@ -1,7 +1,9 @@
-"""Commands about a node and its cluster, such as INFO, CONFIG, CLUSTER, RAFT and ACL.
+"""The commands for operators, such as RAFT, ACL, COMMAND, SAVE and SHUTDOWN.
 
-Most modules are named after their command, and end with its specs for the command table. Start with `server`,
-which has INFO, WAIT, SAVE and SHUTDOWN. Handlers reach the node through `session.node`, and declare
-other parts with `Needs`. `membership` has what RAFT and CLUSTER share to change the members.
-`report` builds the reply of RAFT INFO JSON.
+Most modules are named after their command, and end with its specs. Start with `raft`, which changes the
+members and the leader. `server` has ROLE, WAIT, SAVE and SHUTDOWN. `unsupported` refuses the commands that
+would conflict with Raft.
+
+The handlers keep no state: each declares the part of the server that it `Needs`. Only the leader begins a
+change of the members, and no error says that nothing was done once a change has begun.
 """
