@@ -157,4 +157,4 @@ def test_the_machines_own_command_is_nobodys() -> None:
     bench = Bench()
     assert all(not name.startswith(b"\x00") for name in bench.statistics.timings)
     table = CommandTable(bench.replica.executor.commands)
-    assert len(table) == len(bench.table) + 8
+    assert len(table) == len(bench.table) + 5
