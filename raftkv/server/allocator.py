@@ -1,6 +1,6 @@
 """Makes glibc's allocator give freed memory back to the system. With other C libraries it does nothing.
 
-By default, glibc comes to keep freed blocks of up to 32 MB, separately for each thread. The copies of a few
+By default, glibc may keep freed blocks of up to 32 MB, separately for each thread. The copies of a few
 values of 16 MB then exhaust a node of 512 MB.
 """
 
@@ -18,11 +18,11 @@ _M_TRIM_THRESHOLD: Final = -1
 
 class Allocator:
     def __init__(self, memory: int) -> None:
-        """Tune the allocator of this process, which may use so many bytes."""
+        """Tune the allocator of this process, which may use `memory` bytes."""
         self._memory = memory
         self._libc = ctypes.CDLL(None)
         self._is_glibc = hasattr(self._libc, "malloc_trim")
-        #: It stays open, because the process may run out of descriptors later.
+        #: This file stays open, because the process may run out of descriptors later.
         self._statm = os.open("/proc/self/statm", os.O_RDONLY)
         #: The resident memory after the last trim.
         self._trimmed_bytes = 0
@@ -31,7 +31,10 @@ class Allocator:
             self._libc.mallopt(_M_TRIM_THRESHOLD, 8 << 20)
 
     def on_second(self) -> None:
-        """Release the gaps between small blocks if room for a large write gets short. It can't use them."""
+        """Return free pages to the system while the process uses over two fifths of its memory.
+
+        A large write needs the rest, and can't reuse the gaps between small blocks.
+        """
         used_bytes = self._resident_bytes()
         has_changed = abs(used_bytes - self._trimmed_bytes) > self._memory // 64
         if self._is_glibc and has_changed and used_bytes > self._memory * 2 // 5:

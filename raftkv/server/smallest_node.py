@@ -1,7 +1,8 @@
 """Stores which node of the cluster has the least memory, so that all nodes use one limit for values.
 
-Nodes report their memory when they connect, and shards pass that on in their reports. The leader, with shards
-that of shard 1, stores the smallest node among the cluster's settings. Nodes of one size need no such row.
+Nodes report their memory when they connect, and shards pass that on in their reports. The leader stores the
+smallest node like a setting of the cluster. With shards, the leader of shard 1 does. If all nodes have the
+same memory, nothing is stored.
 
 A smaller node is never refused, because the cluster may need its vote. It lowers the limit instead. The limit
 only rises while all nodes are connected: a missing one may be small, and has to store every write later.

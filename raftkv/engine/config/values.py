@@ -34,9 +34,10 @@ class Scope(StrEnum):
 
 
 class Derived(int):
-    """A size that nobody has set. A changed copy of a configuration computes it again.
+    """Marks a size that was computed from the memory, and not set by the operator.
 
-    Code that uses one for each request converts it first, because Python is faster with a plain `int`.
+    `dataclasses.replace` on a `ServerConfig` computes these sizes again, and keeps plain integers.
+    Code that reads a size for each request stores `int(size)`, because Python is faster with a plain `int`.
     """
 
     __slots__ = ()

@@ -73,7 +73,7 @@ class Answer(Struct, array_like=True):
     #: Opaque values on which only the clients' node acts, such as messages to publish. If every node took
     #: them from the entry, a restart would repeat them.
     side_effects: list[Any] = []
-    #: Empty if the replies are for a whole forwarded batch. Otherwise the part of it that has run.
+    #: Empty if the replies are for a whole forwarded batch. Otherwise they are for these waiters.
     waiters: Sequence[RemoteWaiter] = ()
 
 

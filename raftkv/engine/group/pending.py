@@ -183,9 +183,10 @@ class PendingBatch:
         return first
 
     def take(self, counts: dict[int, int]) -> PendingBatch:
-        """Like `cut`, for up to so many of the first commands of each client, by id. `counts` is used up.
+        """Move the first commands of some clients to a new batch, and return that batch.
 
-        Return this batch itself, unchanged, if these are all its commands.
+        `counts` maps a client's id to the most commands to move, and is reduced by those that are moved.
+        Their memory still counts here. If no command would remain, return this batch itself, unchanged.
         """
         taken_waiters: list[Waiter] = []
         kept_waiters: list[Waiter] = []
@@ -203,7 +204,7 @@ class PendingBatch:
             return self
         self.is_whole = False
         self.is_open = False
-        # The end of a prefetch is only reported to this batch.
+        # A running prefetch reports its end only to this batch, so the new batch must begin its own.
         taken = replace(self, size_bytes=0, memory_bytes=0, is_loading=False)
         taken.has_begun_prefetch &= not self.is_loading
         taken._keep(taken_waiters, iter(is_taken))
@@ -219,7 +220,7 @@ class PendingBatch:
         return self if found == present else self.take(dict.fromkeys(found, self.count))
 
     def move_memory_to(self, part: PendingBatch) -> None:
-        """Count the size and memory of a part that was taken from this batch there, instead of here."""
+        """Move the size and memory of the commands in `part`, a result of `take`, from this batch to it."""
         args = list(chain.from_iterable(chain.from_iterable(each.commands for each in part.sub_batches)))
         part.size_bytes = min(self.size_bytes, sum(map(len, args)) + len(args))
         part.memory_bytes = min(self.memory_bytes, part.size_bytes + ARG_MEMORY_BYTES * len(args))
@@ -372,7 +373,7 @@ class WriteQueue:
         self._own.append(batch)
 
     def end_turn(self, done: PendingBatch) -> None:
-        """Record that an entry has ended with these commands."""
+        """Mark the last client of `done` as `served`. `done` has the last commands of an entry."""
         if done.waiters:
             self.served = done.source, done.client_ids()[-1]
 

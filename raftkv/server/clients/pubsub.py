@@ -353,7 +353,7 @@ class PubSub:
             self._publish_postponed()
 
     def _pass_on(self, count: Reply | LateReply, later: LateReply) -> None:
-        """Give a count to `later` in a later turn. Until then, `later` may have no receiver."""
+        """Give a count to `later`, but not at once: the client may not have called `later.send_to` yet."""
 
         def give(reply: Reply) -> None:
             later.on_reply(reply)

@@ -138,7 +138,7 @@ class Router:
         return self._submit(specs[: len(requests)], requests, size_bytes)
 
     def _maybe_make_room(self, size_bytes: int) -> bool:
-        """Return True if requests that are no writes can join the queue of writes now."""
+        """Return True if reads or a PUBLISH of this size can join the write queue now."""
         context = self._context
         has_room = size_bytes <= context.long_bytes and self._proposals.maybe_make_room(for_pipeline=True)
         has_leader = context.takes_writes(forwards=self._session.is_standalone)
@@ -164,7 +164,8 @@ class Router:
         """
         session = self._session
         size_bytes = size_of([args])
-        has_events = bool(self._context.config.notify_keyspace_events.strip("KExe"))  # not expiry or eviction
+        # K and E only choose channels, and x and e report expiry and eviction. Other letters count.
+        has_events = bool(self._context.config.notify_keyspace_events.strip("KExe"))
         # A shard's leader would apply its rules for keys, under which these clients get other replies.
         is_in_shard = session.is_standalone and self._context.executor.keyspace.ownership is not None
         has_other_rules = is_in_shard and (session.is_http or not spec.keys.has_none)

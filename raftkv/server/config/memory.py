@@ -64,7 +64,7 @@ def node_sizes(memory: int) -> dict[str, int]:
     return {
         "cache_bytes_max": max(memory // 16, (memory - _GB) // 4),
         "block_cache_bytes": memory // 32,
-        # These three only bridge a delay, so they stop growing.
+        # These three hold writes only until the disk or a follower catches up, so more would not help.
         "write_buffer_bytes": min(memory // 32, 64 * _MB),
         "uncommitted_bytes_max": min(memory // 32, 64 * _MB),
         "log_cache_bytes_max": min(memory // 64, 32 * _MB),
@@ -81,7 +81,11 @@ def node_sizes(memory: int) -> dict[str, int]:
 
 
 def write_sizes(smallest_memory: int, wanted_bulk_bytes: int) -> dict[str, int]:
-    """Return the sizes that are the same on all nodes, if the smallest one has this memory."""
+    """Return the sizes that are the same on all nodes, if the smallest one has this memory.
+
+    `wanted_bulk_bytes` is the setting `bulk_bytes_max`. It is lowered to what the smallest node can take.
+    If it is `Derived`, the operator has not set it, and the default for that node applies.
+    """
     largest_bytes = (smallest_memory - _FIXED_BYTES) // _MEMORY_PER_VALUE
     usual_bytes = min(smallest_memory // 32, largest_bytes, 256 * _MB) // _MB * _MB
     bulk_bytes = min(wanted_bulk_bytes, largest_bytes)
@@ -90,7 +94,8 @@ def write_sizes(smallest_memory: int, wanted_bulk_bytes: int) -> dict[str, int]:
     return {
         "bulk_bytes_max": bulk_bytes,
         "command_bytes_max": min(max(bulk_bytes, usual_bytes) * 5 // 4, COMMAND_BYTES_MAX),
-        # Half of it must exceed the longest value. `lua.decoders` needs the lower bound.
+        # A script's command or result may take half of this, and must have room for the longest value.
+        # The 48 MB leave room for the tables that `lua.decoders` builds without a check.
         "script_bytes_max": max(3 * bulk_bytes, 48 * _MB),
     }
 

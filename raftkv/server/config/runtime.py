@@ -62,7 +62,7 @@ _STORABLE: Mapping[str, Setting] = {
     for setting in SETTINGS
     if setting.scope is Scope.CLUSTER and setting.redis_name not in SECRET_NAMES
 }
-#: The keys of the sizes that CONFIG GET shows although they are no settings, by name.
+#: The keys of the sizes that CONFIG GET shows although they are not settings, by name.
 _DERIVED: Mapping[str, str] = {key.replace("_", "-"): key for key in DERIVED_FROM}
 _OUTPUT_LIMITS = "client-output-buffer-limit"
 _OUTPUT_LIMIT_KEYS = ("output_buffer_bytes_max", "output_buffer_soft_bytes_max", "output_buffer_soft_s")

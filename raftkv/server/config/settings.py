@@ -235,9 +235,9 @@ class ServerConfig(EngineConfig):
     debug_sizes: str = _setting(
         "", Text(may_be_empty=True), "derived sizes to replace, as KEY=SIZE ..., for tests", is_hidden=True
     )
-    #: That of the cluster's smallest node. 0 while all nodes have the same.
+    #: The memory of the cluster's smallest node. 0 while all nodes have the same.
     smallest_memory: int = 0
-    # These are no settings of a server. They follow from the memory; see `config.memory`.
+    # A server has no settings for these sizes. They follow from the memory; see `config.memory`.
     command_bytes_max: int = _DERIVED
     uncommitted_bytes_max: int = _DERIVED
     log_cache_bytes_max: int = _DERIVED
@@ -245,7 +245,7 @@ class ServerConfig(EngineConfig):
     write_buffer_bytes: int = _DERIVED
     #: The cache of keys and values.
     cache_bytes_max: int = _DERIVED
-    #: A reply that is not a single string. Its bytes are in memory two or three times.
+    #: The largest reply that is not a single string. Its bytes are in memory two or three times.
     reply_bytes_max: int = _DERIVED
     #: Memory that a script may keep in use. With garbage, it may take twice as much for a moment.
     script_bytes_max: int = _DERIVED

@@ -84,7 +84,7 @@ class Setting:
         return "derived" if isinstance(self.default, Derived) else self.kind.show(self.default)
 
     def is_default(self, value: object) -> bool:
-        """True if a configuration has this value without any source."""
+        """True if the value is the default. For a derived size, true if the operator has not set it."""
         return isinstance(value, Derived) if isinstance(self.default, Derived) else value == self.default
 
     @property
@@ -137,7 +137,7 @@ def config_from(
     """Build the configuration. Flags override the environment, which overrides the TOML table.
 
     All variables in `environ` that begin with RAFTKV_ must be settings. `flags` are texts by key.
-    `default_memory` is what the system offers, if the node is going to run on it.
+    `default_memory`, in bytes, applies if no source sets `memory`. 0 keeps the default of `ServerConfig`.
     Raises ConfigError, which names the source, the key and the allowed values.
     """
     values: dict[str, Any] = {"memory": Derived(default_memory)} if default_memory else {}

@@ -115,7 +115,7 @@ class DatabaseCache:
                 cache.trim(self, key)
 
     def on_deleted(self, key: CacheKey, freed_bytes: int) -> None:
-        """Account for the value of a deleted key. Its record goes first, unless it is used again."""
+        """Subtract the size of a deleted key's value. Evict its record first, unless it is used again."""
         records = self.shards[hash(key) & SHARD_MASK]
         if (record := records.get(key)) is not None:
             self._cache.size_bytes -= freed_bytes

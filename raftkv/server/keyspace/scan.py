@@ -69,7 +69,7 @@ class KeyScans:
     ) -> tuple[Iterator[Found], ScanCursor]:
         """Return a page of at least `count` keys from `cursor` on, as of this call, and the next cursor.
 
-        The page ends earlier, before a key for whose size in bytes `has_room` returns False.
+        `has_room` gets the size of each key in bytes. If it returns False, the page ends before that key.
         Keys of the same hash are always on the same page. The keys come with their types, ABSENT if expired.
         The cursor is set once the page has been consumed. It is 0 if no keys remain before `end_slot`.
         """

@@ -21,7 +21,7 @@ async def on_backup(backups: Backups, session: Session, args: list[bytes]) -> Re
         RAFT BACKUP READ id file offset length     ->  the bytes
         RAFT BACKUP END id [COMPLETE]              ->  OK
 
-    A node keeps one backup at a time. It removes a backup that no client has read for a minute. If the client
+    A node keeps one backup at a time. It removes a backup that no client has read for 90 s. If the client
     has left, the next BEGIN removes its backup. A node without a leader refuses BEGIN, because it may have
     been removed from the cluster long ago, and its data would be old. With STALE it makes the backup anyway.
     COMPLETE tells the node that the client has verified and stored the backup. The metrics show when.
@@ -36,7 +36,7 @@ async def on_backup(backups: Backups, session: Session, args: list[bytes]) -> Re
             backups.end(args[3], is_complete=len(args) == 5)
             return OK
     except BackupInUse as error:
-        return Error(f"ERR {error}; run RAFT BACKUP END, or retry after a minute without reads")
+        return Error(f"ERR {error}; run RAFT BACKUP END, or retry after 90 s without reads")
     except BackupError as error:
         return Error(f"ERR {error}")
     except TimeoutError:

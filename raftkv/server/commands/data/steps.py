@@ -138,7 +138,7 @@ class ReplyBuilder:
 
 
 class PartialReply:
-    """The room in the reply of a command with a cursor. The client's next request gets what does not fit.
+    """Counts the size of a reply with a cursor. Items that do not fit are left to the next request.
 
     An error for size would stop the client permanently, because a retry meets the same data. An empty reply
     has room for anything, so each request makes progress.
