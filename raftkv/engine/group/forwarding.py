@@ -37,7 +37,7 @@ from raftkv.raft.types import TRANSFER_NS_PER_MB, Forward
 #: Open batches are sent again after this time without progress, plus the time for their transfer.
 _RETRY_NS: Final = 200_000_000
 
-#: Maximum number of bytes to send again at once. The rest follows when these have made progress.
+#: Maximum number of bytes to send again at first. For the rest, see `ForwardOutbox.repeat`.
 _REPEATED_BYTES_MAX: Final = 1 << 20
 
 #: The payload that cancels all earlier batches; see `ForwardOutbox.give_up`.
@@ -89,6 +89,8 @@ class ForwardOutbox:
         #: By number, in ascending order.
         self._open: dict[int, _Open] = {}
         self._progress_ns = 0
+        #: Number of the first batch that the last `repeat` has left out. 0 if it has sent all.
+        self._left_out_number = 0
         #: Total size of the open batches.
         self.size_bytes = 0
 
@@ -111,7 +113,7 @@ class ForwardOutbox:
         assert batch.count or batch.left_ids, "an empty batch would cancel the open ones"
         if term != self._term:
             self._term = term
-            self._newest_number = 0
+            self._newest_number = self._left_out_number = 0
         if not self._open:
             self._progress_ns = now_ns
         self._newest_number += 1
@@ -124,19 +126,28 @@ class ForwardOutbox:
     def repeat(self, *, term: int, to: int, now_ns: int) -> list[Forward]:
         """Return messages that forward the oldest open batches again, if there was no progress for a while.
 
+        If the leader runs these and then stops again, forward all the others at once. The leader has ignored
+        them, because they followed a lost batch, and it ignores every new batch until it has them. Sent in
+        parts, they would never catch up with a client that keeps writing.
+
         Return none if no client waits for any batch. The leader then gets them after the next write.
         """
         if not self.has_unanswered:
             return []
-        patience_ns = _RETRY_NS + (self.size_bytes >> 20) * TRANSFER_NS_PER_MB
+        oldest = next(iter(self._open.values()))
+        is_rest_lost = oldest.number == self._left_out_number and oldest.batch.is_whole
+        awaited_bytes = len(oldest.payload) if is_rest_lost else self.size_bytes
+        patience_ns = _RETRY_NS + (awaited_bytes >> 20) * TRANSFER_NS_PER_MB
         if self._term != term or now_ns - self._progress_ns < patience_ns:
             return []
         self._progress_ns = now_ns
+        self._left_out_number = 0
         messages: list[Forward] = []
         size = 0
         for waiting in self._open.values():
             size += len(waiting.payload)
-            if messages and size > _REPEATED_BYTES_MAX:
+            if messages and size > _REPEATED_BYTES_MAX and not is_rest_lost:
+                self._left_out_number = waiting.number
                 break
             messages.append(self._message(waiting, to))
         return messages

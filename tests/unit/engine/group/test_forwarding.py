@@ -159,6 +159,19 @@ def test_a_repetition_is_bounded() -> None:
     assert outbox.repeat(term=5, to=1, now_ns=1_000_000_000) == forwards[:1]
 
 
+@pytest.mark.parametrize(("applied_count", "repeated_count"), [(0, 0), (1, 9), (2, 0)])
+def test_all_batches_are_sent_again_if_only_the_repeated_one_was_applied(
+    applied_count: int, repeated_count: int
+) -> None:
+    outbox = ForwardOutbox(2, INCARNATION)
+    forwards = [forward(outbox, batch_of(bytes(600_000))) for _ in range(10)]
+    assert outbox.repeat(term=5, to=1, now_ns=2_000_000_000) == forwards[:1]
+    answers = [Answer(Origin(2, INCARNATION, each.number), [b"OK"]) for each in forwards[:applied_count]]
+    outbox.on_applied(5, answers, lambda answer: answer.replies, 2_000_000_000)
+    assert outbox.repeat(term=5, to=1, now_ns=2_200_000_000) == forwards[1 : 1 + repeated_count]
+    assert outbox.repeat(term=5, to=1, now_ns=2_400_000_000) == [], "they get time to arrive"
+
+
 def test_an_empty_batch_takes_the_place_of_those_that_are_given_up() -> None:
     """The leader skips them. Otherwise a late copy of the second could be done without the first."""
     outbox, inbox = ForwardOutbox(2, INCARNATION), ForwardInbox()

@@ -140,6 +140,20 @@ def test_a_load_runs_in_whole_batches_only_while_it_is_alone(
     assert count_entries_of_load() == 1
 
 
+def test_a_lost_batch_of_a_load_delays_the_writes_of_its_follower_only_once() -> None:
+    cluster = three_nodes()
+    loader = cluster[2].connect_standalone()
+    other = cluster[2].connect_standalone()
+    for number in range(10):
+        cluster.cut = {(2, 1)} if number == 0 else set()
+        loader.send([b"SET", b"a", bytes(600_000)])
+        cluster.run(10)
+    other.send("INCR n")
+    cluster.run(2000)
+    assert other.replies() == [1]
+    assert loader.replies() == [b"OK"] * 10
+
+
 # -- clients that leave -------------------------------------------------------------------------
 
 
