@@ -50,9 +50,17 @@ class Client:
         self, node: Node, port: int, *, is_standalone: bool = False, sentinel: Sentinel | None = None
     ) -> None:
         self.connection = node.clients._make_connection(is_standalone=is_standalone, sentinel=sentinel)
+        self._clients = node.clients
         self.socket = Socket(node.loop, self.connection, port)
         self.connection.connection_made(self.socket)
         self.cluster, self._taken = node.cluster, 0
+
+    def pretend_address(self, address: str) -> None:
+        """Make the node believe that this client, which is connected already, is at "host:port"."""
+        state = self.connection.state
+        by_address = self._clients._ids_by_address
+        by_address.setdefault(address, []).extend(by_address.pop(state.address))
+        state.address = address
 
     def send_bytes(self, data: bytes) -> None:
         """Send bytes as one chunk."""

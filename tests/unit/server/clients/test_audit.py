@@ -25,7 +25,7 @@ def logged(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 def client_at(node: Node, address: str) -> Client:
     client = node.connect()
-    client.connection.state.address = address
+    client.pretend_address(address)
     return client
 
 

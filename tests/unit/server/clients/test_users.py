@@ -281,7 +281,7 @@ def test_a_node_that_lacks_the_users_does_not_let_everybody_in() -> None:
     requests = ["GET a", "DEL a", "SUBSCRIBE a", "ACL SETUSER default on", "CONFIG GET *"]
     clients = [node.connect_standalone() for _ in requests]
     for client, request in zip(clients, requests, strict=True):
-        client.connection.state.address = "192.0.2.1:1"
+        client.pretend_address("192.0.2.1:1")
         client.send(request)
     cluster.heal()
     cluster.run(600)
@@ -306,7 +306,7 @@ def test_requirepass_applies_until_a_rule_changes_the_passwords() -> None:
 def test_protected_mode_limits_nopass_to_this_machine() -> None:
     client = single_node().connect()
     assert ask(client, "ACL SETUSER u on nopass", "AUTH u x") == [b"OK", b"OK"]
-    client.connection.state.address = "192.0.2.1:1"
+    client.pretend_address("192.0.2.1:1")
     assert ask(client, "AUTH u x") == ["WRONGPASS"]
 
 
@@ -407,7 +407,7 @@ def test_reset_default_user_admits_a_remote_operator_without_a_leader() -> None:
     cluster = three_nodes(reset_default_user=True)
     cluster.isolate(3)
     client = cluster.restart(3).connect()
-    client.connection.state.address = "192.0.2.1:1"
+    client.pretend_address("192.0.2.1:1")
     assert ask(client, "CONFIG RESETSTAT") == [b"OK"]
 
 
