@@ -25,7 +25,7 @@ NOT_FROM_SCRIPT: Final = Error("ERR This Redis command is not allowed from scrip
 class CallContext(CallRules, frozen=True):
     """The client and the limits of the running batch of commands.
 
-    The `Runner` makes one for each batch, and passes it to the keyspace and to scripts.
+    The `Runner` passes it to the keyspace before the batch runs, and to each script.
     """
 
     #: Its rights apply to the commands that a script calls.

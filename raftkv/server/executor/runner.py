@@ -114,7 +114,10 @@ class Runner:
             return [RIGHTS_CHANGED] * len(commands)
         if ownership and is_standalone and ownership.has_table and not ownership.is_first_shard:
             return [ONLY_FIRST_SHARD] * len(commands)  # the client's node had no table yet
-        self._enter(user, is_standalone, protocol)
+        last = self._context  # most clients of an entry are alike, and share one context
+        is_alike = last.user is user and last.is_standalone == is_standalone and last.protocol == protocol
+        if not is_alike or keyspace.rules is not last:
+            self._enter(user, is_standalone, protocol)
         if keyspace.db != db:
             keyspace.db = db
         sizes = keyspace.sizes

@@ -8,6 +8,7 @@ import pytest
 
 from raftkv.server.commands.admin import imports
 from raftkv.server.commands.admin.imports import HAS_DATA, NO_SUCH_IMPORT, OTHER_POSITION
+from raftkv.server.executor.scripts import ScriptRunner
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.resp.replies import OK, SYNTAX_ERROR, WRONG_TYPE, Reply
 from raftkv.server.slots.rules import IMPORTING
@@ -87,7 +88,7 @@ def _expire_keys(monkeypatch: pytest.MonkeyPatch) -> None:
 def _ignore_positions(monkeypatch: pytest.MonkeyPatch) -> None:
     apply = imports._apply
 
-    def unchecked(host: imports.ImportHost, state: imports.ImportState, args: list[bytes]) -> None:
+    def unchecked(host: ScriptRunner, state: imports.ImportState, args: list[bytes]) -> None:
         state.positions[args[4]] = args[5]
         apply(host, state, args)
 
