@@ -249,7 +249,7 @@ def slowed(replica: Replica, step_ms: int) -> Replica:
         words("BITOP OR new" + " a" * 200),
         [b"DEL", b"a", *names(200)],
         [b"PFADD", b"new", *names(200)],
-        [b"RESTORE", b"new", b"0", sealed(b"\0" + bomb(1000))],
+        [b"RESTORE", b"new", b"0", sealed(b"\1\x3f" + bomb(1000) * 63)],
     ],
     ids=lambda args: b" ".join(args[:2]).decode(),
 )
