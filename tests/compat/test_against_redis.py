@@ -6,68 +6,19 @@ sign is compared.
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterator
-
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from raftkv.server.command_table import READ
 from raftkv.server.keyspace.glob import compile_glob
-from raftkv.server.resp.replies import CommandError, encode
-from raftkv.server.server import build_table
+from tests.compat.real_redis import TABLE, VALUES, answer, comparable, list_of
 from tests.support.executor import Replica, check_rows
-from tests.support.programs import running_redis
-from tests.support.wire import Wire, replies_in
+from tests.support.wire import Wire
 
 pytestmark = pytest.mark.needs_tool("redis-server")
 
-TABLE = build_table()
-#: Approximate start time of redis-server.
-NOW_MS = 1_800_000_000_000
-
-
-@pytest.fixture(scope="module")
-def redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wire]:
-    """One for all tests; each begins with FLUSHALL."""
-    with running_redis(tmp_path_factory.mktemp("redis")) as port, Wire(port) as redis:
-        yield redis
-
-
-def answer(replica: Replica, args: list[bytes], db: int = 0, protocol: int = 2) -> bytes:
-    """Return the bytes of raftkv's reply."""
-    try:
-        spec = TABLE.resolve(args)
-    except CommandError as refused:
-        return encode(refused.reply, protocol)
-    if spec.route is READ:
-        return encode(replica.read(*args, db=db), protocol)
-    return encode(replica.write(*args, time_ms=NOW_MS, db=db), protocol)
-
-
-def list_of(raw: bytes) -> list[bytes]:
-    """Decode a reply that is a list."""
-    (found,) = replies_in(raw)
-    assert isinstance(found, list), found
-    return found
-
-
-def comparable(args: list[bytes], raw: bytes) -> bytes:
-    """Return a reply without what may differ: remaining times, and the order of KEYS."""
-    name = args[0].lower()
-    if name in (b"ttl", b"pttl", b"expiretime", b"pexpiretime"):
-        return re.sub(rb":\d+\r\n", b":some time\r\n", raw)
-    if name == b"keys" and raw.startswith(b"*"):
-        return b"".join(sorted(raw.split(b"\r\n")))
-    return raw
-
 
 KEYS = st.sampled_from([b"a", b"b", b"c", b"{a}1", b"", b"\xff\x00", b"h[a]llo"])
-VALUES = st.sampled_from(
-    [b"", b"0", b"1", b"-7", b"00", b"+1", b" 1", b"1.5", b"9223372036854775807", b"-9223372036854775808",
-     b"9223372036854775808", b"text", b"\x00\xff"]
-) | st.binary(max_size=5)  # fmt: skip
 PATTERNS = st.sampled_from(
     [b"*", b"", b"?", b"[ab]", b"[^a]", b"{a}*", b"h\\[a\\]llo", b"h[", b"[c-a]", b"**a"]
 )

@@ -17,7 +17,7 @@ from tests.support.programs import running_redis
 from tests.support.wire import Wire, replies_in
 from tests.unit.server.commands.data.random_commands import use_tiny_pages
 from tests.unit.server.executor.random_scripts import RandomScripts, comparable, request_of
-from tests.unit.server.lua.test_decoders import DESCRIBE, documents
+from tests.unit.server.lua.documents import DESCRIBE, documents
 
 pytestmark = pytest.mark.needs_tool("redis-server")
 

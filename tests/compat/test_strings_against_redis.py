@@ -12,12 +12,11 @@ from hypothesis import strategies as st
 
 from raftkv.server.resp.replies import encode
 from tests.compat.differential.table_differences import NEW_COMMANDS
-from tests.compat.test_against_redis import NOW_MS, TABLE, VALUES, answer, comparable, list_of, redis
+from tests.compat.real_redis import NOW_MS, TABLE, VALUES, answer, comparable, list_of
 from tests.support.driven.sessions import ask, open_session
 from tests.support.executor import Replica, check_rows
 from tests.support.wire import Wire
 
-__all__ = ["redis"]
 pytestmark = pytest.mark.needs_tool("redis-server")
 
 

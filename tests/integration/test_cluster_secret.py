@@ -11,21 +11,14 @@ from pathlib import Path
 
 from raftkv.engine.transport.frames import REFUSAL
 from raftkv.engine.transport.handshake import PeerRefusal, RefusalCode
+from tests.integration.steps import NEW, OLD, write_secret
 from tests.robustness.consistency.faults import Steps
 from tests.robustness.consistency.recorder import Recorder
 from tests.robustness.consistency.run import Run
 from tests.robustness.consistency.stage import Loopback
-from tests.support.cluster import Cluster, NodeProcess
+from tests.support.cluster import Cluster
 from tests.support.waiting import wait_until
 from tests.unit.engine.transport.loopback import listened
-
-OLD, NEW = "the-old-secret-of-the-cluster", "the-new-secret-of-the-cluster"
-
-
-def write_secret(node: NodeProcess, text: str) -> None:
-    path = node.directory / "cluster.secret"
-    path.touch(mode=0o600)
-    path.write_text(text)
 
 
 class Secretive(Loopback):

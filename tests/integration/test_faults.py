@@ -13,27 +13,13 @@ import pytest
 import redis
 import redis.exceptions
 
+from tests.integration.steps import check, put
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.waiting import wait_until
 from tests.support.wire import NoAnswer, Wire, ask, error_prefix
 
 #: Errors after which nothing was done.
 _DEFINITE = {"CLUSTERDOWN", "MOVED", "TRYAGAIN", "LOADING"}
-
-
-def put(node: NodeProcess, count: int) -> None:
-    """Write `count` keys, until all are acknowledged."""
-    with node.connect() as wire:
-        wire.send(*[("SET", f"key:{place}", f"value {place}") for place in range(count)])
-        assert [wire.receive() for _ in range(count)] == [b"OK"] * count
-
-
-def check(node: NodeProcess, count: int) -> None:
-    """Read the keys again."""
-    with node.connect() as wire:
-        wire.send(("READONLY",), *[("GET", f"key:{place}") for place in range(count)])
-        assert wire.receive() == b"OK"
-        assert [wire.receive() for _ in range(count)] == [f"value {place}".encode() for place in range(count)]
 
 
 @contextlib.contextmanager

@@ -15,7 +15,7 @@ from urllib.request import Request, urlopen
 
 import pytest
 
-from tests.integration.test_busy import connect, undisturbed
+from tests.integration.busy import connect, undisturbed
 from tests.support.cluster import Cluster
 from tests.support.wire import Wire
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.test_busy import STALLS, connect, terms, undisturbed
+from tests.integration.busy import STALLS, connect, terms, undisturbed
 from tests.support.cluster import Cluster, Host
 from tests.support.wire import NoAnswer, Wire
 

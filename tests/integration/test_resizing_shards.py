@@ -11,10 +11,10 @@ from pathlib import Path
 from redis import Redis, RedisCluster
 
 from tests.integration.cli.command import raftkv
-from tests.integration.test_up import running
 from tests.support.cluster import CHECKOUT
 from tests.support.ports import free_port_run
 from tests.support.shards import ShardedCluster
+from tests.support.up import running
 
 KEYS = [f"key{number}" for number in range(300)]
 

@@ -16,17 +16,12 @@ from redis import RedisCluster
 from redis.exceptions import RedisClusterException, RedisError
 
 from tests.integration.cli.command import raftkv
-from tests.integration.test_up import running
+from tests.integration.steps import shard
 from tests.support.cluster import Cluster
 from tests.support.ports import free_port_run
 from tests.support.shards import ShardedCluster
+from tests.support.up import running
 from tests.support.waiting import SECONDS_MAX, wait_until
-
-
-def shard(cluster: Cluster, *arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run `raftkv shard` at a node of this shard. Unlike in `ShardedCluster.run`, it may fail."""
-    node = cluster.awake()[0]
-    return raftkv("shard", *arguments, "--node", f"127.0.0.1:{node.port}", cwd=cluster.directory)
 
 
 @pytest.fixture

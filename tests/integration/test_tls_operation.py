@@ -18,7 +18,7 @@ import pytest
 import redis
 
 from tests.integration.cli.command import raftkv
-from tests.integration.test_cluster_secret import NEW, OLD, write_secret
+from tests.integration.steps import NEW, OLD, write_secret
 from tests.robustness.consistency.faults import Steps
 from tests.robustness.consistency.recorder import Recorder
 from tests.robustness.consistency.run import Run

@@ -10,13 +10,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-import yaml
+
+from tests.packaging.alerts import ALERTS, ROOT, RULES
 
 pytestmark = pytest.mark.needs_tool("promtool")
 
-ROOT = Path(__file__).parents[2]
-ALERTS = ROOT / "ops/prometheus/alerts.yml"
-RULES = yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]
 NODE_IDS = (1, 2, 3)
 DAY_MINUTES = 24 * 60
 GB = 1 << 30

@@ -21,13 +21,10 @@ from raftkv.server.config.sources import SETTINGS, Setting
 from raftkv.server.http.metrics import METRICS
 from raftkv.server.refusals import REFUSED_COMMANDS, REFUSED_OPTIONS
 from raftkv.server.server import build_table
+from tests.packaging.pages import COMMANDS, LINE_LENGTH_MAX, PAGES, ROOT, name_of
 
-ROOT = Path(__file__).parents[2]
-PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
 CONFIGURATION = ROOT / "docs/reference/configuration.md"
-COMMANDS = ROOT / "docs/reference/commands.md"
 METRICS_PAGE = ROOT / "docs/reference/metrics.md"
-LINE_LENGTH_MAX = 130
 README_LINES_MAX = 200
 MARKER = "Do not edit below. -->\n"
 
@@ -150,10 +147,6 @@ def metrics_page() -> str:
             labels = f"{{{', '.join(metric.labels)}}}" if metric.labels else ""
             lines.append(_wrapped(f"* **`{metric.name}{labels}`** ({metric.kind}): {metric.help}"))
     return written + marker + "\n".join(lines) + "\n"
-
-
-def name_of(page: Path) -> str:
-    return str(page.relative_to(ROOT))
 
 
 def anchors(text: str) -> set[str]:

@@ -18,7 +18,7 @@ import pytest
 import yaml
 
 from raftkv.server.http.metrics import render_metrics
-from tests.packaging.test_alerts import ALERTS, ROOT, RULES
+from tests.packaging.alerts import ALERTS, ROOT, RULES
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.driven.cluster import three_nodes
 from tests.support.driven.shards import Shards

@@ -1,4 +1,4 @@
-"""Checks the style rules that a program can check: module docstrings, globals, file names."""
+"""Checks the style rules that a program can check: module docstrings, globals, imports, file names."""
 
 from __future__ import annotations
 
@@ -28,6 +28,8 @@ def complaints(text: str) -> list[str]:
     for node in ast.walk(tree):
         if isinstance(node, ast.Global):
             found.append(f"line {node.lineno} changes a global")
+        if isinstance(node, ast.ImportFrom) and ".test_" in (node.module or ""):
+            found.append(f"line {node.lineno} imports a test; move the helper to a module of its own")
     found += [f"the global {name} can be changed" for name in _mutable_globals(tree)]
     return found
 

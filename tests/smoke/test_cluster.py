@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.integration.test_faults import check, put
+from tests.integration.steps import check, put
 from tests.support.cluster import Cluster
 
 

@@ -24,7 +24,7 @@ from tests.compat.differential.table_differences import (
     TABLE_DIFFERENCES,
     TABLE_FROM_7_0,
 )
-from tests.packaging.test_docs import COMMANDS
+from tests.packaging.pages import COMMANDS
 
 pytestmark = pytest.mark.needs_tool("redis-server")
 

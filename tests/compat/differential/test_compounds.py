@@ -16,10 +16,11 @@ from random import Random
 import pytest
 
 from raftkv.server.server import build_table
+from tests.compat.collection_replies import RANDOM, comparable, is_left_out
 from tests.compat.differential.by_hand import is_racy
 from tests.compat.differential.cases import line_of
+from tests.compat.differential.command_sets import POPS, STRINGS, WRITES
 from tests.compat.differential.replies import Reply, ReplyReader
-from tests.compat.test_collections_against_redis import RANDOM, comparable, is_left_out
 from tests.support.driven.cluster import Node, three_nodes
 from tests.support.programs import running_redis
 from tests.support.waiting import wait_until
@@ -33,24 +34,12 @@ _ROUNDS_COUNT = 30
 
 Args = list[bytes]
 
-_WRITES = {spec.name for spec in build_table() if "write" in spec.flags}
 _STRING_COMMANDS = {spec.name for spec in build_table() if "string" in spec.acl_categories}
-# Templates for `RandomCommands.draw`.
-_STRINGS = """SET key name [NX|XX] [GET] [KEEPTTL]; SETNX|GETSET|APPEND key name; MSET|MSETNX key 1 key name;
-    INCRBY|DECRBY|INCRBYFLOAT key count; GETDEL|PERSIST|DEL|EXISTS|TOUCH key; GETEX key [PERSIST];
-    GETEX key EXAT 1|9000000000; EXPIREAT key 1|9000000000 [NX|XX|GT|LT]; SETRANGE key count name;
-    MOVE key 0|1; COPY key key DB 0|1 [REPLACE]; FLUSHDB|FLUSHALL|DBSIZE;
-    SWAPDB 0|1 0|1"""
 _LOCAL = "SELECT 0|0|1|16|x; PING [name] [name]; ECHO name; NOSUCH [name]; MULTI; WATCH key; UNWATCH"
 _CONTROL = "EXEC [x]; DISCARD [x]; MULTI x; WATCH; RESET; CLIENT GETNAME|NOSUCH; SAVE x"
 _SCRIPT = (
     "SCRIPT FLUSH [SYNC|ASYNC|x]; SCRIPT KILL|NOSUCH|EXISTS|LOAD; EVAL|EVALSHA|EVAL_RO return|( rank|x [key]"
 )
-_POPS = {
-    "list": """BLPOP|BRPOP key [key] 0; BRPOPLPUSH key key 0; BLMOVE key key LEFT|RIGHT LEFT|RIGHT 0;
-        BLMPOP 0 2 key key LEFT|RIGHT [COUNT count]""",
-    "sorted set": "BZPOPMIN|BZPOPMAX key [key] 0; BZMPOP 0 2 key key MIN|MAX [COUNT count]",
-}
 _PROGRAMS = (
     b"return redis.call(unpack(ARGV))",
     b"return redis.pcall(unpack(ARGV))",
@@ -120,7 +109,7 @@ class Rounds:
         self._choose_family()
 
     def _choose_family(self, *families: str) -> None:
-        self._family = self._random.choice(families or ("hash", "set", *_POPS))
+        self._family = self._random.choice(families or ("hash", "set", *POPS))
         self._commands = RandomCommands(self._random, self._family, 6)
 
     def _send(self, client: TwinClient, *requests: Args) -> None:
@@ -144,7 +133,7 @@ class Rounds:
     def _command(self, templates: str = "") -> Args:
         """Return a command, sometimes an invalid one, whose reply depends neither on chance nor on time."""
         while True:
-            args = self._draw(templates or (_STRINGS if self._random.random() < 0.25 else ""))
+            args = self._draw(templates or (STRINGS if self._random.random() < 0.25 else ""))
             if self._random.random() < (0.3 if templates else 0.07):
                 args = self._commands.spoiled(args)
             if args[0] in (*RANDOM, b"SPOP", b"OBJECT") or is_racy(tuple(args)) or max(map(len, args)) > 127:
@@ -153,7 +142,7 @@ class Rounds:
                 return args
 
     def _pop(self) -> Args:
-        args = self._command(_POPS.get(self._family, _POPS["list"]))
+        args = self._command(POPS.get(self._family, POPS["list"]))
         timeout = args[1] if args[0].endswith(b"MPOP") else args[-1]
         # Both refuse huge timeouts, but with other texts: Redis reads a long double, and 7.0 overflows.
         is_huge = re.search(rb"e400|inf|\d{16}" if self._is_7_0 else rb"e400", timeout)
@@ -200,7 +189,7 @@ class Rounds:
         client, other = self._random.choices(self._clients, k=2)
         self._send(other, *(self._command() for _ in range(4)))
         watch = self._draw("WATCH key [key] [key]")
-        change = next(args for args in iter(self._command, None) if args[0].lower() in _WRITES)
+        change = next(args for args in iter(self._command, None) if args[0].lower() in WRITES)
         if change[0] in (b"SWAPDB", b"FLUSHALL") and any(
             "SWAPDB" in line for line in (*self.history, change[0].decode())
         ):
@@ -217,7 +206,7 @@ class Rounds:
         self._send(self._random.choice(self._clients), *(self._script() for _ in range(4)), self._command())
 
     def blocking(self) -> None:
-        self._choose_family(*_POPS)
+        self._choose_family(*POPS)
         random, writer = self._random, self._clients[-1]
         self._send(writer, self._draw("DEL key key key"))
         pops = [self._pop() for _ in range(random.randint(1, 3))]

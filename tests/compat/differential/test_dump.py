@@ -7,18 +7,19 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from random import Random
 from typing import Any
 
 import pytest
 
 from tests.compat.differential.replies import Reply, ReplyReader
+from tests.support.contents import content
 from tests.support.driven.cluster import single_node, three_nodes
+from tests.support.driven.scripts import assert_same_rows
 from tests.support.programs import running_redis
 from tests.support.wire import Wire
 from tests.unit.server.commands.data.random_streams import RandomStreamCommands
-from tests.unit.server.executor.test_scripts import assert_same_rows
 
 pytestmark = pytest.mark.needs_tool("redis-server")
 
@@ -33,23 +34,6 @@ def wire(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wire]:
     options = ("--sanitize-dump-payload", "yes")
     with running_redis(tmp_path_factory.mktemp("redis"), *options) as port, Wire(port) as wire:
         yield wire
-
-
-def content(call: Callable[..., Any], key: bytes) -> Any:
-    """Return a key's value in a form that is the same for all encodings."""
-    match call(b"TYPE", key):
-        case b"list":
-            return call(b"LRANGE", key, b"0", b"-1")
-        case b"set":
-            return sorted(call(b"SMEMBERS", key))
-        case b"hash":
-            return dict(zip(call(b"HKEYS", key), call(b"HVALS", key), strict=True))
-        case b"zset":
-            pairs = call(b"ZRANGE", key, b"0", b"-1", b"WITHSCORES")
-            return pairs[::2], list(map(float, pairs[1::2]))
-        case b"stream":
-            return call(b"XRANGE", key, b"-", b"+")
-    return call(b"GET", key)
 
 
 def test_values_survive_the_way_from_redis_and_back(wire: Wire, seed: int) -> None:

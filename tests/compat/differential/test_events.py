@@ -8,9 +8,8 @@ from random import Random
 
 import pytest
 
-from tests.compat.differential.test_compounds import _POPS, _STRINGS, _WRITES
-from tests.compat.differential.test_geo_and_sort import TEMPLATES, GeoAndSortCommands
-from tests.compat.test_collections_against_redis import is_left_out
+from tests.compat.collection_replies import is_left_out
+from tests.compat.differential.command_sets import POPS, STRINGS, TEMPLATES, WRITES, GeoAndSortCommands
 from tests.support.driven.cluster import three_nodes
 from tests.support.programs import running_redis
 from tests.support.wire import Wire
@@ -20,7 +19,7 @@ from tests.unit.server.commands.data.random_streams import RandomStreamCommands
 
 pytestmark = pytest.mark.needs_tool("redis-server")
 
-_KEYS = f"""{_STRINGS}; SET key 1 EX 9000; SETEX|PSETEX key 9000000 keepttl; RENAME|RENAMENX|UNLINK key key;
+_KEYS = f"""{STRINGS}; SET key 1 EX 9000; SETEX|PSETEX key 9000000 keepttl; RENAME|RENAMENX|UNLINK key key;
     INCR|DECR key; RESTORE key 0|9000000 payload [REPLACE] [ABSTTL]"""
 
 
@@ -32,7 +31,7 @@ def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
 
 def _commands(random: Random, family: str) -> Iterator[list[bytes]]:
     streams, geo = RandomStreamCommands(random, 8), GeoAndSortCommands(random, 8)
-    others = RandomCommands(random, family if family in ("set", *_POPS) else "hash", random.choice((3, 30)))
+    others = RandomCommands(random, family if family in ("set", *POPS) else "hash", random.choice((3, 30)))
     while True:
         if family == "stream":
             yield streams.draw()
@@ -41,22 +40,20 @@ def _commands(random: Random, family: str) -> Iterator[list[bytes]]:
         elif family in TEMPLATES:
             yield geo.draw(random.choice(TEMPLATES[family].split(";")))
         else:
-            templates = (
-                _KEYS if family == "keys" else random.choice([""] * 8 + [_KEYS, _POPS.get(family, "")])
-            )
+            templates = _KEYS if family == "keys" else random.choice([""] * 8 + [_KEYS, POPS.get(family, "")])
             args = others.draw(random.choice(templates.split(";")))
             yield [*args[:2], b"1000"] if args[0] == b"SPOP" else args  # the servers draw other members
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "1"))))
-@pytest.mark.parametrize("family", ["keys", "hash", "set", *_POPS, "stream", "bits", *TEMPLATES])
+@pytest.mark.parametrize("family", ["keys", "hash", "set", *POPS, "stream", "bits", *TEMPLATES])
 def test_random_writes_cause_the_events_of_redis(
     port: int, monkeypatch: pytest.MonkeyPatch, family: str, seed: int
 ) -> None:
     use_tiny_pages(monkeypatch)
     random, cluster = Random(f"{family} {seed}"), three_nodes()
     writer, ours = cluster[1].connect_standalone(), cluster[3].connect_standalone()
-    writes = (args for args in _commands(random, family) if args[0].lower() in {*_WRITES, b"xgroup"})
+    writes = (args for args in _commands(random, family) if args[0].lower() in {*WRITES, b"xgroup"})
     with Wire(port) as redis, Wire(port) as theirs:
         is_7_0 = b"redis_version:7.0" in redis.call("INFO", "server")
         redis.call("SET", "a", "1")

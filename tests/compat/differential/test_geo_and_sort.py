@@ -10,65 +10,22 @@ import pytest
 
 from raftkv.server.command_table import WRITE
 from raftkv.server.commands.data import steps
+from tests.compat.differential.command_sets import (
+    COMMANDS_COUNT,
+    SEEDS_COUNT,
+    TEMPLATES,
+    GeoAndSortCommands,
+)
 from tests.compat.differential.replies import Reply, ReplyReader
-from tests.compat.differential.test_streams import COMMANDS_COUNT, SEEDS_COUNT
 from tests.support.driven.cluster import three_nodes
 from tests.support.executor import Replica, check_rows
 from tests.support.programs import running_redis
 from tests.support.wire import Wire
-from tests.unit.server.commands.data.random_commands import RandomCommands, use_tiny_pages
+from tests.unit.server.commands.data.random_commands import use_tiny_pages
 
 pytestmark = pytest.mark.needs_tool("redis-server")
 
-_ORDER = "[ASC|DESC] [COUNT count] [COUNT 3 ANY] [ASC]"
-_WITH = f"{_ORDER} [WITHDIST] [WITHHASH] [WITHCOORD]"
-_GET = "[GET #|w*|h*->f|h*->|h*|w*->f|store] [GET #|w*]"
-TEMPLATES = {
-    "geo": f"""GEOADD g [NX|XX] [CH] <x y id>; GEOPOS|GEOHASH geo <id>; GEODIST geo id id [unit];
-        GEOSEARCH geo FROMLONLAT x y BYBOX size size unit {_WITH}; SET text 1;
-        GEOSEARCH geo BYRADIUS size unit FROMMEMBER id {_WITH};
-        GEOSEARCH geo [FROMMEMBER id] [FROMLONLAT x y] [BYBOX 1 1|-1 m] [BYRADIUS 1|-1 m] [ANY] ASC ASC;
-        GEORADIUS|GEORADIUS_RO geo x y size unit {_WITH} [STORE out];
-        GEORADIUSBYMEMBER|GEORADIUSBYMEMBER_RO geo id size unit {_WITH};
-        GEORADIUSBYMEMBER geo id size unit {_ORDER} [STOREDIST other] STORE|STOREDIST out;
-        GEOSEARCHSTORE out geo FROMLONLAT x y BYRADIUS size unit {_ORDER} [STOREDIST|WITHHASH]""",
-    "sort": f"""RPUSH l <id>; SADD s <id>; ZADD z <rank id>; MSET <wid score>; HSET hid f rank;
-        RPUSH odd value; DEL l|odd; SORT l BY w*|h*->f ALPHA [DESC] GET w* BY w* STORE out;
-        SORT|SORT_RO l|s|z|odd|none|wid [BY w*|h*->f] [DESC] [LIMIT rank rank] {_GET} [STORE out];
-        SORT|SORT_RO l|s|z ALPHA [DESC] [ASC] [LIMIT count rank] {_GET};
-        SORT|SORT_RO l|z BY nosort [DESC] [LIMIT rank rank] {_GET};
-        SORT l|s|z|odd BY nosort [DESC] [LIMIT count rank] {_GET} STORE out""",
-}
 _ODD = (b"", b"x", b"-1", b"nan", b"1e999", b"COUNT", b"LIMIT")
-
-
-class GeoAndSortCommands(RandomCommands):
-    """Positions lie around one place, at distances from a kilometer to the whole Earth."""
-
-    def __init__(self, random: Random, size: int) -> None:
-        super().__init__(random, "list", size)
-        self._place = {"x": random.choice((0, 13, 179.9, -100)), "y": random.choice((0, 52, -70, 84))}
-
-    def _word(self, kind: str) -> bytes:
-        random = self._random
-        match kind:
-            case "x" | "y":
-                limit = 180 if kind == "x" else 85
-                degrees = self._place[kind] + random.uniform(-1, 1) * 10 ** random.uniform(-1, 3)
-                return b"%r" % ((degrees + limit) % (2 * limit) - limit)
-            case "id" | "wid" | "hid":
-                return b"%b%d" % (kind[:-2].encode(), random.randrange(self._size))
-            case "size":
-                return (
-                    b"%r" % 10 ** random.uniform(0, 5)
-                    if random.randrange(20)
-                    else random.choice((b"0", b"inf"))
-                )
-            case "unit":
-                return random.choice((b"m", b"KM", b"km", b"ft", b"mi"))
-            case "geo":
-                return b"g" if random.randrange(10) else random.choice((b"none", b"text"))
-        return super()._word(kind)
 
 
 def are_close(ours: Reply, theirs: Reply) -> bool:

@@ -3,26 +3,28 @@
 from __future__ import annotations
 
 import os
-from bisect import bisect
 from collections.abc import Iterator
 from random import Random
-from typing import Any, Final
+from typing import Final
 
 import pytest
 
 from raftkv.server.check.btree import TreeCheck
 from raftkv.server.keyspace.layout import KEYS, STRING
-from tests.compat.differential.test_dump import content
+from tests.compat.differential.later_releases import (
+    REDIS,
+    VALKEY,
+    comparable,
+)
 from tests.compat.differential.twins import Twins
+from tests.support.contents import content
 from tests.support.driven.cluster import single_node, three_nodes
+from tests.support.driven.scripts import assert_same_rows
 from tests.support.programs import running_redis
 from tests.support.wire import Wire
 from tests.unit.server.commands.data.random_commands import RandomCommands, use_tiny_pages
 from tests.unit.server.commands.data.random_streams import RandomStreamCommands
-from tests.unit.server.executor.test_scripts import assert_same_rows
 
-REDIS: Final = "redis-server-8.8"
-VALKEY: Final = "valkey-server"
 pytestmark = pytest.mark.needs_tool(REDIS, VALKEY)
 
 _POLICY: Final = "[KEEPREF|DELREF|ACKED|ACKED]"
@@ -113,33 +115,6 @@ def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, int]]:
         running_redis(tmp_path_factory.mktemp("valkey"), program=VALKEY) as valkey,
     ):
         yield {REDIS: redis, VALKEY: valkey}
-
-
-#: raftkv leaves out these fields of XINFO STREAM.
-_UNUSED_PRODUCERS: Final = dict.fromkeys((b"idmp-duration", b"idmp-maxsize"), 100) | dict.fromkeys(
-    (b"pids-tracked", b"iids-tracked", b"iids-added", b"iids-duplicates"), 0
-)
-
-
-def without_idle_times(reply: Any) -> Any:
-    """Replace each idle time by its class: released, fresh, hours, or decades."""
-    if not isinstance(reply, list):
-        return reply
-    if [type(item) for item in reply[2:]] == [int, int]:
-        return [*reply[:2], bisect((0, 5_000_000, 10**12), reply[2]), reply[3]]
-    return list(map(without_idle_times, reply))
-
-
-def comparable(args: list[bytes], reply: Any) -> str:
-    """Return a reply as text. The elements of a scan come in any order."""
-    if args[0].endswith(b"SCAN") and isinstance(reply, list):
-        reply = [reply[0], sorted(reply[1])]
-    elif args[0] in (b"XPENDING", b"XREADGROUP"):
-        reply = without_idle_times(reply)
-    elif args[:2] == [b"XINFO", b"STREAM"] and isinstance(reply, list):
-        fields = _UNUSED_PRODUCERS | dict(zip(reply[::2], reply[1::2], strict=True))
-        reply = sorted(item for item in fields.items() if not item[0].startswith(b"radix"))
-    return repr(reply)
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "1"))))

@@ -12,7 +12,7 @@ from typing import Any, Final
 import pytest
 
 from raftkv.server.keyspace.slots import slot_of
-from tests.compat.differential.test_later_releases import REDIS, VALKEY
+from tests.compat.differential.later_releases import REDIS, VALKEY
 from tests.compat.differential.twins import Twins
 from tests.support.driven.cluster import single_node, three_nodes
 from tests.support.ports import free_ports

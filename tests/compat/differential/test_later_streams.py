@@ -9,13 +9,13 @@ from typing import Final
 
 import pytest
 
-from tests.compat.differential.test_later_releases import REDIS, VALKEY, comparable
+from tests.compat.differential.later_releases import REDIS, VALKEY, comparable
 from tests.compat.differential.twins import Twins, words_of
 from tests.support.driven.cluster import single_node
 from tests.support.executor import Replica, check_rows
 from tests.support.programs import running_redis
 from tests.support.wire import Wire, replies_in
-from tests.unit.server.executor.test_dump import sealed
+from tests.unit.server.executor.payloads import sealed
 
 pytestmark = pytest.mark.needs_tool("redis-server", REDIS, VALKEY)
 

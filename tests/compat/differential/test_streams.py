@@ -5,12 +5,12 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 from random import Random
 
 import pytest
 
+from tests.compat.differential.command_sets import COMMANDS_COUNT, SEEDS_COUNT
 from tests.compat.differential.replies import Reply, ReplyReader
 from tests.support.driven.cluster import three_nodes
 from tests.support.programs import running_redis
@@ -20,8 +20,6 @@ from tests.unit.server.commands.data.random_streams import RandomStreamCommands
 
 pytestmark = pytest.mark.needs_tool("redis-server")
 
-SEEDS_COUNT = int(os.environ.get("SEEDS", "1"))
-COMMANDS_COUNT = int(os.environ.get("COMMANDS", "400"))
 
 _TIMES = (b"idle", b"inactive", b"seen-time", b"active-time")
 _OWN_FIELDS = (b"radix-tree-keys", b"radix-tree-nodes")

@@ -7,7 +7,7 @@ from pathlib import Path
 from benchmarks import report
 from benchmarks.results import Gap, Outcome, Results, Run
 from benchmarks.workload import SECTIONS
-from tests.packaging.test_docs import LINE_LENGTH_MAX
+from tests.packaging.pages import LINE_LENGTH_MAX
 
 
 def run_of(system: str, workload: str, per_second: float, *, number: int = 1, cores: float = 0.1) -> Run:

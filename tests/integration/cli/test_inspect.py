@@ -30,7 +30,7 @@ from tests.integration.offline.closed_node import (
     make_closed_node,
 )
 from tests.support.executor import Replica
-from tests.unit.server.executor.test_collections import names
+from tests.unit.server.executor.large_collections import names
 
 
 @pytest.fixture(scope="module")

@@ -19,7 +19,7 @@ from raftkv.cli.status import ask_cluster, changes, table_of
 from raftkv.engine.config.settings import ConfigError
 from raftkv.server.monitoring.verdict import GroupStatus
 from tests.integration.cli.command import environment, raftkv
-from tests.integration.cli.test_status import cluster, node, places_of, replies_of
+from tests.integration.cli.reports import cluster, node, places_of, replies_of
 from tests.support.ports import free_port_run
 from tests.support.waiting import SECONDS_MAX
 

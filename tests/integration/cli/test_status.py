@@ -12,42 +12,21 @@ from collections.abc import AsyncIterator, Iterable
 from dataclasses import replace
 from pathlib import Path
 
-import msgspec
 import pytest
 from rich.console import Console
 
 from raftkv.cli import status as status_module
 from raftkv.cli.client import Address, Login, NodeUnavailable
 from raftkv.cli.status import ask_cluster, changes, headline, releases, table_of
-from raftkv.server.monitoring.verdict import GroupStatus, NodeSummary
-from raftkv.server.node_report import node_report
+from raftkv.server.monitoring.verdict import GroupStatus
 from tests.integration.cli.command import raftkv
+from tests.integration.cli.reports import cluster, node, places_of, replies_of
 from tests.integration.http.client import fetch
 from tests.support.cluster import Cluster
 from tests.support.driven.cluster import single_node
 from tests.support.ports import free_port_run
 from tests.support.waiting import wait_until
 from tests.support.wire import bulk
-
-CLUSTER_ID = "0123456789abcdef0123456789abcdef"
-
-
-def replies_of(node_id: int, places: dict[int, Address], *, role: str, leader: int) -> list[bytes]:
-    """Return the reply to RAFT INFO JSON of a voter, as the only item of a list."""
-    report = node_report(single_node().server.probe)
-    report.members = [
-        msgspec.structs.replace(
-            report.myself, node_id=each, host=place.host, port=place.port, is_heard=role == "leader"
-        )
-        for each, place in places.items()
-    ]
-    report.quorums = [tuple(places)]
-    report.node_id = node_id
-    report.role = role
-    report.leader_id = leader or None
-    report.release = f"0.2.{node_id}"
-    report.cluster_version_held_back_by = "node 3 (not connected)"
-    return [bulk(msgspec.json.encode(report).decode())]
 
 
 @contextlib.asynccontextmanager
@@ -63,12 +42,6 @@ async def listener(replies: Iterable[bytes], port: int) -> AsyncIterator[None]:
     server = await asyncio.start_server(on_connect, "127.0.0.1", port)
     async with server:
         yield
-
-
-def places_of(count: int) -> dict[int, Address]:
-    """Return free addresses for this number of nodes."""
-    first = free_port_run(count)
-    return {node_id: Address("127.0.0.1", first + node_id - 1) for node_id in range(1, count + 1)}
 
 
 def test_every_member_is_asked_for_its_own_figures() -> None:
@@ -174,22 +147,6 @@ def test_unreachable_node_ends_the_command_with_code_1(tmp_path: Path) -> None:
         done = raftkv("status", "--port", str(port), *extra, cwd=tmp_path)
         assert (done.returncode, done.stdout) == (1, "")
         assert done.stderr == f"raftkv: 127.0.0.1:{port} can't be reached: Connection refused\n"
-
-
-def node(node_id: int, role: str | None = "follower", *, term: int = 3, applied: int = 10) -> NodeSummary:
-    """Return a row. Without a role, the node is unreachable."""
-    if role is None:
-        return NodeSummary(node_id, f"h:{node_id}")
-    return NodeSummary(
-        node_id, f"h:{node_id}", role, reachable=True, role=role, term=term, applied_index=applied
-    )
-
-
-def cluster(*nodes: NodeSummary, leader: int | None, term: int = 3) -> GroupStatus:
-    """Return a status that is ready if it has a leader."""
-    return GroupStatus(
-        cluster_id=CLUSTER_ID, term=term, leader=leader, serves_reads=leader is not None, nodes=list(nodes)
-    )
 
 
 @pytest.mark.parametrize("options", [(), ("--json",)])

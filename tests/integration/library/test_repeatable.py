@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 PROGRAM = """
-from tests.simulation.test_library import Simulation, run_bank
+from tests.simulation.library import Simulation, run_bank
 
 for seed in range(4):
     simulation = Simulation(seed)

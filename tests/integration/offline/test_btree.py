@@ -11,7 +11,7 @@ from raftkv.engine.storage.state.store import KvStore
 from raftkv.server.check.rows import check_rows
 from raftkv.server.keyspace.layout import ELEMENTS
 from raftkv.server.keyspace.pages import pack, unpack
-from tests.unit.server.executor.test_collections import filled
+from tests.unit.server.executor.large_collections import filled
 
 
 @pytest.mark.parametrize(

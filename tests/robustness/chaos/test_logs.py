@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.engine.storage.errors import LogCorrupted
 from tests.robustness.chaos import logs
-from tests.unit.engine.storage.log.test_integrity import (
+from tests.unit.engine.storage.log.killed_logs import (
     ENTRY_COUNT,
     copy,
     entries_of,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.robustness.transactions.test_run import run_module
+from tests.robustness.command import run_module
 
 
 def test_a_move_to_a_shard_with_a_full_disk_a_wrong_clock_or_another_secret_is_refused(

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.robustness.transactions.test_run import run_module
+from tests.robustness.command import run_module
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.robustness.transactions.test_run import run_module
+from tests.robustness.command import run_module
 
 _RUN = "tests.robustness.damage"
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.robustness.transactions.test_run import run_module
+from tests.robustness.command import run_module
 
 
 def test_acknowledged_writes_survive_losses_of_power(tmp_path: Path) -> None:

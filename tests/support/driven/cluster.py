@@ -603,3 +603,9 @@ def cache_loaded_values(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(node.rows, "load", load)
 
     monkeypatch.setattr(Node, "__init__", make_broken_node)
+
+
+def info(cluster: Cluster, node_id: int, section: str) -> dict[str, str]:
+    """Return a section of INFO."""
+    text = cluster[node_id].ask(f"INFO {section}")[0].decode()
+    return dict(line.split(":", 1) for line in text.splitlines() if ":" in line)

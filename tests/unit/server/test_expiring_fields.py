@@ -14,8 +14,8 @@ from raftkv.server.keyspace import watch
 from raftkv.server.keyspace.keyspace import Keyspace
 from raftkv.server.types.collections import Hash
 from tests.support.driven.cluster import Node, single_node, three_nodes
-from tests.unit.server.clients.test_push import OK, A, tracker
-from tests.unit.server.test_newest_state import LARGE_HASH, after, assert_equal_rows, lose
+from tests.unit.server.clients.conversations import OK, A, tracker
+from tests.unit.server.lost_entries import LARGE_HASH, after, assert_equal_rows, lose
 
 
 def remove_nothing(monkeypatch: MonkeyPatch, node: Node) -> None:

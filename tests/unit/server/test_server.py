@@ -5,13 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from raftkv.server.status import master_of
-from tests.support.driven.cluster import Cluster, three_nodes
-
-
-def info(cluster: Cluster, node_id: int, section: str) -> dict[str, str]:
-    """Return a section of INFO."""
-    text = cluster[node_id].ask(f"INFO {section}")[0].decode()
-    return dict(line.split(":", 1) for line in text.splitlines() if ":" in line)
+from tests.support.driven.cluster import info, three_nodes
 
 
 def test_the_leader_knows_what_its_followers_have() -> None:

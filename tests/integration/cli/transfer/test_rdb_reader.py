@@ -15,13 +15,13 @@ from raftkv.cli.transfer.batches import Step, StreamParser, arguments_of, batche
 from raftkv.cli.transfer.rdb_reader import DamagedFile, Limits, RdbReader
 from raftkv.server.resp.replies import OK, Error
 from raftkv.server.types.rdb import checksum_of
-from tests.compat.differential.test_dump import content
 from tests.integration.cli.transfer.samples import EXPIRING_FIELDS, LATE_MS, LIBRARY, write
+from tests.support.contents import content
 from tests.support.driven.cluster import single_node
 from tests.support.executor import Replica, check_rows
 from tests.support.programs import running_redis
 from tests.support.wire import packed
-from tests.unit.server.executor.test_dump import PAYLOADS, WRITES, bomb
+from tests.unit.server.executor.payloads import PAYLOADS, WRITES, bomb
 
 _START = Step([], 0, 0, 0, 0)
 _STRING_BYTES_MAX = 1 << 20

@@ -22,7 +22,7 @@ from tests.integration.cli.transfer.importing import (
     url_of,
 )
 from tests.integration.cli.transfer.samples import EXPIRING_FIELDS, LATE_MS, LIBRARY, all_types, write
-from tests.integration.test_shards import shard
+from tests.integration.steps import shard
 from tests.support.cluster import Cluster
 from tests.support.programs import running_redis
 from tests.support.shards import ShardedCluster

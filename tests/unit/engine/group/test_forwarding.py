@@ -17,7 +17,7 @@ from raftkv.engine.group.forwarding import BatchResult, ForwardInbox, ForwardOut
 from raftkv.engine.group.pending import PendingBatch, WriteQueue
 from raftkv.raft.types import Forward
 from raftkv.server.executor.interfaces import Publication
-from tests.unit.engine.group.test_pending import Sink, add, new_queue
+from tests.unit.engine.group.queues import Sink, add, new_queue
 
 INCARNATION = 77
 

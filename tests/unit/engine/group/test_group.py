@@ -14,7 +14,7 @@ from raftkv.raft.codec import decode
 from raftkv.server.command_table import Sliced
 from raftkv.server.resp.replies import Error, Reply
 from tests.support.driven.cluster import ELECTION_TIMEOUT_MS, Cluster, Node, single_node, three_nodes
-from tests.unit.engine.group.test_pending import Sink
+from tests.unit.engine.group.queues import Sink
 
 
 def lose_entries(cluster: Cluster, count: int) -> Node:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
 from functools import partial
 
 import pytest
@@ -14,61 +13,14 @@ from raftkv.engine.group.pending import (
     PendingBatch,
     PendingEntries,
     Proposal,
-    WriteQueue,
 )
 from raftkv.raft.types import EntryId
-from raftkv.server.executor.waiting_read import WaitingRead
-from raftkv.server.resp.replies import OK, Reply
-from tests.support.driven.sessions import open_session
-
-
-class Sink:
-    """Records what it is told."""
-
-    def __init__(self, client_id: int = 1) -> None:
-        self.client_id = client_id
-        self.session = open_session()
-        self.told: list[object] = []
-        self.replies: list[Reply] = []
-        self.on_told: Callable[[], object] = lambda: None
-
-    def resolve(self, first_slot: int, replies: Sequence[Reply]) -> None:
-        self.on_told()
-        self.told += enumerate(replies, first_slot)
-        self.replies += replies
-
-    def resolve_encoded(self, _read: WaitingRead, data: bytes) -> bool:
-        self.told.append(data.decode())
-        return False
-
-    def end_read(self, _read: WaitingRead, run_count: int) -> None:
-        self.told.append(f"{run_count} run")
-
-    def reject_read(self, _read: WaitingRead) -> None:
-        self.told.append("refused")
-
-    def reject(self, first_slot: int, commands: list[list[bytes]]) -> None:
-        self.on_told()
-        self.told += [(slot, "refused", args[0]) for slot, args in enumerate(commands, first_slot)]
-
-    def time_out(self, first_slot: int, commands: list[list[bytes]]) -> None:
-        self.on_told()
-        self.told += [(slot, "unknown") for slot in range(first_slot, first_slot + len(commands))]
-
-
-def new_queue() -> WriteQueue:
-    return WriteQueue(deadline_ns=lambda: 100)
+from raftkv.server.resp.replies import OK
+from tests.unit.engine.group.queues import Sink, add, new_queue
 
 
 def proposal_of(entry_id: EntryId, batch: PendingBatch) -> Proposal:
     return Proposal(entry_id, Payload(0, batch.count, Changes()), [(batch, Answer(None))])
-
-
-def add(
-    queue: WriteQueue, sink: Sink, first_slot: int, *names: bytes, db: int = 0, size_bytes: int = 10
-) -> PendingBatch:
-    commands = [[name] for name in names]
-    return queue.add(sink, first_slot, db, commands, size_bytes)
 
 
 def test_each_waiter_gets_its_own_replies() -> None:

@@ -14,7 +14,7 @@ from raftkv.raft.types import ReadState
 from raftkv.server.executor.waiting_read import WaitingRead
 from raftkv.server.server import build_table
 from tests.support.clock import MILLISECOND
-from tests.unit.engine.group.test_pending import Sink
+from tests.unit.engine.group.queues import Sink
 from tests.unit.raft.nodes import Node
 
 GET = build_table().resolve([b"get", b"a"])

@@ -6,21 +6,10 @@ from typing import Any
 
 import pytest
 
-from raftkv.engine.storage.space import Room
 from raftkv.raft.membership import RemoveMember
 from tests.support.clock import MILLISECOND
-from tests.support.driven.cluster import Cluster, Node, single_node, three_nodes
-from tests.unit.server.test_server import info
-
-MB = 1 << 20
-GB = 1 << 30
-
-
-def fill(*nodes: Node, free_mb: int = 200) -> None:
-    """Reduce the free space on the disks of nodes. By default they are short of space, but not full."""
-    for node in nodes:
-        node.room = Room(free_mb * MB, 200 * GB)
-
+from tests.support.driven.cluster import Cluster, Node, info, single_node, three_nodes
+from tests.unit.engine.health.disks import fill
 
 # -- disks that hang -----------------------------------------------------------------------------
 

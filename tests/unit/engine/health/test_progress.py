@@ -16,7 +16,7 @@ from raftkv.server.monitoring.verdict import judge
 from raftkv.server.node_report import node_report
 from tests.support.driven.cluster import Cluster
 from tests.support.driven.links import Links
-from tests.unit.engine.health.test_monitor import fill
+from tests.unit.engine.health.disks import fill
 
 LARGE_WRITE = [b"SET", b"large", b"x" * 4096]
 

@@ -12,7 +12,11 @@ from typing import Any, TypeVar
 import uvloop
 
 from raftkv.engine.status import ClientPorts
-from raftkv.engine.transport.frames import CHALLENGE, PREAMBLE, encode_frame
+from raftkv.engine.transport.frames import (
+    CHALLENGE,
+    PREAMBLE,
+    encode_frame,
+)
 from raftkv.engine.transport.handshake import (
     NO_SECRET,
     Address,
@@ -27,7 +31,10 @@ from raftkv.engine.transport.limits import TransportLimits
 from raftkv.engine.transport.listener import Callbacks
 from raftkv.engine.transport.network import Network, TcpNetwork
 from raftkv.engine.transport.transport import Transport
-from raftkv.raft.types import Message
+from raftkv.raft.types import (
+    Heartbeat,
+    Message,
+)
 
 CLUSTER = b"c" * 16
 HOST = "127.0.0.1"
@@ -181,3 +188,12 @@ def run_with(loop: str, make_net: Callable[[], _Net], body: Callable[[_Net], Awa
             await net.close()
 
     run_on(loop, main())
+
+
+def is_linked(first: Node, second: Node) -> bool:
+    """True if both nodes can send each other all messages."""
+    return first.transport.is_connected(2) and second.transport.is_connected(1)
+
+
+def heartbeat(round: int, *, sender: int = 1, to: int = 2) -> Heartbeat:
+    return Heartbeat(term=1, sender=sender, to=to, leader_commit=0, round=round)

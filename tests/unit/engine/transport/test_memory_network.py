@@ -9,8 +9,7 @@ from random import Random
 from typing import Any
 
 from raftkv.engine.transport.memory_network import MemoryNetwork
-from tests.unit.engine.transport.loopback import Net
-from tests.unit.engine.transport.test_transport import heartbeat
+from tests.unit.engine.transport.loopback import Net, heartbeat
 
 
 def run_virtually(main: Coroutine[Any, Any, Any]) -> Any:

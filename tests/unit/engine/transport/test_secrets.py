@@ -30,7 +30,7 @@ from raftkv.engine.transport.handshake import (
 )
 from raftkv.engine.transport.link import Refused
 from tests.unit.engine.transport.conftest import WithNet
-from tests.unit.engine.transport.loopback import CLUSTER, HOST, Net, Node, eventually, listened
+from tests.unit.engine.transport.loopback import CLUSTER, HOST, Net, Node, eventually, is_linked, listened
 
 OLD, NEW = b"the old cluster_secret", b"the new cluster_secret"
 
@@ -48,11 +48,6 @@ async def next_frame(reader: asyncio.StreamReader, frames: FrameReader) -> tuple
         for frame in frames.feed(data):
             return frame.kind, bytes(frame.body)
     raise AssertionError("closed without a word")
-
-
-def is_linked(first: Node, second: Node) -> bool:
-    """True if both nodes can send each other all messages."""
-    return first.transport.is_connected(2) and second.transport.is_connected(1)
 
 
 def test_peers_tell_their_cluster_version_and_release(with_any_net: WithNet) -> None:

@@ -19,8 +19,7 @@ from raftkv.engine.transport.tls import TLS_FIRST_BYTE
 from raftkv.raft.types import Heartbeat
 from tests.support.certificates import Authority
 from tests.unit.engine.transport.conftest import WithNet
-from tests.unit.engine.transport.loopback import HOST, Net, Node, eventually, listened
-from tests.unit.engine.transport.test_secrets import is_linked
+from tests.unit.engine.transport.loopback import HOST, Net, Node, eventually, is_linked, listened
 
 SECRETS = (b"the cluster_secret",)
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]

@@ -14,8 +14,8 @@ import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from tests.support.certificates import Authority
+from tests.unit.engine.transport.echo import Echo, Port, serving
 from tests.unit.engine.transport.loopback import HOST, LOOPS, eventually, run_on
-from tests.unit.engine.transport.test_acceptor import Echo, Port, serving
 
 pytestmark = pytest.mark.parametrize("loop", LOOPS)
 

@@ -16,7 +16,6 @@ from raftkv.raft.types import (
     AppendEntries,
     AppendEntriesReply,
     Entry,
-    Heartbeat,
     HeartbeatReply,
     Message,
     ProtocolError,
@@ -27,11 +26,7 @@ from raftkv.raft.types import (
     TimeoutNow,
 )
 from tests.unit.engine.transport.conftest import WithNet
-from tests.unit.engine.transport.loopback import CLUSTER, HOST, Net, eventually
-
-
-def heartbeat(round: int, *, sender: int = 1, to: int = 2) -> Heartbeat:
-    return Heartbeat(term=1, sender=sender, to=to, leader_commit=0, round=round)
+from tests.unit.engine.transport.loopback import CLUSTER, HOST, Net, eventually, heartbeat
 
 
 def append(index: int, payload: bytes, *, sender: int = 1, to: int = 2) -> AppendEntries:

@@ -6,13 +6,8 @@ import sys
 
 import pytest
 
-from tests.support.driven.cluster import Client, Node, single_node, three_nodes
-
-
-def blocked(node: Node, request: str = "BLPOP q 0") -> Client:
-    client = node.connect_standalone()
-    assert client.ask(request) == []
-    return client
+from tests.support.driven.cluster import Client, single_node, three_nodes
+from tests.unit.server.clients.conversations import blocked
 
 
 @pytest.mark.parametrize("node_id", [1, 2])

@@ -7,7 +7,7 @@ import pytest
 from raftkv.server.commands.data.stream_groups import EntriesForGroup
 from tests.support.driven.cluster import cut_entries, single_node, three_nodes
 from tests.support.wire import error_prefix
-from tests.unit.server.clients.test_blocking import blocked
+from tests.unit.server.clients.conversations import blocked
 
 CREATE = "XGROUP CREATE s g $ MKSTREAM"
 READ, READ_IN_GROUP = "XREAD BLOCK 0 STREAMS s $", "XREADGROUP GROUP g c COUNT 1 BLOCK 0 STREAMS s >"

@@ -10,22 +10,14 @@ import pytest
 
 from raftkv.engine.group import proposals
 from raftkv.server.executor.waiting_read import WaitingRead
-from tests.support.driven.cluster import Client, Cluster, Node, single_node, three_nodes
+from tests.support.driven.cluster import Cluster, single_node, three_nodes
 from tests.support.wire import request_bytes
+from tests.unit.server.clients.conversations import MOVED_TO_1, talk
 
-MOVED_TO_1 = b"-MOVED 15495 127.0.0.1:7001\r\n"
 MOVED_TO_2 = b"-MOVED 15495 127.0.0.1:7002\r\n"
 CLUSTER_DOWN = b"-CLUSTERDOWN no leader is known, nothing was done\r\n"
 NOT_CONFIRMED = b"-CLUSTERDOWN no majority confirmed the read in time\r\n"
 UNKNOWN = b"-UNKNOWN the write was proposed, but its outcome could not be learned in time\r\n"
-
-
-def talk(node: Node, *requests: str) -> Client:
-    """Send a pipeline on a new connection, and settle."""
-    client = node.connect()
-    client.send(*requests)
-    node.cluster.settle()
-    return client
 
 
 @pytest.mark.parametrize("size", [1, 2, 7, 64, 10_000])

@@ -9,8 +9,8 @@ import pytest
 from raftkv.server.command_table import Sliced
 from raftkv.server.keyspace.layout import ELEMENTS
 from tests.support.driven.cluster import single_node, three_nodes
-from tests.unit.engine.group.test_pending import Sink
-from tests.unit.server.clients.test_client import MOVED_TO_1, talk
+from tests.unit.engine.group.queues import Sink
+from tests.unit.server.clients.conversations import MOVED_TO_1, talk
 
 NAMES = [b"name %d" % number for number in range(30_000)]
 

@@ -10,7 +10,7 @@ from raftkv.server.commands.data.once import OTHER_COMMAND
 from raftkv.server.keyspace.keyspace import Keyspace
 from tests.support.driven.cluster import Cluster, single_node, three_nodes
 from tests.support.wire import error_prefix
-from tests.unit.server.clients.test_standalone import talk
+from tests.unit.server.clients.standalone import talk
 
 ADDS_AND_FAILS = b"redis.call('INCR', 'n') return redis.error_reply('LATE failure')"
 

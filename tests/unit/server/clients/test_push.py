@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from raftkv.server.session import tracking
-from tests.support.driven.cluster import Client, Node, single_node, three_nodes
+from tests.support.driven.cluster import single_node, three_nodes
+from tests.unit.server.clients.conversations import ALL, OK, A, tracker
 
-OK, A, ALL = b"OK", [b"invalidate", [b"a"]], [b"invalidate", None]
 SCRIPT = "return(redis.call('get',KEYS[1])) 1 a"
 READS = [
     "GET a",
@@ -25,12 +25,6 @@ READS = [
     f"EVAL_RO {SCRIPT}",
     f"MULTI, EVAL {SCRIPT}, EXEC",
 ]
-
-
-def tracker(node: Node, mode: str = "ON") -> Client:
-    client = node.connect_standalone()
-    assert client.ask("HELLO 3", f"CLIENT TRACKING {mode}")[1] == OK
-    return client
 
 
 @pytest.mark.parametrize("node_id", [1, 2])

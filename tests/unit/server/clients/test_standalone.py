@@ -2,21 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
-from tests.support.driven.cluster import Client, Cluster, Node, three_nodes
+from tests.support.driven.cluster import Client, Cluster, three_nodes
+from tests.unit.server.clients.standalone import talk
 
 UNKNOWN = b"-UNKNOWN "
-
-
-def talk(node: Node, *requests: str | list[bytes]) -> list[Any]:
-    """Send a pipeline on a new connection to the standalone port, and return the replies."""
-    client = node.connect_standalone()
-    client.send(*requests)
-    node.cluster.settle()
-    return client.replies()
 
 
 @pytest.mark.parametrize("node_id", [1, 2, 3])

@@ -14,7 +14,7 @@ from raftkv.engine.config.values import Derived, Size
 from raftkv.server.config.runtime import ServerSettings, SettingRefused
 from raftkv.server.config.settings import ServerConfig
 from raftkv.server.config.sources import DERIVED_FROM, SETTINGS, Setting, config_from, read_toml
-from tests.unit.server.config.test_tls_settings import TLS_NEEDS, TLS_VALUES
+from tests.unit.server.config.tls_values import TLS_NEEDS, TLS_VALUES
 
 THREE = "1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003"
 

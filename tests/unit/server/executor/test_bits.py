@@ -13,7 +13,7 @@ from raftkv.server.resp.replies import STRING_TOO_LONG, Reply
 from tests.support.executor import Replica, check_rows
 from tests.unit.server.commands.data.random_bits import BITS, HYPERLOGLOGS, draw
 from tests.unit.server.commands.script import run
-from tests.unit.server.executor.test_collections import clear_all, pages_count
+from tests.unit.server.executor.large_collections import clear_all, pages_count
 from tests.unit.server.executor.twins import Twins
 
 ONES = b"\xff" * 1_000_000

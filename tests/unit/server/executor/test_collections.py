@@ -13,12 +13,13 @@ import pytest
 
 from raftkv.server.command_table import Sliced
 from raftkv.server.executor.runner import TOO_LARGE
-from raftkv.server.keyspace.layout import ELEMENTS, key_row, unpack_value
+from raftkv.server.keyspace.layout import key_row, unpack_value
 from raftkv.server.resp.replies import REPLY_TOO_LONG, Error
 from raftkv.server.types.collections import List, SortedSet
 from tests.support.executor import Replica, check_cache, check_rows
 from tests.unit.server.commands.data.random_commands import TEMPLATES, RandomCommands, use_tiny_pages
 from tests.unit.server.commands.script import run
+from tests.unit.server.executor.large_collections import clear_all, filled, names, pages_count
 from tests.unit.server.executor.twins import Twins
 
 RARE = (
@@ -27,38 +28,11 @@ RARE = (
 )  # fmt: skip
 
 
-def names(count: int) -> list[bytes]:
-    return [b"name %d" % number for number in range(count)]
-
-
-def filled(count: int) -> Replica:
-    """Return a replica with the hash h, the list l, the set s and the sorted set z."""
-    replica = Replica()
-    replica.write(b"HSET", b"h", *[word for name in names(count) for word in (name, name)])
-    replica.write(b"RPUSH", b"l", *names(count))
-    replica.write(b"SADD", b"s", *names(count))
-    replica.write(b"ZADD", b"z", *[word for name in names(count) for word in (name[5:], name)])
-    return replica
-
-
 @pytest.fixture(scope="module")
 def large() -> Callable[[], Replica]:
     """Makes replicas whose collections have 30,000 elements."""
     store = filled(30_000).store
     return lambda: Replica(copy.deepcopy(store))
-
-
-def pages_count(replica: Replica) -> int:
-    return sum(row_key[0] == ELEMENTS for row_key, _ in replica.all_rows())
-
-
-def clear_all(replica: Replica) -> int:
-    """Apply the entries that a leader proposes by itself. Return their number."""
-    count = 0
-    while replica.executor.has_due(time_ms := replica.executor.log_time_ms):
-        replica.apply(time_ms=time_ms)
-        count += 1
-    return count
 
 
 def drawn_run(random: Random, commands: RandomCommands) -> list[list[bytes]]:

@@ -38,7 +38,7 @@ from raftkv.server.resp.replies import NULL_ARRAY, OK, WRONG_TYPE, Error, Reply,
 from raftkv.server.server import build_table
 from tests.support.executor import Replica, check_cache, check_rows, transaction
 from tests.support.memory_rows import MemoryRows
-from tests.unit.server.executor.test_collections import filled, names
+from tests.unit.server.executor.large_collections import filled, names
 
 INTERNAL_ERROR = Error("ERR internal error, nothing was done")
 RUNS = st.lists(st.builds(SubBatch, st.integers(0, 15), st.lists(st.lists(st.binary(), min_size=1))))

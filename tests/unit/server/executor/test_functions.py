@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from raftkv.server.keyspace.functions import library_fault
 from tests.support.driven.cluster import single_node, three_nodes
-from tests.unit.server.executor.test_dump import bomb, sealed
-from tests.unit.server.executor.test_scripts import assert_same_rows
+from tests.support.driven.scripts import assert_same_rows
+from tests.unit.server.executor.payloads import bomb, sealed
 
 
 def load(code: str) -> list[bytes]:

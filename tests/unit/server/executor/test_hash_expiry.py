@@ -15,7 +15,7 @@ from raftkv.server.resp.replies import OK, Error
 from raftkv.server.types.rdb import BAD_FORMAT
 from tests.support.executor import Replica, check_cache, check_rows
 from tests.unit.server.commands.data.random_commands import use_tiny_pages
-from tests.unit.server.executor.test_dump import sealed
+from tests.unit.server.executor.payloads import sealed
 
 #: By name: the value and the expiry, where 0 means never.
 Fields = dict[bytes, tuple[int, int]]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import tracemalloc
 from collections.abc import Callable
 from copy import deepcopy
 from functools import cache
@@ -13,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.engine.group.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS, Answer, SubBatch, decode_payload
+from raftkv.engine.group.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS, Answer, SubBatch
 from raftkv.engine.group.removal import DUE_COUNT_MAX
 from raftkv.server.command_table import Sliced
 from raftkv.server.executor.executor import Executor
@@ -23,24 +22,11 @@ from raftkv.server.executor.transactions import decode_transaction
 from raftkv.server.keyspace.watch import Watch
 from raftkv.server.resp.replies import OK, REPLY_TOO_LONG, STRING_TOO_LONG, Error, Reply
 from tests.support.executor import Replica, check_cache, check_rows, transaction
-from tests.unit.server.executor.test_collections import clear_all, filled, names
-from tests.unit.server.executor.test_dump import bomb, sealed
+from tests.unit.server.executor.large_collections import clear_all, filled, names
+from tests.unit.server.executor.limits import MB, assert_nothing_was_done, peak_bytes, script, words
+from tests.unit.server.executor.payloads import bomb, sealed
 
-MB = 1 << 20
 INCR = [b"INCR", b"n"]
-
-
-def peak_bytes(action: Callable[[], object]) -> int:
-    tracemalloc.start()
-    try:
-        action()
-        return tracemalloc.get_traced_memory()[1]
-    finally:
-        tracemalloc.stop()
-
-
-def script(text: bytes, *args: bytes) -> list[bytes]:
-    return [b"EVAL", text, b"0", *args]
 
 
 def alone(args: list[bytes]) -> list[bytes]:
@@ -77,16 +63,6 @@ def _template() -> Replica:
 def stocked(**settings: Any) -> Replica:
     """Return a replica with large values of all types."""
     return Replica(deepcopy(_template().store), commands=_template().commands, **settings)
-
-
-def words(line: str) -> list[bytes]:
-    return line.encode().split()
-
-
-def assert_nothing_was_done(replica: Replica) -> None:
-    changes = decode_payload(replica.last_entry).changes
-    assert [*changes.puts, *changes.splices, *changes.ranges, *changes.set_and_removed] == []
-    check_cache(replica)
 
 
 # -- command_bytes_max --------------------------------------------------------------------------

@@ -23,9 +23,9 @@ from raftkv.server.resp.replies import (
 from tests.support.driven.cluster import single_node
 from tests.support.executor import Replica
 from tests.unit.server.commands.script import NOW_MS, run
-from tests.unit.server.executor.test_dump import bomb, sealed
-from tests.unit.server.executor.test_limits import peak_bytes
-from tests.unit.server.executor.test_streams import filled
+from tests.unit.server.executor.large_streams import filled
+from tests.unit.server.executor.limits import peak_bytes
+from tests.unit.server.executor.payloads import bomb, sealed
 
 LONG = bytes(1 << 20)
 READ = "XREADGROUP GROUP g c STREAMS s >"

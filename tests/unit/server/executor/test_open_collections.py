@@ -21,8 +21,8 @@ from raftkv.server.types.collections import Collection, Hash, List
 from tests.support.driven.cluster import single_node
 from tests.support.executor import Replica, check_cache, check_rows
 from tests.unit.server.commands.data.random_commands import use_tiny_pages
+from tests.unit.server.executor.limits import MB, assert_nothing_was_done, peak_bytes, script, words
 from tests.unit.server.executor.random_scripts import RandomScripts, comparable, request_of
-from tests.unit.server.executor.test_limits import MB, assert_nothing_was_done, peak_bytes, script, words
 
 SEEDS_COUNT = int(os.environ.get("SEEDS", "1"))
 ENDINGS = [*[""] * 8, "error('boom')", "redis.call('set', 'long', ('x'):rep(5e6))"]

@@ -15,7 +15,7 @@ from raftkv.server.types.page_edits import pop_member, put_element, remove_score
 from tests.support.executor import Replica, check_rows
 from tests.unit.server.commands.data.random_commands import use_tiny_pages
 from tests.unit.server.commands.script import run
-from tests.unit.server.executor.test_collections import filled, names
+from tests.unit.server.executor.large_collections import filled, names
 
 #: Strings that look like parts of a page.
 MISLEADING = (b"", b"a", pack(b"a"), pack(b"a") + b"\xc3", b"\xc4", b"\xc5", bytes(0xC4), bytes(300))

@@ -12,20 +12,10 @@ from raftkv.server.commands.data import hashes
 from raftkv.server.keyspace.layout import SCRIPTS
 from raftkv.server.keyspace.scripts import EVICTABLE_SCRIPTS_MAX, script_fault
 from raftkv.server.lua import interpreter
-from tests.support.driven.cluster import Cluster, single_node, three_nodes
-
-
-def script(text: str, *args: str, name: bytes = b"EVAL") -> list[bytes]:
-    return [name, text.encode(), b"0", *map(str.encode, args)]
-
+from tests.support.driven.cluster import single_node, three_nodes
+from tests.support.driven.scripts import assert_same_rows, script
 
 INCR = script("return {redis.call('incr', 'a')}")
-
-
-def assert_same_rows(cluster: Cluster) -> None:
-    cluster.run(20)
-    first, *others = (node.rows.rows for node in cluster.nodes.values())
-    assert all(other == first for other in others)
 
 
 @pytest.mark.parametrize("node_id", [1, 2])

@@ -15,21 +15,14 @@ from tests.support.executor import Replica, check_rows
 from tests.unit.server.commands.data.random_commands import use_tiny_pages
 from tests.unit.server.commands.data.random_streams import RandomStreamCommands
 from tests.unit.server.commands.script import NOW_MS, run
-from tests.unit.server.executor.test_collections import clear_all, pages_count
+from tests.unit.server.executor.large_collections import clear_all, pages_count
+from tests.unit.server.executor.large_streams import filled
 from tests.unit.server.executor.twins import Twins
 
 ADDS = (
     "XADD key * name value", "XADD key * name value [a b]", "XADD key MAXLEN ~|= 130 * name value",
     "XADD key NOMKSTREAM|* * * *", "XADD key MAXLEN|* 50 * a b", "XADD key MINID ~ id LIMIT 200 * a value",
 )  # fmt: skip
-
-
-def filled(count: int, value: bytes = b"v") -> Replica:
-    """Return a replica with the stream s, its ids from 1-0 on, and the group g."""
-    replica = Replica()
-    replica.apply(*[[b"XADD", b"s", b"*", b"f", value]] * count)
-    run(replica, "XGROUP CREATE s g 0")
-    return replica
 
 
 @pytest.mark.parametrize("size", [30, 200])

@@ -2,23 +2,9 @@
 
 from __future__ import annotations
 
-from prometheus_client.parser import text_string_to_metric_families
-
-from raftkv.server.http.metrics import METRICS, Metric, metric_lines, render_metrics
-from tests.support.driven.cluster import Node, single_node, three_nodes
-
-
-def parsed(text: str) -> dict[tuple[str, ...], float]:
-    """Return the samples by name and label values, which are in the order of the labels' names."""
-    return {
-        (sample.name, *(value for _, value in sorted(sample.labels.items()))): sample.value
-        for family in text_string_to_metric_families(text)
-        for sample in family.samples
-    }
-
-
-def scraped(node: Node) -> dict[tuple[str, ...], float]:
-    return parsed(render_metrics(node.server.probe).decode())
+from raftkv.server.http.metrics import METRICS, Metric, metric_lines
+from tests.support.driven.cluster import single_node, three_nodes
+from tests.support.driven.metrics import parsed, scraped
 
 
 def test_the_page_counts_what_clients_did() -> None:

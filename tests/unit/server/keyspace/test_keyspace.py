@@ -19,7 +19,7 @@ from raftkv.server.keyspace.slots import slot_of
 from raftkv.server.resp.replies import OK, Reply
 from tests.support.executor import Replica, check_cache, check_rows
 from tests.support.memory_rows import MemoryRows
-from tests.unit.server.executor.test_collections import clear_all
+from tests.unit.server.executor.large_collections import clear_all
 
 
 def check_size(cache: RecordCache) -> None:

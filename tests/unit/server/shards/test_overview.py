@@ -10,9 +10,9 @@ from raftkv.server.http.metrics import render_metrics
 from raftkv.server.keyspace.slots import slot_of
 from raftkv.server.slots.table import SharedVersion
 from tests.support.driven.cluster import Node, three_nodes
+from tests.support.driven.metrics import scraped
 from tests.support.driven.repairs import back_up, filled, restore, take_steps
 from tests.support.driven.shards import Gate, Shards, overview_in
-from tests.unit.server.http.test_metrics import scraped
 
 SLOT = slot_of(b"t")
 

@@ -14,8 +14,7 @@ from raftkv.engine.storage.log import store as log_store
 from raftkv.engine.storage.log.store import LogStore
 from raftkv.engine.storage.rocks import SLACK_BYTES
 from raftkv.raft.types import Compacted, EntryId, HardState
-from tests.unit.engine.storage.log.test_files import sizes_of
-from tests.unit.engine.storage.log.test_store import change_rows, entry, entry_key, row_of, write_log
+from tests.unit.engine.storage.log.logs import change_rows, entry, entry_key, row_of, sizes_of, write_log
 
 BOUNDARY_KEY = b"\x02"
 BUFFER_BYTES = 1 << 20

@@ -23,7 +23,7 @@ from raftkv.engine.storage.log.protocols import AnyLogStore
 from raftkv.engine.storage.log.sqlite import SqliteLog
 from raftkv.engine.storage.log.store import LogStore
 from raftkv.raft.types import Compacted, Entry, EntryId, HardState
-from tests.unit.engine.storage.log.test_store import Model, Step, check_against, entry, steps, take_step
+from tests.unit.engine.storage.log.logs import Model, Step, check_against, entry, steps, take_step
 
 KINDS = ("rocksdb", "sqlite", "memory")
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -12,17 +11,9 @@ from raftkv.engine.storage.log import store as log_store
 from raftkv.engine.storage.log.store import LogStore
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.raft.types import COMMAND, Entry
+from tests.unit.engine.storage.log.logs import sizes_of
 
 BUFFER_BYTES = 1 << 20
-
-
-def sizes_of(path: Path) -> list[int]:
-    """Return the sizes of the write-ahead logs. Any of them may be deleted meanwhile."""
-    sizes = []
-    for file in path.glob("*.log"):
-        with suppress(FileNotFoundError):
-            sizes.append(file.stat().st_size)
-    return sizes
 
 
 def test_write_ahead_logs_go_with_their_write_buffers(

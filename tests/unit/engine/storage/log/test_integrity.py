@@ -22,26 +22,16 @@ from raftkv.engine.storage.log.rows import count_row
 from raftkv.engine.storage.log.store import LogStore, log_options
 from raftkv.raft.types import COMMAND, Entry, EntryId, HardState
 from tests.support.file_damage import KINDS, damage_file
+from tests.unit.engine.storage.log.killed_logs import (
+    ENTRY_COUNT,
+    HARD_STATE,
+    copy,
+    entries_of,
+    expected,
+    killed_log,
+)
 
-ENTRY_COUNT = 1000
-HARD_STATE = HardState(3, 2)
-#: Appends and syncs entries, marks them as synced, appends one more, and dies without a sync or close.
-#: Everything is in the write-ahead log.
-WRITER = f"""
-import os, sys
-from pathlib import Path
-from raftkv.raft.types import COMMAND, Entry, HardState
-from raftkv.engine.storage.log.store import LogStore
-store = LogStore(Path(sys.argv[1]), create=True)
-group = store.log()
-for index in range(1, {ENTRY_COUNT} + 2):
-    group.append(HardState(3, 2), [Entry(3, index, COMMAND, b"payload %d" % index * 4)])
-    if index % 20 == 0:
-        store.sync()
-        store.mark_synced()
-os._exit(0)
-"""
-
+__all__ = ["copy", "killed_log"]  # fixtures
 
 #: Syncs twenty entries, prints the length of the log, appends larger entries and dies.
 LOSER = """
@@ -61,20 +51,6 @@ for index in range(21, 31):
     group.append(None, [Entry(3, index, COMMAND, value if index == 25 else value[: 1000 * (index - 20)])])
 os._exit(0)
 """
-
-
-@pytest.fixture(scope="module")
-def killed_log(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return a log of synced entries whose process was killed. Tests work on copies."""
-    path = tmp_path_factory.mktemp("killed") / "log"
-    subprocess.run([sys.executable, "-c", WRITER, str(path)], check=True)
-    return path
-
-
-@pytest.fixture
-def copy(killed_log: Path, tmp_path: Path) -> Path:
-    """Return a copy to damage."""
-    return Path(shutil.copytree(killed_log, tmp_path / "log"))
 
 
 def wal_of(path: Path) -> Path:
@@ -102,22 +78,6 @@ def flip(wal: Path, pos: int, mask: int = 0xFF) -> None:
     content = bytearray(wal.read_bytes())
     content[pos] ^= mask
     wal.write_bytes(content)
-
-
-def entries_of(path: Path) -> list[Entry]:
-    """Open the log and read all entries."""
-    store = LogStore(path, create=False)
-    try:
-        group = store.log()
-        assert group.hard_state == HARD_STATE
-        return group.read(1, group.last_index + 1, 1 << 30)
-    finally:
-        store.close()
-
-
-def expected(count: int) -> list[Entry]:
-    """Return the first `count` entries as they were written."""
-    return [Entry(3, index, COMMAND, b"payload %d" % index * 4) for index in range(1, count + 1)]
 
 
 def test_log_of_a_killed_process_is_whole(copy: Path) -> None:

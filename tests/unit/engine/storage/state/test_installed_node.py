@@ -10,7 +10,7 @@ from raftkv.engine.storage.state.incoming import IncomingSnapshot
 from raftkv.engine.storage.state.snapshots import Snapshot, make_snapshot
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.raft.types import HardState
-from tests.integration.test_faults import check, put
+from tests.integration.steps import check, put
 from tests.support.cluster import Cluster, NodeProcess
 from tests.unit.engine.storage.states import send
 

@@ -13,7 +13,7 @@ from raftkv.engine.storage.log.store import LogStore
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.state.recovery import recover_log
 from raftkv.raft.types import EntryId, HardState
-from tests.unit.engine.storage.log.test_store import entry
+from tests.unit.engine.storage.log.logs import entry
 
 #: The last entry of a state that another leader sent.
 INSTALLED = EntryId(5, 20)

@@ -1,0 +1,42 @@
+"""Makes the replies of commands on collections comparable with those of Redis."""
+
+from __future__ import annotations
+
+import re
+
+from raftkv.server.resp.integers import parse_integer
+from tests.compat.differential.replies import Reply
+
+#: Commands whose order of elements is not defined, with the items per element.
+UNORDERED = dict.fromkeys(b"HKEYS HVALS SMEMBERS SUNION SINTER SDIFF SSCAN".split(), 1)
+UNORDERED |= dict.fromkeys(b"HGETALL HSCAN ZSCAN".split(), 2)
+#: Commands that choose elements at random, with a command that finds these elements.
+RANDOM = {b"HRANDFIELD": b"HGET", b"SRANDMEMBER": b"SISMEMBER", b"ZRANDMEMBER": b"ZSCORE"}
+
+
+def comparable(name: bytes, reply: Reply, *, keeps_order: bool) -> object:
+    """Return a reply without the order of its elements, and with scores as numbers.
+
+    Redis 7.0 prints 17 digits, and 7.2 does not always find the shortest ones.
+    """
+    if reply.items is None:
+        is_score = name[:1] == b"Z" and re.fullmatch(rb"-?\d+(\.\d+)?(e[+-]\d+)?", reply.text or b"")
+        return reply.mark, float(reply.text or b"") + 0.0 if is_score else reply.text
+    items = [comparable(name, item, keeps_order=keeps_order) for item in reply.items]
+    if name in UNORDERED and not keeps_order and all(item.items is None for item in reply.items):
+        return reply.mark, sorted(map(str, zip(*[iter(items)] * UNORDERED[name], strict=True)))
+    return reply.mark, items
+
+
+def is_left_out(args: list[bytes], *, is_7_0: bool) -> bool:
+    if args[0] in RANDOM and any(-(1 << 63) < (parse_integer(arg) or 0) < -10_000 for arg in args[2:3]):
+        return True  # Redis would send billions of elements
+    if args[0].endswith(b"SCAN") and (args[2:3] != [b"0"] or args[-2:] != [b"COUNT", b"100000"]):
+        return True  # cursors and pages are each server's own
+    if args[0].endswith(b"SCAN") and max(map(len, args)) > 4096:
+        return True  # raftkv limits patterns
+    if args[0] == b"LSET" and any(abs(parse_integer(arg) or 0) >= 1 << 31 for arg in args[2:3]):
+        return True  # Redis 7.2 cuts the index to 32 bits
+    # 7.2 added WITHSCORE, encodings, and checks for the lowest integer.
+    is_newer = args[0] == b"OBJECT" or (args[0] in (b"ZRANK", b"ZREVRANK") and len(args) > 3)
+    return is_7_0 and (is_newer or b"-9223372036854775808" in args)

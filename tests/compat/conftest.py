@@ -1,0 +1,17 @@
+"""A real Redis for the comparisons of handlers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.support.programs import running_redis
+from tests.support.wire import Wire
+
+
+@pytest.fixture(scope="module")
+def redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wire]:
+    """One for all tests; each begins with FLUSHALL."""
+    with running_redis(tmp_path_factory.mktemp("redis")) as port, Wire(port) as redis:
+        yield redis

@@ -1,0 +1,15 @@
+"""Fills the simulated disks of driven nodes."""
+
+from __future__ import annotations
+
+from raftkv.engine.storage.space import Room
+from tests.support.driven.cluster import Node
+
+MB = 1 << 20
+GB = 1 << 30
+
+
+def fill(*nodes: Node, free_mb: int = 200) -> None:
+    """Reduce the free space on the disks of nodes. By default they are short of space, but not full."""
+    for node in nodes:
+        node.room = Room(free_mb * MB, 200 * GB)
