@@ -18,7 +18,7 @@ from benchmarks.load import Connection, Request, RespClient, RespConnection
 from benchmarks.process_counters import cpu_seconds, wait_until_calm
 from benchmarks.results import Gap, Results, ShardsRun
 from benchmarks.workload import APPLICATION_MIX, OPERATIONS, Command, Keys, Unsupported, Workload
-from raftkv.server.keyspace.slots import SLOT_COUNT, slot_of
+from raftkv.server.core.keyspace.slots import SLOT_COUNT, slot_of
 from tests.support.shards import ShardedCluster
 
 SECTION = "shards"

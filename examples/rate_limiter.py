@@ -7,7 +7,7 @@ redis-cli LIMIT.TAKE user:7 3 60
 import time
 import uuid
 
-from raftkv.server.commands.python import Key, Redis, ResponseError, command
+from raftkv.server.scripting.python import Key, Redis, ResponseError, command
 
 
 @command(name="limit.take")

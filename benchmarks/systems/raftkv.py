@@ -9,7 +9,7 @@ from benchmarks.durability import NotDurable
 from benchmarks.load import RespClient
 from benchmarks.systems.system import Member, resp_writer
 from benchmarks.workload import Workload
-from raftkv.server.config.tuning import TUNING
+from raftkv.server.core.config.tuning import TUNING
 from tests.support.cluster import Cluster, NodeProcess
 
 #: The names of settings that could turn off syncs. raftkv shows these two for compatibility with Redis tools.

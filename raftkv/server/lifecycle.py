@@ -32,14 +32,14 @@ from raftkv.engine.transport.network import TcpNetwork
 from raftkv.engine.version import UnknownClusterVersion
 from raftkv.raft.types import HistoryDiverged
 from raftkv.server.allocator import Allocator
-from raftkv.server.clients.listener import room_for_clients
-from raftkv.server.config.runtime import ServerSettings
-from raftkv.server.config.secrets import ServerSecrets
-from raftkv.server.config.settings import ServerConfig
+from raftkv.server.core.clients.listener import room_for_clients
+from raftkv.server.core.config.runtime import ServerSettings
+from raftkv.server.core.config.secrets import ServerSecrets
+from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.monitoring.logs import LogOutput
-from raftkv.server.node_report import Reports
+from raftkv.server.monitoring.reporter import Reports
 from raftkv.server.server import Server
-from raftkv.server.shards.links import PeerLinks
+from raftkv.server.sharding.links import PeerLinks
 from raftkv.server.systemd import Notifier
 
 log = logging.getLogger(__name__)

@@ -18,9 +18,9 @@ from raftkv.engine.storage.directory import NO_ID, read_identity
 from raftkv.engine.storage.errors import DataDirRefused, StateDamaged, StorageFailure
 from raftkv.engine.storage.rocks import is_data_lost
 from raftkv.engine.storage.threads import SWITCH_INTERVAL_SECONDS
-from raftkv.server.clients.listener import room_for_clients
-from raftkv.server.config.settings import ServerConfig
-from raftkv.server.config.sources import kubernetes_variables
+from raftkv.server.core.clients.listener import room_for_clients
+from raftkv.server.core.config.settings import ServerConfig
+from raftkv.server.core.config.sources import kubernetes_variables
 from raftkv.server.lifecycle import RunningNode, ServeHttp, start_again
 from raftkv.server.monitoring.logs import LogOutput
 from raftkv.server.server import load_commands

@@ -9,46 +9,40 @@ from raftkv.engine.engine import Engine, Resources
 from raftkv.engine.snapshots.backups import Backups
 from raftkv.engine.storage.threads import Loop
 from raftkv.raft.types import NOBODY
-from raftkv.server.clients.pubsub import PubSub
-from raftkv.server.clients.sentinel import Sentinel
-from raftkv.server.command_table import CommandTable
-from raftkv.server.commands.admin import (
-    acl,
-    cluster,
-    command,
-    imports,
-    info,
-    latency,
-    memory,
-    raft,
-    sentinel,
-    server,
-    shard,
-    sync,
-    unsupported,
-)
-from raftkv.server.commands.data import dump, function_dump, functions, json, scripting
-from raftkv.server.commands.families import CORE_COMMANDS
-from raftkv.server.commands.modules import with_modules
-from raftkv.server.commands.specs import join_commands
-from raftkv.server.config.runtime import ServerSettings
-from raftkv.server.config.secrets import ServerSecrets
-from raftkv.server.config.settings import ServerConfig
-from raftkv.server.core_server import CoreServer, Features
-from raftkv.server.executor.executor import Executor
-from raftkv.server.executor.interfaces import NodeHooks
-from raftkv.server.executor.scripts import Scripts
-from raftkv.server.export.exports import Exports
+from raftkv.server.admin import acl, command, raft, server, unsupported
+from raftkv.server.core.clients.pubsub import PubSub
+from raftkv.server.core.command_table import CommandTable
+from raftkv.server.core.commands.families import CORE_COMMANDS
+from raftkv.server.core.commands.specs import join_commands
+from raftkv.server.core.config.runtime import ServerSettings
+from raftkv.server.core.config.secrets import ServerSecrets
+from raftkv.server.core.config.settings import ServerConfig
+from raftkv.server.core.executor.executor import Executor
+from raftkv.server.core.executor.interfaces import NodeHooks
+from raftkv.server.core.server import CoreServer, Features
+from raftkv.server.core.session.session import Session
+from raftkv.server.core.stats import Statistics
+from raftkv.server.json import commands as json
+from raftkv.server.monitoring import info, latency, memory
 from raftkv.server.monitoring.observer import Observer
 from raftkv.server.monitoring.probe import NodeProbe
-from raftkv.server.session.session import Session
-from raftkv.server.shards import unsupported as cluster_unsupported
-from raftkv.server.shards.messages import Links
-from raftkv.server.shards.shards import Shards
-from raftkv.server.shards.writer import StepWriter
-from raftkv.server.slots.storage import StoredShard, shard_writes
+from raftkv.server.rdb import commands as dump
+from raftkv.server.rdb import functions as function_dump
+from raftkv.server.rdb import imports, sync
+from raftkv.server.rdb.exports import Exports
+from raftkv.server.scripting import commands as scripting
+from raftkv.server.scripting import functions
+from raftkv.server.scripting.modules import with_modules
+from raftkv.server.scripting.runner import Scripts
+from raftkv.server.sentinel import commands as sentinel
+from raftkv.server.sentinel.sentinel import Sentinel
+from raftkv.server.sharding.commands import cluster, shard
+from raftkv.server.sharding.commands import unsupported as cluster_unsupported
+from raftkv.server.sharding.messages import Links
+from raftkv.server.sharding.shards import Shards
+from raftkv.server.sharding.state.storage import StoredShard, shard_writes
+from raftkv.server.sharding.writer import StepWriter
 from raftkv.server.smallest_node import SmallestNodeTracker
-from raftkv.server.stats import Statistics
 
 
 def build_table() -> CommandTable:

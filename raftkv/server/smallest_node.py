@@ -12,12 +12,12 @@ from __future__ import annotations
 
 from raftkv.engine.group.group import Group
 from raftkv.engine.status import NodeStatus
-from raftkv.server.commands.admin.config import RESET_SETTINGS, STORE_SETTINGS
-from raftkv.server.config.memory import MEMORY_MIN, SMALLEST_NODE, SmallestNode
-from raftkv.server.resp.replies import Reply
-from raftkv.server.session.session import NodeView
-from raftkv.server.shards.shards import Shards
-from raftkv.server.shards.writer import StepWriter
+from raftkv.server.core.commands.connection.config import RESET_SETTINGS, STORE_SETTINGS
+from raftkv.server.core.config.memory import MEMORY_MIN, SMALLEST_NODE, SmallestNode
+from raftkv.server.core.resp.replies import Reply
+from raftkv.server.core.session.session import NodeView
+from raftkv.server.sharding.shards import Shards
+from raftkv.server.sharding.writer import StepWriter
 
 
 class SmallestNodeTracker:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from raftkv.server.resp.integers import parse_integer
+from raftkv.server.core.resp.integers import parse_integer
 from tests.compat.differential.replies import Reply
 
 #: Commands whose order of elements is not defined, with the items per element.

@@ -6,8 +6,8 @@ import re
 
 from hypothesis import strategies as st
 
-from raftkv.server.command_table import READ
-from raftkv.server.resp.replies import CommandError, encode
+from raftkv.server.core.command_table import READ
+from raftkv.server.core.resp.replies import CommandError, encode
 from raftkv.server.server import build_table
 from tests.support.executor import Replica
 from tests.support.wire import replies_in

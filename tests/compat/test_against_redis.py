@@ -10,7 +10,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from raftkv.server.keyspace.glob import compile_glob
+from raftkv.server.core.keyspace.glob import compile_glob
 from tests.compat.real_redis import TABLE, VALUES, answer, comparable, list_of
 from tests.support.executor import Replica, check_rows
 from tests.support.wire import Wire

@@ -18,7 +18,7 @@ from tests.compat.real_redis import answer
 from tests.support.executor import Replica, check_rows
 from tests.support.programs import running_redis
 from tests.support.wire import Wire
-from tests.unit.server.commands.data.random_commands import TEMPLATES, RandomCommands, use_tiny_pages
+from tests.unit.server.core.commands.data.random_commands import TEMPLATES, RandomCommands, use_tiny_pages
 
 pytestmark = pytest.mark.needs_tool("redis-server")
 

@@ -11,13 +11,13 @@ from random import Random
 
 import pytest
 
-from raftkv.server.resp.replies import RESP2, encode
+from raftkv.server.core.resp.replies import RESP2, encode
 from tests.support.executor import Replica, check_rows
 from tests.support.programs import running_redis
 from tests.support.wire import Wire, replies_in
-from tests.unit.server.commands.data.random_commands import use_tiny_pages
-from tests.unit.server.executor.random_scripts import RandomScripts, comparable, request_of
-from tests.unit.server.lua.documents import DESCRIBE, documents
+from tests.unit.server.core.commands.data.random_commands import use_tiny_pages
+from tests.unit.server.scripting.lua.documents import DESCRIBE, documents
+from tests.unit.server.scripting.random_scripts import RandomScripts, comparable, request_of
 
 pytestmark = pytest.mark.needs_tool("redis-server")
 

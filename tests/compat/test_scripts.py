@@ -8,9 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.server.config.settings import ServerConfig
-from raftkv.server.lua.interpreter import InvalidScript, LuaEngine
-from raftkv.server.resp.replies import (
+from raftkv.server.core.config.settings import ServerConfig
+from raftkv.server.core.resp.replies import (
     NULL_ARRAY,
     OK,
     PONG,
@@ -22,6 +21,7 @@ from raftkv.server.resp.replies import (
     ReplySet,
     encode,
 )
+from raftkv.server.scripting.lua.interpreter import InvalidScript, LuaEngine
 from tests.support.programs import running_redis
 from tests.support.wire import Wire
 

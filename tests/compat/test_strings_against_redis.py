@@ -10,7 +10,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from raftkv.server.resp.replies import encode
+from raftkv.server.core.resp.replies import encode
 from tests.compat.differential.table_differences import NEW_COMMANDS
 from tests.compat.real_redis import NOW_MS, TABLE, VALUES, answer, comparable, list_of
 from tests.support.driven.sessions import ask, open_session

@@ -16,7 +16,7 @@ import pytest
 
 from raftkv.engine.offline.check import check_fully
 from raftkv.server.check.rows import check_rows
-from raftkv.server.types.btree import hash_of
+from raftkv.server.core.types.btree import hash_of
 from tests.integration.busy import connect, undisturbed
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_until

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from redis import Redis, RedisCluster, ResponseError, Sentinel
 
-from raftkv.server.keyspace.slots import slot_of
+from raftkv.server.core.keyspace.slots import slot_of
 from tests.integration.cli.command import raftkv
 from tests.integration.http.client import fetch
 from tests.support.shards import ShardedCluster

@@ -17,8 +17,8 @@ from random import Random
 from threading import Event
 from typing import Any, Final
 
-from raftkv.server.keyspace.slots import slot_of
-from raftkv.server.types.btree import hash_of
+from raftkv.server.core.keyspace.slots import slot_of
+from raftkv.server.core.types.btree import hash_of
 from tests.support.cluster import NodeProcess
 from tests.support.shards import ShardedCluster
 from tests.support.waiting import wait_until

@@ -11,7 +11,7 @@ import pytest
 from redis import RedisCluster
 from redis.cache import CacheConfig
 
-from raftkv.server.keyspace.slots import slot_of
+from raftkv.server.core.keyspace.slots import slot_of
 from tests.integration.cli.command import raftkv
 from tests.support.certificates import Authority, write_private
 from tests.support.cluster import Cluster

@@ -28,11 +28,11 @@ import pytest
 import yaml
 
 from raftkv import __version__
-from raftkv.cli.backup_set import read_shards
+from raftkv.cli.backup.sharded import read_shards
 from raftkv.engine.offline.backups import opened_backup
-from raftkv.server.config.settings import ServerConfig
-from raftkv.server.config.sources import config_from
-from raftkv.server.keyspace.slots import slot_of
+from raftkv.server.core.config.settings import ServerConfig
+from raftkv.server.core.config.sources import config_from
+from raftkv.server.core.keyspace.slots import slot_of
 from tests.packaging.containers import Container, Site, has_passed_in_namespaces, output_of
 from tests.support.cluster import CHECKOUT
 from tests.support.waiting import SECONDS_MAX, wait_until

@@ -16,10 +16,10 @@ from pathlib import Path
 import pytest
 
 from raftkv.engine.config.values import Choice, Derived, Integer, Number, Scope, Size
-from raftkv.server.commands.specs import read_docs
-from raftkv.server.config.sources import SETTINGS, Setting
-from raftkv.server.http.metrics import METRICS
-from raftkv.server.refusals import REFUSED_COMMANDS, REFUSED_OPTIONS
+from raftkv.server.core.commands.specs import read_docs
+from raftkv.server.core.config.sources import SETTINGS, Setting
+from raftkv.server.core.unsupported import REFUSED_COMMANDS, REFUSED_OPTIONS
+from raftkv.server.monitoring.metrics import METRICS
 from raftkv.server.server import build_table
 from tests.packaging.pages import COMMANDS, LINE_LENGTH_MAX, PAGES, ROOT, name_of
 

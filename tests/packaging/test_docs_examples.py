@@ -27,7 +27,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.server.config.sources import config_from
+from raftkv.server.core.config.sources import config_from
 from tests.packaging.examples import (
     GROW_PAGE,
     RUN_LANGUAGES,

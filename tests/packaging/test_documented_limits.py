@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.server.config.settings import ServerConfig
+from raftkv.server.core.config.settings import ServerConfig
 
 ROOT = Path(__file__).parents[2]
 PHRASES = tomllib.loads((ROOT / "tests/packaging/limits.toml").read_text(encoding="utf-8"))
@@ -67,9 +67,9 @@ def test_table_of_memory_has_the_sizes_of_small_and_large_nodes() -> None:
 
 def test_other_number_and_other_words_are_noticed() -> None:
     """Line breaks do not matter."""
-    phrase = "at most {server.keyspace.slots: SLOT_COUNT} of slots"
+    phrase = "at most {server.core.keyspace.slots: SLOT_COUNT} of slots"
     assert differences("at most\n  16 KB of slots", phrase) == []
     assert differences("at most 116,384 of slots", phrase) == [
-        "server.keyspace.slots: SLOT_COUNT is 16384: at most 116,384 of slots"
+        "server.core.keyspace.slots: SLOT_COUNT is 16384: at most 116,384 of slots"
     ]
     assert differences("16384 slots", phrase) == [f"the page does not say: {phrase}"]

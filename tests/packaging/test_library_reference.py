@@ -21,7 +21,7 @@ from raftkv import replica
 from raftkv.replica import Replica, testing
 from raftkv.replica.member import ClusterMember
 from raftkv.replica.settings import ENGINE_KINDS
-from raftkv.server.commands import python
+from raftkv.server.scripting import python
 from tests.support.cluster import CHECKOUT
 from tests.support.driven.cluster import single_node
 from tests.support.ports import free_ports

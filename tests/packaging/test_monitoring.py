@@ -17,7 +17,7 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 import yaml
 
-from raftkv.server.http.metrics import render_metrics
+from raftkv.server.monitoring.metrics import render_metrics
 from tests.packaging.alerts import ALERTS, ROOT, RULES
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.driven.cluster import three_nodes

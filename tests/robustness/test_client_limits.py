@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from raftkv.server.clients import client as client_module
-from raftkv.server.clients import connection, request_queue, router
-from raftkv.server.clients.context import ServerContext
-from raftkv.server.executor import reads
+from raftkv.server.core.clients import client as client_module
+from raftkv.server.core.clients import connection, request_queue, router
+from raftkv.server.core.clients.context import ServerContext
+from raftkv.server.core.executor import reads
 from tests.support.driven.cluster import Client, Cluster, single_node, three_nodes
 from tests.support.wire import request_bytes
 

@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from raftkv.server.keyspace.slots import slot_of
-from raftkv.server.slots import pieces
+from raftkv.server.core.keyspace.slots import slot_of
+from raftkv.server.sharding.state import pieces
 from tests.support.driven.shards import Shards, texts
 
 

@@ -1,4 +1,4 @@
-"""A model of the hand-over of slots between Raft groups, which `raftkv.server.slots.handover` follows.
+"""A model of the hand-over of slots between Raft groups, which `sharding.state.handover` follows.
 
     python -m tests.simulation.handover_model exhaustive      all states within small bounds
     python -m tests.simulation.handover_model random          long random runs, each with a check of progress
@@ -19,10 +19,10 @@ These hold in every state:
 
 A restore takes a group back to any state that it ever had, also while others wait for their repair. Only the
 slots that the group held may lose writes. They continue from a state that they once had, or empty. The steps
-of the repair are those of `raftkv.server.slots.repair`, and moves go on between them. Any plan that was ever
+of the repair are those of `sharding.state.repair`, and moves go on between them. Any plan that was ever
 made may arrive at any time. The model omits expiry, versions, counters, the cache, and the map for clients.
 
-A group stops if a state of another one proves that it must (`raftkv.server.slots.proofs`). No state that any
+A group stops if a state of another one proves that it must (`sharding.state.proofs`). No state that any
 group ever had may be such a proof, unless an operator has made a *mistake*: put a group back without a new
 incarnation, or initialized a second first group. The promises above end with that. But once the groups have
 talked and the repairs have ended, each slot must have one owner again, and no old incarnation may serve.

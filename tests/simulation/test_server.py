@@ -14,8 +14,8 @@ import pytest
 
 from raftkv.engine.group import proposals
 from raftkv.engine.storage import overlay
-from raftkv.server.clients.reply_queue import ReplyQueue
-from raftkv.server.clients.waiting import BLOCKED, NODE
+from raftkv.server.core.clients.reply_queue import ReplyQueue
+from raftkv.server.core.clients.waiting import BLOCKED, NODE
 from tests.robustness.consistency.checker import check
 from tests.robustness.consistency.history import Operation
 from tests.support.driven.cluster import Client, Cluster, Node, cache_loaded_values, cut_entries

@@ -12,7 +12,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 
 from raftkv.engine.transport.certificates import Certificates, load_certificates
-from raftkv.server.config.settings import ServerConfig
+from raftkv.server.core.config.settings import ServerConfig
 
 
 def write_private(path: Path, data: str | bytes) -> str:

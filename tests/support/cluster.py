@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Self, TypeVar
 
-from raftkv.server.config.sources import DERIVED_FROM
+from raftkv.server.core.config.sources import DERIVED_FROM
 from tests.support.ports import free_ports
 from tests.support.waiting import SECONDS_MAX, wait_until
 from tests.support.wire import ANSWER_SECONDS_MAX, LOOPBACK, NoAnswer, Wire
@@ -39,12 +39,8 @@ _LOG_BYTES_SHOWN = 6_000
 #: all have the same hash seed. Nodes of `tests.robustness.chaos` and `test_upgrading` have different ones, as
 #: usual.
 _FORK_SERVER: Final = multiprocessing.get_context("forkserver")
-_COMMANDS = [
-    f"raftkv.server.commands.{path.parent.name}.{path.stem}"
-    for path in CHECKOUT.glob("raftkv/server/commands/*/[a-z]*.py")
-]
 _FORK_SERVER.set_forkserver_preload(
-    ["uvloop", "raftkv.cli.main", "raftkv.server.main", *_COMMANDS, "tests.support.cluster"]
+    ["uvloop", "raftkv.cli.main", "raftkv.server.main", "tests.support.cluster"]
 )
 #: multiprocessing loses an exit code if two threads request it at the same time.
 _FORK_LOCK: Final = threading.Lock()
@@ -401,7 +397,7 @@ class Cluster:
         if self._with_http:
             own["http_port"] = node.http_port = free_ports(1)[0]
         own |= {**self._settings, **settings}
-        if (self._checkout / "raftkv/server/config/memory.py").exists():  # an older commit lacks these too
+        if any(self._checkout.glob("raftkv/server/**/config/memory.py")):  # an older commit lacks these too
             own.setdefault("memory", "2gb")  # the limits must not depend on this machine
             if sizes := [f"{key}={own.pop(key)}" for key in DERIVED_FROM if key in own]:
                 own["debug_sizes"] = " ".join(sizes)

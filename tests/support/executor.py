@@ -11,14 +11,12 @@ from raftkv.engine.group.removal import DUE_COUNT_MAX
 from raftkv.engine.storage.row_store import AppliedState, RowStore
 from raftkv.raft.types import EntryId
 from raftkv.server.check.btree import TreeCheck
-from raftkv.server.command_table import CommandTable, Sliced
-from raftkv.server.config.runtime import ServerSettings
-from raftkv.server.config.settings import ServerConfig
-from raftkv.server.executor.executor import Executor
-from raftkv.server.executor.scripts import Scripts
-from raftkv.server.executor.transactions import Call, Transaction
-from raftkv.server.keyspace.functions import library_fault
-from raftkv.server.keyspace.layout import (
+from raftkv.server.core.command_table import CommandTable, Sliced
+from raftkv.server.core.config.runtime import ServerSettings
+from raftkv.server.core.config.settings import ServerConfig
+from raftkv.server.core.executor.executor import Executor
+from raftkv.server.core.executor.transactions import Call, Transaction
+from raftkv.server.core.keyspace.layout import (
     ABSENT,
     COUNTS,
     DB_MAP,
@@ -39,8 +37,10 @@ from raftkv.server.keyspace.layout import (
     pack_value,
     unpack_value,
 )
-from raftkv.server.keyspace.pages import first_expiry_of, head_of
-from raftkv.server.resp.replies import Reply
+from raftkv.server.core.keyspace.pages import first_expiry_of, head_of
+from raftkv.server.core.resp.replies import Reply
+from raftkv.server.scripting.runner import Scripts
+from raftkv.server.scripting.stored_functions import library_fault
 from raftkv.server.server import build_table
 from tests.support.memory_rows import MemoryRows
 

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Final
 from raftkv.engine import version
 
 if TYPE_CHECKING:
-    from raftkv.server.command_table import CommandTable
-    from raftkv.server.keyspace.keyspace import Keyspace
-    from raftkv.server.resp.replies import Reply
+    from raftkv.server.core.command_table import CommandTable
+    from raftkv.server.core.keyspace.keyspace import Keyspace
+    from raftkv.server.core.resp.replies import Reply
 
 #: The newest cluster version of each release, and the version of the newer one.
 OLDER_VERSION: Final = version.newest_cluster_version()
@@ -40,9 +40,9 @@ def run(*, is_newer: bool) -> None:
 
 
 def _table(*, is_newer: bool) -> CommandTable:
-    from raftkv.server.command_table import CommandTable
-    from raftkv.server.commands.data.strings import on_set
-    from raftkv.server.resp.replies import SYNTAX_ERROR
+    from raftkv.server.core.command_table import CommandTable
+    from raftkv.server.core.commands.data.strings import on_set
+    from raftkv.server.core.resp.replies import SYNTAX_ERROR
     from raftkv.server.server import build_table
 
     def on_older_set(keyspace: Keyspace, args: list[bytes]) -> Reply:

@@ -11,8 +11,8 @@ from typing import Any
 
 from msgspec import json
 
-from raftkv.server.commands.admin.shard import ClusterView
-from raftkv.server.keyspace.slots import SLOT_COUNT
+from raftkv.server.core.keyspace.slots import SLOT_COUNT
+from raftkv.server.sharding.commands.shard import ClusterView
 from tests.support.cluster import CHECKOUT, Cluster, NodeProcess
 from tests.support.waiting import SECONDS_MAX
 from tests.support.wire import NoAnswer

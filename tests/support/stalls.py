@@ -8,7 +8,7 @@ import signal
 import threading
 import time
 
-from raftkv.server.commands.python import Key, Redis, command
+from raftkv.server.scripting.python import Key, Redis, command
 
 #: Its functions do not release the interpreter's lock, just as those of RocksDB.
 _LIBC = ctypes.PyDLL(None)

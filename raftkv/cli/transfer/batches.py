@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 import hiredis
 
 from raftkv.cli.client import CliFailure
-from raftkv.cli.transfer.rdb_reader import ELEMENTS_MAX, Command, RdbReader, Record
-from raftkv.server.resp.replies import quoted
+from raftkv.server.core.resp.replies import quoted
+from raftkv.server.rdb.file_reader import ELEMENTS_MAX, Command, RdbReader, Record
 
 #: A batch ends at this size, unless that would split a transaction of the source.
 BATCH_BYTES: Final = 256 << 10

@@ -16,7 +16,8 @@ from typing import Any, Final, TypeVar
 import hiredis
 
 from raftkv.cli.client import Address, CliFailure, Login, NodeClient, as_map, info_fields
-from raftkv.cli.inspect import progress_bar
+from raftkv.cli.offline.inspect import progress_bar
+from raftkv.cli.shard.view import ASK_SHARDS
 from raftkv.cli.transfer.differences import (
     PAGE_BYTES,
     SOURCE,
@@ -28,12 +29,12 @@ from raftkv.cli.transfer.differences import (
     SourceState,
     only_in,
 )
-from raftkv.cli.transfer.shards import ASK_SHARDS, NO_SHARD, Shard, reachable_node, shards_in
+from raftkv.cli.transfer.shards import NO_SHARD, Shard, reachable_node, shards_in
 from raftkv.cli.transfer.source import ANSWER_SECONDS_MAX, Source, SourceClient, masters_of
 from raftkv.engine.offline.findings import OnProgress
-from raftkv.server.keyspace.ownership import ALL_SLOTS, SlotRanges
-from raftkv.server.keyspace.slots import SLOT_COUNT, slot_of
-from raftkv.server.resp.replies import quoted
+from raftkv.server.core.keyspace.ownership import ALL_SLOTS, SlotRanges
+from raftkv.server.core.keyspace.slots import SLOT_COUNT, slot_of
+from raftkv.server.core.resp.replies import quoted
 
 _Owner = TypeVar("_Owner", bound="_Server")
 

@@ -18,9 +18,9 @@ from itertools import count, zip_longest
 from typing import Any, Final, TypeVar
 
 from raftkv.cli.client import as_map
-from raftkv.cli.row_texts import time_text
-from raftkv.server.commands.data.hyperloglog import have_same_registers
-from raftkv.server.resp.replies import SHOWN_BYTES_MAX, quoted
+from raftkv.cli.offline.rows import time_text
+from raftkv.server.core.commands.data.hyperloglog import have_same_registers
+from raftkv.server.core.resp.replies import SHOWN_BYTES_MAX, quoted
 
 Request = tuple[bytes | int, ...]
 _Result = TypeVar("_Result")

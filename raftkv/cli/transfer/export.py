@@ -1,6 +1,6 @@
 """`raftkv export`: stores the data of a running node or of a backup as an RDB file for Redis or Valkey.
 
-A node writes the file itself, as its answer to SYNC; see `raftkv.server.export`. So does one node of each
+A node writes the file itself, as its answer to SYNC; see `raftkv.server.rdb`. So does one node of each
 shard, and their files are joined. Each says first which slots it has. If a move between their checkpoints has
 put a slot into two files or into none, the export begins again.
 """
@@ -23,12 +23,11 @@ from typing import Any, BinaryIO, Final
 
 import hiredis
 
-from raftkv.cli.backup_set import opened_shard, read_shards
+from raftkv.cli.backup.sharded import opened_shard, read_shards
 from raftkv.cli.client import Address, CliFailure, Login, NodeClient, encode_request
-from raftkv.cli.inspect import progress_bar
-from raftkv.cli.transfer.rdb_reader import Limits, RdbReader
+from raftkv.cli.offline.inspect import progress_bar
+from raftkv.cli.shard.view import ASK_SHARDS
 from raftkv.cli.transfer.shards import (
-    ASK_SHARDS,
     NO_SHARD,
     Shard,
     reachable_node,
@@ -39,10 +38,11 @@ from raftkv.engine.offline.backups import Backup, opened_backup
 from raftkv.engine.offline.findings import OnProgress
 from raftkv.engine.storage.files import sync_directory
 from raftkv.engine.transport.sockets import failure_text
-from raftkv.server.export.rdb_file import ExportRefused, Loader, Progress, Share, write_rdb
-from raftkv.server.keyspace.ownership import FIRST_SHARD, SlotRanges
-from raftkv.server.slots.table import is_partition
-from raftkv.server.types.rdb import Opcode, checksum_of
+from raftkv.server.core.keyspace.ownership import FIRST_SHARD, SlotRanges
+from raftkv.server.rdb.encoding import Opcode, checksum_of
+from raftkv.server.rdb.file_reader import Limits, RdbReader
+from raftkv.server.rdb.file_writer import ExportRefused, Loader, Progress, Share, write_rdb
+from raftkv.server.sharding.state.table import is_partition
 
 _READ_BYTES: Final = 1 << 20
 #: Longest waits for the first part, before which another export may have to end, and for all other replies.
@@ -195,7 +195,7 @@ def export_node(node: Address, target: Path, loader: Loader, *, login: Login) ->
 
 
 async def _receive(node: Address, reader: asyncio.StreamReader, output: _Output, own: _ShardFile) -> None:
-    """Read the answer to SYNC; see `server.export.child`."""
+    """Read the answer to SYNC; see `server.rdb.export_process`."""
     parser = hiredis.Reader()
     seconds_max = _BEGIN_SECONDS_MAX
     while True:

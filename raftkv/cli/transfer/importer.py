@@ -36,7 +36,6 @@ from raftkv.cli.transfer.batches import (
     obstacle_text,
     snapshot_steps,
 )
-from raftkv.cli.transfer.rdb_reader import DamagedFile, Limits, RdbReader
 from raftkv.cli.transfer.shards import NO_SHARD, Router, Unroutable, together
 from raftkv.cli.transfer.source import Source, SourceClient, masters_of
 from raftkv.cli.transfer.spool import Receiver, Spool
@@ -51,8 +50,9 @@ from raftkv.cli.transfer.target import (
     earliest,
 )
 from raftkv.cli.transfer.users import user_commands
-from raftkv.server.config.settings import ServerConfig
-from raftkv.server.resp.replies import quoted
+from raftkv.server.core.config.settings import ServerConfig
+from raftkv.server.core.resp.replies import quoted
+from raftkv.server.rdb.file_reader import DamagedFile, Limits, RdbReader
 
 _Item = TypeVar("_Item")
 

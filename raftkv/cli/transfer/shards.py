@@ -11,22 +11,17 @@ from collections.abc import Coroutine, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final
 
-from msgspec import DecodeError, json
-
 from raftkv.cli.client import Address, CliFailure, ConnectionBroken, Login, NodeClient, encode_request
+from raftkv.cli.shard.view import view_in
 from raftkv.cli.transfer.batches import Step
-from raftkv.cli.transfer.rdb_reader import Command
-from raftkv.server.command_table import keys_of
-from raftkv.server.commands.admin.shard import ClusterView
-from raftkv.server.keyspace.databases import DATABASE_COUNT
-from raftkv.server.keyspace.ownership import ALL_SLOTS, FIRST_SHARD, SlotRanges
-from raftkv.server.keyspace.slots import SLOT_COUNT, slot_of
+from raftkv.server.core.command_table import keys_of
+from raftkv.server.core.keyspace.databases import DATABASE_COUNT
+from raftkv.server.core.keyspace.ownership import ALL_SLOTS, FIRST_SHARD, SlotRanges
+from raftkv.server.core.keyspace.slots import SLOT_COUNT, slot_of
+from raftkv.server.rdb.file_reader import Command
 from raftkv.server.server import build_table
-from raftkv.server.slots.rules import NOT_SHARDED
-from raftkv.server.slots.table import is_partition
+from raftkv.server.sharding.state.table import is_partition
 
-#: `shards_in` reads its reply.
-ASK_SHARDS: Final = (b"RAFT", b"SHARDS")
 #: The number of a cluster that is not sharded, as in the setting `shard`.
 NO_SHARD: Final = 0
 #: Longer than a node may be busy by default.
@@ -39,20 +34,6 @@ class Shard:
     slots: SlotRanges
     #: The node that was asked comes first. In the other shards, the leader comes last.
     nodes: tuple[Address, ...]
-
-
-def view_in(reply: object, asked: Address) -> ClusterView | None:
-    """Decode a node's reply to `ASK_SHARDS`. None if the cluster is not sharded. Raises CliFailure."""
-    if str(reply) == NOT_SHARDED.text:  # any user gets this reply
-        return None
-    if str(reply).startswith("NOPERM"):
-        raise CliFailure(f"{asked} is part of a shard, so the user needs the right +raft|shards: {reply}")
-    if not isinstance(reply, bytes):
-        raise CliFailure(f"{asked} does not list its shards: {reply}")
-    try:
-        return json.decode(reply, type=ClusterView)
-    except DecodeError as error:
-        raise CliFailure(f"{asked} sent an invalid list of shards: {error}") from None
 
 
 def shards_in(reply: object, asked: Address) -> list[Shard]:

@@ -1,6 +1,6 @@
 """Sends RAFT IMPORT to a cluster, and repeats it through the loss of any node.
 
-`server.commands.admin.imports` describes that command. Repeating it does no harm.
+`server.rdb.imports` describes that command. Repeating it does no harm.
 
 Each shard has its own row for the import, with its own positions. The row of the first shard decides: that
 shard begins first, is reset first, and ends last. No batch is sent until all shards have the same id. So the
@@ -35,17 +35,17 @@ from raftkv.cli.client import (
     as_map,
     encode_request,
 )
-from raftkv.cli.transfer.rdb_reader import Limits
+from raftkv.cli.shard.view import ASK_SHARDS
 from raftkv.cli.transfer.shards import (
-    ASK_SHARDS,
     NO_SHARD,
     Router,
     Shard,
     reachable_node,
     shards_in,
 )
-from raftkv.server.commands.admin.imports import HAS_DATA, NO_SUCH_IMPORT, OTHER_POSITION
-from raftkv.server.slots.table import is_partition
+from raftkv.server.rdb.file_reader import Limits
+from raftkv.server.rdb.imports import HAS_DATA, NO_SUCH_IMPORT, OTHER_POSITION
+from raftkv.server.sharding.state.table import is_partition
 
 #: Longer than a write may run by default.
 _ANSWER_SECONDS_MAX: Final = 100.0

@@ -6,11 +6,11 @@ import contextlib
 from collections.abc import Callable
 
 from raftkv.cli.client import CliFailure, ConnectionBroken
-from raftkv.cli.transfer.rdb_reader import Command
 from raftkv.cli.transfer.source import Source, SourceClient
-from raftkv.server.acl.rules import prepare_rules
-from raftkv.server.command_table import CommandTable
-from raftkv.server.resp.replies import CommandError, quoted
+from raftkv.server.core.acl.rules import prepare_rules
+from raftkv.server.core.command_table import CommandTable
+from raftkv.server.core.resp.replies import CommandError, quoted
+from raftkv.server.rdb.file_reader import Command
 from raftkv.server.server import build_table
 
 

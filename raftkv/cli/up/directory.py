@@ -23,8 +23,8 @@ from pathlib import Path
 from raftkv.engine.config.addresses import Member
 from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.storage.format_file import refuse_development_format
-from raftkv.server.config.memory import default_memory
-from raftkv.server.config.sources import SETTINGS, config_from, toml_value
+from raftkv.server.core.config.memory import default_memory
+from raftkv.server.core.config.sources import SETTINGS, config_from, toml_value
 
 #: The address of all nodes.
 HOST = "127.0.0.1"

@@ -1,7 +1,7 @@
 """`raftkv up`: runs a whole cluster on this machine, with one process per node, and shows its status.
 
-It uses `directory` for files, `ports` for ports, `process` for processes, and `cli.status` to ask the nodes
-and draw the table.
+It uses `directory` for files, `ports` for ports, `process` for processes, and `cli.status.tables` to ask the
+nodes and draw the table.
 """
 
 from __future__ import annotations
@@ -22,20 +22,20 @@ from msgspec import json
 from rich.console import Console, Group
 from rich.live import Live
 
-from raftkv.cli import moves
 from raftkv.cli.client import Address, CliFailure, Login
-from raftkv.cli.leader import Leader
-from raftkv.cli.status import ask_group, changes, table_of
+from raftkv.cli.member.leader import Leader
+from raftkv.cli.shard import moves
+from raftkv.cli.status.tables import ask_group, changes, table_of
 from raftkv.cli.up.directory import DEFAULT_PORT, HOST, TLS_PORTS, ClusterDir, ClusterShape, continued_shape
 from raftkv.cli.up.ports import STANDALONE_PORT, refuse_busy_ports, refuse_impossible, with_default_ports
 from raftkv.cli.up.process import NodeProcess
 from raftkv.engine.transport.certificates import read_password
-from raftkv.server.commands.admin.shard import ClusterView
-from raftkv.server.config.settings import ServerConfig
-from raftkv.server.config.sources import config_from, read_toml
-from raftkv.server.keyspace.ownership import SlotRanges
+from raftkv.server.core.config.settings import ServerConfig
+from raftkv.server.core.config.sources import config_from, read_toml
+from raftkv.server.core.keyspace.ownership import SlotRanges
 from raftkv.server.monitoring.verdict import REFUSAL_MARKS, GroupStatus, NodeSummary, judge
-from raftkv.server.slots.table import count_slots
+from raftkv.server.sharding.commands.shard import ClusterView
+from raftkv.server.sharding.state.table import count_slots
 
 #: Interval at which the nodes are asked for their status.
 POLL_SECONDS = 0.5

@@ -199,7 +199,7 @@ class ModuleLevels(Kind):
     """Log levels for folders or modules of raftkv, as a text."""
 
     def __init__(self) -> None:
-        super().__init__("modules of raftkv with levels, such as engine.transport=error,server.clients=info")
+        super().__init__("modules of raftkv with levels, such as engine.transport=error,server.core=info")
 
     def is_valid(self, value: object) -> bool:
         """True if each name is a folder or module, as log lines print it: its path after "raftkv."."""

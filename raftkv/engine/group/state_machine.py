@@ -1,7 +1,7 @@
 """What a group needs from the application on top of it: a `StateMachine`, and `GroupCallbacks`.
 
 A command is a list of byte strings. Commands, replies and reads mean nothing to the engine: it only passes
-them on. The server implements both classes in `raftkv.server.executor`, the library in `raftkv.replica`.
+them on. The server implements both classes in `raftkv.server.core.executor`, the library in `raftkv.replica`.
 """
 
 from __future__ import annotations

@@ -8,8 +8,8 @@ from typing import Any, cast
 
 import msgspec
 
-from raftkv.server.keyspace import layout
-from raftkv.server.keyspace.pages import (
+from raftkv.server.core.keyspace import layout
+from raftkv.server.core.keyspace.pages import (
     CHUNK_BYTES,
     EXPIRING,
     Head,
@@ -24,10 +24,10 @@ from raftkv.server.keyspace.pages import (
     unpack,
     unpack_node,
 )
-from raftkv.server.types import documents
-from raftkv.server.types.btree import BY_BYTES, BY_HASH, BY_POSITION, Order, Page, hash_of
-from raftkv.server.types.collections import entry_of, expiry_entry, field_expiries
-from raftkv.server.types.streams import ID_BYTES, Delivery, StreamCounters
+from raftkv.server.core.types.btree import BY_BYTES, BY_HASH, BY_POSITION, Order, Page, hash_of
+from raftkv.server.core.types.collections import entry_of, expiry_entry, field_expiries
+from raftkv.server.core.types.streams import ID_BYTES, Delivery, StreamCounters
+from raftkv.server.json import documents
 
 #: What rows of the wrong form raise.
 _MALFORMED = (msgspec.DecodeError, ValueError, TypeError, IndexError, OverflowError, AttributeError)

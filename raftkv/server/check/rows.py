@@ -26,19 +26,19 @@ from raftkv.engine.storage.state.store import (
     DROPPED_KEY,
     applied_of,
 )
-from raftkv.server.acl.users import decode_user
 from raftkv.server.check.btree import TreeCheck
-from raftkv.server.keyspace import layout
-from raftkv.server.keyspace.databases import DATABASE_COUNT
-from raftkv.server.keyspace.functions import library_fault
-from raftkv.server.keyspace.layout import TYPE_NAMES
-from raftkv.server.keyspace.ownership import Ownership, decode_ranges
-from raftkv.server.keyspace.pages import first_expiry_of, pack
-from raftkv.server.keyspace.scripts import script_fault
-from raftkv.server.keyspace.sizes import size_of
-from raftkv.server.keyspace.slots import SLOT_COUNT
-from raftkv.server.slots.relocation import Relocation, decode_relocation, stray_prefix
-from raftkv.server.slots.table import decode_position, decode_table, slots_text
+from raftkv.server.core.acl.users import decode_user
+from raftkv.server.core.keyspace import layout
+from raftkv.server.core.keyspace.databases import DATABASE_COUNT
+from raftkv.server.core.keyspace.layout import TYPE_NAMES
+from raftkv.server.core.keyspace.ownership import Ownership, decode_ranges
+from raftkv.server.core.keyspace.pages import first_expiry_of, pack
+from raftkv.server.core.keyspace.sizes import size_of
+from raftkv.server.core.keyspace.slots import SLOT_COUNT
+from raftkv.server.scripting.stored_functions import library_fault
+from raftkv.server.scripting.stored_scripts import script_fault
+from raftkv.server.sharding.state.relocation import Relocation, decode_relocation, stray_prefix
+from raftkv.server.sharding.state.table import decode_position, decode_table, slots_text
 
 #: After so many rows, the rows that must belong to them are looked up in one call.
 _LOOKUPS_PER_TURN: Final = 1000

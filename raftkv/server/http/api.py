@@ -17,13 +17,13 @@ from xxhash import xxh3_64_hexdigest
 
 from raftkv.engine.config.addresses import parse_address
 from raftkv.raft.types import NOBODY
-from raftkv.server.command_table import decode_text
-from raftkv.server.commands.data.stream_groups import parse_stream_read
+from raftkv.server.core.command_table import decode_text
+from raftkv.server.core.commands.data.stream_groups import parse_stream_read
+from raftkv.server.core.keyspace.ownership import FIRST_SHARD
+from raftkv.server.core.keyspace.slots import tag_of
+from raftkv.server.core.resp.replies import CommandError
 from raftkv.server.http.caller import Caller, HttpRefusal
 from raftkv.server.http.connections import HttpConnection
-from raftkv.server.keyspace.ownership import FIRST_SHARD
-from raftkv.server.keyspace.slots import tag_of
-from raftkv.server.resp.replies import CommandError
 
 JSON_BYTES_MAX: Final = 1 << 20
 #: Bounds the memory of short arguments. It is enough for an MSET with the maximum number of keys.

@@ -12,12 +12,12 @@ from typing import Any, Final
 
 import hiredis
 
-from raftkv.server.clients import errors
-from raftkv.server.clients.access import check_rights, is_too_early
-from raftkv.server.clients.requests import first_slot_of
-from raftkv.server.commands.data.once import OTHER_COMMAND
+from raftkv.server.core.clients import errors
+from raftkv.server.core.clients.access import check_rights, is_too_early
+from raftkv.server.core.clients.requests import first_slot_of
+from raftkv.server.core.commands.data.once import OTHER_COMMAND
+from raftkv.server.core.resp.replies import NO_SPACE, RESP2, CommandError, encode
 from raftkv.server.http.connections import REQUEST_SECONDS, HttpConnection
-from raftkv.server.resp.replies import NO_SPACE, RESP2, CommandError, encode
 from raftkv.server.server import Server
 
 #: Bytes that are passed to the connection, or parsed, in one step. Shorter replies are never dropped.

@@ -29,10 +29,10 @@ from aiohttp.http import RawRequestMessage
 
 from raftkv.engine.config.addresses import join_address
 from raftkv.engine.transport.acceptor import AcceptLimits, Acceptor, bind_socket
-from raftkv.server.clients.listener import backlog
+from raftkv.server.core.clients.listener import backlog
+from raftkv.server.core.session.auth import with_passwords
 from raftkv.server.http.api import HEADERS, ROUTES, ApiHandler, json_response
 from raftkv.server.http.caller import Caller, Elsewhere, HttpRefusal
-from raftkv.server.http.cluster_status import StatusCollector
 from raftkv.server.http.connections import (
     DISCARD_SECONDS,
     HTTP_CONNECTIONS_MAX,
@@ -40,10 +40,10 @@ from raftkv.server.http.connections import (
     HttpConnection,
     HttpConnections,
 )
-from raftkv.server.http.metrics import render_metrics
 from raftkv.server.lifecycle import RunningNode
+from raftkv.server.monitoring.collector import StatusCollector
+from raftkv.server.monitoring.metrics import render_metrics
 from raftkv.server.server import Server
-from raftkv.server.session.auth import with_passwords
 
 log = logging.getLogger(__name__)
 

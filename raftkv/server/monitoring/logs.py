@@ -15,7 +15,7 @@ from datetime import datetime
 from typing import Final
 
 from raftkv.engine.config.values import levels_in
-from raftkv.server.config.settings import ServerConfig
+from raftkv.server.core.config.settings import ServerConfig
 
 #: The attributes of every record. All others come from `extra`.
 _STANDARD: Final = frozenset([*vars(logging.makeLogRecord({})), "message", "asctime"])

@@ -10,10 +10,10 @@ from collections.abc import Callable
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.ticker import TICK_NS, Interval
 from raftkv.engine.storage.threads import Loop
-from raftkv.server.command_table import CommandTable
-from raftkv.server.config.settings import ServerConfig
+from raftkv.server.core.command_table import CommandTable
+from raftkv.server.core.config.settings import ServerConfig
+from raftkv.server.core.stats import LatencyMonitor, Rates, SlowLog, Statistics
 from raftkv.server.monitoring.stopwatch import Stopwatch
-from raftkv.server.stats import LatencyMonitor, Rates, SlowLog, Statistics
 
 
 class Observer:

@@ -11,13 +11,13 @@ from dataclasses import fields, replace
 from raftkv.engine.engine import Engine
 from raftkv.engine.snapshots.backups import Backups
 from raftkv.engine.storage.loader import Loader
-from raftkv.server.clients.listener import Clients
-from raftkv.server.config.secrets import ServerSecrets
-from raftkv.server.executor.executor import Executor
-from raftkv.server.session.session import NodeView
-from raftkv.server.shards.shards import Shards
-from raftkv.server.stats import Statistics, Totals
-from raftkv.server.status import Counters, ProcessStatus
+from raftkv.server.core.clients.listener import Clients
+from raftkv.server.core.config.secrets import ServerSecrets
+from raftkv.server.core.executor.executor import Executor
+from raftkv.server.core.session.session import NodeView
+from raftkv.server.core.stats import Statistics, Totals
+from raftkv.server.core.status import Counters, ProcessStatus
+from raftkv.server.sharding.shards import Shards
 
 
 class NodeProbe:

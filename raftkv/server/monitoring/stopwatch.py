@@ -9,7 +9,7 @@ So not every command is measured all the time:
   millisecond.
 * During one tick in a hundred all commands are measured, and their times are added to the histograms. INFO
   and LATENCY HISTOGRAM show this sample. It costs a quarter of a percent. For writes they show the time until
-  the reply instead, which `raftkv.server.executor.write_times` measures.
+  the reply instead, which `raftkv.server.core.executor.write_times` measures.
 
 So with the default settings a slow call of a fast command is in the slow log only by chance. It is still
 visible as loop lag, and as LATENCY's event `event-loop`. Commands that raise an exception are not measured.
@@ -23,11 +23,11 @@ from functools import partial
 from typing import Any, Final
 
 from raftkv.engine.group.clock import Clock
-from raftkv.server.command_table import CommandSpec, CommandTable, HandlerResult, Sliced, Suspended
-from raftkv.server.config.settings import ServerConfig
-from raftkv.server.resp.replies import NULL_ARRAY, CommandError, Error, Reply
-from raftkv.server.session.session import Session
-from raftkv.server.stats import Statistics
+from raftkv.server.core.command_table import CommandSpec, CommandTable, HandlerResult, Sliced, Suspended
+from raftkv.server.core.config.settings import ServerConfig
+from raftkv.server.core.resp.replies import NULL_ARRAY, CommandError, Error, Reply
+from raftkv.server.core.session.session import Session
+from raftkv.server.core.stats import Statistics
 
 #: If the slow log's threshold is lower than this, all commands are measured.
 _THOROUGH_BELOW_US: Final = 1000

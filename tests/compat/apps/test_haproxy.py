@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.server.config.settings import ServerConfig
+from raftkv.server.core.config.settings import ServerConfig
 from tests.compat.apps.application import Application, ask
 from tests.compat.apps.servers import HOSTS, RaftkvServers, running_raftkv
 from tests.support.cluster import CHECKOUT

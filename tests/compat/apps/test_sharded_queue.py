@@ -7,7 +7,7 @@ from subprocess import PIPE, Popen
 
 import pytest
 
-from raftkv.server.keyspace.slots import slot_of
+from raftkv.server.core.keyspace.slots import slot_of
 from tests.support.shards import ShardedCluster
 from tests.support.waiting import SECONDS_MAX, wait_until
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from itertools import pairwise
 from typing import Final
 
-from raftkv.server.resp.integers import parse_integer
+from raftkv.server.core.resp.integers import parse_integer
 from tests.compat.differential.cases import Request
 from tests.compat.differential.table_differences import NEW_COMMANDS
 from tests.compat.differential.values import Values

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-from raftkv.server.resp.parser import split_inline
+from raftkv.server.core.resp.parser import split_inline
 from tests.support.wire import request_bytes
 
 Request = tuple[bytes, ...]

@@ -6,7 +6,7 @@ import os
 from random import Random
 
 from raftkv.server.server import build_table
-from tests.unit.server.commands.data.random_commands import RandomCommands
+from tests.unit.server.core.commands.data.random_commands import RandomCommands
 
 WRITES = {spec.name for spec in build_table() if "write" in spec.flags}
 # Templates for `RandomCommands.draw`.

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from random import Random
 
-from raftkv.server.command_table import CommandSpec, CommandTable
-from raftkv.server.commands.specs import Argument, docs_of
+from raftkv.server.core.command_table import CommandSpec, CommandTable
+from raftkv.server.core.commands.specs import Argument, docs_of
 from tests.compat.differential.by_hand import LEFT_OUT, LEFT_OUT_FLAGS, WRITERS, derails, is_racy
 from tests.compat.differential.cases import Case, Request, Step
 from tests.compat.differential.malformed import malformed
@@ -23,7 +23,7 @@ STEPS_COUNT = 40
 _REQUESTS_MAX = 8
 _INLINE_BYTES_MAX = 8_000
 #: By group of commands: how much more often they are drawn than others. Collections need many commands on
-#: the same keys, which `tests.unit.server.commands.data.random_commands` draws.
+#: the same keys, which `tests.unit.server.core.commands.data.random_commands` draws.
 _WEIGHTS = {
     "string": 6,
     "generic": 5,

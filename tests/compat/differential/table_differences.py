@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv.server.commands.specs import read_docs
+from raftkv.server.core.commands.specs import read_docs
 
 #: The `since` of arguments that Redis 7.2 doesn't know.
 LATER_VERSIONS: Final = frozenset({"7.4.0", "8.0.0", "8.1.0", "8.2.0", "8.4.0", "8.6.0", "8.8.0", "9.0.0"})

@@ -12,7 +12,7 @@ import pytest
 from tests.support.driven.cluster import three_nodes
 from tests.support.programs import running_redis
 from tests.support.wire import Wire
-from tests.unit.server.commands.data.random_bits import BITS, HYPERLOGLOGS, KEYS, draw
+from tests.unit.server.core.commands.data.random_bits import BITS, HYPERLOGLOGS, KEYS, draw
 
 pytestmark = pytest.mark.needs_tool("redis-server")
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftkv.server.refusals import REFUSED_COMMANDS, REFUSED_OPTIONS
+from raftkv.server.core.unsupported import REFUSED_COMMANDS, REFUSED_OPTIONS
 from raftkv.server.server import build_table
 from tests.compat.differential.cases import Step
 from tests.compat.differential.replies import Reply

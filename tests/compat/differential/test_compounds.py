@@ -25,7 +25,7 @@ from tests.support.driven.cluster import Node, three_nodes
 from tests.support.programs import running_redis
 from tests.support.waiting import wait_until
 from tests.support.wire import Wire, packed
-from tests.unit.server.commands.data.random_commands import RandomCommands
+from tests.unit.server.core.commands.data.random_commands import RandomCommands
 
 pytestmark = pytest.mark.needs_tool("redis-server")
 

@@ -19,7 +19,7 @@ from tests.support.driven.cluster import single_node, three_nodes
 from tests.support.driven.scripts import assert_same_rows
 from tests.support.programs import running_redis
 from tests.support.wire import Wire
-from tests.unit.server.commands.data.random_streams import RandomStreamCommands
+from tests.unit.server.core.commands.data.random_streams import RandomStreamCommands
 
 pytestmark = pytest.mark.needs_tool("redis-server")
 

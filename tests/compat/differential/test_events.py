@@ -13,9 +13,9 @@ from tests.compat.differential.command_sets import POPS, STRINGS, TEMPLATES, WRI
 from tests.support.driven.cluster import three_nodes
 from tests.support.programs import running_redis
 from tests.support.wire import Wire
-from tests.unit.server.commands.data import random_bits
-from tests.unit.server.commands.data.random_commands import RandomCommands, use_tiny_pages
-from tests.unit.server.commands.data.random_streams import RandomStreamCommands
+from tests.unit.server.core.commands.data import random_bits
+from tests.unit.server.core.commands.data.random_commands import RandomCommands, use_tiny_pages
+from tests.unit.server.core.commands.data.random_streams import RandomStreamCommands
 
 pytestmark = pytest.mark.needs_tool("redis-server")
 

@@ -8,8 +8,8 @@ from random import Random
 
 import pytest
 
-from raftkv.server.command_table import WRITE
-from raftkv.server.commands.data import steps
+from raftkv.server.core.command_table import WRITE
+from raftkv.server.core.commands.data import steps
 from tests.compat.differential.command_sets import (
     COMMANDS_COUNT,
     SEEDS_COUNT,
@@ -21,7 +21,7 @@ from tests.support.driven.cluster import three_nodes
 from tests.support.executor import Replica, check_rows
 from tests.support.programs import running_redis
 from tests.support.wire import Wire
-from tests.unit.server.commands.data.random_commands import use_tiny_pages
+from tests.unit.server.core.commands.data.random_commands import use_tiny_pages
 
 pytestmark = pytest.mark.needs_tool("redis-server")
 

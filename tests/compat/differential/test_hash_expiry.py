@@ -17,7 +17,7 @@ from tests.support.driven.cluster import single_node, three_nodes
 from tests.support.driven.scripts import assert_same_rows
 from tests.support.programs import running_redis
 from tests.support.wire import Wire
-from tests.unit.server.commands.data.random_commands import RandomCommands, use_tiny_pages
+from tests.unit.server.core.commands.data.random_commands import RandomCommands, use_tiny_pages
 
 REDIS: Final = "redis-server-8.8"
 VALKEY: Final = "valkey-server"

@@ -10,7 +10,7 @@ from typing import Final
 import pytest
 
 from raftkv.server.check.btree import TreeCheck
-from raftkv.server.keyspace.layout import KEYS, STRING
+from raftkv.server.core.keyspace.layout import KEYS, STRING
 from tests.compat.differential.later_releases import (
     REDIS,
     VALKEY,
@@ -22,8 +22,8 @@ from tests.support.driven.cluster import single_node, three_nodes
 from tests.support.driven.scripts import assert_same_rows
 from tests.support.programs import running_redis
 from tests.support.wire import Wire
-from tests.unit.server.commands.data.random_commands import RandomCommands, use_tiny_pages
-from tests.unit.server.commands.data.random_streams import RandomStreamCommands
+from tests.unit.server.core.commands.data.random_commands import RandomCommands, use_tiny_pages
+from tests.unit.server.core.commands.data.random_streams import RandomStreamCommands
 
 pytestmark = pytest.mark.needs_tool(REDIS, VALKEY)
 

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import pytest
 
-from raftkv.server.keyspace.slots import slot_of
+from raftkv.server.core.keyspace.slots import slot_of
 from tests.compat.differential.later_releases import REDIS, VALKEY
 from tests.compat.differential.twins import Twins
 from tests.support.driven.cluster import single_node, three_nodes
@@ -19,7 +19,7 @@ from tests.support.ports import free_ports
 from tests.support.programs import running_redis
 from tests.support.waiting import wait_until
 from tests.support.wire import Wire
-from tests.unit.server.commands.data.random_commands import RandomCommands
+from tests.unit.server.core.commands.data.random_commands import RandomCommands
 
 pytestmark = pytest.mark.needs_tool(REDIS, VALKEY)
 

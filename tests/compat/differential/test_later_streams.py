@@ -15,7 +15,7 @@ from tests.support.driven.cluster import single_node
 from tests.support.executor import Replica, check_rows
 from tests.support.programs import running_redis
 from tests.support.wire import Wire, replies_in
-from tests.unit.server.executor.payloads import sealed
+from tests.unit.server.rdb.payloads import sealed
 
 pytestmark = pytest.mark.needs_tool("redis-server", REDIS, VALKEY)
 

@@ -15,8 +15,8 @@ from tests.compat.differential.replies import Reply, ReplyReader
 from tests.support.driven.cluster import three_nodes
 from tests.support.programs import running_redis
 from tests.support.wire import Wire
-from tests.unit.server.commands.data.random_commands import use_tiny_pages
-from tests.unit.server.commands.data.random_streams import RandomStreamCommands
+from tests.unit.server.core.commands.data.random_commands import use_tiny_pages
+from tests.unit.server.core.commands.data.random_streams import RandomStreamCommands
 
 pytestmark = pytest.mark.needs_tool("redis-server")
 

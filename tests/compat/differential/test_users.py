@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from raftkv.server.acl.rules import CATEGORIES, digest_of
+from raftkv.server.core.acl.rules import CATEGORIES, digest_of
 from raftkv.server.server import build_table
 from tests.compat.differential.table_differences import NEW_COMMANDS, NEW_IN_7_2
 from tests.support.driven.cluster import single_node

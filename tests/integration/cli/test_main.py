@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftkv import __version__
-from raftkv.server.config.sources import SETTINGS
+from raftkv.server.core.config.sources import SETTINGS
 from tests.integration.cli.command import python, raftkv
 
 

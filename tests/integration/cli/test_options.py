@@ -15,11 +15,11 @@ import pytest
 
 from raftkv.cli.client import Address, Login, NodeUnavailable, PasswordRefused
 from raftkv.cli.options import given_password
-from raftkv.cli.status import ask_cluster, changes, table_of
+from raftkv.cli.status.tables import ask_cluster, changes, table_of
 from raftkv.engine.config.settings import ConfigError
 from raftkv.server.monitoring.verdict import GroupStatus
 from tests.integration.cli.command import environment, raftkv
-from tests.integration.cli.reports import cluster, node, places_of, replies_of
+from tests.integration.cli.status.reports import cluster, node, places_of, replies_of
 from tests.support.ports import free_port_run
 from tests.support.waiting import SECONDS_MAX
 

@@ -13,7 +13,7 @@ from urllib.parse import quote
 
 import pytest
 
-from raftkv.server.clients.errors import NO_LEADER
+from raftkv.server.core.clients.errors import NO_LEADER
 from tests.integration.http.client import fetch, status_of
 from tests.support.cluster import Cluster, NodeProcess
 

@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from raftkv.engine.transport.limits import TransportLimits
 from raftkv.raft.membership import MEMBERS_MAX
-from raftkv.server.node_report import Reports, node_report, quantile_us
-from raftkv.server.stats import Histogram
+from raftkv.server.core.stats import Histogram
+from raftkv.server.monitoring.reporter import Reports, node_report, quantile_us
 from tests.support.driven.cluster import three_nodes
 
 

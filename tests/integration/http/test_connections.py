@@ -16,7 +16,7 @@ import pytest
 import uvloop
 
 from raftkv.engine.transport.network import TcpNetwork
-from raftkv.server.config.settings import ServerConfig
+from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.http.server import serve_http
 from tests.support.ports import free_ports
 from tests.support.wire import ANSWER_SECONDS_MAX, LOOPBACK

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from raftkv.engine.config.settings import ConfigError
-from raftkv.server.config.settings import ServerConfig
+from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.http.connections import BUSY_MAX, HTTP_CONNECTIONS_MAX, HttpConnections
 from tests.integration.http.client import basic, fetch, status_of
 from tests.support.certificates import Authority

@@ -11,7 +11,7 @@ from raftkv.engine.storage.log.store import LogStore
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.raft.membership import Membership, encode_membership
 from raftkv.raft.types import COMMAND, EMPTY, MEMBERSHIP, Entry, EntryId, HardState
-from raftkv.server.executor.executor import Executor
+from raftkv.server.core.executor.executor import Executor
 from tests.support.executor import Replica
 
 IDENTITY = Identity(

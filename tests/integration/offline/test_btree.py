@@ -9,9 +9,9 @@ import pytest
 from raftkv.engine.offline.findings import Findings
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.server.check.rows import check_rows
-from raftkv.server.keyspace.layout import ELEMENTS
-from raftkv.server.keyspace.pages import pack, unpack
-from tests.unit.server.executor.large_collections import filled
+from raftkv.server.core.keyspace.layout import ELEMENTS
+from raftkv.server.core.keyspace.pages import pack, unpack
+from tests.unit.server.core.executor.large_collections import filled
 
 
 @pytest.mark.parametrize(

@@ -28,7 +28,7 @@ from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.raft.types import COMMAND, Entry, EntryId, HardState
 from raftkv.server.check.rows import check_rows
-from raftkv.server.keyspace import layout
+from raftkv.server.core.keyspace import layout
 from tests.integration.offline.closed_node import (
     APPLIED_INDEX,
     IDENTITY,

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from raftkv.cli.main import main
-from raftkv.server.keyspace.keyspace import Keyspace
-from raftkv.server.slots import pieces
-from raftkv.server.slots.table import CopyPosition, Outgoing
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.sharding.state import pieces
+from raftkv.server.sharding.state.table import CopyPosition, Outgoing
 
 
 def no_changed_keys(

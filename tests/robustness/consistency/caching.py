@@ -82,7 +82,7 @@ class CachingClient(Client):
 
 if __name__ == "__main__":
     from raftkv.cli.main import main
-    from raftkv.server.clients import context
+    from raftkv.server.core.clients import context
 
     context.send_invalidation = lambda *_: None
     main()

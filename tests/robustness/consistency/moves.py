@@ -26,8 +26,8 @@ from typing import Any
 
 from msgspec import json
 
-from raftkv.server.commands.admin.shard import ClusterView, ShardState
-from raftkv.server.slots.table import Move, slots_text
+from raftkv.server.sharding.commands.shard import ClusterView, ShardState
+from raftkv.server.sharding.state.table import Move, slots_text
 from tests.robustness.consistency.faults import Faults
 from tests.robustness.consistency.recorder import Recorder
 from tests.robustness.consistency.relay import UNNAMED, Relay

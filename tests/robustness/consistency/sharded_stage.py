@@ -13,9 +13,9 @@ from raftkv.engine.offline.state_check import closed_state
 from raftkv.engine.storage.rocks import rows_between
 from raftkv.engine.storage.state.installs import read_pointer
 from raftkv.server.check.rows import check_rows
-from raftkv.server.keyspace import layout
-from raftkv.server.keyspace.ownership import Ownership, SlotRanges, decode_ranges
-from raftkv.server.keyspace.slots import SLOT_COUNT, slot_of
+from raftkv.server.core.keyspace import layout
+from raftkv.server.core.keyspace.ownership import Ownership, SlotRanges, decode_ranges
+from raftkv.server.core.keyspace.slots import SLOT_COUNT, slot_of
 from tests.robustness.consistency.caching import CachingClient
 from tests.robustness.consistency.commands import (
     drawn_append,

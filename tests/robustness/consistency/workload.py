@@ -22,7 +22,7 @@ from tests.robustness.consistency.history import Failure, Operation, Reply
 from tests.robustness.consistency.recorder import Recorder
 from tests.support.cluster import NodeProcess
 from tests.support.wire import ANSWER_SECONDS_MAX, AsyncWire, Hang, NoAnswer, error_prefix
-from tests.unit.server.commands.data.random_commands import TEMPLATES, RandomCommands
+from tests.unit.server.core.commands.data.random_commands import TEMPLATES, RandomCommands
 
 #: Errors after which nothing was done.
 REFUSALS = frozenset({"MOVED", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "MISCONF"})

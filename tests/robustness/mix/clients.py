@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from random import Random
 from typing import Final
 
-from raftkv.server.command_table import CommandTable
+from raftkv.server.core.command_table import CommandTable
 from raftkv.server.server import build_table
 from tests.compat.differential.cases import Step
 from tests.compat.differential.generator import Generator

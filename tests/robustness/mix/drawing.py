@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Final
 
-from tests.unit.server.commands.data.random_commands import TEMPLATES, RandomCommands
+from tests.unit.server.core.commands.data.random_commands import TEMPLATES, RandomCommands
 
 Request = tuple[bytes, ...]
 

@@ -25,12 +25,12 @@ from raftkv.engine.storage.space import Disks, DiskSpace, Room
 from raftkv.engine.transport.handshake import Address
 from raftkv.engine.version import newest_cluster_version
 from raftkv.raft.codec import decode
-from raftkv.server.clients.sentinel import Sentinel
-from raftkv.server.config.runtime import ServerSettings
-from raftkv.server.config.settings import ServerConfig
-from raftkv.server.executor import runner
-from raftkv.server.keyspace import layout
-from raftkv.server.keyspace.cache import Record
+from raftkv.server.core.config.runtime import ServerSettings
+from raftkv.server.core.config.settings import ServerConfig
+from raftkv.server.core.executor import runner
+from raftkv.server.core.keyspace import layout
+from raftkv.server.core.keyspace.cache import Record
+from raftkv.server.sentinel.sentinel import Sentinel
 from raftkv.server.server import Server
 from tests.support.clock import DrivenClock
 from tests.support.driven.links import Copies, Links, NoBackups, ShardLinks

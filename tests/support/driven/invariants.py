@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftkv.engine.group.batch import decode_payload
 from raftkv.engine.storage.splices import resolve
 from raftkv.raft.types import COMMAND
-from raftkv.server.keyspace import layout
+from raftkv.server.core.keyspace import layout
 from tests.support.driven.cluster import Node
 
 

@@ -16,7 +16,7 @@ from raftkv.engine.transport.listener import NO_CALLERS
 from raftkv.engine.version import decode_cluster_version
 from raftkv.raft.codec import encode
 from raftkv.raft.types import EntryId, Message
-from raftkv.server.shards.messages import (
+from raftkv.server.sharding.messages import (
     Answer,
     OnAnswer,
     Request,
@@ -25,7 +25,7 @@ from raftkv.server.shards.messages import (
     decode_answer,
     decode_request,
 )
-from raftkv.server.shards.messages import encode as encode_message
+from raftkv.server.sharding.messages import encode as encode_message
 
 if TYPE_CHECKING:
     from tests.support.driven.cluster import Cluster, Node

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from raftkv.server.http.metrics import render_metrics
+from raftkv.server.monitoring.metrics import render_metrics
 from tests.support.driven.cluster import Node
 
 

@@ -11,7 +11,7 @@ from typing import Any
 from raftkv.engine.storage.errors import StateDamaged
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.raft.types import Entry, HardState
-from raftkv.server.clients.connection import Connection
+from raftkv.server.core.clients.connection import Connection
 from tests.support.clock import DrivenClock
 from tests.support.driven.links import Directory
 from tests.support.memory_rows import MemoryRows

@@ -9,11 +9,11 @@ from msgspec import json, structs
 
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.raft.types import NOBODY, EntryId, HardState
-from raftkv.server.keyspace.slots import slot_of
-from raftkv.server.slots import repair
-from raftkv.server.slots.handover import Step
-from raftkv.server.slots.repair import Fence, Settle, Survey
-from raftkv.server.slots.shared import SharedCopy
+from raftkv.server.core.keyspace.slots import slot_of
+from raftkv.server.sharding.state import repair
+from raftkv.server.sharding.state.handover import Step
+from raftkv.server.sharding.state.repair import Fence, Settle, Survey
+from raftkv.server.sharding.state.shared import SharedCopy
 from tests.support.driven.cluster import Cluster, Node
 from tests.support.driven.parts import DrivenDisk, StallingRows
 from tests.support.driven.shards import Shards

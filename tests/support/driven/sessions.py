@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftkv.server.command_table import Sliced
-from raftkv.server.resp.replies import CommandError
-from raftkv.server.session.session import Session
+from raftkv.server.core.command_table import Sliced
+from raftkv.server.core.resp.replies import CommandError
+from raftkv.server.core.session.session import Session
 from tests.support.driven.cluster import Node, single_node
 
 

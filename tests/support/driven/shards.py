@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from raftkv.server.commands.admin.shard import ClusterView
-from raftkv.server.keyspace import layout
-from raftkv.server.keyspace.slots import SLOT_COUNT, slot_of
-from raftkv.server.node_report import node_report
-from raftkv.server.shards.examiner import Examiner
-from raftkv.server.shards.messages import Request, Transfer
-from raftkv.server.shards.overview import Overview, judge_shard, overview_of
-from raftkv.server.slots.table import SlotTable
+from raftkv.server.core.keyspace import layout
+from raftkv.server.core.keyspace.slots import SLOT_COUNT, slot_of
+from raftkv.server.monitoring.overview import Overview, judge_shard, overview_of
+from raftkv.server.monitoring.reporter import node_report
+from raftkv.server.sharding.commands.shard import ClusterView
+from raftkv.server.sharding.examiner import Examiner
+from raftkv.server.sharding.messages import Request, Transfer
+from raftkv.server.sharding.state.table import SlotTable
 from tests.support.broken_rules import returning
 from tests.support.driven.cluster import Cluster, Node
 from tests.support.executor import check_all_rows

@@ -20,7 +20,7 @@ from raftkv.replica import CommandFailed, State, Stopped, Table, at, command
 from raftkv.replica.errors import NotDone
 from raftkv.replica.machines import RowMachine, _digest_of
 from raftkv.replica.state import Command, schema_of
-from raftkv.server.config.settings import ServerConfig
+from raftkv.server.core.config.settings import ServerConfig
 from tests.support.memory_rows import MemoryRows
 from tests.unit.replica.bank import Bank, Short
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from raftkv.engine.engine import Resources
-from raftkv.server.command_table import CommandTable
-from raftkv.server.commands.families import CORE_COMMANDS
-from raftkv.server.core_server import CoreServer, Features
+from raftkv.server.core.command_table import CommandTable
+from raftkv.server.core.commands.families import CORE_COMMANDS
+from raftkv.server.core.server import CoreServer, Features
 from tests.support.driven.cluster import Cluster, Node, three_nodes
 
 

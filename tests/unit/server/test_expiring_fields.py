@@ -9,12 +9,12 @@ import pytest
 from pytest import MonkeyPatch  # noqa: PT013 - it is in most signatures
 
 from raftkv.engine.group.group import Group
-from raftkv.server.executor.executor import Executor
-from raftkv.server.keyspace import watch
-from raftkv.server.keyspace.keyspace import Keyspace
-from raftkv.server.types.collections import Hash
+from raftkv.server.core.executor.executor import Executor
+from raftkv.server.core.keyspace import watch
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.types.collections import Hash
 from tests.support.driven.cluster import Node, single_node, three_nodes
-from tests.unit.server.clients.conversations import OK, A, tracker
+from tests.unit.server.core.clients.conversations import OK, A, tracker
 from tests.unit.server.lost_entries import LARGE_HASH, after, assert_equal_rows, lose
 
 

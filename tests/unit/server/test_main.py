@@ -9,7 +9,7 @@ import pytest
 from raftkv.engine.config.addresses import Member
 from raftkv.engine.storage.directory import DataDir, Identity
 from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted, StorageFailure
-from raftkv.server.config.settings import ServerConfig
+from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.main import advice_on
 
 OF_THREE = ServerConfig(

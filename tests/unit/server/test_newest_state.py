@@ -25,13 +25,13 @@ from raftkv.engine.storage.overlay import Layer, Overlay, WriteBatch
 from raftkv.engine.storage.splices import WrongBase
 from raftkv.raft.core import RaftCore
 from raftkv.raft.types import LEADER, ProposalDropped
-from raftkv.server.executor.executor import Executor
-from raftkv.server.executor.transactions import Transaction
-from raftkv.server.keyspace import layout
-from raftkv.server.keyspace.cache import RecordCache
-from raftkv.server.keyspace.events import messages_of
-from raftkv.server.keyspace.keyspace import Keyspace
-from raftkv.server.keyspace.watch import Watch
+from raftkv.server.core.executor.executor import Executor
+from raftkv.server.core.executor.transactions import Transaction
+from raftkv.server.core.keyspace import layout
+from raftkv.server.core.keyspace.cache import RecordCache
+from raftkv.server.core.keyspace.events import messages_of
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace.watch import Watch
 from tests.support.driven.cluster import Cluster, cut_entries, single_node, three_nodes
 from tests.support.wire import error_prefix
 from tests.unit.server.lost_entries import LARGE_HASH, after, assert_equal_rows, lose, propose

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from raftkv.server.status import master_of
+from raftkv.server.core.status import master_of
 from tests.support.driven.cluster import info, three_nodes
 
 

@@ -9,8 +9,8 @@ import pytest
 
 from raftkv.engine.group.pending import WriteQueue
 from raftkv.engine.storage import loader
-from raftkv.server.executor.prefetch import Prefetcher
-from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.core.executor.prefetch import Prefetcher
+from raftkv.server.core.keyspace.keyspace import Keyspace
 from tests.support.driven.cluster import Client, Cluster, Node, cache_loaded_values, single_node, three_nodes
 from tests.support.wire import error_prefix
 

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from raftkv.server.keyspace.slots import SLOT_COUNT
+from raftkv.server.core.keyspace.slots import SLOT_COUNT
 from tests.integration.cli.command import environment, raftkv
 from tests.support.cluster import CHECKOUT
 from tests.support.ports import free_ports

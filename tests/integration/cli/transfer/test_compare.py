@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.server.keyspace.slots import slot_of
+from raftkv.server.core.keyspace.slots import slot_of
 from tests.integration.cli.command import raftkv
 from tests.integration.cli.transfer.samples import EXPIRING_FIELDS, LATE_MS, LIBRARY, all_types, write
 from tests.support.certificates import Authority

@@ -63,7 +63,7 @@ def children_of(node: NodeProcess) -> list[int]:
             words = path.read_bytes()
         except OSError:  # it has ended
             continue
-        if b"raftkv.server.export" in words and bytes(node.data_dir) in words:
+        if b"raftkv.server.rdb" in words and bytes(node.data_dir) in words:
             found.append(int(path.parent.name))
     return found
 

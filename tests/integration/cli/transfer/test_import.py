@@ -14,7 +14,7 @@ from random import Random
 
 import pytest
 
-from raftkv.server.slots.rules import IMPORTING
+from raftkv.server.core.checks import IMPORTING
 from tests.integration.cli.command import raftkv
 from tests.integration.cli.transfer.importing import (
     SOURCE_OPTIONS,

@@ -10,18 +10,18 @@ from random import Random
 import pytest
 
 from raftkv.cli.client import CliFailure
-from raftkv.cli.transfer import rdb_reader
 from raftkv.cli.transfer.batches import Step, StreamParser, arguments_of, batches, snapshot_steps
-from raftkv.cli.transfer.rdb_reader import DamagedFile, Limits, RdbReader
-from raftkv.server.resp.replies import OK, Error
-from raftkv.server.types.rdb import checksum_of
+from raftkv.server.core.resp.replies import OK, Error
+from raftkv.server.rdb import file_reader
+from raftkv.server.rdb.encoding import checksum_of
+from raftkv.server.rdb.file_reader import DamagedFile, Limits, RdbReader
 from tests.integration.cli.transfer.samples import EXPIRING_FIELDS, LATE_MS, LIBRARY, write
 from tests.support.contents import content
 from tests.support.driven.cluster import single_node
 from tests.support.executor import Replica, check_rows
 from tests.support.programs import running_redis
 from tests.support.wire import packed
-from tests.unit.server.executor.payloads import PAYLOADS, WRITES, bomb
+from tests.unit.server.rdb.payloads import PAYLOADS, WRITES, bomb
 
 _START = Step([], 0, 0, 0, 0)
 _STRING_BYTES_MAX = 1 << 20
@@ -54,10 +54,10 @@ def saved(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
     return (directory / "dump.rdb").read_bytes()
 
 
-@pytest.mark.parametrize("command_bytes", [8, rdb_reader.COMMAND_BYTES])
+@pytest.mark.parametrize("command_bytes", [8, file_reader.COMMAND_BYTES])
 def test_every_encoding_of_redis_6_and_7_is_read(monkeypatch: pytest.MonkeyPatch, command_bytes: int) -> None:
     """With tiny commands, every value is written in pieces."""
-    monkeypatch.setattr(rdb_reader, "COMMAND_BYTES", command_bytes)
+    monkeypatch.setattr(file_reader, "COMMAND_BYTES", command_bytes)
     client = single_node().connect_standalone()
     client.ask(*[line.encode().split() for line in WRITES], "RAFT IMPORT BEGIN id dump.rdb MERGE")
 
@@ -112,7 +112,7 @@ def test_hostile_lengths_allocate_nothing() -> None:
 
 @pytest.mark.needs_tool("redis-server-8.8", "valkey-server")
 def test_a_file_resumes_after_any_step(monkeypatch: pytest.MonkeyPatch, saved: bytes) -> None:
-    monkeypatch.setattr(rdb_reader, "COMMAND_BYTES", 8)
+    monkeypatch.setattr(file_reader, "COMMAND_BYTES", 8)
     steps = steps_of(saved)
     for count, last in enumerate(steps[:-1], 1):
         assert steps_of(saved, last) == steps[count:]
@@ -154,7 +154,7 @@ def test_a_hostile_file_is_refused_or_gives_valid_rows(
 ) -> None:
     """Its checksum is right, so the damage reaches the decoders and the node."""
     if seed % 2:
-        monkeypatch.setattr(rdb_reader, "COMMAND_BYTES", 8)
+        monkeypatch.setattr(file_reader, "COMMAND_BYTES", 8)
     random = Random(seed)
     outcomes = set()
     replica = Replica()

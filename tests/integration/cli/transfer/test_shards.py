@@ -12,7 +12,7 @@ from random import Random
 
 import pytest
 
-from raftkv.server.keyspace.slots import slot_of
+from raftkv.server.core.keyspace.slots import slot_of
 from tests.integration.cli.command import raftkv
 from tests.integration.cli.transfer.importing import (
     SOURCE_OPTIONS,

@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 
 from raftkv.cli.up.directory import ClusterDir, ClusterShape, toml_text
 from raftkv.engine.config.settings import ConfigError
-from raftkv.server.config.memory import default_memory
-from raftkv.server.config.sources import config_from, read_toml
+from raftkv.server.core.config.memory import default_memory
+from raftkv.server.core.config.sources import config_from, read_toml
 from tests.integration.cli.command import raftkv
 from tests.support.ports import free_port_run
 

@@ -10,7 +10,7 @@ from raftkv.cli.up import ports
 from raftkv.cli.up.directory import ClusterShape
 from raftkv.cli.up.ports import with_default_ports
 from raftkv.cli.up.supervisor import advice
-from raftkv.server.config.settings import ServerConfig
+from raftkv.server.core.config.settings import ServerConfig
 from tests.support.ports import free_port_run
 
 NO_SENTINEL = "no Sentinel ports: they need standalone ports"

@@ -8,8 +8,8 @@ from raftkv.engine.group.pending import (
     PendingBatch,
     WriteQueue,
 )
-from raftkv.server.executor.waiting_read import WaitingRead
-from raftkv.server.resp.replies import Reply
+from raftkv.server.core.executor.waiting_read import WaitingRead
+from raftkv.server.core.resp.replies import Reply
 from tests.support.driven.sessions import open_session
 
 

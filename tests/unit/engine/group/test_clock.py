@@ -13,7 +13,7 @@ import pytest
 from raftkv.engine.group.clock import Clock, LogClock
 from raftkv.engine.group.proposals import Proposals
 from raftkv.raft.membership import Membership
-from raftkv.server.executor.executor import Executor
+from raftkv.server.core.executor.executor import Executor
 from tests.support.clock import START_MS, DrivenClock
 from tests.support.driven.cluster import Cluster, Node, single_node, three_nodes
 

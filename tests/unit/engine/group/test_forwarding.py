@@ -16,7 +16,7 @@ from raftkv.engine.group.batch import (
 from raftkv.engine.group.forwarding import BatchResult, ForwardInbox, ForwardOutbox
 from raftkv.engine.group.pending import PendingBatch, WriteQueue
 from raftkv.raft.types import Forward
-from raftkv.server.executor.interfaces import Publication
+from raftkv.server.core.executor.interfaces import Publication
 from tests.unit.engine.group.queues import Sink, add, new_queue
 
 INCARNATION = 77

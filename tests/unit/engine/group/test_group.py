@@ -11,8 +11,8 @@ from raftkv.engine.group.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS
 from raftkv.engine.storage import overlay
 from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.raft.codec import decode
-from raftkv.server.command_table import Sliced
-from raftkv.server.resp.replies import Error, Reply
+from raftkv.server.core.command_table import Sliced
+from raftkv.server.core.resp.replies import Error, Reply
 from tests.support.driven.cluster import ELECTION_TIMEOUT_MS, Cluster, Node, single_node, three_nodes
 from tests.unit.engine.group.queues import Sink
 

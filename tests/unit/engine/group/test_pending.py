@@ -15,7 +15,7 @@ from raftkv.engine.group.pending import (
     Proposal,
 )
 from raftkv.raft.types import EntryId
-from raftkv.server.resp.replies import OK
+from raftkv.server.core.resp.replies import OK
 from tests.unit.engine.group.queues import Sink, add, new_queue
 
 

@@ -11,7 +11,7 @@ from raftkv.engine.config.settings import EngineConfig
 from raftkv.engine.group.clock import DeadlineClock
 from raftkv.engine.group.reads import Reads
 from raftkv.raft.types import ReadState
-from raftkv.server.executor.waiting_read import WaitingRead
+from raftkv.server.core.executor.waiting_read import WaitingRead
 from raftkv.server.server import build_table
 from tests.support.clock import MILLISECOND
 from tests.unit.engine.group.queues import Sink

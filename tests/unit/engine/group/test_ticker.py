@@ -10,7 +10,7 @@ from raftkv.engine.group import group
 from raftkv.engine.group.ticker import NEVER_NS, Interval, Ticker
 from raftkv.raft import liveness
 from raftkv.raft.types import FOLLOWER
-from raftkv.server.clients.waiting import AwaitedReplies
+from raftkv.server.core.clients.waiting import AwaitedReplies
 from tests.support.clock import MILLISECOND, DrivenClock
 from tests.support.driven.cluster import ELECTION_TIMEOUT_MS, Cluster, single_node, three_nodes
 

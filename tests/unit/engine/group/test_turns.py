@@ -11,7 +11,7 @@ import pytest
 from raftkv.engine.group import proposals
 from raftkv.engine.group.pending import PendingBatch, WriteQueue
 from raftkv.engine.group.turns import STEP_COMMANDS
-from raftkv.server.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace.keyspace import Keyspace
 from tests.support.driven.cluster import Client, Cluster, cut_entries, three_nodes
 
 SLOW = "EVAL return(redis.call('INCR','n')) 0"

@@ -11,7 +11,7 @@ from raftkv.engine.health import corruption_check
 from raftkv.engine.storage.errors import StateDamaged
 from raftkv.engine.storage.space import Room
 from raftkv.raft.types import EMPTY
-from raftkv.server.keyspace.layout import key_row, pack_value
+from raftkv.server.core.keyspace.layout import key_row, pack_value
 from tests.support.driven.cluster import Cluster, three_nodes
 
 

@@ -12,8 +12,8 @@ from raftkv.engine.transport.transport import _BULK_MESSAGES
 from raftkv.raft.codec import decode
 from raftkv.raft.core import RaftCore
 from raftkv.raft.types import Busy
+from raftkv.server.monitoring.reporter import node_report
 from raftkv.server.monitoring.verdict import judge
-from raftkv.server.node_report import node_report
 from tests.support.driven.cluster import Cluster
 from tests.support.driven.links import Links
 from tests.unit.engine.health.disks import fill

@@ -13,7 +13,7 @@ import pytest
 
 from raftkv.engine.health.busy import StarvationDetector
 from raftkv.engine.health.watchdog import Stall, ThreadUsage
-from raftkv.server.config.settings import ServerConfig
+from raftkv.server.core.config.settings import ServerConfig
 from tests.support.clock import MILLISECOND, SECOND
 from tests.support.driven.cluster import three_nodes
 from tests.support.waiting import SECONDS_MAX, wait_until
@@ -21,7 +21,7 @@ from tests.support.waiting import SECONDS_MAX, wait_until
 PRELUDE = """
 import os, select
 from dataclasses import replace
-from raftkv.server.config.settings import ServerConfig
+from raftkv.server.core.config.settings import ServerConfig
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.health.busy import WatchdogSetup
 from raftkv.engine.health.watchdog import Watchdog

@@ -15,7 +15,7 @@ from raftkv.engine.membership.address_book import (
 )
 from raftkv.engine.transport.handshake import RefusalCode
 from raftkv.raft.membership import Membership, initial_membership
-from raftkv.server.config.settings import ServerConfig
+from raftkv.server.core.config.settings import ServerConfig
 
 ONE, TWO, THREE = (Member(number, "127.0.0.1", 7000 + number) for number in (1, 2, 3))
 NEWCOMER = Member(4, "10.0.0.4", 7004, "10.1.0.4", 9004)

@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.engine.status import TransferStatus
 from raftkv.raft.types import FOLLOWER
-from raftkv.server.status import member_name
+from raftkv.server.core.status import member_name
 from tests.support.driven.cluster import (
     CLUSTER_ID,
     ELECTION_TIMEOUT_MS,

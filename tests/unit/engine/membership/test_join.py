@@ -22,7 +22,7 @@ from raftkv.engine.membership.join import Joining, JoinRefused
 from raftkv.engine.transport.handshake import Address, PeerRefusal, RefusalCode
 from raftkv.engine.transport.link import Refused
 from raftkv.raft.types import ProtocolError
-from raftkv.server.config.settings import ServerConfig
+from raftkv.server.core.config.settings import ServerConfig
 
 FIRST = ("first", 17001)
 SECOND = ("second", 17002)

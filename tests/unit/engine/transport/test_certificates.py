@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives import serialization
 
 from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.transport.certificates import load_certificates
-from raftkv.server.config.settings import ServerConfig
+from raftkv.server.core.config.settings import ServerConfig
 from tests.support.certificates import Authority, write_private
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftkv.server.stats import BOUNDS_NS, Histogram
+from raftkv.server.core.stats import BOUNDS_NS, Histogram
 from tests.support.clock import MILLISECOND
 from tests.support.driven.cluster import single_node, three_nodes
 

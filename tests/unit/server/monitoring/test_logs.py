@@ -12,8 +12,8 @@ from contextlib import redirect_stderr
 
 import pytest
 
-from raftkv.server.config.runtime import ServerSettings, SettingRefused
-from raftkv.server.config.settings import ServerConfig
+from raftkv.server.core.config.runtime import ServerSettings, SettingRefused
+from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.monitoring.logs import LogFormatter, LogOutput
 
 log = logging.getLogger("raftkv.engine.transport.link")

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from raftkv.server.command_table import CommandTable, Sliced
-from raftkv.server.config.settings import ServerConfig
+from raftkv.server.core.command_table import CommandTable, Sliced
+from raftkv.server.core.config.settings import ServerConfig
+from raftkv.server.core.resp.replies import Reply
+from raftkv.server.core.session.session import Session
+from raftkv.server.core.stats import LatencyMonitor, SlowLog, Statistics
 from raftkv.server.monitoring.stopwatch import Stopwatch
-from raftkv.server.resp.replies import Reply
 from raftkv.server.server import build_table
-from raftkv.server.session.session import Session
-from raftkv.server.stats import LatencyMonitor, SlowLog, Statistics
 from tests.support.clock import MILLISECOND, DrivenClock
 from tests.support.driven.sessions import open_session
 from tests.support.executor import Replica

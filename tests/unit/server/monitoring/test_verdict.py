@@ -10,10 +10,10 @@ import pytest
 from msgspec import json
 from msgspec.structs import replace
 
-from raftkv.server.http.metrics import render_metrics
+from raftkv.server.monitoring.metrics import render_metrics
 from raftkv.server.monitoring.report import NodeReport
+from raftkv.server.monitoring.reporter import node_report
 from raftkv.server.monitoring.verdict import GroupStatus, judge
-from raftkv.server.node_report import node_report
 from tests.support.driven.cluster import Cluster, three_nodes
 
 SERVES = "serves: 3 of 3 voters answer"

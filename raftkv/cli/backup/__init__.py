@@ -1,0 +1,1 @@
+"""`raftkv backup` and `raftkv restore`. Start with `main`; `sharded` handles several shards."""

@@ -1,0 +1,275 @@
+"""`raftkv check` and `raftkv log`: show the content of a stopped node's data directory, as text or JSON.
+
+`engine.offline.check` does the checks. Nothing here writes into the directory.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import TextIO
+
+from raftkv.cli.offline.rows import change_lines, changes_as_json, time_text
+from raftkv.engine.group.batch import CorruptEntry, decode_payload
+from raftkv.engine.membership.address_book import decode_address
+from raftkv.engine.offline.check import Report, check_fully, locked_for_reading
+from raftkv.engine.offline.findings import OnProgress
+from raftkv.engine.offline.log_check import ClosedLog, closed_log
+from raftkv.engine.offline.state_check import closed_state
+from raftkv.engine.storage.directory import read_identity
+from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted, StorageFailure
+from raftkv.engine.storage.log.integrity import check_integrity
+from raftkv.engine.storage.log.store import log_options
+from raftkv.engine.storage.state.installs import read_pointer
+from raftkv.engine.storage.state.store import APPLIED_KEY, applied_of
+from raftkv.engine.version import UnknownClusterVersion, decode_cluster_version
+from raftkv.raft.membership import Membership, decode_membership
+from raftkv.raft.types import CLUSTER_VERSION, COMMAND, MEMBERSHIP, Entry, ProtocolError
+from raftkv.server.check.rows import check_rows, shard_notes
+
+
+def run_check(path: Path, *, is_json: bool) -> int:
+    """Check a directory, print the report, and return the exit code. Raises DataDirRefused, OSError."""
+    with locked_for_reading(path), progress_bar() as on_progress:
+        report = check_fully(path, on_progress, check_rows)
+        if report.is_intact and report.applied is not None:
+            report.notes.extend(shard_notes(path / report.pointer.directory))
+    if is_json:
+        sys.stdout.write(json.dumps(report_as_json(report), indent=2) + "\n")
+    else:
+        sys.stdout.write("".join(line + "\n" for line in report_lines(report)))
+    return 0 if report.is_intact else 1
+
+
+@contextlib.contextmanager
+def progress_bar(*, is_in_bytes: bool = False) -> Iterator[OnProgress]:
+    """Show a progress bar for each part of the work, if standard error is a terminal."""
+    if not sys.stderr.isatty():
+        yield lambda *_: None
+        return
+    from rich import progress
+    from rich.console import Console
+
+    figures = progress.DownloadColumn() if is_in_bytes else progress.MofNCompleteColumn()
+    columns = progress.TextColumn("{task.description}"), progress.BarColumn(), figures
+    remaining = progress.TimeRemainingColumn()
+    with progress.Progress(*columns, remaining, console=Console(stderr=True), transient=True) as bar:
+        tasks: dict[str, progress.TaskID] = {}
+
+        def on_progress(part: str, done: int, total: int) -> None:
+            if part not in tasks:
+                tasks[part] = bar.add_task(part, total=None)
+            bar.update(tasks[part], completed=done, total=max(total, done) or None)
+
+        yield on_progress
+
+
+def report_as_json(report: Report) -> dict[str, object]:
+    identity = report.identity
+    log = report.log
+    applied = report.applied
+    cluster_id = None if identity is None or identity.cluster_id is None else identity.cluster_id.hex()
+    return {
+        "path": str(report.path),
+        "is_intact": report.is_intact,
+        "node_id": None if identity is None else identity.node_id,
+        "cluster_id": cluster_id,
+        "state": report.pointer.directory,
+        "log": None
+        if log is None
+        else {
+            "current_term": log.hard_state.current_term,
+            "voted_for": log.hard_state.voted_for,
+            "boundary": {"index": log.boundary.index, "term": log.boundary.term},
+            "last": {"index": log.last_index, "term": log.last_id.term},
+            "last_time_ms": log.last_time_ms or None,
+            "commands": log.commands_count,
+        },
+        "applied": None
+        if applied is None
+        else {"index": applied.index, "term": applied.term, "time_ms": applied.log_time_ms},
+        "keys": None if report.keys is None else sum(report.keys.values()),
+        "notes": report.notes,
+        "findings": [{"part": finding.part, "text": finding.text} for finding in report.findings],
+    }
+
+
+def report_lines(report: Report) -> Iterator[str]:
+    yield f"data directory {report.path}"
+    yield from facts_of(report)
+    for note in report.notes:
+        yield f"note: {note}"
+    for finding in report.findings:
+        yield f"DAMAGED {finding.part}: {finding.text}"
+    if any(finding.part in ("log", "IDENTITY", "STATE") for finding in report.findings):
+        node_id = "ID" if report.identity is None else report.identity.node_id
+        yield (
+            f"remedy: move the directory away, and replace the node (`raftkv serve --join HOST:PORT"
+            f" --join-in-place-of {node_id}`). If it is the only node, restore a backup"
+        )
+    yield (
+        "no damage found"
+        if report.is_intact
+        else f"problems found: {len(report.findings)}. Do not start a node with this directory"
+    )
+
+
+def facts_of(report: Report) -> Iterator[str]:
+    """Yield lines that describe the content of a directory."""
+    identity = report.identity
+    log = report.log
+    applied = report.applied
+    if identity is not None:
+        cluster = "no cluster yet" if identity.cluster_id is None else f"cluster {identity.cluster_id.hex()}"
+        yield f"node {identity.node_id} of {cluster}"
+    if log is not None:
+        hard_state = log.hard_state
+        last = log.last_id
+        yield (
+            f"log: entries {log.first_index} to {log.last_index}, the last one of term {last.term}"
+            f" ({time_text(log.last_time_ms)}); current term {hard_state.current_term},"
+            f" voted for {hard_state.voted_for or 'nobody'}"
+        )
+    if applied is not None:
+        yield (
+            f"state: {report.pointer.directory}/, applied up to entry {applied.index} of term {applied.term}"
+            f" ({time_text(applied.log_time_ms)})"
+        )
+    if report.keys is not None:
+        yield f"keys: {sum(report.keys.values())}"
+
+
+# --- the log ------------------------------------------------------------------------------------
+
+
+def run_log(
+    path: Path,
+    output: TextIO,
+    *,
+    first: int = 0,
+    last: int | None = None,
+    has_rows: bool = False,
+    is_json: bool = False,
+) -> int:
+    """Print the entries from `first` to `last`, and return the exit code.
+
+    Raises DataDirRefused, StorageFailure, OSError.
+    """
+
+    def write(facts: Mapping[str, object], lines: Iterable[str]) -> None:
+        output.write("".join(f"{line}\n" for line in ([json.dumps(facts)] if is_json else lines)))
+
+    is_intact = True
+    with locked_for_reading(path):
+        # The path may also be a copy of the log/ directory alone.
+        log_path = path if (path / "CURRENT").exists() else path / "log"
+        with closed_log(log_path) as log:
+            try:
+                write(*_head_of(path, log))
+            except LogCorrupted as fault:
+                write({"damaged": fault.detail}, [f"DAMAGED: {fault.detail}"])
+            for entry in log.entries(first, None if last is None else last + 1):
+                is_intact = is_intact and not isinstance(entry, LogCorrupted)
+                write(*describe(entry, has_rows=has_rows))
+        try:
+            check_integrity(log_path, log_options())
+        except LogCorrupted as fault:
+            # RocksDB took the damage for the end of the log, which hides the entries after it.
+            write({"damaged": fault.detail}, [f"DAMAGED: {fault.detail}"])
+            is_intact = False
+    return 0 if is_intact else 1
+
+
+def _head_of(path: Path, log: ClosedLog) -> tuple[dict[str, object], list[str]]:
+    """Describe the log as a whole, as a JSON object and as lines. Raises LogCorrupted."""
+    hard_state, boundary = log.head()
+    applied = identity = None
+    if (path / "FORMAT").exists():
+        applied = _applied_in(path)
+        with contextlib.suppress(DataDirRefused):
+            identity = read_identity(path)
+    facts: dict[str, object] = {
+        "current_term": hard_state.current_term,
+        "voted_for": hard_state.voted_for,
+        "boundary": {"index": boundary.index, "term": boundary.term},
+        "applied": applied,
+        "node_id": None if identity is None else identity.node_id,
+    }
+    lines = [] if identity is None else [f"node {identity.node_id}"]
+    return facts, [
+        *lines,
+        f"current term {hard_state.current_term}, voted for {hard_state.voted_for or 'nobody'}",
+        f"dropped up to entry {boundary.index} of term {boundary.term}",
+        f"applied up to entry {'unknown' if applied is None else applied}",
+    ]
+
+
+def _applied_in(path: Path) -> int | None:
+    try:
+        with closed_state(path / read_pointer(path).directory) as database:
+            return applied_of(database.get(APPLIED_KEY)).index
+    except (StorageFailure, DataDirRefused):
+        return None
+
+
+def describe(entry: Entry | LogCorrupted, *, has_rows: bool) -> tuple[dict[str, object], list[str]]:
+    """Describe an entry, as a JSON object and as lines."""
+    if isinstance(entry, LogCorrupted):
+        return {"index": entry.index, "damaged": entry.detail}, [
+            f"DAMAGED entry {entry.index}: {entry.detail}"
+        ]
+    shown: dict[str, object] = {"index": entry.index, "term": entry.term, "kind": entry.kind.name.lower()}
+    text = "empty"
+    details = []
+    try:
+        if entry.kind is MEMBERSHIP:
+            membership = decode_membership(entry.payload)
+            shown["voters"], shown["outgoing"] = membership.voters, membership.outgoing
+            shown["learners"], shown["newest_id"] = membership.learners, membership.newest_id
+            text = f"membership: {membership_text(membership)}"
+        elif entry.kind is COMMAND:
+            payload = decode_payload(entry.payload)
+            changes = payload.changes
+            rows_count = len(changes.puts) + len(changes.splices)
+            text = (
+                f"{time_text(payload.time_ms)} {payload.commands_count} commands, {rows_count} rows,"
+                f" {len(entry.payload)} bytes"
+            )
+            shown["time_ms"] = payload.time_ms
+            shown["commands_count"] = payload.commands_count
+            if has_rows:
+                details = [f"    {line}" for line in change_lines(payload)]
+                shown["changes"] = changes_as_json(changes)
+        elif entry.kind is CLUSTER_VERSION:
+            try:
+                shown["cluster_version"] = decode_cluster_version(entry.payload)
+            except UnknownClusterVersion as unknown:
+                shown["cluster_version"] = unknown.cluster_version
+            text = f"cluster version {shown['cluster_version']}"
+    except (CorruptEntry, ProtocolError) as fault:
+        shown["damaged"] = str(fault)
+        text = f"DAMAGED: {fault}"
+    return shown, [f"{entry.index} term {entry.term} {text}", *details]
+
+
+def membership_text(membership: Membership) -> str:
+    parts = [f"voters {_members(membership, membership.voters)}"]
+    if membership.is_joint:
+        parts.append(f"old voters {_members(membership, membership.outgoing)}")
+    if membership.learners:
+        parts.append(f"learners {_members(membership, membership.learners)}")
+    for staged in membership.staged:
+        what = f"replace {staged.replaces}" if staged.replaces else "become a voter"
+        parts.append(f"{staged.node_id} will {what}")
+    return f"{'; '.join(parts)}; newest id {membership.newest_id}"
+
+
+def _members(membership: Membership, node_ids: tuple[int, ...]) -> str:
+    texts = []
+    for node_id in node_ids:
+        member = decode_address(node_id, membership.address_of(node_id))
+        texts.append(str(node_id) if member is None else f"{node_id} ({member.peer_address})")
+    return " ".join(texts) or "nobody"

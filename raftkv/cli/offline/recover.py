@@ -1,0 +1,71 @@
+"""`raftkv recover`: turns one surviving node into a new cluster, after a warning and a confirmation.
+
+`offline.force_new_cluster` does the work.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+from raftkv.cli.offline.inspect import facts_of, membership_text, progress_bar
+from raftkv.cli.options import ask_for_confirmation
+from raftkv.engine.offline.check import check_quickly, locked_for_reading
+from raftkv.engine.offline.force_new_cluster import Recovery, force_new_cluster, plan_recovery
+from raftkv.engine.offline.state_check import closed_state
+from raftkv.engine.storage.state.installs import read_pointer
+from raftkv.server.core.keyspace.layout import SLOT_TABLE_ROW
+
+_CONFIRMATION = "yes, lose them"
+
+
+def run_recover(path: Path, *, is_confirmed: bool) -> int:
+    """Force a new cluster, and return the exit code. Does not ask if `is_confirmed`.
+
+    Raises DataDirRefused, StorageFailure, OSError.
+    """
+    with locked_for_reading(path), progress_bar() as on_progress:
+        recovery = plan_recovery(check_quickly(path, on_progress))
+        with closed_state(path / read_pointer(path).directory) as state:
+            is_shard = state.get(SLOT_TABLE_ROW) is not None
+    sys.stdout.write("".join(f"{line}\n" for line in warning_of(recovery)))
+    sys.stdout.flush()
+    if not is_confirmed and not ask_for_confirmation(_CONFIRMATION):
+        sys.stderr.write("raftkv: cancelled, nothing was changed\n")
+        return 1
+    cluster_id = force_new_cluster(recovery)
+    sys.stdout.write(
+        f"\nNode {recovery.node_id} is the only voter of cluster {cluster_id.hex()}.\n"
+        "Start it as before. All other nodes must join as new nodes, with empty data directories:\n"
+        "    raftkv serve --join HOST:PORT --data-dir DIR        (HOST:PORT of this node)\n"
+    )
+    if is_shard:
+        sys.stdout.write("The shard serves nothing until you run `raftkv shard repair`.\n")
+    return 0
+
+
+def warning_of(recovery: Recovery) -> Iterator[str]:
+    """Yield lines about the state of the node, what will be done, and what may be lost."""
+    last = recovery.last
+    node_id = recovery.node_id
+    yield from facts_of(recovery.report)
+    yield f"members: {membership_text(recovery.old)}"
+    yield ""
+    yield f"Node {node_id} becomes the only voter of a NEW CLUSTER, which continues after entry {last.index}."
+    if recovery.lost_ids:
+        lost = ", ".join(map(str, recovery.lost_ids))
+        yield f"These nodes are abandoned, with all data that only they have: {lost}."
+    yield f"* Acknowledged writes after entry {last.index} of term {last.term} ARE LOST."
+    if last.index > recovery.applied_index:
+        yield (
+            f"* Entries {recovery.applied_index + 1} to {last.index} may not have been committed."
+            " They are kept and take effect."
+        )
+    if node_id not in recovery.old.voter_ids:
+        yield f"* Node {node_id} is not a voter: ANY NUMBER of acknowledged writes may be missing on it."
+    if len(recovery.old.voter_ids) > 1:
+        yield "* Do this on ONE node only: the survivor whose last entry has the highest term and, among"
+        yield "  equal terms, the highest index."
+        yield "* If a majority of the nodes can still be started, start them instead."
+        yield "* Never start an abandoned node with its old data again: it would still serve the old cluster."

@@ -1,0 +1,139 @@
+"""Describes what a log entry changes, for `raftkv log --rows`. `keyspace.layout` has the layout.
+
+`db` is the physical database, which differs from the client's database only after SWAPDB.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import asdict
+from datetime import UTC, datetime
+from typing import Any, Final
+
+from raftkv.engine.group.batch import Changes, Payload
+from raftkv.server.core.keyspace import layout
+from raftkv.server.core.keyspace.pages import LARGE, body_of, unpack
+
+#: Number of characters that a line shows of a value.
+_VALUE_CHARS_MAX: Final = 120
+
+_TABLE_NAMES: Final = {
+    layout.KEYS: "keys",
+    layout.ELEMENTS: "pages",
+    layout.EXPIRES: "expiries",
+    layout.COUNTS: "counts",
+    layout.DB_MAP: "databases",
+    layout.SCRIPTS: "scripts",
+    layout.FUNCTIONS: "functions",
+    layout.FIELDS: "expiries of fields",
+    layout.SLOTS: "slots",
+    layout.USERS: "users and settings",
+    layout.LAZY_FREE: "lazy free queue",
+    layout.LAST_ID: "last id",
+}
+
+#: The description of one change. Its values are numbers, strings, and lists and dicts of them.
+Description = dict[str, Any]
+
+
+def change_lines(payload: Payload) -> Iterator[str]:
+    """Yield a line for each change, event and answer in an entry."""
+    for description in changes_as_json(payload.changes):
+        words = [f"{description.pop('change'):6} {description.pop('table')}:"]
+        for name, value in description.items():
+            text = value if name in ("type", "expires", "row") else repr(value)
+            words.append(f"{name} {text[:_VALUE_CHARS_MAX]}{'...' * (len(text) > _VALUE_CHARS_MAX)},")
+        yield " ".join(words).rstrip(":,")
+    for event, db, key, _ in payload.changes.events:
+        yield f"event  {_plain(event)}: db {db}, key {_plain(key)!r}"
+    for answer in payload.answers:
+        if answer.origin is not None:
+            yield f"answer {len(answer.replies)} commands of node {answer.origin.node_id}"
+
+
+def changes_as_json(changes: Changes) -> list[Description]:
+    """Describe each change. Bytes that are not valid UTF-8 become \\x.. escapes."""
+    described: list[Description] = []
+    for first, end in changes.ranges:
+        described.append({"change": "clear", **_describe_range(first, end)})
+    for row_key, row in changes.puts.items():
+        description = {"change": "delete" if row is None else "put", **_describe_row_key(row_key)}
+        described.append(description if row is None else description | _describe_row(row_key, row))
+    for splice in changes.splices:
+        description = {"change": "edit", **_describe_row_key(splice.row_key)}
+        if splice.row_key[0] == layout.KEYS:
+            description |= _describe_head(splice.head)
+        replaced = {"offset": splice.first, "removed": splice.end - splice.first}
+        described.append(description | replaced | {"inserted": _plain(splice.middle)})
+    for command in changes.commands:
+        described.append({"change": "apply", "table": "state machine", "command": _plain(command)})
+    return described
+
+
+def _describe_range(first: bytes, end: bytes) -> Description:
+    names = [name for table, name in _TABLE_NAMES.items() if first[0] <= table and bytes((table,)) < end]
+    return {"table": ", ".join(names)} | ({"db": first[1]} if len(first) == 2 else {})
+
+
+def _describe_row_key(row_key: bytes) -> Description:
+    table = row_key[0]
+    if table not in _TABLE_NAMES:  # a field or table of the library's `State`
+        return {"table": "state", "name": _plain(row_key[1:])}
+    description: Description = {"table": _TABLE_NAMES[table]}
+    if table == layout.KEYS:
+        return description | {"db": row_key[1], "key": _plain(layout.key_of(row_key))}
+    if table in (layout.EXPIRES, layout.FIELDS):
+        expires_ms, physical_db, key = layout.expiry_of(row_key)
+        return description | {"db": physical_db, "key": _plain(key), "expires": time_text(expires_ms)}
+    if table == layout.COUNTS:
+        return description | {"db": row_key[1]}
+    if table in (layout.ELEMENTS, layout.LAZY_FREE):
+        return description | {"db": row_key[1], "row": row_key[2:].hex()}
+    return description | {"name": _plain(row_key[1:])}
+
+
+def _describe_row(row_key: bytes, row: bytes) -> Description:
+    table = row_key[0]
+    if table == layout.KEYS:
+        value = row[layout.VALUE_OFFSET :]
+        if row[0] == layout.STRING:
+            return _describe_head(row) | {"value": _plain(value)}
+        if row[0] == layout.JSON:
+            return _describe_head(row) | {"value": _plain(value[1:])}
+        if row[0] in (layout.STREAM, layout.LONG_STRING) or value[0] & LARGE:
+            return _describe_head(row) | {"bytes": len(value)}
+        return _describe_head(row) | {"value": _plain(unpack(body_of(value)))}
+    if table == layout.COUNTS:
+        return asdict(layout.KeyCount(*layout.unpack_counts(row)))
+    if table in (layout.EXPIRES, layout.FIELDS):
+        return {}
+    if table == layout.SLOTS:
+        return {"value": _plain(unpack(row))}
+    if row_key.startswith(layout.SETTINGS_FIRST):
+        return {"value": _plain(row)}
+    if table in (layout.USERS, layout.LAZY_FREE, layout.LAST_ID):  # a user's row has the digests of passwords
+        return {"bytes": len(row)}
+    return {"value": _plain(row)}
+
+
+def _describe_head(row: bytes) -> Description:
+    kind, expires_ms, _ = layout.unpack_value(row)
+    return {"type": layout.TYPE_NAMES[kind]} | ({"expires": time_text(expires_ms)} if expires_ms else {})
+
+
+def _plain(value: Any) -> Any:
+    """Return a value with all its bytes decoded to strings."""
+    if isinstance(value, bytes):
+        return value.decode("utf-8", "backslashreplace")
+    if isinstance(value, dict):
+        return {_plain(name): _plain(each) for name, each in value.items()}
+    return list(map(_plain, value)) if isinstance(value, list) else value
+
+
+def time_text(time_ms: int) -> str:
+    if not time_ms:
+        return "no time"
+    try:
+        return datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(sep=" ", timespec="milliseconds")
+    except (OverflowError, ValueError, OSError):
+        return f"{time_ms} ms"

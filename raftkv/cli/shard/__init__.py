@@ -1,0 +1,1 @@
+"""`raftkv shard`: initializes, rebalances, removes and repairs shards. `main` has the commands."""

@@ -1,0 +1,265 @@
+"""RAFT: changes the members and the leader, and shows the state of Raft on this node.
+
+ADD, REMOVE, PROMOTE, REPLACE, TRANSFER and CLOCK need the leader; see `membership`. SNAPSHOT and COMPACT act
+on the node that receives them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from msgspec import json
+
+from raftkv.engine.engine import Engine
+from raftkv.engine.snapshots.backups import Backups
+from raftkv.engine.status import MemberStatus, NodeStatus, Operation
+from raftkv.raft.types import NOBODY
+from raftkv.server.admin.backup import on_backup
+from raftkv.server.core.command_table import CommandSpec, Needs, Sliced, integer_of
+from raftkv.server.core.commands.connection.config import on_raft_config
+from raftkv.server.core.commands.specs import command, container
+from raftkv.server.core.executor.executor import Executor
+from raftkv.server.core.membership import admit, check_leader, check_member, complete, node_id_of
+from raftkv.server.core.resp.replies import (
+    OK,
+    SYNTAX_ERROR,
+    CommandError,
+    Error,
+    Reply,
+    Verbatim,
+    try_again,
+    unknown_outcome,
+)
+from raftkv.server.core.session.session import Session
+from raftkv.server.core.status import member_name
+from raftkv.server.monitoring.info import Fields, InfoReport, section_text, text_of
+from raftkv.server.monitoring.probe import NodeProbe
+from raftkv.server.monitoring.reporter import node_report
+
+_KEEP_NEGATIVE = Error("ERR value is out of range, must be positive")
+_FLUSHING = try_again("the flush to disk is still in progress")
+_RESET_UNCONFIRMED = unknown_outcome("no majority confirmed the reset in time; it is safe to repeat it")
+#: Election timeouts to wait for a transfer. The leader gives up after one.
+_TRANSFER_ELECTION_TIMEOUTS = 2
+
+
+def on_digest(executor: Executor, _session: Session, _args: list[bytes]) -> Sliced | Error:
+    return executor.digest()
+
+
+async def on_add(engine: Engine, session: Session, args: list[bytes]) -> Reply:
+    """Admit the node that waits at an address. Return its id once it is a member.
+
+    It becomes a voter once it has caught up. With LEARNER, it never does.
+    """
+    is_learner = args[2].lower() == b"learner"
+    address = _address_in(args[3:] if is_learner else args[2:])
+    return await admit(engine, session, address, is_learner=is_learner)
+
+
+async def on_replace(engine: Engine, session: Session, args: list[bytes]) -> Reply:
+    """Like ADD, but the new node replaces a voter once it has caught up."""
+    replaces = node_id_of(args[2])
+    return await admit(engine, session, _address_in(args[3:]), replaces=replaces)
+
+
+def _address_in(words: list[bytes]) -> list[bytes]:
+    """Return host, port and, if it is given after PEERPORT, the peer port."""
+    if len(words) == 4 and words[2].lower() == b"peerport":
+        return [*words[:2], words[3]]
+    if len(words) != 2:
+        raise CommandError(SYNTAX_ERROR)
+    return words
+
+
+async def on_remove(engine: Engine, session: Session, args: list[bytes]) -> Reply:
+    """Remove a member. Reply once the removal is committed."""
+    return await _change_member(session, args[2], engine.remove_member)
+
+
+async def on_promote(engine: Engine, session: Session, args: list[bytes]) -> Reply:
+    """Make a learner that has caught up a voter. Reply once that is committed."""
+    return await _change_member(session, args[2], engine.promote_member)
+
+
+async def _change_member(session: Session, text: bytes, begin: Callable[[int], Operation]) -> Reply:
+    node_id = node_id_of(text)
+    check_leader(session)
+    check_member(session, node_id)
+    await complete(session, begin(node_id))
+    return OK
+
+
+async def on_transfer(engine: Engine, session: Session, args: list[bytes]) -> Reply:
+    """Transfer leadership, by default to the most up-to-date voter. Return the new leader's id."""
+    if len(args) > 3:
+        return SYNTAX_ERROR
+    node_id = node_id_of(args[2]) if len(args) == 3 else NOBODY
+    check_leader(session)
+    to = "another node" if node_id == NOBODY else f"node {node_id}"
+    late = try_again(f"{to} did not take over in time; RAFT MEMBERS shows the leader")
+    timeout_ms = _TRANSFER_ELECTION_TIMEOUTS * session.node.settings.config.election_timeout_ms
+    operation = engine.transfer_leadership(node_id)
+    return await complete(session, operation, late=late, timeout_ms=timeout_ms)
+
+
+async def on_clock(engine: Engine, session: Session, args: list[bytes]) -> Reply:
+    """RAFT CLOCK RESET: set the cluster's time back to the clocks of a majority. Return by how many ms."""
+    if args[2].lower() != b"reset":
+        return SYNTAX_ERROR
+    check_leader(session)
+    return await complete(session, engine.reset_clock(), late=_RESET_UNCONFIRMED)
+
+
+async def on_snapshot(engine: Engine, session: Session, _args: list[bytes]) -> Reply:
+    """Flush this node's state. Return the log index up to which it is durable."""
+    return await complete(session, engine.flush(), late=_FLUSHING, timeout_ms=0)
+
+
+async def on_compact(engine: Engine, session: Session, args: list[bytes]) -> Reply:
+    """Flush, then drop log entries that this node no longer needs. Return the first index that is left."""
+    if len(args) > 2 and (len(args) != 4 or args[2].lower() != b"keep"):
+        return SYNTAX_ERROR
+    keep_count = integer_of(args[3]) if len(args) > 2 else 0
+    if keep_count < 0:
+        return _KEEP_NEGATIVE
+    operation = engine.compact(keep_count)
+    return await complete(session, operation, late=_FLUSHING, timeout_ms=0)
+
+
+def on_info(probe: NodeProbe, session: Session, args: list[bytes]) -> Reply:
+    """Return INFO's section on Raft, then the membership, the log and the snapshot transfers.
+
+    With JSON, return the node's `NodeReport` instead.
+    """
+    if len(args) > 2:
+        is_json = len(args) == 3 and args[2].lower() == b"json"
+        return json.encode(node_report(probe, session)) if is_json else SYNTAX_ERROR
+    report = InfoReport(probe, session)
+    sections = {
+        "Membership": _membership(report.status),
+        "Log": _log(report, probe.engine.compactor.first_index),
+        "Snapshots": _snapshots(report.status),
+    }
+    texts = [text_of(report, ["raft"]), *(section_text(title, fields) for title, fields in sections.items())]
+    return Verbatim("\r\n".join(texts).encode())
+
+
+def _membership(status: NodeStatus) -> Fields:
+    membership = status.membership
+    yield "membership_voters", _ids(membership.voters)
+    yield "membership_outgoing", _ids(membership.outgoing)
+    yield "membership_learners", _ids(membership.learners)
+    yield "membership_staged", _ids(staged.node_id for staged in membership.staged)
+    yield "membership_newest_id", membership.newest_id
+    yield "membership_changing", int(membership.is_joint or not status.is_membership_committed)
+    names = ("role", "addr", "port", "peer_port", "match_index", "lag", "heard_ms", "state", "replaces")
+    for member in status.members:
+        fields = zip(names, _described(status, member).values(), strict=True)
+        shown = (f"{name}={value}" for name, value in fields if value is not None)
+        yield f"membership_node{member.node_id}", ",".join(shown)
+
+
+def _log(report: InfoReport, first_index: int) -> Fields:
+    raft = report.status.raft
+    process = report.process
+    yield "log_first_index", first_index
+    yield "log_last_index", raft.last_index
+    yield "log_entries", raft.last_index - first_index + 1
+    yield "log_dropped_to_index", first_index - 1
+    yield "log_persisted_index", raft.persisted_index
+    yield "log_committed_index", raft.commit_index
+    yield "log_applied_index", raft.last_applied
+    yield "log_bytes", process.log_bytes
+    yield "state_durable_index", process.state_durable_index
+    yield "state_bytes", process.state_bytes
+
+
+def _snapshots(status: NodeStatus) -> Fields:
+    under_way = {each.node_id: each.snapshot for each in status.members if each.snapshot is not None}
+    yield "snapshots_under_way", len(under_way)
+    for node_id, snapshot in under_way.items():
+        done = snapshot.bytes_done
+        total = snapshot.bytes_total
+        percent = snapshot.percent
+        fields = f"to={node_id},bytes_done={done},bytes_total={total},percent={percent}"
+        yield f"snapshot_to_node{node_id}", fields
+
+
+def _ids(node_ids: Iterable[int]) -> str:
+    return ",".join(map(str, node_ids))
+
+
+def on_members(session: Session, _args: list[bytes]) -> Reply:
+    """Describe every member in a map, sorted by id. This node is included even if it was removed."""
+    status = session.cluster_status()
+    shard = session.node.keyspace.shard_number
+    rows = []
+    for member in status.members:
+        snapshot = member.snapshot
+        described = _described(status, member).items()
+        rows.append(
+            {
+                b"id": member.node_id,
+                b"name": member_name(status.cluster_id, member.node_id).encode(),
+                **{name: value.encode() if isinstance(value, str) else value for name, value in described},
+                b"snapshot-bytes-done": None if snapshot is None else snapshot.bytes_done,
+                b"snapshot-bytes-total": None if snapshot is None else snapshot.bytes_total,
+                **({b"shard": shard} if shard else {}),
+            }
+        )
+    return rows
+
+
+def _described(status: NodeStatus, member: MemberStatus) -> dict[bytes, str | int | None]:
+    """Describe a member. Only the leader knows the progress of the others: on other nodes it is None."""
+    match_index = member.match_index if status.is_leader else None
+    state = member.replication or (None if status.is_leader else "connected")
+    heard_ms_ago = member.heard_ms_ago
+    if member is status.myself:
+        match_index = status.raft.persisted_index
+        state = "self"
+        heard_ms_ago = 0
+    elif not member.is_reachable:
+        state = "unreachable"
+    return {
+        b"role": "leader" if member.node_id == status.raft.leader_id else member.suffrage.value,
+        b"host": member.host,
+        b"port": member.port,
+        b"peer-port": member.peer_port,
+        b"match-index": match_index,
+        # How many committed entries the member lacks.
+        b"lag": None if match_index is None else max(0, status.raft.commit_index - match_index),
+        b"heard-ms-ago": heard_ms_ago,
+        b"state": state,
+        b"replaces": member.replaces or None,
+    }
+
+
+_CHANGE = "admin noscript stale no_multi"
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    container(
+        "raft",
+        command(
+            "raft|info",
+            -2,
+            Needs(NodeProbe, on_info),
+            "noscript loading stale",
+            "dangerous",
+            traits=["for_new_shards"],
+        ),
+        command("raft|members", 2, on_members, "noscript stale", "dangerous", traits=["for_new_shards"]),
+        command("raft|add", -4, Needs(Engine, on_add), _CHANGE),
+        command("raft|remove", 3, Needs(Engine, on_remove), _CHANGE),
+        command("raft|promote", 3, Needs(Engine, on_promote), _CHANGE),
+        command("raft|replace", -5, Needs(Engine, on_replace), _CHANGE),
+        command("raft|transfer", -2, Needs(Engine, on_transfer), _CHANGE),
+        command("raft|clock", 3, Needs(Engine, on_clock), _CHANGE),
+        command("raft|config", -2, on_raft_config, "admin noscript loading stale", traits=["changes_config"]),
+        command("raft|snapshot", 2, Needs(Engine, on_snapshot), _CHANGE),
+        command("raft|compact", -2, Needs(Engine, on_compact), _CHANGE),
+        command("raft|digest", 2, Needs(Executor, on_digest), "noscript", "keyspace dangerous"),
+        command("raft|backup", -3, Needs(Backups, on_backup), "admin noscript loading stale"),
+    ),
+)

@@ -1,0 +1,279 @@
+"""Commands about the server as a whole, such as ROLE, WAIT, SAVE and SHUTDOWN.
+
+SAVE, BGSAVE and BGREWRITEAOF flush this node's state to disk. No data depends on that, because acknowledged
+writes are in the log on a majority's disks already. It shortens what a node replays after a crash.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+
+from raftkv import __version__
+from raftkv.engine.config.settings import ConfigError
+from raftkv.engine.engine import Engine
+from raftkv.engine.storage.files import replace_file
+from raftkv.server.core.clients.tasks import wait_until
+from raftkv.server.core.clients.waiting import Replicated, Trigger
+from raftkv.server.core.command_table import CommandSpec, Needs, integer_of
+from raftkv.server.core.commands.connection.client import read_timeout_ms
+from raftkv.server.core.commands.specs import command, flagged_local
+from raftkv.server.core.config.settings import REDIS_VERSION
+from raftkv.server.core.resp.replies import OK, SYNTAX_ERROR, Error, Reply, Simple, Verbatim, printable
+from raftkv.server.core.server import CoreServer
+from raftkv.server.core.session.session import Session
+from raftkv.server.core.status import master_of
+from raftkv.server.core.unsupported import refused_option
+
+#: Redis's texts.
+_LOCAL_OUT_OF_RANGE = Error("ERR value is out of range, value must between 0 and 1")
+_NOT_POSITIVE = Error("ERR value is out of range, must be positive")
+_WAIT_AT_REPLICA = Error(
+    "ERR WAIT cannot be used with replica instances. Please also note that since Redis 4.0 if a replica is "
+    "configured to be writable (which is not the default) writes to replicas are just local and are not "
+    "propagated."
+)
+_WAITAOF_AT_REPLICA = Error(
+    "ERR WAITAOF cannot be used with replica instances. Please also note that writes to replicas are just "
+    "local and are not propagated."
+)
+
+_NO_LONGER_LEADER = Error(
+    "UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)"
+)
+
+
+def on_time(session: Session, _args: list[bytes]) -> Reply:
+    seconds, microseconds = divmod(session.node.now_us(), 1_000_000)
+    return [b"%d" % seconds, b"%d" % microseconds]
+
+
+def on_role(session: Session, _args: list[bytes]) -> Reply:
+    """Return the role in replication: the leader is a master, other nodes are replicas (redis ROLE).
+
+    On the standalone port, a node that serves is a master without replicas. One that can't is a replica
+    without a link, so that proxies and Sentinel clients avoid it.
+    """
+    status = session.cluster_status()
+    if session.is_standalone and session.node.reports_loading:
+        master = master_of(status)
+        return [b"slave", master.host.encode(), master.ports.standalone, b"connect", -1]
+    if session.is_standalone:
+        return [b"master", status.raft.commit_index, []]
+    if status.is_leader:
+        replicas = [
+            [member.host.encode(), b"%d" % member.port, b"%d" % member.match_index]
+            for member in status.heard_others(session.node.settings.config.election_timeout_ms)
+        ]
+        return [b"master", status.raft.commit_index, replicas]
+    state = b"connected" if status.has_leader else b"connect"
+    master = master_of(status)
+    return [b"slave", master.host.encode(), master.port, state, status.raft.last_applied]
+
+
+async def on_wait(engine: Engine, session: Session, args: list[bytes]) -> Reply:
+    """Wait until this many replicas have the connection's last write.
+
+    Acknowledged writes are on a majority's disks already, so this is only useful for more replicas than that.
+    """
+    if not (session.is_standalone or session.node.status().is_leader):
+        return _WAIT_AT_REPLICA
+    replicas_count = integer_of(args[1])
+    timeout_ms = read_timeout_ms(session, args[2])
+    index = session.last_write_index
+    count = partial(_replicas_with, engine, session, index)
+    reply = count(replicas_count)
+    if reply is not None:
+        return reply
+    try:
+        return await wait_until(partial(count, replicas_count), timeout_ms, Replicated(replicas_count, index))
+    except TimeoutError:
+        return count(0)
+
+
+def _replicas_with(engine: Engine, session: Session, index: int, least: int) -> Reply:
+    """Return how many replicas have synced the log up to `index`.
+
+    The leader returns None while they are fewer than `least`, so that WAIT keeps waiting. Other nodes can't
+    count: they answer with the guaranteed minimum, or on the cluster port with an error.
+    """
+    reached = engine.replicas_at(index)
+    if reached is not None:
+        return reached if reached >= least else None
+    # A node that does not lead learns nothing more by waiting. Acknowledged writes are on a majority.
+    return len(session.node.status().membership.voters) // 2 if session.is_standalone else _NO_LONGER_LEADER
+
+
+async def on_waitaof(engine: Engine, session: Session, args: list[bytes]) -> Reply:
+    """Wait until this node and this many replicas have the connection's last write on their disks.
+
+    Acknowledged writes are already on the disks of this node and of a majority, so this is only useful for
+    more replicas than that.
+    """
+    local_count = integer_of(args[1])
+    if not 0 <= local_count <= 1:
+        return _LOCAL_OUT_OF_RANGE
+    replicas_count = integer_of(args[2], _NOT_POSITIVE, least=0)
+    timeout_ms = read_timeout_ms(session, args[3])
+    node = session.node
+    index = session.last_write_index
+    status = node.status()
+    if not (session.is_standalone or status.is_leader):
+        return _WAITAOF_AT_REPLICA
+
+    def counts(local_least: int, least: int) -> Reply:
+        local = int(node.status().raft.persisted_index >= index)
+        replicas = _replicas_with(engine, session, index, least)
+        if not isinstance(replicas, int):
+            return replicas
+        return [local, replicas] if local >= local_least else None
+
+    poll = partial(counts, local_count, replicas_count)
+    trigger: Trigger = Replicated(replicas_count, index) if status.is_leader else "tick"
+    try:
+        return poll() or await wait_until(poll, timeout_ms, trigger)
+    except TimeoutError:
+        return counts(0, 0)
+
+
+_VERSION = 7
+_NODES_COUNT = 5
+_COLUMNS = 60
+#: A linear congruential generator (Numerical Recipes).
+_MULTIPLIER = 1664525
+_INCREMENT = 1013904223
+_MODULUS = 1 << 32
+
+
+def on_lolwut(_session: Session, args: list[bytes]) -> Reply:
+    """Draw the logs of five nodes, and mark the leader's. Arguments other than VERSION are ignored."""
+    number = _VERSION
+    if len(args) > 2 and args[1].lower() == b"version":
+        number = integer_of(args[2])
+    state = number % _MODULUS
+    lengths = []
+    for _ in range(_NODES_COUNT):
+        state = (state * _MULTIPLIER + _INCREMENT) % _MODULUS
+        lengths.append(state * (_COLUMNS - 10) // _MODULUS + 10)
+    committed = sorted(lengths)[_NODES_COUNT // 2]
+    longest = max(lengths)
+    picture = "".join(
+        f"{'*' if length == longest else ' '} {'#' * min(length, committed)}{'.' * (length - committed)}\n"
+        for length in lengths
+    )
+    return Verbatim(f"{picture}\nraftkv {__version__}, Redis ver. {REDIS_VERSION}\n".encode())
+
+
+#: Redis's texts.
+_SAVE_UNDER_WAY = Error("ERR Background save already in progress")
+_SAVING_STARTED = Simple("Background saving started")
+_SAVING_SCHEDULED = Simple("Background saving scheduled")
+_REWRITE_STARTED = Simple("Background append only file rewriting started")
+_REWRITE_SCHEDULED = Simple("Background append only file rewriting scheduled")
+_NO_SPACE = Error("ERR this node is short of disk space, nothing was saved")
+_NOT_STOPPING = Error("ERR No shutdown in progress.")
+
+_TOO_LATE_TO_STAY = Error("ERR this shutdown can't be cancelled any more; start the node again")
+
+
+async def on_save(engine: Engine, _session: Session, _args: list[bytes]) -> Reply:
+    """Flush the state, and reply when that is done. Other connections are served meanwhile.
+
+    If the client does not wait, because it was unblocked or has closed its sending side, it gets the reply of
+    BGSAVE.
+    """
+    if engine.health.status().is_short_of_space:
+        return _NO_SPACE
+    if engine.flushes.status().under_way_s is not None:
+        return _SAVE_UNDER_WAY
+    try:
+        await wait_until(engine.flush())
+    except TimeoutError:
+        return _SAVING_STARTED
+    return OK
+
+
+def on_bgsave(engine: Engine, _session: Session, args: list[bytes]) -> Reply:
+    """Start a flush. With SCHEDULE, it may follow the one in progress."""
+    is_scheduled = len(args) == 2 and args[1].lower() == b"schedule"
+    if len(args) > 1 and not is_scheduled:
+        return refused_option(args[0], args[1]) if args[1].lower() == b"cancel" else SYNTAX_ERROR
+    if engine.health.status().is_short_of_space:
+        return _NO_SPACE
+    is_under_way = engine.flushes.status().under_way_s is not None
+    if is_under_way and not is_scheduled:
+        return _SAVE_UNDER_WAY
+    engine.flush()
+    return _SAVING_SCHEDULED if is_under_way else _SAVING_STARTED
+
+
+def on_bgrewriteaof(engine: Engine, _session: Session, _args: list[bytes]) -> Reply:
+    """Start a flush, or schedule it after the one in progress."""
+    if engine.health.status().is_short_of_space:
+        return _NO_SPACE
+    is_under_way = engine.flushes.status().under_way_s is not None
+    engine.flush()
+    return _REWRITE_SCHEDULED if is_under_way else _REWRITE_STARTED
+
+
+def on_lastsave(engine: Engine, _session: Session, _args: list[bytes]) -> Reply:
+    """Return the time of the last flush, requested or not. Before the first, it is the node's start time."""
+    return engine.flushes.status().last_time_s
+
+
+async def on_shutdown(server: CoreServer, _session: Session, args: list[bytes]) -> Reply:
+    """Stop this node cleanly (redis SHUTDOWN). Its connections are closed, this one without a reply.
+
+    The state is always flushed and nothing is lost. NOSAVE, SAVE, NOW and FORCE are accepted without effect.
+    """
+    options = {arg.lower() for arg in args[1:]}
+    if refused := options & {b"safe", b"failover"}:
+        return refused_option(args[0], min(refused))
+    if options - {b"nosave", b"save", b"now", b"force", b"abort"}:
+        return SYNTAX_ERROR
+    if {b"save", b"nosave"} <= options or (b"abort" in options and len(options) > 1):
+        return SYNTAX_ERROR
+    if b"abort" in options:
+        return _TOO_LATE_TO_STAY if server.is_stopping else _NOT_STOPPING
+    server.stop()
+    with suppress(TimeoutError):  # only a client that is unblocked gets a reply
+        await wait_until(lambda: None)
+    return OK
+
+
+def on_rewrite(session: Session, _args: list[bytes]) -> Reply:
+    """Write the current settings to the node's configuration file. The event loop waits for the disk."""
+    settings = session.node.settings
+    if settings.path is None:
+        return Error("ERR The server is running without a config file")
+    path = settings.path.resolve()  # the file, not a link to it
+    try:
+        replace_file(path, settings.rewritten(path.read_bytes(), name=str(path)))
+    except (OSError, ConfigError) as failure:
+        reason = failure.strerror if isinstance(failure, OSError) else failure
+        text = f"Rewriting config file: {reason}".encode("utf-8", "surrogateescape")
+        return Error(f"ERR {printable(text, 1024)}")
+    return OK
+
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    command("config|rewrite", 2, on_rewrite, "admin noscript loading stale"),
+    command("time", 1, on_time, "loading stale fast"),
+    command("role", 1, on_role, "noscript loading stale fast", "admin dangerous", traits=["for_new_shards"]),
+    command("wait", 3, Needs(Engine, on_wait), "", "connection", traits=["waits", "brief"]),
+    command("waitaof", 4, Needs(Engine, on_waitaof), "noscript", "connection", traits=["waits", "brief"]),
+    flagged_local(command("lolwut", -1, on_lolwut, "fast", "read"), "readonly"),
+    command("save", 1, Needs(Engine, on_save), "admin noscript no_async_loading no_multi"),
+    command("bgsave", -1, Needs(Engine, on_bgsave), "admin noscript no_async_loading", traits=["brief"]),
+    command(
+        "bgrewriteaof", 1, Needs(Engine, on_bgrewriteaof), "admin noscript no_async_loading", traits=["brief"]
+    ),
+    command("lastsave", 1, Needs(Engine, on_lastsave), "loading stale fast", "admin dangerous"),
+    command(
+        "shutdown",
+        -1,
+        Needs(CoreServer, on_shutdown),
+        "admin noscript loading stale no_multi allow_busy",
+        traits=["brief"],
+    ),
+)

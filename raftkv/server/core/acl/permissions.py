@@ -1,0 +1,323 @@
+"""Decides whether a user may run a request.
+
+A user has one or more selectors. A request is allowed if one of them allows its command and all its keys or
+channels. Users are not changed once they are in use, so they cache what follows from their rules.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import filterfalse, takewhile
+from operator import itemgetter
+from typing import Final, NamedTuple
+
+from msgspec import Struct, field
+
+from raftkv.server.core.command_table import WRAPPED_AT, CommandSpec, decode_text, key_getter, keys_of
+from raftkv.server.core.keyspace.glob import compile_glob, glob_expression
+from raftkv.server.core.resp.replies import Error, printable
+
+#: Bits of the access that a key pattern grants.
+MAY_READ: Final = 1
+MAY_WRITE: Final = 2
+MAY_BOTH: Final = MAY_READ | MAY_WRITE
+
+#: Reasons for a denial. If selectors give different ones, the client is told the last of these.
+_REASONS: Final = ("command", "key", "channel")
+#: Comparisons of bytes for the names of one request, which take about 50 ms. Names that need more are denied.
+_WORK_MAX: Final = 32 << 20
+#: Searching a name for the texts after the stars costs at least this much per byte of the name.
+_SEARCH_WORK_MIN: Final = 8
+#: Size of the names up to which `Patterns.match_all` uses a single expression.
+_JOINED_BYTES_MAX: Final = 16 << 10
+#: The commands whose arguments are channels.
+_PUBLISHING: Final = (b"publish", b"spublish")
+_SUBSCRIBING: Final = (b"subscribe", b"ssubscribe", b"psubscribe")
+_LINE_BREAK: Final = ord("\n")
+#: True for a pattern that has a line break, or may have a class with one, such as [^a] or a range from 0.
+_may_match_line_break: Final = re.compile(rb"[\0-\n^]").search
+#: Matches a pattern that is a name, or a prefix and a star.
+is_simple: Final = re.compile(rb"[^*?\[\\]*\*?").fullmatch
+
+
+class Denial(NamedTuple):
+    #: One of `_REASONS`, or "auth".
+    reason: str
+    #: The command, key or channel, and its position among the request's keys or channels.
+    name: bytes
+    position: int = 0
+
+    def text(self, user: User, *, is_verbose: bool = False) -> str:
+        who = f"User {decode_text(user.name)} has no permissions to"
+        if self.reason == "command":
+            return f"{who} run the '{self.name.decode()}' command"
+        if is_verbose:
+            return f"{who} access the '{printable(self.name, 4096)}' {self.reason}"
+        return f"No permissions to access a {self.reason}"
+
+
+class Patterns:
+    """Matches many names with a set of glob patterns."""
+
+    def __init__(self, patterns: list[bytes], work_max: int) -> None:
+        simple = set(filter(is_simple, patterns))
+        self._prefixes = tuple(each[:-1] for each in patterns if each in simple and each.endswith(b"*"))
+        self._names = simple
+        self._work_max = work_max
+        others = [each for each in patterns if each not in simple]
+        self._globs = [compile_glob(each) for each in others]
+        self._work_per_name = 50 + 4 * len(self._prefixes) + sum([max(100, len(each)) for each in others])
+        searched_bytes = sum([len(each.rstrip(b"*").partition(b"*")[2]) for each in others])
+        self._work_per_byte = searched_bytes and max(searched_bytes, _SEARCH_WORK_MIN)
+        # One expression for all patterns, if they are small. It never matches a line break.
+        usable = [each for each in patterns if not _may_match_line_break(each)]
+        is_small = 0 < sum(map(len, usable)) <= work_max // _JOINED_BYTES_MAX
+        either = b"|".join([glob_expression(each, stop=b"\n") for each in usable]) if is_small else b"(?!)"
+        #: Matches one short name quickly. It may miss a match, so after None ask `unmatched`.
+        self.match_short = re.compile(b"(?!.{%d})(?:%b)" % (_JOINED_BYTES_MAX, either)).fullmatch
+        self._match_lines = re.compile(b"(?>(?:(?:%b)\n)*)" % either).fullmatch  # atomic: no backtracking
+
+    def match_all(self, names: list[bytes]) -> bool:
+        """True if each name matches. Comparing them as lines of one text is three times as fast as a loop."""
+        if len(names) == 1:
+            if (self._prefixes and names[0].startswith(self._prefixes)) or self.match_short(names[0]):
+                return True
+        elif len(lines := b"\n".join(names)) <= _JOINED_BYTES_MAX:
+            is_one_line_each = lines.count(_LINE_BREAK) == len(names) - 1
+            if is_one_line_each and self._match_lines(lines + b"\n"):
+                return True
+        return not self.unmatched(names)
+
+    def work_of(self, names: list[bytes]) -> int:
+        """Return about how many comparisons of bytes `unmatched` needs."""
+        work = self._work_per_byte and self._work_per_byte * sum(map(len, names))
+        return work + len(names) * self._work_per_name
+
+    def unmatched(self, names: list[bytes], *, is_limited: bool = True) -> list[bytes]:
+        """Return the names that no pattern matches. Names that take too much work count as unmatched."""
+        if is_limited and len(names) * self._work_per_name > self._work_max:
+            return names
+        if prefixes := self._prefixes:
+            names = [name for name in names if not name.startswith(prefixes)]
+        if is_limited and self.work_of(names) > self._work_max:
+            return names
+        for glob in self._globs:
+            names = [*filterfalse(glob.fullmatch, names)]
+        return [*filterfalse(self._names.__contains__, names)]
+
+
+@dataclass(slots=True)
+class Shortcut:
+    """A request of one command is allowed if all its names match. Otherwise `User.denial` decides."""
+
+    #: Returns the keys or channels of a request.
+    names_of: Callable[[list[bytes]], list[bytes]]
+    patterns: Patterns
+
+
+class Selector(Struct, array_like=True):
+    #: "+@all" or "-@all", then rules such as "+get", "-@admin" and "+select|0". Later ones take precedence.
+    commands: list[bytes] = field(default_factory=lambda: [b"-@all"])
+    #: The access by pattern.
+    keys: dict[bytes, int] = {}
+    channels: list[bytes] = []
+    #: True after "~*". No patterns can be added then.
+    has_all_keys: bool = False
+
+
+#: The flags of a key spec, and the keys of a request to which they apply.
+_KeyUse = tuple[tuple[str, ...], list[bytes]]
+
+
+def _key_uses(spec: CommandSpec, args: list[bytes]) -> list[_KeyUse]:
+    """Return the first key and the other keys, each with their flags."""
+    if "not_key" in spec.keys.flags or not (keys := keys_of(spec, args)):
+        return []
+    if spec.wrapped is not None:  # the wrapped command is checked on its own
+        return [(spec.keys.flags, keys[:1])]
+    flags = spec.keys.flags_of(args) if spec.keys.flags_of else spec.keys.flags
+    return [(flags, keys[:1]), (spec.keys.second_flags or flags, keys[1:])]
+
+
+class Permit:
+    """What one selector allows."""
+
+    def __init__(self, selector: Selector, work_max: int) -> None:
+        self.selector = selector
+        self._work_max = work_max
+        #: By command: True if it is allowed, or else the first arguments with which it is.
+        self._commands: dict[bytes, bool | tuple[bytes, ...]] = {}
+        self._keys: dict[int, Patterns] = {}
+
+    @cached_property
+    def channels(self) -> Patterns:
+        return Patterns(self.selector.channels, self._work_max)
+
+    def allows_command(self, spec: CommandSpec, args: list[bytes]) -> bool:
+        allowed = self._commands.get(spec.name)
+        if allowed is None:
+            names = {b"@all", spec.name, spec.name.partition(b"|")[0]}
+            names.update(b"@" + category.encode() for category in spec.acl_categories)
+            allowed = False
+            for rule in self.selector.commands:
+                if rule[1:] in names:
+                    allowed = rule.startswith(b"+")
+                elif allowed is not True and rule.startswith(b"+%b|" % spec.name):
+                    allowed = (*(allowed or ()), rule.partition(b"|")[2])
+            allowed = self._commands[spec.name] = "no_auth" in spec.flags or allowed
+        if isinstance(allowed, bool):
+            return allowed
+        return len(args) > 1 and len(args[1]) <= max(map(len, allowed)) and args[1].lower() in allowed
+
+    def keys_for(self, flags: tuple[str, ...]) -> Patterns:
+        """Return the patterns that grant what a key spec with these flags needs."""
+        is_write = "update" in flags or "insert" in flags or "delete" in flags
+        needed = MAY_READ * ("access" in flags) | MAY_WRITE * is_write
+        if needed not in self._keys:
+            patterns = [each for each, access in self.selector.keys.items() if access & needed == needed]
+            # If no pattern is left out, share one object. `User.count_allowed` then matches all keys at once.
+            is_shared = needed and len(patterns) == len(self.selector.keys)
+            self._keys[needed] = self.keys_for(()) if is_shared else Patterns(patterns, self._work_max)
+        return self._keys[needed]
+
+    def denied_channels(self, names: list[bytes], *, are_patterns: bool) -> list[bytes]:
+        """Return the forbidden ones. A client's pattern has to equal one of the selector."""
+        if self.selector.channels == [b"*"]:
+            return []
+        if are_patterns:
+            return [*filterfalse(set(self.selector.channels).__contains__, names)]
+        return self.channels.unmatched(names)
+
+    def denial(self, spec: CommandSpec, args: list[bytes], uses: list[_KeyUse]) -> Denial | None:
+        """Return why this selector does not allow a request. `uses` is the result of `_key_uses`."""
+        if not self.allows_command(spec, args):
+            return Denial("command", spec.name)
+        if spec.name in _PUBLISHING or spec.name in _SUBSCRIBING:
+            names = args[1:2] if spec.name in _PUBLISHING else args[1:]
+            if denied := self.denied_channels(names, are_patterns=spec.name == b"psubscribe"):
+                return Denial("channel", denied[0], names.index(denied[0]))
+        elif not self.selector.has_all_keys:
+            for position, (flags, keys) in enumerate(uses):
+                if denied := self.keys_for(flags).unmatched(keys):
+                    return Denial("key", denied[0], position + keys.index(denied[0]))
+        return None
+
+
+class User(Struct, array_like=True, dict=True):
+    """A user, in the format of its row."""
+
+    name: bytes
+    selectors: list[Selector] = field(default_factory=lambda: [Selector()])
+    is_enabled: bool = False
+    #: True if the setting `requirepass` applies instead of the next two fields.
+    uses_requirepass: bool = False
+    is_nopass: bool = False
+    #: SHA-256 of each password, in hex.
+    digests: list[bytes] = []
+    #: Only shown: RESTORE always checks its payload.
+    payload_flag: bytes = b"sanitize-payload"
+    #: Identifies the user together with these selectors; see `users`. 0 if the user has no row.
+    acl_version: int = 0
+    #: Tells the user from a deleted one of the same name. Always 0 for the default user.
+    first_acl_version: int = 0
+
+    @cached_property
+    def is_restricted(self) -> bool:
+        return _EVERYTHING not in self.selectors
+
+    @cached_property
+    def permits(self) -> list[Permit]:
+        return [Permit(selector, _WORK_MAX // len(self.selectors)) for selector in self.selectors]
+
+    @cached_property
+    def readable(self) -> list[Patterns] | None:
+        """The patterns of the keys that the user may read. None if it may read all."""
+        if any(selector.keys.get(b"*", 0) & MAY_READ for selector in self.selectors):
+            return None
+        return [permit.keys_for(("access",)) for permit in self.permits]
+
+    @cached_property
+    def open_commands(self) -> set[bytes]:
+        """Commands that are known to be allowed with any arguments. `denial` adds them."""
+        return set()
+
+    @cached_property
+    def shortcuts(self) -> dict[bytes, Shortcut]:
+        """By command. `denial` adds the shortcut of the selector that has last allowed a request."""
+        return {}
+
+    def denial(self, spec: CommandSpec, args: list[bytes]) -> Denial | None:
+        """Return why the user may not run a request of valid arity, or None if it may."""
+        denials = []
+        uses = _key_uses(spec, args)
+        for permit in self.permits:
+            if (denial := permit.denial(spec, args, uses)) is None:
+                if spec.wrapped is not None:
+                    return self.denial(spec.wrapped, args[WRAPPED_AT:])
+                depends_on_more = spec.keys.has_patterns or "wraps" in spec.traits
+                if permit.allows_command(spec, []) and not depends_on_more:
+                    self._remember(permit, spec)
+                return None
+            denials.append(denial)
+        return max(denials, key=lambda each: (_REASONS.index(each.reason), each.position))
+
+    def _remember(self, permit: Permit, spec: CommandSpec) -> None:
+        """Speed up later checks of a command that a selector allows with any first argument."""
+        if spec.name in _PUBLISHING:
+            self.shortcuts[spec.name] = Shortcut(itemgetter(slice(1, 2)), permit.channels)
+        elif not (permit.selector.has_all_keys or spec.keys.has_none or "not_key" in spec.keys.flags):
+            patterns = permit.keys_for(spec.keys.flags + spec.keys.second_flags)
+            self.shortcuts[spec.name] = Shortcut(key_getter(spec), patterns)
+        elif spec.name not in _SUBSCRIBING:
+            self.open_commands.add(spec.name)
+
+    def allows(self, spec: CommandSpec, args: list[bytes]) -> bool:
+        """True if the user may run a request of valid arity. Use this where speed matters, not `denial`."""
+        shortcut = self.shortcuts.get(spec.name)
+        if shortcut and shortcut.patterns.match_all(shortcut.names_of(args)):
+            return True
+        return spec.name in self.open_commands or not (
+            self.denial(spec, args) or self.sort_refusal(spec, args)
+        )
+
+    def count_allowed(self, specs: list[CommandSpec], requests: list[list[bytes]]) -> int:
+        """Return how many requests precede the first forbidden one, at most `len(specs)`."""
+        shortcuts = self.shortcuts
+        names = []
+        if first := shortcuts.get(specs[0].name):  # mostly, one match checks all keys
+            for spec, args in zip(specs, requests, strict=False):
+                shortcut = shortcuts.get(spec.name)
+                if shortcut is None or shortcut.patterns is not first.patterns:
+                    break
+                names += shortcut.names_of(args)
+            else:
+                if first.patterns.match_all(names):
+                    return len(specs)
+        return len([*takewhile(bool, map(self.allows, specs, requests))])
+
+    def may_listen(self, names: Iterable[bytes], *, are_patterns: bool) -> bool:
+        """True if a client may keep these subscriptions."""
+        left = list(names)
+        for permit in self.permits:
+            left = permit.denied_channels(left, are_patterns=are_patterns)
+        return not left
+
+    def sort_refusal(self, spec: CommandSpec, args: list[bytes]) -> Error | None:
+        """Return an error if SORT reads other keys with BY or GET, and the user may not read all keys."""
+        if spec.wrapped is not None:
+            return self.sort_refusal(spec.wrapped, args[WRAPPED_AT:])
+        if not (spec.keys.has_patterns and spec.cluster_refusal and (refusal := spec.cluster_refusal(args))):
+            return None
+        uses = _key_uses(spec, args)
+        for permit in self.permits:
+            if permit.selector.keys.get(b"*", 0) & MAY_READ and not permit.denial(spec, args, uses):
+                return None
+        return Error(refusal.text.replace("in Cluster mode", "due to insufficient ACL permissions"))
+
+
+_EVERYTHING: Final = Selector([b"+@all"], {b"*": MAY_BOTH}, [b"*"], has_all_keys=True)
+#: The default user as long as it has no row.
+DEFAULT_USER: Final = User(b"default", [_EVERYTHING], is_enabled=True, uses_requirepass=True)

@@ -1,0 +1,216 @@
+"""Stores users in the replicated state, and keeps a node's copy of them in memory.
+
+The client's node checks each request, but it may lag. So a user gets a new number, its ACL version, whenever
+its rights change. That revokes the old version. A write carries the ACL version with which it was checked, in
+`Session.context`. The leader refuses the write if its newest state has revoked that version. No two users
+share a version, so it also tells the leader which user's rights apply to a script.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable, Iterable
+from copy import deepcopy
+from dataclasses import dataclass
+from itertools import islice
+from typing import Final
+
+from msgspec import Struct, msgpack
+
+from raftkv.server.core.acl.permissions import DEFAULT_USER, Denial, User
+from raftkv.server.core.acl.rules import apply_rules
+from raftkv.server.core.command_table import CommandSpec
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace.layout import (
+    ACL_VERSIONS_FIRST,
+    CONFIG_VERSION_ROW,
+    USERS_FIRST,
+    USERS_SUMMARY_ROW,
+)
+from raftkv.server.core.resp.replies import OK, CommandError, Error, Reply, try_again
+
+#: What ACL SETUSER and ACL DELUSER submit to the leader. Clients can't send these.
+SET_USER: Final = b"\x00set-user"
+DELETE_USERS: Final = b"\x00delete-users"
+
+RIGHTS_CHANGED: Final = try_again("the rights of the user have just changed, nothing was done")
+
+#: Size of all users' rows, which nodes load without a pause. A row counts at least `_ROW_BYTES_MIN`.
+_USERS_BYTES_MAX: Final = 1 << 20
+_ROW_BYTES_MIN: Final = 256
+_LOG_ENTRIES_MAX: Final = 128
+
+decode_user: Final = msgpack.Decoder(User).decode
+
+
+class _UsersSummary(Struct, array_like=True):
+    last_acl_version: int = 0
+    size_bytes: int = 0
+
+
+def _read_summary(keyspace: Keyspace) -> _UsersSummary:
+    row = keyspace.rows.get(USERS_SUMMARY_ROW)
+    return msgpack.decode(row, type=_UsersSummary) if row else _UsersSummary()
+
+
+def _next_acl_version(keyspace: Keyspace) -> int:
+    """Return an unused ACL version.
+
+    A restore of shard 1 takes the summary back, while the other shards and their clients go on with later
+    versions. So in a sharded cluster, versions also rise with the time.
+    """
+    return max(_read_summary(keyspace).last_acl_version + 1, keyspace.now_ms if keyspace.ownership else 0)
+
+
+def _acl_version_row(acl_version: int) -> bytes:
+    return ACL_VERSIONS_FIRST + acl_version.to_bytes(8, "big")
+
+
+def _read_user(keyspace: Keyspace, name: bytes) -> User | None:
+    row = keyspace.rows.get(USERS_FIRST + name)
+    return decode_user(row) if row else None
+
+
+@dataclass(slots=True)
+class AclLogEntry:
+    """An entry of ACL LOG."""
+
+    #: Reason, context, object and user name.
+    facts: tuple[bytes, ...]
+    number: int
+    created_ms: int
+    updated_ms: int = 0
+    count: int = 0
+    client: bytes = b""
+
+
+class Users:
+    """The users of the stored state, and the requests that this node has denied."""
+
+    def __init__(self) -> None:
+        self.by_name: dict[bytes, User] = {}
+        self.by_acl_version: dict[int, User] = {}
+        self._listeners: list[Callable[[set[bytes]], None]] = []
+        #: The newest first.
+        self.log_entries: deque[AclLogEntry] = deque(maxlen=_LOG_ENTRIES_MAX)
+        self._log_entries_count = 0
+        #: Number of denials by reason.
+        self.denials: Counter[str] = Counter()
+
+    def add_listener(self, listener: Callable[[set[bytes]], None]) -> None:
+        """Have a function called with the names of changed and deleted users, once they are stored."""
+        self._listeners.append(listener)
+
+    def load_all(self, keyspace: Keyspace) -> None:
+        row_keys = [row_key for row_key, _ in keyspace.rows.scan(USERS_FIRST, ACL_VERSIONS_FIRST)]
+        self.load(keyspace, [*row_keys, *(USERS_FIRST + name for name in self.by_name)])
+
+    def load(self, keyspace: Keyspace, row_keys: Iterable[bytes]) -> None:
+        """Read those users again that have one of these rows."""
+        changed = set()
+        for name in {each.removeprefix(USERS_FIRST) for each in row_keys if each.startswith(USERS_FIRST)}:
+            old = self.by_name.get(name)
+            new = _read_user(keyspace, name)
+            if old != new:
+                changed.add(name)
+                if old:
+                    del self.by_name[name], self.by_acl_version[old.acl_version]
+                if new:
+                    self.by_name[name] = self.by_acl_version[new.acl_version] = new
+        if changed:
+            for listener in self._listeners:
+                listener(changed)
+
+    def find(self, keyspace: Keyspace, acl_version: int) -> User | None:
+        """Return the user that has this ACL version in the newest state, or None if it is revoked."""
+        if not acl_version:
+            return DEFAULT_USER
+        name = keyspace.rows.get(_acl_version_row(acl_version))
+        # The stored user has the same rights, and its patterns are compiled.
+        return None if name is None else self.by_acl_version.get(acl_version) or _read_user(keyspace, name)
+
+    def note(self, denial: Denial, context: bytes, name: bytes, now_ms: int, client: bytes = b"") -> None:
+        """Add a denial to ACL LOG. If it repeats a recent one, raise the count of that instead."""
+        self.denials[denial.reason] += 1
+        facts = (denial.reason.encode(), context, denial.name[:1024], name[:1024])
+        for entry in islice(self.log_entries, 10):
+            if entry.facts == facts and now_ms - entry.updated_ms <= 60_000:
+                self.log_entries.remove(entry)
+                break
+        else:
+            entry = AclLogEntry(facts, self._log_entries_count, now_ms)
+            self._log_entries_count += 1
+        entry.count += 1
+        entry.updated_ms = now_ms
+        entry.client = client
+        self.log_entries.appendleft(entry)
+
+
+# -- what the leader runs -----------------------------------------------------------------------
+
+
+def _on_set(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    _, name, required, *rules = args
+    user = _read_user(keyspace, name) or (
+        deepcopy(DEFAULT_USER)
+        if name == DEFAULT_USER.name
+        else User(name, first_acl_version=_next_acl_version(keyspace))
+    )
+    apply_rules(user, rules, required)
+    _replace(keyspace, name, user)
+    return OK
+
+
+def set_default_password(keyspace: Keyspace, digest: bytes | None) -> None:
+    """Replace the default user's passwords (redis CONFIG SET requirepass).
+
+    With an empty digest it needs no password. With None it follows each node's `requirepass` again.
+    """
+    user = _read_user(keyspace, DEFAULT_USER.name) or deepcopy(DEFAULT_USER)
+    user.uses_requirepass = digest is None
+    user.is_nopass = digest == b""
+    user.digests = [digest] if digest else []
+    _replace(keyspace, DEFAULT_USER.name, user)
+
+
+def _on_delete(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    return sum([_replace(keyspace, name, None) for name in args[1:]])
+
+
+def _replace(keyspace: Keyspace, name: bytes, new: User | None) -> bool:
+    """Store or delete a user. Return True if it had a row."""
+    rows = keyspace.rows
+    old = _read_user(keyspace, name)
+    summary = _read_summary(keyspace)
+    keyspace.check_time()
+    if old is None and new is None:
+        return False
+    has_same_rights = old and new and old.selectors == new.selectors
+    if new and not has_same_rights:
+        new.acl_version = summary.last_acl_version = _next_acl_version(keyspace)
+    old_bytes, new_bytes = (
+        max(len(msgpack.encode(each)), _ROW_BYTES_MIN) if each else 0 for each in (old, new)
+    )
+    summary.size_bytes += new_bytes - old_bytes
+    if summary.size_bytes > _USERS_BYTES_MAX:
+        raise CommandError(Error("ERR there are too many users and rules, nothing was done"))
+    if old and not has_same_rights:
+        rows.put(_acl_version_row(old.acl_version), None)
+    if new:
+        rows.put(_acl_version_row(new.acl_version), name)
+    rows.put(USERS_FIRST + name, msgpack.encode(new) if new else None)
+    rows.put(USERS_SUMMARY_ROW, msgpack.encode(summary))
+    rows.put(CONFIG_VERSION_ROW, keyspace.version.to_bytes(8))
+    return old is not None
+
+
+USER_WRITES: Final = tuple(
+    CommandSpec(
+        name=name,
+        arity=-2,
+        flags=frozenset({"write"}),
+        traits=frozenset({"first_shard_only"}),
+        handler=handler,
+    )
+    for name, handler in ((SET_USER, _on_set), (DELETE_USERS, _on_delete))
+)

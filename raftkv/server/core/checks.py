@@ -1,0 +1,230 @@
+"""Decides whether a command may run, by its slot, the disk space, a running import and `maxmemory`.
+
+The state on which the command would run decides. That is the newest state for a write, and for a read the
+stored state after its wait. A check on arrival would not do, because the slot may be released in between.
+
+Start with `Checks.refusal`. A plain read needs only `shard_refusal`, because the other checks concern writes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from raftkv.server.core.command_table import READ, WRITE, CommandSpec, keys_of
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace.ownership import Ownership
+from raftkv.server.core.keyspace.slots import slot_of
+from raftkv.server.core.resp.replies import (
+    CROSS_SLOT,
+    NO_SPACE,
+    OUT_OF_MEMORY,
+    Error,
+    Reply,
+    loading,
+    try_again,
+)
+
+IMPORTING: Final = Error(
+    "ERR clients can only read during an import; the options --finish and --abort of `raftkv import` end it"
+)
+#: The errors that follow those of a shard, in the order of their checks.
+_ERROR_ORDER: Final = (NO_SPACE, IMPORTING, OUT_OF_MEMORY)
+
+_NOT_FIRST_SHARD: Final = try_again("only shard 1 changes users and cluster settings, nothing was done")
+_NOT_SERVED: Final = try_again("nothing was done, because this shard does not serve the slot ").text
+
+#: The client's node appends the number of its port.
+ONLY_CLUSTER_PORT: Final = Error(
+    "ERR database 0 is sharded; use the databases 1 to 15 here, or a cluster client with the cluster port"
+)
+ONLY_FIRST_SHARD: Final = Error(
+    "ERR this node is not in shard 1; only the nodes of shard 1 serve standalone and Sentinel clients"
+)
+#: The selected database does not matter to these. Their handlers keep standalone clients from database 0.
+_OF_OTHER_DATABASES: Final = (b"flushall", b"swapdb")
+#: The text of `needs_repair`. Clients would retry a CLUSTERDOWN, and then replace its text by their own.
+_REPAIR_START: Final = "ERR this shard "
+_REPAIR_END: Final = "; it serves nothing until you run `raftkv shard repair`"
+#: The remedies for a shard 1 without a slot table. `init` would take the slots of other shards as well.
+INIT_OR_REPAIR: Final = (
+    "run `raftkv shard init` if the cluster is new, or `raftkv shard repair` if this replaces a lost shard 1"
+)
+NOT_SHARDED: Final = Error(
+    "ERR this cluster has no shards yet; run `raftkv shard init`. But if it replaces a lost shard 1, give its"
+    " nodes the setting `shard = 1`, and run `raftkv shard repair`"
+)
+NO_TABLE: Final = Error(f"ERR this shard has no slot table yet, and serves nothing; {INIT_OR_REPAIR}")
+#: The slot table is a part of the state. Without it, a node can't even tell whether the cluster has shards.
+TABLE_DAMAGED: Final = loading("this node is damaged, and does not know the slots; ask another node")
+#: Redis's text.
+NON_LOCAL_KEY: Final = Error("ERR Script attempted to access a non local key in a cluster node")
+
+
+class Checks:
+    """The checks for the commands of one log entry, or of one read-only transaction or script."""
+
+    __slots__ = ("_keyspace", "are_needed", "may_add")
+
+    def __init__(self, keyspace: Keyspace, may_add: bool) -> None:
+        self._keyspace = keyspace
+        #: False while disk space is short.
+        self.may_add = may_add
+        self.refresh()
+
+    def refresh(self) -> None:
+        """Update `are_needed` after a command that may have begun an import, or stored a slot table."""
+        keyspace = self._keyspace
+        #: False if only `maxmemory` can refuse a command. Callers test it to save a call per command.
+        self.are_needed = keyspace.ownership is not None or not self.may_add or keyspace.is_importing
+
+    def refusal(
+        self,
+        spec: CommandSpec,
+        args: list[bytes],
+        db: int,
+        *,
+        is_out_of_memory: bool = False,
+        is_imported: bool = False,
+    ) -> Error | None:
+        """Return the error if a command must not run in the database `db`, else None.
+
+        `is_out_of_memory` says that the data exceeds `maxmemory`, and that the caller is not exempt.
+        `is_imported` is True for the commands of the running import itself.
+        """
+        keyspace = self._keyspace
+        if (ownership := keyspace.ownership) is not None:
+            if is_imported:
+                error = _imported_slot_refusal(ownership, spec, args) if db == 0 else None
+            else:
+                error = shard_refusal(
+                    ownership, spec, args, db=db, is_standalone=keyspace.rules.is_standalone
+                )
+            if error is not None:
+                return error
+        if not self.may_add and spec.adds_data:
+            return NO_SPACE
+        if keyspace.is_importing and not is_imported and is_refused_in_import(spec):
+            return IMPORTING
+        if is_out_of_memory and is_denied_oom(spec, args, keyspace):
+            return OUT_OF_MEMORY
+        return None
+
+    def allows_bulk(self, keys: Iterable[bytes]) -> bool:
+        """True if only `maxmemory` can refuse a write to one of these keys of the selected database."""
+        keyspace = self._keyspace
+        if not self.may_add or keyspace.is_importing:
+            return False
+        if (ownership := keyspace.ownership) is None:
+            return True
+        needs_cluster_port = keyspace.db == 0 and keyspace.rules.is_standalone
+        return not needs_cluster_port and ownership.serves(keyspace.db, keys)
+
+
+def first_refusal(refusals: Iterable[Error | None]) -> Error | None:
+    """Return the error of the earliest check among results of `Checks.refusal`. None if there is no error.
+
+    So a transaction for another shard is redirected, even if this shard's disk is full.
+    """
+
+    def position(error: Error) -> int:
+        return _ERROR_ORDER.index(error) if error in _ERROR_ORDER else -1
+
+    return min(filter(None, refusals), key=position, default=None)
+
+
+def is_refused_in_import(spec: CommandSpec) -> bool:
+    """True for the commands that change keys or functions. Internal commands have no ACL category."""
+    return "write" in spec.flags and bool(spec.acl_categories)
+
+
+def is_denied_oom(spec: CommandSpec, args: list[bytes], keyspace: Keyspace) -> bool:
+    """True if a request is refused as a whole while the data exceeds `maxmemory` (redis getCommandFlags)."""
+    if spec.declared_flags is None:
+        return spec.adds_data
+    flags = spec.declared_flags(keyspace, args)
+    return flags is not None and flags.isdisjoint(("allow-oom", "no-writes"))
+
+
+# -- slots --------------------------------------------------------------------------------------
+
+
+def not_served(slot: int) -> Error:
+    """Return the reply to a request for another shard's slot. The client's node turns it into MOVED.
+
+    The slot is in the text, because a subclass would not survive the way there: the leader packs its replies
+    to forwarded writes, and only the text of an error arrives.
+    """
+    return Error(f"{_NOT_SERVED}{slot}")
+
+
+def unserved_slot(reply: Reply) -> int | None:
+    """Undo `not_served`. Return None for any other reply."""
+    if type(reply) is not Error or not reply.text.startswith(_NOT_SERVED):
+        return None
+    digits = reply.text.removeprefix(_NOT_SERVED)
+    is_slot = digits.isdecimal() and len(digits) <= 5 and int(digits) < 1 << 14  # a script can forge the text
+    return int(digits) if is_slot else None
+
+
+def needs_repair(reason: str) -> Error:
+    """Return the reply of a shard with this `Ownership.repair_reason`."""
+    return Error(_REPAIR_START + reason + _REPAIR_END)
+
+
+def repair_reason_in(text: str) -> str:
+    """Undo `needs_repair`. Return "" for the text of any other error."""
+    return text.removeprefix(_REPAIR_START).removesuffix(_REPAIR_END) if text.endswith(_REPAIR_END) else ""
+
+
+def repair_advice(reason: str) -> str:
+    """Return what a status says about a shard that needs a repair, without a subject."""
+    return f"{reason}; run `raftkv shard repair`"
+
+
+def refusal_of_all(ownership: Ownership | None) -> Error | None:
+    """Return the error if a shard serves nothing at all, else None."""
+    if ownership is None or ownership.is_serving:
+        return None
+    return needs_repair(ownership.repair_reason) if ownership.is_restored else NO_TABLE
+
+
+def shard_refusal(
+    ownership: Ownership, spec: CommandSpec, args: list[bytes], *, db: int, is_standalone: bool
+) -> Error | None:
+    """Return the error if a shard must not run a command on data, else None.
+
+    The cluster port has checked some of this, but scripts bypass it. A RENAME across slots would leave the
+    pages of a collection in the old slot, and the patterns of SORT could read any slot.
+    """
+    if not spec.acl_categories:  # an internal command
+        if "first_shard_only" not in spec.traits:
+            return None
+        if not ownership.has_table:
+            return NO_TABLE
+        return None if ownership.is_first_shard else _NOT_FIRST_SHARD  # the client's node had no table yet
+    if not ownership.is_serving:
+        return refusal_of_all(ownership)
+    if db != 0:
+        return None
+    if is_standalone:
+        has_db = spec.route in (READ, WRITE) and spec.name not in _OF_OTHER_DATABASES
+        return ONLY_CLUSTER_PORT if has_db or keys_of(spec, args) else None
+    if spec.cluster_refusal is not None and (refusal := spec.cluster_refusal(args)):
+        return refusal
+    slots = set(map(slot_of, keys_of(spec, args)))
+    if len(slots) > 1:
+        return CROSS_SLOT
+    return next((not_served(slot) for slot in slots if not ownership.has_slot(slot)), None)
+
+
+def _imported_slot_refusal(ownership: Ownership, spec: CommandSpec, args: list[bytes]) -> Error | None:
+    """Return the error if a shard must not import a command into database 0, else None."""
+    if spec.cluster_refusal is not None and (refusal := spec.cluster_refusal(args)):
+        return refusal
+    slots = set(map(slot_of, keys_of(spec, args)))
+    if len(slots) > 1 and spec.name != b"mset":  # the tool joins SETs, for speed
+        return CROSS_SLOT
+    return (
+        None if all(map(ownership.has_slot, slots)) else Error("ERR another shard has the slot of this key")
+    )

@@ -1,0 +1,166 @@
+"""Enforces the rights of users on this node's connections, also after the rights have changed."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import cycle
+from typing import Final
+
+from raftkv.engine.group.group import Group
+from raftkv.server.core.acl.permissions import DEFAULT_USER, User
+from raftkv.server.core.checks import NOT_SHARDED
+from raftkv.server.core.command_table import CommandSpec
+from raftkv.server.core.commands.connection.client import note_denial
+from raftkv.server.core.commands.specs import command
+from raftkv.server.core.resp.replies import CommandError, Error
+from raftkv.server.core.session.auth import find_user, hears_too_much, is_local, with_passwords
+from raftkv.server.core.session.session import Queued, Session
+
+#: Time to check subscriptions and waiting reads after a change of rights. That can't pause, so the clients
+#: whose turn comes later are disconnected instead.
+_CHECKS_NS_MAX: Final = 200_000_000
+
+#: Redis's texts.
+_CHANGED: Final = (
+    "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. "
+    "This command is no longer allowed for the following reason: no permission to "
+)
+_ACTIONS: Final = {
+    "command": "execute the command or subcommand",
+    "key": "touch the specified keys",
+    "channel": "access one of the channels used as arguments",
+}
+
+#: Takes the place of a queued command that fails. Its argument is the error.
+#: The flag "admin" hides it from MONITOR.
+_FAILING: Final = command(
+    "acl", 2, lambda _session, args: Error(args[1].decode("utf-8", "surrogateescape")), "no_auth admin"
+)
+
+
+def check_rights(session: Session, spec: CommandSpec, args: list[bytes]) -> None:
+    """Raise CommandError unless the client's user may run the request."""
+    if denial := session.user.denial(spec, args):
+        # Backups, imports and exports ask this first. Their users need the right only if there are shards.
+        if spec.name == b"raft|shards" and session.node.keyspace.ownership is None:
+            raise CommandError(NOT_SHARDED)
+        note_denial(session, denial, session.user.name)
+        raise CommandError(Error(f"NOPERM {denial.text(session.user)}"))
+    if session.queued is None and (refusal := session.user.sort_refusal(spec, args)):
+        raise CommandError(refusal)
+
+
+def as_queued(spec: CommandSpec, outcome: object) -> tuple[CommandSpec, list[bytes]]:
+    """Return the request to queue for an outcome, which is an error or a command for the leader."""
+    if isinstance(outcome, Error):
+        return _FAILING, [b"acl", outcome.text.encode("utf-8", "surrogateescape")]
+    assert isinstance(outcome, list), f"{spec.name!r} has returned no command"
+    return replace(spec, flags=spec.flags | {"write"}), outcome
+
+
+def late_refusal(session: Session, queued: Queued, spec: CommandSpec, args: list[bytes]) -> Error | None:
+    """Return the error for a queued command that the user may not run now."""
+    user = session.user
+    if user.acl_version != queued.acl_version and (denial := user.denial(spec, args)):
+        note_denial(session, denial, user.name)
+        return Error(_CHANGED + _ACTIONS[denial.reason])
+    return user.sort_refusal(spec, args)
+
+
+def check_queued(session: Session, queued: Queued, position: int) -> None:
+    """At EXEC, replace a queued command by an error if it is forbidden."""
+    spec, args = queued.requests[position]
+    if refusal := late_refusal(session, queued, spec, args):
+        queued.requests[position] = as_queued(spec, refusal)
+
+
+def is_too_early(session: Session, spec: CommandSpec) -> bool:
+    """True if a LOCAL command must not run yet, because this node has just started and may lack users.
+
+    Pub/sub always waits. An administrative command waits only if its client is remote and needs no password,
+    because operators need these commands most when there is no leader. A damaged node refuses them all,
+    because its copy of the users may be outdated.
+    """
+    if session.node.has_caught_up or session.sentinel is not None:
+        return False
+    if "health_check" in spec.traits:  # it must not pass yet
+        return session.hides_outages
+    if session.user is DEFAULT_USER and session.node.settings.config.reset_default_user:
+        return False
+    if "admin" in spec.flags or "lists_keys" in spec.traits:
+        is_stranger = with_passwords(session.node, session.user).is_nopass and not is_local(session)
+        return is_stranger or session.node.is_damaged
+    return "pubsub" in spec.acl_categories
+
+
+class UnconfirmedLogins:
+    """Tracks the logins that this node checked without catching up first. They may have used old passwords.
+
+    Such a login is unconfirmed until the node has applied every entry that was committed before the login. If
+    the client's user changes in that time, `adopt_users` has the client disconnected.
+
+    `Group.is_current` is not enough: it stays true when a follower that has caught up falls behind again.
+    """
+
+    def __init__(self, group: Group) -> None:
+        self._group = group
+        #: True while a call of `_confirm` is pending.
+        self._is_catching_up = False
+        #: Ids of the clients whose logins that call will confirm, and of those that have logged in since.
+        self._asked: set[int] = set()
+        self._newer: set[int] = set()
+
+    def __contains__(self, session: Session) -> bool:
+        return session.client_id in self._asked or session.client_id in self._newer
+
+    def add(self, session: Session) -> None:
+        """Count a client's login as unconfirmed, unless this node serves as the leader."""
+        if not self._group.is_serving:
+            self._newer.add(session.client_id)
+            if not self._is_catching_up:
+                self._confirm()
+
+    def forget(self, client_id: int) -> None:
+        """Forget a client that has disconnected."""
+        self._asked.discard(client_id)
+        self._newer.discard(client_id)
+
+    def _confirm(self) -> None:
+        """Confirm the logins for which this node has caught up, and begin to catch up for newer ones."""
+        self._asked = self._newer
+        self._newer = set()
+        self._is_catching_up = bool(self._asked)
+        if self._is_catching_up:
+            self._group.reads.when_caught_up(self._confirm)
+            self._group.wake()
+
+
+def adopt_users(sessions: list[Session], group: Group, unconfirmed_logins: UnconfirmedLogins) -> set[Session]:
+    """Replace each session's user by its current version. Return the sessions that have to be closed."""
+    to_close = set()
+    changed = set()
+    end_ns = group.clock.now_ns() + _CHECKS_NS_MAX
+    for session in sessions:
+        old = session.user
+        user = find_user(session.node, session.user.name)
+        # It may have been deleted and created again in one commit or snapshot.
+        if user and user.first_acl_version != old.first_acl_version:
+            user = None
+        session.become(user or User(old.name, acl_version=old.acl_version))  # a deleted user has no rights
+        if user is old or not session.is_authenticated:
+            continue
+        # A node that is catching up may have accepted a login that was revoked long ago.
+        if user is None or not group.is_current or session in unconfirmed_logins:
+            to_close.add(session)
+        elif user.is_restricted and user.acl_version != old.acl_version:
+            changed.add(session)
+            if (session.is_subscribed and group.clock.now_ns() > end_ns) or hears_too_much(session):
+                to_close.add(session)
+    for read in group.reads.waiting():
+        session = read.sink.session
+        if session in changed and read.function is None:  # a `Task` checks its own rights
+            for spec, args in zip(cycle(read.specs), read.requests):
+                if group.clock.now_ns() > end_ns or not session.user.allows(spec, args):
+                    to_close.add(session)
+                    break
+    return to_close

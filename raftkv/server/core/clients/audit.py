@@ -1,0 +1,90 @@
+"""Logs failed logins, and the administrative commands that change something. Never logs a password."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from raftkv.engine.transport.rate_limited_log import RateLimitedLog
+from raftkv.server.core.acl.permissions import User
+from raftkv.server.core.command_table import CommandSpec
+from raftkv.server.core.config.runtime import SECRET_NAMES
+from raftkv.server.core.session.session import Session
+
+log = logging.getLogger(__name__)
+
+#: Commands that are only logged with one of these first arguments.
+_CHANGING_WORDS: Final = {
+    b"acl|log": {b"reset"},
+    b"raft|backup": {b"begin"},
+    b"raft|import": {b"begin", b"reset", b"end"},
+    b"raft|shard": {b"init", b"move", b"cancel", b"remove", b"repair", b"shared"},
+    b"raft|config": {b"reset", b"local"},
+}
+_COMMAND_BYTES_MAX: Final = 512
+_REDACTED: Final = b"(redacted)"
+
+
+class Audit:
+    """Writes these lines at a limited rate."""
+
+    def __init__(self, clock_ns: Callable[[], int]) -> None:
+        self._logins_by_host = RateLimitedLog(log, interval_ms=5000, clock_ns=clock_ns)
+        # An attacker may have more addresses than `_logins_by_host` remembers.
+        self._logins = RateLimitedLog(log, interval_ms=5000, clock_ns=clock_ns, lines_max=20)
+        # By command, so that a flood of one does not hide the others.
+        self._commands = RateLimitedLog(log, interval_ms=60_000, clock_ns=clock_ns, lines_max=100)
+
+    def on_failed_login(self, address: str, user: User | None) -> None:
+        """`user` is None if there is no such user. That name is not logged, because it may be a password."""
+        omitted = self._logins_by_host.admit(address.rpartition(":")[0])
+        if omitted is None:
+            return
+        name = None if user is None else _text(user.name)
+        text = f"failed login from {address} as {'an unknown user' if name is None else f'user {name}'}"
+        if omitted:
+            text += f" ({omitted} more from this host since its last line)"
+        fields = {"event": "login_failed", "client": address, "user": name, "repeats": omitted}
+        self._logins.warn("", text, extra=fields)
+
+    def on_unread_replies(self, address: str) -> None:
+        """Log that a client was closed before its login."""
+        self._logins.warn("unread", f"closing client {address}: too many unread replies without a login")
+
+    def on_command(self, session: Session, spec: CommandSpec, args: list[bytes]) -> None:
+        """Log a command with the flag "admin" that was not refused, unless it only reads."""
+        words = _CHANGING_WORDS.get(spec.name)
+        if "only_reads" in spec.traits or (words and words.isdisjoint(map(bytes.lower, args[2:3]))):
+            return
+        shown = bytearray(spec.name.upper().replace(b"|", b" "))
+        for arg in _without_secrets(spec, args[1 + spec.name.count(b"|") :]):
+            shown += b" " + (arg[:_COMMAND_BYTES_MAX] or b'""')
+            if len(shown) > _COMMAND_BYTES_MAX:
+                shown[_COMMAND_BYTES_MAX:] = b" (truncated)"
+                break
+        user = _text(session.user.name)
+        command = _text(shown)
+        text = (
+            f"user {user} at {session.connection.address} {'queued' if session.queued else 'sent'} {command}"
+        )
+        fields = {"event": "admin", "client": session.connection.address, "user": user, "command": command}
+        self._commands.warn(spec.name.decode(), text, logging.INFO, extra=fields)
+
+
+def _without_secrets(spec: CommandSpec, args: list[bytes]) -> Iterator[bytes]:
+    """Yield the arguments with secrets redacted. The command has accepted them, so they are well-formed."""
+    for position, arg in enumerate(args):
+        if spec.name == b"config|set":
+            is_secret = position % 2 == 1 and _text(args[position - 1]).lower() in SECRET_NAMES
+            yield _REDACTED if is_secret else arg
+        elif spec.name == b"acl|setuser":
+            yield arg[:1] + _REDACTED if arg.startswith((b">", b"<", b"#", b"!")) else arg
+        elif spec.name == b"raft|shard":  # the step of a repair may have the rows of users
+            yield _REDACTED if position and args[0].lower() == b"repair" else arg
+        else:
+            yield _REDACTED if spec.has_secrets else arg
+
+
+def _text(data: bytes | bytearray) -> str:
+    return data.decode("utf-8", "backslashreplace")

@@ -1,0 +1,177 @@
+"""Keeps this node's blocked clients in a queue per key, and wakes them when there is something to pop.
+
+When this node stores a change of a key, `_on_change` notes it, and `_serve` gives its clients turns.
+
+The queues are not replicated. Each node proposes pops for its own clients, so none is proposed for a client
+or a node that is gone, and waiting costs no log entries. If nodes compete for an element, the log decides.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Final, Protocol
+
+from raftkv.engine.group.group import Group
+from raftkv.server.core.clients.waiting import FOR_UNBLOCK
+from raftkv.server.core.executor.executor import Executor
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace.watch import KEY_BYTES
+from raftkv.server.core.session.session import Session
+
+#: Turns that one queue gives before the next queue is served.
+_TURNS_MAX: Final = 256
+
+
+class Wanted(Protocol):
+    """What clients wait for at a key, such as the class `List`. Clients with equal ones share a queue."""
+
+    def available(self, keyspace: Keyspace, key: bytes) -> int:
+        """Return how many of these clients could be answered now."""
+
+
+#: Database, key, and what the clients wait for.
+_Name = tuple[int, bytes, Wanted]
+
+
+@dataclass(slots=True, eq=False)
+class _Queue:
+    #: In the order of arrival. A client keeps its place until it is answered.
+    clients: OrderedDict[BlockedClient, None] = field(default_factory=OrderedDict)
+    #: Number of clients that have a turn of this queue.
+    turns_count: int = 0
+
+
+class BlockedClient:
+    """A client in the queues of its keys."""
+
+    __slots__ = ("is_asleep", "names", "size_bytes", "turn", "wake")
+
+    def __init__(
+        self, db: int, wanted: list[tuple[bytes, Wanted]], rest: list[bytes], wake: Callable[[], None]
+    ) -> None:
+        """`rest` are the arguments that the client holds besides its keys."""
+        self.names: list[_Name] = [(db, *each) for each in dict.fromkeys(wanted)]
+        self.size_bytes = sum([len(key) + KEY_BYTES for key, _ in wanted]) + sum(map(len, rest))
+        #: Called when the client gets a turn, which it does only while it `is_asleep`.
+        self.wake = wake
+        self.is_asleep = False
+        self.turn: _Queue | None = None
+
+    async def sleep(self) -> None:
+        """The step of a task in which the client waits for a turn, or for the end of its wait."""
+        self.is_asleep = True
+        await FOR_UNBLOCK
+        self.is_asleep = False
+
+
+class BlockedKeys:
+    """The blocked clients of a node."""
+
+    def __init__(self, group: Group, executor: Executor, is_overdue: Callable[[], bool]) -> None:
+        self._group = group
+        self._executor = executor
+        self._is_overdue = is_overdue
+        self._listeners = executor.listeners
+        self._queues: dict[_Name, _Queue] = {}
+        #: The same queues, by database and key. A stream has a queue for each consumer group.
+        self._by_key: dict[tuple[int, bytes], dict[_Name, _Queue]] = {}
+        #: Keys that have changed since `_serve` ran.
+        self._changed: dict[tuple[int, bytes], None] = {}
+        #: Queues that may have something to pop.
+        self._to_serve: OrderedDict[_Name, None] = OrderedDict()
+        self._is_scheduled = False
+        #: Ids of the blocked clients of the cluster port, which have to leave when another node leads.
+        self.redirectable: set[int] = set()
+        #: By id of a blocked client: its session, and the slot of its first key, which may be released.
+        self.slots: dict[int, tuple[Session, int]] = {}
+        self._listeners.of_databases[self._on_databases] = None
+
+    def add(self, client: BlockedClient) -> None:
+        self._listeners.count_memory(client.size_bytes)
+        for name in client.names:
+            if name not in self._queues:
+                db, key, _ = name
+                self._queues[name] = self._by_key.setdefault((db, key), {})[name] = _Queue()
+                self._listeners.add(db, key, self._on_change)
+            self._queues[name].clients[client] = None
+            self._check(name)
+
+    def end_turn(self, client: BlockedClient) -> None:
+        """Look at all keys of a client again: it may have popped from another key than that of its turn."""
+        if client.turn is not None:
+            client.turn.turns_count -= 1
+            client.turn = None
+            self.check_keys(client)
+
+    def check_keys(self, client: BlockedClient) -> None:
+        for name in client.names:
+            self._check(name)
+
+    def remove(self, client: BlockedClient) -> None:
+        self.end_turn(client)
+        self._listeners.count_memory(-client.size_bytes)
+        for name in client.names:
+            del self._queues[name].clients[client]
+            if not self._queues[name].clients:
+                db, key, _ = name
+                del self._queues[name], self._by_key[db, key][name]
+                self._to_serve.pop(name, None)
+                if not self._by_key[db, key]:
+                    del self._by_key[db, key]
+                    self._listeners.remove(db, key, self._on_change)
+
+    def _on_change(self, db: int, key: bytes, _was_set: bool) -> None:
+        self._changed[db, key] = None  # even after a deletion, which ends the wait of a consumer group
+        self._schedule()
+
+    def _on_databases(self, was_set: dict[int, bool]) -> None:
+        for name in self._queues:
+            if name[0] in was_set:
+                self._check(name)
+
+    def _check(self, name: _Name) -> None:
+        self._to_serve[name] = None
+        self._schedule()
+
+    def _schedule(self) -> None:
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._group.when_stored(self._serve)
+
+    def _serve(self) -> None:
+        """Wake one client per element, minus the pops in flight."""
+        changed = self._changed
+        self._changed = {}
+        for db, key in changed:
+            for name, each in self._by_key.get((db, key), {}).items():
+                if len(each.clients) > each.turns_count:  # if all have a turn, `end_turn` checks it
+                    self._to_serve[name] = None
+        for _ in range(len(self._to_serve)):
+            if not self._to_serve:  # clients have left
+                break
+            name, _ = self._to_serve.popitem(last=False)
+            if (queue := self._queues.get(name)) is not None:
+                db, key, wanted = name
+                keyspace = self._executor.begin_read(db)
+                if not keyspace.serves(db, key):
+                    continue
+                free_count = wanted.available(keyspace, key) - queue.turns_count
+                sleeping = (client for client in queue.clients if client.is_asleep)
+                for count, client in enumerate(
+                    list(islice(sleeping, max(0, min(free_count, _TURNS_MAX)))), 1
+                ):
+                    if client.is_asleep:  # an earlier client's requests may have unblocked it
+                        client.turn = queue
+                        queue.turns_count += 1
+                        client.wake()
+                    if count == _TURNS_MAX or self._is_overdue():
+                        self._check(name)
+                        break
+            if self._is_overdue():
+                break
+        self._is_scheduled = bool(self._to_serve or self._changed)
+        if self._is_scheduled:
+            self._group.when_stored(self._serve)

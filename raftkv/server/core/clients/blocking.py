@@ -1,0 +1,214 @@
+"""The tasks of blocking commands: pops such as BLPOP, XREAD with BLOCK, and XREADGROUP."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from itertools import filterfalse
+from typing import Final
+
+from raftkv.engine.group.batch import memory_of
+from raftkv.server.core.acl.users import RIGHTS_CHANGED
+from raftkv.server.core.clients import errors
+from raftkv.server.core.clients.blocked_keys import BlockedClient, Wanted
+from raftkv.server.core.clients.tasks import Task, Work
+from raftkv.server.core.clients.waiting import FOR_TASK
+from raftkv.server.core.command_table import (
+    CommandSpec,
+    Sliced,
+)
+from raftkv.server.core.commands.data.blocking import BlockingPop, read_pop
+from raftkv.server.core.commands.data.stream_groups import (
+    EntriesBehind,
+    EntriesForGroup,
+    StreamRead,
+    open_streams,
+)
+from raftkv.server.core.commands.data.streams import format_id
+from raftkv.server.core.executor.transactions import TOO_LATE, Call, Transaction
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace.slots import slot_of
+from raftkv.server.core.resp.replies import NULL_ARRAY, WRONG_TYPE, Encoded, Error, Reply
+
+NO_ROOM: Final = Error("ERR the clients of this node watch or wait for too many keys, nothing was done")
+#: A blocked client continues to wait after these.
+_TEMPORARY: Final = (errors.NOT_TAKEN, errors.BEHIND, errors.NO_LEADER, RIGHTS_CHANGED)
+
+
+async def pop_or_wait(task: Task, args: list[bytes]) -> Reply:
+    """Run BLPOP or a similar command: wait until a key has an element, then pop it."""
+    pop = read_pop(args)
+    task.redirect(pop.keys[0], is_write=True)
+    context = task.context
+    late_ns = context.clock.now_ns() + context.group.core.election_timeout_ns
+    # This raises WrongType. Once the client waits, it ignores keys of other types.
+    has_element = await task.read(lambda keyspace: any(pop.kind(keyspace, key) for key in pop.keys))
+    # As in Redis, a pop that need not wait also serves a client that has closed its sending side. But after
+    # an outage that client has probably given up, and the element would be lost.
+    if task.session.connection.has_ended and has_element and context.clock.now_ns() < late_ns:
+        reply = await _try_pop(task, pop)
+        return _hang_up(task) if reply is NULL_ARRAY else reply
+    wanted: list[tuple[bytes, Wanted]] = [(key, pop.kind) for key in pop.keys]
+    # Count every argument that is not a key: even the text of the timeout can have megabytes.
+    rest = list(filterfalse(set(pop.keys).__contains__, args))
+    return await _wait(task, wanted, rest, pop.timeout_ms, partial(_try_pop, task, pop))
+
+
+async def read_or_wait(task: Task, spec: CommandSpec, args: list[bytes], read: StreamRead) -> Reply:
+    """Run XREAD or XREADGROUP once, which also creates the consumer. Wait if there was no entry."""
+    task.redirect(read.keys[0], is_write=spec.may_write)
+    kinds: list[Wanted] = []
+
+    def fix_ids(keyspace: Keyspace) -> None:
+        """Replace each `$` and `+` by an id, so that later attempts return what was added since."""
+        ids = [entry_id for _, entry_id in open_streams(keyspace, read)]
+        args[-len(ids) :] = map(format_id, ids)
+        kinds[:] = map(EntriesBehind, ids)
+
+    if spec.may_write:
+        kinds += [EntriesForGroup(read.names[0], read.idle_ms_min, task.context.group.now_ms)] * len(
+            read.keys
+        )
+        attempt = partial(_try_write, task, args)  # it adds a deadline
+        await task.wait_for_leader()
+        task.redirect(read.keys[0], is_write=True)
+        reply = await task.submit(args)
+    else:
+        attempt = partial(_try_read, task, spec, args)
+        reply = await attempt(fix_ids)
+    if reply is not NULL_ARRAY:
+        return reply
+    wanted = list(zip(read.keys, kinds, strict=True))
+    rest = args[: -2 * len(kinds)]
+    polls = read.idle_ms_min is not None
+    timeout_ms = read.timeout_ms or 0
+    return await _wait(task, wanted, rest, timeout_ms, attempt, is_write=spec.may_write, polls=polls)
+
+
+async def _wait(
+    task: Task,
+    wanted: list[tuple[bytes, Wanted]],
+    rest: list[bytes],
+    timeout_ms: int,
+    attempt: Callable[[], Work],
+    *,
+    is_write: bool = True,
+    polls: bool = False,
+) -> Reply:
+    """Wait in the queues of the keys, and call `attempt` whenever `BlockedKeys` gives the client a turn.
+
+    With `polls`, the keys are also checked at each tick, because time alone can make an entry idle.
+    """
+    context = task.context
+    session = task.session
+    keys = [key for key, _ in wanted]
+    if not context.executor.listeners.has_room(keys + rest):
+        return NO_ROOM
+    client = BlockedClient(session.db, wanted, rest, task.resume)
+    task.request_queue.recount(memory_of(task.requests[0][1]))  # the earlier requests are answered
+    #: The reply of the timeout or of CLIENT UNBLOCK. A successful pop in flight takes precedence.
+    ending: Reply = None
+
+    def end_wait(error: Error | None) -> None:
+        nonlocal ending
+        ending = error or NULL_ARRAY
+        context.note_unblocked(session, task.requests[0][1])
+        if client.is_asleep:
+            task.resume()
+
+    context.blocked_keys.add(client)
+    context.blocking.add(
+        session.client_id,
+        timeout_ms,
+        "tick" if polls else "demand",
+        on_check=partial(context.blocked_keys.check_keys, client),
+        on_end=end_wait,
+    )
+    if not session.is_standalone and (is_write or not session.is_readonly):
+        context.blocked_keys.redirectable.add(session.client_id)
+    slot = slot_of(keys[0])
+    context.blocked_keys.slots[session.client_id] = session, slot
+    try:
+        while True:
+            if refusal := context.slot_refusal(session, slot):
+                return refusal
+            if ending is None and not session.connection.has_ended:
+                await client.sleep()
+            task.redirect(keys[0], is_write=is_write)
+            if type(ending) is Error:
+                return ending
+            is_last = ending is not None and not session.connection.has_ended
+            if is_last and not await task.read(partial(_may_succeed, wanted)):
+                return NULL_ARRAY  # confirmed: a node that is cut off must not report an empty queue
+            if is_last and is_write:
+                await task.wait_for_leader()
+            if session.connection.has_ended:
+                return _hang_up(task)
+            reply = await attempt()
+            if is_last or not (reply is NULL_ARRAY or reply in _TEMPORARY):
+                return reply
+            if polls or reply is not NULL_ARRAY:  # the leader's clock may be behind this node's
+                await task.wait_for_tick()  # or refusal and retry would alternate without a pause
+            context.blocked_keys.end_turn(client)
+    finally:
+        context.blocked_keys.remove(client)
+        context.blocked_keys.redirectable.discard(session.client_id)
+        del context.blocked_keys.slots[session.client_id]
+        context.blocking.remove(session.client_id)
+
+
+def _hang_up(task: Task) -> Reply:
+    """Close the connection of a blocked client that has closed its side. Return the empty reply."""
+    task.session.close()
+    return Encoded(b"")
+
+
+def _may_succeed(wanted: list[tuple[bytes, Wanted]], keyspace: Keyspace) -> bool:
+    """True if a key has something for the client."""
+    return any(kind.available(keyspace, key) for key, kind in wanted)
+
+
+async def _try_pop(task: Task, pop: BlockingPop) -> Reply:
+    """Submit a pop. Return its reply, which is NULL_ARRAY if another client was faster."""
+    find = task.context.executor.begin_read(task.session.db).peek
+    keys = [key for key in pop.keys if (record := find(key)) is None or record.kind == pop.kind.KIND]
+    reply = await _try_write(task, pop.request(keys)) if keys else None
+    return NULL_ARRAY if reply is None or (reply is WRONG_TYPE and not pop.is_move) else reply
+
+
+async def _try_write(task: Task, args: list[bytes]) -> Reply:
+    """Submit a write with a deadline in log time, and return its reply.
+
+    Without a deadline, a pop that was stuck in the network could take an element after its client gave up.
+    Long work at the leader makes a pop late too, so each further attempt gets twice as much time.
+    """
+    context = task.context
+    session = task.session
+    patience_ms = context.config.request_timeout_ms // 2
+    while True:
+        deadline_ms = max(context.group.now_ms(), context.executor.log_time_ms) + patience_ms
+        attempt = Transaction([Call(session.db, args)], deadline_ms=deadline_ms)
+        reply = await task.submit(attempt.command(), wait_ms_min=patience_ms)
+        if reply is not TOO_LATE:
+            return reply
+        if session.connection.has_ended:
+            return NULL_ARRAY
+        patience_ms = max(patience_ms, min(2 * patience_ms + 1, context.config.busy_ms_max))
+
+
+async def _try_read(
+    task: Task, spec: CommandSpec, args: list[bytes], prepare: Callable[[Keyspace], None] = lambda _: None
+) -> Reply:
+    """Run `prepare` and a read on the same state. Return the read's reply."""
+
+    def read(keyspace: Keyspace) -> Reply:
+        prepare(keyspace)
+        return [spec.handler(keyspace, args)]
+
+    replies: list[Reply | Sliced] = await task.read(read)
+    reply = replies[0]
+    if isinstance(reply, Sliced):
+        reply.hold(memory_of(args))
+        task.context.callbacks.run_sliced(reply, task, 0)
+        return await FOR_TASK
+    return reply

@@ -1,0 +1,683 @@
+"""Runs one client's requests in order and produces their replies: bytes in, bytes out, no socket.
+
+Requests are taken in batches: consecutive reads, or consecutive writes with one key each. Every other request
+is a batch of its own. `Client._process` is the loop over the batches, and `Client._dispatch` starts one. What
+happens to it depends on the replies that are still pending:
+
+    next batch         no reply is pending                  replies are pending
+    ---------------    ---------------------------------    ---------------------------------------------
+    a write            is queued for the leader             is queued for the leader
+    a read             runs when the state may be read,     is queued too if more requests follow, up to
+                       mostly at the end of this turn       64 times; else it waits for all replies
+    PUBLISH            runs at once                         is queued too, if a write is pending
+    a local command    runs at once                         waits for all replies
+    a compound one     see `compound`: MULTI, WATCH and EXEC, scripts and blocking pops
+    an invalid one     is answered with an error            is answered with an error
+
+A batch that has to wait blocks the client, and all later requests stay in the `RequestQueue`. So does a read
+that is not queued, until it is answered. Only `Client` blocks and resumes: the `Router`, the compound
+commands and tasks return a `Wait`.
+
+Clients take turns. Batches start in slices, and between two slices a client yields if the tick is overdue.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import cycle, islice
+from typing import Any, Final
+
+from raftkv.engine.group.batch import memory_of
+from raftkv.server.core.checks import unserved_slot
+from raftkv.server.core.clients import errors
+from raftkv.server.core.clients.access import check_rights, is_too_early
+from raftkv.server.core.clients.compound import CompoundCommands
+from raftkv.server.core.clients.context import ServerContext
+from raftkv.server.core.clients.lookup import Lookup
+from raftkv.server.core.clients.multi import Multi
+from raftkv.server.core.clients.pubsub import PushBuffer
+from raftkv.server.core.clients.push import cached_keys, show_requests
+from raftkv.server.core.clients.reply_queue import ReplyQueue
+from raftkv.server.core.clients.request_queue import PARSE_BYTES_MAX, SHORT_CHUNK_BYTES, RequestQueue
+from raftkv.server.core.clients.requests import (
+    FEW_ARGS_MAX,
+    cluster_refusal,
+    size_of,
+)
+from raftkv.server.core.clients.router import ClusterTimer, Router
+from raftkv.server.core.clients.tasks import Task
+from raftkv.server.core.clients.waiting import (
+    BLOCKED,
+    FOR_READ,
+    FOR_REPLIES,
+    NODE,
+    ORDER,
+    BlockedReason,
+    Started,
+    Wait,
+)
+from raftkv.server.core.command_table import (
+    LOCAL,
+    READ,
+    WRITE,
+    CommandSpec,
+    LateReply,
+    Sliced,
+    Suspended,
+)
+from raftkv.server.core.executor.waiting_read import Specs, WaitingRead
+from raftkv.server.core.resp.replies import CommandError, Encoded, Error, Reply
+from raftkv.server.core.session.auth import log_out
+from raftkv.server.core.session.session import Session
+
+#: Requests in a slice, which run before their replies are sent. This bounds the memory for those replies.
+_SLICE_COUNT: Final = 64
+#: A slice ends after this time, so that `_run_backlog` can check whether the tick is overdue.
+_SLICE_NS: Final = 10_000_000
+
+#: After publishing this much, a client waits for its replies. Otherwise the queues would drop messages.
+_PUBLISHED_BYTES_MAX: Final = 1 << 20
+
+
+class Client:
+    """The requests and replies of one client. It is the `ReplySink` of its reads and writes."""
+
+    def __init__(
+        self, context: ServerContext, session: Session, write: Callable[[bytes | None], None]
+    ) -> None:
+        """`write` gets encoded replies, or None if something else changed: see `Connection.write`."""
+        self._context = context
+        self.session = session
+        self.client_id = session.client_id
+        self._connection = session.connection
+        self._write = write
+        self._executor = context.executor
+        self._pause = context.pause
+        self._calls = context.calls
+        self._lookup = Lookup(session, context.table, context.other_shards)
+        self.request_queue = RequestQueue(context, is_locked=self._lookup.is_locked)
+        self.replies = ReplyQueue(session, context.count_error)
+        self._timer = ClusterTimer(context)
+        self._router = Router(context, self, self.replies, self._timer)
+        self._task = Task(
+            context,
+            session,
+            self.request_queue,
+            self._timer,
+            answer=self._end_task,
+            on_step=self._on_task_step,
+        )
+        self._multi = Multi(self._task, self._lookup, self.replies, self._router)
+        self._compound = CompoundCommands(self._task, self._multi, self._lookup, self.replies, self._router)
+        context.pubsub.add(PushBuffer(session, self.replies, self.resolve, write, self.adopt_session))
+        #: What the next request waits for. None if it can start.
+        self.blocked_reason: BlockedReason | None = None
+        #: True if the whole backlog had arrived when an earlier read was submitted. A state that is recent
+        #: enough for that read is then recent enough for the reads in the backlog. It is cleared if that
+        #: read is refused, or more bytes are parsed.
+        self.is_confirmed = False
+        #: True if the last batch of reads was cut short, mostly by long replies. The next one then avoids
+        #: the bulk handler, which would load and count all remaining keys again for each long reply.
+        self.was_read_cut = False
+        self._is_running = False
+        self._ignores_pause = False
+        #: MONITOR has shown the requests before this slot.
+        self._shown_end = 0
+        self._published_bytes = 0
+
+    # -- events of the connection -----------------------------------------------------------
+
+    def confirm_login(self) -> None:
+        """Block a new client until this follower knows whether it may log in without a password.
+
+        A node that can't catch up now does not block the client. It counts the login as unconfirmed instead.
+        """
+        may_be_revoked = self.session.is_authenticated and self._context.node.users.by_name
+        if not self._can_catch_up():
+            self._context.unconfirmed_logins.add(self.session)
+        elif may_be_revoked or self._connection.certified_name:
+            wait = self._task.start(self._log_in_caught_up(), ())
+            if wait is not None:
+                self._block(wait)
+
+    async def _log_in_caught_up(self) -> Reply:
+        await self._catch_up()
+        log_out(self.session)
+        self.adopt_user()
+        return Encoded(b"")  # there is no request to answer
+
+    def receive(self, data: bytes) -> None:
+        """Parse a chunk and run its requests. A blocked client keeps the chunk unparsed."""
+        if self.session.is_closing:
+            return
+        queue = self.request_queue
+        if self.blocked_reason is not None:
+            queue.postpone(data)
+            return
+        # Requests that have to wait take much less memory while they are not parsed.
+        if len(data) > SHORT_CHUNK_BYTES and (len(data) > PARSE_BYTES_MAX or self._context.is_overdue()):
+            queue.postpone(data)
+            self._run_backlog()
+            return
+        self.is_confirmed = False
+        requests, size_bytes = queue.parse(data)
+        if requests:
+            self._process(requests, size_bytes)
+        if self.blocked_reason is None and (queue.backlog or queue.parser.error is not None):
+            self._run_backlog()
+
+    def on_output_changed(self) -> None:
+        """Start no more requests while the client does not take its replies, and resume when it does."""
+        self.is_confirmed = False
+        if not self._connection.is_output_full:
+            if self.blocked_reason is ORDER and not self.replies.pending:
+                self.resume()
+        elif self.blocked_reason is None:
+            self.request_queue.recount(0)
+            self._block(FOR_REPLIES)
+
+    def stop(self) -> None:
+        """Start no more requests, and drop the writes that have not begun."""
+        self.session.close()
+        if self.replies.pending or self._task.is_writing:
+            self._context.group.proposals.drop_writes(self.client_id)
+
+    def end(self) -> None:
+        """Drop all pending requests, because the connection is closed."""
+        self.stop()
+        # Break reference cycles: old ones are never collected, see `_GC_THRESHOLDS` in `server.main`.
+        self._task.end()
+        self.session.end_transaction()
+        self.session.end_tracking()
+        self.request_queue.end()
+        self.replies.end()
+        self._lookup.end()
+        self._router.end()
+        self._write = lambda _data: None
+
+    def adopt_user(self) -> None:
+        """Act on a login, a logout, or a change of the user."""
+        self._lookup.update()
+        if self._lookup.take_lock_change():
+            self.request_queue.change_parser(is_locked=self._lookup.is_locked)
+
+    def set_ignores_pause(self, ignores_pause: bool) -> None:
+        """Exempt the client from CLIENT PAUSE, or end that. HTTP must log in for metrics and status."""
+        self._ignores_pause = ignores_pause
+
+    @property
+    def is_popping(self) -> bool:
+        """True during a blocking pop."""
+        return self._task.is_popping
+
+    @property
+    def request_bytes(self) -> int:
+        """Upper bound of the memory of the requests that wait outside of the log."""
+        return self.request_queue.memory_bytes(is_blocked=self.blocked_reason is not None)
+
+    @property
+    def reply_bytes(self) -> int:
+        """Memory of the replies that were not written yet, including the parts of an unfinished EXEC."""
+        return self.replies.buffered_bytes + self._multi.unfinished_bytes
+
+    @property
+    def got_loading(self) -> bool:
+        """True if a request was answered with -LOADING."""
+        return self._lookup.has_refused_data
+
+    @property
+    def predates_users(self) -> bool:
+        """True if it may have logged in to a new shard before that knew its users."""
+        return self._lookup.predates_users
+
+    @property
+    def is_changing_users(self) -> bool:
+        """True if the client only waits for the reply to a submitted change of users or settings."""
+        is_change = any(spec.traits & {"changes_users", "changes_config"} for spec, _ in self._task.requests)
+        return is_change and self._task.is_writing
+
+    @property
+    def is_idle(self) -> bool:
+        """True if nothing is left to run or to answer."""
+        queue = self.request_queue
+        has_input = self._is_running or queue.backlog or queue.unparsed or queue.parser.error
+        has_work = has_input and not self.session.is_closing
+        return self.blocked_reason is None and not self.replies.pending and not has_work
+
+    # -- blocking and resuming --------------------------------------------------------------
+
+    def _block(self, wait: Wait) -> None:
+        """Start no more requests until `resume`."""
+        self.blocked_reason = wait.reason
+        if wait.reason is not ORDER:
+            self.is_confirmed = False
+        if wait.reason is BLOCKED:  # this does not count as waiting for the cluster
+            self._timer.reset()
+        if wait.until is not None:
+            self._context.watch(self.session.client_id, wait.until, self.resume)
+
+    def _defer(self) -> None:
+        """Block until after the next tick."""
+        self.blocked_reason = NODE
+        self._context.defer(self.session.client_id, self.resume)
+        self._write(None)
+
+    def resume(self) -> None:
+        """Unblock the client and run its backlog."""
+        if self.session.tracker and not self.replies.pending:
+            self._context.tracked.close(self.session.tracker)
+        self.blocked_reason = ORDER if self._connection.is_output_full else None
+        self._run_backlog()
+        self._send()
+
+    def _on_task_step(self, wait: Wait | None) -> None:
+        if wait is None:
+            self.resume()
+        else:
+            self._block(wait)
+
+    # -- the loop ---------------------------------------------------------------------------
+
+    def _run_backlog(self) -> None:
+        """Pass the backlog to `_process` slice by slice. Yield to the tick if it is overdue."""
+        queue = self.request_queue
+        backlog = queue.backlog
+        self._is_running = True
+        while self.blocked_reason is None and not self.session.is_closing:
+            if not (backlog or queue.unparsed):
+                if self._timer.since_ns is not None:
+                    self._timer.reset()
+                if queue.parser.error is not None:
+                    self.replies.answers.append(Error(str(queue.parser.error)))  # redis setProtocolError
+                    self.session.close()
+                    self._send()
+                break
+            if self._context.is_overdue():
+                queue.recount(0)
+                self._defer()
+            elif backlog:
+                self._process([backlog.popleft() for _ in range(min(len(backlog), _SLICE_COUNT))], 0)
+            else:
+                self.is_confirmed = False
+                queue.parse_next()
+        self._is_running = False
+
+    def _process(self, requests: list[list[bytes]], size_bytes: int) -> None:
+        """Start one slice of requests in order, batch by batch. Put the rest back into the backlog.
+
+        A slice ends when the client is blocked, or after `_SLICE_COUNT` requests or `_SLICE_NS`.
+        `size_bytes` is an upper bound of the requests' size, or 0 if it is not known.
+        """
+        if len(requests) > _SLICE_COUNT:
+            self.request_queue.backlog.extend(requests[_SLICE_COUNT:])
+            del requests[_SLICE_COUNT:]
+        session = self.session
+        # Usually all requests have the same command. They are then one batch, and need no clock.
+        common = self._lookup.common(requests, self._lookup.known)
+        end_ns = 0
+        if common is None:
+            size_bytes = 0
+            if len(requests) > 1:
+                end_ns = self._context.clock.now_ns() + _SLICE_NS
+        while True:
+            specs, batch = self._next_batch(requests) if common is None else ((common,), requests)
+            if not specs:
+                count = 1
+            elif self._pause.end_ns or session.tracker or self._context.monitoring:
+                count = self._dispatch_observed(specs, batch, len(requests))
+            else:
+                session.last_command = specs[-1].name
+                count = self._dispatch(specs, batch, size_bytes, batch is not requests)
+            if count == len(requests):
+                break
+            requests = requests[count:]
+            must_stop = self.blocked_reason is not None or session.is_closing
+            if must_stop or common is not None or self._context.clock.now_ns() > end_ns:
+                self.request_queue.put_back(requests)
+                break
+        if self._lookup.has_lock_changed:
+            self.adopt_user()
+        if self.replies.answers or (self.replies.ready and self.blocked_reason is not None):
+            self._send()
+
+    def _next_batch(self, requests: list[list[bytes]]) -> tuple[Specs, list[list[bytes]]]:
+        """Return the commands and the requests of the first batch. That is `requests` itself if none follow.
+
+        If the first request is invalid, or is queued behind MULTI, answer it and return no commands.
+        """
+        queued = self.session.queued
+        if queued and self._multi.maybe_queue(queued, requests[0]):
+            return (), []
+        try:
+            specs = self._commands_of_batch(requests)
+        except CommandError as refused:
+            self.replies.answers.append(refused.reply)
+            self._context.count_rejected(requests[0])
+            return (), []
+        first = specs[0]
+        # A compound command decides itself how many requests it takes.
+        batch = requests if first.is_compound or len(specs) == len(requests) else requests[: len(specs)]
+        is_uniform = len(specs) == 1 or all(spec is first for spec in specs)
+        return (first,) if is_uniform else specs, batch
+
+    def _commands_of_batch(self, requests: list[list[bytes]]) -> Specs:
+        """Return the command of each request of the batch that comes first. Raises CommandError."""
+        first = self._lookup.resolve(requests[0])
+        is_standalone = self.session.is_standalone
+        if first.route is LOCAL and not first.is_compound:
+            return (first,)
+        if not (first.has_one_key or is_standalone) and (refusal := cluster_refusal(first, requests[0])):
+            raise CommandError(self._context.with_standalone_hint(self.session, refusal))
+        if first.is_compound:
+            return (first,)
+        specs: list[CommandSpec] = []
+        for args in requests:
+            spec = self._lookup.known(args[0])
+            if spec is None or spec.route is not first.route or not spec.accepts(len(args)):
+                break
+            if spec.route is READ and spec.keys.has_none != first.keys.has_none:  # see `may_read_at_follower`
+                break
+            if not spec.has_one_key:
+                is_short_read = spec.route is READ and len(args) <= FEW_ARGS_MAX
+                if spec.is_compound or not is_short_read:
+                    break
+                if not is_standalone and cluster_refusal(spec, args):
+                    break
+            specs.append(spec)
+        if len(specs) > 1 and self.session.user.is_restricted:  # `known` has not checked the rights
+            del specs[self.session.user.count_allowed(specs, requests) :]
+        return tuple(specs) or (first,)
+
+    def _dispatch(self, specs: Specs, batch: list[list[bytes]], size_bytes: int, is_followed: bool) -> int:
+        """Start a batch, and block if the next request has to wait. Return how many requests have started.
+
+        `is_followed` is True if other requests of the slice follow the batch.
+        """
+        spec = specs[0]
+        if spec.is_compound:
+            count, wait = self._compound.start(spec, batch)
+        elif spec.route is READ:
+            count, wait = self._router.read(specs, batch, is_followed)
+        elif spec.route is WRITE:
+            count, wait = self._router.write(specs, batch, size_bytes or size_of(batch))
+        else:
+            count, wait = self._run_local(spec, batch[0])
+        if wait is FOR_READ:
+            self.blocked_reason = ORDER
+            self.is_confirmed = True
+        elif wait is not None:
+            self._block(wait)
+        return count
+
+    def _dispatch_observed(self, specs: Specs, batch: list[list[bytes]], slice_count: int) -> int:
+        """Call `_dispatch` during CLIENT PAUSE or MONITOR, or while this client tracks keys.
+
+        `slice_count` is the number of requests left in the slice. A batch with keys to track waits until the
+        client has no pending replies. So each invalidation has a clear place: before all replies of the
+        batch, or after them.
+        """
+        context = self._context
+        session = self.session
+        replies = self.replies
+        spec = specs[0]
+        if self._pause.end_ns or spec.is_compound:  # a pause may block only some requests of a batch
+            specs = specs[:1]
+            batch = batch[:1]
+        if self._pause.end_ns and not self._is_unpaused(spec, batch[0]):
+            if self._connection.has_ended:
+                session.close()
+            else:
+                self._pause.add(session.client_id)
+                self._block(Wait(BLOCKED, partial(self._is_pause_over, spec, batch[0])))
+            return 0
+        session.last_command = specs[-1].name
+        is_followed = len(batch) < slice_count
+        tracker = session.tracker
+        if not (tracker or context.monitoring):
+            return self._dispatch(specs, batch, 0, is_followed)
+        queued = session.queued
+        slot = replies.next_slot
+        if tracker:
+            tracker.advance_caching(slot, is_in_multi=queued is not None, is_of_client=spec.is_of_client)
+            if tracker.has_caching:
+                specs = specs[:1]
+                batch = batch[:1]
+        inner = queued.requests if queued and "runs_queued" in spec.traits else []
+        requests = list(zip(cycle(specs), batch))
+        keys = cached_keys(tracker, inner or requests) if tracker else []
+        if tracker and keys:
+            if replies.pending:
+                self._block(FOR_REPLIES)
+                return 0
+            context.tracked.open(tracker, keys)
+
+        count = self._dispatch(specs, batch, 0, is_followed)
+
+        if tracker and keys and self.blocked_reason is None:
+            if replies.pending:
+                self._block(FOR_REPLIES)
+            else:
+                context.tracked.close(tracker)
+        not_shown = requests[max(self._shown_end - slot, 0) : count]
+        if not_shown and context.monitoring and session.sentinel is None:
+            self._shown_end = slot + count
+            show_requests(context.monitoring, session, inner + not_shown)
+        return count
+
+    def _is_pause_over(self, spec: CommandSpec, args: list[bytes]) -> bool:
+        return self._connection.has_ended or self._is_unpaused(spec, args)
+
+    def _is_unpaused(self, spec: CommandSpec, args: list[bytes]) -> bool:
+        """True unless CLIENT PAUSE blocks the request. Clients can always authenticate."""
+        if self._lookup.is_locked or self._ignores_pause:
+            return True
+        queued = self.session.queued if "runs_queued" in spec.traits else None
+        requests = queued.requests if queued else [(spec, args)]
+        return not self._pause.blocks(requests, self._context.executor.keyspace)
+
+    def _send(self) -> None:
+        """Send all replies that are ready."""
+        self._write(self.replies.take())
+
+    # -- replies from the group: see `ReplySink` --------------------------------------------
+
+    def resolve(self, first_slot: int, replies: Sequence[Reply], has_run: bool = True) -> None:
+        """Send these replies in their turn, and resume if the client has waited for them."""
+        if self._connection.is_lost:
+            return
+        if first_slot <= self._router.message_slot and self._context.pubsub.maybe_await_counts(
+            replies, partial(self.resolve, first_slot)
+        ):
+            return
+        if self._executor.keyspace.ownership is not None:
+            deliver = partial(self.resolve, first_slot, has_run=has_run)
+            if (
+                redirected := self._context.other_shards.redirect_refused(self.session, replies, deliver)
+            ) is None:
+                return
+            replies = redirected
+        if has_run and first_slot <= self._router.queued_slot:  # only the queue of writes concerns WAIT
+            self.session.last_write_index = self._context.group.core.last_applied
+        data = self.replies.resolve(first_slot, replies)
+        has_waited = self.blocked_reason is ORDER and not self.replies.pending
+        if has_waited and self._has_nothing_to_resume():
+            self.blocked_reason = None
+        self._write(data)
+        if has_waited and self.blocked_reason is ORDER:
+            self.resume()
+
+    def _has_nothing_to_resume(self) -> bool:
+        """True if `resume` would only unblock the client. That is usual for clients without a pipeline."""
+        queue = self.request_queue
+        has_input = queue.backlog or queue.unparsed or queue.parser.error
+        return not (has_input or self.session.tracker or self._connection.is_output_full)
+
+    def reject(self, first_slot: int, commands: list[list[bytes]]) -> None:
+        if self._connection.is_lost:
+            return
+        self.resolve(first_slot, [self._router.refusal_of(args) for args in commands], has_run=False)
+
+    def time_out(self, first_slot: int, commands: list[list[bytes]]) -> None:
+        def error_for(args: list[bytes]) -> Error:
+            spec = self._context.table.find(args)
+            is_read = spec is not None and spec.route is READ
+            return self._router.refusal_of(args) if is_read else errors.UNKNOWN
+
+        self.resolve(first_slot, list(map(error_for, commands)), has_run=False)
+
+    def resolve_encoded(self, read: WaitingRead, data: bytes) -> bool:
+        count = len(read.requests)
+        self._calls[read.specs[0].name] += count
+        if self._timer.since_ns is not None:
+            self._timer.reset()
+        self.blocked_reason = ORDER if self._connection.is_output_full else None
+        self._write(self.replies.resolve_encoded(read.first_slot, count, data))
+        if tracker := self.session.tracker:
+            tracker.on_read()
+            self._context.tracked.close(tracker)
+        queue = self.request_queue
+        if queue.backlog or queue.unparsed or queue.parser.error is not None:
+            self.resume()
+            return True
+        return False
+
+    def end_read(self, read: WaitingRead, run_count: int) -> None:
+        if self.session.tracker:
+            self.session.tracker.on_read()
+        for spec in islice(cycle(read.specs), run_count):
+            self._calls[spec.name] += 1
+        if self._timer.since_ns is not None:
+            self._timer.reset()
+        if left := read.requests[run_count:]:
+            self.replies.release(len(left))
+            self.request_queue.put_back(left)
+        self.was_read_cut = bool(left)
+
+    def reject_read(self, read: WaitingRead) -> None:
+        if self._connection.is_lost:
+            return
+        reason = errors.EXPIRY_UNSETTLED if read.due_ms else errors.NOT_CONFIRMED
+        self.replies.release(len(read.requests))
+        self.is_confirmed = False
+        _, wait = self._router.refuse_reads(read.specs, read.requests, reason)
+        if wait is None:
+            self.resume()
+        else:
+            self._block(wait)
+            self.request_queue.put_back(read.requests)
+
+    # -- local commands ---------------------------------------------------------------------
+
+    def _run_local(self, spec: CommandSpec, args: list[bytes]) -> Started:
+        """Run a LOCAL command, unless it has to wait."""
+        session = self.session
+        replies = self.replies
+        pubsub = self._context.pubsub
+        is_publish = "publishes" in spec.traits
+        needs_catch_up = "needs_catch_up" in spec.traits
+        push_buffer = pubsub.push_buffers[session.client_id]
+        follows_write = replies.is_pending(self._router.queued_slot)
+        if replies.pending and not (is_publish and (follows_write or push_buffer.has_all_pending)):
+            return 0, FOR_REPLIES
+        if is_publish and not pubsub.maybe_admit(push_buffer):
+            self._defer()
+            return 0, None
+        if not self._may_begin(spec):
+            self._timer.start()
+            return 0, Wait(NODE, partial(self._may_begin, spec))
+        if follows_write:
+            count, wait = self._router.queue_message(spec, args)
+            return count, wait or self._count_published(args)
+        replies.encode_answers()  # HELLO changes the protocol of later replies
+        push_buffer.release_pushes()  # no message may follow the reply to UNSUBSCRIBE or RESET
+        if needs_catch_up and self._can_catch_up() and self._depends_on_users(spec, args):
+            return 1, self._task.start(self._run_caught_up(spec, args), ())
+        if "logs_in" in spec.traits and not self._can_catch_up():
+            self._context.unconfirmed_logins.add(session)
+        outcome = self._context.run_local(spec, session, args)
+        self.adopt_session()
+        if isinstance(outcome, Suspended):
+            return 1, self._task.start(self._finish_handler(spec, args, outcome), [(spec, args)])
+        if isinstance(outcome, Sliced):
+            self._context.callbacks.run_sliced(outcome, self, replies.reserve(1))
+            return 1, FOR_REPLIES
+        if isinstance(outcome, LateReply):
+            pubsub.reserve(push_buffer, outcome)
+            return 1, self._count_published(args)
+        if isinstance(outcome, Encoded) and "pubsub" in spec.flags:
+            replies.ready.append(outcome.data)  # CLIENT REPLY does not suppress confirmations
+            replies.answers.append(Encoded(b""))
+        elif isinstance(outcome, Error) and unserved_slot(outcome) is not None:
+            return 1, self._task.start(_ending_with(outcome), ())  # a task turns it into MOVED
+        else:
+            replies.answer(outcome)
+        return 1, None
+
+    def _count_published(self, args: list[bytes]) -> Wait | None:
+        """Count a message whose reply is pending. Return a wait after each `_PUBLISHED_BYTES_MAX`."""
+        self._published_bytes += memory_of(args)
+        if self._published_bytes > _PUBLISHED_BYTES_MAX and self.replies.pending:
+            self._published_bytes = 0
+            return FOR_REPLIES
+        return None
+
+    def _may_begin(self, spec: CommandSpec) -> bool:
+        """True unless a LOCAL command has to wait until this node has caught up, or knows a master."""
+        sentinel = self.session.sentinel
+        if sentinel is None:
+            must_wait = is_too_early(self.session, spec)
+        else:
+            expects_master = sentinel.master is None and not self._context.is_unavailable
+            must_wait = expects_master and "needs_master" in spec.traits
+        return not must_wait or self._timer.has_waited(self._context.config.leader_wait_ms)
+
+    def _can_catch_up(self) -> bool:
+        """True if this node follows a leader closely, and the client has not waited for it already."""
+        context = self._context
+        is_following = context.group.proposals.keeps_up and context.other_leader() is not None
+        return is_following and self._timer.since_ns is None
+
+    def _depends_on_users(self, spec: CommandSpec, args: list[bytes]) -> bool:
+        """True if a recent change of users may affect this request, whose command reads users."""
+        if "optional_auth" in spec.traits and b"auth" not in map(bytes.lower, args):
+            return False
+        is_default_login = "no_auth" in spec.flags and (len(args) == 2 or b"default" in args)
+        return not is_default_login or bool(self._context.node.users.by_name)
+
+    async def _catch_up(self) -> None:
+        try:
+            await self._task.read(lambda _keyspace: None)
+        except CommandError:  # no leader, or too far behind: use the users that this node knows
+            self._context.unconfirmed_logins.add(self.session)
+
+    async def _run_caught_up(self, spec: CommandSpec, args: list[bytes]) -> Any:
+        await self._catch_up()
+        check_rights(self.session, spec, args)
+        reply = self._context.run_local(spec, self.session, args)
+        self.adopt_user()
+        return reply
+
+    def adopt_session(self) -> None:
+        """Act on changes of the session."""
+        self._lookup.update()
+        if (mode := self.session.take_reply_change()) is not None:
+            self.replies.change_mode(mode)
+
+    def _end_task(self, reply: Reply) -> None:
+        self.adopt_session()
+        self.replies.answer(reply)
+
+    async def _finish_handler(self, spec: CommandSpec, args: list[bytes], handler: Suspended) -> Reply:
+        """The task of a LOCAL command whose handler has to wait."""
+        reply = await self._task.finish(handler)
+        if "waits" in spec.traits:
+            self._context.note_unblocked(self.session, args)
+            if self._connection.has_ended:  # Redis closes such a client without a reply
+                self.session.close()
+                return Encoded(b"")
+        return reply
+
+
+async def _ending_with(reply: Reply) -> Reply:
+    return reply

@@ -1,0 +1,153 @@
+"""Starts the compound commands: those for which the route in the command table does not say enough.
+
+Their arguments or the client's state decide whether they are a read, a write, or a `Task` of several steps.
+They are scripts, blocking commands, commands with the option STORE, MULTI, WATCH and EXEC, and the
+LOCAL commands that change replicated data.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftkv.server.core.clients.blocking import pop_or_wait, read_or_wait
+from raftkv.server.core.clients.lookup import Lookup
+from raftkv.server.core.clients.multi import Multi
+from raftkv.server.core.clients.reply_queue import ReplyQueue
+from raftkv.server.core.clients.requests import cluster_refusal, size_of
+from raftkv.server.core.clients.router import Router
+from raftkv.server.core.clients.tasks import Task, Work
+from raftkv.server.core.clients.waiting import FOR_REPLIES, Started
+from raftkv.server.core.command_table import (
+    LOCAL,
+    READ,
+    SCRIPT,
+    CommandSpec,
+    keys_of,
+)
+from raftkv.server.core.commands.data.stream_groups import parse_stream_read
+from raftkv.server.core.resp.replies import (
+    CommandError,
+    Error,
+    Reply,
+)
+
+
+class CompoundCommands:
+    """Starts the compound commands of one client. Like the `Router`, it returns what to wait for."""
+
+    def __init__(self, task: Task, multi: Multi, lookup: Lookup, replies: ReplyQueue, router: Router) -> None:
+        self._context = task.context
+        self._session = task.session
+        self._task = task
+        self._multi = multi
+        self._lookup = lookup
+        self._replies = replies
+        self._router = router
+
+    def start(self, spec: CommandSpec, requests: list[list[bytes]]) -> Started:
+        """Start the first request, whose command `is_compound`, and maybe more of the same command."""
+        args = requests[0]
+        queued = self._session.queued
+        if spec.route is SCRIPT:
+            if spec.may_write and not spec.keys.has_none:
+                return self._submit_scripts(spec, requests)
+            return self._start_task(spec, args, self._run_script(spec, args))
+        if spec.keys.streams_from:
+            return self._read_streams(spec, args)
+        if spec.read_form:
+            return self._read_or_store(spec, spec.read_form, args)
+        if spec.route is not LOCAL:
+            return self._start_task(spec, args, pop_or_wait(self._task, args), is_popping=True)
+        if "changes_users" in spec.traits:
+            return self._start_task(spec, args, self._change_users(spec, args))
+        if "changes_config" in spec.traits:
+            return self._start_task(spec, args, self._task.run_local(spec, args))
+        if "watches" in spec.traits and queued is None:
+            return self._start_task(spec, args, self._multi.watch(args[1:]))
+        if "runs_queued" in spec.traits and queued is not None:
+            if self._multi.can_pipeline(queued):
+                return self._multi.submit(spec, queued)
+            return self._start_task(spec, args, self._multi.exec(queued))
+        # MULTI, or an error. Unlike other LOCAL commands it does not wait, so transactions can be pipelined.
+        self._replies.answers.append(self._context.run_local(spec, self._session, args))  # type: ignore[arg-type]  # a plain reply
+        self._lookup.update()
+        return 1, None
+
+    def _start_task(
+        self, spec: CommandSpec, args: list[bytes], work: Work, *, is_popping: bool = False
+    ) -> Started:
+        if self._replies.pending:
+            work.close()  # the request stays in the backlog, and gets a new coroutine later
+            return 0, FOR_REPLIES
+        if spec.traits.isdisjoint(("changes_users", "changes_config")):  # `run_local` counts those
+            self._context.calls[spec.name] += 1
+        self._replies.encode_answers()  # HELLO in a transaction changes the protocol of later replies
+        queued = self._session.queued
+        return 1, self._task.start(work, queued.requests if queued else [(spec, args)], is_popping=is_popping)
+
+    async def _change_users(self, spec: CommandSpec, args: list[bytes]) -> Any:
+        """Run ACL SETUSER or DELUSER. Followers forward them, because cluster clients ask all nodes."""
+        command = self._context.run_local(spec, self._session, args)
+        if type(command) is not list:
+            return command
+        reply, lag = await self._context.other_shards.change_shared(self._task, command)
+        return lag or reply
+
+    def _read_streams(self, spec: CommandSpec, args: list[bytes]) -> Started:
+        """Start XREAD or XREADGROUP. Those that may block run as tasks."""
+        try:
+            read = parse_stream_read(args)
+        except CommandError as refused:
+            self._context.calls[spec.name] += 1
+            self._context.counts.failed[spec.name] += 1
+            self._replies.answers.append(refused.reply)
+            return 1, None
+        if read.timeout_ms is not None:
+            return self._start_task(spec, args, read_or_wait(self._task, spec, args, read), is_popping=True)
+        if spec.route is READ:
+            return self._router.read((spec,), [args])
+        return self._router.write((spec,), [args], size_of([args]))
+
+    def _read_or_store(self, spec: CommandSpec, read_form: CommandSpec, args: list[bytes]) -> Started:
+        """Start a command such as SORT, which is a read unless it has the option STORE."""
+        may_read_here = self._session.is_standalone or self._context.group.is_leader  # else it is redirected
+        if len(keys_of(spec, args)) == 1 and may_read_here:  # STORE would add a second key
+            if self._replies.pending:  # in the queue of writes it would count as one
+                return 0, FOR_REPLIES
+            return self._router.read((read_form,), [args])
+        return self._router.write((spec,), [args], size_of([args]))
+
+    # -- scripts ----------------------------------------------------------------------------
+
+    def _submit_scripts(self, spec: CommandSpec, requests: list[list[bytes]]) -> Started:
+        """Submit the first script, and the following ones of the same shape, as one batch of writes."""
+        name = requests[0][0]
+        args_count = len(requests[0])
+        commands = []
+        for args in requests:
+            if args[0] != name or len(args) != args_count:
+                break
+            has_one_key = args[2] == b"1" if spec.keys.count_at else spec.has_one_key
+            if not has_one_key and not self._session.is_standalone and cluster_refusal(spec, args):
+                break
+            commands.append(args)
+        if len(commands) > 1 and self._session.user.is_restricted:
+            del commands[self._session.user.count_allowed([spec] * len(commands), requests) or 1 :]
+        return self._router.write((spec,), commands, size_of(commands))
+
+    async def _run_script(self, spec: CommandSpec, args: list[bytes]) -> Reply:
+        """Run a read-only script, SCRIPT or FUNCTION. Followers forward what clients send to all nodes."""
+        if keys := keys_of(spec, args):
+            self._task.redirect(keys[0], is_write=False)
+        if not spec.may_write:
+            executor = self._context.executor
+            found: list[Reply] | None = await self._task.read(
+                lambda _: executor.read_script(self._session, spec, args)
+            )
+            if found:
+                executor.counts.failed[spec.name] += type(found[0]) is Error
+                return found[0]
+        reply = await self._task.write(args)
+        if "admin" in spec.flags and type(reply) is not Error:
+            self._context.audit.on_command(self._session, spec, args)
+        return reply

@@ -1,0 +1,377 @@
+"""What the clients of a node share: settings, the group, counters, and the clients that wait for a tick."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections import Counter
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Final
+
+from raftkv.engine.config.addresses import Member
+from raftkv.engine.group.clock import Clock
+from raftkv.engine.group.group import Group
+from raftkv.engine.group.pending import BATCH_BYTES_MAX
+from raftkv.engine.group.ticker import NEVER_NS, NOW_NS
+from raftkv.engine.membership.address_book import AddressBook
+from raftkv.engine.status import NO_PORTS, ClientPorts
+from raftkv.raft.types import NOBODY
+from raftkv.server.core.acl.permissions import User
+from raftkv.server.core.checks import ONLY_CLUSTER_PORT, not_served, refusal_of_all
+from raftkv.server.core.clients import errors
+from raftkv.server.core.clients.access import UnconfirmedLogins, is_too_early
+from raftkv.server.core.clients.audit import Audit
+from raftkv.server.core.clients.blocked_keys import BlockedKeys
+from raftkv.server.core.clients.other_shards import OtherShards
+from raftkv.server.core.clients.pubsub import PubSub, PushBuffer
+from raftkv.server.core.clients.push import send_invalidation
+from raftkv.server.core.clients.waiting import BlockingCommands, Pause
+from raftkv.server.core.command_table import (
+    CommandSpec,
+    CommandTable,
+    HandlerResult,
+    LateReply,
+    Sliced,
+    Suspended,
+)
+from raftkv.server.core.config.settings import ServerConfig
+from raftkv.server.core.executor.callbacks import ServerCallbacks
+from raftkv.server.core.executor.executor import Executor
+from raftkv.server.core.resp.parser import Limits
+from raftkv.server.core.resp.replies import NO_CLUSTER, CommandError, Error, Reply, moved
+from raftkv.server.core.session.session import NodeView, Session
+from raftkv.server.core.session.tracking import TrackedKeys
+from raftkv.server.core.stats import SlowLog
+
+log = logging.getLogger(__name__)
+
+#: The kinds of errors that have their own counter in INFO and in the metrics.
+_ERROR_KIND: Final = re.compile(r"[A-Z][A-Z0-9_]{0,31}")
+_ERROR_KINDS_MAX: Final = 128
+
+#: Requests yield to the tick, which also sends heartbeats, when the last one was this long ago.
+_TURN_NS: Final = 20_000_000
+#: Clients in MONITOR. Each one costs a write for every batch of requests.
+_MONITORS_MAX: Final = 16
+
+
+def run_for_script(
+    node: NodeView, spec: CommandSpec, args: list[bytes], user: User, is_standalone: bool
+) -> Reply:
+    """Run a LOCAL command that describes this node, such as INFO, for a script. Raises CommandError."""
+    outcome = spec.handler(Session(0, node, user=user, is_standalone=is_standalone), args)
+    assert not isinstance(outcome, Suspended | LateReply), f"{spec.name!r} waits"
+    return outcome.run() if isinstance(outcome, Sliced) else outcome
+
+
+class ServerContext:
+    """The node as its clients see it."""
+
+    # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
+    __slots__ = (
+        "_address_book",
+        "_client_ports",
+        "_deferred",
+        "_served_ns",
+        "_slowlog",
+        "_turn_end_ns",
+        "_watched",
+        "allocated_bytes",
+        "audit",
+        "blocked_keys",
+        "blocking",
+        "callbacks",
+        "calls",
+        "clock",
+        "config",
+        "counts",
+        "errors",
+        "executor",
+        "group",
+        "input_bytes",
+        "is_unavailable",
+        "long_bytes",
+        "monitoring",
+        "node",
+        "other_shards",
+        "output_bytes",
+        "parser_limits",
+        "pause",
+        "pubsub",
+        "stall_end_ns",
+        "table",
+        "tick_ns",
+        "tracked",
+        "unconfirmed_logins",
+    )
+
+    def __init__(
+        self,
+        *,
+        config: ServerConfig,
+        table: CommandTable,
+        group: Group,
+        executor: Executor,
+        callbacks: ServerCallbacks,
+        clock: Clock,
+        node: NodeView,
+        slowlog: SlowLog,
+        address_book: AddressBook,
+        pubsub: PubSub,
+        other_shards: OtherShards,
+        client_ports: Mapping[int, ClientPorts],
+    ) -> None:
+        """`client_ports` has the nodes' current optional ports for clients, by node id."""
+        self.adopt(config)
+        self.table = table
+        self.group = group
+        self.executor = executor
+        self.callbacks = callbacks
+        self.clock = clock
+        self.node = node
+        self._slowlog = slowlog
+        self.pubsub = pubsub
+        self._address_book = address_book
+        self.audit = Audit(clock.now_ns)
+        self._client_ports = client_ports
+        self.pause = Pause()
+        self.blocking = BlockingCommands(clock, lambda: group.core.match_indexes)
+        group.add_turn_listener(self.blocking.check_replicas)
+        self.tracked = TrackedKeys(
+            executor.listeners,
+            partial(send_invalidation, pubsub.push_buffers),
+            callbacks.take_sole_writer,
+            bytes_max=config.tracked_bytes_max,
+        )
+        #: The clients that have sent MONITOR, by id.
+        self.monitoring: dict[int, PushBuffer] = {}
+        self.blocked_keys = BlockedKeys(group, executor, self.is_overdue)
+        self.other_shards = other_shards
+        self.unconfirmed_logins = UnconfirmedLogins(group)
+        #: Bytes received from all clients and sent to them.
+        self.input_bytes = 0
+        self.output_bytes = 0
+        #: Time of the last tick. Connections use it for idle times, which saves reading the clock per chunk.
+        self.tick_ns = self.clock.now_ns()
+        #: End of the last second or more in which this node read from no client. None was idle before that.
+        self.stall_end_ns = 0
+        #: True once this node has been unable to serve for `leader_wait_ms`, until it serves again.
+        self.is_unavailable = False
+        #: When it last could serve, by `DeadlineClock`.
+        self._served_ns = 0
+        #: Running total of the memory of EXEC replies and parsed arguments, except those of short chunks.
+        self.allocated_bytes = 0
+        #: Number of error replies by prefix.
+        self.errors: Counter[str] = Counter()
+        self.counts = executor.counts
+        self.calls = executor.counts.calls
+        #: By client: the arguments of `watch`. Ticks check them in this order.
+        self._watched: dict[int, tuple[Callable[[], bool], Callable[[], None]]] = {}
+        #: By client: what continues its requests after the next tick, in this order.
+        self._deferred: dict[int, Callable[[], None]] = {}
+        #: Time from which the tick is overdue. It is in the far future until the first tick.
+        self._turn_end_ns = NEVER_NS
+
+    def adopt(self, config: ServerConfig) -> None:
+        """Use a new configuration."""
+        self.config = config
+        #: Requests up to this size are submitted together, and can't exceed `command_bytes_max` in memory.
+        self.long_bytes = min(BATCH_BYTES_MAX, config.command_bytes_max // 20)
+        self.parser_limits = Limits(bulk_bytes_max=config.bulk_bytes_max)
+
+    def count_allocated(self, size_bytes: int) -> None:
+        self.allocated_bytes += size_bytes
+
+    def count_error(self, error: Error) -> None:
+        """Count an error reply. Scripts can invent any kind, so odd or surplus kinds count as ERR."""
+        kind = error.prefix
+        counts = self.errors
+        has_counter = kind in counts or (len(counts) < _ERROR_KINDS_MAX and _ERROR_KIND.fullmatch(kind))
+        counts[kind if has_counter else "ERR"] += 1
+
+    def run_local(self, spec: CommandSpec, session: Session, args: list[bytes]) -> HandlerResult:
+        """Call and count the handler of a LOCAL command."""
+        if session.is_standalone and spec.is_of_cluster:
+            return NO_CLUSTER
+        if "changes_users" not in spec.traits and is_too_early(session, spec):
+            return errors.BEHIND
+        outcome: HandlerResult
+        try:
+            outcome = spec.handler(session, args)
+            if "admin" in spec.flags and not isinstance(outcome, Error):
+                self.audit.on_command(session, spec, args)
+        except CommandError as refused:
+            outcome = refused.reply
+        except Exception:  # a bug must not affect other connections
+            log.exception("command %s failed", spec.name.decode())
+            outcome = Error(f"ERR internal error in '{spec.name.decode()}'")
+        self.calls[spec.name] += 1
+        if isinstance(outcome, Error):
+            self.counts.failed[spec.name] += 1
+        return outcome
+
+    def count_rejected(self, args: list[bytes]) -> None:
+        """Count a request that is refused before it runs, if its command is known."""
+        if (spec := self.table.find(args)) is not None:
+            self.counts.rejected[spec.name] += 1
+
+    def note_unblocked(self, session: Session, args: list[bytes]) -> None:
+        """Add a blocking command to the slow log when its wait ends. As in Redis, waiting takes no time."""
+        if self.config.slowlog_slower_than_us == 0:
+            time_s = self.clock.wall_ms() // 1000
+            self._slowlog.note(
+                args,
+                time_s=time_s,
+                duration_us=0,
+                address=session.connection.address,
+                client_name=session.name,
+            )
+
+    def set_monitor(self, session: Session, *, is_on: bool) -> None:
+        """Begin or end MONITOR for a client. Raises CommandError."""
+        self.monitoring.pop(session.client_id, None)
+        if is_on:
+            if len(self.monitoring) >= _MONITORS_MAX:
+                raise CommandError(Error(f"ERR at most {_MONITORS_MAX} clients may monitor a node"))
+            self.monitoring[session.client_id] = self.pubsub.push_buffers[session.client_id]
+
+    # -- the leader -------------------------------------------------------------------------
+
+    def other_leader(self) -> Member | None:
+        """Return the leader if it is known and is another node, else None."""
+        leader_id = self.group.leader_id
+        return None if leader_id == self.config.node_id else self._address_book.member(leader_id)
+
+    def redirect(self, session: Session, slot: int | None) -> Error | None:
+        """Return the MOVED that sends a client to the node that serves a slot. None if it stays here.
+
+        A request without keys has no slot, and goes to this shard's leader. A client that uses TLS gets that
+        node's port for TLS.
+        """
+        if session.is_standalone:
+            return None
+        ownership = self.executor.keyspace.ownership
+        if ownership and slot is not None and (elsewhere := self.other_shards.redirect(session, slot)):
+            return elsewhere
+        if (leader := self.other_leader()) is None:
+            return None
+        tls_port = self._client_ports.get(leader.node_id, NO_PORTS).tls if session.connection.is_tls else 0
+        if slot is None:  # clients note the slot in their maps, so it should be one of this shard
+            slot = ownership.ranges[0][0] if ownership and ownership.ranges else 0
+        return moved(slot, leader.host, tls_port or leader.port)
+
+    def slot_refusal(self, session: Session, slot: int) -> Error | None:
+        """Return the error if the stored state keeps a client from a slot of its database, else None."""
+        ownership = self.executor.keyspace.ownership
+        if ownership is None:
+            return None
+        if session.db != 0:
+            return refusal_of_all(ownership)
+        if session.uses_standalone_rules:
+            return ONLY_CLUSTER_PORT
+        return None if ownership.has_slot(slot) else not_served(slot)
+
+    def on_slots_released(self) -> None:
+        """Unblock the clients and end the shard subscriptions whose slots this shard no longer serves."""
+        for session, slot in list(self.blocked_keys.slots.values()):
+            if refusal := self.slot_refusal(session, slot):
+                self.blocking.unblock(session.client_id, refusal)
+        self.pubsub.end_shard_channels(lambda channel: not self.executor.keyspace.serves(0, channel))
+
+    def with_standalone_hint(self, session: Session, refusal: Error) -> Error:
+        """Add this node's standalone port, if it has one, to the refusal of a request that only it accepts.
+
+        Clients recognize these errors by their beginning. MOVED and the refusal of SELECT get no hint,
+        because clients parse all of the first, and FreeRedis compares the whole text of the second.
+        """
+        ports = self.config.client_ports
+        port = ports.tls_standalone if session.connection.is_tls else ports.standalone
+        if not port or self.executor.keyspace.ownership is not None:
+            return refusal
+        return Error(f"{refusal.text}; the standalone port {port} has no such limit")
+
+    def takes_writes(self, *, forwards: bool) -> bool:
+        """True if this node can propose writes, or forward them to the leader if the client wants that."""
+        group = self.group
+        return group.is_serving or (forwards and group.proposals.keeps_up and self.other_leader() is not None)
+
+    def maybe_change_availability(self) -> bool:
+        """Update `is_unavailable`. Return True if it has changed."""
+        group = self.group
+        was_unavailable = self.is_unavailable
+        now_ns = group.deadline_clock.now_ns
+        if group.leader_id != NOBODY and group.is_current and not group.applier.is_stalled:
+            self._served_ns = now_ns
+        self.is_unavailable = now_ns - self._served_ns > self.config.leader_wait_ms * 1_000_000
+        return self.is_unavailable is not was_unavailable
+
+    def refusal(self) -> Error:
+        """Return the reason why this node neither proposes nor forwards a write now."""
+        group = self.group
+        leader = self.other_leader()
+        if leader is not None and not group.proposals.keeps_up:
+            return errors.BEHIND
+        return errors.NO_LEADER if leader is None and not group.is_leader else errors.NOT_TAKEN
+
+    # -- scheduling -------------------------------------------------------------------------
+
+    def is_overdue(self) -> bool:
+        """True if requests must yield because the tick is overdue."""
+        return self.clock.now_ns() > self._turn_end_ns
+
+    def defer(self, client_id: int, resume: Callable[[], None]) -> None:
+        """Call `resume` after the next tick, behind the clients that are deferred already."""
+        self._deferred[client_id] = resume
+        self.group.ticker.tick_by(NOW_NS)
+
+    def is_deferred(self, client_id: int) -> bool:
+        return client_id in self._deferred
+
+    def watch(self, client_id: int, is_over: Callable[[], bool], resume: Callable[[], None]) -> None:
+        """Call `resume` once a tick finds that the client's wait `is_over`."""
+        self._watched[client_id] = is_over, resume
+        self.group.ticker.tick_by(NOW_NS)
+
+    def forget(self, client_id: int) -> None:
+        """Forget a client that has disconnected."""
+        self.pubsub.forget(client_id)
+        self.monitoring.pop(client_id, None)
+        self._watched.pop(client_id, None)
+        self._deferred.pop(client_id, None)
+        self.blocking.remove(client_id)
+        self.pause.forget(client_id)
+        self.unconfirmed_logins.forget(client_id)
+
+    @property
+    def tick_due_ns(self) -> int:
+        """When a waiting client next needs a tick."""
+        if self._watched or self._deferred:
+            return NOW_NS
+        return min(self.blocking.tick_due_ns, self.pause.end_ns or NEVER_NS)
+
+    def on_tick(self) -> None:
+        """Check the waiting clients, then continue with the deferred ones. Each can disconnect others."""
+        now_ns = self.clock.now_ns()
+        if now_ns - self.tick_ns > 1_000_000_000:
+            self.stall_end_ns = now_ns
+        self.tick_ns = now_ns
+        self.pause.on_tick(now_ns)
+        self.blocking.on_tick(now_ns)
+        if self.blocked_keys.redirectable and self.other_leader() is not None:
+            for client_id in list(self.blocked_keys.redirectable):
+                self.blocking.unblock(client_id, errors.LEADER_CHANGED)  # usually it gets MOVED instead
+        for client_id in list(self._watched):
+            if client_id in self._watched:
+                is_over, resume = self._watched.pop(client_id)
+                if is_over():
+                    resume()
+                else:
+                    self.watch(client_id, is_over, resume)
+        self._turn_end_ns = now_ns + _TURN_NS
+        for client_id in list(self._deferred):
+            if self.is_overdue():
+                break
+            if client_id in self._deferred:
+                self._deferred.pop(client_id)()
+        self._turn_end_ns = self.clock.now_ns() + _TURN_NS

@@ -1,0 +1,48 @@
+"""Error replies to requests that are not run. All except UNKNOWN are definite: nothing was done."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv.server.core.resp.replies import (
+    Error,
+    cluster_down,
+    encode,
+    loading,
+    outage,
+    try_again,
+    unknown_outcome,
+)
+
+UNKNOWN: Final = outage(
+    unknown_outcome("the write was proposed, but its outcome could not be learned in time")
+)
+NOT_TAKEN: Final = outage(
+    try_again("the leader is overloaded or did not accept the write in time, nothing was done")
+)
+BEHIND: Final = outage(loading("this node has not caught up with the leader yet, nothing was done"))
+NO_LEADER: Final = outage(cluster_down("no leader is known, nothing was done"))
+LEADER_CHANGED: Final = outage(try_again("the leader has changed, nothing was done"))
+NOT_CONFIRMED: Final = outage(cluster_down("no majority confirmed the read in time"))
+EXPIRY_UNSETTLED: Final = outage(try_again("could not determine in time whether the key has expired"))
+#: The standalone port's reply while the node is unavailable. Redis's clients wait and retry.
+LOADING: Final = loading("this node has no leader or is far behind it, nothing was done")
+NEW_SHARD: Final = loading("this new shard has not copied the users of shard 1 yet, nothing was done")
+USERS_IN_MULTI: Final = Error(
+    "ERR a sharded cluster can't change users inside a transaction; send the command outside of MULTI"
+)
+TOO_LARGE: Final = Error(
+    "ERR the request is larger than command-bytes-max, nothing was done; send it in parts"
+)
+UNBLOCKED: Final = Error("UNBLOCKED client unblocked via CLIENT UNBLOCK")
+NOT_AUTHENTICATED: Final = Error("NOAUTH Authentication required.")
+#: Encoded as RESP2, because the client's protocol is not known yet.
+TOO_MANY_CLIENTS: Final = encode(Error("ERR max number of clients reached"), 2)
+
+
+def while_subscribed(name: bytes) -> Error:
+    """Return Redis's error for a command that subscribers can't use in RESP2."""
+    return Error(
+        f"ERR Can't execute '{name.decode()}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET"
+        " are allowed in this context"
+    )

@@ -1,0 +1,334 @@
+"""Accepts client connections and manages them.
+
+Some file descriptors are never used for clients, because a node that can't open a database file has to stop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import resource
+import socket
+import ssl
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from operator import attrgetter
+from typing import Final
+
+from raftkv.engine.group.ticker import NEVER_NS, NOW_NS
+from raftkv.engine.transport.acceptor import AcceptLimits, Acceptor
+from raftkv.server.core.clients.access import adopt_users
+from raftkv.server.core.clients.connection import Connection
+from raftkv.server.core.clients.context import ServerContext
+from raftkv.server.core.config.settings import ServerConfig
+from raftkv.server.core.session.session import SentinelView, Session
+from raftkv.server.core.status import ClientBuffers
+
+#: Time that clients have to take their last replies when the node stops.
+_PATIENCE_SECONDS: Final = 1.0
+#: Interval of the checks for clients that are idle or take their replies slowly.
+_CHECK_NS: Final = 1_000_000_000
+#: INFO leaves out a silent client with buffers up to this size, such as one that waits in BLPOP.
+_SMALL_BUFFERS_BYTES: Final = 4096
+#: Time since the last tick at which the node stops reading from clients.
+_PAUSE_AFTER_NS: Final = 120_000_000
+#: Minimum time for reading between two ticks, so that slow work, such as a script, does not starve clients.
+_READING_NS_MIN: Final = 10_000_000
+
+#: Growth of buffers after which their total size is computed again.
+_SUM_AFTER_BYTES: Final = 64 << 20
+
+
+class Clients:
+    """The client connections of a node, from all listeners."""
+
+    def __init__(self, context: ServerContext) -> None:
+        self.context = context
+        self._checked_ns = -_CHECK_NS
+        #: The sizes at the last check.
+        self.buffers = ClientBuffers()
+        self._grown_bytes = 0
+        #: Sum of the context's byte counters at the last tick.
+        self._last_total_bytes = 0
+        self._ids = itertools.count(1)
+        self._connections: dict[int, Connection] = {}
+        #: A client can reach several of this node's ports from the same address.
+        self._ids_by_address: dict[str, list[int]] = {}
+        self._listeners: list[Acceptor] = []
+        self._is_closing = False
+        #: Connections that are paused until the next tick.
+        self._paused: list[Connection] = []
+        #: Time at which they are paused. None until a chunk arrives while the tick is overdue.
+        self._reading_end_ns: int | None = None
+        #: Set when the last connection is gone while closing.
+        self._emptied = asyncio.Event()
+        self._shard_number = context.executor.keyspace.shard_number
+        self.accepted_count = 0
+        self.rejected_count = 0
+
+    def adopt(self, config: ServerConfig) -> None:
+        """Use a new configuration, for existing connections too."""
+        self.context.adopt(config)
+        for connection in self._connections.values():
+            connection.adopt_limits()
+
+    def adopt_shard(self, number: int) -> None:
+        """Close the standalone and Sentinel connections once this node finds that it is not in shard 1."""
+        if number == self._shard_number:
+            return
+        self._shard_number = number
+        for connection in list(self._connections.values()):
+            if connection.session.is_at_wrong_shard:
+                connection.kill()
+
+    def adopt_users(self, names: set[bytes]) -> None:
+        """Apply changes of these users to their connections."""
+        connections = [each for each in self._connections.values() if each.session.user.name in names]
+        sessions = [each.session for each in connections]
+        to_close = adopt_users(sessions, self.context.group, self.context.unconfirmed_logins)
+        for connection in connections:
+            connection.client.adopt_user()
+            if connection.session in to_close or connection.client.predates_users:
+                if connection.client.is_changing_users:
+                    connection.session.close()  # it still gets the reply
+                else:
+                    connection.kill()
+
+    # -- the listener -----------------------------------------------------------------------
+
+    async def listen(
+        self,
+        bound: socket.socket,
+        *,
+        is_standalone: bool,
+        sentinel: SentinelView | None = None,
+        current_context: Callable[[], ssl.SSLContext | None] = lambda: None,
+    ) -> None:
+        """Accept clients on a socket from `bind_socket`, as a cluster node, a single Redis or a Sentinel."""
+        factory = partial(self._make_connection, is_standalone=is_standalone, sentinel=sentinel)
+        limits = AcceptLimits(backlog=backlog(), opening_max=max(1, backlog() // 2))
+        self._listeners.append(Acceptor(bound, factory, current_context, limits))
+
+    async def close(self, *, patience_seconds: float = _PATIENCE_SECONDS) -> None:
+        """Stop accepting, and close all connections. Kill those that do not take their replies in time."""
+        for listener in self._listeners:
+            await listener.close()
+        for connection in list(self._connections.values()):
+            connection.close()
+        self._is_closing = True
+        try:
+            async with asyncio.timeout(patience_seconds):
+                if self._connections:
+                    await self._emptied.wait()
+        except TimeoutError:
+            for connection in list(self._connections.values()):
+                connection.kill()
+
+    def connect(self, transport: asyncio.Transport) -> Connection:
+        """Add a standalone client for an HTTP request. HTTP has its own limit instead of `clients_max`."""
+        connection = Connection(
+            self.context,
+            next(self._ids),
+            is_standalone=True,
+            on_made=self._add,
+            on_lost=self._remove,
+            on_buffered=self._limit_buffers,
+            on_overdue=self._limit_reading,
+        )
+        connection.session.is_http = True
+        connection.connection_made(transport)
+        return connection
+
+    def _make_connection(
+        self, *, is_standalone: bool = False, sentinel: SentinelView | None = None
+    ) -> Connection:
+        return Connection(
+            self.context,
+            next(self._ids),
+            is_standalone=is_standalone,
+            sentinel=sentinel,
+            hides_outages=is_standalone,
+            on_made=self._add,
+            on_lost=self._remove,
+            on_buffered=self._limit_buffers,
+            on_overdue=self._limit_reading,
+        )
+
+    def _add(self, connection: Connection) -> bool:
+        """Register a new connection. Return False if there are too many."""
+        if not connection.session.is_http:
+            if len(self._connections) >= self.context.config.clients_max:
+                self.rejected_count += 1
+                return False
+            self.accepted_count += 1
+        self._connections[connection.client_id] = connection
+        self._ids_by_address.setdefault(connection.state.address, []).append(connection.client_id)
+        return True
+
+    def _remove(self, connection: Connection) -> None:
+        """Forget a closed connection."""
+        if self._connections.pop(connection.client_id, None):
+            address = connection.state.address
+            self._ids_by_address[address].remove(connection.client_id)
+            if not self._ids_by_address[address]:
+                del self._ids_by_address[address]
+        if self._is_closing and not self._connections:
+            self._emptied.set()
+        self.context.forget(connection.client_id)
+
+    def _limit_buffers(self, grown_bytes: int) -> None:
+        """Close the connections with the largest buffers until all fit (redis maxmemory-clients).
+
+        Clients with CLIENT NO-EVICT are closed last.
+        """
+        self._grown_bytes += grown_bytes
+        if self._grown_bytes < _SUM_AFTER_BYTES or not self.context.config.clients_bytes_max:
+            return
+        self._grown_bytes = 0
+        total_bytes = 0
+        sizes = {connection: connection.buffered_bytes for connection in self._connections.values()}
+        for connection in sorted(sizes, key=lambda each: (each.session.is_evictable, sizes[each])):
+            if total_bytes + sizes[connection] <= self.context.config.clients_bytes_max:
+                total_bytes += sizes[connection]
+            else:
+                connection.cut_off("the buffers of all clients exceed clients_bytes_max")
+
+    def _limit_reading(self) -> None:
+        """Stop reading from all clients until the tick, if that is long overdue.
+
+        The event loop reads from every socket that is ready before it runs a timer. With thousands of clients
+        that takes seconds, in which no waiting client resumes, and closed connections keep their memory.
+        """
+        now_ns = self.context.clock.now_ns()
+        if self._reading_end_ns is None:
+            self._reading_end_ns = max(self.context.tick_ns + _PAUSE_AFTER_NS, now_ns + _READING_NS_MIN)
+        elif now_ns > self._reading_end_ns:
+            self._reading_end_ns = NEVER_NS
+            self._paused = sorted(self._connections.values(), key=attrgetter("active_ns"))
+            for connection in self._paused:
+                connection.set_awaits_tick(True)
+
+    def _resume_reading(self) -> None:
+        """End the pause of `_limit_reading`, first for the clients that have waited longest.
+
+        Those that were just served pause for one more tick, or epoll would report them first again.
+        """
+        paused = self._paused
+        self._paused = []
+        self._reading_end_ns = None
+        for connection in paused:
+            if connection.active_ns == self.context.tick_ns:
+                self._paused.append(connection)
+            else:
+                connection.set_awaits_tick(False)
+
+    def find(self, client_id: int) -> Connection | None:
+        """Return the connection with this id, or None."""
+        return self._connections.get(client_id)
+
+    def ids_at(self, address: str) -> list[int]:
+        """Return the ids of the connections from "host:port", oldest first."""
+        return list(self._ids_by_address.get(address, ()))
+
+    def sessions(self, client_ids: Iterable[int] | None = None) -> Iterator[Session]:
+        """Return the sessions of all connections, oldest first, or those of the given ones that exist."""
+        chosen = self._connections.values() if client_ids is None else map(self.find, client_ids)
+        return (connection.updated_session() for connection in chosen if connection is not None)
+
+    @property
+    def connected_count(self) -> int:
+        return len(self._connections)
+
+    @property
+    def blocked_count(self) -> int:
+        """Number of clients that wait in a blocking command, or for the end of CLIENT PAUSE."""
+        return self.context.blocking.count + self.context.pause.clients_count
+
+    @property
+    def tick_due_ns(self) -> int:
+        """When a client next needs a tick."""
+        return NOW_NS if self._paused else self.context.tick_due_ns
+
+    def on_tick(self) -> None:
+        """Check timeouts, and continue with waiting requests."""
+        context = self.context
+        self._resume_reading()
+        if context.maybe_change_availability():
+            self._on_availability()
+        # Connections report only large growth. Small growth of many clients adds up, so count it here.
+        before = self._last_total_bytes
+        self._last_total_bytes = context.input_bytes + context.output_bytes + context.allocated_bytes
+        self._limit_buffers(self._last_total_bytes - before)
+        context.on_tick()
+        if context.tick_ns >= self._checked_ns + _CHECK_NS:
+            self._check_connections()
+
+    def _check_connections(self) -> None:
+        """Close slow and idle clients, and measure the buffers for INFO (redis clientsCron).
+
+        A silent client with small buffers costs no call, unless there is an idle timeout.
+        """
+        now_ns = self.context.tick_ns
+        buffers = ClientBuffers()
+        for connection in list(self._connections.values()):
+            if connection.is_slow or self.context.config.idle_timeout_s:
+                connection.check(now_ns)
+            state = connection.state
+            may_have_grown = connection.active_ns >= self._checked_ns or connection.is_backed_up
+            if may_have_grown or state.input_bytes + state.output_bytes > _SMALL_BUFFERS_BYTES:
+                connection.measure_buffers()
+                buffers.add(state.input_bytes, state.output_bytes)
+        self.buffers = buffers
+        self._checked_ns = now_ns
+
+    def _on_availability(self) -> None:
+        """Act like a Redis that has crashed and loads its data, or that has finished loading.
+
+        When the node becomes unavailable, all standalone connections are closed, so that clients of Sentinel
+        or of a proxy move to another node. New connections get -LOADING until the node serves again.
+        """
+        for connection in list(self._connections.values()):
+            session = connection.session
+            if self.context.is_unavailable:
+                # Sentinel's subscribers would wait here for events that this node can't know of.
+                if session.hides_outages or session.sentinel is not None:
+                    connection.hang_up()
+            elif connection.client.got_loading:
+                # Some clients repeat a whole pipeline whose first reply is -LOADING. Its rest must never run.
+                connection.hang_up()
+            elif connection.state.is_loading:
+                connection.end_loading()
+
+
+#: File descriptors for the databases (at most 128 and 512, and files being written), the other nodes, unknown
+#: connections on the peer port (at most 128), HTTP (at most 192) and the listeners.
+_RESERVED_FILES: Final = 1000
+#: Connections per listener that the kernel queues until they are accepted.
+BACKLOG_MAX: Final = 1024
+#: Each of the six listeners may have half a backlog of connections that do not count as clients yet.
+_OPENING_BACKLOGS: Final = 3
+
+
+def room_for_clients(wanted: int) -> int:
+    """Raise the process's limit of open files as far as needed. Return how many of `wanted` clients fit."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    needed = wanted + _RESERVED_FILES + _OPENING_BACKLOGS * BACKLOG_MAX
+    if _is_below(soft, needed):
+        raised = min(needed, hard) if hard != resource.RLIM_INFINITY else needed
+        with contextlib.suppress(OSError, ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (raised, hard))
+        soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if not _is_below(soft, needed):
+        return wanted
+    return min(wanted, max(soft - _RESERVED_FILES - _OPENING_BACKLOGS * backlog(), soft // 8, 1))
+
+
+def backlog() -> int:
+    """Return the length of a listener's accept queue."""
+    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return max(1, min(BACKLOG_MAX, soft // 8)) if soft != resource.RLIM_INFINITY else BACKLOG_MAX
+
+
+def _is_below(limit: int, needed: int) -> bool:
+    return limit != resource.RLIM_INFINITY and limit < needed

@@ -1,0 +1,229 @@
+"""Finds the commands of one client's requests, and enforces AUTH, its rights, MULTI and -LOADING."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from raftkv.server.core.acl.permissions import User
+from raftkv.server.core.checks import ONLY_FIRST_SHARD
+from raftkv.server.core.clients import errors
+from raftkv.server.core.clients.access import check_rights
+from raftkv.server.core.clients.other_shards import OtherShards
+from raftkv.server.core.clients.requests import common_command
+from raftkv.server.core.command_table import LOCAL, CommandSpec, CommandTable
+from raftkv.server.core.resp.replies import CommandError
+from raftkv.server.core.session.auth import must_authenticate
+from raftkv.server.core.session.session import Session
+
+
+class Lookup:
+    """Finds the commands of one session's requests."""
+
+    __slots__ = (
+        "_other_shards",
+        "_session",
+        "_state",
+        "_table",
+        "common",
+        "has_lock_changed",
+        "has_refused_data",
+        "is_locked",
+        "known",
+        "predates_users",
+        "resolve",
+    )
+
+    def __init__(self, session: Session, table: CommandTable, other_shards: OtherShards) -> None:
+        self._other_shards = other_shards
+        self._session = session
+        self._table = table if session.sentinel is None else session.sentinel.commands
+        #: Like `CommandTable.resolve` and `CommandTable.known`, with the restrictions of the session.
+        self.resolve: Callable[[list[bytes]], CommandSpec]
+        self.known: Callable[[bytes], CommandSpec | None]
+        #: Like `common_command`.
+        self.common: Callable[..., CommandSpec | None]
+        #: True if the client must authenticate first. Always True on the Sentinel port, so that its
+        #: clients keep the limits for strangers.
+        self.is_locked = not session.is_authenticated or session.sentinel is not None
+        #: True after `is_locked` has changed, until `take_lock_change`.
+        self.has_lock_changed = False
+        #: True once a request was answered with -LOADING.
+        self.has_refused_data = False
+        #: True if the client has connected to a new shard, and has sent nothing since that knows its users.
+        self.predates_users = other_shards.awaits_first_copy
+        #: The fields of the session that `resolve` and `known` were chosen for.
+        self._state: tuple[object, ...] | None = None
+        self.update()
+
+    def update(self) -> None:
+        """Apply changes of the session by AUTH, RESET, MULTI, EXEC or DISCARD."""
+        session = self._session
+        state = (
+            session.is_authenticated,
+            session.queued is not None,
+            session.is_only_subscriber,
+            session.connection.is_loading,
+            session.user,
+            self.predates_users,
+            session.is_at_wrong_shard,
+        )
+        if state == self._state:
+            return
+        self._state = state
+        if session.is_at_wrong_shard:
+            self.resolve = _refuse_at_wrong_shard
+            self.known = _knows_none
+            self.common = common_command
+            return
+        if session.sentinel is not None:
+            self.resolve = self._resolve_sentinel
+            self.known = _knows_none
+            self.common = common_command
+            return
+        if session.is_authenticated is self.is_locked:
+            self.is_locked = not self.is_locked
+            self.has_lock_changed = True
+        resolve = self._resolve_allowed if session.user.is_restricted else self._table.resolve
+        self.common = _common_allowed(session.user) if session.user.is_restricted else common_command
+        if self.predates_users:
+            self.resolve = self._resolve_early
+            self.known = _knows_none
+        elif self.is_locked:
+            self.resolve = self._resolve_locked
+            self.known = _knows_none
+        elif session.is_only_subscriber:
+            self.resolve = self._resolve_subscribed
+            self.known = _knows_none
+        elif session.connection.is_loading:
+            self.resolve = self._resolve_loading
+            self.known = _knows_none
+        elif session.queued is not None:
+            self.resolve = resolve
+            self.known = _knows_none
+        else:
+            self.resolve = resolve
+            self.known = self._table.known
+
+    def take_lock_change(self) -> bool:
+        """Return True if `is_locked` has changed since the last call."""
+        has_changed = self.has_lock_changed
+        self.has_lock_changed = False
+        return has_changed
+
+    def end(self) -> None:
+        """Break reference cycles: old ones are never collected, see `_GC_THRESHOLDS` in `server.main`."""
+        self.resolve = self._table.resolve
+        self.known = self._table.known
+
+    def _resolve_allowed(self, args: list[bytes]) -> CommandSpec:
+        spec = self._table.resolve(args)
+        user = self._session.user
+        if not (spec.name in user.open_commands or user.allows(spec, args)):
+            check_rights(self._session, spec, args)
+        return spec
+
+    def _resolve_subscribed(self, args: list[bytes]) -> CommandSpec:
+        """Resolve a request of a subscriber that uses RESP2."""
+        spec = self._resolve_allowed(args)
+        _check_while_subscribed(spec)
+        return spec
+
+    def _resolve_sentinel(self, args: list[bytes]) -> CommandSpec:
+        """Resolve a request on the Sentinel port. Rights concern the data, so every user may run it."""
+        spec = self._table.resolve(args)
+        if "no_auth" not in spec.flags and must_authenticate(self._session):
+            raise CommandError(errors.NOT_AUTHENTICATED)
+        if self._session.is_only_subscriber:
+            _check_while_subscribed(spec)
+        return spec
+
+    def _resolve_loading(self, args: list[bytes]) -> CommandSpec:
+        """Resolve a request to the standalone port of a node that can't serve."""
+        return self._unless_loading(self._resolve_allowed(args))
+
+    def _unless_loading(self, spec: CommandSpec) -> CommandSpec:
+        """Refuse PING and commands on data, as Redis does while it loads. Operators still need the others."""
+        needs_data = spec.route is not LOCAL or "health_check" in spec.traits or "watches" in spec.traits
+        if self._session.connection.is_loading and needs_data:
+            self.has_refused_data = True
+            raise CommandError(errors.LOADING)
+        return spec
+
+    def _resolve_early(self, args: list[bytes]) -> CommandSpec:
+        """Resolve a request of a client whose login was checked without the users of shard 1."""
+        if not self._other_shards.awaits_first_copy:  # `Clients.adopt_users` has let it stay
+            self.predates_users = False
+            self.update()
+            return self.resolve(args)
+        spec = self._table.resolve(args)
+        is_for_tools = spec.name == b"raft|shard" and args[2].lower() in (b"survey", b"repair", b"initstate")
+        if not ("no_auth" in spec.flags or "for_new_shards" in spec.traits or is_for_tools):
+            raise CommandError(errors.NEW_SHARD)
+        if "no_auth" not in spec.flags and must_authenticate(self._session):
+            raise CommandError(errors.NOT_AUTHENTICATED)
+        return spec
+
+    def _resolve_locked(self, args: list[bytes]) -> CommandSpec:
+        """Resolve a request of a client that has not authenticated (redis processCommand, authRequired)."""
+        spec = self._table.resolve(args)
+        if not must_authenticate(self._session):  # there is no password any more
+            self._session.admit()
+            self.update()
+            check_rights(self._session, spec, args)
+        elif "no_auth" not in spec.flags:
+            raise CommandError(errors.NOT_AUTHENTICATED)
+        return self._unless_loading(spec)
+
+
+def _refuse_at_wrong_shard(_args: list[bytes]) -> CommandSpec:
+    raise CommandError(ONLY_FIRST_SHARD)
+
+
+def _check_while_subscribed(spec: CommandSpec) -> None:
+    if "while_subscribed" not in spec.traits:
+        raise CommandError(errors.while_subscribed(spec.name))
+
+
+def _common_allowed(user: User) -> Callable[..., CommandSpec | None]:
+    """Return a `common_command` that also checks the user's rights, for all keys at once.
+
+    After None, the caller checks each request. It has its own loop, because calling `common_command` and
+    then collecting the keys costs 3 % of a GET.
+    """
+    open_commands = user.open_commands
+    shortcuts = user.shortcuts
+
+    def common(
+        requests: list[list[bytes]], known: Callable[[bytes], CommandSpec | None]
+    ) -> CommandSpec | None:
+        name = requests[0][0]
+        count = len(requests[0])
+        spec = known(name)
+        if spec is None or not spec.has_one_key or not spec.args_min <= count <= spec.args_max:
+            return None
+        if (shortcut := shortcuts.get(spec.name)) is None:
+            return common_command(requests, known) if spec.name in open_commands else None
+        if len(requests) == 1:
+            return spec if shortcut.patterns.match_short(requests[0][spec.keys.first]) else None
+        keys = []
+        position = spec.keys.first
+        if spec.arity == 2:  # such as GET: unpacking halves the time of the loop
+            try:
+                for other, key in requests:
+                    if other != name:
+                        return None
+                    keys.append(key)
+            except ValueError:  # a request has another number of arguments
+                return None
+        else:
+            for args in requests:
+                if args[0] != name or (len(args) != count and not spec.accepts(len(args))):
+                    return None
+                keys.append(args[position])
+        return spec if shortcut.patterns.match_all(keys) else None
+
+    return common
+
+
+def _knows_none(_name: bytes) -> None:
+    """Return None, so that callers use `resolve`."""

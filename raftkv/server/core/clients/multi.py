@@ -1,0 +1,313 @@
+"""MULTI, WATCH and EXEC.
+
+The client's node queues the commands behind MULTI, and EXEC submits them as one write. Most transactions are
+pipelined like other writes. Those that need several steps run as a `Task`.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from raftkv.server.core.checks import is_denied_oom, unserved_slot
+from raftkv.server.core.clients.access import (
+    as_queued,
+    check_queued,
+    late_refusal,
+)
+from raftkv.server.core.clients.blocking import NO_ROOM
+from raftkv.server.core.clients.errors import USERS_IN_MULTI
+from raftkv.server.core.clients.lookup import Lookup
+from raftkv.server.core.clients.reply_queue import ReplyQueue
+from raftkv.server.core.clients.requests import cluster_refusal, size_of
+from raftkv.server.core.clients.router import Router
+from raftkv.server.core.clients.tasks import Task
+from raftkv.server.core.clients.waiting import FOR_TASK, Started
+from raftkv.server.core.command_table import (
+    LOCAL,
+    READ,
+    CommandSpec,
+    LateReply,
+    Sliced,
+    Suspended,
+    keys_of,
+)
+from raftkv.server.core.commands.data.keys import read_database
+from raftkv.server.core.executor.transactions import MAY_HAVE_CHANGED, Call, Transaction
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace.slots import slot_of
+from raftkv.server.core.keyspace.watch import Watch
+from raftkv.server.core.resp.replies import (
+    CROSS_SLOT,
+    NULL_ARRAY,
+    OK,
+    OUT_OF_MEMORY,
+    CommandError,
+    Encoded,
+    Error,
+    Reply,
+    encode,
+    held_bytes_of,
+)
+from raftkv.server.core.session.session import Queued
+
+#: Submissions of one transaction. After the last, EXEC answers null, as if its watch were broken.
+_ATTEMPTS_MAX: Final = 8
+
+_QUEUED: Final = Encoded(b"+QUEUED\r\n")
+_ABORTED: Final = Error("EXECABORT Transaction discarded because of previous errors.")
+_TOO_LONG: Final = Error("ERR the transaction is larger than command-bytes-max; send it in parts")
+
+
+class Multi:
+    """The transactions of one client."""
+
+    def __init__(self, task: Task, lookup: Lookup, replies: ReplyQueue, router: Router) -> None:
+        self._task = task
+        self._lookup = lookup
+        self._replies = replies
+        self._router = router
+        self._context = task.context
+        self._session = task.session
+        self._group = task.context.group
+        #: Size of the parts of a reply that EXEC is still collecting.
+        self.unfinished_bytes = 0
+
+    async def watch(self, keys: list[bytes]) -> Reply:
+        """The task of WATCH."""
+        self._task.redirect(keys[0], is_write=False)
+        watch = self._session.begin_watch(self._context.executor.listeners)
+
+        def add_all(keyspace: Keyspace) -> Reply:
+            if not self._context.executor.listeners.has_room(keys, watch.size_bytes):
+                return NO_ROOM
+            for key in keys:
+                watch.add(keyspace, key)
+            return OK
+
+        try:
+            await self._task.read(add_all)
+        except CommandError:
+            watch.end()  # an EXEC that the client has sent already must not run without protection
+            raise
+        return OK
+
+    def maybe_queue(self, queued: Queued, args: list[bytes]) -> bool:
+        """Check, queue and answer a request behind MULTI. Return False if it has to run at once instead."""
+        try:
+            spec = self._lookup.resolve(args)
+            if "not_queued" in spec.traits:
+                return False
+            if "no_multi" in spec.flags:
+                raise CommandError(Error("ERR Command not allowed inside a transaction"))
+            if not self._session.is_standalone and (spec.route is not LOCAL or self._needs_its_shard(spec)):
+                self._check_slot(queued, spec, args)
+            if "changes_users" in spec.traits:
+                if self._context.executor.keyspace.ownership is not None:  # it is not in this shard's log
+                    raise CommandError(USERS_IN_MULTI)
+                spec, args = as_queued(spec, self._context.run_local(spec, self._session, args))
+            if self._context.config.maxmemory and self._is_out_of_memory(spec, args):
+                raise CommandError(OUT_OF_MEMORY)
+            if not queued.is_broken:
+                queued.add(spec, args)
+            if queued.memory_bytes > self._context.config.command_bytes_max:
+                raise CommandError(_TOO_LONG)
+            reply: Reply = _QUEUED
+        except CommandError as refused:
+            self._context.count_rejected(args)
+            self._session.break_transaction()
+            reply = refused.reply
+            if args[0].lower() == b"exec":  # it has arguments, or is denied
+                self._end_transaction()
+                reason = refused.reply.text.removeprefix("ERR ")
+                reply = Error(f"EXECABORT Transaction discarded because of: {reason}")
+        self._replies.answers.append(reply)
+        return True
+
+    def _is_out_of_memory(self, spec: CommandSpec, args: list[bytes]) -> bool:
+        """True if a request gets -OOM instead of being queued. If this node can't be sure, EXEC decides."""
+        executor = self._context.executor
+        is_sure = self._group.is_serving and not self._replies.pending  # an earlier write may make room
+        return is_sure and executor.is_out_of_memory and is_denied_oom(spec, args, executor.keyspace)
+
+    def _needs_its_shard(self, spec: CommandSpec) -> bool:
+        """True if a LOCAL command names shard channels, and other shards may own them."""
+        return "pubsub" in spec.flags and self._context.executor.keyspace.ownership is not None
+
+    def _check_slot(self, queued: Queued, spec: CommandSpec, args: list[bytes]) -> None:
+        if refusal := cluster_refusal(spec, args):
+            raise CommandError(self._context.with_standalone_hint(self._session, refusal))
+        if keys := keys_of(spec, args):
+            self._task.redirect(keys[0], is_write=spec.may_write)
+            queued.add_key(keys[0], slot_of(keys[0]))
+
+    def _end_transaction(self) -> None:
+        self._session.end_transaction()
+        self._lookup.update()
+
+    def can_pipeline(self, queued: Queued) -> bool:
+        """True if EXEC is a single write, which `submit` can start. Otherwise it needs the task `exec`."""
+        if self._session.watch or not queued.may_write or len(queued.slots) > 1 or self._needs_check(queued):
+            return False
+        # Later requests must wait for a change of users, because it may concern this client.
+        return not any(spec.route is LOCAL or "changes_users" in spec.traits for spec, _ in queued.requests)
+
+    def submit(self, spec: CommandSpec, queued: Queued) -> Started:
+        """Start EXEC like any other write."""
+        command = self._transaction_of(queued).command(queued.key)
+        count, wait = self._router.write((spec,), [command], size_of([command]))
+        if count:
+            self._count_calls(queued)
+            self._end_transaction()
+        return count, wait
+
+    def _needs_check(self, queued: Queued) -> bool:
+        """True if a queued command may be forbidden; see `late_refusal`."""
+        user = self._session.user
+        return user.is_restricted and (
+            user.acl_version != queued.acl_version
+            or any(spec.keys.has_patterns for spec, _ in queued.requests)
+        )
+
+    async def exec(self, queued: Queued) -> Reply:
+        """The task of EXEC: check rights and watched keys, run the commands on data, then the rest."""
+        if self._needs_check(queued):
+            for position in range(len(queued.requests)):
+                check_queued(self._session, queued, position)
+        task = self._task
+        watch = self._session.watch
+        try:
+            if queued.is_broken:
+                return _ABORTED
+            if len(queued.slots) > 1:
+                return self._context.with_standalone_hint(self._session, CROSS_SLOT)
+            if queued.slots:
+                task.redirect(queued.key, is_write=queued.may_write)
+            transaction = self._transaction_of(queued)
+            only_reads = all(spec.route in (READ, LOCAL) for spec, _ in queued.requests)
+
+            def read(_keyspace: Keyspace) -> Reply:
+                if watch and watch.is_broken:
+                    return NULL_ARRAY
+                return self._context.executor.read_transaction(transaction) if only_reads else None
+
+            replies: Reply = None if transaction.calls else []
+            if watch or (only_reads and transaction.calls):
+                replies = await task.read(read)
+            if replies is None:
+                replies = await self._submit_watched(queued, transaction, watch)
+            elif type(replies) is list:
+                self._count_failures(queued, replies)
+        finally:
+            self._session.end_transaction()
+        # The session no longer counts the queued requests, but this task still holds them.
+        task.request_queue.count_also(queued.memory_bytes)
+        if type(replies) is not list:
+            return replies
+        self._count_calls(queued)
+        try:
+            with self._context.pubsub.holding(self._session.client_id):
+                return await self._add_local_replies(queued, replies)
+        finally:
+            self.unfinished_bytes = 0
+
+    async def _submit_watched(self, queued: Queued, transaction: Transaction, watch: Watch | None) -> Reply:
+        """Submit a transaction, and again while the leader can't tell if a watched key has changed."""
+        task = self._task
+        for _ in range(_ATTEMPTS_MAX):
+            await task.wait_for_leader()
+            if queued.key and queued.may_write:
+                task.redirect(queued.key, is_write=True)
+            if watch and watch.is_broken:
+                break
+            if watch:
+                transaction.unchanged_until_version = self._context.executor.keyspace.version
+            reply = await task.submit(transaction.command(queued.key))
+            if reply is not MAY_HAVE_CHANGED:
+                return reply
+        return NULL_ARRAY
+
+    def _count_failures(self, queued: Queued, replies: list[Reply]) -> None:
+        specs = [spec for spec, _ in queued.requests if spec.route is not LOCAL]
+        for spec, reply in zip(specs, replies, strict=True):
+            if type(reply) is Error:
+                self._context.counts.failed[spec.name] += 1
+
+    def _transaction_of(self, queued: Queued) -> Transaction:
+        """Return the commands that use data, each with the database that SELECT has chosen for it."""
+        session = self._session
+        db = self._session.db
+        calls = []
+        for spec, args in queued.requests:
+            if spec.route is not LOCAL:
+                calls.append(Call(db, args))
+            elif "selects_db" in spec.traits:
+                with suppress(CommandError):  # the client gets the error when SELECT itself runs
+                    db = read_database(args[1], is_standalone=session.is_standalone)
+        guards = tuple(session.watch.guards.values()) if session.watch else ()
+        return Transaction(calls, True, guards)
+
+    def _count_calls(self, queued: Queued) -> None:
+        for spec, _ in queued.requests:
+            if spec.route is not LOCAL and "changes_users" not in spec.traits:
+                self._context.calls[spec.name] += 1
+
+    async def _add_local_replies(self, queued: Queued, data_replies: list[Reply]) -> Reply:
+        """Run the LOCAL commands of a transaction whose other commands are done. Return all replies."""
+        context = self._context
+        session = self._session
+        task = self._task
+        protocol = session.protocol
+        left = iter(data_replies)
+        if len(data_replies) < len(queued.requests):  # they stay in memory while the task waits
+            self.unfinished_bytes = held_bytes_of(data_replies)
+            context.count_allocated(self.unfinished_bytes)
+        replies: list[Reply] = [None] * len(queued.requests)
+        late_count = 0
+        is_waiting = False
+        push_buffer = context.pubsub.push_buffers[session.client_id]
+
+        def put(position: int, reply: Reply) -> None:
+            data = encode(reply, session.protocol, self._context.config.reply_bytes_max)
+            replies[position] = Encoded(data)
+            self.unfinished_bytes += len(data)
+            context.count_allocated(len(data))
+
+        def put_late(position: int, reply: Reply) -> None:
+            nonlocal late_count
+            put(position, reply)
+            late_count -= 1
+            if is_waiting and not late_count:
+                self._group.when_stored(task.resume)  # `PubSub` must not be called back from here
+
+        for position, (spec, args) in enumerate(queued.requests):
+            if spec.route is not LOCAL:
+                replies[position] = next(left)
+                continue
+            is_publish = "publishes" in spec.traits
+            while context.is_overdue() or (is_publish and not context.pubsub.maybe_admit(push_buffer)):
+                context.defer(session.client_id, task.resume)
+                await FOR_TASK
+            task.narrow_to(spec, args)
+            # The transaction itself may have changed the user or its rights.
+            outcome = late_refusal(session, queued, spec, args) or await task.run_local(spec, args)
+            if isinstance(outcome, Error) and outcome.is_outage and session.hides_outages:
+                raise CommandError(outcome)
+            if is_publish and isinstance(outcome, Error) and unserved_slot(outcome) is not None:
+                outcome = 0  # the subscribers have left too; an error could make the client repeat the writes
+            if "sets_tracking" in spec.traits and data_replies and session.tracker:
+                context.tracked.open(session.tracker, None)  # the reads have run under the old options
+            if isinstance(outcome, LateReply):
+                outcome.send_to(partial(put_late, position))
+                late_count += 1
+            elif isinstance(outcome, Sliced):
+                context.callbacks.run_sliced(outcome, task, 0)
+                put(position, await FOR_TASK)
+            elif isinstance(outcome, Suspended):
+                put(position, await task.finish(outcome, may_block=False))
+            else:
+                put(position, outcome)
+        if is_waiting := late_count > 0:
+            await FOR_TASK
+        return Encoded(encode(replies, protocol, self._context.config.reply_bytes_max))

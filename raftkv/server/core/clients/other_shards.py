@@ -1,0 +1,74 @@
+"""What clients need to know of other shards. The sharding feature implements it, and so does `SingleGroup`.
+
+The core knows only which slots its own group serves; see `keyspace.ownership`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Protocol, TypeVar
+
+from raftkv.server.core.resp.replies import Error, Reply
+from raftkv.server.core.session.session import Session
+
+_Result = TypeVar("_Result")
+
+
+class WritingTask(Protocol):
+    """The task of a client that changes users or settings. `tasks.Task` implements and documents it."""
+
+    session: Session
+
+    async def write(self, command: list[bytes]) -> Reply: ...
+
+    async def write_elsewhere(self, send: Callable[[Callable[[_Result], None]], None]) -> _Result: ...
+
+    async def wait_for_outcome(self, is_known: Callable[[], bool]) -> None: ...
+
+    async def retry(self, attempt: Callable[[], Awaitable[_Result | str]]) -> _Result | str: ...
+
+
+class OtherShards(Protocol):
+    """Sends clients to the shard that serves a slot, and keeps users and settings equal on all shards."""
+
+    @property
+    def awaits_first_copy(self) -> bool:
+        """True in a new shard, until this node has stored the users and settings of shard 1."""
+
+    def redirect(self, session: Session, slot: int) -> Error | None:
+        """Return MOVED if another shard serves a slot, or another error if the slot has no known owner.
+
+        Return None if the request stays in this shard.
+        """
+
+    def redirect_refused(
+        self, session: Session, replies: Sequence[Reply], deliver: Callable[[list[Reply]], None]
+    ) -> Sequence[Reply] | None:
+        """Return the replies, with MOVED in place of each `not_served`.
+
+        Return None if one of the slots is being handed over. `deliver` then gets the replies later.
+        """
+
+    async def change_shared(self, task: WritingTask, command: list[bytes]) -> tuple[Reply, Error | None]:
+        """Have shard 1 run a write that changes users or cluster settings, and wait until all shards follow.
+
+        Return the write's reply, and the error that replaces it if some shards lag, or else None.
+        Raises CommandError if the client's user loses the right to the change.
+        """
+
+
+class SingleGroup:
+    """The `OtherShards` of a server without the sharding feature."""
+
+    awaits_first_copy = False
+
+    def redirect(self, _session: Session, _slot: int) -> Error | None:
+        return None
+
+    def redirect_refused(
+        self, _session: Session, replies: Sequence[Reply], _deliver: Callable[[list[Reply]], None]
+    ) -> Sequence[Reply]:
+        return replies
+
+    async def change_shared(self, task: WritingTask, command: list[bytes]) -> tuple[Reply, Error | None]:
+        return await task.write(command), None

@@ -1,0 +1,682 @@
+"""Delivers published messages to the subscribers of all nodes, at most once and without Raft.
+
+    PUBLISH --+--> deliveries --> a `PushBuffer` per subscriber --> one write for all its messages
+              +--> one `Broadcast` per turn --> every peer's deliveries; its `Receipt` has the counts
+                                            --> the nodes of other shards; see `shards.publisher`
+
+All queues are first in, first out, so the messages of one publisher keep their order. Every node gets every
+message: if nodes tracked each other's subscriptions, a message could miss one that was just confirmed.
+
+The messages of scripts, and of a PUBLISH behind pending writes, get here once their log entry is stored.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import chain, repeat
+from typing import Annotated, Final
+
+import msgspec
+
+from raftkv.engine.group.clock import Clock
+from raftkv.engine.storage.threads import Loop
+from raftkv.engine.transport.transport import Transport
+from raftkv.raft.types import NOBODY, ProtocolError
+from raftkv.server.core.clients.reply_queue import ReplyQueue
+from raftkv.server.core.command_table import LateReply
+from raftkv.server.core.commands.connection.pubsub import on_unsubscribe
+from raftkv.server.core.executor.used_keys import UsedKeysReport
+from raftkv.server.core.resp.replies import RESP3, Reply, encode
+from raftkv.server.core.session.session import Session
+from raftkv.server.core.session.subscriptions import (
+    CHANNEL,
+    COUNTED_CHANNELS_MAX,
+    PATTERN,
+    SHARD,
+    Subscriptions,
+    Tally,
+    Topic,
+    TopicKind,
+    Verb,
+)
+
+#: Time after which pub/sub yields to the rest of the node.
+_SLICE_NS: Final = 5_000_000
+#: Cost of the deliveries after which all push buffers are flushed: 1 per subscriber and per 256 bytes.
+_ROUND_COST: Final = 20_000
+#: Size of the queued deliveries, and of the peers' queued requests. Further messages are dropped.
+_QUEUE_BYTES_MAX: Final = 64 << 20
+#: Size of one client's messages that wait for the reply of its EXEC. Further messages are dropped.
+_HELD_BYTES_MAX: Final = 32 << 20
+#: Size at which a broadcast is sent before the end of the turn, and what a request adds to its arguments.
+_BROADCAST_BYTES: Final = 128 << 10
+_REQUEST_BYTES: Final = 256
+#: Ticks without a receipt after which replies stop waiting for a peer. Unlike time, ticks do not pass while
+#: this node itself stalls.
+_RECEIPT_TIMEOUT_TICKS: Final = 25
+#: Ticks after which messages overtake a queued keyspace notification. Writes are not slowed down for their
+#: events, so with many subscribers or patterns the queue can take minutes.
+_OVERTAKE_TICKS: Final = 100
+#: Where a delivery comes from.
+_PEER, _CLIENT, _EVENT = range(3)
+#: Longer messages are written alone. Joined with others, they would be copied for each subscriber.
+_SHARED_BYTES: Final = 16 << 10
+#: The start of a message after its first byte, by kind.
+_HEADERS: Final = (b"3\r\n$7\r\nmessage\r\n", b"4\r\n$8\r\npmessage\r\n", b"3\r\n$8\r\nsmessage\r\n")
+
+_Request = tuple[Verb, TopicKind, Annotated[list[bytes], msgspec.Meta(max_length=COUNTED_CHANNELS_MAX)]]
+
+
+class Broadcast(msgspec.Struct, array_like=True, tag=1):
+    """Requests that a node sends to all its peers. `seq` is 0 if it needs no receipts."""
+
+    seq: int
+    requests: Annotated[list[_Request], msgspec.Meta(max_length=_BROADCAST_BYTES // _REQUEST_BYTES)]
+
+
+class Receipt(msgspec.Struct, array_like=True, tag=2):
+    """A peer's answer to a broadcast: one tally per request."""
+
+    seq: int
+    tallies: list[Tally]
+
+
+_DECODER: Final = msgspec.msgpack.Decoder(Broadcast | Receipt | UsedKeysReport)
+
+
+@dataclass(slots=True)
+class _PendingBroadcast:
+    """The replies that wait for the receipts of one broadcast."""
+
+    #: By position of the request: the sum so far, the function that makes a reply of it, and its receiver.
+    replies: dict[int, tuple[Tally, Callable[[Tally], Reply], LateReply]] = field(default_factory=dict)
+    missing_count: int = 0
+    seq: int = 0
+
+
+@dataclass(slots=True)
+class _AwaitedReceipts:
+    """The receipts that are awaited from one peer."""
+
+    broadcasts: deque[_PendingBroadcast] = field(default_factory=deque)
+    #: Ticks since its last receipt.
+    ticks: int = 0
+
+
+@dataclass(slots=True)
+class _Postponed:
+    """A call of `PubSub.publish` that waits for a time slice."""
+
+    tick: int
+    kind: TopicKind
+    args: list[bytes]
+    later: LateReply | None
+    of_all: bool
+
+
+@dataclass(slots=True)
+class _Delivery:
+    #: The topics that have yet to get the message, in reverse order.
+    topics: list[Topic]
+    #: The encoded channel and message.
+    body: bytes
+    #: `Subscriptions.seq` when it was published.
+    seq: int
+    cost: int
+    size_bytes: int
+    source: int
+
+
+@dataclass(slots=True, eq=False)
+class PushBuffer:
+    """Collects the messages and late replies of one client, so that one write sends many."""
+
+    session: Session
+    replies: ReplyQueue
+    #: `Client.resolve`, `Connection.write` and `Client.adopt_session`.
+    resolve: Callable[[int, list[Reply]], None]
+    write: Callable[[bytes | None], None]
+    adopt_session: Callable[[], None]
+    pushes: list[bytes] = field(default_factory=list)
+    #: The slots reserved for late replies, and the replies received so far.
+    slots: range = range(0)
+    results: list[Reply] = field(default_factory=list)
+    #: See `PubSub.holding`.
+    is_held: bool = False
+    held_bytes: int = 0
+    #: Size of the invalidations and lines of MONITOR since the client stopped reading.
+    unread_bytes: int = 0
+    #: While it waits to publish: the counts that `PubSub.maybe_admit` waits for, and the first tick.
+    ticket: tuple[int, int, int] | None = None
+
+    @property
+    def has_all_pending(self) -> bool:
+        """True if only late replies are pending. The next PUBLISH need not wait for them."""
+        return len(self.slots) == self.replies.pending + len(self.replies.answers)
+
+    def count_unread(self, size_bytes: int) -> int:
+        """Count an invalidation or lines of MONITOR. Return `unread_bytes`."""
+        self.unread_bytes = self.unread_bytes + size_bytes if self.session.connection.is_output_full else 0
+        return self.unread_bytes
+
+    def release_pushes(self) -> None:
+        """Put the messages behind the replies that are ready. They take no slots, so they are never muted."""
+        if self.pushes:
+            self.replies.add_pushes(self.pushes)
+            self.pushes = []
+
+    def _write_pushes(self) -> None:
+        is_ending = self.session.is_closing or self.session.connection.has_ended
+        if not is_ending:  # else a write may close the socket
+            self.release_pushes()
+            self.write(self.replies.take())
+
+    def flush(self) -> None:
+        if self.is_held:
+            return
+        if self.pushes and max(map(len, self.pushes)) > _SHARED_BYTES:
+            pushes = self.pushes
+            self.pushes = []
+            for push in pushes:
+                if len(push) > _SHARED_BYTES:
+                    self._write_pushes()
+                self.pushes.append(push)
+                if len(push) > _SHARED_BYTES:
+                    self._write_pushes()
+        if self.pushes and not self.session.is_closing:
+            self.release_pushes()
+        self.pushes = []
+        if results := self.results:
+            first = self.slots[0]
+            self.slots = self.slots[len(results) :]
+            self.results = []
+            self.resolve(first, results)
+        elif not self.session.connection.is_lost:
+            self.write(self.replies.take())
+
+
+class PubSub:
+    """Pub/sub on one node. Implements `PubSubView` and `Subscribers`.
+
+    Commands only queue work: they never call a client.
+    """
+
+    # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
+    __slots__ = (
+        "_awaited",
+        "_clock",
+        "_costs",
+        "_delivered_count",
+        "_deliveries",
+        "_deliveries_bytes",
+        "_events",
+        "_events_bytes",
+        "_incoming",
+        "_incoming_bytes",
+        "_is_scheduled",
+        "_links",
+        "_loop",
+        "_next_broadcast",
+        "_outgoing",
+        "_outgoing_bytes",
+        "_pending",
+        "_postponed",
+        "_postponed_bytes",
+        "_publish_listeners",
+        "_resumed_count",
+        "_room",
+        "_seq",
+        "_ticks",
+        "_unflushed",
+        "_used_keys_listeners",
+        "_used_ns",
+        "dropped_count",
+        "push_buffers",
+        "subscriptions",
+    )
+
+    def __init__(
+        self,
+        links: Transport,
+        loop: Loop,
+        clock: Clock,
+        push_buffers: dict[int, PushBuffer],
+        subscribed_bytes_max: int,
+    ) -> None:
+        """`push_buffers` is shared with the Sentinel ports, which have their own channels."""
+        self._links = links
+        self._loop = loop
+        self._clock = clock
+        self.subscriptions = Subscriptions(subscribed_bytes_max)
+        #: By client id. See `add`.
+        self.push_buffers = push_buffers
+        #: Messages that were not sent to a peer, or not delivered here, as far as this node knows.
+        self.dropped_count = 0
+        self._publish_listeners: list[Callable[[Iterable[list[bytes]]], None]] = []
+        self._used_keys_listeners: list[Callable[[UsedKeysReport], None]] = []
+        self._is_scheduled = False
+        self._unflushed: deque[PushBuffer] = deque()
+        self._deliveries: deque[_Delivery] = deque()
+        #: Messages of log entries, and keyspace notifications, that wait for a time slice. Each has the value
+        #: of `_ticks` when it was queued.
+        self._postponed: deque[_Postponed] = deque()
+        self._events: deque[tuple[int, list[bytes]]] = deque()
+        self._postponed_bytes = 0
+        self._events_bytes = 0
+        self._ticks = 0
+        #: The time used for both in this turn.
+        self._used_ns = 0
+        #: Number of messages that have left `_deliveries`, and `_postponed`.
+        self._delivered_count = 0
+        self._resumed_count = 0
+        #: Cost of the queued deliveries, by source. With one sum, one source could starve the others.
+        self._costs = [0, 0, 0]
+        #: Cost that is left in this round.
+        self._room = _ROUND_COST
+        #: The peers' broadcasts: sender, requests, the receipt so far, size.
+        self._incoming: deque[tuple[int, list[_Request], Receipt, int]] = deque()
+        self._outgoing: list[_Request] = []
+        self._deliveries_bytes = 0
+        self._incoming_bytes = 0
+        self._outgoing_bytes = 0
+        #: The replies that wait for `_outgoing`, and for the broadcasts that were sent.
+        self._next_broadcast = _PendingBroadcast()
+        self._pending: deque[_PendingBroadcast] = deque()
+        #: Starts with the time, so that receipts from before a restart match no broadcast.
+        self._seq = clock.wall_us()
+        self._awaited: defaultdict[int, _AwaitedReceipts] = defaultdict(_AwaitedReceipts)
+
+    def add_publish_listener(self, listener: Callable[[Iterable[list[bytes]]], None]) -> None:
+        """Have a function called with the channels and texts of the messages that other shards need too."""
+        self._publish_listeners.append(listener)
+
+    def add_used_keys_listener(self, listener: Callable[[UsedKeysReport], None]) -> None:
+        """Have a function called with each `UsedKeysReport` of a peer. They travel with pub/sub's frames."""
+        self._used_keys_listeners.append(listener)
+
+    # -- clients ----------------------------------------------------------------------------
+
+    def add(self, push_buffer: PushBuffer) -> None:
+        """Register the buffer of a new client."""
+        self.push_buffers[push_buffer.session.client_id] = push_buffer
+
+    def maybe_admit(self, push_buffer: PushBuffer) -> bool:
+        """Return True if a client may publish one message now. Otherwise it must ask again later.
+
+        While the queues are long, a client waits for the messages that were queued when it first asked.
+        If it waited for short queues, a busy publisher could starve it.
+        """
+        if self._postponed or self._events or self._costs[_CLIENT] > _ROUND_COST:
+            if push_buffer.ticket is None:
+                push_buffer.ticket = (
+                    self._delivered_count + len(self._deliveries),
+                    self._resumed_count + len(self._postponed),
+                    self._ticks,
+                )
+            delivered_count, resumed_count, tick = push_buffer.ticket
+            is_early = self._delivered_count < delivered_count or self._resumed_count < resumed_count
+            if is_early or self._must_follow_events(tick) or self._deliveries_bytes > _QUEUE_BYTES_MAX // 2:
+                return False
+        push_buffer.ticket = None
+        return True
+
+    def _must_follow_events(self, tick: int) -> bool:
+        """True if a message from this tick has to wait for queued notifications."""
+        return bool(self._events) and self._ticks - _OVERTAKE_TICKS < self._events[0][0] <= tick
+
+    def publish(
+        self,
+        channel: bytes,
+        message: bytes,
+        *,
+        is_shard: bool,
+        later: LateReply | None = None,
+        of_all: bool = False,
+    ) -> None:
+        """Send a message of a log entry to the subscribers of all nodes. One entry can have very many.
+
+        `later` gets the number of receivers: those of this node, or with `of_all` those of its group.
+        """
+        if self._postponed_bytes > _QUEUE_BYTES_MAX:
+            self.dropped_count += 1
+            if later:
+                self._pass_on(0, later)
+            return
+        kind = SHARD if is_shard else CHANNEL
+        self._postponed.append(_Postponed(self._ticks, kind, [channel, message], later, of_all))
+        self._postponed_bytes += _REQUEST_BYTES + len(channel) + len(message)
+        if len(self._postponed) == 1:
+            self._publish_postponed()
+
+    def _pass_on(self, count: Reply | LateReply, later: LateReply) -> None:
+        """Give a count to `later`, but not at once: the client may not have called `later.send_to` yet."""
+
+        def give(reply: Reply) -> None:
+            later.on_reply(reply)
+
+        if isinstance(count, LateReply):
+            count.send_to(give)
+        else:
+            self._loop.call_soon(partial(give, count))
+
+    def maybe_await_counts(
+        self, replies: Sequence[Reply | LateReply], deliver: Callable[[list[Reply]], None]
+    ) -> bool:
+        """Return True if some replies are late. `deliver` then gets all of them, once they are complete."""
+        late = {position: reply for position, reply in enumerate(replies) if isinstance(reply, LateReply)}
+        complete = [None if isinstance(reply, LateReply) else reply for reply in replies]
+
+        def put(position: int, reply: Reply) -> None:
+            complete[position] = reply
+            del late[position]
+            if not late:
+                self._loop.call_soon(partial(deliver, complete))
+
+        for position, later in late.items():
+            later.send_to(partial(put, position))
+        return bool(late)
+
+    def publish_events(self, messages: list[list[bytes]]) -> None:
+        """Send keyspace or Sentinel events to this node's subscribers. Other nodes send their own."""
+        if not self.subscriptions.size_bytes:
+            return
+        if self._events_bytes > _QUEUE_BYTES_MAX:
+            self.dropped_count += len(messages)
+        elif messages:
+            self._events += zip(repeat(self._ticks), messages)
+            self._events_bytes += _REQUEST_BYTES * len(messages) + sum(map(len, chain(*messages)))
+            self._publish_postponed()
+
+    def _publish_postponed(self) -> None:
+        """Publish notifications and the messages of log entries until this turn's time slice is used up."""
+        self._schedule()
+        while self._used_ns < _SLICE_NS:
+            begin_ns = self._clock.now_ns()
+            if self._postponed and not self._must_follow_events(self._postponed[0].tick):
+                message = self._postponed.popleft()
+                self._postponed_bytes -= _REQUEST_BYTES + sum(map(len, message.args))
+                self._resumed_count += 1
+                count = self.run(
+                    Verb.PUBLISH,
+                    message.kind,
+                    message.args,
+                    lambda tally: tally.counts[0],
+                    of_all=message.of_all,
+                )
+                if message.later:
+                    self._pass_on(count, message.later)
+                self._maybe_publish_event(message.tick)  # if it has overtaken events, take turns with them
+            elif not self._maybe_publish_event(self._ticks):
+                break
+            self._used_ns += self._clock.now_ns() - begin_ns
+
+    def _maybe_publish_event(self, tick: int) -> bool:
+        """Publish the oldest notification, unless it is newer than `tick` or too many await delivery."""
+        if not self._events or self._events[0][0] > tick or self._costs[_EVENT] > _ROUND_COST:
+            return False
+        _, args = self._events.popleft()
+        self._events_bytes -= _REQUEST_BYTES + sum(map(len, args))
+        self._execute(Verb.PUBLISH, CHANNEL, args, _EVENT)
+        return True
+
+    def count_receivers(self, channel: bytes, *, is_shard: bool) -> int:
+        """Return the number of receivers that a message would have on this node."""
+        topics, _ = self.subscriptions.find(SHARD if is_shard else CHANNEL, channel)
+        return sum([len(topic.subscribers) for topic in topics])
+
+    def run(
+        self, verb: Verb, kind: TopicKind, args: list[bytes], shape: Callable[[Tally], Reply], *, of_all: bool
+    ) -> Reply | LateReply:
+        tally = self._execute(verb, kind, args, _CLIENT)
+        later = None
+        if of_all and self._links.peer_ids:
+            later = LateReply()
+            self._next_broadcast.replies[len(self._outgoing)] = tally, shape, later
+        if later or verb is Verb.PUBLISH:
+            self._add_request((verb, kind, args))
+        return later or shape(tally)
+
+    @contextmanager
+    def holding(self, client_id: int) -> Iterator[None]:
+        """Context manager for the commands of EXEC. If they subscribe, messages follow EXEC's reply."""
+        push_buffer = self.push_buffers[client_id]
+        push_buffer.release_pushes()
+        push_buffer.is_held = not push_buffer.session.is_subscribed
+        yield
+        push_buffer.is_held = False
+        push_buffer.held_bytes = 0
+        if push_buffer.pushes:
+            self._loop.call_soon(push_buffer.flush)
+
+    def reserve(self, push_buffer: PushBuffer, later: LateReply) -> None:
+        """Give a reply the client's next slot. No other kind of reply may be pending."""
+
+        def on_reply(reply: Reply) -> None:
+            if not (push_buffer.pushes or push_buffer.results):
+                self._unflushed.append(push_buffer)
+            push_buffer.results.append(reply)
+
+        slot = push_buffer.replies.reserve(1)
+        push_buffer.slots = range(slot - len(push_buffer.slots), slot + 1)
+        later.send_to(on_reply)
+
+    def forget(self, client_id: int) -> None:
+        """Forget a client that has disconnected."""
+        push_buffer = self.push_buffers.pop(client_id, None)
+        if push_buffer is not None and push_buffer.session.is_subscribed:
+            push_buffer.session.subscriptions.remove_all(client_id)
+
+    def end_shard_channels(self, has_left: Callable[[bytes], bool]) -> None:
+        """Unsubscribe all clients from the shard channels that have left with their slots, and tell them."""
+        for topic in [topic for name, topic in self.subscriptions.topics[SHARD].items() if has_left(name)]:
+            for client_id in list(topic.subscribers):
+                push_buffer = self.push_buffers[client_id]
+                if not (push_buffer.pushes or push_buffer.results):
+                    self._unflushed.append(push_buffer)
+                confirmation = on_unsubscribe(SHARD, push_buffer.session, [b"sunsubscribe", topic.name])
+                push_buffer.pushes.append(confirmation.data)
+                push_buffer.adopt_session()  # after its last subscription, it may send any command again
+        self._schedule()
+
+    # -- delivery ---------------------------------------------------------------------------
+
+    def _execute(self, verb: Verb, kind: TopicKind, args: list[bytes], source: int) -> Tally:
+        if verb is not Verb.PUBLISH:
+            return self.subscriptions.tally(verb, kind, args)
+        channel, message = args
+        topics, is_complete = self.subscriptions.find(kind, channel)
+        if topics and self._deliveries_bytes > _QUEUE_BYTES_MAX:
+            topics = []
+            is_complete = False
+        self.dropped_count += not is_complete
+        if not topics:
+            return Tally([0])
+        count = sum([len(topic.subscribers) for topic in topics])
+        body = b"$%d\r\n%b\r\n$%d\r\n%b\r\n" % (len(channel), channel, len(message), message)
+        cost = count + (len(body) >> 8)
+        size_bytes = _REQUEST_BYTES + len(body) + 8 * len(topics)
+        self._deliveries.append(
+            _Delivery(topics[::-1], body, self.subscriptions.seq, cost, size_bytes, source)
+        )
+        self._costs[source] += cost
+        self._deliveries_bytes += size_bytes
+        self._deliver()
+        return Tally([count])
+
+    def _deliver(self) -> None:
+        """Put queued messages into push buffers, as far as this round has room."""
+        while self._deliveries and self._room > 0:
+            delivery = self._deliveries[0]
+            topic = delivery.topics.pop()
+            header = _HEADERS[topic.kind] + (encode(topic.name, RESP3) if topic.kind is PATTERN else b"")
+            array = b"*" + header + delivery.body
+            push = b">" + header + delivery.body
+            for client_id, seq in topic.subscribers.items():
+                if seq <= delivery.seq:
+                    push_buffer = self.push_buffers[client_id]
+                    if push_buffer.is_held:  # the connection's output limit does not see these
+                        push_buffer.held_bytes += len(push)
+                        if push_buffer.held_bytes > _HELD_BYTES_MAX:
+                            self.dropped_count += 1
+                            continue
+                    if not (push_buffer.pushes or push_buffer.results):
+                        self._unflushed.append(push_buffer)
+                    push_buffer.pushes.append(push if push_buffer.session.protocol == RESP3 else array)
+            self._room -= 1 + len(topic.subscribers) + (len(push) >> 8)
+            if not delivery.topics:
+                self._deliveries.popleft()
+                self._delivered_count += 1
+                self._costs[delivery.source] -= delivery.cost
+                self._deliveries_bytes -= delivery.size_bytes
+
+    def _schedule(self) -> None:
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._loop.call_soon(self._turn)
+
+    def _turn(self) -> None:
+        """Do queued work. Each loop ends after its time slice."""
+        self._is_scheduled = False
+        now_ns = self._clock.now_ns
+        self._used_ns = 0
+        if self._postponed or self._events:
+            self._publish_postponed()
+        if self._outgoing:
+            self._broadcast()
+        end_ns = now_ns() + _SLICE_NS
+        while self._incoming and self._costs[_PEER] <= _ROUND_COST and now_ns() < end_ns:
+            self._execute_incoming()
+        end_ns = now_ns() + _SLICE_NS
+        while self._is_oldest_complete() and now_ns() < end_ns:
+            for tally, shape, later in self._pending.popleft().replies.values():
+                later.on_reply(shape(tally))
+        end_ns = now_ns() + _SLICE_NS
+        while self._unflushed and now_ns() < end_ns:
+            self._unflushed.popleft().flush()
+        if not self._unflushed:
+            self._room = _ROUND_COST
+            self._deliver()
+        if self._unflushed or self._deliveries or self._incoming or self._is_oldest_complete():
+            self._schedule()
+
+    # -- peers ------------------------------------------------------------------------------
+
+    def _add_request(self, request: _Request) -> None:
+        self._outgoing.append(request)
+        self._outgoing_bytes += _REQUEST_BYTES + len(request[2]) + sum(map(len, request[2]))
+        # The tally of a LIST can be long, so a receipt has only one.
+        if self._outgoing_bytes >= _BROADCAST_BYTES or request[0] is Verb.LIST:
+            self._broadcast()
+        self._schedule()
+
+    def _broadcast(self) -> None:
+        requests = self._outgoing
+        pending = self._next_broadcast
+        self._outgoing = []
+        self._outgoing_bytes = 0
+        self._next_broadcast = _PendingBroadcast()
+        if pending.replies:
+            self._seq += 1
+            pending.seq = self._seq
+            self._pending.append(pending)
+        body = msgspec.msgpack.encode(Broadcast(pending.seq, requests))
+        for peer in self._links.peer_ids:
+            if not self._links.send_pubsub(peer, body):
+                self.dropped_count += sum(request[0] is Verb.PUBLISH for request in requests)
+            elif pending.replies and self._awaited[peer].ticks < _RECEIPT_TIMEOUT_TICKS:
+                self._awaited[peer].broadcasts.append(pending)
+                pending.missing_count += 1
+        for listener in self._publish_listeners:
+            listener(args for verb, kind, args in requests if verb is Verb.PUBLISH and kind is CHANNEL)
+
+    def _is_oldest_complete(self) -> bool:
+        """True if the oldest pending broadcast waits for no peer. They end in order."""
+        return bool(self._pending) and not self._pending[0].missing_count
+
+    def on_frame(self, sender: int, body: bytes) -> None:
+        """Handle a peer's broadcast or receipt. Raises ProtocolError."""
+        try:
+            frame = _DECODER.decode(body)
+        except (msgspec.DecodeError, RecursionError) as error:
+            raise ProtocolError(f"invalid pub/sub frame: {error}") from None
+        if isinstance(frame, Receipt):
+            self._on_receipt(sender, frame)
+        elif isinstance(frame, UsedKeysReport):
+            for listener in self._used_keys_listeners:
+                listener(frame)
+        elif any(v is Verb.PUBLISH and (len(args) != 2 or k is PATTERN) for v, k, args in frame.requests):
+            raise ProtocolError("a published message needs a channel and a text")
+        else:
+            self._queue_incoming(sender, frame, len(body))
+        self._schedule()
+
+    def deliver_from_shard(self, messages: list[tuple[bytes, bytes]]) -> None:
+        if self.subscriptions.size_bytes:
+            requests = [(Verb.PUBLISH, CHANNEL, [channel, text]) for channel, text in messages]
+            self._queue_incoming(NOBODY, Broadcast(0, requests), sum(map(len, chain(*messages))))
+            self._schedule()
+
+    def count_dropped(self, count: int) -> None:
+        self.dropped_count += count
+
+    def _queue_incoming(self, sender: int, broadcast: Broadcast, body_bytes: int) -> None:
+        if self._incoming_bytes > _QUEUE_BYTES_MAX:
+            self.dropped_count += sum(request[0] is Verb.PUBLISH for request in broadcast.requests)
+        else:
+            size_bytes = body_bytes + _REQUEST_BYTES * (1 + len(broadcast.requests))
+            self._incoming.append((sender, broadcast.requests, Receipt(broadcast.seq, []), size_bytes))
+            self._incoming_bytes += size_bytes
+
+    def _execute_incoming(self) -> None:
+        """Execute the next request of a peer. Send the receipt after the last one of a broadcast."""
+        sender, requests, receipt, size_bytes = self._incoming[0]
+        if requests:
+            receipt.tallies.append(self._execute(*requests[len(receipt.tallies)], _PEER))
+        if len(receipt.tallies) == len(requests):
+            self._incoming.popleft()
+            self._incoming_bytes -= size_bytes
+            if receipt.seq and not self._links.send_pubsub(sender, msgspec.msgpack.encode(receipt)):
+                # The queue may be full of long lists. A short refusal is better than an incomplete reply.
+                receipt.tallies = [Tally(each.counts, is_refused=True) for each in receipt.tallies]
+                self._links.send_pubsub(sender, msgspec.msgpack.encode(receipt))
+
+    def _on_receipt(self, sender: int, receipt: Receipt) -> None:
+        awaited = self._awaited[sender]
+        awaited.ticks = 0
+        while awaited.broadcasts and awaited.broadcasts[0].seq <= receipt.seq <= self._seq:
+            pending = awaited.broadcasts.popleft()
+            pending.missing_count -= 1
+            self._schedule()
+            if pending.seq < receipt.seq:  # receipts come in order, so this one was lost
+                continue
+            try:
+                for pos, (total, _, _) in pending.replies.items():
+                    tally = receipt.tallies[pos]
+                    total.counts = [a + b for a, b in zip(total.counts, tally.counts, strict=True)]
+                    total.names += tally.names
+                    total.is_refused |= tally.is_refused
+            except (IndexError, ValueError):
+                raise ProtocolError("a receipt does not match its broadcast") from None
+        if not awaited.broadcasts:
+            del self._awaited[sender]
+
+    @property
+    def needs_ticks(self) -> bool:
+        """True while ticks are counted, for a peer's receipt or for queued notifications."""
+        return bool(self._awaited or self._events)
+
+    def on_tick(self) -> None:
+        """Stop waiting for silent peers. Send them empty broadcasts to learn when they are back."""
+        self._ticks += 1
+        for peer, awaited in list(self._awaited.items()):
+            awaited.ticks += 1
+            if awaited.ticks % _RECEIPT_TIMEOUT_TICKS == 0:
+                while awaited.broadcasts:
+                    awaited.broadcasts.popleft().missing_count -= 1
+                self._schedule()
+                if not self._links.send_pubsub(peer, msgspec.msgpack.encode(Broadcast(self._seq, []))):
+                    del self._awaited[peer]

@@ -1,0 +1,104 @@
+"""Sends the messages that answer no request: invalidations of cached keys, and the lines of MONITOR."""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+from raftkv.server.core.clients.pubsub import PushBuffer
+from raftkv.server.core.command_table import READ, SCRIPT, WRITE, CommandSpec, keys_of
+from raftkv.server.core.resp.replies import RESP3, Encoded, encode
+from raftkv.server.core.session.session import Session
+from raftkv.server.core.session.tracking import Tracker
+
+log = logging.getLogger(__name__)
+
+Requests = list[tuple[CommandSpec, list[bytes]]]
+
+#: A client with more unread notices is disconnected, because none may be dropped silently.
+_UNREAD_BYTES_MAX: Final = 8 << 20
+#: Size of the arguments that MONITOR shows of one batch or transaction. Each counts `_ARG_BYTES` more.
+_SHOWN_BYTES_MAX: Final = 512 << 10
+_ARG_BYTES: Final = 8
+_NAMED_ESCAPES: Final = {byte: f"\\{name}" for byte, name in zip(b'\\"\n\r\t\a\b', '\\"nrtab', strict=True)}
+#: How MONITOR shows each byte.
+_ESCAPES: Final = tuple(
+    _NAMED_ESCAPES.get(byte, chr(byte) if 32 <= byte < 127 else f"\\x{byte:02x}") for byte in range(256)
+)
+
+
+def _push(push_buffer: PushBuffer, data: bytes) -> None:
+    """Write a notice now: after the replies that are ready, and before those that are pending."""
+    session = push_buffer.session
+    replies = push_buffer.replies
+    if session.is_closing:
+        return
+    if push_buffer.count_unread(len(data)) > _UNREAD_BYTES_MAX:
+        log.warning(
+            "closing client %s: too many unread invalidations or lines of MONITOR", session.connection.address
+        )
+        session.node.kill_client(session.client_id)
+    else:
+        push_buffer.write((replies.take() or b"") + data)
+
+
+# -- client-side caching --------------------------------------------------------------------
+
+
+def send_invalidation(push_buffers: dict[int, PushBuffer], tracker: Tracker, keys: Encoded | None) -> None:
+    """Tell a client to drop these keys from its cache, or all. In RESP2 only subscribers can be told."""
+    if (own := push_buffers[tracker.client_id]).session.connection.is_lost:  # its login may be revoked
+        return
+    target = push_buffers.get(tracker.redirect_id or tracker.client_id)
+    if target is None or (tracker.redirect_id and target.session.is_closing):
+        tracker.on_redirect_broken()
+        if own.session.protocol == RESP3:
+            _push(own, b">2\r\n$21\r\ntracking-redir-broken\r\n:%d\r\n" % tracker.redirect_id)
+    elif (protocol := target.session.protocol) == RESP3:
+        _push(target, b">2\r\n$10\r\ninvalidate\r\n" + encode(keys, protocol))
+    elif tracker.redirect_id and target.session.is_subscribed:
+        _push(target, encode([b"message", b"__redis__:invalidate", keys], protocol))
+
+
+def cached_keys(tracker: Tracker, requests: Requests) -> list[bytes]:
+    """Return the keys that the client may cache once it has the replies to a batch or transaction."""
+    options = tracker.options
+    has_caching = tracker.has_caching
+    keys = []
+    # With BCAST and NOLOOP, clients also cache what they write.
+    routes = (READ, SCRIPT, WRITE) if tracker.prefixes and b"noloop" in options else (READ, SCRIPT)
+    for spec, args in requests:
+        if "sets_caching" in spec.traits:  # in a transaction, so it has not run yet
+            has_caching = has_caching or b"optin" in options or args[2].lower() == b"no"
+        is_excluded = b"optout" in options if has_caching else b"optin" in options
+        if spec.route in routes and not is_excluded:
+            keys += keys_of(spec, args)
+    if tracker.prefixes:
+        return [key for key in keys if key.startswith(tracker.prefixes)]
+    return keys
+
+
+# -- MONITOR --------------------------------------------------------------------------------
+
+
+def show_requests(monitors: dict[int, PushBuffer], session: Session, requests: Requests) -> None:
+    """Send a line per request to all monitors. Administrative commands and secrets are left out."""
+    seconds, us = divmod(session.node.now_us(), 1_000_000)
+    start = f"+{seconds}.{us:06} [{session.db} {session.connection.address}]"
+    lines = []
+    for spec, args in requests:
+        if "admin" in spec.flags:
+            continue
+        words = [start]
+        room_bytes = _SHOWN_BYTES_MAX // len(requests)
+        for position, arg in enumerate(args):
+            shown = b"(redacted)" if position and spec.has_secrets else arg
+            words.append(f'"{shown[: max(room_bytes, 0)].decode("latin-1").translate(_ESCAPES)}"')
+            if len(shown) > room_bytes:
+                words.append('"(truncated)"')
+                break
+            room_bytes -= len(shown) + _ARG_BYTES
+        lines.append(" ".join(words) + "\r\n")
+    if data := "".join(lines).encode():
+        for push_buffer in monitors.values():
+            _push(push_buffer, data)

@@ -1,0 +1,129 @@
+"""Parses the bytes of one client, and holds its requests until they start."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final
+
+from raftkv.engine.group.batch import ARG_MEMORY_BYTES, memory_of
+from raftkv.server.core.clients.context import ServerContext
+from raftkv.server.core.clients.requests import size_of
+from raftkv.server.core.resp.parser import GuardedParser, RequestParser
+
+#: Memory for an unparsed chunk, besides its bytes. A client can send a few bytes at a time.
+_CHUNK_OVERHEAD_BYTES: Final = 40
+#: Larger chunks are parsed in parts. This many bytes of inline requests take 40 ms, and 2 MB of memory.
+PARSE_BYTES_MAX: Final = 32 << 10
+#: Chunks up to this size are parsed even if the tick is overdue, and their memory is only estimated.
+SHORT_CHUNK_BYTES: Final = 4 << 10
+#: Upper bounds of the memory that a byte takes after parsing, in RESP and in inline requests.
+_MEMORY_PER_BYTE: Final = 12
+_MEMORY_PER_INLINE_BYTE: Final = 57
+
+
+class RequestQueue:
+    """While the client is blocked, its requests stay in the backlog, and later bytes are not parsed."""
+
+    def __init__(self, context: ServerContext, *, is_locked: bool) -> None:
+        """`is_locked` is True if the client must authenticate."""
+        self._context = context
+        self.parser = self._make_parser(is_locked)
+        #: Chunks that are not parsed yet.
+        self.unparsed: deque[bytes] = deque()
+        self.unparsed_bytes = 0
+        #: Parsed requests.
+        self.backlog: deque[list[bytes]] = deque()
+        #: Upper bound of the memory of the backlog and of the running read or `Task`. These come from the
+        #: last parsed chunk, because nothing is parsed while the client is blocked. Only EXEC holds more.
+        self._parsed_memory_bytes = 0
+
+    @property
+    def _buffered_bytes(self) -> int:
+        """Bytes of the unparsed chunks and of the incomplete request."""
+        return self.unparsed_bytes + _CHUNK_OVERHEAD_BYTES * len(self.unparsed) + self.parser.buffered_bytes
+
+    @property
+    def size_bytes(self) -> int:
+        """Bytes of all requests, parsed or not."""
+        return self._buffered_bytes + size_of(self.backlog)
+
+    def memory_bytes(self, *, is_blocked: bool) -> int:
+        """Upper bound of the memory of the requests that wait outside of the log."""
+        parsed_bytes = self._parsed_memory_bytes if is_blocked or self.backlog else 0
+        return self._buffered_bytes + ARG_MEMORY_BYTES * self.parser.args_count + parsed_bytes
+
+    def end(self) -> None:
+        """Drop all requests, because the connection is closed."""
+        self.backlog.clear()
+        self.unparsed.clear()
+
+    def postpone(self, data: bytes) -> None:
+        """Keep a chunk for `parse_next`."""
+        for first in range(0, len(data), PARSE_BYTES_MAX):
+            self.unparsed.append(data[first : first + PARSE_BYTES_MAX])
+        self.unparsed_bytes += len(data)
+
+    def parse(self, data: bytes) -> tuple[list[list[bytes]], int]:
+        """Return the requests that a chunk completes, and an upper bound of their size, or 0 if unknown."""
+        parser = self.parser
+        size_bytes = len(data)
+        was_between = parser.is_between
+        if was_between and size_bytes <= SHORT_CHUNK_BYTES:
+            requests = parser.read(data)
+            if not parser.has_read_inline:
+                self._parsed_memory_bytes = _MEMORY_PER_BYTE * size_bytes
+                return requests, size_bytes  # whole requests in RESP are never longer in a log entry
+            self._parsed_memory_bytes = _MEMORY_PER_INLINE_BYTE * size_bytes
+            self._context.count_allocated(self._parsed_memory_bytes)
+            return requests, 0
+        requests = self._parse_and_count(data)
+        return requests, size_bytes if was_between and not parser.has_read_inline else 0
+
+    def _parse_and_count(self, data: bytes) -> list[list[bytes]]:
+        """Return the requests that a chunk completes, and count their memory."""
+        parser = self.parser
+        before_bytes = parser.buffered_bytes
+        before_count = parser.args_count
+        requests = parser.read(data)
+        count = sum(map(len, requests)) + len(requests)  # each list counts as one more argument
+        self._parsed_memory_bytes = (
+            before_bytes + len(data) - parser.buffered_bytes + ARG_MEMORY_BYTES * count
+        )
+        self._context.count_allocated(ARG_MEMORY_BYTES * max(0, count + parser.args_count - before_count))
+        return requests
+
+    def parse_next(self) -> None:
+        """Parse the oldest postponed chunk into the backlog."""
+        data = self.unparsed.popleft()
+        self.unparsed_bytes -= len(data)
+        self.backlog.extend(self._parse_and_count(data))
+
+    def recount(self, running_bytes: int) -> None:
+        """If the backlog is empty, count only the running request instead of the last parsed chunk."""
+        if not self.backlog:
+            self._parsed_memory_bytes = running_bytes
+
+    def count_also(self, size_bytes: int) -> None:
+        """Count more memory for the running request."""
+        self._parsed_memory_bytes += size_bytes
+
+    def put_back(self, requests: list[list[bytes]]) -> None:
+        """Make these requests the next ones."""
+        self.backlog.extendleft(reversed(requests))
+
+    def adopt_limits(self) -> None:
+        """Apply changed limits of the parser."""
+        self.parser.set_limits(self._context.parser_limits)
+
+    def change_parser(self, *, is_locked: bool) -> None:
+        """Continue with another parser after the client has logged in or out."""
+        former = self.parser
+        self.parser = self._make_parser(is_locked)
+        self.parser.take_over(former)
+        requests = self.parser.drain()
+        self.backlog.extend(requests)
+        self._parsed_memory_bytes += sum(map(memory_of, requests))
+
+    def _make_parser(self, is_locked: bool) -> RequestParser:
+        """Make the parser. Clients that have not authenticated may only send small requests."""
+        return (GuardedParser if is_locked else RequestParser)(limits=self._context.parser_limits)

@@ -1,0 +1,60 @@
+"""Classifies requests and computes their size before they run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from itertools import chain, groupby, pairwise
+from typing import Final
+
+from raftkv.server.core.command_table import CommandSpec, keys_of
+from raftkv.server.core.keyspace.slots import hash_tag_of, slot_of
+from raftkv.server.core.resp.replies import CROSS_SLOT, Error
+
+#: Starting a request with more arguments than this takes as long as starting many short ones.
+FEW_ARGS_MAX: Final = 256
+
+
+def common_command(
+    requests: list[list[bytes]], known: Callable[[bytes], CommandSpec | None]
+) -> CommandSpec | None:
+    """Return the command if all requests have the same one, spelled alike, with one key and a valid arity.
+
+    Otherwise return None.
+    """
+    name = requests[0][0]
+    count = len(requests[0])
+    spec = known(name)
+    if spec is None or not spec.has_one_key or not spec.args_min <= count <= spec.args_max:
+        return None
+    if len(requests) > 1:
+        for args in requests:
+            if args[0] != name or (len(args) != count and not spec.accepts(len(args))):
+                return None
+    return spec
+
+
+def first_slot_of(spec: CommandSpec, args: list[bytes]) -> int | None:
+    """Return the slot of a request's first key, or None if it has none."""
+    keys = keys_of(spec, args)
+    return slot_of(keys[0]) if keys else None
+
+
+def cluster_refusal(spec: CommandSpec, args: list[bytes]) -> Error | None:
+    """Return the error if a node of a Redis Cluster refuses the request, else None."""
+    places = spec.keys
+    has_more_keys = places.count_at or places.streams_from or places.store_from or spec.wrapped
+    if places.first != places.last or has_more_keys:
+        # Many keys in one request mostly share a hash tag. Comparing tags takes a quarter of the time.
+        tags = (tag for tag, _ in groupby(map(hash_tag_of, keys_of(spec, args))))
+        if any(slot != other for slot, other in pairwise(map(slot_of, tags))):
+            return CROSS_SLOT
+    return None if spec.cluster_refusal is None else spec.cluster_refusal(args)
+
+
+def size_of(requests: Collection[list[bytes]]) -> int:
+    """Return a close upper bound of the bytes that the requests take when they are forwarded.
+
+    msgpack adds 2 bytes to an argument, 3 from 256 bytes on, 5 from 64 KB on, and up to 5 to a request.
+    """
+    data_bytes = sum(map(len, chain.from_iterable(requests)))
+    return data_bytes + (data_bytes >> 15) + 3 * sum(map(len, requests)) + 5 * len(requests)

@@ -1,0 +1,264 @@
+"""Submits one client's reads and writes to the group, or finds that this node can't serve them.
+
+Both travel in the same way: a batch of requests reserves its reply slots, and the group fills them later
+through the `Client`. Requests that this node can't serve are redirected, or wait for a leader.
+"""
+
+from __future__ import annotations
+
+from itertools import groupby
+from typing import Final, Protocol
+
+from raftkv.engine.group.batch import memory_of
+from raftkv.engine.group.proposals import NoSpace
+from raftkv.raft.types import ProposalDropped
+from raftkv.server.core.clients import errors
+from raftkv.server.core.clients.context import ServerContext
+from raftkv.server.core.clients.reply_queue import ReplyQueue
+from raftkv.server.core.clients.requests import first_slot_of, size_of
+from raftkv.server.core.clients.waiting import FOR_READ, FOR_REPLIES, NODE, Started, Wait
+from raftkv.server.core.command_table import CommandSpec
+from raftkv.server.core.executor.waiting_read import ReplySink, Specs, WaitingRead
+from raftkv.server.core.resp.replies import NO_SPACE, Error, Reply
+
+#: Reads of one client in the queue of writes. This bounds the replies in the log, and those that a slow
+#: client has not taken. Its next read waits for all replies, and then runs at its own node.
+QUEUED_READS_MAX: Final = 64
+#: The replies to so many reads fit the default output limit, even if each is the longest string.
+_FEW_READS: Final = 3
+
+
+class ClusterTimer:
+    """Measures for how long a client's requests have been waiting for the cluster."""
+
+    __slots__ = ("_context", "since_ns")
+
+    def __init__(self, context: ServerContext) -> None:
+        self._context = context
+        #: By `DeadlineClock`. None if the last request did not have to wait.
+        self.since_ns: int | None = None
+
+    def start(self) -> None:
+        """Begin to measure, unless an earlier request has."""
+        if self.since_ns is None:
+            self.since_ns = self._context.group.deadline_clock.now_ns
+
+    def reset(self) -> None:
+        self.since_ns = None
+
+    def expire(self) -> None:
+        """Have later requests refused without waiting again, because one has waited in vain."""
+        self.since_ns = -(1 << 62)
+
+    def has_waited(self, limit_ms: int) -> bool:
+        """True if the client has waited for longer than this. Requests that must wait are then refused."""
+        now_ns = self._context.group.deadline_clock.now_ns
+        return self.since_ns is not None and now_ns - self.since_ns > limit_ms * 1_000_000
+
+    def must_wait_for_queue(self) -> bool:
+        """True if the node's queue of writes is full, and the client has not waited for too long."""
+        is_full = not self._context.group.proposals.maybe_make_room()
+        return is_full and not self.has_waited(2 * self._context.config.busy_ms_max)
+
+
+class RoutedClient(ReplySink, Protocol):
+    """The `Client`, as its router sees it. The fields are described there."""
+
+    is_confirmed: bool
+    was_read_cut: bool
+
+
+class Router:
+    """Routes the batches of one client. It never blocks the client, but returns what to wait for."""
+
+    def __init__(
+        self, context: ServerContext, client: RoutedClient, replies: ReplyQueue, timer: ClusterTimer
+    ) -> None:
+        self._client = client
+        self._session = client.session
+        self._context = context
+        self._group = context.group
+        self._calls = context.calls
+        self._timer = timer
+        self._replies = replies
+        self._proposals = context.group.proposals
+        #: The slot of the newest request that went into the queue of writes.
+        self.queued_slot = -1
+        #: The slot of the newest PUBLISH among them.
+        self.message_slot = -1
+        #: Reads that went there since the last one that ran at this node.
+        self._queued_reads_count = 0
+
+    def end(self) -> None:
+        """Break the reference cycle with the client, whose connection is closed."""
+        if hasattr(self, "_client"):
+            del self._client
+
+    # -- reads ------------------------------------------------------------------------------
+
+    def read(self, specs: Specs, requests: list[list[bytes]], is_followed: bool = False) -> Started:
+        """Submit a batch of reads. `is_followed` is True if another kind of request waits behind them."""
+        replies = self._replies
+        if self.queued_slot >= 0:
+            if replies.is_pending(self.queued_slot):
+                return self._queue_reads(specs, requests, is_followed)
+            self.queued_slot = -1
+            self._queued_reads_count = 0
+        if replies.answers and not (self._group.is_leader or self._session.may_read_at_follower(specs[0])):
+            # A write before it may just have got MOVED. By the end of the turn, this node may be on its way
+            # to leading, and would answer the read before the client has repeated that write.
+            return self._redirect(requests)
+        if self._timer.since_ns is not None and self._timer.has_waited(self._context.config.leader_wait_ms):
+            return self.refuse_reads(specs, requests, errors.NOT_CONFIRMED)
+        if replies.silent is not None and replies.skips_next:
+            # Alone, because the replies of a batch may be encoded together.
+            specs = specs[:1]
+            requests = requests[:1]
+        count = len(requests)
+        client = self._client
+        read = WaitingRead(client, replies.reserve(count), specs, requests, client.was_read_cut)
+        self._group.submit_read(read, client.is_confirmed)
+        return count, FOR_READ
+
+    def _queue_reads(self, specs: Specs, requests: list[list[bytes]], is_followed: bool) -> Started:
+        """Have the leader run reads behind the client's own writes, or wait until these are answered.
+
+        Queueing lets later writes start at once. This node can't run such reads itself, because an entry
+        includes those writes too. Many reads at the end of a pipeline hold up nothing, so they wait.
+        Then they run only as fast as the client takes their replies, and these stay out of the log.
+        """
+        session = self._session
+        is_worthwhile = is_followed or len(requests) <= _FEW_READS
+        requests = requests[: QUEUED_READS_MAX - self._queued_reads_count]
+        size_bytes = size_of(requests)
+        may_queue = is_worthwhile and session.is_touching and not specs[0].keys.has_none
+        if not (requests and may_queue and self._maybe_make_room(size_bytes)):
+            return 0, FOR_REPLIES
+        self._queued_reads_count += len(requests)
+        return self._submit(specs[: len(requests)], requests, size_bytes)
+
+    def _maybe_make_room(self, size_bytes: int) -> bool:
+        """Return True if reads or a PUBLISH of this size can join the write queue now."""
+        context = self._context
+        has_room = size_bytes <= context.long_bytes and self._proposals.maybe_make_room(for_pipeline=True)
+        has_leader = context.takes_writes(forwards=self._session.is_standalone)
+        return has_room and has_leader and not self._proposals.disk_pressure
+
+    def refuse_reads(self, specs: Specs, requests: list[list[bytes]], reason: Error) -> Started:
+        """Answer with `reason`, or redirect the client if only the leader may answer the reads."""
+        if not (self._group.is_leader or self._session.may_read_at_follower(specs[0])):
+            return self._redirect(requests)
+        self._timer.expire()
+        return self._answer_all(requests, reason)
+
+    # -- messages ---------------------------------------------------------------------------
+
+    def queue_message(self, spec: CommandSpec, args: list[bytes]) -> Started:
+        """Queue a PUBLISH behind the client's pending writes, or wait until these are answered.
+
+        Queueing lets later writes start at once. The leader only hands the message back, in order with the
+        messages of scripts. This node sends it and counts the receivers once the entry is stored.
+
+        All keyspace events of an entry precede its messages. So PUBLISH waits if writes report events:
+        otherwise the events of later writes would overtake it.
+        """
+        session = self._session
+        size_bytes = size_of([args])
+        # K and E only choose channels, and x and e report expiry and eviction. Other letters count.
+        has_events = bool(self._context.config.notify_keyspace_events.strip("KExe"))
+        # A shard's leader would apply its rules for keys, under which these clients get other replies.
+        is_in_shard = session.is_standalone and self._context.executor.keyspace.ownership is not None
+        has_other_rules = is_in_shard and (session.is_http or not spec.keys.has_none)
+        if has_events or has_other_rules or not self._maybe_make_room(size_bytes):
+            return 0, FOR_REPLIES
+        self.message_slot = self._replies.next_slot
+        return self._submit((spec,), [args], size_bytes)
+
+    # -- writes -----------------------------------------------------------------------------
+
+    def write(self, specs: Specs, requests: list[list[bytes]], size_bytes: int) -> Started:
+        """Submit a batch of writes. `size_bytes` is an upper bound of their size; see `size_of`."""
+        context = self._context
+        if not (self._group.core.is_serving or context.takes_writes(forwards=self._session.is_standalone)):
+            return self._redirect(requests)
+        if size_bytes > context.long_bytes:
+            specs = specs[:1]
+            requests = requests[:1]
+            if memory_of(requests[0]) > context.config.command_bytes_max:
+                return self._answer_all(requests, errors.TOO_LARGE)
+            size_bytes = size_of(requests)
+        return self._submit(specs, requests, size_bytes)
+
+    def _submit(self, specs: Specs, requests: list[list[bytes]], size_bytes: int) -> Started:
+        proposals = self._proposals
+        if proposals.memory_bytes >= proposals.pipelines_bytes_max and not self._maybe_make_pipeline_room():
+            self._timer.start()
+            return 0, Wait(NODE, self._maybe_make_pipeline_room)
+        count = len(requests)
+        slot = self._replies.reserve(count)
+        try:
+            proposals.submit(self._client, slot, self._session.context, requests, size_bytes)
+        except NoSpace:
+            self._replies.release(count)
+            # A batch may mix deletions with other writes. Handle only the leading requests
+            # that are all refused, or all accepted.
+            is_refused, alike = next(groupby(requests, self._proposals.lacks_space_for))
+            requests = list(alike)
+            if is_refused:
+                return self._answer_all(requests, NO_SPACE)
+            return self._submit(specs[: len(requests)], requests, size_of(requests))
+        except ProposalDropped:
+            self._replies.release(count)
+            if not self._timer.must_wait_for_queue():
+                return self._refuse_all(requests)
+            self._timer.start()
+            return 0, Wait(NODE, lambda: not self._timer.must_wait_for_queue())
+        self.queued_slot = slot + count - 1
+        if len(specs) == 1:
+            self._calls[specs[0].name] += count
+        else:
+            for spec in specs:
+                self._calls[spec.name] += 1
+        if self._timer.since_ns is not None:
+            self._timer.reset()
+        return count, None
+
+    def _maybe_make_pipeline_room(self) -> bool:
+        """Return False if the client must leave the rest of the queue to clients without pending replies."""
+        return not self._replies.pending or self._proposals.maybe_make_room(for_pipeline=True)
+
+    # -- requests that this node can't serve ------------------------------------------------
+
+    def _redirect(self, requests: list[list[bytes]]) -> Started:
+        """Redirect the client to the leader, or wait until there is one."""
+        if not self._must_refuse():
+            takes_writes = self._context.takes_writes
+            forwards = self._session.is_standalone
+            self._timer.start()
+            return 0, Wait(NODE, lambda: self._must_refuse() or takes_writes(forwards=forwards))
+        return self._refuse_all(requests)
+
+    def _refuse_all(self, requests: list[list[bytes]]) -> Started:
+        for args in requests:
+            self._context.count_rejected(args)
+            self._replies.answer(self.refusal_of(args))
+        return len(requests), None
+
+    def _must_refuse(self) -> bool:
+        """True if the client can be redirected, or has waited long enough for a leader."""
+        is_elsewhere = not self._session.is_standalone and self._context.other_leader() is not None
+        return is_elsewhere or self._timer.has_waited(self._context.config.leader_wait_ms)
+
+    def refusal_of(self, args: list[bytes]) -> Error:
+        """Return the definite error that applies now: a redirect to the leader, or the reason."""
+        context = self._context
+        spec = context.executor.commands.find(args)  # it also knows the command that stands for EXEC
+        return (
+            context.redirect(self._session, first_slot_of(spec, args) if spec else None) or context.refusal()
+        )
+
+    def _answer_all(self, requests: list[list[bytes]], reply: Reply) -> Started:
+        for args in requests:
+            self._context.count_rejected(args)
+            self._replies.answer(reply)
+        return len(requests), None

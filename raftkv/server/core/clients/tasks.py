@@ -1,0 +1,367 @@
+"""Runs a request that takes several reads, writes or waits, such as BLPOP, or EXEC after WATCH.
+
+A task is a coroutine that returns the reply, or raises CommandError:
+
+    async def pop_if_there(task: Task) -> Reply:
+        if await task.read(lambda keyspace: List.available(keyspace, b"jobs")):
+            return await task.write([b"lpop", b"jobs"])
+
+It starts when all earlier requests of its client are answered, and the client is blocked until it ends. If
+the connection is closed, so is the coroutine. `Task` drives it with `send`, without asyncio, so simulations
+stay deterministic. A task therefore can't await an asyncio future.
+
+A LOCAL handler that is `async` becomes a task at its first wait. It usually needs only `wait_until`:
+
+    async def on_save(engine: Engine, session: Session, args: list[bytes]) -> Reply:
+        try:
+            await wait_until(engine.flush())
+        except TimeoutError:
+            return SAVING_STARTED
+        return OK
+"""
+
+from __future__ import annotations
+
+import types
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
+from contextlib import closing
+from functools import partial
+from typing import Any, Final, TypeVar, cast
+
+from raftkv.engine.group.batch import memory_of
+from raftkv.engine.group.proposals import NoSpace
+from raftkv.raft.types import ProposalDropped
+from raftkv.server.core.clients import errors
+from raftkv.server.core.clients.access import check_rights
+from raftkv.server.core.clients.context import ServerContext
+from raftkv.server.core.clients.request_queue import RequestQueue
+from raftkv.server.core.clients.requests import size_of
+from raftkv.server.core.clients.router import ClusterTimer
+from raftkv.server.core.clients.waiting import FOR_TASK, FOR_UNBLOCK, Trigger, Wait
+from raftkv.server.core.command_table import CommandSpec, Suspended, advance
+from raftkv.server.core.commands.connection.config import replicated_change
+from raftkv.server.core.executor.waiting_read import WaitingRead
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace.slots import slot_of
+from raftkv.server.core.resp.replies import NO_SPACE, CommandError, Encoded, Error, Reply
+from raftkv.server.core.session.session import Session
+
+#: The coroutine of a task. Each `Wait` that it awaits returns the argument of the next `Task.resume`.
+Work = Coroutine[Wait, Any, Reply]
+
+#: The command of `Task.read`. It has no keys, so every node confirms it.
+_READ: Final = (CommandSpec(name=b"read", arity=1, flags=frozenset({"readonly"}), handler=lambda *_: None),)
+
+_Result = TypeVar("_Result")
+
+
+@types.coroutine
+def current_task() -> Generator[None, Task, Task]:
+    """Return the task that runs the calling `async` handler. Await the result."""
+    return (yield None)
+
+
+async def wait_until(
+    poll: Callable[[], _Result | None], timeout_ms: int = 0, trigger: Trigger = "tick"
+) -> _Result:
+    """Block the client of the calling handler until `poll` returns a result other than None, and return that.
+
+    `poll` is called at once, and then at each trigger. Its exceptions reach the caller.
+
+    Raises TimeoutError after `timeout_ms`, unless that is 0. Also raises it after CLIENT UNBLOCK, when the
+    client has closed its sending side, and at once in a transaction. `poll` is not called for a last time
+    then, because that could begin a change. Raises CommandError after CLIENT UNBLOCK with ERROR.
+    """
+    task = await current_task()
+    return await task.block_until(poll, timeout_ms, trigger)
+
+
+async def wait_for_callback(begin: Callable[[Callable[[_Result], None]], None], timeout_ms: int) -> _Result:
+    """Call `begin` with a callback, and block the client until the callback gets a result. Return the result.
+
+    The result must not be None. Raises TimeoutError and CommandError as `wait_until` does.
+    """
+    task = await current_task()
+    result: _Result | None = None
+
+    def on_done(value: _Result) -> None:
+        nonlocal result
+        result = value
+        task.context.blocking.check([task.client_id])
+
+    begin(on_done)
+    return await task.block_until(lambda: result, timeout_ms, "demand")
+
+
+class Task:
+    """Runs the tasks of one client, one at a time, and is their `ReplySink`."""
+
+    def __init__(
+        self,
+        context: ServerContext,
+        session: Session,
+        queue: RequestQueue,
+        timer: ClusterTimer,
+        *,
+        answer: Callable[[Reply], None],
+        on_step: Callable[[Wait | None], None],
+    ) -> None:
+        """`on_step` gets what a resumed task waits for next, or None after `answer` got its reply."""
+        self.context = context
+        self.session = session
+        self.client_id = session.client_id
+        self.request_queue = queue
+        self._timer = timer
+        self._answer = answer
+        self._on_step = on_step
+        #: True during a blocking pop. The socket is still read then, so that no pop serves a closed client.
+        self.is_popping = False
+        #: True while the task waits for the reply to a write.
+        self.is_writing = False
+        self._work: Work | None = None
+        #: False while the `async` handler of a command in a transaction runs.
+        self._may_block = True
+        #: The requests of the running task, and the ACL version of the rights that allowed them.
+        self.requests: Sequence[tuple[CommandSpec, list[bytes]]] = ()
+        self._acl_version = 0
+
+    def start(
+        self, work: Work, requests: Sequence[tuple[CommandSpec, list[bytes]]], *, is_popping: bool = False
+    ) -> Wait | None:
+        """Run a task up to its first wait, and return that. None if the task has ended already."""
+        self.requests = requests
+        self.is_popping = is_popping
+        self._acl_version = self.session.user.acl_version
+        if is_popping or self.context.executor.keyspace.ownership is not None:  # a pop can outlast `init`
+            work = self._redirected(work)
+        self._work = work
+        return self._advance(work, None)
+
+    async def _redirected(self, work: Work) -> Reply:
+        """Run a task in a shard. If its slot is not served here, end it with MOVED."""
+        try:
+            reply = await work
+        except CommandError as refused:
+            reply = refused.reply
+        replies = self.context.other_shards.redirect_refused(
+            self.session, [reply], lambda held: self.resume(held[0])
+        )
+        return await FOR_TASK if replies is None else replies[0]
+
+    def resume(self, value: object = None) -> None:
+        """Run the task up to its next wait, and tell the client."""
+        if self._work is not None and not self.session.connection.is_lost:
+            self._on_step(self._advance(self._work, value))
+
+    def _advance(self, work: Work, value: object) -> Wait | None:
+        try:
+            return work.send(value)
+        except StopIteration as end:
+            self._answer(end.value)
+        except CommandError as refused:
+            self._answer(refused.reply)
+        self._work = None
+        self.requests = ()
+        self.is_popping = False
+        return None
+
+    def narrow_to(self, spec: CommandSpec, args: list[bytes]) -> None:
+        """Check only the rights for this request from now on, because the earlier ones are done."""
+        self.requests = [(spec, args)]
+
+    def end(self) -> None:
+        """Cancel the task, because the connection is closed."""
+        if self._work is not None:
+            self._work.close()
+        self._work = None
+        self.requests = ()
+        self._answer = lambda _reply: None
+        self._on_step = lambda _wait: None
+
+    def _check_rights(self) -> None:
+        """Raise CommandError if the user has lost a right that the task needs."""
+        if self._acl_version != self.session.user.acl_version:
+            for spec, args in self.requests:
+                check_rights(self.session, spec, args)
+                if refusal := self.session.user.sort_refusal(spec, args):
+                    raise CommandError(refusal)
+
+    # -- what a task can do -----------------------------------------------------------------
+
+    def redirect(self, key: bytes, *, is_write: bool) -> None:
+        """Raise CommandError with MOVED if the client has to send its request to the leader."""
+        if self.session.is_readonly and not is_write:
+            return
+        if moved := self.context.redirect(self.session, slot_of(key)):
+            raise CommandError(moved)
+
+    async def read(self, read: Callable[[Keyspace], Reply]) -> Any:
+        """Return the result of `read` on a state that includes all that is committed by now.
+
+        Raises CommandError if the result is an error.
+        """
+        if self._timer.has_waited(self.context.config.leader_wait_ms):
+            raise CommandError(errors.NOT_CONFIRMED)
+        waiting = WaitingRead(self, 0, _READ, [[]], function=read, task_requests=self.requests)
+        self.context.group.submit_read(waiting, False)
+        if type(result := await FOR_TASK) is Error:
+            raise CommandError(result)
+        self._check_rights()
+        return result
+
+    async def write(self, command: list[bytes]) -> Reply:
+        """Wait for a leader if necessary, then `submit` a write."""
+        await self.wait_for_leader()
+        return await self.submit(command)
+
+    async def wait_for_leader(self) -> None:
+        context = self.context
+        while not (
+            context.takes_writes(forwards=True) or self._timer.has_waited(context.config.leader_wait_ms)
+        ):
+            self._timer.start()
+            await self.wait_for_tick()
+
+    async def submit(self, command: list[bytes], *, wait_ms_min: int = 0) -> Reply:
+        """Propose or forward a write, and return its reply.
+
+        The outcome is awaited for `request_timeout_ms`, or for `wait_ms_min` if that is longer.
+        """
+        context = self.context
+        size_bytes = size_of([command])
+        if memory_of(command) > context.config.command_bytes_max:
+            return errors.TOO_LARGE
+        while self._timer.must_wait_for_queue():
+            self._timer.start()
+            await self.wait_for_tick()
+            if self.is_popping and self.session.connection.has_ended:  # the element would be lost
+                return errors.NOT_TAKEN
+        self._check_rights()
+        if not context.takes_writes(forwards=True):
+            return context.refusal()
+        try:
+            batch = context.group.proposals.submit(self, 0, self.session.context, [command], size_bytes)
+        except NoSpace:
+            return NO_SPACE
+        except ProposalDropped:
+            return context.refusal()
+        batch.extend_deadline(context.group.deadline_clock.now_ns + wait_ms_min * 1_000_000)
+        self._timer.reset()
+        self.is_writing = True
+        reply = await FOR_TASK
+        self.is_writing = False
+        return reply
+
+    async def run_local(self, spec: CommandSpec, args: list[bytes]) -> Any:
+        """Run a LOCAL command. CONFIG SET first sends its replicated part through the log."""
+        lag = None
+        if "changes_config" in spec.traits and (change := replicated_change(self.session, args)):
+            reply, lag = await self.context.other_shards.change_shared(self, change)
+            if isinstance(reply, Error):
+                return reply
+        if "logs_in" in spec.traits:
+            self.context.unconfirmed_logins.add(self.session)
+        outcome = self.context.run_local(spec, self.session, args)
+        return lag or outcome
+
+    async def write_elsewhere(self, send: Callable[[Callable[[_Result], None]], None]) -> _Result:
+        """Have `send` pass a write to another shard, and return the argument of the callback that it gets.
+
+        Unlike with `wait_for_callback`, nothing ends the wait early. So `send` needs its own deadline.
+        """
+        send(lambda result: self.context.watch(self.client_id, lambda: True, partial(self.resume, result)))
+        self.is_writing = True
+        result = await FOR_TASK
+        self.is_writing = False
+        return cast(_Result, result)
+
+    async def wait_for_outcome(self, is_known: Callable[[], bool]) -> None:
+        """Wait until the outcome of a write in another shard `is_known`, which is called at each tick."""
+        self.is_writing = True
+        while not is_known():
+            await self.wait_for_tick()
+        self.is_writing = False
+
+    async def retry(self, attempt: Callable[[], Awaitable[_Result | str]]) -> _Result | str:
+        """Repeat an attempt while it returns a text, which is the reason why it has done nothing.
+
+        Return the first other result, or the last reason after `leader_wait_ms`. Raises CommandError if the
+        user loses a right meanwhile.
+        """
+        while True:
+            result = await attempt()
+            if not isinstance(result, str):
+                self._timer.reset()
+                return result
+            if self._timer.has_waited(self.context.config.leader_wait_ms):
+                return result
+            self._timer.start()
+            await self.wait_for_tick()
+            self._check_rights()
+
+    async def finish(self, handler: Suspended, *, may_block: bool = True) -> Reply:
+        """Run the rest of an `async` handler. Return its reply, or the reply of its CommandError."""
+        self._may_block = may_block
+        outcome: Reply | Suspended = handler
+        with closing(handler.coroutine):
+            while isinstance(outcome, Suspended):
+                value = self if outcome.wait is None else await outcome.wait  # None is from `current_task`
+                try:
+                    outcome = advance(handler.coroutine, value)
+                except CommandError as refused:
+                    return refused.reply
+        return outcome
+
+    async def block_until(
+        self, poll: Callable[[], _Result | None], timeout_ms: int, trigger: Trigger
+    ) -> _Result:
+        """Return the first result of `poll`. Raises TimeoutError and CommandError; see `wait_until`."""
+        if not self._may_block:
+            raise TimeoutError
+        if (result := poll()) is not None:
+            return result
+        if self.session.connection.has_ended:
+            raise TimeoutError
+        blocking = self.context.blocking
+        blocking.add(self.client_id, timeout_ms, trigger, on_check=self.resume, on_end=self.resume)
+        try:
+            while result is None:
+                if isinstance(error := await FOR_UNBLOCK, Error):
+                    raise CommandError(error)
+                if self.client_id not in blocking:
+                    raise TimeoutError
+                result = poll()
+        finally:
+            blocking.remove(self.client_id)
+        return result
+
+    async def wait_for_tick(self) -> None:
+        self.context.watch(self.session.client_id, lambda: True, self.resume)
+        await FOR_TASK
+
+    # -- ReplySink --------------------------------------------------------------------------
+
+    def resolve(self, _first_slot: int, replies: Sequence[Reply]) -> None:
+        if self.is_writing:
+            self.session.note_write(self.context.group.core.last_applied)
+        if replies:  # a read that has to be repeated has none
+            self.resume(replies[0])
+
+    def reject(self, _first_slot: int, _commands: list[list[bytes]]) -> None:
+        self.resume(self.context.refusal())
+
+    def time_out(self, _first_slot: int, _commands: list[list[bytes]]) -> None:
+        self.resume(errors.UNKNOWN)
+
+    def resolve_encoded(self, _read: WaitingRead, data: bytes) -> bool:
+        self.resume(Encoded(data))
+        return True
+
+    def end_read(self, _read: WaitingRead, _run_count: int) -> None:
+        if self.session.tracker:
+            self.session.tracker.on_read()
+        self._timer.reset()
+
+    def reject_read(self, read: WaitingRead) -> None:
+        self._timer.expire()
+        self.resume(errors.EXPIRY_UNSETTLED if read.due_ms else errors.NOT_CONFIRMED)

@@ -1,0 +1,639 @@
+"""The command table: one spec per command, with its arity, routing, key positions and the data for COMMAND.
+
+Each family of commands is a module with handlers and their specs in `COMMANDS`. `server.build_table`
+joins them. A family looks like this:
+
+    def on_strlen(keyspace: Keyspace, args: list[bytes]) -> Reply:
+        ...
+
+    COMMANDS: tuple[CommandSpec, ...] = (
+        command("strlen", 2, on_strlen, "readonly fast", "string", keys=RO_KEY),
+    )
+
+The documentation for COMMAND and HELP is in `docs.json`, also for handlers without a docstring.
+
+`args` is the whole request: `args[0]` is the name as the client spelled it, in a container `args[1]` too.
+The arity was checked. For a client's mistake, handlers return an error or raise `CommandError` with it, as
+`integer_of` does. If a write raises, what it has changed before is undone.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from enum import Enum
+from functools import partial
+from inspect import iscoroutinefunction
+from itertools import islice
+from operator import itemgetter
+from types import MappingProxyType
+from typing import Any, Final, Generic, Literal, NoReturn, TypeVar, cast
+
+from raftkv.server.core.keyspace.layout import Found
+from raftkv.server.core.resp.integers import INT64_MIN, parse_integer
+from raftkv.server.core.resp.replies import (
+    NOT_AN_INTEGER,
+    REPLY_TOO_LONG,
+    CommandError,
+    Error,
+    Reply,
+    printable,
+)
+from raftkv.server.core.unsupported import refusal_reason
+
+
+class Route(Enum):
+    """Where a command runs."""
+
+    #: Runs at the leader, on its newest state. The log carries the rows that it has changed.
+    WRITE = "write"
+    #: Runs on this node's state, once that is known to be recent enough (lease or ReadIndex).
+    READ = "read"
+    #: Runs at once, on data of the session and its node.
+    LOCAL = "local"
+    #: Uses Lua or an operator's Python. It runs like a WRITE, or like a READ if it is read-only.
+    SCRIPT = "script"
+
+
+WRITE: Final = Route.WRITE
+READ: Final = Route.READ
+LOCAL: Final = Route.LOCAL
+SCRIPT: Final = Route.SCRIPT
+
+
+@dataclass(frozen=True, slots=True)
+class KeySpec:
+    """The positions of the keys among the arguments (redis COMMAND: first key, last key, step)."""
+
+    #: Position of the first key. 0 if there are none.
+    first: int = 0
+    #: Position of the last key. Negative positions count from the end: -1 is the last argument.
+    last: int = 0
+    step: int = 0
+    #: How the keys are used (redis COMMAND INFO): RO, RW, OW or RM, then access, update, insert, delete.
+    flags: tuple[str, ...] = ()
+    #: How the keys after the first are used, if that differs. `flags` then describe only the first one.
+    second_flags: tuple[str, ...] = ()
+    #: With "variable_flags": returns the flags for a given request. They need no more rights than `flags`.
+    flags_of: Callable[[list[bytes]], tuple[str, ...]] | None = None
+    #: Position of an argument that tells how many more keys follow it. 0 if there is none.
+    count_at: int = 0
+    #: Number of arguments that each of those keys has, including itself.
+    counted_step: int = 1
+    #: If not 0, the word STREAMS is here or later. The first half of the arguments after it are keys.
+    streams_from: int = 0
+    #: If not 0, options begin here, and the last STORE or STOREDIST among them names a second key.
+    store_from: int = 0
+    #: True if BY and GET may read any other key, which `keys_of` can't know; see `sort.refuse_patterns`.
+    has_patterns: bool = False
+
+    @property
+    def has_none(self) -> bool:
+        return not (self.first or self.count_at or self.streams_from)
+
+
+NO_KEYS: Final = KeySpec()
+#: The options that may precede STREAMS, each with its number of words.
+STREAM_OPTION_WORDS: Final = MappingProxyType(
+    {b"noack": 1, b"block": 2, b"count": 2, b"claim": 2, b"group": 3}
+)
+
+
+#: A step of a long read ends after this many rows, or once their size exceeds `_BYTES_PER_STEP`.
+ROWS_PER_STEP: Final = 256
+_BYTES_PER_STEP: Final = 1 << 20
+
+
+@dataclass(slots=True)
+class Sliced:
+    """A reply that takes long. The node runs `work` in slices. Scripts and queued reads run it at once.
+
+    `work` yields between small pieces of work, and returns the reply. A generator runs nothing before its
+    first step, so a handler must take its view of the rows BEFORE it makes `work`:
+
+        def on_keys(keyspace, args):
+            rows = keyspace.scans().all_keys()       # the view, now
+            return Sliced(_collect(rows, args[1]))   # the work, later
+    """
+
+    work: Generator[None, None, Reply]
+    #: Set once `steps` is exhausted.
+    result: Reply = None
+    #: Size of the arguments and long values that `work` holds while it waits for its turn.
+    held_bytes: int = 0
+
+    def hold(self, size_bytes: int) -> None:
+        self.held_bytes += size_bytes
+
+    def steps(self) -> Iterator[None]:
+        """Do the work, one small piece per step. Then set `result`."""
+        self.result = yield from self.work
+
+    def run(self) -> Reply:
+        """Do all of the work now, and return the reply."""
+        for _ in self.steps():
+            pass
+        return self.result
+
+
+def try_at_once(make: Callable[[], Sliced]) -> Reply | Sliced:
+    """Return the reply of a read that takes only one step, so that it need not wait for a turn.
+
+    Otherwise make the read again. The one that has begun would hold long rows while it waits.
+    """
+    try:
+        next(make().work)
+    except StopIteration as end:
+        reply: Reply = end.value
+        return reply
+    return make()
+
+
+def in_slices(
+    rows: Iterator[Found],
+    take: Callable[[list[Found]], list[Any]],
+    reply_of: Callable[[list[Any]], Reply] = lambda taken: taken,
+    *,
+    count_max: int = sys.maxsize,
+    bytes_max: int = sys.maxsize,
+) -> Sliced:
+    """Return a read of many rows: `reply_of` gets the first `count_max` items that `take` makes of them.
+
+    The reply is an error if the items exceed `bytes_max`.
+    """
+
+    def work() -> Generator[None, None, Reply]:
+        taken: list[Any] = []
+        taken_bytes = 0
+        has_more = True
+        while has_more and len(taken) < count_max:
+            try:
+                some, has_more = _next_step(rows, count_max)
+            except CommandError as refused:
+                return refused.reply
+            items = take(some)
+            taken += items
+            taken_bytes += sum([len(item) for item in items if type(item) is bytes])
+            if taken_bytes > bytes_max:
+                return REPLY_TOO_LONG
+            if has_more and len(taken) < count_max:
+                yield
+        del taken[count_max:]
+        return reply_of(taken)
+
+    return Sliced(work())
+
+
+def _next_step(rows: Iterator[Found], count_max: int) -> tuple[list[Found], bool]:
+    """Return the rows for one step, at most `count_max`, and False if they are known to be the last."""
+    some: list[Found] = []
+    count_max = min(count_max, ROWS_PER_STEP)
+    size_bytes = 0
+    for row in rows:
+        some.append(row)
+        size_bytes += row[2]
+        if len(some) == count_max or size_bytes > _BYTES_PER_STEP:
+            return some, True
+    return some, False
+
+
+@dataclass(slots=True)
+class Suspended:
+    """An `async` handler that has reached an `await`. The client's `Task` runs the rest of the handler.
+
+    Only LOCAL handlers may be `async`, and only their own client waits. `clients.tasks` has the functions
+    that they can await.
+    """
+
+    coroutine: Coroutine[Any, Any, Reply]
+    #: What the coroutine has yielded to its task.
+    wait: Awaitable[Reply] | None
+
+
+def advance(coroutine: Coroutine[Any, Any, Reply], value: object = None) -> Reply | Suspended:
+    """Send a value to an `async` handler, and run the handler until it waits or returns its reply.
+
+    Raises the handler's CommandError.
+    """
+    try:
+        return Suspended(coroutine, coroutine.send(value))
+    except StopIteration as end:
+        reply: Reply = end.value
+        return reply
+
+
+@dataclass(slots=True)
+class LateReply:
+    """A reply to a LOCAL command that has run, and only lacks the counts of other nodes, as for PUBLISH.
+
+    The function given to `send_to` is called exactly once, in a later turn, in the order of the commands.
+    """
+
+    on_reply: Callable[[Reply], None] = lambda _reply: None
+
+    def send_to(self, on_reply: Callable[[Reply], None]) -> None:
+        self.on_reply = on_reply
+
+
+HandlerResult = Reply | Sliced | Suspended | LateReply
+#: Handlers of WRITE and READ get the Keyspace, those of LOCAL the Session, those of SCRIPT a ScriptHost.
+Handler = Callable[[Any, list[bytes]], HandlerResult]
+#: A handler as its module declares it, which may be `async`.
+DeclaredHandler = Callable[[Any, list[bytes]], HandlerResult | Coroutine[Any, Any, Reply]]
+#: Gets the Keyspace, then the first arguments of many requests, then their second ones, and so on.
+BulkHandler = Callable[..., list[Reply] | None]
+#: Gets the Keyspace and a request.
+DeclaredFlags = Callable[[Any, list[bytes]], frozenset[str] | None]
+
+_Part = TypeVar("_Part")
+
+
+def eager(handler: DeclaredHandler) -> Handler:
+    """Wrap an `async` handler, so that a call runs it up to its first wait. Return other handlers unchanged.
+
+    A request that is refused, or need not wait, is then answered, counted and timed like any other.
+    """
+    if iscoroutinefunction(handler):
+        return lambda session, args: advance(handler(session, args))
+    return cast(Handler, handler)
+
+
+@dataclass(frozen=True, slots=True)
+class Needs(Generic[_Part]):
+    """A handler that takes a part of the server before its usual arguments:
+
+        def on_lastsave(engine: Engine, session: Session, args: list[bytes]) -> Reply: ...
+
+        command("lastsave", 1, Needs(Engine, on_lastsave))
+
+    The declaration names only the part's class, because the table exists before the engine does, and also in
+    tools that have no server. `CommandTable.bind` supplies the object.
+    """
+
+    part: type[_Part]
+    handler: Callable[[_Part, Any, list[bytes]], HandlerResult | Coroutine[Any, Any, Reply]]
+
+    def __call__(self, _owner: object, args: list[bytes]) -> NoReturn:
+        raise AssertionError(f"{args[0]!r} is not bound to its {self.part.__name__}")
+
+
+#: What the request path has to know about a command, beyond Redis's flags. COMMAND does not show these.
+Trait = Literal[
+    "begins_multi",  # MULTI
+    "watches",  # WATCH
+    "runs_queued",  # EXEC
+    "not_queued",  # runs at once after MULTI
+    "selects_db",  # in a transaction, it changes the database of the later commands
+    "logs_in",  # can log a client in
+    "optional_auth",  # checks a password only if it has the option AUTH
+    "needs_catch_up",  # its reply depends on the users or settings, so a follower catches up first
+    "changes_users",  # its LOCAL handler returns an internal command for the leader
+    "changes_config",  # the replicated settings among its arguments go through the log first
+    "publishes",  # sends a message to a channel
+    "while_subscribed",  # subscribers may run it in RESP2
+    "sets_tracking",  # CLIENT TRACKING
+    "sets_caching",  # CLIENT CACHING
+    "waits",  # blocks in Redis too, although it lacks that flag
+    "health_check",  # must fail on the standalone port while the node can't serve
+    "lists_keys",  # shows keys although it is LOCAL, so a starting node guards it like "admin"
+    "needs_master",  # names the master on a Sentinel port, so it waits for the end of an election
+    "first_shard_only",  # an internal write of users or settings, which the other shards copy from shard 1
+    "wraps",  # ONCE: its last arguments are a write; see `CommandSpec.wrapped`
+    "only_reads",  # changes nothing, although it lacks "readonly": no log entry, and no line in the audit log
+    "no_touch",  # a read that does not count as a use of its keys (redis LOOKUP_NOTOUCH)
+    "brief",  # its cost does not grow with its data, although it lacks "fast"; it is timed only in samples
+    # A new shard answers it before it has the cluster's users. Probes and tools need such commands, and
+    # clients don't repeat those that set up a connection.
+    "for_new_shards",
+    # A read of one key whose reply can be long, and depends on neither the clock nor chance. It runs once
+    # for all clients that send the same request at the same time.
+    "shares_replies",
+    # In a script, its collections stay open for later calls. The handler must reach values only through
+    # `types.collections` and `types.elements`, and may refuse a request only before its first change.
+    "keeps_open",
+]
+#: Position of the name of the command that ONCE wraps.
+WRAPPED_AT: Final = 3
+#: LOCAL commands with one of these are compound.
+_COMPOUND_TRAITS: Final[frozenset[Trait]] = frozenset(
+    {"begins_multi", "watches", "runs_queued", "changes_users", "changes_config"}
+)
+#: The group "cluster" of Redis's commands.
+_OF_CLUSTER: Final = frozenset({b"cluster", b"asking", b"readonly", b"readwrite"})
+_NO_SUBCOMMANDS: Final[Mapping[bytes, CommandSpec]] = MappingProxyType({})
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class CommandSpec:
+    """One spec of the table. Specs are compared by identity."""
+
+    #: In lower case. The name of a subcommand includes its container: `client|id`.
+    name: bytes
+    #: Number of arguments, including the name(s). Negative: the minimum number.
+    arity: int
+    #: Redis's flags (redis COMMAND). "write" and "readonly" determine the route.
+    flags: frozenset[str] = frozenset()
+    traits: frozenset[Trait] = frozenset()
+    #: The keyspace event, as `class:name`, of each key that a write changes. If the handler calls
+    #: `Keyspace.notify`, only those events are reported. None if it always does, or if Redis has no event.
+    event: bytes | None = None
+    #: True for the route SCRIPT.
+    runs_scripts: bool = False
+    #: True for the route LOCAL, whatever the flags say.
+    is_local: bool = False
+    route: Route = field(init=False)
+    keys: KeySpec = NO_KEYS
+    #: Never called for a container without an action of its own.
+    handler: Handler
+    #: Runs many requests at once, each with one key and the minimum number of arguments. Returns their
+    #: replies, without errors, or only the first replies if the work takes long. If it returns None, or
+    #: raises what `handler` would raise for one of the requests, they run one by one.
+    bulk_handler: BulkHandler | None = None
+    #: The bulk handler of a write also takes requests with up to this many more arguments.
+    bulk_extra_args: int = 0
+    #: Only for a write with `keys.store_from`: a read that runs instead if the request has no STORE.
+    read_form: CommandSpec | None = None
+    #: Only for ONCE: the spec of the command that it runs. The table derives a spec of ONCE for each command,
+    #: so the keys, the rights and the slot of a request include those of the wrapped one.
+    wrapped: CommandSpec | None = None
+    #: Runs instead if a script calls the command.
+    script_form: CommandSpec | None = None
+    #: Only for EVAL, EVALSHA and FCALL: returns the flags that a request's script declares, such as
+    #: "no-writes". It returns None for a missing script, and for one without a shebang.
+    declared_flags: DeclaredFlags | None = None
+    #: True if the arguments may hold a password. The slow log hides them (redis redactClientCommandArgument).
+    has_secrets: bool = False
+    #: Without the "@".
+    acl_categories: frozenset[str] = frozenset()
+    #: The subcommands of a container, by their second word in lower case.
+    subcommands: Mapping[bytes, CommandSpec] = field(default_factory=lambda: _NO_SUBCOMMANDS)
+    #: Returns the error if a node of a cluster, which only has database 0, refuses the given request. Without
+    #: this function it serves all requests.
+    cluster_refusal: Callable[[list[bytes]], Error | None] | None = None
+    #: Minimum and maximum number of arguments, including names.
+    args_min: int = field(init=False)
+    args_max: int = field(init=False)
+    #: True if only nodes of a Redis Cluster have the command.
+    is_of_cluster: bool = field(init=False)
+    #: True for the subcommands of CLIENT.
+    is_of_client: bool = field(init=False)
+    #: True if every request has exactly one key and `cluster_refusal` need not be checked.
+    has_one_key: bool = field(init=False)
+    #: True if its arguments or the client's state decide how it runs; see `clients.compound`.
+    is_compound: bool = field(init=False)
+
+    def __post_init__(self) -> None:
+        route = WRITE if "write" in self.flags else READ if "readonly" in self.flags else LOCAL
+        if self.is_local:
+            route = LOCAL
+        object.__setattr__(self, "route", SCRIPT if self.runs_scripts else route)
+        is_blocking = route is not LOCAL and "blocking" in self.flags
+        is_compound = (
+            self.runs_scripts or is_blocking or bool(self.read_form or self.traits & _COMPOUND_TRAITS)
+        )
+        object.__setattr__(self, "is_compound", is_compound)
+        object.__setattr__(self, "is_of_cluster", self.name.partition(b"|")[0] in _OF_CLUSTER)
+        object.__setattr__(self, "is_of_client", self.name.startswith(b"client|"))
+        object.__setattr__(self, "args_min", abs(self.arity))
+        object.__setattr__(self, "args_max", self.arity if self.arity > 0 else sys.maxsize)
+        has_one_key = 0 < self.keys.first == self.keys.last and not (
+            self.cluster_refusal
+            or self.keys.count_at
+            or self.keys.store_from
+            or "pubsub" in self.flags
+            or "wraps" in self.traits
+        )
+        object.__setattr__(self, "has_one_key", has_one_key)
+        assert self.name == self.name.lower(), f"{self.name!r} is not in lower case"
+        assert self.arity != 0, f"{self.name!r} has arity 0"
+        if self.bulk_handler is not None:
+            assert has_one_key, f"{self.name!r} does not have exactly one key"
+            assert self.route is WRITE or self.arity == 2, f"{self.name!r} has arguments besides its key"
+
+    @property
+    def may_write(self) -> bool:
+        is_readonly = "readonly" in self.flags or "only_reads" in self.traits
+        return self.route is WRITE or (self.route is SCRIPT and not is_readonly)
+
+    @property
+    def adds_data(self) -> bool:
+        """True if the command is refused while disk space is short, as Redis refuses it at `maxmemory`."""
+        return "denyoom" in self.flags
+
+    @property
+    def is_plain(self) -> bool:
+        """True if the first word of a request is enough to find its spec."""
+        return not self.subcommands and "wraps" not in self.traits
+
+    def accepts(self, args_count: int) -> bool:
+        """True if a request of that many arguments, name included, has the right arity."""
+        return self.args_min <= args_count <= self.args_max
+
+
+def integer_of(text: bytes, error: Error = NOT_AN_INTEGER, *, least: int = INT64_MIN) -> int:
+    """Parse an argument as an integer of at least `least`. Raises CommandError(error) otherwise."""
+    number = parse_integer(text)
+    if number is None or number < least:
+        raise CommandError(error)
+    return number
+
+
+def decode_text(arg: bytes) -> str:
+    """Return an argument as text. Encoding it with "surrogateescape" gives back the same bytes."""
+    return arg.decode("utf-8", "surrogateescape")
+
+
+def check_count(args: list[bytes], count_max: int) -> None:
+    """Refuse a subcommand with too many arguments (redis addReplySubcommandSyntaxError)."""
+    if len(args) > count_max:
+        word = printable(args[1])
+        name = printable(args[0]).upper()
+        raise CommandError(
+            Error(f"ERR unknown subcommand or wrong number of arguments for '{word}'. Try {name} HELP.")
+        )
+
+
+def unknown_command(args: list[bytes]) -> Error:
+    """Return the error for a request with an unknown command (redis processCommand)."""
+    name = printable(args[0])
+    if reason := refusal_reason(args[0]):
+        return Error(f"ERR unknown command '{name}'. It is not supported: {reason}")
+    quoted = b""
+    for arg in args[1:]:
+        if len(quoted) >= 128:
+            break
+        quoted += b"'%b' " % arg.partition(b"\0")[0][: 128 - len(quoted)]
+    return Error(f"ERR unknown command '{name}', with args beginning with: {printable(quoted, 256)}")
+
+
+def _unknown_subcommand(container: bytes, word: bytes) -> Error:
+    reason = refusal_reason(b"%b|%b" % (container, word))
+    advice = f"It is not supported: {reason}" if reason else f"Try {container.decode().upper()} HELP."
+    return Error(f"ERR unknown subcommand '{printable(word)}'. {advice}")
+
+
+#: Number of additional spellings to cache. Other spellings are converted to lower case each time.
+SPELLINGS_MAX: Final = 4096
+
+
+class CommandTable:
+    """All commands, by any spelling of their names.
+
+    Invariant: `_spellings` contains every name in lower case, and at most `SPELLINGS_MAX` others.
+    """
+
+    __slots__ = ("_commands", "_plain", "_spellings", "_wrapping", "known")
+
+    def __init__(self, commands: Iterable[CommandSpec]) -> None:
+        #: All specs by name.
+        self._commands: dict[bytes, CommandSpec] = {}
+        for spec in commands:
+            assert spec.name not in self._commands, f"two specs of the command table are called {spec.name!r}"
+            self._commands[spec.name] = spec
+        self._spellings: dict[bytes, CommandSpec] = {}
+        #: The entries of `_spellings` that are plain.
+        self._plain: dict[bytes, CommandSpec] = {}
+        #: The specs of ONCE, by the spec that they wrap.
+        self._wrapping: dict[CommandSpec, CommandSpec] = {}
+        #: Returns a plain command by a known spelling. None means: use `resolve`. This is the dict's own
+        #: `get`, which takes a third of the time of `resolve`.
+        self.known: Callable[[bytes], CommandSpec | None] = self._plain.get
+        self.exchange({})
+
+    def exchange(self, specs: Mapping[bytes, CommandSpec]) -> None:
+        """Replace the specs with these names."""
+        self._commands.update({name: spec for name, spec in specs.items() if name in self._commands})
+        self._spellings = dict(self._commands)
+        self._plain.clear()  # it must stay the same dict, because callers keep `known`
+        self._plain.update({name: spec for name, spec in self._commands.items() if spec.is_plain})
+        self._wrapping.clear()
+
+    def bind(self, parts: Mapping[type, object]) -> None:
+        """Give each handler the part of the server that it `Needs`. Raises KeyError if one is missing."""
+        self.exchange({spec.name: _bound(spec, parts) for spec in self})
+
+    def __iter__(self) -> Iterator[CommandSpec]:
+        return iter(self._commands.values())
+
+    def __len__(self) -> int:
+        return len(self._commands)
+
+    def lookup(self, name: bytes) -> CommandSpec | None:
+        """Return the command (not subcommand) called `name` in any case, or None."""
+        spec = self._spellings.get(name)
+        if spec is None:
+            spec = self._commands.get(name.lower())
+            if spec is not None and len(self._spellings) < SPELLINGS_MAX + len(self._commands):
+                self._spellings[name] = spec
+                if spec.is_plain:
+                    self._plain[name] = spec
+        return spec
+
+    def resolve(self, args: list[bytes]) -> CommandSpec:
+        """Return the command or subcommand of a request and check its arity. Raises CommandError."""
+        spec = self.known(args[0]) or self.lookup(args[0])
+        if spec is None:
+            raise CommandError(unknown_command(args))
+        args_count = len(args)
+        if spec.subcommands and args_count > 1:
+            container = spec
+            spec = spec.subcommands.get(args[1].lower())
+            if spec is None:
+                raise CommandError(_unknown_subcommand(container.name, args[1]))
+        if not spec.args_min <= args_count <= spec.args_max:
+            raise CommandError(Error(f"ERR wrong number of arguments for '{spec.name.decode()}' command"))
+        return self._wrap(spec, args[WRAPPED_AT:]) if "wraps" in spec.traits else spec
+
+    def _wrap(self, once: CommandSpec, command: list[bytes]) -> CommandSpec:
+        """Return the spec of ONCE with this command. Raises CommandError."""
+        is_nested = self.lookup(command[0]) is once  # checked first, so that the recursion ends
+        wrapped = once if is_nested else self.resolve(command)
+        if is_nested or not wrapped.may_write:
+            name = wrapped.name.decode()
+            raise CommandError(Error(f"ERR ONCE needs a command or script that writes data, not '{name}'"))
+        if wrapped not in self._wrapping:
+            refusal = wrapped.cluster_refusal
+            self._wrapping[wrapped] = replace(
+                once,
+                wrapped=wrapped,
+                keys=replace(once.keys, has_patterns=wrapped.keys.has_patterns),
+                cluster_refusal=refusal and (lambda args: refusal(args[WRAPPED_AT:])),
+            )
+        return self._wrapping[wrapped]
+
+    def find(self, words: list[bytes]) -> CommandSpec | None:
+        """Return the command or subcommand that `words` begin with, or None (redis COMMAND GETKEYS)."""
+        spec = self.lookup(words[0])
+        if spec is not None and spec.subcommands and len(words) > 1:
+            return spec.subcommands.get(words[1].lower())
+        if spec is not None and "wraps" in spec.traits:
+            with suppress(CommandError):
+                return self.resolve(words)
+        return spec
+
+    def find_exactly(self, name: bytes) -> CommandSpec | None:
+        """Return the command called `name`, or the subcommand for `container|word` (redis COMMAND INFO)."""
+        first, bar, word = name.partition(b"|")
+        spec = self.lookup(first)
+        if spec is None or not bar:
+            return spec
+        return spec.subcommands.get(word.lower())
+
+
+def _bound(spec: CommandSpec, parts: Mapping[type, object]) -> CommandSpec:
+    if isinstance(spec.handler, Needs):
+        spec = replace(spec, handler=eager(partial(spec.handler.handler, parts[spec.handler.part])))
+    if spec.subcommands:
+        subcommands = {word: _bound(each, parts) for word, each in spec.subcommands.items()}
+        spec = replace(spec, subcommands=subcommands)
+    return spec
+
+
+def keys_of(spec: CommandSpec, args: list[bytes]) -> list[bytes]:
+    """Return the keys among `args`. The arity must have been checked."""
+    keys = spec.keys
+    first = keys.first
+    if keys.count_at:
+        count = (parse_integer(args[keys.count_at]) or 0) * keys.counted_step
+        behind = args[keys.count_at + 1 :]
+        return args[1 : 1 + first] + behind[: count : keys.counted_step] if 0 < count <= len(behind) else []
+    if first == 0:
+        return _stream_keys(args) if keys.streams_from else []
+    if spec.wrapped is not None:
+        return [args[first], *keys_of(spec.wrapped, args[WRAPPED_AT:])]
+    if keys.last == first:
+        return [args[first], *_stored_key(args, keys.store_from)] if keys.store_from else [args[first]]
+    end = keys.last + 1 if keys.last > 0 else len(args) + keys.last + 1
+    return args[first : end : keys.step]
+
+
+def key_getter(spec: CommandSpec) -> Callable[[list[bytes]], list[bytes]]:
+    """Return `keys_of` for one command. For keys at fixed positions it is a slice, which is faster."""
+    keys = spec.keys
+    if keys.count_at or keys.store_from or not keys.first:
+        return partial(keys_of, spec)
+    return itemgetter(slice(keys.first, keys.last + 1 or None, keys.step))
+
+
+def _stored_key(args: list[bytes], first: int) -> list[bytes]:
+    """Return the key after the last STORE or STOREDIST, or no key. The options begin at `first`."""
+    words = iter(args[first:])
+    found = []
+    for word in map(bytes.lower, words):
+        if word in (b"by", b"get", b"limit"):  # their values may be "store"
+            list(islice(words, 2 if word == b"limit" else 1))
+        elif word in (b"store", b"storedist") and (key := next(words, None)) is not None:
+            found = [key]
+    return found
+
+
+def _stream_keys(args: list[bytes]) -> list[bytes]:
+    position = 1
+    while position < len(args) - 1:
+        if (word := args[position].lower()) == b"streams":
+            count, is_odd = divmod(len(args) - position - 1, 2)
+            return [] if is_odd else args[position + 1 : -count]
+        position += STREAM_OPTION_WORDS.get(word, len(args))
+    return []

@@ -1,0 +1,168 @@
+"""CONFIG and RAFT CONFIG: show and change the settings of `config.runtime`.
+
+A change has two steps. The leader runs the write that `replicated_change` returns. Then the handler runs at
+the client's node, and does the rest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final, TypeVar
+
+from raftkv.server.core.acl.rules import digest_of
+from raftkv.server.core.command_table import CommandSpec, decode_text
+from raftkv.server.core.commands.specs import command, container
+from raftkv.server.core.config.runtime import HIDDEN_NAMES, SECRET_NAMES, SettingRefused, stored_names
+from raftkv.server.core.config.sources import SETTINGS
+from raftkv.server.core.keyspace.databases import DATABASE_COUNT
+from raftkv.server.core.keyspace.glob import GLOB_BYTES_MAX, compile_glob
+from raftkv.server.core.resp.replies import OK, SYNTAX_ERROR, CommandError, Error, Reply, printable
+from raftkv.server.core.session.auth import default_user, with_passwords
+from raftkv.server.core.session.session import Session
+
+#: What the leader runs; see `executor.cluster_settings`. The first takes names and texts, the second names.
+STORE_SETTINGS: Final = b"\x00store-settings"
+RESET_SETTINGS: Final = b"\x00reset-settings"
+
+_PATTERNS_TOO_LONG = Error(f"ERR the patterns together are longer than {GLOB_BYTES_MAX} bytes")
+#: Bytes that make a word a pattern instead of a name.
+_GLOB_BYTES = b"*?[\\"
+
+_Value = TypeVar("_Value")
+
+#: Values for clients of the standalone listener.
+_STANDALONE: Final = {b"cluster-enabled": b"no", b"databases": b"%d" % DATABASE_COUNT}
+
+
+def on_get(session: Session, args: list[bytes]) -> Reply:
+    """Return the parameters whose names match any of the glob patterns."""
+    return _matching(_all_values(session), args[2:])
+
+
+def _all_values(session: Session) -> dict[bytes, bytes]:
+    node = session.node
+    values = {name.encode(): _encoded(value) for name, value in node.settings.shown().items()}
+    values[b"requirepass"] = b"(hidden)" if with_passwords(node, default_user(node)).digests else b""
+    return values | _STANDALONE if session.is_standalone else values
+
+
+def _matching(values: dict[bytes, _Value], args: list[bytes]) -> dict[bytes, _Value]:
+    """Return the items that any of the names or patterns selects. Raises CommandError."""
+    words = [arg.lower() for arg in args]
+    found = {word: values[word] for word in words if word in values}
+    patterns = [word for word in words if any(byte in word for byte in _GLOB_BYTES)]
+    if sum(map(len, patterns)) > GLOB_BYTES_MAX:
+        raise CommandError(_PATTERNS_TOO_LONG)
+    listed = {name: value for name, value in values.items() if decode_text(name) not in HIDDEN_NAMES}
+    for pattern in patterns:
+        matches = compile_glob(pattern).fullmatch
+        found.update((name, value) for name, value in listed.items() if matches(name))
+    return found
+
+
+def replicated_change(session: Session, args: list[bytes]) -> list[bytes] | None:
+    """Return the write that must succeed before the handler of CONFIG SET or RAFT CONFIG runs.
+
+    None if there is no such write, or if the handler is going to refuse the request.
+    """
+    try:
+        if args[0].lower() == b"config":
+            texts = session.node.settings.cluster_part(*_pairs_in(args[2:]))
+            return [STORE_SETTINGS, *_words_to_store(texts)] if texts else None
+        if args[3:] and args[2].lower() == b"reset":
+            return [RESET_SETTINGS, *_names_to_reset(args[3:])]
+    except (CommandError, SettingRefused):
+        pass
+    return None
+
+
+def _words_to_store(texts: dict[str, str]) -> Iterator[bytes]:
+    for name, text in texts.items():
+        yield name.encode()
+        yield digest_of(_encoded(text)) if text and name in SECRET_NAMES else _encoded(text)
+
+
+def _names_to_reset(args: list[bytes]) -> list[bytes]:
+    return [_encoded(name) for arg in args for name in stored_names(decode_text(arg))]
+
+
+def _pairs_in(args: list[bytes]) -> list[str]:
+    if len(args) % 2:
+        raise CommandError(SYNTAX_ERROR)
+    return [decode_text(arg) for arg in args]
+
+
+def on_set(session: Session, args: list[bytes]) -> Reply:
+    """Change the parameters that belong to this node, or none if any parameter is refused."""
+    settings = session.node.settings
+    words = _pairs_in(args[2:])
+    try:
+        settings.cluster_part(*words)
+        settings.set(*words, skips_cluster=True)
+    except SettingRefused as refused:
+        return error_for(refused)
+    return OK
+
+
+def on_raft_config(session: Session, args: list[bytes]) -> Reply:
+    """Show and change the settings with regard to their scope.
+
+    RAFT CONFIG [GET pattern ...]        ->  name, scope, value and source of each setting
+    RAFT CONFIG RESET name ...           ->  deletes the cluster's values, so that each node uses its own
+    RAFT CONFIG LOCAL name value ...     ->  like CONFIG SET, but on this node alone, so it needs no leader
+    """
+    word = args[2].lower() if args[3:] else b""
+    if len(args) == 2 or word == b"get":
+        return list(_matching(_described(session), args[3:] or [b"*"]).values())
+    try:
+        if word == b"reset":
+            _names_to_reset(args[3:])  # the leader has deleted them, unless they are refused here
+        elif word == b"local":
+            words = _pairs_in(args[3:])
+            if not SECRET_NAMES.isdisjoint(map(str.lower, words[::2])):
+                return Error("ERR the password is the same on all nodes: change it with CONFIG SET")
+            session.node.settings.set(*words)
+        else:
+            return SYNTAX_ERROR
+    except SettingRefused as refused:
+        return error_for(refused)
+    return OK
+
+
+def _described(session: Session) -> dict[bytes, dict[bytes, bytes]]:
+    """Describe each setting, and each stored value that this node ignores. They are sorted by name."""
+    settings = session.node.settings
+    values = _all_values(session)
+    described = {}
+    for setting in SETTINGS:
+        name = setting.redis_name
+        is_stored_password = name in SECRET_NAMES and not default_user(session.node).uses_requirepass
+        described[name] = {
+            b"name": name.encode(),
+            b"scope": setting.scope.encode(),
+            b"value": values[name.encode()],
+            b"source": b"cluster" if is_stored_password else settings.source_of(setting).encode(),
+        }
+    for name, reason in settings.ignored.items():
+        fields = described.setdefault(name, {b"name": _encoded(name), b"scope": b"cluster"})
+        fields[b"ignored"] = _encoded(reason)
+    return {_encoded(name): described[name] for name in sorted(described)}
+
+
+def error_for(refused: SettingRefused) -> Error:
+    return Error(printable(_encoded(str(refused)), 1024))
+
+
+def _encoded(text: str) -> bytes:
+    return text.encode("utf-8", "surrogateescape")
+
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    container(
+        "config",
+        command(
+            "config|get", -3, on_get, "admin noscript loading stale", traits=["needs_catch_up", "only_reads"]
+        ),
+        command("config|set", -4, on_set, "admin noscript loading stale", traits=["changes_config"]),
+    ),
+)

@@ -1,0 +1,194 @@
+"""SUBSCRIBE, PUBLISH, PUBSUB and their variants for patterns and shard channels.
+
+Messages reach all nodes, and those of a shard channel all nodes of its slot's shard. Counts and lists cover
+this node's group on the standalone port, and only this node on the cluster port, as in Redis Cluster.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from raftkv.server.core.checks import not_served
+from raftkv.server.core.command_table import CommandSpec, KeySpec, LateReply, check_count
+from raftkv.server.core.commands.specs import command, container
+from raftkv.server.core.keyspace.slots import slot_of
+from raftkv.server.core.resp.replies import CROSS_SLOT, RESP3, CommandError, Encoded, Error, Reply, encode
+from raftkv.server.core.session.session import Session
+from raftkv.server.core.session.subscriptions import (
+    CHANNEL,
+    COUNTED_CHANNELS_MAX,
+    MESSAGE_BYTES_MAX,
+    PATTERN,
+    SHARD,
+    Tally,
+    TopicKind,
+    Verb,
+)
+
+MESSAGE_TOO_LONG: Final = Error("ERR the message is longer than 16 MB, nothing was done")
+_NAMES_TOO_LONG: Final = Error("ERR the channels together are longer than 16 MB, nothing was done")
+NO_SHARD_CHANNELS: Final = Error(
+    "ERR a sharded cluster has shard channels only on its cluster ports; use those, or PUBLISH and SUBSCRIBE"
+)
+_TOO_MANY_TO_COUNT: Final = Error(f"ERR this command takes at most {COUNTED_CHANNELS_MAX} channels")
+_TOO_MANY_TO_LIST: Final = Error("ERR there are too many channels to list, or the pattern is too complex")
+
+
+def on_subscribe(kind: TopicKind, session: Session, args: list[bytes]) -> Reply:
+    subscriptions = session.subscriptions
+    names = args[1:]
+    _check_names(names, is_one_slot=kind is SHARD and not session.is_standalone)
+    if kind is SHARD:
+        _check_shard(session, names[0])
+    subscriptions.check_room(session.client_id, kind, names)
+    header = _header(session, args)
+    confirmations = []
+    for name in names:
+        session.subscription_counts[kind] += subscriptions.add(session.client_id, kind, name)
+        confirmations.append(b"%b$%d\r\n%b\r\n:%d\r\n" % (header, len(name), name, _count(session, kind)))
+    return Encoded(b"".join(confirmations))
+
+
+def on_unsubscribe(kind: TopicKind, session: Session, args: list[bytes]) -> Encoded:
+    """End the given subscriptions, or all of this kind. There is at least one confirmation."""
+    subscriptions = session.subscriptions
+    names = args[1:]
+    _check_names(names, is_one_slot=kind is SHARD and not session.is_standalone)
+    header = _header(session, args)
+    confirmations = []
+    for name in names or list(subscriptions.names[kind].get(session.client_id, ())):
+        session.subscription_counts[kind] -= subscriptions.remove(session.client_id, kind, name)
+        confirmations.append(b"%b$%d\r\n%b\r\n:%d\r\n" % (header, len(name), name, _count(session, kind)))
+    if not confirmations:
+        return Encoded(b"%b%b:%d\r\n" % (header, encode(None, session.protocol), _count(session, kind)))
+    return Encoded(b"".join(confirmations))
+
+
+def _check_names(names: list[bytes], *, is_one_slot: bool = False) -> None:
+    if sum(map(len, names)) > MESSAGE_BYTES_MAX:
+        raise CommandError(_NAMES_TOO_LONG)
+    if is_one_slot and len(set(map(slot_of, names))) > 1:
+        raise CommandError(CROSS_SLOT)
+
+
+def _check_shard(session: Session, channel: bytes) -> None:
+    """Raise CommandError unless this node's shard serves the slot of a shard channel."""
+    if (ownership := session.node.keyspace.ownership) is None:
+        return
+    if session.is_standalone:
+        raise CommandError(NO_SHARD_CHANNELS)
+    if not ownership.has_slot(slot := slot_of(channel)):
+        raise CommandError(not_served(slot))
+
+
+def _header(session: Session, args: list[bytes]) -> bytes:
+    """Return the start of a confirmation, up to the command's name."""
+    return (b">3\r\n" if session.protocol == RESP3 else b"*3\r\n") + encode(args[0].lower(), RESP3)
+
+
+def _count(session: Session, kind: TopicKind) -> int:
+    """Return the number in a confirmation. Channels and patterns count together."""
+    counts = session.subscription_counts
+    return counts[SHARD] if kind is SHARD else counts[CHANNEL] + counts[PATTERN]
+
+
+def on_publish(kind: TopicKind, session: Session, args: list[bytes]) -> Reply | LateReply:
+    if len(args[1]) + len(args[2]) > MESSAGE_BYTES_MAX:
+        return MESSAGE_TOO_LONG
+    if kind is SHARD:
+        _check_shard(session, args[1])
+    return session.node.pubsub.run(
+        Verb.PUBLISH, kind, args[1:], lambda tally: tally.counts[0], of_all=session.is_standalone
+    )
+
+
+def on_channels(kind: TopicKind, session: Session, args: list[bytes]) -> Reply | LateReply:
+    def shape(tally: Tally) -> Reply:
+        return _TOO_MANY_TO_LIST if tally.is_refused else list(dict.fromkeys(tally.names))
+
+    check_count(args, 3)
+    _check_names(args[2:])
+    return session.node.pubsub.run(Verb.LIST, kind, args[2:], shape, of_all=session.is_standalone)
+
+
+def on_numsub(kind: TopicKind, session: Session, args: list[bytes]) -> Reply | LateReply:
+    def shape(tally: Tally) -> Reply:
+        return [item for pair in zip(args[2:], tally.counts, strict=True) for item in pair]
+
+    if len(args) - 2 > COUNTED_CHANNELS_MAX:  # this bounds the memory of the requests that peers queue
+        return _TOO_MANY_TO_COUNT
+    _check_names(args[2:])
+    return session.node.pubsub.run(Verb.COUNT, kind, args[2:], shape, of_all=session.is_standalone)
+
+
+def on_numpat(session: Session, _args: list[bytes]) -> Reply | LateReply:
+    """Count different patterns. For a whole group, the nodes list theirs: several may have the same one."""
+
+    def shape(tally: Tally) -> Reply:
+        return _TOO_MANY_TO_LIST if tally.is_refused else len(set(tally.names))
+
+    if not session.is_standalone:
+        return len(session.node.pubsub.subscriptions.topics[PATTERN])
+    return session.node.pubsub.run(Verb.LIST, PATTERN, [], shape, of_all=True)
+
+
+_ASKS = "pubsub loading stale"
+_SUBSCRIBES = f"{_ASKS} noscript"
+_PUBLISHES = f"{_ASKS} fast may_replicate"
+#: Cluster clients route shard channels like keys.
+_ONE = KeySpec(1, 1, 1, ("not_key",))
+_ALL = KeySpec(1, -1, 1, ("not_key",))
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    command(
+        "subscribe", -2, partial(on_subscribe, CHANNEL), _SUBSCRIBES, "pubsub", traits=["while_subscribed"]
+    ),
+    command(
+        "psubscribe", -2, partial(on_subscribe, PATTERN), _SUBSCRIBES, "pubsub", traits=["while_subscribed"]
+    ),
+    command(
+        "ssubscribe",
+        -2,
+        partial(on_subscribe, SHARD),
+        _SUBSCRIBES,
+        "pubsub",
+        keys=_ALL,
+        traits=["while_subscribed"],
+    ),
+    command(
+        "unsubscribe",
+        -1,
+        partial(on_unsubscribe, CHANNEL),
+        _SUBSCRIBES,
+        "pubsub",
+        traits=["while_subscribed"],
+    ),
+    command(
+        "punsubscribe",
+        -1,
+        partial(on_unsubscribe, PATTERN),
+        _SUBSCRIBES,
+        "pubsub",
+        traits=["while_subscribed"],
+    ),
+    command(
+        "sunsubscribe",
+        -1,
+        partial(on_unsubscribe, SHARD),
+        _SUBSCRIBES,
+        "pubsub",
+        keys=_ALL,
+        traits=["while_subscribed"],
+    ),
+    command("publish", 3, partial(on_publish, CHANNEL), _PUBLISHES, "pubsub", traits=["publishes"]),
+    command("spublish", 3, partial(on_publish, SHARD), _PUBLISHES, "pubsub", keys=_ONE, traits=["publishes"]),
+    container(
+        "pubsub",
+        command("pubsub|channels", -2, partial(on_channels, CHANNEL), _ASKS, "pubsub"),
+        command("pubsub|numpat", 2, on_numpat, _ASKS, "pubsub"),
+        command("pubsub|numsub", -2, partial(on_numsub, CHANNEL), _ASKS, "pubsub"),
+        command("pubsub|shardchannels", -2, partial(on_channels, SHARD), _ASKS, "pubsub"),
+        command("pubsub|shardnumsub", -2, partial(on_numsub, SHARD), _ASKS, "pubsub"),
+    ),
+)

@@ -1,0 +1,305 @@
+"""Commands on positions. They are members of sorted sets, with the scores that `types.geohash` defines."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import chain
+from operator import itemgetter
+from typing import Final
+
+from raftkv.server.core.command_table import CommandSpec, Handler, KeySpec, Sliced, integer_of
+from raftkv.server.core.commands.data.set_operations import store
+from raftkv.server.core.commands.data.sorted_sets import on_zadd, read_score
+from raftkv.server.core.commands.data.steps import (
+    ITEM_BYTES,
+    SORTED_ITEM_BYTES,
+    ReplyBuilder,
+    Steps,
+    read_command,
+    read_pages,
+    refusal,
+    split_options,
+    storing_keys,
+    with_read_form,
+    write_command,
+)
+from raftkv.server.core.commands.specs import RW_UPDATE_KEY
+from raftkv.server.core.keyspace.keyspace import Keyspace, finish
+from raftkv.server.core.resp.replies import NULL_ARRAY, SYNTAX_ERROR, CommandError, Error, FixedDouble, Reply
+from raftkv.server.core.types.collections import SCORE_BYTES, SortedSet, score_of
+from raftkv.server.core.types.geohash import (
+    LATITUDE_MAX,
+    LONGITUDE_MAX,
+    Area,
+    Position,
+    meters_between,
+    position_of,
+    score_at,
+)
+from raftkv.server.core.unsupported import refused_option
+
+_UNIT_METERS: Final = {b"m": 1.0, b"km": 1000.0, b"ft": 0.3048, b"mi": 1609.34}
+_GEOHASH_DIGITS: Final = b"0123456789bcdefghjkmnpqrstuvwxyz"
+#: After every so many matches, a search sorts them and drops those beyond COUNT.
+_SORTED_AT_ONCE: Final = 8192
+#: Work of returning a member's position.
+_MEMBER_WORK: Final = 1024
+
+
+def _read_position(words: list[bytes]) -> Position:
+    longitude, latitude = map(read_score, words)
+    if abs(longitude) > LONGITUDE_MAX or abs(latitude) > LATITUDE_MAX:
+        raise refusal(f"invalid longitude,latitude pair {longitude:f},{latitude:f}")
+    return longitude, latitude
+
+
+def _read_unit(word: bytes) -> float:
+    if (meters := _UNIT_METERS.get(word.lower())) is None:
+        raise refusal("unsupported unit provided. please use M, KM, FT, MI")
+    return meters
+
+
+def on_geoadd(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    options = set()
+    first = 2
+    while first < len(args) and (word := args[first].lower()) in (b"nx", b"xx", b"ch"):
+        options.add(word)
+        first += 1
+    if (len(args) - first) % 3 or {b"nx", b"xx"} <= options:
+        return SYNTAX_ERROR
+    request = [b"zadd", args[1], *options]
+    for start in range(first, len(args), 3):
+        request += b"%d" % score_at(_read_position(args[start : start + 2])), args[start + 2]
+    return on_zadd(keyspace, request)
+
+
+def _coordinates(score: float | None) -> Reply:
+    return NULL_ARRAY if score is None else tuple(map(FixedDouble, position_of(score)))
+
+
+def _geohash(score: float | None) -> Reply:
+    """Return the standard geohash, whose grid reaches the poles. As in Redis, the eleventh digit is 0."""
+    if score is None:
+        return None
+    cell = score_at(position_of(score), 90.0)
+    return bytes(_GEOHASH_DIGITS[cell >> shift & 31] for shift in range(47, 0, -5)) + b"0"
+
+
+def on_locate(
+    describe: Callable[[float | None], Reply], keyspace: Keyspace, args: list[bytes]
+) -> Reply | Sliced:
+    """redis GEOPOS, GEOHASH"""
+    scores = map(SortedSet(keyspace, args[1]).get, args[2:])
+    return read_pages(keyspace, args[1], ([describe(score)] for score in scores))
+
+
+def on_geodist(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    if len(args) > 5:
+        return SYNTAX_ERROR
+    unit_m = _read_unit(args[4]) if len(args) == 5 else 1.0
+    first, second = map(SortedSet(keyspace, args[1]).get, args[2:4])
+    if first is None or second is None:
+        return None
+    return b"%.4f" % (meters_between(position_of(first), position_of(second)) / unit_m)
+
+
+# -- searches -----------------------------------------------------------------------------------
+
+_WITH: Final = frozenset({b"withdist", b"withhash", b"withcoord"})
+#: The options of the commands, each with its number of values.
+_OPTIONS: Final = dict.fromkeys((*_WITH, b"any", b"asc", b"desc"), 0) | {b"count": 1}
+_RADIUS_OPTIONS: Final = _OPTIONS | {b"store": 1, b"storedist": 1}
+_SEARCH_OPTIONS: Final = (
+    _OPTIONS | {b"frommember": 1, b"fromlonlat": 2} | {b"byradius": 2, b"bybox": 3, b"bypolygon": 0}
+)
+_CENTERS: Final = frozenset({b"frommember", b"fromlonlat"})
+_SHAPES: Final = frozenset({b"byradius", b"bybox"})
+
+#: The distance in meters, the member and its score.
+_Match = tuple[float, bytes, float]
+
+
+@dataclass(slots=True)
+class _GeoSearch:
+    members: SortedSet
+    #: The key that gets the result. None if the client gets it.
+    target: bytes | None = None
+    area: Area = field(default_factory=Area)
+    unit_m: float = 1.0
+    #: 0 if there is no limit.
+    count: int = 0
+    #: The options in force, in lower case.
+    words: set[bytes] = field(default_factory=set)
+
+    def read_options(self, options: list[bytes], known: Mapping[bytes, int]) -> None:
+        for word, values in split_options(options, known):
+            self.set_option(word, values)
+        if self.target is not None and self.words & _WITH:
+            name = "STORE option in GEORADIUS" if b"store" in known else "GEOSEARCHSTORE"
+            raise refusal(f"{name} is not compatible with WITHDIST, WITHHASH and WITHCOORD options")
+
+    def set_option(self, word: bytes, values: list[bytes]) -> None:
+        area = self.area
+        words = self.words
+        words.add(word)
+        if words >= _CENTERS or words >= _SHAPES:  # two centers or two shapes
+            raise CommandError(SYNTAX_ERROR)
+        match word:
+            case b"asc":  # the last order wins; only "desc" is looked at if there are both
+                words.discard(b"desc")
+            case b"count":
+                self.count = integer_of(values[0])
+                if self.count < 1:
+                    raise refusal("COUNT must be > 0")
+            case b"store" | b"storedist" if values:  # the last of them wins
+                self.target = values[0]
+                self.words = words - {b"storedist"} | {word}
+            case b"fromlonlat":
+                area.center = _read_position(values)
+            case b"frommember" if self.members:
+                if (score := self.members.get(values[0])) is None:
+                    raise refusal("could not decode requested zset member")
+                area.center = position_of(score)
+            case b"byradius" | b"bybox":
+                self._set_shape(values, is_box=word == b"bybox")
+            case b"bypolygon":
+                raise CommandError(refused_option(b"geosearch", word))
+
+    def _set_shape(self, values: list[bytes], *, is_box: bool) -> None:
+        names = ("width", "height") if is_box else ("radius",)
+        sizes = [read_score(values[n], Error(f"ERR need numeric {name}")) for n, name in enumerate(names)]
+        if min(sizes) < 0:
+            raise refusal(f"{' or '.join(reversed(names))} cannot be negative")
+        self.unit_m = _read_unit(values[-1])
+        scale = self.unit_m / 2 if is_box else self.unit_m
+        self.area = Area(self.area.center, sizes[0] * scale, sizes[-1] * scale, is_box)
+
+    def write(self, keyspace: Keyspace) -> Reply:
+        """Store the result if the options name a key for it. Otherwise return it."""
+        if self.target is None:
+            return finish(keyspace, self.read(keyspace))
+        by_distance = b"storedist" in self.words
+        matches = finish(keyspace, self._find(keyspace))
+        scores = {name: meters / self.unit_m if by_distance else score for meters, name, score in matches}
+        return store(SortedSet, keyspace, self.target, scores)
+
+    def read(self, keyspace: Keyspace) -> Steps:
+        words = self.words
+        matches = yield from self._find(keyspace)
+        replies: list[Reply] = []
+        for meters, name, score in matches:
+            details: list[Reply] = [b"%.4f" % (meters / self.unit_m)] if b"withdist" in words else []
+            if b"withhash" in words:
+                details.append(int(score))
+            if b"withcoord" in words:
+                keyspace.work += _MEMBER_WORK
+                details.append(_coordinates(score))
+            replies.append((name, *details) if details else name)
+            yield
+        return replies
+
+    def _find(self, keyspace: Keyspace) -> Generator[None, None, list[_Match]]:
+        if b"any" in self.words and not self.count:
+            raise refusal("the ANY argument requires COUNT argument")
+        # With COUNT, the matches beyond it are dropped again.
+        members = self.members
+        held = ReplyBuilder(keyspace, ITEM_BYTES if self.count else SORTED_ITEM_BYTES)
+        pages = (
+            page
+            for low, end in self.area.score_ranges()
+            for page in members.entries(members.rank_of(float(low)), members.rank_of(float(end)))
+        )
+        matches: list[_Match] = []
+        for entry in chain.from_iterable(pages):
+            yield
+            score = score_of(entry)
+            if (meters := self.area.meters_to(position_of(score))) is None:
+                continue
+            name = entry[SCORE_BYTES:]
+            held.add([name])
+            matches.append((meters, name, score))
+            if len(matches) == self.count and b"any" in self.words:
+                break
+            if len(held.items) % _SORTED_AT_ONCE == 0:
+                self._keep_best(matches)
+        self._keep_best(matches)
+        return matches
+
+    def _keep_best(self, matches: list[_Match]) -> None:
+        """Sort the matches if the options need that, and drop those beyond COUNT."""
+        if self.words & {b"asc", b"desc"} or (self.count and b"any" not in self.words):
+            matches.sort(key=itemgetter(0), reverse=b"desc" in self.words)
+        if self.count:
+            del matches[self.count :]
+
+
+def _radius_search(
+    center: bytes, known: Mapping[bytes, int], keyspace: Keyspace, args: list[bytes]
+) -> _GeoSearch:
+    """Parse GEORADIUS and its forms. They run as GEOSEARCH with FROMLONLAT or FROMMEMBER (`center`)."""
+    search = _GeoSearch(SortedSet(keyspace, args[1]))
+    radius_at = 2 + _SEARCH_OPTIONS[center]
+    if search.members or center == b"fromlonlat":  # GEORADIUSBYMEMBER checks no radius if the key is missing
+        search.set_option(center, args[2:radius_at])
+        search.set_option(b"byradius", args[radius_at : radius_at + 2])
+    search.read_options(args[radius_at + 2 :], known)
+    return search
+
+
+def on_georadius(center: bytes, keyspace: Keyspace, args: list[bytes]) -> Reply:
+    return _radius_search(center, _RADIUS_OPTIONS, keyspace, args).write(keyspace)
+
+
+def on_georadius_ro(center: bytes, keyspace: Keyspace, args: list[bytes]) -> Steps:
+    return (yield from _radius_search(center, _OPTIONS, keyspace, args).read(keyspace))
+
+
+def on_geosearch(keyspace: Keyspace, args: list[bytes]) -> Steps:
+    search = _GeoSearch(SortedSet(keyspace, args[1]))
+    search.read_options(args[2:], _SEARCH_OPTIONS)
+    _check_area(search, args[0])
+    return (yield from search.read(keyspace))
+
+
+def on_geosearchstore(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    search = _GeoSearch(SortedSet(keyspace, args[2]), target=args[1])
+    search.read_options(args[3:], _SEARCH_OPTIONS | {b"storedist": 0})
+    _check_area(search, args[0])
+    return search.write(keyspace)
+
+
+def _check_area(search: _GeoSearch, command: bytes) -> None:
+    for needed, names in ((_CENTERS, "FROMMEMBER or FROMLONLAT"), (_SHAPES, "BYRADIUS and BYBOX")):
+        if not needed & search.words:
+            raise refusal(f"exactly one of {names} can be specified for {command.decode()}")
+
+
+def _write(name: str, arity: int, handler: Handler, keys: KeySpec, *, event: bytes) -> CommandSpec:
+    flags = "denyoom movablekeys" if keys.store_from else "denyoom"
+    return write_command("geo", name, arity, handler, flags, keys, event=event)
+
+
+def _radius_forms(name: str, args_min: int, center: bytes) -> tuple[CommandSpec, CommandSpec]:
+    return with_read_form(
+        _write(
+            name, -args_min, partial(on_georadius, center), storing_keys(args_min), event=b"z:georadiusstore"
+        ),
+        _read(f"{name}_ro", -args_min, partial(on_georadius_ro, center), traits=["shares_replies"]),
+    )
+
+
+_read: Final = partial(read_command, "geo")
+_STORED: Final = KeySpec(1, 2, 1, ("OW", "update"), ("RO", "access"))
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    _write("geoadd", -5, on_geoadd, RW_UPDATE_KEY, event=b"z:zadd"),
+    *_radius_forms("georadius", 6, b"fromlonlat"),
+    *_radius_forms("georadiusbymember", 5, b"frommember"),
+    _write("geosearchstore", -8, on_geosearchstore, _STORED, event=b"z:geosearchstore"),
+    _read("geopos", -2, partial(on_locate, _coordinates), traits=["shares_replies"]),
+    _read("geohash", -2, partial(on_locate, _geohash), traits=["shares_replies"]),
+    _read("geodist", -4, on_geodist, traits=["shares_replies"]),
+    _read("geosearch", -7, on_geosearch, traits=["shares_replies"]),
+)

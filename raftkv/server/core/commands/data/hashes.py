@@ -1,0 +1,344 @@
+"""Commands on hashes, and the handlers that sets and sorted sets share with them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterable, Iterator
+from functools import partial
+from itertools import chain
+from typing import Any, Final
+
+from raftkv.server.core.command_table import CommandSpec, Sliced, integer_of
+from raftkv.server.core.commands.data.scan import read_cursor, read_scan_options
+from raftkv.server.core.commands.data.steps import (
+    DELETE_KEY,
+    INSERT_KEY,
+    ITEM_BYTES,
+    POP_KEY,
+    PartialReply,
+    ReplyBuilder,
+    Steps,
+    read_command,
+    read_pages,
+    refusal,
+    write_command,
+    wrong_arity,
+)
+from raftkv.server.core.commands.data.strings import NOT_FINITE
+from raftkv.server.core.commands.specs import RO_KEY, RW_ACCESS_UPDATE_KEY, RW_UPDATE_KEY
+from raftkv.server.core.keyspace.glob import compile_glob, matching_work
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.resp.integers import INT64_MAX, INT64_MIN
+from raftkv.server.core.resp.replies import (
+    NOT_A_FLOAT,
+    OK,
+    OVERFLOW,
+    REPLY_TOO_LONG,
+    SYNTAX_ERROR,
+    Error,
+    Pairs,
+    Reply,
+    ReplyMap,
+    format_double,
+)
+from raftkv.server.core.types.collections import Collection, Hash, NamedElements, Set
+from raftkv.server.core.types.elements import get_element, set_element, set_elements, small_page
+from raftkv.server.core.types.long_double import (
+    INFINITE,
+    ZERO,
+    add,
+    format_long_double,
+    parse_long_double,
+)
+
+#: With more arguments, even a look into a small collection is a long read.
+_NAMES_AT_ONCE_MAX: Final = 1024
+#: Typical number of fields in a page.
+_PAGE_COUNT: Final = 32
+
+#: Redis's text for a number that can't be negated.
+NOT_SYMMETRIC: Final = Error(f"ERR value is out of range, value must between {-INT64_MAX} and {INT64_MAX}")
+
+# -- several types ------------------------------------------------------------------------------
+
+
+def on_count(kind: type[Collection], keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis HLEN, LLEN, SCARD, ZCARD"""
+    return len(kind.open(keyspace, args[1], flushes=False))
+
+
+def on_get(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis HGET, ZSCORE"""
+    value: bytes | float | None = get_element(kind, keyspace, args[1], args[2])
+    return value
+
+
+def on_exists(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis HEXISTS, SISMEMBER"""
+    return int(get_element(kind, keyspace, args[1], args[2]) is not None)
+
+
+def on_get_many(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
+    """redis HMGET, SMISMEMBER, ZMSCORE"""
+    table = kind.open(keyspace, args[1], flushes=False)
+    pages = ([int(value is not None) if kind is Set else value] for value in map(table.get, args[2:]))
+    if table.tree.root is None and len(args) <= _NAMES_AT_ONCE_MAX:
+        return list(chain.from_iterable(pages))
+    return read_pages(keyspace, args[1], pages)
+
+
+def on_remove(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis HDEL, SREM, ZREM"""
+    table = kind.open(keyspace, args[1], flushes=False)
+    before = table.tree.count
+    if len(args) == 3:
+        table.remove(args[2])
+    else:
+        table.put_all(args[2:], [None] * (len(args) - 2))
+    if removed_count := before - table.tree.count:
+        table.save()
+    return removed_count
+
+
+def on_scan(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Steps:
+    """redis HSCAN, SSCAN, ZSCAN. Read whole pages until COUNT elements are seen, or the reply is full."""
+    cursor = read_cursor(args[2])
+    table = kind(keyspace, args[1])
+    found = ReplyBuilder(keyspace)
+    if not table:
+        return [b"0", []]
+    options = read_scan_options(args, 3)
+    has_values = kind is not Set and options.has_values
+    matches = compile_glob(options.pattern).fullmatch
+    work_of = matching_work(options.pattern)
+    room = PartialReply(keyspace)
+    while options.count > 0:
+        page, next_cursor = table.scan(cursor)
+        items: list[bytes] = []
+        for name, value in page.items():
+            keyspace.work += work_of(name)
+            if matches(name):
+                items += [name, value if kind is Hash else format_double(value)] if has_values else [name]
+            yield
+        if not room.maybe_add(items):
+            break
+        found.add(items)
+        options.count -= len(page) or 1  # all fields of a page may be due
+        if not (cursor := next_cursor):
+            break
+    return [b"%d" % cursor, found.items]
+
+
+def on_random(
+    kind: type[NamedElements[Any]], option: bytes | None, keyspace: Keyspace, args: list[bytes]
+) -> Steps:
+    """redis HRANDFIELD, SRANDMEMBER, ZRANDMEMBER. `option` adds the values."""
+    if len(args) == 2:
+        table = kind(keyspace, args[1])
+        if isinstance(table, Hash) and table.due_count and table:
+            return (yield from _draw_among_due(keyspace, table, 1, with_values=False))[0]
+        return table.at(keyspace.random.randrange(len(table)))[0] if table else None
+    with_values = len(args) > 3
+    if with_values and option is None:
+        return SYNTAX_ERROR
+    count = integer_of(args[2])
+    if count == INT64_MIN:
+        return NOT_SYMMETRIC
+    if with_values and (len(args) > 4 or args[3].lower() != option):
+        return SYNTAX_ERROR
+    if with_values and abs(count) > INT64_MAX // 2:
+        return Error("ERR value is out of range")
+    table = kind(keyspace, args[1])
+    if count >= len(table) or not table:
+        pages: Iterable[list[Any]] = map(flat if with_values else list, table.pages())
+    elif abs(count) * ITEM_BYTES > keyspace.reply_bytes_max:
+        return REPLY_TOO_LONG
+    elif isinstance(table, Hash) and table.due_count:
+        pages = [(yield from _draw_among_due(keyspace, table, count, with_values=with_values))]
+    else:
+        keyspace.rows.check_room(abs(count) * ITEM_BYTES)
+        ranks = drawn_ranks(keyspace.random.randrange, len(table), count)
+        pages = (list(table.at(rank)[: 1 + with_values]) for rank in ranks)
+    items = yield from ReplyBuilder(keyspace).add_pages(pages)
+    return Pairs(items) if with_values else items
+
+
+def _draw_among_due(
+    keyspace: Keyspace, fields: Hash, count: int, *, with_values: bool
+) -> Generator[None, None, list[bytes]]:
+    """Return the items of HRANDFIELD for a hash with due fields, whose other fields have no ranks."""
+    keyspace.rows.check_room(abs(count) * ITEM_BYTES)
+    draw = keyspace.random.randrange
+    found = ReplyBuilder(keyspace)
+    width = 1 + with_values
+    stored_count = fields.tree.count
+    if abs(count) * _PAGE_COUNT < len(fields):  # drawing again after a due field reads fewer pages
+        ranks = drawn_ranks(draw, stored_count, stored_count if count > 0 else INT64_MIN)
+        while len(found.items) < abs(count) * width:
+            name, value = fields.at(next(ranks))
+            if value is not None:
+                found.add([name, value][:width])
+            yield
+        return found.items
+    pairs = yield from ReplyBuilder(keyspace).add_pages(map(flat if with_values else list, fields.pages()))
+    for rank in drawn_ranks(draw, len(fields), count):
+        found.add(pairs[rank * width : (rank + 1) * width])
+        yield
+    return found.items
+
+
+def drawn_ranks(draw: Callable[[int], int], end: int, count: int) -> Iterator[int]:
+    """Yield `count` different ranks below `end`. If `count` is negative, they may repeat."""
+    for _ in range(-count):
+        yield draw(end)
+    swapped: dict[int, int] = {}  # Fisher-Yates shuffle that stores only the positions it has changed
+    for position in range(count):
+        other = position + draw(end - position)
+        yield swapped.get(other, other)
+        swapped[other] = swapped.pop(position, position)
+
+
+def flat(page: dict[bytes, Any]) -> list[Any]:
+    """Return each name followed by its value."""
+    return list(chain.from_iterable(page.items()))
+
+
+# -- hashes -------------------------------------------------------------------------------------
+
+
+def on_hset(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    if len(args) == 4:
+        return int(set_element(Hash, keyspace, args[1], args[2], args[3]) is None)
+    if len(args) % 2:
+        return wrong_arity(args)
+    fields = Hash.open(keyspace, args[1], flushes=False)
+    found = fields.put_all(args[2::2], args[3::2])
+    fields.save()
+    return found.count(None)
+
+
+def on_hmset(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    reply = on_hset(keyspace, args)
+    return OK if type(reply) is int else reply
+
+
+def on_hsetnx(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    if get_element(Hash, keyspace, args[1], args[2]) is not None:
+        return 0
+    set_element(Hash, keyspace, args[1], args[2], args[3])
+    return 1
+
+
+def on_hincrby(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    number = integer_of(args[3])
+    if (value := get_element(Hash, keyspace, args[1], args[2])) is not None:
+        number += integer_of(value, Error("ERR hash value is not an integer"))
+    if not INT64_MIN <= number <= INT64_MAX:
+        return OVERFLOW
+    set_element(Hash, keyspace, args[1], args[2], b"%d" % number, keeps_expiry=True)
+    return number
+
+
+def on_hincrbyfloat(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    number = parse_long_double(args[3])
+    if number is None:
+        return NOT_A_FLOAT
+    if number is INFINITE:
+        return Error("ERR value is NaN or Infinity")
+    value = get_element(Hash, keyspace, args[1], args[2])
+    before = ZERO if value is None else parse_long_double(value)
+    if before is None:
+        return Error("ERR hash value is not a float")
+    if (after := add(before, number)) is None:
+        return NOT_FINITE
+    text = format_long_double(after)
+    set_element(Hash, keyspace, args[1], args[2], text, keeps_expiry=True)
+    return text
+
+
+def read_field_names(args: list[bytes]) -> list[bytes]:
+    """Return the names in a request of the form `command key FIELDS count name ...`."""
+    if args[2].lower() != b"fields":
+        raise refusal("Mandatory argument FIELDS is missing or not at the right position")
+    count = integer_of(args[3], Error("ERR Number of fields must be a positive integer"), least=1)
+    if count != len(args) - 4:
+        raise refusal("The `numfields` parameter must match the number of arguments")
+    return args[4:]
+
+
+def on_hgetdel(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis HGETDEL, of 8.0."""
+    fields = Hash(keyspace, args[1])
+    names = read_field_names(args)
+    values = ReplyBuilder(keyspace)
+    for name in names:
+        values.add([fields.remove(name)])
+    if values.items.count(None) < len(names):
+        fields.save()
+    return values.items
+
+
+def on_hstrlen(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    return len(get_element(Hash, keyspace, args[1], args[2]) or b"")
+
+
+def on_hgetall(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
+    if (page := small_page(Hash, keyspace, args[1])) is not None:
+        return ReplyMap(flat(page))
+    return read_pages(keyspace, args[1], map(flat, Hash(keyspace, args[1]).pages()), ReplyMap)
+
+
+def on_hkeys(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
+    return read_pages(keyspace, args[1], map(list, Hash(keyspace, args[1]).pages()))
+
+
+def on_hvals(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
+    return read_pages(keyspace, args[1], (list(page.values()) for page in Hash(keyspace, args[1]).pages()))
+
+
+_read: Final = partial(read_command, "hash")
+_write: Final = partial(write_command, "hash")
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    _write(
+        "hset",
+        -4,
+        on_hset,
+        "denyoom fast",
+        RW_UPDATE_KEY,
+        partial(set_elements, Hash),
+        traits=["keeps_open"],
+        event=b"h:hset",
+    ),
+    _write("hmset", -4, on_hmset, "denyoom fast", RW_UPDATE_KEY, traits=["keeps_open"], event=b"h:hset"),
+    _write("hsetnx", 4, on_hsetnx, "denyoom fast", INSERT_KEY, traits=["keeps_open"], event=b"h:hset"),
+    _write("hdel", -3, partial(on_remove, Hash), "fast", DELETE_KEY, traits=["keeps_open"], event=b"h:hdel"),
+    _write("hgetdel", -5, on_hgetdel, "fast", POP_KEY, event=b"h:hdel"),
+    _write(
+        "hincrby",
+        4,
+        on_hincrby,
+        "denyoom fast",
+        RW_ACCESS_UPDATE_KEY,
+        traits=["keeps_open"],
+        event=b"h:hincrby",
+    ),
+    _write(
+        "hincrbyfloat",
+        4,
+        on_hincrbyfloat,
+        "denyoom fast",
+        RW_ACCESS_UPDATE_KEY,
+        traits=["keeps_open"],
+        event=b"h:hincrbyfloat",
+    ),
+    _read("hget", 3, partial(on_get, Hash), "fast", traits=["keeps_open"]),
+    _read("hmget", -3, partial(on_get_many, Hash), "fast", traits=["keeps_open"]),
+    _read("hexists", 3, partial(on_exists, Hash), "fast", RO_KEY, traits=["keeps_open"]),
+    _read("hlen", 2, partial(on_count, Hash), "fast", RO_KEY, traits=["keeps_open"]),
+    _read("hstrlen", 3, on_hstrlen, "fast", RO_KEY, traits=["keeps_open"]),
+    _read("hgetall", 2, on_hgetall, traits=["shares_replies"]),
+    _read("hkeys", 2, on_hkeys, traits=["shares_replies"]),
+    _read("hvals", 2, on_hvals, traits=["shares_replies"]),
+    _read("hrandfield", -2, partial(on_random, Hash, b"withvalues")),
+    _read("hscan", -3, partial(on_scan, Hash), traits=["shares_replies"]),
+)

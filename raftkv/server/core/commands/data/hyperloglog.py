@@ -1,0 +1,376 @@
+"""PFADD, PFCOUNT and PFMERGE, which estimate the number of different elements with a HyperLogLog.
+
+An element's hash selects one of 16384 registers and gives a rank. A register keeps the highest rank that it
+has seen. The value is a string in Redis's format, so GET and SET can copy it between the two servers:
+
+    "HYLL" | 0: dense, 1: sparse | unused 3 | cached estimate 8, little-endian, top bit: stale | registers
+
+Dense registers take 6 bits each, starting at the lowest bit. Sparse ones are a sequence of runs:
+
+    00nnnnnn            n + 1 registers are 0
+    01nnnnnn nnnnnnnn   the same, for long runs
+    1rrrrrnn            n + 1 registers have the rank r + 1
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import struct
+from base64 import b64decode, b64encode
+from collections.abc import Iterable
+from functools import partial
+from itertools import islice
+from string import ascii_lowercase, ascii_uppercase, digits
+from typing import Final
+
+from raftkv.server.core.command_table import CommandSpec, KeySpec, Sliced
+from raftkv.server.core.commands.data.steps import INSERT_KEY, Steps
+from raftkv.server.core.commands.specs import command
+from raftkv.server.core.keyspace.keyspace import KEEP_EXPIRY, Keyspace
+from raftkv.server.core.keyspace.layout import ABSENT, STRING, Found
+from raftkv.server.core.resp.integers import INT64_MAX, INT64_MIN
+from raftkv.server.core.resp.replies import OK, WRONG_TYPE, CommandError, Error, Reply
+
+_REGISTERS: Final = 1 << 14
+_RANK_MAX: Final = 51
+_HEADER_BYTES: Final = 16
+_DENSE_BYTES: Final = _HEADER_BYTES + _REGISTERS * 6 // 8
+#: A longer value is corrupt: it would have more runs than there are registers.
+_VALUE_BYTES_MAX: Final = _HEADER_BYTES + 2 * _REGISTERS
+#: A sparse value becomes dense beyond this length (redis hll-sparse-max-bytes), or this rank.
+_SPARSE_BYTES_MAX: Final = 3000
+_SPARSE_RANK_MAX: Final = 32
+_EMPTY: Final = b"HYLL\1".ljust(_HEADER_BYTES, b"\0") + b"\x7f\xff"
+
+#: Matches one run of two bytes, or several runs of one byte.
+_SOME_RUNS: Final = re.compile(rb"([\x40-\x7f].)|[^\x40-\x7f]{1,32}", re.DOTALL)
+#: Redis uses two bytes only for more than 64 registers, so its values have fewer matches than this. A forged
+#: value can have sixteen times as many, and is refused because it takes too long to search.
+_MATCHES_MAX: Final = 1024
+#: For each run of one byte: its number of registers, their rank, and one byte for each of them.
+_LENGTHS: Final = bytes((code & (3 if code & 0x80 else 63)) + 1 for code in range(256))
+_RANKS: Final = bytes((code >> 2) - 31 if code & 0x80 else 0 for code in range(256))
+_EXPANDED: Final = tuple(bytes((rank,)) * length for rank, length in zip(_RANKS, _LENGTHS, strict=True))
+#: A run of two bytes, read as a number, is this plus its number of registers.
+_LONG_RUN_BASE: Final = 0x3FFF
+
+#: Base64 unpacks groups of 6 bits in C. It starts at the highest bit, so input and output are reversed.
+_BASE64: Final = f"{ascii_uppercase}{ascii_lowercase}{digits}+/".encode()
+_FROM_BASE64: Final = bytes.maketrans(_BASE64, bytes(range(64)))
+_TO_BASE64: Final = bytes.maketrans(bytes(range(64)), _BASE64)
+_TOP_BITS: Final = int.from_bytes(b"\x80" * _REGISTERS)
+
+#: `Keyspace.work` of one match of `_SOME_RUNS`, and of merging one value.
+_MATCH_WORK: Final = 64
+_MERGE_WORK: Final = 64 << 10
+#: Beyond this number or size of values, PFCOUNT is a long read, which needs a view and waits for its turn.
+_KEYS_AT_ONCE_MAX: Final = 64
+_BYTES_AT_ONCE_MAX: Final = 64 << 10
+
+#: Redis's texts.
+_NOT_VALID: Final = Error("WRONGTYPE Key is not a valid HyperLogLog string value.")
+_CORRUPT: Final = Error("INVALIDOBJ Corrupted HLL object detected")
+
+
+def _unpack_ranks(data: bytes | bytearray) -> tuple[bytes, int]:
+    """Return one byte for each register, and the number of matches of `_SOME_RUNS` that this has taken.
+
+    If the value is corrupt, the result has another length.
+    """
+    if not data[4]:
+        return b64encode(data[_HEADER_BYTES:][::-1]).translate(_FROM_BASE64)[::-1], 0
+    ranks = bytearray()
+    end = 0
+    matches_count = 0
+    for runs in islice(_SOME_RUNS.finditer(data, _HEADER_BYTES), _MATCHES_MAX):
+        if runs[1]:
+            ranks += bytes(int.from_bytes(runs[1]) - _LONG_RUN_BASE)
+        else:
+            ranks += b"".join([_EXPANDED[code] for code in runs[0]])
+        end = runs.end()
+        matches_count += 1
+        if len(ranks) > _REGISTERS:
+            break
+    return bytes(ranks) if end == len(data) else b"", matches_count
+
+
+def have_same_registers(first: bytes, second: bytes) -> bool:
+    """True if two strings are the same HyperLogLog. Their encodings and cached estimates may differ."""
+    if not all(value.startswith((b"HYLL\0", b"HYLL\1")) for value in (first, second)):
+        return False
+    ranks, _ = _unpack_ranks(first)
+    return len(ranks) == _REGISTERS and ranks == _unpack_ranks(second)[0]
+
+
+class _Sketch:
+    """A HyperLogLog in its stored form. Methods raise CommandError if they find it corrupt."""
+
+    __slots__ = ("_finger", "_keyspace", "data", "is_changed")
+
+    def __init__(self, keyspace: Keyspace, value: bytes | None) -> None:
+        self._keyspace = keyspace
+        self.data = data = bytearray(_EMPTY if value is None else value)
+        keyspace.work += len(data)
+        is_sparse = data.startswith(b"HYLL\1") and len(data) >= _HEADER_BYTES
+        if not is_sparse and not (data.startswith(b"HYLL\0") and len(data) == _DENSE_BYTES):
+            raise CommandError(_NOT_VALID)
+        if len(data) > _VALUE_BYTES_MAX:
+            raise CommandError(_CORRUPT)
+        self.is_changed = value is None
+        #: Position and first register of a run. Searches for later runs start here.
+        self._finger = _HEADER_BYTES, 0
+
+    @property
+    def is_dense(self) -> bool:
+        return not self.data[4]
+
+    def ranks(self) -> bytes:
+        """Return one byte for each register."""
+        ranks, matches_count = _unpack_ranks(self.data)
+        self._keyspace.work += _MATCH_WORK * matches_count
+        if len(ranks) != _REGISTERS:
+            raise CommandError(_CORRUPT)
+        return ranks
+
+    def set_dense(self, ranks: bytes) -> None:
+        self.data[4] = 0
+        self.data[_HEADER_BYTES:] = b64decode(ranks[::-1].translate(_TO_BASE64))[::-1]
+
+    def raise_rank(self, register: int, rank: int) -> None:
+        """Set a register to `rank`, unless it is that high already."""
+        if not self.is_dense:
+            if rank <= _SPARSE_RANK_MAX and self._maybe_raise_sparse(register, rank):
+                return
+            self.set_dense(self.ranks())
+        # Three bytes hold four registers.
+        position = _HEADER_BYTES + register // 4 * 3
+        shift = register % 4 * 6
+        four = int.from_bytes(self.data[position : position + 3], "little")
+        if (gain := rank - (four >> shift & 63)) > 0:
+            self.data[position : position + 3] = (four + (gain << shift)).to_bytes(3, "little")
+            self.is_changed = True
+
+    def _maybe_raise_sparse(self, register: int, rank: int) -> bool:
+        """Raise a register by splitting its run. Return False if that would make the value too long."""
+        data = self.data
+        position, first = self._find(register)
+        length, end = self._run_at(position)
+        before = _RANKS[data[position]]
+        if before >= rank:
+            return True
+        runs = _run(before, register - first) + _run(rank, 1) + _run(before, first + length - register - 1)
+        if len(runs) - (end - position) > max(0, _SPARSE_BYTES_MAX - len(data)):
+            return False
+        data[position:end] = runs
+        # Try five times to join neighbouring runs, as Redis does, so that the bytes are the same.
+        position = self._finger[0]
+        for _ in range(5):
+            if position + 1 >= len(data):
+                break
+            left, right = data[position : position + 2]
+            if 0 < _RANKS[left] == _RANKS[right] and _LENGTHS[left] + _LENGTHS[right] <= 4:
+                data[position : position + 2] = (left + _LENGTHS[right],)
+            else:
+                position = self._run_at(position)[1]
+        self.is_changed = True
+        return True
+
+    def _find(self, register: int) -> tuple[int, int]:
+        """Return the position and first register of the run that holds `register`.
+
+        This leaves `_finger` at the preceding run, where `_maybe_raise_sparse` begins to join runs.
+        """
+        if register < self._finger[1] + self._run_at(self._finger[0])[0]:
+            self._finger = _HEADER_BYTES, 0
+        position, first = self._finger
+        reached = first
+        is_found = False
+        for runs in islice(_SOME_RUNS.finditer(self.data, position), _MATCHES_MAX):  # many runs at a time
+            length = int.from_bytes(runs[1]) - _LONG_RUN_BASE if runs[1] else sum(runs[0].translate(_LENGTHS))
+            if is_found := reached + length > register:
+                break
+            position = runs.start()
+            first = reached
+            reached = reached + length
+        if not is_found:
+            raise CommandError(_CORRUPT)
+        while True:
+            length, end = self._run_at(position)
+            if first + length > register:
+                return position, first
+            self._finger = position, first
+            position = end
+            first = first + length
+
+    def _run_at(self, position: int) -> tuple[int, int]:
+        """Return the number of registers in a run, and the position of the next run."""
+        try:
+            if (code := self.data[position]) >> 6 == 1:
+                return (code << 8 | self.data[position + 1]) - _LONG_RUN_BASE, position + 2
+        except IndexError:
+            raise CommandError(_CORRUPT) from None
+        return _LENGTHS[code], position + 1
+
+    def save(self, key: bytes) -> None:
+        self.data[_HEADER_BYTES - 1] |= 0x80  # the cached estimate is stale
+        self._keyspace.set_string(key, bytes(self.data), KEEP_EXPIRY, is_edit=True)
+
+
+def _open(keyspace: Keyspace, key: bytes) -> _Sketch:
+    return _Sketch(keyspace, keyspace.get_string(key, _VALUE_BYTES_MAX))
+
+
+def _run(rank: int, length: int) -> bytes:
+    """Return the sparse form of `length` registers of the same rank."""
+    if length > 64:
+        return (_LONG_RUN_BASE + length).to_bytes(2)
+    return (((rank + 31) << 2 if rank else 0) + length - 1).to_bytes() if length else b""
+
+
+def _hash(keyspace: Keyspace, element: bytes) -> int:
+    """Return MurmurHash64A with Redis's seed."""
+    factor = 0xC6A4A7935BD1E995
+    mask = (1 << 64) - 1
+    end = len(element) & ~7
+    state = 0xADC83B19 ^ (len(element) * factor & mask)
+    for count, (word,) in enumerate(struct.iter_unpack("<Q", element[:end]), 1):
+        mixed = word * factor & mask
+        state = (state ^ (mixed ^ mixed >> 47) * factor) * factor & mask
+        if not count & 0xFFFF:
+            keyspace.check_time()
+    if end < len(element):
+        state = (state ^ int.from_bytes(element[end:], "little")) * factor & mask
+    state = (state ^ state >> 47) * factor & mask
+    return state ^ state >> 47
+
+
+def _highest(union: int, ranks: bytes) -> int:
+    """Return the higher rank of each register. `union` and the result have one byte per register.
+
+    One subtraction compares all registers: a byte keeps its top bit if the rank in `union` is not lower.
+    """
+    other = int.from_bytes(ranks)
+    kept = ((union | _TOP_BITS) - other) & _TOP_BITS
+    return other ^ ((union ^ other) & (kept - (kept >> 7)))
+
+
+def _estimate(ranks: bytes) -> int:
+    """Return the number of elements, by algorithm 6 of Otmar Ertl, arXiv:1702.01284."""
+    counts = [ranks.count(rank) if rank in ranks else 0 for rank in range(_RANK_MAX + 1)]
+    if counts[0] == _REGISTERS:
+        return 0
+    # Two series correct for full and for empty registers. Their terms vanish long before the 64th.
+    root = 1 - counts[_RANK_MAX] / _REGISTERS
+    power = counts[0] / _REGISTERS
+    tau = 1 - root
+    sigma = power
+    for step in range(64):
+        root = math.sqrt(root)
+        power = power * power
+        tau -= (1 - root) * (1 - root) / (2 << step)
+        sigma += power * (1 << step)
+    total = _REGISTERS * (tau / 3)
+    for count in reversed(counts[1:_RANK_MAX]):
+        total = (total + count) / 2
+    total += _REGISTERS * sigma
+    estimate = 0.7213475204444817 * _REGISTERS**2 / total if total else math.inf  # 1 / (2 ln 2)
+    # Only forged registers overflow. This is what Redis answers then on x86-64.
+    return INT64_MIN if estimate > INT64_MAX else int(estimate) + (estimate % 1 >= 0.5)
+
+
+def on_pfadd(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    sketch = _open(keyspace, args[1])
+    for element in dict.fromkeys(args[2:]):
+        rest, register = divmod(_hash(keyspace, element), _REGISTERS)
+        rank = (rest & -rest).bit_length() or _RANK_MAX  # the position of the lowest bit that is set
+        sketch.raise_rank(register, rank)
+        keyspace.check_time()
+    if sketch.is_changed:
+        sketch.save(args[1])
+    return int(sketch.is_changed)
+
+
+def on_pfcount(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
+    """redis PFCOUNT. It uses an estimate that Redis has cached, but stores none, because it is a read."""
+    if len(args) > 2:
+        records = keyspace.find_few(args[1:], touches=True)  # raises ReadsDueKey
+        if records is not None and len(records) <= _KEYS_AT_ONCE_MAX:
+            found = [(record.value, record.kind, len(record.value)) for record in records if record]
+            is_short = sum(size_bytes for _, _, size_bytes in found) <= _BYTES_AT_ONCE_MAX
+            if is_short and all(kind == STRING for _, kind, _ in found):
+                return Sliced(_count_union(keyspace, found)).run()
+        return Sliced(_count_union(keyspace, keyspace.find_many(args[1:])))
+    sketch = _open(keyspace, args[1])
+    keyspace.work += _MERGE_WORK
+    cached = int.from_bytes(sketch.data[8:_HEADER_BYTES], "little", signed=True)
+    return _estimate(sketch.ranks()) if cached < 0 else cached  # negative means stale
+
+
+def _count_union(keyspace: Keyspace, found: Iterable[Found]) -> Steps:
+    union = 0
+    keyspace.work += _MERGE_WORK  # for the estimate
+    for value, kind, _ in found:
+        if kind == STRING:
+            try:
+                union = _highest(union, _Sketch(keyspace, value).ranks())
+            except CommandError as refused:
+                return refused.reply
+        elif kind != ABSENT:
+            return WRONG_TYPE
+        keyspace.work += _MERGE_WORK
+        yield
+    return _estimate(union.to_bytes(_REGISTERS))
+
+
+def on_pfmerge(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis PFMERGE. The target is one of the sources. It becomes dense if any of them is."""
+    union = 0
+    is_dense = False
+    for key in dict.fromkeys(args[1:]):
+        source = _open(keyspace, key)
+        union = _highest(union, source.ranks())
+        is_dense = is_dense or source.is_dense
+        keyspace.check_time()
+    target = _open(keyspace, args[1])
+    ranks = union.to_bytes(_REGISTERS)
+    # A sparse target is changed register by register, as in Redis, so that the bytes are the same.
+    for raised in re.finditer(rb"[^\0]", (union ^ int.from_bytes(target.ranks())).to_bytes(_REGISTERS)):
+        if is_dense or target.is_dense:
+            break
+        target.raise_rank(raised.start(), ranks[raised.start()])
+    if is_dense or target.is_dense:
+        target.set_dense(ranks)
+    target.save(args[1])
+    return OK
+
+
+_MERGED_KEYS: Final = KeySpec(1, -1, 1, ("RW", "access", "insert"), ("RO", "access"))
+_write: Final = partial(command, categories="hyperloglog")
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    _write(
+        "pfadd",
+        -2,
+        on_pfadd,
+        "write denyoom fast",
+        keys=INSERT_KEY,
+        event=b"$:pfadd",
+    ),
+    _write(
+        "pfmerge",
+        -2,
+        on_pfmerge,
+        "write denyoom",
+        keys=_MERGED_KEYS,
+        event=b"$:pfadd",
+    ),
+    command(
+        "pfcount",
+        -2,
+        on_pfcount,
+        "readonly may_replicate",
+        "hyperloglog",
+        keys=KeySpec(1, -1, 1, ("RW", "access")),
+    ),
+)

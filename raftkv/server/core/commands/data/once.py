@@ -1,0 +1,135 @@
+"""ONCE key seconds command [argument ...]: runs a write at most once, however often a client sends it.
+
+The reply is kept under `key`, in the same log entry as the changes of the write. So both survive a fault, or
+neither does. A repeated request finds this record, and gets the reply from it. The record is an ordinary
+string with an expiry:
+
+    ONCE_MARK | digest of the command 16 | size of the next field 4 | reply in RESP2 | reply in RESP3
+
+The last field is empty if both replies are equal.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from collections.abc import Callable
+from dataclasses import dataclass
+from hashlib import blake2b
+from typing import Final
+
+from msgspec import msgpack
+
+from raftkv.server.core.command_table import WRAPPED_AT, CommandSpec, KeySpec, keys_of
+from raftkv.server.core.commands.data.expiry import ExpiryUnit, read_expiry
+from raftkv.server.core.commands.data.stream_groups import parse_stream_read
+from raftkv.server.core.commands.specs import command
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace.layout import ONCE_MARK, STRING
+from raftkv.server.core.resp.replies import RESP2, RESP3, CommandError, Encoded, Error, Reply, encode
+
+_HEAD: Final = struct.Struct(f">{len(ONCE_MARK)}s16sI")
+#: The first line of a reply. The groups are the type and the size of a string or container.
+_FIRST_LINE: Final = re.compile(rb"(?:([$=*~%])(\d{1,10})|[$*]-1|[-+:,#_][^\r\n]*)\r\n")
+
+OTHER_COMMAND: Final = Error(
+    "ERR this idempotency key was used for another command, nothing was done; use a new key for each write"
+)
+_NO_RECORD: Final = Error(
+    "WRONGTYPE the idempotency key holds other data, nothing was done; use a new key for each write"
+)
+_OWN_KEY: Final = Error(
+    "ERR the idempotency key must differ from the keys of the command; use a new key for each write"
+)
+_MAY_BLOCK: Final = Error(
+    "ERR ONCE can't run a command that blocks; use the form that does not, such as LPOP"
+)
+
+
+@dataclass(slots=True)
+class Once:
+    """What the handler of ONCE gets."""
+
+    keyspace: Keyspace
+    wrapped: CommandSpec
+    #: The client's version of RESP.
+    protocol: int
+    #: Runs a command. Returns its reply, and True if it has changed or published something.
+    run: Callable[[CommandSpec, list[bytes]], tuple[Reply, bool]]
+
+
+def on_once(once: Once, args: list[bytes]) -> Reply:
+    keyspace = once.keyspace
+    key = args[1]
+    request = args[WRAPPED_AT:]
+    expires_ms = read_expiry(args[2], ExpiryUnit.SECONDS, keyspace.now_ms, b"once")
+    if key in keys_of(once.wrapped, request):
+        return _OWN_KEY
+    if _may_block(once.wrapped, request):
+        return _MAY_BLOCK
+    digest = blake2b(msgpack.encode([once.wrapped.name, request[1:]]), digest_size=16).digest()
+
+    if (record := keyspace.find(key)) is not None:
+        return _reply_in(record.value, digest, once.protocol) if record.kind == STRING else _NO_RECORD
+
+    reply, has_effect = once.run(once.wrapped, request)
+    # An error without an effect, such as NOSCRIPT or OOM, is not kept: the next attempt may succeed.
+    if has_effect or type(reply) is not Error:
+        resp2 = encode(reply, RESP2)
+        resp3 = encode(reply, RESP3)
+        value = _HEAD.pack(ONCE_MARK, digest, len(resp2)) + resp2 + (b"" if resp3 == resp2 else resp3)
+        keyspace.set_string(key, value, expires_ms)
+    return reply
+
+
+def _may_block(spec: CommandSpec, request: list[bytes]) -> bool:
+    if spec.keys.streams_from:
+        return parse_stream_read(request).timeout_ms is not None
+    return "blocking" in spec.flags
+
+
+def _reply_in(record: bytes, digest: bytes, protocol: int) -> Encoded:
+    """Return the reply that a record keeps for the command with this digest. Raises CommandError."""
+    if len(record) < _HEAD.size or not record.startswith(ONCE_MARK):
+        raise CommandError(_NO_RECORD)
+    _, first_digest, resp2_bytes = _HEAD.unpack_from(record)
+    if first_digest != digest:
+        raise CommandError(OTHER_COMMAND)
+    end = _HEAD.size + resp2_bytes
+    data = record[end:] if protocol == RESP3 and len(record) > end else record[_HEAD.size : end]
+    if not _is_one_reply(data):
+        raise CommandError(_NO_RECORD)
+    return Encoded(data)
+
+
+def _is_one_reply(data: bytes) -> bool:
+    """True if the bytes are exactly one reply.
+
+    Any client that may write the key can forge a record. With a second reply in it, that client would choose
+    the answer to another client's next request.
+    """
+    pos = 0
+    missing_count = 1
+    while missing_count and (line := _FIRST_LINE.match(data, pos)):
+        pos = line.end()
+        missing_count -= 1
+        kind, size = line.groups()
+        if kind in (b"$", b"="):
+            pos += int(size) + 2
+        elif kind:
+            missing_count += int(size) * (2 if kind == b"%" else 1)
+    return not missing_count and pos == len(data)
+
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    # Without "denyoom": a repeated request needs its reply also when there is no room for new data.
+    command(
+        "once",
+        -(WRAPPED_AT + 1),
+        on_once,
+        "write noscript",
+        keys=KeySpec(1, 1, 1, ("RW", "access", "insert")),
+        traits=["wraps"],
+        event=None,
+    ),
+)

@@ -1,0 +1,217 @@
+"""Commands that search for keys: KEYS, SCAN, CLUSTERSCAN and RANDOMKEY.
+
+Keys are returned in the order of their rows: by slot, then by hash.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from raftkv.server.core.command_table import (
+    ROWS_PER_STEP,
+    CommandSpec,
+    KeySpec,
+    Sliced,
+    in_slices,
+    integer_of,
+    try_at_once,
+)
+from raftkv.server.core.commands.data.steps import PartialReply
+from raftkv.server.core.commands.specs import command
+from raftkv.server.core.keyspace.glob import compile_glob, matching_work
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace.layout import ABSENT, TYPE_NAMES, Found
+from raftkv.server.core.keyspace.slots import SLOT_COUNT, slot_of, tag_of
+from raftkv.server.core.resp.replies import SYNTAX_ERROR, CommandError, Error, Reply
+
+#: Types that the option TYPE of SCAN selects. Expired keys are ABSENT, which is none of them.
+_ALL_KINDS: Final = frozenset(TYPE_NAMES)
+_NO_KINDS: Final[frozenset[int]] = frozenset()
+_KINDS_BY_NAME: Final = {
+    name.lower().encode(): frozenset(kind for kind in TYPE_NAMES if TYPE_NAMES[kind] == name)
+    for name in TYPE_NAMES.values()
+}
+
+#: Rows that SCAN reads unless the client says otherwise. Redis takes 10. Here each call begins with a search
+#: in every level of RocksDB, so tools such as `redis-cli --bigkeys` would spend most of their time on that.
+_SCAN_COUNT: Final = 100
+#: Number of keys from which RANDOMKEY chooses.
+_CANDIDATES_MAX: Final = 16
+
+_INVALID_CURSOR: Final = Error("ERR invalid cursor")
+
+_CURSOR_END: Final = 1 << 64
+_CURSOR_DIGITS_MAX: Final = 20
+#: A cursor of CLUSTERSCAN has three parts: one that only Valkey uses, a hash tag by which clients choose the
+#: node, and a cursor of SCAN. The order of keys is the same in all shards, so a cursor survives a move.
+_CLUSTER_CURSOR: Final = re.compile(rb"[^-]*-[^-]*-(\d{1,20})")
+_INVALID_SLOT: Final = Error("ERR Invalid or out of range slot")
+
+
+def on_keys(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
+    return _search(keyspace, keyspace.scans().all_keys(), args[1], _ALL_KINDS, lambda keys: keys)
+
+
+def on_scan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
+    """redis SCAN. It is stateless and works on every node. Keys with the same hash come in one reply."""
+    cursor = read_cursor(args[1])
+    options = read_scan_options(args, 2, count=_SCAN_COUNT)
+
+    def page() -> Sliced:
+        room = PartialReply(keyspace)
+        found, after = keyspace.scans().scan(cursor, options.count, room.has_room)
+        return _search(
+            keyspace, found, options.pattern, options.kinds, lambda keys: [b"%d" % after.next, keys], room.add
+        )
+
+    return page() if options.count >= ROWS_PER_STEP else try_at_once(page)
+
+
+def on_clusterscan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
+    """valkey CLUSTERSCAN. It is SCAN with another form of cursor, and can be limited to a slot.
+
+    A page ends before the first slot that this shard does not serve. Its cursor leads to that slot's shard.
+    """
+    options = read_scan_options(args, 2, count=_SCAN_COUNT)
+    if args[1] == b"0":
+        cursor = (options.slot or 0) << 32
+    elif parts := _CLUSTER_CURSOR.fullmatch(args[1]):
+        cursor = int(parts[1]) or slot_of(args[1]) << 32
+    else:
+        return Error("ERR Invalid cursor")
+    if options.slot not in (None, cursor >> 32):
+        return Error("ERR Cursor slot mismatch with SLOT argument")
+    slot = cursor >> 32
+    last_end = SLOT_COUNT if options.slot is None else slot + 1
+    scans = keyspace.scans()
+    end = min(scans.first_hidden_slot(slot), last_end)
+    if end == slot < last_end:  # the cursor 0 is routed like a key, and so reaches any shard
+        return [_cluster_cursor(cursor), []]
+    room = PartialReply(keyspace)
+    found, after = scans.scan(cursor, options.count, room.has_room, end_slot=end)
+
+    def reply_of(keys: list[bytes]) -> Reply:
+        return [_cluster_cursor(after.next or end << 32) if after.next or end < last_end else b"0", keys]
+
+    return _search(keyspace, found, options.pattern, options.kinds, reply_of, room.add)
+
+
+def _cluster_cursor(cursor: int) -> bytes:
+    return b"0-{%b}-%d" % (tag_of(cursor >> 32), cursor)
+
+
+def read_slot(text: bytes) -> int:
+    if (slot := integer_of(text, _INVALID_SLOT, least=0)) >= SLOT_COUNT:
+        raise CommandError(_INVALID_SLOT)
+    return slot
+
+
+@dataclass(slots=True)
+class ScanOptions:
+    #: Number of rows to read.
+    count: int
+    pattern: bytes = b"*"
+    kinds: frozenset[int] = _ALL_KINDS
+    #: False with NOVALUES or NOSCORES.
+    has_values: bool = True
+    #: The option SLOT of CLUSTERSCAN.
+    slot: int | None = None
+
+
+def read_scan_options(args: list[bytes], first: int, *, count: int = 10) -> ScanOptions:
+    """Read the options after the cursor. If an option is repeated, the last one counts."""
+    options = ScanOptions(count)
+    name = args[0].lower()
+    rest = iter(args[first:])
+    for word in map(bytes.lower, rest):
+        if (name, word) in ((b"hscan", b"novalues"), (b"zscan", b"noscores")):
+            options.has_values = False
+        elif (value := next(rest, None)) is None:
+            raise CommandError(SYNTAX_ERROR)
+        elif word == b"match":
+            options.pattern = value
+        elif word == b"type" and name in (b"scan", b"clusterscan"):
+            options.kinds = _KINDS_BY_NAME.get(value.lower(), _NO_KINDS)
+        elif word == b"slot" and name == b"clusterscan":
+            if options.slot is not None:
+                raise CommandError(Error("ERR SLOT option can only be specified once"))
+            options.slot = read_slot(value)
+        elif word == b"count":
+            options.count = integer_of(value)
+        else:
+            raise CommandError(SYNTAX_ERROR)
+        if options.count < 1:
+            raise CommandError(SYNTAX_ERROR)
+    return options
+
+
+def read_cursor(text: bytes) -> int:
+    """Parse an unsigned 64-bit number as C does: a sign or an empty text is valid.
+
+    A NUL byte ends the number (redis parseScanCursorOrReply, strtoul).
+    """
+    text = text.partition(b"\0")[0] or b"0"
+    sign = text[:1] if text[:1] in (b"+", b"-") else b""
+    digits = text[len(sign) :]
+    kept = digits.lstrip(b"0") or b"0"
+    number = int(kept) if digits.isdigit() and len(kept) <= _CURSOR_DIGITS_MAX else _CURSOR_END
+    if number >= _CURSOR_END:
+        raise CommandError(_INVALID_CURSOR)
+    return -number % _CURSOR_END if sign == b"-" else number
+
+
+def _search(
+    keyspace: Keyspace,
+    found: Iterator[Found],
+    pattern: bytes,
+    kinds: frozenset[int],
+    reply_of: Callable[[list[bytes]], Reply],
+    on_step: Callable[[list[bytes]], None] = lambda _keys: None,
+) -> Sliced:
+    """Return a read that passes the matching keys to `reply_of`, and those of each step to `on_step`."""
+    matches = compile_glob(pattern).fullmatch
+    work_of = matching_work(pattern)
+    found = ((key, kind, size_bytes + work_of(key)) for key, kind, size_bytes in found)
+
+    def take(some: list[Found]) -> list[bytes]:
+        keys = [key for key, kind, _ in some if kind in kinds and matches(key)]
+        on_step(keys)
+        return keys
+
+    return in_slices(found, take, reply_of, bytes_max=keyspace.reply_bytes_max)
+
+
+def on_randomkey(keyspace: Keyspace, _args: list[bytes]) -> Reply | Sliced:
+    """redis RANDOMKEY. It reads a few rows, and expired ones before them that are not removed yet.
+
+    As in Redis, not all keys are equally likely. The choice among several keys evens out their gaps.
+    """
+    start = keyspace.random.getrandbits(64)
+    drawn = keyspace.random.getrandbits(64)
+
+    def choose(keys: list[bytes]) -> Reply:
+        return keys[drawn % len(keys)] if keys else None
+
+    def search() -> Sliced:
+        found = keyspace.scans().keys_from_anywhere(start)
+        return in_slices(
+            found, present_keys, choose, count_max=_CANDIDATES_MAX, bytes_max=keyspace.reply_bytes_max
+        )
+
+    return try_at_once(search)
+
+
+def present_keys(found: list[Found]) -> list[bytes]:
+    """Return the keys that have not expired."""
+    return [key for key, kind, _ in found if kind != ABSENT]
+
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    command("keys", 2, on_keys, "readonly", "keyspace dangerous"),
+    command("scan", -2, on_scan, "readonly", "keyspace", traits=["brief"]),
+    command("clusterscan", -2, on_clusterscan, "readonly", "keyspace", keys=KeySpec(1, 1, 1, ("not_key",))),
+    command("randomkey", 1, on_randomkey, "readonly", "keyspace", traits=["brief"]),
+)

@@ -1,0 +1,160 @@
+"""Computes unions, intersections and differences of sets and sorted sets in steps, and stores results."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterator
+from typing import Any
+
+from raftkv.server.core.command_table import integer_of
+from raftkv.server.core.commands.data.steps import ReplyBuilder, Steps
+from raftkv.server.core.keyspace.cache import Record
+from raftkv.server.core.keyspace.errors import WrongType
+from raftkv.server.core.keyspace.events import DEL
+from raftkv.server.core.keyspace.keyspace import ROW_WORK, Keyspace
+from raftkv.server.core.keyspace.layout import ABSENT, Found
+from raftkv.server.core.resp.replies import SYNTAX_ERROR, CommandError, Error
+from raftkv.server.core.types.btree import hash_of
+from raftkv.server.core.types.collections import Collection, NamedElements, Set
+
+
+class Source:
+    """A key's value as it was when the command began.
+
+    It is only decoded while it is used: an open collection holds a page, and there may be thousands of keys.
+    """
+
+    __slots__ = ("_keyspace", "_value", "count", "kind")
+
+    def __init__(self, keyspace: Keyspace, found: Found, kinds: tuple[type[NamedElements[Any]], ...]) -> None:
+        """Raises WrongType if the key has none of these `kinds`."""
+        self._value, found_kind, _ = found
+        kind = next((kind for kind in kinds if found_kind in (ABSENT, kind.KIND)), None)
+        if kind is None:
+            raise WrongType
+        self._keyspace = keyspace
+        self.kind = kind
+        self.count = len(self.open())
+
+    def open(self) -> NamedElements[Any]:
+        return self.kind(self._keyspace, b"", value=self._value)
+
+    def look_up(self, hashes: dict[bytes, int]) -> Iterator[tuple[bytes, Any]]:
+        """Yield each name with its value or None. The names come with their hashes, and in that order."""
+        tree = self.open().tree
+        for name, order in hashes.items():
+            yield name, tree.seek(order).get(name)
+
+
+def open_sources(
+    keyspace: Keyspace, keys: list[bytes], *kinds: type[NamedElements[Any]]
+) -> Generator[None, None, list[Source]]:
+    """Open the keys. A read that pauses in between sees all of them as they were when it began."""
+    sources = []
+    held = ReplyBuilder(keyspace)
+    if keyspace.is_writing:
+        for key in keys:
+            found = _as_found(keyspace.find(key))
+            sources.append(Source(keyspace, found, kinds))
+            held.add([found[0]])
+            yield
+    elif (records := keyspace.find_few(keys, touches=True)) is not None:
+        sources = [Source(keyspace, _as_found(record), kinds) for record in records]
+    else:
+        for found in keyspace.find_many(keys, joins=False):
+            sources.append(Source(keyspace, found, kinds))
+            held.add([found[0]])
+            keyspace.work += ROW_WORK
+            yield
+    return sources
+
+
+def _as_found(record: Record | None) -> Found:
+    return (b"", ABSENT, 0) if record is None else (record.value, record.kind, len(record.value))
+
+
+#: Members of a result with their values in one source, and that source's position. A member comes once for
+#: each source that contributes to its score. Empty dicts only allow a pause.
+Server = Iterator[tuple[int, dict[bytes, Any]]]
+Combination = Callable[[list[Source]], Server]
+
+
+def union(sources: list[Source]) -> Server:
+    for position in _smallest_first(sources):
+        for page in sources[position].open().pages():
+            yield position, page
+
+
+def intersection(sources: list[Source]) -> Server:
+    smallest, *others = _smallest_first(sources)
+    for page, hashes in _filter(sources[smallest], [sources[each] for each in others], True):
+        yield smallest, page
+        for position in others if page else ():
+            if sources[position].kind is Set:
+                yield position, dict.fromkeys(page, True)
+            else:
+                for name, score in sources[position].look_up(hashes):
+                    yield position, {name: score}
+
+
+def difference(sources: list[Source]) -> Server:
+    for page, _ in _filter(sources[0], sources[1:], False):
+        yield 0, page
+
+
+def _filter(
+    source: Source, others: list[Source], is_in_others: bool
+) -> Iterator[tuple[dict[bytes, Any], dict[bytes, int]]]:
+    """Yield the elements of `source` that are in all `others`, or in none, page by page with their hashes."""
+    for page in source.open().pages():
+        hashes = {name: order for order, name in sorted(zip(map(hash_of, page), page, strict=True))}
+        for other in others:
+            if not hashes:
+                break
+            for name, value in other.look_up(hashes.copy()):
+                if (value is not None) != is_in_others:
+                    del hashes[name]
+                yield {}, {}
+        yield {name: value for name, value in page.items() if name in hashes}, hashes
+
+
+def _smallest_first(sources: list[Source]) -> list[int]:
+    """Return the positions of the sources in the order in which Redis adds up their scores."""
+    return sorted(range(len(sources)), key=lambda position: sources[position].count)
+
+
+def store(kind: type[NamedElements[Any]], keyspace: Keyspace, key: bytes, elements: dict[bytes, Any]) -> int:
+    """Replace a key by a new collection. Return the number of its elements."""
+    target = kind(keyspace, key, value=b"")
+    target.put_all(list(elements), list(elements.values()))
+    return replace_key(keyspace, key, target)
+
+
+def replace_key(keyspace: Keyspace, key: bytes, target: Collection) -> int:
+    """Save a collection that was opened as empty. Return the number of its elements."""
+    if target:
+        keyspace.make_way(key, target.size_bytes())
+        target.save()
+    elif keyspace.delete(key):
+        keyspace.notify(DEL, key)
+    return len(target)
+
+
+def read_limit(options: list[bytes]) -> int:
+    """Parse the options of SINTERCARD or ZINTERCARD. 0 means no limit."""
+    limit = 0
+    for position in range(0, len(options), 2):
+        if options[position].lower() != b"limit" or position + 1 == len(options):
+            raise CommandError(SYNTAX_ERROR)
+        limit = integer_of(options[position + 1], Error("ERR LIMIT can't be negative"), least=0)
+    return limit
+
+
+def count_common(sources: list[Source], limit: int) -> Steps:
+    smallest, *others = sorted(sources, key=lambda source: source.count)
+    count = 0
+    for page, _ in _filter(smallest, others, True):
+        count += len(page)
+        if 0 < limit <= count:
+            return limit
+        yield
+    return count

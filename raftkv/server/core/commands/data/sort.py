@@ -1,0 +1,214 @@
+"""SORT and SORT_RO. Texts are compared as bytes, because locales may differ between nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterable
+from dataclasses import dataclass, field, replace
+from functools import partial
+from heapq import heappop, heappush
+from itertools import chain
+from typing import Any, Final
+
+from raftkv.server.core.command_table import CommandSpec, Handler, integer_of
+from raftkv.server.core.commands.data.set_operations import replace_key
+from raftkv.server.core.commands.data.sorted_sets import read_score
+from raftkv.server.core.commands.data.steps import (
+    SORTED_ITEM_BYTES,
+    ReplyBuilder,
+    Steps,
+    read_command,
+    refusal,
+    start_steps,
+    storing_keys,
+    with_read_form,
+    write_command,
+)
+from raftkv.server.core.keyspace.keyspace import Keyspace, finish
+from raftkv.server.core.keyspace.layout import ABSENT, HASH, SET, SORTED_SET, STRING, TYPE_NAMES
+from raftkv.server.core.resp.replies import SYNTAX_ERROR, CommandError, Error, Reply
+from raftkv.server.core.types.collections import SCORE_BYTES, Collection, Hash, List, Set, SortedSet
+
+_NOT_A_NUMBER: Final = Error("ERR One or more scores can't be converted into double")
+
+
+@dataclass(slots=True)
+class _SortOptions:
+    #: The pattern "#" stands for the element itself.
+    by: bytes = b"#"
+    gets: list[bytes] = field(default_factory=list)
+    target: bytes | None = None
+    offset: int = 0
+    #: Negative if there is no limit.
+    count: int = -1
+    sorts: bool = True
+    is_alpha: bool = False
+    backwards: bool = False
+
+
+def _read_options(args: list[bytes], *, allows_patterns: bool = True) -> _SortOptions:
+    options = _SortOptions()
+    left = args[:1:-1]
+    while left:
+        match word := left.pop().lower():
+            case b"asc" | b"desc":
+                options.backwards = word == b"desc"
+            case b"alpha":
+                options.is_alpha = True
+            case b"limit" if len(left) > 1:
+                options.offset = max(0, integer_of(left.pop()))
+                options.count = integer_of(left.pop())
+            case b"store" if left and args[0].lower() == b"sort":
+                options.target = left.pop()
+            case b"by" if left and b"*" not in left[-1]:
+                options.by = left.pop()
+                options.sorts = False
+            case b"by" | b"get" if left and not allows_patterns:
+                raise refusal(f"{word.upper().decode()} option of SORT denied in Cluster mode.")
+            case b"by" if left:
+                options.by = left.pop()
+            case b"get" if left:
+                options.gets.append(left.pop())
+            case _:
+                raise CommandError(SYNTAX_ERROR)
+    return options
+
+
+def refuse_patterns(args: list[bytes]) -> Error | None:
+    """Return an error if the request has GET, or BY with `*`. Other errors are left to the handler."""
+    try:
+        _read_options(args, allows_patterns=False)
+    except CommandError as refused:
+        return refused.reply if "in Cluster mode" in refused.reply.text else None
+    return None
+
+
+class _PatternReader:
+    """Reads the keys of BY and GET. A long read sees them as they were when it began."""
+
+    def __init__(self, keyspace: Keyspace, options: _SortOptions) -> None:
+        self._keyspace = keyspace
+        #: `find_many` fixes its view now, but takes keys lazily. `get` puts each key here just before.
+        self._wanted: list[bytes] = []
+        self._began_ms = keyspace.due_ms
+        needs_view = not keyspace.is_writing and (options.gets or b"*" in options.by)
+        self._viewed = keyspace.find_many(iter(self._wanted.pop, None)) if needs_view else iter(())
+
+    def get(self, pattern: bytes, element: bytes) -> bytes | None:
+        """Return the value of `#`, `key*` or `key*->field`. None if it is missing or has another type."""
+        keyspace = self._keyspace
+        keyspace.work += len(pattern) + len(element)
+        prefix, star, rest = pattern.partition(b"*")
+        if not star:
+            return element if pattern == b"#" else None
+        suffix, _, name = rest.partition(b"->")
+        key = prefix + element + (suffix if name else rest)
+        if keyspace.page_view is None:
+            value, kind = (record.value, record.kind) if (record := keyspace.find(key)) else (b"", ABSENT)
+            if not name and TYPE_NAMES.get(kind) == "string":  # it may be stored in chunks
+                value = keyspace.get_string(key) or b""
+                kind = STRING
+        else:
+            self._wanted.append(key)
+            value, kind, _ = next(self._viewed)
+        keyspace.work += len(value)
+        if name:
+            now_ms = None if keyspace.page_view is None else self._began_ms
+            return Hash(keyspace, key, value=value, now_ms=now_ms).get(name) if kind == HASH else None
+        return value if kind == STRING else None
+
+
+def on_sort(keyspace: Keyspace, args: list[bytes], *, is_in_script: bool = False) -> Reply:
+    options = _read_options(args)
+    items = finish(keyspace, _sorted_items(keyspace, args[1], options, is_in_script))
+    if options.target is None:
+        return items
+    target = List(keyspace, options.target, value=b"")
+    target.push_all([item or b"" for item in items])
+    return replace_key(keyspace, options.target, target)
+
+
+def on_sort_ro(keyspace: Keyspace, args: list[bytes], *, is_in_script: bool = False) -> Steps:
+    """redis SORT_RO, and SORT without STORE."""
+    return (yield from _sorted_items(keyspace, args[1], _read_options(args), is_in_script))
+
+
+def _sorted_items(
+    keyspace: Keyspace, key: bytes, options: _SortOptions, is_in_script: bool
+) -> Generator[None, None, list[Any]]:
+    kind = record.kind if (record := keyspace.find(key)) else ABSENT
+    source = (Set if kind == SET else SortedSet if kind == SORTED_SET else List)(keyspace, key)
+    if kind == SET and not options.sorts and (is_in_script or options.target is not None):  # as in Redis
+        options = replace(options, by=b"#", sorts=True, is_alpha=True)
+    reader = _PatternReader(keyspace, options)
+    count = len(source)
+    first = min(count, options.offset)
+    end = count if options.count < 0 else min(count, first + options.count)
+    if options.sorts:
+        ordered = yield from _sort(keyspace, _elements(source, 0, count), reader, options)
+        elements: Iterable[bytes] = ordered[first:end]
+    elif options.backwards and kind != SET:
+        elements = _elements(source, count - end, count - first, backwards=True)
+    else:
+        elements = _elements(source, first, end)
+    found = ReplyBuilder(keyspace)
+    for element in elements:
+        for pattern in options.gets or [b"#"]:
+            found.add([reader.get(pattern, element)])
+            yield
+    return found.items
+
+
+def _elements(source: Collection, first: int, end: int, *, backwards: bool = False) -> Iterable[bytes]:
+    """Return the elements of the ranks [first, end)."""
+    if isinstance(source, SortedSet):
+        return (
+            entry[SCORE_BYTES:] for page in source.entries(first, end, backwards=backwards) for entry in page
+        )
+    if isinstance(source, Set):
+        if source.tree.root is None:  # a small set has Redis's order
+            return list(chain.from_iterable(source.pages()))[first:end]
+        return (source.at(rank)[0] for rank in range(first, end))
+    return chain.from_iterable(source.tree.slices(first, end, backwards=backwards))
+
+
+def _sort(
+    keyspace: Keyspace, elements: Iterable[bytes], reader: _PatternReader, options: _SortOptions
+) -> Generator[None, None, list[bytes]]:
+    """Return the elements in order. This uses a heap, because `sorted` can't pause."""
+    heap: list[tuple[Any, ...]] = []
+    held = ReplyBuilder(keyspace, SORTED_ITEM_BYTES)
+    for position, element in enumerate(elements):
+        weight = reader.get(options.by, element)
+        held.add([element, weight] if options.is_alpha and options.by != b"#" else [element])
+        if options.is_alpha:  # missing weights come first, and equal ones keep their order
+            tie = -position if options.backwards else position
+            heappush(heap, (weight or b"", weight is not None, tie, element))
+        else:
+            number = ((weight or b"").partition(b"\0")[0] or b"0").lstrip()  # as C's strtod sees it
+            heappush(heap, (read_score(number, _NOT_A_NUMBER), element))
+        yield
+    ordered = []
+    while heap:
+        least = heappop(heap)
+        ordered.append(least[-1])
+        keyspace.work += len(least[0] if options.is_alpha else least[-1])
+        yield
+    return ordered[::-1] if options.backwards else ordered
+
+
+_CATEGORIES: Final = "set sortedset list dangerous"
+_WRITE: Final = write_command(
+    _CATEGORIES, "sort", -2, on_sort, "denyoom movablekeys", storing_keys(2), event=b"l:sortstore"
+)
+_READ: Final = read_command(_CATEGORIES, "sort_ro", -2, on_sort_ro, "movablekeys", traits=["shares_replies"])
+
+
+def _with_patterns(spec: CommandSpec, in_script: Handler) -> CommandSpec:
+    spec = replace(spec, keys=replace(spec.keys, has_patterns=True), cluster_refusal=refuse_patterns)
+    return replace(spec, script_form=replace(spec, handler=in_script))
+
+
+COMMANDS: tuple[CommandSpec, ...] = with_read_form(
+    _with_patterns(_WRITE, partial(on_sort, is_in_script=True)),
+    _with_patterns(_READ, partial(start_steps, partial(on_sort_ro, is_in_script=True))),
+)

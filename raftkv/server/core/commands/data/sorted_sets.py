@@ -1,0 +1,599 @@
+"""Commands on sorted sets. Each range, whether of scores, members or ranks, is first turned into ranks."""
+
+from __future__ import annotations
+
+import re
+from bisect import bisect_left
+from collections.abc import Callable, Generator, Iterable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from math import inf, isinf, isnan, nextafter
+from typing import Any, Final
+
+from raftkv.server.core.command_table import CommandSpec, KeySpec, Sliced, integer_of
+from raftkv.server.core.commands.data.hashes import (
+    on_count,
+    on_get,
+    on_get_many,
+    on_random,
+    on_remove,
+    on_scan,
+)
+from raftkv.server.core.commands.data.set_operations import (
+    Combination,
+    Source,
+    count_common,
+    difference,
+    intersection,
+    open_sources,
+    read_limit,
+    store,
+    union,
+)
+from raftkv.server.core.commands.data.sets import COUNTED_SOURCES
+from raftkv.server.core.commands.data.steps import (
+    DELETE_KEY,
+    MULTI_POP_KEYS,
+    NOT_POSITIVE,
+    POP_KEY,
+    SORTED_ITEM_BYTES,
+    ReplyBuilder,
+    Steps,
+    ranks_of,
+    read_command,
+    read_multi_pop,
+    read_pages,
+    write_command,
+    wrong_arity,
+)
+from raftkv.server.core.commands.specs import RO_KEY, RW_ACCESS_UPDATE_KEY, RW_UPDATE_KEY
+from raftkv.server.core.keyspace.keyspace import Keyspace, finish
+from raftkv.server.core.resp.replies import (
+    NOT_A_FLOAT,
+    NULL_ARRAY,
+    SYNTAX_ERROR,
+    CommandError,
+    Error,
+    Pairs,
+    Reply,
+)
+from raftkv.server.core.types.collections import (
+    SCORE_BYTES,
+    Set,
+    SortedSet,
+    by_page,
+    score_of,
+)
+from raftkv.server.core.types.elements import set_element, set_elements, small_page
+
+#: Members with a long common beginning make separators of that length, which each change has to copy.
+MEMBER_BYTES_MAX: Final = 1 << 20
+MEMBER_TOO_LONG: Final = Error("ERR a member of a sorted set has at most 1 MB, nothing was done")
+
+# -- scores -------------------------------------------------------------------------------------
+
+#: With re.IGNORECASE each hexadecimal digit would take five times as long, and there can be millions.
+_NUMBER: Final = re.compile(
+    rb"[+-]?(?:0[xX](?P<hex>[0-9a-fA-F]++\.?[0-9a-fA-F]*+|\.[0-9a-fA-F]++)(?:[pP][+-]?\d++)?"
+    rb"|(?P<decimal>\d++\.?\d*+|\.\d++)(?:[eE][+-]?\d++)?|(?i:inf|infinity))"
+)
+
+
+def read_score(text: bytes, error: Error = NOT_A_FLOAT, *, may_overflow: bool = False) -> float:
+    """Parse a number as C's strtod does. Refuse NaN, and digits that round to 0 or to infinity."""
+    if text.isdigit() and len(text) < 20:
+        return float(text)
+    if (match := _NUMBER.fullmatch(text)) is None:
+        raise CommandError(error)
+    try:
+        score = float.fromhex(text.decode()) if match["hex"] else float(text)
+    except OverflowError:
+        score = -inf if text.startswith(b"-") else inf
+    digits = match["hex"] or match["decimal"] or b""
+    if (isinf(score) or not score) and digits.strip(b"0.") and not may_overflow:
+        raise CommandError(error)
+    return score
+
+
+_ZADD_OPTIONS: Final = frozenset({b"nx", b"xx", b"gt", b"lt", b"ch", b"incr"})
+
+
+def on_zadd(keyspace: Keyspace, args: list[bytes], *, increments: bool = False) -> Reply:
+    """redis ZADD, ZINCRBY"""
+    if len(args) == 4 and not increments and args[2].lower() not in _ZADD_OPTIONS:
+        score = read_score(args[2]) + 0.0  # turns -0 into 0
+        return int(set_element(SortedSet, keyspace, args[1], _checked(args[3:])[0], score) is None)
+    options = {b"incr"} if increments else set()
+    first = 2
+    while first < len(args) and (word := args[first].lower()) in _ZADD_OPTIONS:
+        options.add(word)
+        first += 1
+    if first == len(args) or (len(args) - first) % 2:
+        return SYNTAX_ERROR
+    names = args[first + 1 :: 2]
+    increments = b"incr" in options
+    if options:
+        if {b"nx", b"xx"} <= options:
+            return Error("ERR XX and NX options at the same time are not compatible")
+        if len({b"nx", b"gt", b"lt"} & options) > 1:
+            return Error("ERR GT, LT, and/or NX options at the same time are not compatible")
+        if increments and len(names) > 1:
+            return Error("ERR INCR option supports a single increment-element pair")
+    scores = list(map(read_score, args[first::2]))
+    members = SortedSet.open(keyspace, args[1], flushes=False)
+    added_count = 0
+    changed_count = 0
+    result = None
+    if not options:
+        found = members.put_all(_checked(names), [score + 0.0 for score in scores])
+        if found != scores:
+            members.save()
+        return found.count(None)
+    for position in by_page(_checked(names)):
+        name = names[position]
+        score = scores[position]
+        before = members.get(name)
+        if (b"xx" if before is None else b"nx") in options:
+            continue
+        if before is not None:
+            if increments and isnan(score := score + before):
+                return Error("ERR resulting score is not a number (NaN)")
+            if (b"gt" in options and score <= before) or (b"lt" in options and score >= before):
+                continue
+        result = score
+        if score != before:
+            members.replace(name, before, score)
+            added_count += before is None
+            changed_count += 1
+    if changed_count:
+        members.save()
+        if keyspace.events and increments:
+            keyspace.notify(b"z:zincr", args[1])
+    return result if increments else changed_count if b"ch" in options else added_count
+
+
+def on_many_zadds(
+    keyspace: Keyspace, keys: Sequence[bytes], scores: Sequence[bytes], names: Sequence[bytes]
+) -> list[Reply]:
+    """redis ZADD of one member, for many requests."""
+    return set_elements(
+        SortedSet, keyspace, keys, _checked(names), [read_score(text) + 0.0 for text in scores]
+    )
+
+
+def _checked(names: Sequence[bytes]) -> Sequence[bytes]:
+    """Return new members. Raises CommandError if one is too long."""
+    if max(map(len, names), default=0) > MEMBER_BYTES_MAX:
+        raise CommandError(MEMBER_TOO_LONG)
+    return names
+
+
+def on_zrank(keyspace: Keyspace, args: list[bytes], *, backwards: bool = False) -> Reply:
+    if len(args) > 4:
+        return wrong_arity(args)
+    with_score = len(args) == 4
+    if with_score and args[3].lower() != b"withscore":
+        return SYNTAX_ERROR
+    members = SortedSet.open(keyspace, args[1])
+    if (score := members.get(args[2])) is None:
+        return NULL_ARRAY if with_score else None
+    rank = members.rank_of(score, args[2])
+    rank = len(members) - 1 - rank if backwards else rank
+    return [rank, score] if with_score else rank
+
+
+# -- ranges -------------------------------------------------------------------------------------
+
+#: Returns the ranks [first, end) of a range. Redis reports a wrong range before it looks at the key.
+_Ranks = Callable[[SortedSet], tuple[int, int]]
+#: Parses the lower and the upper end of a range.
+_By = Callable[[bytes, bytes], _Ranks]
+
+
+def by_rank(low: bytes, high: bytes) -> _Ranks:
+    first = integer_of(low)
+    last = integer_of(high)
+    return lambda members: ranks_of(first, last, len(members))
+
+
+def by_score(low: bytes, high: bytes) -> _Ranks:
+    def read(text: bytes) -> float:
+        number = (text.removeprefix(b"(").partition(b"\0")[0] or b"0").lstrip()  # redis zslParseRange
+        return read_score(number, Error("ERR min or max is not a float"), may_overflow=True)
+
+    def rank_of(members: SortedSet, score: float, is_behind: bool) -> int:
+        if is_behind and score == inf:
+            return len(members)
+        return members.rank_of(nextafter(score, inf) if is_behind else score)
+
+    lower = (read(low), low.startswith(b"("))
+    upper = (read(high), not high.startswith(b"("))
+    return lambda members: (first := rank_of(members, *lower), max(first, rank_of(members, *upper)))
+
+
+def by_member(low: bytes, high: bytes) -> _Ranks:
+    """As in Redis, the result is only meaningful if the names are in the order of their ranks."""
+    for text in (low, high):
+        if text[:1] not in (b"[", b"(") and text.partition(b"\0")[0] not in (b"-", b"+"):
+            raise CommandError(Error("ERR min or max not valid string range item"))
+
+    def entry_at(members: SortedSet, rank: int) -> bytes:
+        ((entry,),) = members.entries(rank, rank + 1)
+        return entry
+
+    def rank_of(members: SortedSet, text: bytes, behind_mark: bytes) -> int:
+        if text[:1] in b"-+" or not members:
+            return len(members) if text[:1] == b"+" else 0
+        name = text[1:] + (b"\0" if text[:1] == behind_mark else b"")
+        lowest = score_of(entry_at(members, 0))
+        if lowest == score_of(entry_at(members, len(members) - 1)):  # the usual case needs only one search
+            return members.rank_of(lowest, name)
+        return bisect_left(range(len(members)), name, key=lambda rank: entry_at(members, rank)[SCORE_BYTES:])
+
+    return lambda members: (first := rank_of(members, low, b"("), max(first, rank_of(members, high, b"[")))
+
+
+@dataclass(slots=True)
+class _Selection:
+    """The ranks [first, end) of a sorted set."""
+
+    members: SortedSet
+    first: int
+    end: int
+    backwards: bool = False
+    with_scores: bool = True
+
+    def pages(self) -> Iterable[list[Any]]:
+        pages = self.members.entries(self.first, self.end, backwards=self.backwards)
+        return (_items_of(page, self.with_scores) for page in pages)
+
+    def read(self, keyspace: Keyspace) -> list[Any]:
+        """Return all items, for a write."""
+        return finish(keyspace, ReplyBuilder(keyspace).add_pages(self.pages()))
+
+
+def _items_of(entries: list[bytes], with_scores: bool) -> list[Any]:
+    if with_scores:
+        return [item for entry in entries for item in (entry[SCORE_BYTES:], score_of(entry))]
+    return [entry[SCORE_BYTES:] for entry in entries]
+
+
+def _select(
+    keyspace: Keyspace, words: list[bytes], by: _By | None, backwards: bool | None, *, stores: bool = False
+) -> _Selection:
+    """Parse a key, a range and options. The options may set `by` and `backwards` if these are None."""
+    key, low, high = words[:3]
+    with_scores = False
+    offset = 0
+    count = -1
+    position = 3
+    while position < len(words):
+        word = words[position].lower()
+        if word == b"withscores" and not stores:
+            with_scores = True
+        elif word == b"limit" and position + 2 < len(words):
+            offset = integer_of(words[position + 1])
+            count = integer_of(words[position + 2])
+            position += 2
+        elif word == b"rev" and backwards is None:
+            backwards = True
+        elif word in (b"byscore", b"bylex") and by is None:
+            by = by_score if word == b"byscore" else by_member
+        else:
+            raise CommandError(SYNTAX_ERROR)
+        position += 1
+    by = by or by_rank
+    if by is by_rank and count != -1:
+        raise CommandError(
+            Error("ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX")
+        )
+    if by is by_member and with_scores:
+        raise CommandError(Error("ERR syntax error, WITHSCORES not supported in combination with BYLEX"))
+    ranks = by(high, low) if backwards and by is not by_rank else by(low, high)
+    members = SortedSet.open(keyspace, key)
+    first, end = ranks(members)
+    if by is not by_rank:
+        left_count = max(0, end - first - offset) if offset >= 0 else 0
+        count = left_count if count < 0 else min(count, left_count)
+        first = first + left_count - count if backwards else end - left_count
+        end = first + count
+    elif backwards:
+        first, end = len(members) - end, len(members) - first
+    return _Selection(members, first, end, bool(backwards), with_scores or stores)
+
+
+def on_zrange(
+    keyspace: Keyspace, args: list[bytes], *, by: _By | None = None, backwards: bool | None = None
+) -> Reply | Sliced:
+    """redis ZRANGE and its older forms."""
+    is_by_rank = by is None and (len(args) == 4 or (len(args) == 5 and args[4].lower() == b"withscores"))
+    if is_by_rank:
+        first = integer_of(args[2])
+        last = integer_of(args[3])
+        if (page := small_page(SortedSet, keyspace, args[1])) is not None:
+            pairs = sorted(zip(page.values(), page, strict=True))[slice(*ranks_of(first, last, len(page)))]
+            return _reply_of(pairs, with_scores=len(args) == 5)
+    selection = _select(keyspace, args[1:], by, backwards)
+    return read_pages(keyspace, args[1], selection.pages(), Pairs if selection.with_scores else list)
+
+
+def _reply_of(pairs: list[tuple[float, bytes]], *, with_scores: bool) -> Reply:
+    if with_scores:
+        return Pairs([item for score, name in pairs for item in (name, score)])
+    return [name for _, name in pairs]
+
+
+def on_zrangestore(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    selection = _select(keyspace, args[2:], None, None, stores=True)
+    items = selection.read(keyspace)
+    return store(SortedSet, keyspace, args[1], dict(zip(items[::2], items[1::2], strict=True)))
+
+
+def on_count_range(by: _By, keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis ZCOUNT, ZLEXCOUNT"""
+    first, end = by(args[2], args[3])(SortedSet.open(keyspace, args[1]))
+    return end - first
+
+
+def on_remove_range(by: _By, keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis ZREMRANGEBYRANK, ZREMRANGEBYSCORE, ZREMRANGEBYLEX"""
+    ranks = by(args[2], args[3])
+    members = SortedSet.open(keyspace, args[1])
+    first, end = ranks(members)
+    if end - first == len(members):
+        keyspace.delete(args[1])
+    elif first < end:
+        members.without_ranks(first, end).save()
+    return end - first
+
+
+def on_zpop(keyspace: Keyspace, args: list[bytes], *, backwards: bool = False) -> Reply:
+    """redis ZPOPMIN, ZPOPMAX"""
+    if len(args) > 3:
+        return SYNTAX_ERROR
+    count = integer_of(args[2], NOT_POSITIVE, least=0) if len(args) == 3 else 1
+    items = _pop(keyspace, SortedSet.open(keyspace, args[1]), count, backwards)
+    return Pairs(items) if len(args) == 3 else items
+
+
+def on_zmpop(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    keys, backwards, count = read_multi_pop(args, b"max", b"min")
+    for key in keys:
+        if members := SortedSet(keyspace, key):
+            items = _pop(keyspace, members, count, backwards)
+            keyspace.notify(b"z:zpopmax" if backwards else b"z:zpopmin", key)
+            return [key, list(zip(items[::2], items[1::2], strict=True))]
+    return NULL_ARRAY
+
+
+def _pop(keyspace: Keyspace, members: SortedSet, count: int, backwards: bool) -> list[Any]:
+    count = min(count, len(members))
+    if not count:
+        return []
+    first = len(members) - count if backwards else 0
+    items = _Selection(members, first, first + count, backwards).read(keyspace)
+    members.remove_ranks(first, items[::2])
+    members.save()
+    return items
+
+
+# -- combinations -------------------------------------------------------------------------------
+
+
+def _sum(first: float, second: float) -> float:
+    return 0.0 if isnan(first + second) else first + second
+
+
+_AGGREGATES: Final[dict[bytes, Callable[[float, float], float]]] = {
+    b"sum": _sum,
+    b"min": min,
+    b"max": max,
+    b"count": _sum,
+}
+
+
+def _open_sources(
+    keyspace: Keyspace, args: list[bytes], count_at: int
+) -> Generator[None, None, tuple[list[Source], list[bytes]]]:
+    """Open the keys that follow the argument numkeys. Return them, and the arguments that follow."""
+    count = integer_of(args[count_at])
+    if count < 1:
+        name = args[0].lower().decode()
+        raise CommandError(Error(f"ERR at least 1 input key is needed for '{name}' command"))
+    if (end := count_at + 1 + count) > len(args):
+        raise CommandError(SYNTAX_ERROR)
+    sources = yield from open_sources(keyspace, args[count_at + 1 : end], SortedSet, Set)
+    return sources, args[end:]
+
+
+def on_combine(combination: Combination, keyspace: Keyspace, args: list[bytes]) -> Steps:
+    """redis ZUNION, ZINTER, ZDIFF"""
+    scores, with_scores = yield from _combine(combination, keyspace, args, stores=False)
+    return _reply_of(sorted(zip(scores.values(), scores, strict=True)), with_scores=with_scores)
+
+
+def on_store(combination: Combination, keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """redis ZUNIONSTORE, ZINTERSTORE, ZDIFFSTORE"""
+    scores, _ = finish(keyspace, _combine(combination, keyspace, args, stores=True))
+    return store(SortedSet, keyspace, args[1], scores)
+
+
+def _combine(
+    combination: Combination, keyspace: Keyspace, args: list[bytes], *, stores: bool
+) -> Generator[None, None, tuple[dict[bytes, float], bool]]:
+    """Return the members of the result with their scores, and True if the request has WITHSCORES."""
+    sources, options = yield from _open_sources(keyspace, args, 2 if stores else 1)
+    weights = [1.0] * len(sources)
+    aggregation = b"sum"
+    with_scores = False
+    position = 0
+    while position < len(options):
+        word = options[position].lower()
+        values_count = 0 if combination is difference else len(options) - position - 1
+        if word == b"weights" and values_count >= len(sources):
+            texts = options[position + 1 : position + 1 + len(sources)]
+            weights = [read_score(text, Error("ERR weight value is not a float")) for text in texts]
+            position += len(sources)
+        elif word == b"aggregate" and values_count and options[position + 1].lower() in _AGGREGATES:
+            aggregation = options[position + 1].lower()
+            position += 1
+        elif word == b"withscores" and not stores:
+            with_scores = True
+        else:
+            raise CommandError(SYNTAX_ERROR)
+        position += 1
+    aggregate = _AGGREGATES[aggregation]
+    ignores_scores = aggregation == b"count"
+    scores: dict[bytes, float] = {}
+    held = ReplyBuilder(keyspace, SORTED_ITEM_BYTES)
+    for position, page in combination(sources):
+        for name, value in page.items():
+            score = weights[position] if ignores_scores else value * weights[position]
+            before = scores.get(name)
+            if isnan(score) and (before is None or combination is union):  # 0 times infinity
+                score = 0.0
+            if before is None:
+                held.add([name])
+            scores[name] = score if before is None else aggregate(before, score)
+        yield
+    _checked(held.items)
+    return scores, with_scores
+
+
+def on_zintercard(keyspace: Keyspace, args: list[bytes]) -> Steps:
+    sources, options = yield from _open_sources(keyspace, args, 1)
+    return (yield from count_common(sources, read_limit(options)))
+
+
+_read: Final = partial(read_command, "sortedset")
+_write: Final = partial(write_command, "sortedset")
+_STORED: Final = KeySpec(1, 1, 1, ("OW", "update"), ("RO", "access"), count_at=2)
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    _write(
+        "zadd",
+        -4,
+        on_zadd,
+        "denyoom fast",
+        RW_UPDATE_KEY,
+        on_many_zadds,
+        traits=["keeps_open"],
+        event=b"z:zadd",
+    ),
+    _write(
+        "zincrby",
+        4,
+        partial(on_zadd, increments=True),
+        "denyoom fast",
+        RW_ACCESS_UPDATE_KEY,
+        traits=["keeps_open"],
+        event=b"z:zincr",
+    ),
+    _write(
+        "zrem", -3, partial(on_remove, SortedSet), "fast", DELETE_KEY, traits=["keeps_open"], event=b"z:zrem"
+    ),
+    _write(
+        "zremrangebyrank",
+        4,
+        partial(on_remove_range, by_rank),
+        "",
+        DELETE_KEY,
+        traits=["keeps_open"],
+        event=b"z:zremrangebyrank",
+    ),
+    _write(
+        "zremrangebyscore",
+        4,
+        partial(on_remove_range, by_score),
+        "",
+        DELETE_KEY,
+        traits=["keeps_open"],
+        event=b"z:zremrangebyscore",
+    ),
+    _write(
+        "zremrangebylex",
+        4,
+        partial(on_remove_range, by_member),
+        "",
+        DELETE_KEY,
+        traits=["keeps_open"],
+        event=b"z:zremrangebylex",
+    ),
+    _write("zpopmin", -2, on_zpop, "fast", POP_KEY, traits=["keeps_open"], event=b"z:zpopmin"),
+    _write(
+        "zpopmax",
+        -2,
+        partial(on_zpop, backwards=True),
+        "fast",
+        POP_KEY,
+        traits=["keeps_open"],
+        event=b"z:zpopmax",
+    ),
+    _write("zmpop", -4, on_zmpop, "movablekeys", MULTI_POP_KEYS, event=None),
+    _write(
+        "zrangestore",
+        -5,
+        on_zrangestore,
+        "denyoom",
+        KeySpec(1, 2, 1, ("OW", "update"), ("RO", "access")),
+        event=b"z:zrangestore",
+    ),
+    _write(
+        "zunionstore", -4, partial(on_store, union), "denyoom movablekeys", _STORED, event=b"z:zunionstore"
+    ),
+    _write(
+        "zinterstore",
+        -4,
+        partial(on_store, intersection),
+        "denyoom movablekeys",
+        _STORED,
+        event=b"z:zinterstore",
+    ),
+    _write(
+        "zdiffstore", -4, partial(on_store, difference), "denyoom movablekeys", _STORED, event=b"z:zdiffstore"
+    ),
+    _read("zscore", 3, partial(on_get, SortedSet), "fast", traits=["keeps_open"]),
+    _read("zmscore", -3, partial(on_get_many, SortedSet), "fast", traits=["keeps_open"]),
+    _read("zcard", 2, partial(on_count, SortedSet), "fast", RO_KEY, traits=["keeps_open"]),
+    _read("zcount", 4, partial(on_count_range, by_score), "fast", traits=["keeps_open"]),
+    _read("zlexcount", 4, partial(on_count_range, by_member), "fast", traits=["keeps_open"]),
+    _read("zrank", -3, on_zrank, "fast", traits=["keeps_open"]),
+    _read("zrevrank", -3, partial(on_zrank, backwards=True), "fast", traits=["keeps_open"]),
+    _read("zrange", -4, on_zrange, traits=["keeps_open", "shares_replies"]),
+    _read(
+        "zrevrange",
+        -4,
+        partial(on_zrange, by=by_rank, backwards=True),
+        traits=["keeps_open", "shares_replies"],
+    ),
+    _read(
+        "zrangebyscore",
+        -4,
+        partial(on_zrange, by=by_score, backwards=False),
+        traits=["keeps_open", "shares_replies"],
+    ),
+    _read(
+        "zrevrangebyscore",
+        -4,
+        partial(on_zrange, by=by_score, backwards=True),
+        traits=["keeps_open", "shares_replies"],
+    ),
+    _read(
+        "zrangebylex",
+        -4,
+        partial(on_zrange, by=by_member, backwards=False),
+        traits=["keeps_open", "shares_replies"],
+    ),
+    _read(
+        "zrevrangebylex",
+        -4,
+        partial(on_zrange, by=by_member, backwards=True),
+        traits=["keeps_open", "shares_replies"],
+    ),
+    _read("zrandmember", -2, partial(on_random, SortedSet, b"withscores")),
+    _read("zscan", -3, partial(on_scan, SortedSet), traits=["shares_replies"]),
+    _read("zunion", -3, partial(on_combine, union), "movablekeys", COUNTED_SOURCES),
+    _read("zinter", -3, partial(on_combine, intersection), "movablekeys", COUNTED_SOURCES),
+    _read("zdiff", -3, partial(on_combine, difference), "movablekeys", COUNTED_SOURCES),
+    _read("zintercard", -3, on_zintercard, "movablekeys", COUNTED_SOURCES),
+)

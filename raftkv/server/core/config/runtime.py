@@ -1,0 +1,482 @@
+"""Implements CONFIG GET, SET and REWRITE: shows and changes the settings of a running node.
+
+Settings have Redis's parameter names. A setting that Redis does not have has its own name, with dashes. Redis
+parameters that raftkv can't change are shown with their fixed values; see also `tuning`.
+
+A setting's value comes from the last of these that has one:
+
+    start     the file, the environment and the flags, or else the default
+    cluster   the replicated state, where CONFIG SET stores the settings of the scope CLUSTER
+    node      a change on this node alone, until it stops or the cluster's value is written again
+
+`requirepass` is never stored. As in Redis, CONFIG SET makes it the password of the default user, whose row
+holds only a digest.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.config.settings import ConfigError
+from raftkv.engine.config.values import Choice, Flag, Integer, Kind, Password, Scope, Size
+from raftkv.server.core.config.memory import SMALLEST_NODE, SmallestNode
+from raftkv.server.core.config.settings import EVICTION_POLICIES, EventClasses, ServerConfig
+from raftkv.server.core.config.sources import DERIVED_FROM, SETTINGS, Setting, read_toml, toml_value
+from raftkv.server.core.config.tuning import OLDER_NAMES, TUNING
+
+log = logging.getLogger(__name__)
+
+#: Parameters that clients and tools ask for, but that have a fixed value here (redis CONFIG GET). CONFIG SET
+#: refuses other values, unless the parameter is in `TUNING`. CONFIG GET shows the true value even then.
+_FIXED: Mapping[str, str] = {
+    "appendfsync": "always",
+    "appendonly": "yes",
+    "cluster-allow-reads-when-down": "no",
+    "cluster-enabled": "yes",
+    "cluster-require-full-coverage": "yes",
+    "databases": "1",
+    "latency-tracking": "yes",
+    "latency-tracking-info-percentiles": "50 99 99.9",
+    "replica-read-only": "yes",
+    "save": "",
+    "slave-read-only": "yes",
+}
+
+_OTHER_NAMES: Mapping[str, tuple[str, ...]] = {"script_ms_max": ("busy-reply-threshold", "script-ms-max")}
+_BY_NAME: Mapping[str, Setting] = {
+    name: setting for setting in SETTINGS for name in (setting.redis_name, *_OTHER_NAMES.get(setting.key, ()))
+}
+#: CONFIG GET shows these only if they are named without a pattern (redis HIDDEN_CONFIG).
+HIDDEN_NAMES = frozenset(setting.redis_name for setting in SETTINGS if setting.is_hidden)
+#: No log may show the values of these.
+SECRET_NAMES = frozenset(setting.redis_name for setting in SETTINGS if isinstance(setting.kind, Password))
+_BY_KEY: Mapping[str, Setting] = {setting.key: setting for setting in SETTINGS}
+#: The settings that the replicated state can hold, by the names of their rows.
+_STORABLE: Mapping[str, Setting] = {
+    setting.redis_name: setting
+    for setting in SETTINGS
+    if setting.scope is Scope.CLUSTER and setting.redis_name not in SECRET_NAMES
+}
+#: The keys of the sizes that CONFIG GET shows although they are not settings, by name.
+_DERIVED: Mapping[str, str] = {key.replace("_", "-"): key for key in DERIVED_FROM}
+_OUTPUT_LIMITS = "client-output-buffer-limit"
+_OUTPUT_LIMIT_KEYS = ("output_buffer_bytes_max", "output_buffer_soft_bytes_max", "output_buffer_soft_s")
+_REDIS_LOG_LEVELS: Mapping[str, str] = {
+    "debug": "debug",
+    "verbose": "info",
+    "notice": "info",
+    "warning": "warning",
+    "error": "error",
+    "info": "info",
+}
+
+
+class SettingRefused(Exception):
+    """CONFIG SET failed and changed nothing. The text is the error reply, including its prefix."""
+
+    def __init__(self, text: str, reason: str = "") -> None:
+        super().__init__(text)
+        self.reason = reason
+
+
+class ServerSettings(RuntimeSettings):
+    """The current settings of a running server, and the CONFIG commands that show and change them."""
+
+    config: ServerConfig
+
+    def __init__(
+        self,
+        config: ServerConfig,
+        *,
+        path: Path | None = None,
+        room_for_clients: Callable[[int], int] = lambda wanted: wanted,
+        prepare_tls: Callable[[ServerConfig], None] = lambda _config: None,
+    ) -> None:
+        """`room_for_clients` returns how many of a wanted number of clients the system can handle.
+
+        `prepare_tls` loads the certificates of changed settings before they are adopted. It raises
+        ConfigError to refuse them.
+        """
+        super().__init__(config)
+        #: The configuration file, for CONFIG REWRITE. None if there is none.
+        self.path = path
+        self._start = config
+        #: The cluster's values as texts, by name. A newer release may have stored any name and text.
+        self.stored: Mapping[str, str] = {}
+        #: The names among them that this node does not use, each with the reason.
+        self.ignored: Mapping[str, str] = {}
+        #: The changes on this node alone, by key.
+        self._local: dict[str, object] = {}
+        self._prepare_tls = prepare_tls
+        #: Returns the cluster's smallest node, which may not be stored yet. None if all have the same size.
+        self.find_smallest_node: Callable[[], SmallestNode | None] = lambda: self.smallest_node
+        self._room_for_clients = room_for_clients
+        #: The values of the parameters without an effect, by their current names.
+        self._tuning = {name: default for name, (_, default) in TUNING.items()}
+
+    @property
+    def smallest_node(self) -> SmallestNode | None:
+        """The smallest node that the cluster has stored, if any."""
+        return _smallest_in(self.stored)
+
+    # -- changes on this node ---------------------------------------------------------------
+
+    def set(self, *words: str, skips_cluster: bool = False) -> None:
+        """Change parameters on this node, atomically: name, value, name, value ... Raises SettingRefused.
+
+        With `skips_cluster`, the settings of the scope CLUSTER stay as they are.
+        """
+        changes = _changes_of(words)
+        if skips_cluster:
+            changes = {key: each for key, each in changes.items() if _BY_KEY[key].scope is not Scope.CLUSTER}
+        if changes:
+            self._check_memory(changes)
+            config = self._checked(self.config, changes)
+            self._local |= changes
+            self.adopt(config)
+        for given, value in zip(words[::2], words[1::2], strict=True):
+            if name := _tuning_name(given):
+                self._tuning[name] = _tuning_value(given, value)
+
+    def change_start(self, **changes: object) -> None:
+        """Continue as if the node had started with these values, by key."""
+        self._start = replace(self._start, **changes)  # type: ignore[arg-type]  # it checks them
+        self.load(self.stored)
+
+    def _check_memory(self, changes: Mapping[str, object]) -> None:
+        """Raise SettingRefused if any node is too small for a new `bulk_bytes_max`."""
+        if isinstance(bulk_bytes := changes.get("bulk_bytes_max"), int):
+            own = SmallestNode(self.config.memory, f"node {self.config.node_id}")
+            if objection := (self.find_smallest_node() or own).objection_to(bulk_bytes):
+                raise _refused("proto-max-bulk-len", objection)
+
+    def _checked(self, config: ServerConfig, changes: Mapping[str, object]) -> ServerConfig:
+        """Return changed settings, if this node can run with them. Raises SettingRefused."""
+        if "requirepass" in changes and config.requirepass_file:
+            raise _refused("requirepass", f"it comes from {config.requirepass_file}; change that file")
+        try:
+            changed = replace(config, **changes)  # type: ignore[arg-type]  # read by their kinds
+        except ConfigError as refusal:
+            raise _refused(refusal.key or "?", refusal.reason) from None
+        room = self._room_for_clients(changed.clients_max)
+        if changed.clients_max > max(room, config.clients_max):
+            reason = "The operating system is not able to handle the specified number of clients, try with"
+            raise _refused("maxclients", f"{reason} {room}")
+        if tls_keys := [key for key in changes if key.startswith("tls_")]:
+            try:
+                self._prepare_tls(changed)
+            except ConfigError as refusal:
+                raise _refused(tls_keys[0].replace("_", "-"), str(refusal)) from None
+        return changed
+
+    # -- changes of the cluster -------------------------------------------------------------
+
+    def cluster_part(self, *words: str) -> dict[str, str]:
+        """Check all parameters of a CONFIG SET. Return the texts of those of the scope CLUSTER, by name.
+
+        Raises SettingRefused.
+        """
+        changes = _changes_of(words)
+        self._check_memory(changes)
+        self._checked(self.config, changes)
+        settings = [_BY_KEY[key] for key in changes if _BY_KEY[key].scope is Scope.CLUSTER]
+        return {setting.redis_name: setting.kind.show(changes[setting.key]) for setting in settings}
+
+    def check_stored(self, before: Mapping[str, str], after: Mapping[str, str]) -> None:
+        """Raise SettingRefused if a change of the cluster's values leaves one that this node can't use."""
+        _, ignored_before = self._with_stored(before)
+        for name, reason in self._with_stored(after)[1].items():
+            if name not in ignored_before or after[name] != before[name]:
+                raise _refused(name, reason)
+
+    def config_with(self, stored: Mapping[str, str]) -> ServerConfig:
+        """Return the settings that `load` would adopt."""
+        return self._merged(stored, ())[0]
+
+    def load(self, stored: Mapping[str, str], written: Collection[str] = ()) -> None:
+        """Adopt the cluster's values. `written` names those that were just set or reset.
+
+        This never fails. A value that this node can't use is logged and left out.
+        """
+        config, ignored, self._local = self._merged(stored, written)
+        for name, text in stored.items():
+            if self.stored.get(name) == text and self.ignored.get(name) == ignored.get(name):
+                continue
+            if name == SMALLEST_NODE:
+                self._log_smallest(SmallestNode.parse(text), config.bulk_bytes_max)
+            else:
+                self._log_stored(name, text, ignored.get(name))
+        self.stored = stored
+        self.ignored = ignored
+        if config != self.config:
+            self.adopt(config)
+
+    def _merged(
+        self, stored: Mapping[str, str], written: Collection[str]
+    ) -> tuple[ServerConfig, dict[str, str], dict[str, object]]:
+        """Return the settings of all three sources, and the next values of `ignored` and `_local`."""
+        if self._start.ignore_cluster_settings:
+            config = self._start_in(stored)
+            ignored = dict.fromkeys(stored.keys() - {SMALLEST_NODE}, "ignore_cluster_settings is set")
+        else:
+            config, ignored = self._with_stored(stored)
+        outdated = {
+            name for name in _STORABLE if name in written or stored.get(name) != self.stored.get(name)
+        }
+        local = {key: each for key, each in self._local.items() if _BY_KEY[key].redis_name not in outdated}
+        try:
+            config = replace(config, **local)  # type: ignore[arg-type]  # read by their kinds
+        except ConfigError:  # the cluster's values win over those that contradict them
+            local = {key: each for key, each in local.items() if _BY_KEY[key].scope is not Scope.CLUSTER}
+            config = replace(config, **local)  # type: ignore[arg-type]  # read by their kinds
+        return config, ignored, local
+
+    def _with_stored(self, stored: Mapping[str, str]) -> tuple[ServerConfig, dict[str, str]]:
+        """Return the settings of the start with the cluster's values, and why it has left some out."""
+        unknown = stored.keys() - {*_STORABLE, SMALLEST_NODE}
+        ignored = dict.fromkeys(unknown, "this release can't store such a setting")
+        values = {}
+        for name, setting in _STORABLE.items():
+            if name in stored:
+                try:
+                    values[setting.key] = setting.kind.parse(stored[name])
+                except ValueError as refusal:
+                    ignored[name] = f"it {refusal}"
+        config = self._start_in(stored)
+        with suppress(SettingRefused):
+            return self._checked(config, values), ignored
+        for key, value in values.items():
+            try:
+                config = self._checked(config, {key: value})
+            except SettingRefused as refused:
+                ignored[_BY_KEY[key].redis_name] = refused.reason
+        return config, ignored
+
+    def _start_in(self, stored: Mapping[str, str]) -> ServerConfig:
+        """Return the settings of the start, with the limits that the cluster's smallest node allows."""
+        smallest = _smallest_in(stored)
+        return replace(self._start, smallest_memory=smallest.memory) if smallest else self._start
+
+    def _log_smallest(self, smallest: SmallestNode, bulk_bytes: int) -> None:
+        level = logging.WARNING if bulk_bytes < self.config.bulk_bytes_max else logging.INFO
+        message = "%s has the least memory, %d MB; proto-max-bulk-len is %d"
+        log.log(level, message, smallest.name, smallest.memory >> 20, bulk_bytes, extra={"event": "setting"})
+
+    def _log_stored(self, name: str, text: str, reason: str | None) -> None:
+        if reason is not None:
+            message = "the cluster's setting %s is ignored on this node: %s"
+            log.warning(message, name, reason, extra={"event": "setting_ignored"})
+            return
+        setting = _STORABLE[name]
+        own = getattr(self._start, setting.key)
+        if setting.is_default(own) or setting.kind.show(own) == text:
+            log.info("the cluster's setting %s is %r", name, text, extra={"event": "setting"})
+        else:
+            message = "the cluster's setting %s is %r, which overrides %r in this node's configuration"
+            log.warning(message, name, text, setting.kind.show(own), extra={"event": "setting_differs"})
+
+    # -- CONFIG GET and REWRITE -------------------------------------------------------------
+
+    def source_of(self, setting: Setting) -> str:
+        """Return where a setting's value comes from: "node", "cluster", "start" or "default"."""
+        if setting.key in self._local:
+            return "node"
+        if setting.redis_name in self.stored and setting.redis_name not in self.ignored:
+            return "cluster"
+        return "default" if setting.is_default(getattr(self._start, setting.key)) else "start"
+
+    def rewritten(self, data: bytes, *, name: str) -> bytes:
+        """Return a configuration file's bytes, updated to the current settings (redis CONFIG REWRITE).
+
+        Only settings of the scope NODE get a new line, if they differ from the file, or from their default if
+        the file does not have them. Everything else stays, including comments. Raises ConfigError if the file
+        is not valid TOML.
+        """
+        import tomlkit  # only here, because few nodes ever need it
+
+        table = read_toml(data, name=name)
+        document = tomlkit.parse(data.decode())
+        for setting in SETTINGS:
+            value = getattr(self.config, setting.key)
+            written = setting.kind.check(table[setting.key]) if setting.key in table else setting.default
+            if setting.scope is Scope.NODE and value != written:
+                # tomlkit's own strings may have escapes of TOML 1.1, which `read_toml` refuses.
+                document[setting.key] = tomlkit.value(toml_value(value))
+        return tomlkit.dumps(document).encode()
+
+    def shown(self) -> dict[str, str]:
+        """Return the values of all parameters by name, ordered by name (redis CONFIG GET)."""
+        shown = {**self._tuning, **_FIXED}
+        shown |= {older: shown[name] for older, name in OLDER_NAMES.items()}
+        for name, setting in _BY_NAME.items():
+            value = getattr(self.config, setting.key)
+            if isinstance(setting.kind, Flag):
+                shown[name] = "yes" if value else "no"
+            else:
+                shown[name] = setting.kind.show(value)
+        shown |= {name: str(getattr(self.config, key)) for name, key in _DERIVED.items()}
+        shown["requirepass"] = self.config.requirepass and "(hidden)"
+        if self.config.log_level == "info":
+            shown["loglevel"] = "notice"
+        normal = " ".join(str(getattr(self.config, key)) for key in _OUTPUT_LIMIT_KEYS)
+        shown[_OUTPUT_LIMITS] = f"normal {normal} slave 0 0 0 pubsub {32 << 20} {8 << 20} 60"
+        return dict(sorted(shown.items()))
+
+
+def _smallest_in(stored: Mapping[str, str]) -> SmallestNode | None:
+    return SmallestNode.parse(stored[SMALLEST_NODE]) if SMALLEST_NODE in stored else None
+
+
+def stored_names(given: str) -> list[str]:
+    """Return the names under which the cluster stores a parameter. Raises SettingRefused.
+
+    An unknown name is returned as it is, because a newer release may have stored it.
+    """
+    name = given.lower()
+    if name == _OUTPUT_LIMITS:
+        return [_BY_KEY[key].redis_name for key in _OUTPUT_LIMIT_KEYS]
+    setting = _BY_NAME.get(name)
+    if setting is not None and setting.scope is not Scope.CLUSTER:
+        raise SettingRefused(f"ERR '{given}' is a setting of each node, which the cluster does not store")
+    return [name if setting is None else setting.redis_name]
+
+
+def is_storable(name: str) -> bool:
+    return name in _STORABLE
+
+
+def _changes_of(words: tuple[str, ...]) -> dict[str, object]:
+    """Return the values for the names and texts of a CONFIG SET, by key.
+
+    Like Redis, this checks all names before any value. Raises SettingRefused.
+    """
+    pairs = list(zip(words[::2], words[1::2], strict=True))
+    seen: set[str] = set()
+    for given, _ in pairs:
+        _check_name(given)
+        if given.lower() in seen:
+            raise _refused(given, "duplicate parameter")
+        seen.add(given.lower())
+    changes: dict[str, object] = {}
+    for given, value in pairs:
+        changes.update(_change_of(given.lower(), value))
+    return changes
+
+
+def _check_name(given: str) -> None:
+    """Raise SettingRefused if a parameter does not exist or can't change while the node runs."""
+    name = given.lower()
+    if _tuning_name(name) or name in _FIXED or name == _OUTPUT_LIMITS:
+        return
+    if name in _DERIVED:
+        raise _refused(given, f"it follows from {DERIVED_FROM[_DERIVED[name]]}; set that instead")
+    setting = _BY_NAME.get(name)
+    if setting is None:
+        shown = given.partition("\0")[0]  # Redis prints it as a C string
+        raise SettingRefused(f"ERR Unknown option or number of arguments for CONFIG SET - '{shown}'")
+    if setting.scope is Scope.START:
+        raise _refused(given, "can't set immutable config")
+
+
+def _change_of(name: str, value: str) -> dict[str, object]:
+    """Return the settings to change for a parameter whose name is checked, none for a fixed one."""
+    if _tuning_name(name):
+        _tuning_value(name, value)
+        return {}
+    if name in _FIXED:
+        if value.lower() != _FIXED[name]:
+            raise _refused(name, f"raftkv only supports {_FIXED[name]!r}")
+        return {}
+    if name == _OUTPUT_LIMITS:
+        return _output_limits(value)
+    if name == "loglevel":
+        if value.lower() not in _REDIS_LOG_LEVELS:
+            words = ", ".join(_REDIS_LOG_LEVELS)
+            raise _refused(name, f"argument(s) must be one of the following: {words}")
+        return {"log_level": _REDIS_LOG_LEVELS[value.lower()]}
+    if name == "maxmemory-policy":
+        return {"maxmemory_policy": _policy_of(value.lower())}
+    setting = _BY_NAME[name]
+    return {setting.key: _parsed(name, setting.kind, value)}
+
+
+def _policy_of(word: str) -> str:
+    if word in ("allkeys-lfu", "volatile-lfu"):
+        reason = f"raftkv does not count how often a key is used; use {word.replace('lfu', 'lru')}"
+        raise _refused("maxmemory-policy", reason)
+    if word not in EVICTION_POLICIES:
+        reason = f"argument(s) must be one of the following: {', '.join(EVICTION_POLICIES)}"
+        raise _refused("maxmemory-policy", reason)
+    return word
+
+
+def _tuning_name(given: str) -> str:
+    """Return the current name of a parameter without an effect, or "" for all other parameters."""
+    name = OLDER_NAMES.get(given.lower(), given.lower())
+    return name if name in TUNING else ""
+
+
+def _tuning_value(given: str, value: str) -> str:
+    """Return the value of a parameter without an effect as CONFIG GET shows it. Raises SettingRefused."""
+    kind, _ = TUNING[_tuning_name(given)]
+    word = value.lower()
+    if isinstance(kind, Flag) and word not in ("yes", "no"):
+        raise _refused(given, "argument must be 'yes' or 'no'")
+    if isinstance(kind, Choice) and word not in kind.choices:
+        raise _refused(given, f"argument(s) must be one of the following: {', '.join(kind.choices)}")
+    parsed = _parsed(given, kind, word)
+    return str(parsed) if isinstance(kind, Integer) else word
+
+
+def _refused(name: str, reason: str) -> SettingRefused:
+    return SettingRefused(f"ERR CONFIG SET failed (possibly related to argument '{name}') - {reason}", reason)
+
+
+def _parsed(name: str, kind: Kind, value: str) -> object:
+    """Return the parsed value. Raises SettingRefused with Redis's error messages."""
+    try:
+        return kind.parse(value)
+    except ValueError:
+        reason = f"argument must be {kind.allowed}"
+    if isinstance(kind, EventClasses) and kind.is_valid(value.replace("m", "")):
+        reason = "raftkv does not report key misses ('m')"
+    elif isinstance(kind, EventClasses):
+        reason = "Invalid event class character. Use 'Ag$lshzxeKEtmdn'."
+    elif isinstance(kind, Size) and not value[:1].isdecimal():
+        reason = "argument must be a memory value"
+    elif type(kind) is Integer and not value.removeprefix("-").isdecimal():
+        reason = "argument couldn't be parsed into an integer"
+    elif isinstance(kind, Integer):
+        reason = f"argument must be between {kind.first} and {kind.last} inclusive"
+    raise _refused(name, reason)
+
+
+def _output_limits(value: str) -> dict[str, object]:
+    """Parse one or more `<class> <hard> <soft> <seconds>` (redis setConfigOcl).
+
+    Only the class `normal` has an effect. There are no replicas, and subscribers have fixed limits.
+    """
+    words = value.split(" ") if value else []
+    if len(words) % 4:
+        raise _refused(_OUTPUT_LIMITS, "Wrong number of arguments in buffer limit configuration.")
+    changes: dict[str, object] = {}
+    for place in range(0, len(words), 4):
+        kind, hard, soft, seconds = words[place : place + 4]
+        if kind.lower() not in ("normal", "pubsub", "slave", "replica"):
+            raise _refused(_OUTPUT_LIMITS, "Invalid client class specified in buffer limit configuration.")
+        try:
+            limits = {
+                key: _BY_NAME[key.replace("_", "-")].kind.parse(text)
+                for key, text in zip(_OUTPUT_LIMIT_KEYS, (hard, soft, seconds), strict=True)
+            }
+        except ValueError:
+            reason = "Error in hard, soft or soft_seconds setting in buffer limit configuration."
+            raise _refused(_OUTPUT_LIMITS, reason) from None
+        if kind.lower() == "normal":
+            changes = limits
+    return changes

@@ -1,0 +1,58 @@
+"""Adds to the engine's `Secrets` the password of clients, and certificates that CONFIG SET replaces."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from raftkv.engine.config.settings import ConfigError
+from raftkv.engine.credentials import Contents, Secrets, check_dates
+from raftkv.engine.transport.certificates import Certificates, load_certificates, read_password
+from raftkv.server.core.config.runtime import ServerSettings
+from raftkv.server.core.config.settings import ServerConfig
+
+
+class ServerSecrets(Secrets):
+    """The password, cluster secrets and certificates that a server has read from files."""
+
+    _config: ServerConfig
+
+    def __init__(self, config: ServerConfig) -> None:
+        """Read all files. Raises ConfigError."""
+        if config.requirepass and config.requirepass_file:
+            raise ConfigError("can't be set together with requirepass_file", key="requirepass")
+        super().__init__(config)
+        self._settings: ServerSettings | None = None
+        #: The settings that CONFIG SET is about to adopt, and their certificates.
+        self._prepared: tuple[ServerConfig, Certificates] | None = None
+
+    def with_password(self, config: ServerConfig) -> ServerConfig:
+        """Return the settings with the content of `requirepass_file` as `requirepass`."""
+        return replace(config, requirepass=self._contents.password) if config.requirepass_file else config
+
+    def follow(self, settings: ServerSettings) -> None:
+        """Keep the password in these settings up to date, and adopt the certificates of `prepare_tls`."""
+        self._settings = settings
+        settings.watchers.append(self._adopt)
+
+    def prepare_tls(self, config: ServerConfig) -> None:
+        """Load the certificates of settings that CONFIG SET is about to adopt. Raises ConfigError."""
+        certificates = load_certificates(config)
+        check_dates(certificates, self.certificates)
+        self._prepared = config, certificates
+
+    def _adopt(self, config: ServerConfig) -> None:
+        self._config = config
+        prepared = self._prepared
+        self._prepared = None
+        if prepared is not None and prepared[0] is config:
+            self._exchange(replace(self._contents, certificates=prepared[1]))
+
+    def _read_all(self) -> Contents:
+        password = read_password(self._config.requirepass_file)
+        return replace(super()._read_all(), password=password)
+
+    def _exchange(self, contents: Contents) -> None:
+        has_new_password = contents.password != self._contents.password
+        super()._exchange(contents)
+        if self._settings is not None and has_new_password:
+            self._settings.change_start(requirepass=contents.password)

@@ -1,0 +1,564 @@
+"""Defines the server's settings: the engine's, and those for Redis clients, HTTP and the process.
+
+Each `_setting` of `ServerConfig` has its default, allowed values and help. The TOML keys,
+environment variables and command-line flags are derived from the fields; see `sources`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from raftkv.engine.config.addresses import (
+    INVITATION,
+    PEER_PORT_OFFSET,
+    PORT_MAX,
+    Member,
+    parse_address,
+)
+from raftkv.engine.config.settings import COMMAND_BYTES_MAX, ConfigError, EngineConfig, is_loopback
+from raftkv.engine.config.values import (
+    LOG_LEVELS,
+    Choice,
+    Derived,
+    Flag,
+    Integer,
+    Kind,
+    ModuleLevels,
+    Password,
+    Scope,
+    Size,
+    Text,
+)
+from raftkv.engine.config.values import setting_field as _setting
+from raftkv.engine.status import ClientPorts
+from raftkv.server.core.config.memory import MEMORY_MIN, node_sizes, write_sizes
+
+#: The Redis version whose replies raftkv gives. Clients read it to know which commands they can use.
+REDIS_VERSION = "7.4.0"
+#: The JSON commands are built in. They are reported as a module, because clients look for one.
+JSON_MODULE = "ReJSON"
+JSON_MODULE_VERSION = 20800
+
+EVICTION_POLICIES = (
+    "noeviction",
+    "allkeys-lru",
+    "allkeys-random",
+    "volatile-lru",
+    "volatile-random",
+    "volatile-ttl",
+)
+
+#: Each node has a link to every other shard, so the links grow with the square of this number.
+SHARDS_MAX = 128
+#: This is higher, because the number of a removed shard is not used again.
+SHARD_NUMBER_MAX = 9999
+
+_MINUTE_MS = 60_000
+_MB = 1 << 20
+_TB = 1 << 40
+_INT64_MAX = (1 << 63) - 1
+
+_SECONDS = Integer(0, (1 << 31) - 1)
+_ANY_PORT = Integer(0, 65535)
+#: The default of a size that follows from `memory`.
+_DERIVED = Derived()
+
+
+class EventClasses(Kind):
+    """The letters that select keyspace notifications."""
+
+    def __init__(self) -> None:
+        super().__init__("letters of Ag$lshzxeKEtdn")
+
+    def is_valid(self, value: object) -> bool:
+        return isinstance(value, str) and re.fullmatch("[Ag$lshzxeKEtdn]{0,1024}", value) is not None
+
+    def check(self, raw: object) -> str:
+        """Return the letters as CONFIG GET shows them. Raises ValueError."""
+        usual = "g$lshzxetd"
+        letters = super().check(raw).replace("A", usual)
+        return "".join([each for each in usual + "nKE" if each in letters]).replace(usual, "A")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ServerConfig(EngineConfig):
+    """The settings of one server node. Raises ConfigError if they contradict each other.
+
+    Constructing it fills in `peer_port` and the announced address. Without `members`, the node is a cluster
+    of its own.
+    """
+
+    # -- ports and addresses --
+
+    port: int = _setting(7001, _ANY_PORT, "port for clients without TLS; 0: none")
+    standalone_port: int = _setting(0, _ANY_PORT, "port for clients without cluster support; 0: none")
+    sentinel_port: int = _setting(
+        0, _ANY_PORT, "port that tells Sentinel clients the leader's standalone port; 0: none"
+    )
+    sentinel_name: str = _setting("mymaster", Text(), "name of the master that Sentinel clients ask for")
+    sentinel_auth: bool = _setting(False, Flag(), "Sentinel clients must log in, as on the other ports")
+    http_port: int = _setting(
+        0, _ANY_PORT, "port for health checks, metrics, the API and the console; 0: none"
+    )
+    http_bind: str = _setting(
+        "", Text(may_be_empty=True), "address that `http_port` listens on, if not `bind`"
+    )
+    http_hosts: str = _setting(
+        "",
+        Text(may_be_empty=True),
+        "more names under which browsers reach `http_port`, as HOST[:PORT], separated by commas",
+        scope=Scope.NODE,
+    )
+    http_metrics_open: bool = _setting(False, Flag(), "/metrics needs no login", scope=Scope.NODE)
+    #: The address that clients and other nodes use for this node. `__init__` replaces "" and 0 by the values
+    #: in `members`, or else by `bind`, `port` and `peer_port`. Invariant: `members` has the same values.
+    announce_host: str = _setting(
+        "",
+        Text(may_be_empty=True),
+        "host name or address that clients are redirected to; by default as in members, else bind",
+    )
+    announce_port: int = _setting(
+        0,
+        _ANY_PORT,
+        "port that clients are redirected to; 0: as in members, else port",
+    )
+    announce_peer_port: int = _setting(
+        0,
+        _ANY_PORT,
+        "port that the other nodes connect to; 0: as in members, else peer_port",
+    )
+
+    # -- shards --
+
+    shard: int = _setting(0, Integer(0, SHARD_NUMBER_MAX), "number of this node's shard; 0: no shards")
+    first_shard: str = _setting(
+        "", Text(may_be_empty=True), "nodes of shard 1, as HOST:PORT[@PEER_PORT], separated by commas"
+    )
+    move_share_percent: int = _setting(
+        20,
+        Integer(1, 100),
+        "share of the time in which a leader sends slots to another shard",
+        scope=Scope.NODE,
+    )
+
+    # -- logins --
+
+    requirepass: str = _setting(
+        "",
+        Password(),
+        "password for clients; a change applies to new connections",
+        scope=Scope.CLUSTER,
+        is_secret=True,
+    )
+    #: A running node keeps the file's password in `requirepass`.
+    requirepass_file: str = _setting(
+        "", Text(may_be_empty=True), "file whose first line is requirepass; SIGHUP reads it again"
+    )
+    reset_default_user: bool = _setting(
+        False, Flag(), "on this node, the default user has all rights and requirepass, whatever ACL has set"
+    )
+    ignore_cluster_settings: bool = _setting(
+        False, Flag(), "this node uses its own settings, whatever CONFIG SET has stored for the cluster"
+    )
+
+    # -- the process --
+
+    log_level: str = _setting(
+        "info",
+        Choice(LOG_LEVELS),
+        "lowest level that is logged",
+        scope=Scope.NODE,
+    )
+    log_levels: str = _setting("", ModuleLevels(), "exceptions to log_level", scope=Scope.NODE)
+    log_format: str = _setting("text", Choice(("text", "json")), "format of log lines", scope=Scope.NODE)
+
+    # -- clients --
+
+    clients_max: int = _setting(
+        10_000,
+        Integer(1, 1_000_000),
+        "largest number of client connections",
+        scope=Scope.CLUSTER,
+    )
+    #: A client that waits for a reply is not idle.
+    idle_timeout_s: int = _setting(
+        0, _SECONDS, "idle clients are closed after this time; 0: never", scope=Scope.CLUSTER
+    )
+    #: TCP sends three probes at intervals of a third of this time. Applies to new connections.
+    tcp_keepalive_s: int = _setting(
+        300,
+        _SECONDS,
+        "silence after which TCP checks whether a client still exists; 0: never",
+        scope=Scope.CLUSTER,
+    )
+    query_buffer_bytes_max: int = _setting(
+        _DERIVED,
+        Size(_MB, _TB),
+        "requests of one client that were received and have not started",
+        scope=Scope.CLUSTER,
+    )
+    clients_bytes_max: int = _setting(
+        _DERIVED,
+        Size(0, _TB),
+        "buffered requests and replies of all clients, above which the largest are closed; 0 for no limit",
+        scope=Scope.CLUSTER,
+    )
+    bulk_bytes_max: int = _setting(
+        _DERIVED,
+        Size(_MB, COMMAND_BYTES_MAX),
+        "largest key, value or argument; every node needs 24 times as much memory, plus 128 MB",
+        scope=Scope.CLUSTER,
+    )
+    output_buffer_bytes_max: int = _setting(
+        _DERIVED,
+        Size(0, _TB),
+        "unread replies of a client, in bytes, above which it is disconnected; 0: no limit",
+        scope=Scope.CLUSTER,
+    )
+    output_buffer_soft_bytes_max: int = _setting(
+        0, Size(0, _TB), "the same limit, but only after output_buffer_soft_s; 0: none", scope=Scope.CLUSTER
+    )
+    output_buffer_soft_s: int = _setting(
+        0, _SECONDS, "time that a client may exceed output_buffer_soft_bytes_max", scope=Scope.CLUSTER
+    )
+
+    # -- memory --
+
+    #: `raftkv serve` replaces the default by what the system offers.
+    memory: int = _setting(
+        Derived(2048 * _MB),
+        Size(MEMORY_MIN, 64 * _TB),
+        "memory for this node's caches and work; by default the container's limit, or half the machine",
+    )
+    debug_sizes: str = _setting(
+        "", Text(may_be_empty=True), "derived sizes to replace, as KEY=SIZE ..., for tests", is_hidden=True
+    )
+    #: The memory of the cluster's smallest node. 0 while all nodes have the same.
+    smallest_memory: int = 0
+    # A server has no settings for these sizes. They follow from the memory; see `config.memory`.
+    command_bytes_max: int = _DERIVED
+    uncommitted_bytes_max: int = _DERIVED
+    log_cache_bytes_max: int = _DERIVED
+    block_cache_bytes: int = _DERIVED
+    write_buffer_bytes: int = _DERIVED
+    #: The cache of keys and values.
+    cache_bytes_max: int = _DERIVED
+    #: The largest reply that is not a single string. Its bytes are in memory two or three times.
+    reply_bytes_max: int = _DERIVED
+    #: Memory that a script may keep in use. With garbage, it may take twice as much for a moment.
+    script_bytes_max: int = _DERIVED
+    #: The bodies and replies of all HTTP requests.
+    http_bytes_max: int = _DERIVED
+    #: The keys that clients watch or block on, the keys that they cache, and their subscriptions.
+    watched_bytes_max: int = _DERIVED
+    tracked_bytes_max: int = _DERIVED
+    subscribed_bytes_max: int = _DERIVED
+
+    # -- commands --
+
+    maxmemory: int = _setting(
+        0, Size(0, _INT64_MAX), "largest size of the data, which is on disk; 0: no limit", scope=Scope.CLUSTER
+    )
+    maxmemory_policy: str = _setting(
+        "noeviction", Choice(EVICTION_POLICIES), "which keys are evicted at maxmemory", scope=Scope.CLUSTER
+    )
+    script_ms_max: int = _setting(
+        5000,
+        Integer(0, 10 * _MINUTE_MS),
+        "processor time after which a script that has not written is stopped; 0: as for any write",
+        scope=Scope.CLUSTER,
+    )
+    notify_keyspace_events: str = _setting(
+        "", EventClasses(), "keyspace notifications to publish, in Redis's letters", scope=Scope.CLUSTER
+    )
+    command_modules: str = _setting(
+        "", Text(may_be_empty=True), "Python files or modules that define more commands, separated by commas"
+    )
+
+    # -- monitoring --
+
+    #: Below 1000, every command is timed, which takes as long as running a short command.
+    slowlog_slower_than_us: int = _setting(
+        10_000,
+        Integer(-1, _INT64_MAX),
+        "commands that take longer are kept in the slow log, in microseconds; -1: none",
+        scope=Scope.CLUSTER,
+    )
+    slowlog_count_max: int = _setting(
+        128,
+        Integer(0, 10_000),  # SLOWLOG GET returns them in one step, and each can have 5 KB
+        "number of commands in the slow log",
+        scope=Scope.CLUSTER,
+    )
+    slow_request_ms: int = _setting(
+        500,
+        Integer(0, 3_600_000),
+        "writes that take this long from submission to reply are logged, and kept in the slow log; 0: none",
+        scope=Scope.CLUSTER,
+    )
+    latency_threshold_ms: int = _setting(
+        0,
+        Integer(0, _INT64_MAX),
+        "events that take longer are recorded for LATENCY; 0: none",
+        scope=Scope.CLUSTER,
+    )
+
+    # -- TLS for clients --
+
+    tls_port: int = _setting(0, _ANY_PORT, "port for clients with TLS; 0: none")
+    tls_standalone_port: int = _setting(0, _ANY_PORT, "as standalone_port, with TLS; 0: none")
+    tls_sentinel_port: int = _setting(0, _ANY_PORT, "as sentinel_port, with TLS; 0: none")
+    announce_tls_port: int = _setting(
+        0,
+        _ANY_PORT,
+        "port that clients with TLS are redirected to; 0: tls_port",
+    )
+    tls_auth_clients: str = _setting(
+        "yes", Choice(("yes", "no", "optional")), "whether clients need a certificate", scope=Scope.NODE
+    )
+    tls_auth_clients_user: str = _setting(
+        "off",
+        Choice(("off", "CN")),
+        "CN: a client is logged in as the user that the common name of its certificate names",
+        scope=Scope.NODE,
+    )
+    http_tls: bool = _setting(False, Flag(), "http_port uses TLS, without certificates of clients")
+
+    def __post_init__(self) -> None:
+        _check_bind(self)
+        _fill_sizes(self)
+        _fill_ports(self)
+        _fill_announced(self)
+        _check_members(self)
+        _check_http(self)
+        _check_script_time(self)
+        _check_sentinel(self)
+        _check_shard(self)
+        EngineConfig.__post_init__(self)  # super() does not work in a dataclass with slots
+
+    def _needed_for_tls(self) -> Iterator[tuple[str, str]]:
+        if self.tls_port or self.tls_standalone_port:
+            yield "tls_cert_file", "there is a port for TLS"
+            if self.tls_auth_clients != "no":
+                yield "tls_ca_cert_file", f"tls_auth_clients is {self.tls_auth_clients!r}"
+        if self.http_tls:
+            yield "tls_cert_file", "http_tls is on"
+        yield from EngineConfig._needed_for_tls(self)
+
+    @property
+    def http_host_names(self) -> list[str]:
+        return self.http_hosts.lower().replace(",", " ").split()
+
+    @property
+    def first_shard_addresses(self) -> list[tuple[str, int]]:
+        """The hosts and peer ports in `first_shard`. Raises ValueError."""
+        addresses = map(parse_address, self.first_shard.replace(",", " ").split())
+        return [(host, peer_port) for host, _, peer_port in addresses]
+
+    @property
+    def work_ms_max(self) -> int:
+        """Real time after which a write is undone. The rest of `busy_ms_max` is left for its replication."""
+        return self.busy_ms_max * 2 // 3
+
+    @property
+    def peer_bind(self) -> str:
+        """The address that the peer port listens on.
+
+        A protected node that is a cluster of its own may have no cluster secret. Only this machine can reach
+        its peer port then.
+        """
+        if is_loopback(self.bind) or self.cluster_secret_file or not self.protected_mode:
+            return self.bind
+        return "::1" if ":" in self.bind else "127.0.0.1"
+
+    @property
+    def client_ports(self) -> ClientPorts:
+        """The optional ports for clients, as this node announces them."""
+        return ClientPorts(
+            tls=self.tls_port and (self.announce_tls_port or self.tls_port),
+            standalone=self.standalone_port,
+            tls_standalone=self.tls_standalone_port,
+            sentinel=self.sentinel_port,
+            tls_sentinel=self.tls_sentinel_port,
+            http=0 if self.http_tls else self.http_port,
+            https=self.http_port if self.http_tls else 0,
+        )
+
+    @property
+    def announced_memory(self) -> int:
+        return int(self.memory)
+
+    @property
+    def peer_queue_bytes_max(self) -> int:
+        return self.reply_bytes_max + _MB  # `command_bytes_max` may rise that far while the node runs
+
+    @property
+    def has_password(self) -> bool:
+        return bool(self.requirepass)
+
+    @property
+    def tls_client_auth(self) -> str | None:
+        return self.tls_auth_clients if self.tls_port or self.tls_standalone_port else None
+
+    def how_to_replace(self, node_id: str) -> str:
+        """Return the end of a sentence that tells how to replace this node, whose id is given."""
+        join = self.join if self.join not in ("", INVITATION) else "HOST:PORT"
+        if self.other_members:
+            other = self.other_members[0]
+            has_usual_ports = other.peer_port == other.port + PEER_PORT_OFFSET
+            join = other.address if has_usual_ports else f"{other.address}@{other.peer_port}"
+        return (
+            f"start a new node in its place: `raftkv serve --join {join} --join-in-place-of {node_id}"
+            f" --data-dir {self.data_dir}`, with the same settings except for node_id and members"
+        )
+
+
+def _fill_sizes(config: ServerConfig) -> None:
+    """Fill in the sizes that nobody has set, and lower `bulk_bytes_max` to what all nodes can take."""
+    sizes = node_sizes(config.memory)
+    smallest_memory = min(config.memory, config.smallest_memory or config.memory)
+    sizes |= write_sizes(smallest_memory, config.bulk_bytes_max)
+    object.__setattr__(config, "bulk_bytes_max", sizes.pop("bulk_bytes_max"))
+    for word in config.debug_sizes.split():
+        key, _, text = word.partition("=")
+        if key not in sizes:
+            raise ConfigError(f"there is no derived size {key!r}", key="debug_sizes")
+        try:
+            sizes[key] = Size(0, _TB).parse(text)
+        except ValueError as refusal:
+            raise ConfigError(f"{key} {refusal}", key="debug_sizes") from None
+    for key, size_bytes in sizes.items():
+        if isinstance(getattr(config, key), Derived):
+            object.__setattr__(config, key, Derived(size_bytes))
+
+
+def _fill_ports(config: ServerConfig) -> None:
+    if not config.port and not config.tls_port:
+        raise ConfigError("can only be 0 if tls_port is set", key="port")
+    if not config.peer_port and not config.port and config.members:
+        own_ports = [member.peer_port for member in config.members if member.node_id == config.node_id]
+        object.__setattr__(config, "peer_port", own_ports[0] if own_ports else 0)
+    if not config.peer_port:
+        port = config.port or config.tls_port
+        if port + PEER_PORT_OFFSET > PORT_MAX:
+            raise ConfigError(
+                f"must be set, because the default, port + {PEER_PORT_OFFSET}, is above {PORT_MAX}",
+                key="peer_port",
+            )
+        object.__setattr__(config, "peer_port", port + PEER_PORT_OFFSET)
+    if config.standalone_port and config.standalone_port in (config.port, config.peer_port):
+        raise ConfigError("must differ from port and peer_port", key="standalone_port")
+    taken = [config.port, config.standalone_port, config.peer_port, config.http_port]
+    for key in ("tls_port", "tls_standalone_port", "sentinel_port", "tls_sentinel_port"):
+        if (port := getattr(config, key)) and port in taken:
+            raise ConfigError("must differ from the other ports", key=key)
+        taken.append(port)
+
+
+def _fill_announced(config: ServerConfig) -> None:
+    """Fill in the announced address, and `members` if it is empty: the node is a cluster of its own then."""
+    own = next((member for member in config.members if member.node_id == config.node_id), None)
+    derived = {
+        "announce_host": own.host if own else config.bind,
+        "announce_port": own.port if own else config.port or config.announce_tls_port or config.tls_port,
+        "announce_peer_port": own.peer_port if own else config.peer_port,
+    }
+    for key, value in derived.items():
+        announced = getattr(config, key)
+        if not announced:
+            object.__setattr__(config, key, value)
+        elif own and announced != value:
+            raise ConfigError(
+                f"{announced!r} contradicts members, where node {own.node_id} has {value!r}: "
+                "leave it out, or change members on every node",
+                key=key,
+            )
+    if not config.members:
+        host = config.announce_host
+        port = config.announce_port
+        peer_port = config.announce_peer_port
+        if host in ("0.0.0.0", "::"):
+            raise ConfigError(f"must be set, because clients can't connect to {host!r}", key="announce_host")
+        object.__setattr__(config, "members", (Member(config.node_id, host, port, peer_port=peer_port),))
+
+
+def _check_members(config: ServerConfig) -> None:
+    ids = [member.node_id for member in config.members]
+    for node_id in ids:
+        if ids.count(node_id) > 1:
+            raise ConfigError(f"has two members with id {node_id}", key="members")
+    if config.node_id not in ids:
+        listed = ", ".join(str(node_id) for node_id in sorted(ids))
+        raise ConfigError(f"{config.node_id} is not among the members' ids ({listed})", key="node_id")
+    if config.port == config.peer_port:
+        raise ConfigError(f"{config.peer_port} is already the port for clients (port)", key="peer_port")
+    taken: dict[str, str] = {}
+    for member in config.members:
+        for address, use in ((member.address, "clients"), (member.peer_address, "peers")):
+            here = f"member {member.node_id}'s address for {use}"
+            if address in taken:
+                raise ConfigError(f"uses {address} twice: as {taken[address]} and as {here}", key="members")
+            taken[address] = here
+
+
+def _check_bind(config: ServerConfig) -> None:
+    if not config.protected_mode or is_loopback(config.bind):
+        return
+    needs_certificate = config.tls_auth_clients == "yes" and not (config.port or config.standalone_port)
+    is_closed = config.requirepass or config.requirepass_file or needs_certificate
+    missing = [] if is_closed else ["requirepass, the password of clients"]
+    if not config.cluster_secret_file and (config.join or config.other_members):
+        missing.append("cluster_secret_file, the secret of the nodes (`raftkv secret` prints one)")
+    if missing:
+        raise ConfigError(
+            f"{config.bind!r} can be reached from other machines: set {' and '.join(missing)}. Or bind to "
+            "127.0.0.1, or set protected_mode = false if the network is protected by other means",
+            key="bind",
+        )
+
+
+def _check_http(config: ServerConfig) -> None:
+    if not config.http_port:
+        return
+    if config.http_port in (config.port, config.standalone_port, config.peer_port):
+        raise ConfigError("must differ from the other ports", key="http_port")
+    host = config.http_bind or config.bind
+    if config.protected_mode and not (is_loopback(host) or config.requirepass or config.requirepass_file):
+        raise ConfigError(
+            f"{host!r} can be reached from other machines: set requirepass, the password of clients",
+            key="http_bind",
+        )
+
+
+def _check_sentinel(config: ServerConfig) -> None:
+    reason = "must be set, because Sentinel clients are sent to it"
+    if config.sentinel_port and not (config.standalone_port or config.tls_standalone_port):
+        raise ConfigError(reason, key="standalone_port")
+    if config.tls_sentinel_port and not config.tls_standalone_port:
+        raise ConfigError(reason, key="tls_standalone_port")
+    # Sentinel's events separate their fields by spaces.
+    if " " in config.sentinel_name or not config.sentinel_name.isprintable():
+        raise ConfigError("must not contain spaces or control characters", key="sentinel_name")
+
+
+def _check_shard(config: ServerConfig) -> None:
+    try:
+        addresses = config.first_shard_addresses
+    except ValueError as refusal:
+        raise ConfigError(f"has an address that {refusal}", key="first_shard") from None
+    if config.shard > 1 and not addresses:
+        raise ConfigError(f"must be set, so that shard {config.shard} can register", key="first_shard")
+    if addresses and not config.shard:
+        raise ConfigError("must be set together with first_shard", key="shard")
+
+
+def _check_script_time(config: ServerConfig) -> None:
+    """A longer script would outlast its leader's term, be lost, and depose another leader at each retry."""
+    if config.script_ms_max > config.work_ms_max:
+        raise ConfigError(
+            f"{config.script_ms_max} needs a busy-ms-max of at least {-(-config.script_ms_max * 3 // 2)},"
+            f" not {config.busy_ms_max}; set both at once",
+            key="script_ms_max",
+        )

@@ -1,0 +1,196 @@
+"""Builds a `ServerConfig` from a TOML file, the environment and command-line flags.
+
+The names of a setting in all three sources are derived from its field in `ServerConfig`.
+"""
+
+from __future__ import annotations
+
+import difflib
+import json
+import re
+import tomllib
+from collections.abc import Mapping
+from dataclasses import dataclass, fields
+from typing import Any
+
+from raftkv.engine.config.settings import ConfigError, EngineConfig
+from raftkv.engine.config.values import Derived, Kind, Password, Scope
+from raftkv.server.core.config.memory import SmallestNode
+from raftkv.server.core.config.settings import ServerConfig
+
+#: The environment variable of a setting is this prefix and the key in upper case.
+ENVIRONMENT_PREFIX = "RAFTKV_"
+#: NAME=value as Kubernetes sets it in every pod for each Service whose name begins with raftkv.
+_OF_KUBERNETES = re.compile(
+    r"RAFTKV_(\w+_)?(SERVICE_HOST=|SERVICE_PORT\w*=|PORT_\d+_(TCP|UDP|SCTP)\w*=|PORT=(tcp|udp|sctp)://)"
+)
+#: The settings that have another name in Redis than their key with dashes.
+_REDIS_NAMES = {
+    "peer_port": "cluster-port",
+    "announce_host": "cluster-announce-ip",
+    "announce_port": "cluster-announce-port",
+    "announce_peer_port": "cluster-announce-bus-port",
+    "data_dir": "dir",
+    "log_level": "loglevel",
+    "clients_max": "maxclients",
+    "idle_timeout_s": "timeout",
+    "tcp_keepalive_s": "tcp-keepalive",
+    "query_buffer_bytes_max": "client-query-buffer-limit",
+    "clients_bytes_max": "maxmemory-clients",
+    "bulk_bytes_max": "proto-max-bulk-len",
+    "script_ms_max": "lua-time-limit",
+    "slowlog_slower_than_us": "slowlog-log-slower-than",
+    "slowlog_count_max": "slowlog-max-len",
+    "latency_threshold_ms": "latency-monitor-threshold",
+    "announce_tls_port": "cluster-announce-tls-port",
+    "ServerConfig": "bind",
+}
+#: Lists of settings keep related ones together. Each key here begins a run of the server's settings, which is
+#: listed after the engine's setting that is its value.
+_LISTED_AFTER = {
+    "port": "bind",
+    "announce_host": "peer_port",
+    "requirepass": "cluster_secret_file",
+    "log_level": "data_dir",
+    "clients_max": "batch_wait_ms",
+    "memory": "snapshot_rate_bytes_max",
+    "script_ms_max": "slice_ms",
+    "tls_auth_clients": "tls_ca_cert_file",
+    "http_tls": "tls_ciphers",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Setting:
+    """Describes one setting, with its names in the sources."""
+
+    key: str
+    kind: Kind
+    help: str
+    #: The value if no source sets it.
+    default: object
+    scope: Scope
+    #: True for test settings, which CONFIG GET and --help do not list.
+    is_hidden: bool
+
+    @property
+    def redis_name(self) -> str:
+        """The name in CONFIG GET."""
+        return _REDIS_NAMES.get(self.key) or self.key.replace("_", "-")
+
+    @property
+    def shown_default(self) -> str:
+        """The default for help texts."""
+        return "derived" if isinstance(self.default, Derived) else self.kind.show(self.default)
+
+    def is_default(self, value: object) -> bool:
+        """True if the value is the default. For a derived size, true if the operator has not set it."""
+        return isinstance(value, Derived) if isinstance(self.default, Derived) else value == self.default
+
+    @property
+    def flag(self) -> str:
+        """The command-line flag, such as --log-level."""
+        return "--" + self.key.replace("_", "-")
+
+    @property
+    def environment_name(self) -> str:
+        """The environment variable, such as RAFTKV_LOG_LEVEL."""
+        return ENVIRONMENT_PREFIX + self.key.upper()
+
+
+def _all_settings() -> tuple[Setting, ...]:
+    settings = [
+        Setting(key=each.name, default=each.default, **each.metadata)
+        for each in fields(ServerConfig)
+        if each.metadata
+    ]
+    engine_count = len({each.name for each in fields(EngineConfig)} & {each.key for each in settings})
+    listed = settings[:engine_count]
+    pos = engine_count
+    for setting in settings[engine_count:]:
+        if setting.key in _LISTED_AFTER:
+            pos = [each.key for each in listed].index(_LISTED_AFTER[setting.key]) + 1
+        listed.insert(pos, setting)
+        pos += 1
+    return tuple(listed)
+
+
+#: All settings, in the order of `raftkv serve --help` and of the documentation.
+SETTINGS = _all_settings()
+_FOLLOW_VALUES = ("command_bytes_max", "script_bytes_max")
+#: The sizes that can't be set, each with the setting that it follows from.
+DERIVED_FROM = {
+    each.name: "bulk_bytes_max (proto-max-bulk-len)" if each.name in _FOLLOW_VALUES else "memory"
+    for each in fields(ServerConfig)
+    if isinstance(each.default, Derived) and not each.metadata
+}
+
+
+def config_from(
+    table: Mapping[str, object],
+    environ: Mapping[str, str],
+    flags: Mapping[str, str],
+    *,
+    table_name: str = "configuration file",
+    default_memory: int = 0,
+) -> ServerConfig:
+    """Build the configuration. Flags override the environment, which overrides the TOML table.
+
+    All variables in `environ` that begin with RAFTKV_ must be settings. `flags` are texts by key.
+    `default_memory`, in bytes, applies if no source sets `memory`. 0 keeps the default of `ServerConfig`.
+    Raises ConfigError, which names the source, the key and the allowed values.
+    """
+    values: dict[str, Any] = {"memory": Derived(default_memory)} if default_memory else {}
+    by_key = {each.key: each for each in SETTINGS}
+    for key, raw in table.items():
+        setting = _setting_named(key, source=table_name, spellings=by_key)
+        values[setting.key] = _read(setting, raw, source=table_name, is_text=False)
+    by_environment_name = {each.environment_name: each for each in SETTINGS}
+    for name, text in environ.items():
+        if name.startswith(ENVIRONMENT_PREFIX):
+            setting = _setting_named(name, source="environment", spellings=by_environment_name)
+            values[setting.key] = _read(setting, text, source=f"environment {name}", is_text=True)
+    for key, text in flags.items():
+        setting = _setting_named(key, source="flags", spellings=by_key)
+        values[setting.key] = _read(setting, text, source=setting.flag, is_text=True)
+    config = ServerConfig(**values)
+    if objection := SmallestNode(config.memory, "this node").objection_to(values.get("bulk_bytes_max", 0)):
+        raise ConfigError(objection, key="bulk_bytes_max")
+    return config
+
+
+def kubernetes_variables(environ: Mapping[str, str]) -> list[str]:
+    """Return the names of the variables that look like settings, but describe a Service of Kubernetes."""
+    return sorted(name for name, text in environ.items() if _OF_KUBERNETES.match(f"{name}={text}"))
+
+
+def read_toml(data: bytes, *, name: str) -> dict[str, object]:
+    """Parse a configuration file's bytes. Raises ConfigError with the file's name and the position."""
+    try:
+        return tomllib.loads(data.decode("utf-8"))
+    except (UnicodeDecodeError, tomllib.TOMLDecodeError) as fault:
+        raise ConfigError(f"is not valid TOML: {fault}", source=name) from None
+
+
+def toml_value(value: object) -> str:
+    """Return a string, number or boolean as TOML. That is JSON, except that TOML must escape DEL (7f)."""
+    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
+
+
+def _setting_named(name: str, *, source: str, spellings: Mapping[str, Setting]) -> Setting:
+    if name in spellings:
+        return spellings[name]
+    if origin := DERIVED_FROM.get(name.removeprefix(ENVIRONMENT_PREFIX).lower()):
+        raise ConfigError(f"{name!r} follows from {origin}; set that instead", source=source)
+    near = difflib.get_close_matches(name, spellings, n=1, cutoff=0.6)
+    advice = f"did you mean {near[0]!r}?" if near else "allowed are " + ", ".join(spellings)
+    raise ConfigError(f"there is no setting {name!r}; {advice}", source=source)
+
+
+def _read(setting: Setting, raw: object, *, source: str, is_text: bool) -> object:
+    try:
+        return setting.kind.parse(str(raw)) if is_text else setting.kind.check(raw)
+    except ValueError as refusal:
+        shown = "the password" if isinstance(setting.kind, Password) else repr(raw)
+        reason = f"{shown} is invalid: it {refusal}"
+        raise ConfigError(reason, source=source, key="" if is_text else setting.key) from None

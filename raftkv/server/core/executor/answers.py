@@ -1,0 +1,63 @@
+"""Brings the replies to forwarded commands into the form in which they are logged, and back.
+
+bytes, int, None     as they are
+OK                   True
+a list               a list, whose own lists are encoded
+one of `_KNOWN`      Ext with its position, because the client's node acts on these
+anything else        Ext with its RESP bytes
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from msgspec.msgpack import Ext
+
+from raftkv.server.core.acl.users import RIGHTS_CHANGED
+from raftkv.server.core.command_table import decode_text
+from raftkv.server.core.executor.transactions import MAY_HAVE_CHANGED, TOO_LATE
+from raftkv.server.core.resp.replies import NULL_ARRAY, OK, WRONG_TYPE, Encoded, Error, Reply, encode
+
+#: The leader's reply to a queued PUBLISH. The client's node replaces it by the number of receivers.
+UNCOUNTED: Final = Encoded(b":0\r\n")
+
+#: Compared by identity, because a script can return any text. Only add at the end.
+_KNOWN: Final = (NULL_ARRAY, WRONG_TYPE, RIGHTS_CHANGED, TOO_LATE, MAY_HAVE_CHANGED, UNCOUNTED)
+_KNOWN_CODES: Final = {id(reply): code for code, reply in enumerate(_KNOWN)}
+_RESP_CODE: Final = 127
+_INT_END: Final = 1 << 63
+
+
+def pack_replies(replies: list[Reply], protocol: int, *, is_nested: bool = False) -> list[Any]:
+    """Return the logged form of replies for a client that speaks this version of RESP."""
+    packed: list[Any] = []
+    for reply in replies:
+        if reply is OK:
+            packed.append(True)
+        elif type(reply) is bytes or reply is None or (type(reply) is int and -_INT_END <= reply < _INT_END):
+            packed.append(reply)
+        elif type(reply) is list and not is_nested:
+            packed.append(pack_replies(reply, protocol, is_nested=True))
+        elif id(reply) in _KNOWN_CODES:
+            packed.append(Ext(_KNOWN_CODES[id(reply)], b""))
+        else:
+            packed.append(Ext(_RESP_CODE, encode(reply, protocol)))
+    return packed
+
+
+def unpack_replies(packed: list[Any]) -> list[Reply]:
+    """Undo `pack_replies`. Replies that were logged as RESP stay encoded, except errors."""
+    replies: list[Reply] = []
+    for item in packed:
+        if item is True:
+            replies.append(OK)
+        elif type(item) is list:
+            replies.append(unpack_replies(item))
+        elif type(item) is not Ext:
+            replies.append(item)
+        elif item.code != _RESP_CODE:
+            replies.append(_KNOWN[item.code])
+        else:
+            data = bytes(item.data)
+            replies.append(Error(decode_text(data[1:-2])) if data[:1] == b"-" else Encoded(data))
+    return replies

@@ -1,0 +1,193 @@
+"""Does a group's work for Redis clients: sends the replies to their writes, and starts their reads."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Final, cast
+
+from raftkv.engine.group.batch import SubBatch
+from raftkv.engine.group.forwarding import BatchResult
+from raftkv.engine.group.group import Group
+from raftkv.engine.group.pending import PendingBatch
+from raftkv.engine.group.state_machine import GroupCallbacks
+from raftkv.server.core.command_table import CommandSpec, LateReply, Sliced
+from raftkv.server.core.config.runtime import ServerSettings
+from raftkv.server.core.executor.answers import UNCOUNTED
+from raftkv.server.core.executor.executor import Executor
+from raftkv.server.core.executor.long_reads import LongReads
+from raftkv.server.core.executor.prefetch import Prefetcher
+from raftkv.server.core.executor.reads import ReadRunner
+from raftkv.server.core.executor.transactions import EXEC, MAY_HAVE_CHANGED, TOO_LATE, decode_transaction
+from raftkv.server.core.executor.used_keys import UsedKeys
+from raftkv.server.core.executor.waiting_read import ReplySink, WaitingRead
+from raftkv.server.core.executor.write_times import OldestWrite, WriteTimes
+from raftkv.server.core.resp.replies import (
+    Error,
+    Reply,
+)
+from raftkv.server.core.stats import Statistics
+
+#: Types of the replies that are or contain errors.
+_MAY_HAVE_FAILED: Final = frozenset({Error, list})
+
+
+class ServerCallbacks(GroupCallbacks):
+    """The callbacks of the Redis server. `GroupCallbacks` documents those that the group calls."""
+
+    long_reads: LongReads
+
+    def __init__(
+        self,
+        settings: ServerSettings,
+        executor: Executor,
+        prefetcher: Prefetcher,
+        statistics: Statistics,
+        group: Group,
+    ) -> None:
+        self._settings = settings
+        self._executor = executor
+        self._prefetcher = prefetcher
+        self._loader = prefetcher.loader
+        self._group = group
+        self._durations = statistics.durations
+        self.long_reads = LongReads(group.clock, executor.stored_bytes, settings.config.reply_bytes_max)
+        self._runner = ReadRunner(group, executor, self.long_reads, statistics)
+        self.used_keys = UsedKeys(settings, executor, group)
+        self._write_times = WriteTimes(settings, statistics, group.clock)
+        #: Numbers of applied commands and of expired or evicted items at the last `take_sole_writer`.
+        self._taken_counts = 0, 0
+
+    # -- writes -----------------------------------------------------------------------------
+
+    def describe_write(self, sink: ReplySink, command: list[bytes]) -> OldestWrite:
+        return sink.session, sink.session.last_command, command
+
+    def has_left(self, sink: ReplySink) -> bool:
+        session = sink.session
+        return session.connection.is_lost or session.connection.has_ended
+
+    def adds_data(self, command: list[bytes]) -> bool:
+        return any(spec is not None and spec.adds_data for spec in self._specs_in(command))
+
+    def _specs_in(self, command: list[bytes]) -> list[CommandSpec | None]:
+        """Return the row of a submitted command, or those of the commands in a transaction."""
+        calls = (
+            [call.args for call in decode_transaction(command[1]).calls] if command[0] == EXEC else [command]
+        )
+        return list(map(self._executor.commands.find, calls))
+
+    def resolve(self, results: list[BatchResult], apply_ns: int) -> None:
+        self._durations.apply.observe(apply_ns)
+        now_ns = self._group.clock.now_ns()
+        for result in results:
+            if result.side_effects:
+                self._publish(result)
+            replies = result.replies or []
+            if not _MAY_HAVE_FAILED.isdisjoint(map(type, replies)):
+                self._count_failures(result.batch, replies)
+            self._write_times.deliver(result, now_ns)
+
+    def _publish(self, result: BatchResult) -> None:
+        """Send the messages of a batch in order. The reply to each queued PUBLISH becomes a `LateReply`."""
+        publish = self._executor.on_publication
+        replies = result.replies or []
+        positions = (position for position, reply in enumerate(replies) if reply is UNCOUNTED)
+        for channel, message, is_shard, of_all in result.side_effects:
+            if of_all is None:
+                publish(channel, message, is_shard=is_shard)
+            elif not result.batch.is_answered:  # after -UNKNOWN, the client may have sent later messages
+                later = replies[next(positions)] = LateReply()
+                publish(channel, message, is_shard=is_shard, later=later, of_all=of_all)
+
+    def _count_failures(self, batch: PendingBatch, replies: list[Reply]) -> None:
+        commands = (command for each in batch.sub_batches for command in each.commands)
+        for command, reply in zip(commands, replies, strict=False):  # an answered batch has no commands
+            results = reply if command[0] == EXEC and type(reply) is list else [reply]
+            if Error not in map(type, results) or reply is TOO_LATE or reply is MAY_HAVE_CHANGED:
+                continue
+            specs = self._specs_in(command)
+            for spec, result in zip(specs, results, strict=False):
+                if type(result) is Error and spec is not None and spec.acl_categories:
+                    self._executor.counts.failed[spec.name if len(specs) == len(results) else b"exec"] += 1
+
+    def take_sole_writer(self) -> int:
+        """Return the id of the client that has caused all changes since the last call, or 0 if in doubt.
+
+        NOLOOP calls this during each `Executor.store`. A call at another time only starts the count.
+        """
+        applier = self._group.applier
+        if applier.is_stalled:  # the next store includes earlier changes
+            return 0
+        commands_count, removed_count = self._taken_counts
+        executor = self._executor
+        all_removed_count = executor.expired_count + executor.expired_fields_count + executor.evicted_count
+        self._taken_counts = applier.commands_count, all_removed_count
+        client_ids: set[int] = set()
+        for result in applier.results:
+            batch = result.batch
+            count = len(result.replies or ())
+            if count != sum(waiting for _, _, waiting in batch.waiters):
+                return 0
+            commands_count += count
+            client_ids.update(cast(ReplySink, sink).session.client_id for sink, _, _ in batch.waiters)
+        is_all = (commands_count, removed_count) == self._taken_counts
+        return client_ids.pop() if is_all and len(client_ids) == 1 else 0
+
+    # -- reads ------------------------------------------------------------------------------
+
+    def run_reads(self, reads: list[WaitingRead]) -> None:
+        group = self._group
+        clock_ms = group.now_ms()
+        now_ns = group.clock.now_ns
+        end_ns = now_ns() + self._settings.config.slice_ms * 1_000_000
+        applied_index = group.core.last_applied
+        # A client that got its replies may have submitted its next reads, which are confirmed already.
+        while reads:
+            if self.used_keys.is_collecting:
+                self.used_keys.note(reads)
+            if self._loader.is_active:
+                reads = [read for read in reads if not self._maybe_prefetch_read(read)]
+            reads = self._runner.run(reads, clock_ms, end_ns) + group.reads.take_due(applied_index)
+            if reads and now_ns() > end_ns:
+                group.reads.put_back(reads)
+                group.wake()
+                return
+
+    def run_sliced(self, sliced: Sliced, sink: ReplySink, slot: int) -> None:
+        """Run a long read in slices, one per turn. The slot gets its reply."""
+        self.long_reads.begin(sliced, sink, slot)
+        self._group.wake()
+
+    def continue_long_reads(self) -> None:
+        self.long_reads.run(self._settings.config.slice_ms)
+
+    def on_snapshot(self) -> None:
+        self.long_reads.abandon()
+
+    # -- rows on a slow disk ----------------------------------------------------------------
+
+    @property
+    def is_prefetching(self) -> bool:
+        return self._loader.is_active
+
+    def maybe_prefetch_writes(self, sub_batches: list[SubBatch], on_done: Callable[[], None]) -> bool:
+        return self._loader.maybe_prefetch(self._prefetcher.for_writes(sub_batches), on_done)
+
+    def maybe_prefetch_entries(self, payloads: Iterable[bytes], on_done: Callable[[], None]) -> bool:
+        return self._loader.maybe_prefetch(self._prefetcher.for_entries(payloads), on_done)
+
+    def _maybe_prefetch_read(self, read: WaitingRead) -> bool:
+        """Hold a read back until its rows are loaded. Return False if it can run now."""
+        if read.has_begun_prefetch:
+            return False
+        read.has_begun_prefetch = True
+        group = self._group
+
+        def on_done() -> None:
+            let_go()
+            group.wake()
+
+        if not self._loader.maybe_prefetch(self._prefetcher.for_read(read), on_done):
+            return False
+        let_go = group.reads.hold(read)
+        return True

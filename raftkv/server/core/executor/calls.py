@@ -1,0 +1,102 @@
+"""Runs one READ or WRITE command to its end, and turns what its handler raises into a reply."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any, Final
+
+from raftkv.engine.storage.overlay import LimitExceeded
+from raftkv.engine.storage.row_store import RowStoreFailure
+from raftkv.server.core.command_table import READ, CommandSpec, Sliced, keys_of
+from raftkv.server.core.executor.interfaces import ScriptAborted
+from raftkv.server.core.keyspace.errors import ReadsDueKey, StringTooLong, WrongType
+from raftkv.server.core.keyspace.keyspace import Keyspace, finish
+from raftkv.server.core.resp.replies import STRING_TOO_LONG, WRONG_TYPE, CommandError, Error, Reply
+
+log = logging.getLogger(__name__)
+
+#: Open collections hold what their commands have read and added. They are closed after this much
+#: `Keyspace.work`, which bounds their memory, and the changes that the limit of a write has not seen yet.
+OPEN_WORK_MAX: Final = 1 << 20
+#: Memory of an argument in an open collection, besides its bytes.
+_ARGUMENT_WORK: Final = 64
+
+
+def run_call(keyspace: Keyspace, spec: CommandSpec, args: list[bytes]) -> Reply:
+    """Run a command in the selected database. If a write fails, undo it. Raises like `error_of`."""
+    reply: Any
+    if spec.route is READ:
+        keyspace.is_writing = False
+        keyspace.lookups.count += 1 if spec.has_one_key else len(keys_of(spec, args))
+        try:
+            reply = spec.handler(keyspace, args)
+            if type(reply) is Sliced:
+                reply = finish(keyspace, reply.work)
+        except Exception as failure:  # noqa: BLE001 - `error_of` raises what must not be answered
+            reply = error_of(failure, args)
+        return reply  # type: ignore[no-any-return]  # it is no `Suspended`
+    keyspace.is_writing = True
+    savepoint = keyspace.begin()
+    try:
+        if (events := keyspace.events) is None:
+            reply = spec.handler(keyspace, args)
+        else:
+            events.begin_command()
+            reply = spec.handler(keyspace, args)
+            events.end_command(spec.event, keyspace.database_map)
+    except Exception as failure:  # noqa: BLE001 - `error_of` raises what must not be answered
+        keyspace.rollback(savepoint)
+        reply = error_of(failure, args)
+    finally:
+        keyspace.end(savepoint)
+    return reply  # type: ignore[no-any-return]  # writes return plain replies
+
+
+def run_in_script(keyspace: Keyspace, spec: CommandSpec, args: list[bytes]) -> Reply:
+    """Like `run_call`, but collections may stay open. The script has to close them, or be undone."""
+    opened = keyspace.opened
+    if "keeps_open" not in spec.traits or keyspace.events:  # events need the rows of each command
+        # Close them before the command begins. Otherwise its undo would include their changes.
+        if opened.by_key and spec.keys.first and "movablekeys" not in spec.flags:
+            for key in keys_of(spec, args):
+                opened.close(key)
+        elif opened.by_key:
+            opened.close_all()
+        return run_call(keyspace, spec.script_form or spec, args)
+    if keyspace.work > opened.work_end:
+        opened.close_all()
+        opened.work_end = keyspace.work + OPEN_WORK_MAX
+    if spec.route is READ:
+        keyspace.is_writing = False
+        keyspace.lookups.count += 1
+    else:
+        keyspace.is_writing = True
+        keyspace.work += sum(map(len, args)) + _ARGUMENT_WORK * len(args)
+    # Changes in memory can't be undone one by one. So any failure but a refusal undoes the whole script.
+    opened.may_open = True
+    try:
+        reply: Any = spec.handler(keyspace, args)
+        if type(reply) is Sliced:
+            reply = finish(keyspace, reply.work)
+    except (CommandError, WrongType) as refused:
+        reply = error_of(refused, args)
+    finally:
+        opened.may_open = False
+    return reply  # type: ignore[no-any-return]  # it is no `Suspended`
+
+
+def error_of(failure: Exception, args: list[bytes]) -> Error:
+    """Return the reply to a command whose handler has raised. Raise failures that concern more than it."""
+    if isinstance(failure, CommandError):
+        return failure.reply
+    if isinstance(failure, LimitExceeded | ScriptAborted | ReadsDueKey | MemoryError | RowStoreFailure):
+        try:
+            raise failure
+        finally:  # the traceback holds this frame, and the cycle would keep the handler's memory
+            del failure
+    if isinstance(failure, WrongType):
+        return WRONG_TYPE
+    if isinstance(failure, StringTooLong):
+        return STRING_TOO_LONG
+    log.error("command %r failed", args[:1], exc_info=failure)
+    return Error("ERR internal error, nothing was done")

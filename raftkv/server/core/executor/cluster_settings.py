@@ -1,0 +1,92 @@
+"""Keeps the settings of the whole cluster in the replicated state, one row for each.
+
+A node adopts them when it stores their rows. Only keyspace notifications follow the newest state, because
+they are part of the entries: each write after the CONFIG SET must report its events.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from functools import partial
+
+from raftkv.server.core.acl.users import set_default_password
+from raftkv.server.core.command_table import CommandSpec, decode_text
+from raftkv.server.core.commands.connection.config import RESET_SETTINGS, STORE_SETTINGS, error_for
+from raftkv.server.core.config.runtime import ServerSettings, SettingRefused, is_storable
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace.layout import CONFIG_VERSION_ROW, SETTINGS_END, SETTINGS_FIRST
+from raftkv.server.core.resp.replies import OK, Error, Reply, printable
+
+
+def load_settings(settings: ServerSettings, stored: Keyspace, row_keys: Iterable[bytes] = ()) -> None:
+    """Make this node adopt the settings of the stored state. `row_keys` were just stored."""
+    written = [_name_of(row_key) for row_key in row_keys if row_key.startswith(SETTINGS_FIRST)]
+    settings.load(_read_all(stored), written)
+
+
+def load_events(settings: ServerSettings, newest: Keyspace) -> None:
+    """Make the newest state follow `notify-keyspace-events`."""
+    flags = settings.config_with(_read_all(newest)).notify_keyspace_events.encode()
+    newest.set_event_flags(flags)
+
+
+def setting_writes(settings: ServerSettings) -> list[CommandSpec]:
+    """Return the commands of CONFIG SET and RAFT CONFIG RESET. They are in no transaction."""
+    handlers = {STORE_SETTINGS: _on_store, RESET_SETTINGS: _on_reset}
+    return [
+        CommandSpec(
+            name=name,
+            arity=-2,
+            flags=frozenset({"write"}),
+            traits=frozenset({"first_shard_only"}),
+            handler=partial(handler, settings),
+        )
+        for name, handler in handlers.items()
+    ]
+
+
+def _on_store(settings: ServerSettings, keyspace: Keyspace, args: list[bytes]) -> Reply:
+    return _change(settings, keyspace, dict(zip(args[1::2], args[2::2], strict=True)))
+
+
+def _on_reset(settings: ServerSettings, keyspace: Keyspace, args: list[bytes]) -> Reply:
+    for name in args[1:]:
+        is_known = name == b"requirepass" or is_storable(decode_text(name))
+        if not is_known and keyspace.rows.get(SETTINGS_FIRST + name) is None:
+            return Error(f"ERR the cluster has no setting '{printable(name)}'")
+    return _change(settings, keyspace, dict.fromkeys(args[1:]))
+
+
+def _change(settings: ServerSettings, keyspace: Keyspace, texts: Mapping[bytes, bytes | None]) -> Reply:
+    """Store texts by name, or delete them if they are None. The text of `requirepass` is its digest.
+
+    The client's node has checked them, but only the leader knows of all earlier changes.
+    """
+    rows = {SETTINGS_FIRST + name: text for name, text in texts.items() if name != b"requirepass"}
+    before = _read_all(keyspace)
+    after = {name: text for name, text in before.items() if _row_key_of(name) not in rows}
+    after |= {_name_of(row_key): decode_text(text) for row_key, text in rows.items() if text is not None}
+    try:
+        settings.check_stored(before, after)
+    except SettingRefused as refused:
+        return error_for(refused)
+    if b"requirepass" in texts:
+        set_default_password(keyspace, texts[b"requirepass"])
+    for row_key, text in rows.items():
+        keyspace.rows.put(row_key, text)
+    keyspace.rows.put(CONFIG_VERSION_ROW, keyspace.version.to_bytes(8))
+    load_events(settings, keyspace)
+    return OK
+
+
+def _read_all(keyspace: Keyspace) -> dict[str, str]:
+    rows = keyspace.rows.scan(SETTINGS_FIRST, SETTINGS_END)
+    return {_name_of(row_key): decode_text(row) for row_key, row in rows}
+
+
+def _name_of(row_key: bytes) -> str:
+    return decode_text(row_key.removeprefix(SETTINGS_FIRST))
+
+
+def _row_key_of(name: str) -> bytes:
+    return SETTINGS_FIRST + name.encode("utf-8", "surrogateescape")

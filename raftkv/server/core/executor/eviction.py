@@ -1,0 +1,238 @@
+"""Keeps the data within `maxmemory`. The leader evicts keys, and its entries carry the deleted rows.
+
+Keys are evicted between commands, in the entry of the write that has exceeded the limit. So the stored state
+stays within it. If the data is far above the limit, because that was lowered, writes only make room for
+themselves. The background removal of expired data does the rest, in its slices.
+
+Like Redis, this samples keys, and keeps the best candidates in a pool (redis evictionPoolPopulate). The
+samples are consecutive rows, because a scan costs much less than random reads. That is random enough: keys
+are ordered by slot and hash. The pool bridges runs of keys that share a hash tag and are all in use.
+"""
+
+from __future__ import annotations
+
+import sys
+from itertools import chain
+from typing import Final
+
+from raftkv.engine.group.batch import FULL_ENTRY_BYTES
+from raftkv.server.core.config.runtime import ServerSettings
+from raftkv.server.core.keyspace import layout
+from raftkv.server.core.keyspace.keyspace import UNLIMITED, Keyspace
+from raftkv.server.core.keyspace.layout import ABSENT, ONCE_MARK, STRING, VALUE_OFFSET
+
+NO_LIMIT: Final = sys.maxsize
+
+#: Keys that are sampled for each eviction (the default of redis maxmemory-samples).
+_SAMPLES: Final = 5
+#: One scan ends after this many rows, or once their size exceeds the second number.
+_SCANNED_COUNT_MAX: Final = 64 * _SAMPLES
+_SCANNED_BYTES_MAX: Final = 4 << 20
+#: Limits for the candidates in the pool, and for the total length of their keys.
+_POOL_COUNT_MAX: Final = 1024
+_POOL_BYTES_MAX: Final = 1 << 20
+#: Candidates that one command tries at most. That takes about 20 ms.
+_TRIES_MAX: Final = 512
+#: If fewer than one in so many keys have an expiry, the volatile policies find them in the table `expires`.
+_SPARSE_RATIO: Final = 8
+
+#: Keys with a lower rank are evicted first.
+_Rank = tuple[int, ...]
+
+
+class Eviction:
+    """Evicts keys from the newest state. It lives as long as that state."""
+
+    def __init__(self, keyspace: Keyspace, settings: ServerSettings) -> None:
+        self._keyspace = keyspace
+        self._sizes = keyspace.sizes
+        self._settings = settings
+        #: The policy and the limit at the last `refresh`.
+        self._policy = ""
+        self._maxmemory = 0
+        #: Writes evict down to this size. It is above the limit only until the data has first shrunk to that.
+        self._target_bytes = NO_LIMIT
+        #: The served slots at the last `refresh`.
+        self._ownership = keyspace.ownership
+        #: The row key at which the next scan begins.
+        self._hand = b""
+        #: Row key of a candidate -> its rank when it was sampled, and a random number. The best one is last.
+        self._pool: dict[bytes, tuple[_Rank, float]] = {}
+        #: Candidates that may be taken before the next scan.
+        self._credit_count = 0
+        #: Rows that were scanned since an eviction has last brought the data down to the target.
+        self._fruitless_count = 0
+        #: Number of rows in the table that is scanned. None until the first scan.
+        self._rows_count: int | None = None
+
+    @property
+    def _is_exhausted(self) -> bool:
+        """True if a whole round of scans has not made room, and no candidate is left.
+
+        Evicting something is not enough: each ONCE adds a key that may go, and a record that may not.
+        """
+        return not self._pool and self._rows_count is not None and self._fruitless_count >= self._rows_count
+
+    @property
+    def limit_bytes(self) -> int:
+        """The size that the data must not exceed. While it is NO_LIMIT, nothing is evicted or refused."""
+        if self._keyspace.is_importing:  # a later write of the source would create an evicted key anew
+            return NO_LIMIT
+        return self._settings.config.maxmemory or NO_LIMIT
+
+    @property
+    def has_work(self) -> bool:
+        """True if the data exceeds the limit, and keys may be left to evict."""
+        self.refresh()
+        is_over = self._sizes.total_bytes > self.limit_bytes
+        return is_over and self._policy != "noeviction" and not self._is_exhausted
+
+    def refresh(self) -> None:
+        """Adopt changed settings, and the progress towards the limit. Call it before each entry."""
+        config = self._settings.config
+        total_bytes = self._sizes.total_bytes
+        limit_bytes = self.limit_bytes
+        if limit_bytes != self._maxmemory or config.maxmemory_policy != self._policy:
+            self._maxmemory = limit_bytes
+            self._policy = config.maxmemory_policy
+            self._target_bytes = NO_LIMIT
+            self._pool.clear()
+            self._forget_scans()
+        elif total_bytes <= limit_bytes or self._ownership is not self._keyspace.ownership:
+            self._forget_scans()
+        self._ownership = self._keyspace.ownership
+        self._target_bytes = max(limit_bytes, min(self._target_bytes, total_bytes))
+
+    def _forget_scans(self) -> None:
+        self._fruitless_count = 0
+        self._rows_count = None
+
+    def make_room(self) -> bool:
+        """Between commands, evict keys until the data fits. Return False if it does not, and none can go.
+
+        As in Redis, commands get no -OOM while there are keys to evict, even if the data exceeds the limit.
+        """
+        if self._sizes.total_bytes <= self.limit_bytes:
+            return True
+        if self._policy == "noeviction":
+            return False
+        # Evict at least one key, to find out whether that is possible.
+        self._evict(min(self._target_bytes, self._sizes.total_bytes - 1), _TRIES_MAX)
+        return not self._is_exhausted
+
+    def catch_up(self, count_max: int) -> None:
+        """In an entry without commands, evict up to `count_max` keys that exceed the limit."""
+        if self.has_work:
+            self._evict(self.limit_bytes, count_max)
+
+    def _evict(self, target_bytes: int, tries_count: int) -> None:
+        """Evict keys until the data has this size. None of the limits of commands applies."""
+        keyspace = self._keyspace
+        rows = keyspace.rows
+        db = keyspace.db
+        rules = keyspace.rules
+        keyspace.enter(UNLIMITED)
+        keyspace.is_writing = True
+        rows.size_bytes_max = sys.maxsize
+        full_bytes = rows.size_bytes + FULL_ENTRY_BYTES
+        while tries_count > 0 and self._sizes.total_bytes > target_bytes and rows.size_bytes < full_bytes:
+            if not (self._pool and self._credit_count > 0):
+                self._sample()
+            if self._pool:
+                row_key, (rank, _) = self._pool.popitem()
+                self._maybe_evict(row_key, rank)
+                self._credit_count -= 1
+                tries_count -= 1
+            elif self._is_exhausted:
+                break
+            else:
+                tries_count -= _SCANNED_COUNT_MAX // _SAMPLES
+        keyspace.db = db
+        keyspace.enter(rules)
+
+    def _maybe_evict(self, row_key: bytes, sampled_rank: _Rank) -> None:
+        """Evict a candidate, unless it was used or changed since it was sampled."""
+        keyspace = self._keyspace
+        if self._is_hidden(row_key):
+            return
+        if (db := keyspace.database_map.database_at(row_key[1])) != keyspace.db:
+            keyspace.db = db
+        used_ms = self._used_ms(row_key)
+        key = layout.key_of(row_key)
+        record = keyspace.record_of(key)
+        rank = self._rank(record.kind, record.expires_ms, record.version, record.value, used_ms)
+        if rank is not None and rank <= sampled_rank:
+            keyspace.evict(key)
+            if self._sizes.total_bytes <= self._target_bytes:
+                self._forget_scans()
+        else:
+            record.used_ms = used_ms
+
+    def _is_hidden(self, row_key: bytes) -> bool:
+        ownership = self._keyspace.ownership
+        return ownership is not None and ownership.hides(row_key)
+
+    def _used_ms(self, row_key: bytes) -> int:
+        """Return when a key was last used. Only the cache knows: 0 for a key that has left it."""
+        record = self._keyspace.cache.get_row(row_key)
+        return 0 if record is None else record.used_ms
+
+    def _rank(self, kind: int, expires_ms: int, version: int, value: bytes, used_ms: int) -> _Rank | None:
+        """Return the rank of a key, or None if the policy spares it. `value` may be only its beginning."""
+        policy = self._policy
+        if kind == ABSENT or (not expires_ms and policy.startswith("volatile")):
+            return None
+        if expires_ms and kind == STRING and value.startswith(ONCE_MARK):  # a retry would run its write again
+            return None
+        if policy.endswith("lru"):
+            return used_ms, version
+        return (expires_ms,) if policy.endswith("ttl") else ()
+
+    def _sample(self) -> None:
+        """Scan the next rows, and keep the best candidates among them and those of the pool."""
+        keyspace = self._keyspace
+        rows = keyspace.rows
+        counts = keyspace.counts_by_db().values()
+        keys_count = sum(count.keys for count in counts)
+        expiring_count = sum(count.expiring for count in counts)
+        is_sparse = self._policy.startswith("volatile") and expiring_count * _SPARSE_RATIO < keys_count
+        table, rows_count = (layout.EXPIRES, expiring_count) if is_sparse else (layout.KEYS, keys_count)
+        first = bytes((table,))
+        end = bytes((table + 1,))
+        hand = self._hand if self._hand.startswith(first) else first
+        scanned = chain(rows.scan(hand, end), rows.scan(first, hand)) if rows_count else ()
+
+        pool = self._pool
+        scanned_count = 0
+        scanned_bytes = 0
+        for scanned_key, scanned_row in scanned:
+            is_long = scanned_bytes > _SCANNED_BYTES_MAX and scanned_count >= _SAMPLES
+            if is_long or scanned_count == _SCANNED_COUNT_MAX:
+                self._hand = scanned_key
+                break
+            row_key, row = self._key_row_of(scanned_key) if is_sparse else (scanned_key, scanned_row)
+            scanned_count += 1
+            scanned_bytes += len(row_key) + len(row)
+            if self._is_hidden(row_key):
+                continue
+            kind, expires_ms, version = layout.unpack_value(row)
+            head = row[VALUE_OFFSET : VALUE_OFFSET + len(ONCE_MARK)]
+            if (rank := self._rank(kind, expires_ms, version, head, self._used_ms(row_key))) is not None:
+                pool[row_key] = rank, keyspace.random.random()
+
+        best = sorted(pool, key=pool.__getitem__)[:_POOL_COUNT_MAX]
+        while len(best) > 1 and sum(map(len, best)) > _POOL_BYTES_MAX:
+            del best[len(best) // 2 :]
+        self._pool = {row_key: pool[row_key] for row_key in reversed(best)}
+        self._credit_count = max(1, scanned_count // _SAMPLES)
+        # Candidates that had no room in the pool are found again only in the next round.
+        self._fruitless_count = 0 if len(best) < len(pool) else self._fruitless_count + scanned_count
+        self._rows_count = rows_count
+
+    def _key_row_of(self, expires_row_key: bytes) -> tuple[bytes, bytes]:
+        """Return the row key and the value of the `keys` row that an `expires` row belongs to."""
+        _, physical_db, key = layout.expiry_of(expires_row_key)
+        row_key = layout.key_row(physical_db, key)
+        row = self._keyspace.rows.get(row_key)
+        assert row is not None, "an expiry has no key"
+        return row_key, row

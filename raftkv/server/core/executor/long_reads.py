@@ -1,0 +1,164 @@
+"""Runs long reads in slices of a few milliseconds, so they don't block other requests.
+
+Each long read works on a view of the rows that was taken before it was queued here.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable, Generator
+from dataclasses import dataclass
+from typing import Final
+
+from raftkv.engine.group.clock import Clock
+from raftkv.engine.storage.row_store import RowStoreFailure
+from raftkv.server.core.command_table import Sliced
+from raftkv.server.core.executor.waiting_read import ReplySink
+from raftkv.server.core.resp.replies import (
+    LONG_BYTES,
+    SEQUENCES,
+    Encoded,
+    Error,
+    Reply,
+    encode_in_steps,
+    outage,
+    try_again,
+)
+
+log = logging.getLogger(__name__)
+
+#: Maximum number of long reads that run in turns. The others are queued.
+_TURNS_MAX: Final = 4
+#: Maximum number of queued reads. Each may hold the result of its first step, up to about 1 MB.
+_WAITING_MAX: Final = 1024
+#: A read ends once it has run this long for a client that `may_have_left`, because a read may take hours.
+_UNATTENDED_MS_MAX: Final = 30_000
+#: The same while the reads of other clients wait, and the node has only stopped reading from this one.
+_CONTENDED_MS_MAX: Final = 1000
+
+_INTERNAL_ERROR: Final = Error("ERR internal error")
+_ABANDONED: Final = outage(try_again("the data was replaced by a snapshot while it was read"))
+_TOO_MANY: Final = outage(try_again("too many long reads are waiting"))
+_OUTDATED: Final = outage(try_again("too much was written while this long read waited for its turn"))
+_DISPLACED: Final = outage(try_again("other long reads were waiting, and this client seemed to have left"))
+_UNATTENDED: Final = outage(try_again("the read took long, and this client seemed to have left"))
+
+
+@dataclass(slots=True, eq=False)
+class _LongRead:
+    steps: Generator[None, None, Reply]
+    sink: ReplySink
+    slot: int
+    held_bytes: int
+    #: The result of `stored_bytes` when it was queued.
+    stored_bytes: int
+    #: The slices that it has had while its client `may_have_left`.
+    unattended_ms: int = 0
+
+    def done(self, reply: Reply) -> None:
+        self.sink.resolve(self.slot, [reply])
+
+
+class LongReads:
+    """The long reads of one group. Only a few run at a time, because each one holds its partial result."""
+
+    def __init__(self, clock: Clock, stored_bytes: Callable[[], int], reply_bytes_max: int) -> None:
+        """`stored_bytes` returns the size of all rows that were written so far."""
+        self._clock = clock
+        self._stored_bytes = stored_bytes
+        self._reply_bytes_max = reply_bytes_max
+        #: Limit for the sum of `Sliced.held_bytes` of the queued reads.
+        self._held_bytes_max = reply_bytes_max
+        #: A queued read is refused once this much was stored after it. Its view keeps old write buffers.
+        self._written_bytes_max = 2 * reply_bytes_max
+        self._reads: deque[_LongRead] = deque()
+        self._waiting: deque[_LongRead] = deque()
+        #: Sink and slot of each refused read. `run` answers them, because callers of `begin` expect no reply.
+        self._refused: list[tuple[ReplySink, int]] = []
+
+    def __len__(self) -> int:
+        return len(self._reads) + len(self._waiting) + len(self._refused)
+
+    def begin(self, sliced: Sliced, sink: ReplySink, slot: int) -> None:
+        """Queue a long read. The slot gets its reply, unless the connection is lost before."""
+        if len(self._waiting) >= _WAITING_MAX or (
+            sliced.held_bytes > LONG_BYTES
+            and sum(read.held_bytes for read in self._waiting) > self._held_bytes_max
+        ):
+            sliced.work.close()  # frees what it holds, even if the caller keeps `sliced`
+            self._refused.append((sink, slot))
+            return
+        steps = _steps(sliced, sink.session.protocol, self._reply_bytes_max)
+        self._waiting.append(_LongRead(steps, sink, slot, sliced.held_bytes, self._stored_bytes()))
+
+    def abandon(self) -> None:
+        """Answer all long reads with an error, because their rows were replaced."""
+        abandoned = [*self._reads, *self._waiting]
+        self._reads.clear()
+        self._waiting.clear()
+        for read in abandoned:
+            read.done(_ABANDONED)  # the connection may begin its next long read at once
+
+    def _choose(self) -> _LongRead | None:
+        """Drop reads of lost connections, then take out the read that has waited longest for a slice.
+
+        Reads of clients that may have left start last, and end early if other clients wait.
+        """
+        reads = self._reads = deque(read for read in self._reads if not read.sink.session.connection.is_lost)
+        waiting = self._waiting = deque(
+            read for read in self._waiting if not read.sink.session.connection.is_lost
+        )
+        while waiting and self._stored_bytes() - waiting[0].stored_bytes > self._written_bytes_max:
+            waiting.popleft().done(_OUTDATED)
+        if (
+            len(reads) == _TURNS_MAX
+            and (reads[0].sink.session.connection.has_ended or reads[0].unattended_ms > _CONTENDED_MS_MAX)
+            and not all(read.sink.session.connection.may_have_left for read in waiting)
+        ):
+            reads.popleft().done(_DISPLACED)
+        while waiting and len(reads) < _TURNS_MAX:
+            first = next(
+                (read for read in waiting if not read.sink.session.connection.may_have_left), waiting[0]
+            )
+            waiting.remove(first)
+            reads.append(first)
+        return reads.popleft() if reads else None
+
+    def run(self, slice_ms: int) -> None:
+        """Run one of the reads for a time slice. Raises RowStoreFailure."""
+        refused = self._refused
+        self._refused = []
+        for sink, slot in refused:
+            sink.resolve(slot, [_TOO_MANY])
+        read = self._choose()
+        if read is None:
+            return
+        if read.sink.session.connection.may_have_left:
+            read.unattended_ms += slice_ms
+            if read.unattended_ms > _UNATTENDED_MS_MAX:
+                read.done(_UNATTENDED)
+                return
+        end_ns = self._clock.now_ns() + slice_ms * 1_000_000
+        try:
+            next(read.steps)
+            while self._clock.now_ns() <= end_ns:
+                next(read.steps)
+            self._reads.append(read)
+            return
+        except StopIteration as end:
+            reply: Reply = end.value
+        except (MemoryError, RowStoreFailure):
+            raise
+        except Exception:  # a bug, but it affects only this command
+            log.exception("a long read failed")
+            reply = _INTERNAL_ERROR
+        read.done(reply)
+
+
+def _steps(sliced: Sliced, protocol: int, bytes_max: int) -> Generator[None, None, Reply]:
+    """Compute the reply, then encode it. Encoding a million items takes as long as computing them."""
+    reply = yield from sliced.work
+    if type(reply) not in SEQUENCES:
+        return reply
+    return Encoded((yield from encode_in_steps(reply, protocol, bytes_max)))

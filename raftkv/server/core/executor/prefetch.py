@@ -1,0 +1,206 @@
+"""Finds the rows that waiting commands and entries will read, so that the `Loader` can load them first.
+
+The command table names the keys of a command. Only its handler knows which pages of a large collection it
+needs. So the handler is rehearsed on a scratch keyspace, which stops it at the first row that is not in
+memory. That row is loaded, and the rehearsal is repeated, one level deeper in the tree each time.
+
+All of this is a guess that only decides what is in the block cache. A rehearsal has its own changes, cache
+and statistics, and nothing that it computes is kept. It sees the stored state, so it may miss a row that
+depends on the writes queued before it. The command then waits for that row when it runs.
+
+Scripts are not rehearsed, because they may have effects outside of the keyspace.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from random import Random
+from typing import Final
+
+from raftkv.engine.group.batch import SubBatch, decode_payload
+from raftkv.engine.storage.loader import Loader, Search
+from raftkv.engine.storage.overlay import LimitExceeded, WriteBatch
+from raftkv.engine.storage.row_store import RowStore
+from raftkv.engine.storage.splices import SPLICED_PAGE_BYTES_MIN
+from raftkv.server.core.command_table import READ, WRAPPED_AT, WRITE, CommandSpec, CommandTable, keys_of
+from raftkv.server.core.executor.calls import run_call
+from raftkv.server.core.executor.executor import Executor
+from raftkv.server.core.executor.transactions import EXEC, decode_transaction
+from raftkv.server.core.executor.waiting_read import WaitingRead
+from raftkv.server.core.keyspace import layout
+from raftkv.server.core.keyspace.cache import RecordCache
+from raftkv.server.core.keyspace.keyspace import CallRules, Keyspace, Lookups
+from raftkv.server.core.keyspace.pages import has_pages
+from raftkv.server.core.session.session import split_context
+
+#: Rehearsals of one command. Moving a member of a large sorted set takes three paths through its trees.
+_REHEARSALS_MAX: Final = 16
+#: A command is rehearsed if one of its first keys has pages.
+_REHEARSED_KEYS_MAX: Final = 4
+#: A rehearsal ends after this time, or when its changes and its reply have this size.
+_REHEARSAL_NS: Final = 5_000_000
+_REHEARSAL_BYTES_MAX: Final = 1 << 20
+
+
+class _NotInMemory(LimitExceeded):
+    """Ends a rehearsal that would have to wait for this row."""
+
+    def __init__(self, row_key: bytes) -> None:
+        super().__init__()
+        self.row_key = row_key
+
+
+class _NoRandom(Random):
+    """Ends the rehearsal of a command such as SPOP, which would choose other pages when it runs."""
+
+    def random(self) -> float:
+        raise LimitExceeded
+
+    def getrandbits(self, _count: int, /) -> int:
+        raise LimitExceeded
+
+
+class _RowsInMemory:
+    """A `RowReader` of the stored state that raises _NotInMemory instead of reading a row from the disk."""
+
+    def __init__(self, store: RowStore, stored: Keyspace) -> None:
+        self._store = store
+        self.stored = stored
+        #: False for a write: a splice reads its old row from RocksDB, even if the record is cached.
+        self.accepts_cached = True
+
+    def get(self, row_key: bytes) -> bytes | None:
+        record = self.stored.cache.get_row(row_key) if self.accepts_cached else None
+        if record is not None and record.index <= self.stored.index:
+            return record.row()
+        if not self._store.is_in_memory(row_key):
+            raise _NotInMemory(row_key)
+        return self._store.get(row_key)
+
+    def scan(self, first: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        return self._store.scan(first, end)
+
+    def view(self) -> Callable[[bytes], bytes | None]:
+        return self.get  # the state does not change during a rehearsal
+
+
+class Prefetcher:
+    """Makes the searches for `Loader.maybe_prefetch`."""
+
+    def __init__(
+        self, store: RowStore, executor: Executor, loader: Loader, now_ns: Callable[[], int]
+    ) -> None:
+        """Call this before the executor's commands get their stopwatches, which would count rehearsals."""
+        self.loader = loader
+        self._store = store
+        self._executor = executor
+        self._commands = CommandTable(executor.commands)
+        self._now_ns = now_ns
+        self._random = _NoRandom(0)
+        self._rows = _RowsInMemory(store, executor.keyspace)
+        self._scratch: Keyspace | None = None
+
+    def for_writes(self, sub_batches: list[SubBatch]) -> Iterator[Search]:
+        """Return the searches for queued commands."""
+        for sub_batch in sub_batches:
+            db = split_context(sub_batch.context)[0]
+            for args in sub_batch.commands:
+                if args[0] != EXEC:
+                    yield from self._for_command(db, args)
+                    continue
+                transaction = decode_transaction(args[1])
+                for guard in transaction.guards:
+                    yield self._search(guard.db, guard.key, is_write=False, rehearse=None)
+                for call in transaction.calls:
+                    yield from self._for_command(call.db, call.args)
+
+    def for_read(self, read: WaitingRead) -> Iterator[Search]:
+        """Return the searches for a confirmed read."""
+        requests = read.requests if read.function is None else (args for _, args in read.task_requests)
+        for args in requests:
+            yield from self._for_command(read.sink.session.db, args)
+
+    def for_entries(self, payloads: Iterable[bytes]) -> Iterator[Search]:
+        """Return the searches for the rows that the splices of committed entries change."""
+        for payload in payloads:
+            for splice in decode_payload(payload).changes.splices:
+                if not self._store.is_in_memory(splice.row_key):
+                    yield iter((splice.row_key,))
+
+    def _for_command(self, db: int, args: list[bytes]) -> Iterator[Search]:
+        spec = self._commands.find(args)
+        if spec is None or not spec.accepts(len(args)):
+            return
+        if spec.wrapped is not None:
+            yield self._search(db, args[1], is_write=True, rehearse=None)
+            spec = spec.wrapped
+            args = args[WRAPPED_AT:]
+        elif "wraps" in spec.traits:  # it will be refused
+            return
+        rehearse = partial(self._rehearse, db, spec, args) if spec.route in (READ, WRITE) else None
+        for position, key in enumerate(keys_of(spec, args)):
+            yield self._search(db, key, spec.may_write, rehearse if position < _REHEARSED_KEYS_MAX else None)
+
+    def _search(
+        self, db: int, key: bytes, is_write: bool, rehearse: Callable[[], bytes | None] | None
+    ) -> Search:
+        """Yield the row of a key, and then the pages that `rehearse` finds, as far as they are missing."""
+        stored = self._executor.keyspace
+        if not stored.serves(db, key):  # it may be incomplete
+            return
+        physical_db = stored.database_map.of(db)
+        record = stored.cache.of(physical_db).get(key)
+        if record is not None and not (is_write and len(record.value) >= SPLICED_PAGE_BYTES_MIN):
+            is_large = has_pages(record.kind, record.value)
+        else:
+            row_key = layout.key_row(physical_db, key)
+            if not self._store.is_in_memory(row_key):
+                yield row_key
+                if not self._store.is_in_memory(row_key):  # it does not fit into the block cache
+                    return
+            row = self._store.get(row_key)
+            is_large = row is not None and has_pages(layout.unpack_value(row)[0], row[layout.VALUE_OFFSET :])
+        if is_large and rehearse is not None:
+            loaded: list[bytes] = []
+            while len(loaded) < _REHEARSALS_MAX and (missing := rehearse()) and missing not in loaded:
+                loaded.append(missing)
+                yield missing
+
+    def _rehearse(self, db: int, spec: CommandSpec, args: list[bytes]) -> bytes | None:
+        """Run a command on the scratch keyspace. Return the row that has stopped it, or None."""
+        try:
+            scratch = self._open_scratch()
+            self._rows.accepts_cached = spec.route is READ
+            scratch.db = db
+            deadline_ns = self._now_ns() + _REHEARSAL_NS
+            scratch.enter(CallRules(deadline_ns, string_bytes_max=_REHEARSAL_BYTES_MAX))
+            savepoint = scratch.begin_outermost()
+            try:
+                run_call(scratch, spec, args)
+            finally:
+                scratch.rollback(savepoint)
+                scratch.rows.restart(self._rows)
+        except _NotInMemory as missing:
+            return missing.row_key
+        except LimitExceeded:
+            pass
+        return None
+
+    def _open_scratch(self) -> Keyspace:
+        """Return a keyspace of the stored state whose changes go nowhere. Raises _NotInMemory."""
+        stored = self._executor.keyspace
+        if self._scratch is None or self._scratch.index != stored.index or self._rows.stored is not stored:
+            self._scratch = None
+            self._rows = _RowsInMemory(self._store, stored)
+            self._scratch = Keyspace(
+                WriteBatch(self._rows),
+                RecordCache(_REHEARSAL_BYTES_MAX),
+                index=stored.index,
+                lookups=Lookups(),
+                random=self._random,
+                timer_ns=self._now_ns,
+            )
+            self._scratch.advance(stored.index, stored.now_ms)
+            self._scratch.rows.size_bytes_max = _REHEARSAL_BYTES_MAX
+        return self._scratch

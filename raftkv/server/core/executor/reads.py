@@ -1,0 +1,184 @@
+"""Runs confirmed reads on the stored state, and sends their replies.
+
+Many clients usually send the same read at the same time, such as GET. `ReadRunner` then looks up the keys of
+all of them in one loop, and encodes their replies in another.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+from itertools import accumulate, cycle, pairwise, repeat
+from operator import length_hint
+from typing import Final
+
+from raftkv.engine.group.group import Group
+from raftkv.server.core.command_table import CommandSpec, Sliced
+from raftkv.server.core.executor.executor import Executor
+from raftkv.server.core.executor.long_reads import LongReads
+from raftkv.server.core.executor.waiting_read import WaitingRead
+from raftkv.server.core.keyspace.errors import ReadsDueKey
+from raftkv.server.core.resp.replies import (
+    LONG_BYTES,
+    SEQUENCES,
+    Encoded,
+    Error,
+    Reply,
+    encode,
+    encode_many,
+    encode_run,
+)
+from raftkv.server.core.session.session import Session
+from raftkv.server.core.stats import Statistics
+
+#: Connections whose keys are looked up in one loop.
+_READERS_MAX: Final = 256
+#: Size of the replies after which a batch is cut, so that few long ones are in memory at a time.
+_RUN_BYTES_MAX: Final = 256 << 10
+#: Shorter replies are not shared. This excludes those for missing keys, which INFO counts.
+_SHARED_BYTES_MIN: Final = 16
+
+#: What the reads for one call of a bulk handler have in common: command, database and protocol.
+_Bulk = tuple[CommandSpec, int, int]
+
+
+class ReadRunner:
+    """Runs confirmed reads on the state machine, and passes on their replies."""
+
+    def __init__(
+        self, group: Group, executor: Executor, long_reads: LongReads, statistics: Statistics
+    ) -> None:
+        self._group = group
+        self._executor = executor
+        self._clock = group.clock
+        self._long_reads = long_reads
+        #: Replies of the current call of `run`, by database, protocol, time and request. The state does not
+        #: change during that call, so clients that request the same part of a collection share the work.
+        self._shared: dict[tuple[object, ...], Encoded] = {}
+        self._durations = statistics.durations.read
+        #: Requests that the current call of `run` has taken up, but not answered.
+        self._unanswered_count = 0
+
+    def run(self, reads: list[WaitingRead], clock_ms: int, end_ns: int) -> list[WaitingRead]:
+        """Run up to `_READERS_MAX` reads until `end_ns`, and return the rest. Keys expire by `clock_ms`."""
+        self._unanswered_count = 0
+        try:
+            left = self._run(reads, clock_ms, end_ns)
+        finally:
+            self._shared.clear()
+        count = -self._unanswered_count
+        for read in reads:
+            count += len(read.requests)
+        for read in left:
+            count -= len(read.requests)
+        self._durations.observe(self._clock.now_ns() - self._group.reads.since_ns, count)
+        return left
+
+    def _run(self, reads: list[WaitingRead], clock_ms: int, end_ns: int) -> list[WaitingRead]:
+        # The oldest read is in the first group, and the rest is returned in order. So none waits forever.
+        groups: defaultdict[_Bulk | None, list[WaitingRead]] = defaultdict(list)
+        is_sharded = self._executor.keyspace.ownership is not None
+        for read in reads[:_READERS_MAX]:
+            session = read.sink.session
+            spec = read.specs[0]
+            has_bulk = spec.bulk_handler is not None and len(read.specs) == 1
+            may_bulk = has_bulk and session.is_touching and not read.avoids_bulk
+            if is_sharded and session.db == 0 and session.uses_standalone_rules:  # it is refused
+                may_bulk = False
+            groups[(spec, session.db, session.protocol) if may_bulk else None].append(read)
+
+        now_ns = self._clock.now_ns
+        remaining = iter(groups.items())
+        for bulk, alike in remaining:
+            encoded = repeat(None) if bulk is None else self._run_in_bulk(bulk, alike, clock_ms)
+            for read, data in zip(alike, encoded, strict=False):
+                if data is None:
+                    # The clock is before `due_ms` only after a reset.
+                    self._run_one_by_one(read, min(read.due_ms or clock_ms, clock_ms), end_ns)
+                elif not read.sink.resolve_encoded(read, data) and len(data) <= LONG_BYTES:
+                    continue
+                if now_ns() > end_ns:
+                    left = alike[alike.index(read) + 1 :]
+                    for other in left:
+                        other.avoids_bulk = True
+                    unrun = {*left, *(other for _, later in remaining for other in later)}
+                    return [other for other in reads if other in unrun] + reads[_READERS_MAX:]
+        return reads[_READERS_MAX:]
+
+    def _run_in_bulk(self, bulk: _Bulk, alike: list[WaitingRead], clock_ms: int) -> Iterable[bytes | None]:
+        """Return the bytes of each read's replies. None if it has to run one by one, as long ones have."""
+        spec, db, protocol = bulk
+        keys = [request[1] for read in alike for request in read.requests]
+        replies = self._executor.read_keys(spec, keys, db=db, clock_ms=clock_ms)
+        if replies is None:
+            return repeat(None)
+        if len(alike) == len(replies) and max(map(length_hint, replies)) < LONG_BYTES:
+            return encode_many(replies, protocol)
+        ends = accumulate([len(read.requests) for read in alike], initial=0)
+        return (encode_run(replies[first:end], protocol) for first, end in pairwise(ends))
+
+    def _run_one_by_one(self, read: WaitingRead, clock_ms: int, end_ns: int) -> None:
+        """Run requests until time or memory is used up. The rest goes back to the request queue."""
+        sink = read.sink
+        session = read.sink.session
+        now_ns = self._clock.now_ns
+        self._unanswered_count += len(read.requests)
+        if session.connection.is_lost:
+            return
+        if session.connection.is_output_full and read.function is None:
+            sink.end_read(read, 0)
+            return
+        replies: list[Reply] = []
+        size_bytes = 0
+        long_count = 0
+        is_sharded = self._executor.keyspace.ownership is not None
+        reply: Reply | Sliced
+        for spec, args in zip(cycle(read.specs), read.requests):
+            try:
+                if is_sharded and (refusal := self._shard_refusal(read, spec, args)):
+                    reply = refusal
+                elif read.function is None:
+                    reply = self._reply_to(session, spec, args, clock_ms)
+                else:
+                    reply = self._executor.read_with(read.function, db=session.db, clock_ms=clock_ms)
+            except ReadsDueKey:
+                if replies:
+                    break
+                read.due_ms = clock_ms
+                self._group.read_after_next_entry(read)
+                return
+            if isinstance(reply, Sliced):
+                self._long_reads.begin(reply, sink, read.first_slot + len(replies))
+                long_count = 1
+                break
+            replies.append(reply)
+            size_bytes += len(reply.data) if type(reply) is Encoded else length_hint(reply)
+            if size_bytes > _RUN_BYTES_MAX or now_ns() > end_ns:
+                break
+        self._unanswered_count -= len(replies) + long_count
+        sink.end_read(read, len(replies) + long_count)
+        sink.resolve(read.first_slot, replies)
+
+    def _shard_refusal(self, read: WaitingRead, spec: CommandSpec, args: list[bytes]) -> Error | None:
+        requests = [(spec, args)] if read.function is None else read.task_requests
+        return self._executor.read_refusal(requests, read.sink.session)
+
+    def _reply_to(
+        self, session: Session, spec: CommandSpec, args: list[bytes], clock_ms: int
+    ) -> Reply | Sliced:
+        """Run a request. Encode its reply if that is a container, to learn its size. Raises ReadsDueKey."""
+        is_shared = "shares_replies" in spec.traits and session.is_touching
+        request = (session.db, session.protocol, clock_ms, *args) if is_shared else ()
+        if request and (shared := self._shared.get(request)) is not None:
+            self._executor.lookups.count += 1
+            return shared
+        reply = self._executor.read(spec, args, db=session.db, clock_ms=clock_ms, touches=session.is_touching)
+        if type(reply) not in SEQUENCES:
+            if type(reply) is Error:
+                self._executor.counts.failed[spec.name] += 1
+            return reply
+        bytes_max = self._executor.keyspace.reply_bytes_max
+        encoded = Encoded(encode(reply, session.protocol, bytes_max))  # type: ignore[arg-type]  # it is not `Sliced`
+        if request and _SHARED_BYTES_MIN <= len(encoded.data) <= _RUN_BYTES_MAX:
+            self._shared[request] = encoded
+        return encoded

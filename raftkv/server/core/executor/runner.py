@@ -1,0 +1,328 @@
+"""Runs clients' commands, transactions and scripts on a keyspace, each once and to its end.
+
+Their cost is not predicted, but measured while they run. One that exceeds `command_bytes_max` or
+`work_ms_max` is undone as a whole, and gets an error.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from typing import Any, Final
+
+from raftkv.engine.group.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS, SubBatch, memory_of
+from raftkv.engine.storage.overlay import LimitExceeded, TooLarge
+from raftkv.engine.storage.row_store import RowStoreFailure
+from raftkv.server.core.acl.permissions import DEFAULT_USER, User
+from raftkv.server.core.acl.users import RIGHTS_CHANGED, Users
+from raftkv.server.core.checks import ONLY_FIRST_SHARD, Checks, first_refusal
+from raftkv.server.core.command_table import SCRIPT, WRITE, CommandSpec, CommandTable
+from raftkv.server.core.commands.data.once import Once
+from raftkv.server.core.config.settings import ServerConfig
+from raftkv.server.core.executor.answers import UNCOUNTED
+from raftkv.server.core.executor.calls import run_call
+from raftkv.server.core.executor.eviction import NO_LIMIT, Eviction
+from raftkv.server.core.executor.interfaces import (
+    NO_CLIENT,
+    CallContext,
+    Publication,
+    RunsScripts,
+    ScriptEnvironment,
+    Scripting,
+)
+from raftkv.server.core.executor.transactions import EXEC, Transaction, decode_transaction
+from raftkv.server.core.keyspace.errors import StringTooLong, WrongType
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace.layout import SCRIPTS_FIRST
+from raftkv.server.core.resp.replies import (
+    OK,
+    OUT_OF_MEMORY,
+    RESP2,
+    CommandError,
+    Encoded,
+    Error,
+    Reply,
+    held_bytes_of,
+)
+from raftkv.server.core.session.session import Session, split_context
+from raftkv.server.core.stats import CallCounts
+
+log = logging.getLogger(__name__)
+
+TOO_LARGE: Final = Error(
+    "ERR what the command, transaction or script changes, collects and returns exceeds command-bytes-max,"
+    " nothing was done; do the work in parts, with fewer keys or elements each"
+)
+TOO_SLOW: Final = Error(
+    "ERR the command, transaction or script has run for two thirds of busy-ms-max, nothing was done;"
+    " do the work in parts, with fewer keys or elements each"
+)
+_EXEC_OUT_OF_MEMORY: Final = Error(f"EXECABORT Transaction discarded because of: {OUT_OF_MEMORY.text}")
+
+
+class Runner:
+    """Runs the commands of one entry, or one read-only transaction or script."""
+
+    def __init__(
+        self,
+        keyspace: Keyspace,
+        commands: CommandTable,
+        scripting: Scripting,
+        users: Users,
+        counts: CallCounts,
+        config: ServerConfig,
+        *,
+        may_add: bool,
+    ) -> None:
+        """Without `may_add`, commands that add data are refused for lack of disk space."""
+        self._keyspace = keyspace
+        self._commands = commands
+        self._scripting = scripting
+        self._users = users
+        self._counts = counts
+        self._checks = Checks(keyspace, may_add)
+        self._bytes_max = int(config.command_bytes_max)
+        self._string_bytes_max = config.bulk_bytes_max
+        now_ns = keyspace.timer_ns()
+        self._full_ns = now_ns + FULL_ENTRY_NS
+        self._deadline_ns = now_ns + config.work_ms_max * 1_000_000
+        self._context = NO_CLIENT
+        #: True if the data exceeded `maxmemory` when the running request began.
+        self._is_out_of_memory = False
+        #: None until a script runs. Most entries have none.
+        self._scripts: RunsScripts | None = None
+        #: The messages that the last call of `run` has published.
+        self.publications: list[Publication] = []
+
+    @property
+    def is_full(self) -> bool:
+        """True if the entry takes no more commands."""
+        keyspace = self._keyspace
+        return keyspace.rows.size_bytes >= FULL_ENTRY_BYTES or keyspace.timer_ns() > self._full_ns
+
+    def run(self, sub_batch: SubBatch, eviction: Eviction) -> list[Reply]:
+        """Run the first commands until the entry is full, at least one. Return the replies."""
+        keyspace = self._keyspace
+        commands = sub_batch.commands
+        publications = self.publications
+        publications.clear()
+        ownership = keyspace.ownership
+        db, is_standalone, protocol, acl_version = split_context(
+            sub_batch.context, is_sharded=ownership is not None
+        )
+        if (user := self._users.find(keyspace, acl_version)) is None:
+            return [RIGHTS_CHANGED] * len(commands)
+        if ownership and is_standalone and ownership.has_table and not ownership.is_first_shard:
+            return [ONLY_FIRST_SHARD] * len(commands)  # the client's node had no table yet
+        last = self._context  # most clients of an entry are alike, and share one context
+        is_alike = last.user is user and last.is_standalone == is_standalone and last.protocol == protocol
+        if not is_alike or keyspace.rules is not last:
+            self._enter(user, is_standalone, protocol)
+        if keyspace.db != db:
+            keyspace.db = db
+        sizes = keyspace.sizes
+        limit_bytes = eviction.limit_bytes
+        # In bulk, the size can't be checked after each command. No command adds twice its own memory.
+        is_far_from_limit = (
+            limit_bytes == NO_LIMIT or sizes.total_bytes + 2 * sum(map(memory_of, commands)) <= limit_bytes
+        )
+        replies = self._run_in_bulk(commands) if len(commands) > 1 and is_far_from_limit else []
+        if replies:
+            return replies
+        rows = keyspace.rows
+        known = self._commands.known
+        timer_ns = keyspace.timer_ns
+        published_count = 0
+        for args in commands:
+            self._is_out_of_memory = sizes.total_bytes > limit_bytes and not eviction.make_room()
+            savepoint = keyspace.begin_outermost()
+            size_bytes = rows.size_bytes
+            rows.size_bytes_max = size_bytes + self._bytes_max
+            try:
+                spec = known(args[0])
+                if spec is None or not spec.args_min <= len(args) <= spec.args_max:
+                    spec = self._commands.resolve(args)
+                if spec.name == EXEC:
+                    reply = self._run_transaction(decode_transaction(args[1]))
+                else:
+                    reply = self._run_call(spec, args)
+            except CommandError as refused:  # the client's node runs a newer release
+                reply = refused.reply
+            except LimitExceeded as exceeded:
+                keyspace.rollback(savepoint)
+                rows.size_bytes = size_bytes
+                del publications[published_count:]
+                self._scripts = None
+                self._checks.refresh()
+                reply = error_at_limit(exceeded)
+            replies.append(reply)
+            if publications:
+                published_count = len(publications)
+            if keyspace.db != db:
+                keyspace.db = db
+            if rows.size_bytes >= FULL_ENTRY_BYTES or timer_ns() > self._full_ns:
+                break
+        rows.size_bytes_max = sys.maxsize
+        if sizes.total_bytes > limit_bytes:
+            eviction.make_room()
+        return replies
+
+    def read_transaction(self, transaction: Transaction) -> Reply:
+        """Run a transaction of READ commands. Raises ReadsDueKey, LimitExceeded."""
+        # It has no script that needs the user, and `Executor.read_refusal` has applied the standalone rules.
+        self._enter(DEFAULT_USER, is_standalone=False, protocol=RESP2)
+        return self._run_transaction(transaction)
+
+    def read_script(self, session: Session, spec: CommandSpec, args: list[bytes]) -> list[Reply] | None:
+        """Run a command such as EVAL_RO. Return [reply], or None if it needs a log entry.
+
+        Raises ReadsDueKey, LimitExceeded.
+        """
+        is_sharded = self._keyspace.ownership is not None
+        is_standalone = session.uses_standalone_rules if is_sharded else session.is_standalone
+        self._enter(session.user, is_standalone, session.protocol)
+        return self._make_script_runner().read(spec, args, self._context)
+
+    def _enter(self, user: User, is_standalone: bool, protocol: int) -> None:
+        """Run the following commands for this client."""
+        self._context = CallContext(
+            self._deadline_ns,
+            self._string_bytes_max,
+            self._scripting.check_time,
+            is_standalone,
+            user,
+            protocol,
+        )
+        self._keyspace.enter(self._context)
+
+    def _make_script_runner(self) -> RunsScripts:
+        environment = ScriptEnvironment(
+            self._keyspace, self._commands, self._checks, self._users, self._counts, self.publications
+        )
+        return self._scripting.make_runner(environment)
+
+    def _run_call(self, spec: CommandSpec, args: list[bytes]) -> Reply:
+        """Run a command or script in the selected database, and count the memory of its reply."""
+        keyspace = self._keyspace
+        if self._checks.are_needed or self._is_out_of_memory:
+            refusal = self._checks.refusal(spec, args, keyspace.db, is_out_of_memory=self._is_out_of_memory)
+            if refusal is not None:
+                return refusal
+        if spec.wrapped is not None:
+            return self._run_once(spec, args)
+        if spec.route is WRITE:  # first, because it is the usual case
+            reply = run_call(keyspace, spec, args)
+        elif spec.route is SCRIPT:
+            if self._scripts is None:
+                self._scripts = self._make_script_runner()
+            reply = self._scripts.run(spec, args, self._context, is_out_of_memory=self._is_out_of_memory)
+        elif "publishes" in spec.traits:  # see `Router.queue_message`
+            keyspace.rows.hold(memory_of(args))
+            publication = Publication(args[1], args[2], spec.name == b"spublish", self._context.is_standalone)
+            self.publications.append(publication)
+            reply = UNCOUNTED
+        else:
+            reply = run_call(keyspace, spec, args)
+        if not spec.keys.first:  # a command on keys can't begin an import, or store a slot table
+            self._checks.refresh()
+        if reply is not OK and type(reply) is not int:
+            keyspace.rows.hold(held_bytes_of(reply))
+        return reply
+
+    def _run_once(self, spec: CommandSpec, args: list[bytes]) -> Reply:
+        """Run ONCE, whose handler may call back to run the wrapped command."""
+        keyspace = self._keyspace
+        db = keyspace.db
+
+        def run(wrapped: CommandSpec, command: list[bytes]) -> tuple[Reply, bool]:
+            published_count = len(self.publications)
+            savepoint = keyspace.begin()
+            try:
+                reply = self._run_call(wrapped, command)
+                has_written = any(not row_key.startswith(SCRIPTS_FIRST) for row_key in keyspace.rows.undo)
+            finally:
+                keyspace.end(savepoint)
+            keyspace.db = db  # a script may have selected another one
+            keyspace.is_writing = True
+            return reply, has_written or len(self.publications) > published_count
+
+        assert spec.wrapped is not None
+        keyspace.is_writing = True
+        try:
+            reply: Any = spec.handler(Once(keyspace, spec.wrapped, self._context.protocol, run), args)
+        except CommandError as refused:
+            return refused.reply
+        if type(reply) is Encoded:
+            keyspace.rows.hold(len(reply.data))
+        return reply  # type: ignore[no-any-return]  # it is no `Awaited`
+
+    def _run_transaction(self, transaction: Transaction) -> Reply:
+        """Raises CommandError, before anything has run, if this release lacks one of the commands."""
+        keyspace = self._keyspace
+        specs = [self._commands.resolve(call.args) for call in transaction.calls]
+        if (error := self._transaction_refusal(transaction, specs)) is not None:
+            return error
+        if (refusal := transaction.refusal(keyspace)) is not None:
+            return refusal
+        replies = []
+        for spec, call in zip(specs, transaction.calls, strict=True):
+            if keyspace.db != call.db:
+                keyspace.db = call.db
+            replies.append(self._run_call(spec, call.args))
+            keyspace.check_time()
+        return replies if transaction.is_array else replies[0]
+
+    def _transaction_refusal(self, transaction: Transaction, specs: list[CommandSpec]) -> Error | None:
+        """Check all commands of a transaction before the first one runs. Return the error, or None."""
+        if not (self._checks.are_needed or self._is_out_of_memory):
+            return None
+        error = first_refusal(
+            self._checks.refusal(spec, call.args, call.db, is_out_of_memory=self._is_out_of_memory)
+            for spec, call in zip(specs, transaction.calls, strict=True)
+        )
+        return _EXEC_OUT_OF_MEMORY if error is OUT_OF_MEMORY and transaction.is_array else error
+
+    def _run_in_bulk(self, commands: list[list[bytes]]) -> list[Reply]:
+        """Run the first of many calls of one command with its bulk handler. [] if that is not possible."""
+        keyspace = self._keyspace
+        first = commands[0]
+        spec = self._commands.known(first[0])
+        if spec is None or spec.bulk_handler is None or spec.route is not WRITE or first[0] != commands[1][0]:
+            return []
+        has_plain_args = 0 <= len(first) - spec.args_min <= spec.bulk_extra_args
+        if keyspace.events or not has_plain_args:
+            return []
+        try:
+            names, *columns = zip(*commands, strict=True)
+        except ValueError:
+            return []
+        if names.count(first[0]) != len(names):
+            return []
+        if self._checks.are_needed and not self._checks.allows_bulk(columns[0]):
+            return []
+        rows = keyspace.rows
+        size_bytes = keyspace.rows.size_bytes
+        keyspace.is_writing = True
+        savepoint = keyspace.begin_outermost()
+        rows.size_bytes_max = size_bytes + self._bytes_max
+        try:
+            if replies := spec.bulk_handler(keyspace, *columns):
+                if bytes in map(type, replies):
+                    rows.hold(sum(map(held_bytes_of, replies)))
+                return replies
+        except (CommandError, LimitExceeded, StringTooLong, WrongType):
+            pass  # one of them needs its own error
+        except (MemoryError, RowStoreFailure):
+            raise
+        except Exception:  # a bug; the commands run one by one, and those that fail get an error
+            log.exception("the bulk handler of %r failed", spec.name)
+        finally:
+            rows.size_bytes_max = sys.maxsize
+        keyspace.rollback(savepoint)
+        rows.size_bytes = size_bytes
+        return []
+
+
+def error_at_limit(exceeded: LimitExceeded) -> Error:
+    """Return the reply to a command that was undone at this limit."""
+    return TOO_LARGE if isinstance(exceeded, TooLarge) else TOO_SLOW

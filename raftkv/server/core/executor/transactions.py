@@ -1,0 +1,63 @@
+"""Describes several commands that run as one: those between MULTI and EXEC, or a blocking pop.
+
+A transaction is submitted as a single command, `\\0exec`. So it is batched, forwarded and answered like any
+other write.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import Struct, msgpack
+
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace.watch import Guard, guard_of, may_have_changed
+from raftkv.server.core.resp.replies import NULL_ARRAY, Reply, try_again
+
+#: Its arguments are the encoded `Transaction`, and one of its keys, which gives the slot for MOVED.
+EXEC: Final = b"\x00exec"
+
+TOO_LATE: Final = try_again("the command reached the leader too late, nothing was done")
+#: The node submits EXEC again after this reply, unless the watch is broken; see `Watch`.
+MAY_HAVE_CHANGED: Final = try_again("a watched key may have changed, nothing was done")
+
+
+class Call(Struct, array_like=True):
+    """One command of a transaction."""
+
+    db: int
+    args: list[bytes]
+
+
+class Transaction(Struct, array_like=True):
+    calls: list[Call]
+    #: False if there is a single call, whose reply is that of the transaction.
+    is_array: bool = False
+    #: The watched keys. If one of them differs, nothing is done, and the reply is null.
+    guards: tuple[Guard, ...] = ()
+    #: Log time after which nothing is done, or 0.
+    deadline_ms: int = 0
+    #: The version up to which the client's node has seen no change of the watched keys. 0 for a transaction
+    #: that runs on that node's stored state.
+    unchanged_until_version: int = 0
+
+    def command(self, key: bytes = b"") -> list[bytes]:
+        return [EXEC, msgpack.encode(self), key]
+
+    def refusal(self, keyspace: Keyspace) -> Reply:
+        """Return the reply if the transaction must not run, else None. Raises ReadsDueKey."""
+        if 0 < self.deadline_ms < keyspace.now_ms:
+            return TOO_LATE
+        keyspace.is_writing = False
+        since_version = self.unchanged_until_version
+        for guard in self.guards:
+            keyspace.db = guard.db
+            has_left = not keyspace.serves(guard.db, guard.key)
+            if has_left or guard_of(keyspace, guard.key) != guard:
+                return NULL_ARRAY
+            if since_version and may_have_changed(keyspace, guard, since_version):
+                return MAY_HAVE_CHANGED
+        return None
+
+
+decode_transaction: Final = msgpack.Decoder(Transaction).decode

@@ -1,0 +1,84 @@
+"""Tells the other nodes which keys are read at this one, so that the LRU policies spare them.
+
+The leader needs that now, and a follower when it takes over: hot keys are often the ones that were written
+longest ago, so it would evict them first. The reports are samples, and may get lost. A key that is read often
+is in many of them.
+"""
+
+from __future__ import annotations
+
+from itertools import cycle
+from typing import Annotated, Final
+
+import msgspec
+
+from raftkv.engine.group.group import Group
+from raftkv.engine.transport.transport import Transport
+from raftkv.server.core.command_table import keys_of
+from raftkv.server.core.config.runtime import ServerSettings
+from raftkv.server.core.executor.executor import Executor
+from raftkv.server.core.executor.waiting_read import WaitingRead
+from raftkv.server.core.keyspace.databases import DATABASE_COUNT
+
+#: Keys that are sampled for one report, and the time between two reports. A peer may have to load each key.
+_KEYS_MAX: Final = 500
+_INTERVAL_NS: Final = 50_000_000
+#: Longer keys are not reported.
+_KEY_BYTES_MAX: Final = 4096
+
+_Database = Annotated[int, msgspec.Meta(ge=0, lt=DATABASE_COUNT)]
+
+
+class UsedKeysReport(msgspec.Struct, array_like=True, tag=3):
+    """A frame on the channel PUBSUB: keys with their databases."""
+
+    keys: Annotated[set[tuple[_Database, bytes]], msgspec.Meta(max_length=_KEYS_MAX)]
+
+
+class UsedKeys:
+    """Sends the reports of this node, and takes those of its peers."""
+
+    def __init__(self, settings: ServerSettings, executor: Executor, group: Group) -> None:
+        self._settings = settings
+        self._executor = executor
+        self._group = group
+        #: True while `note` should be called.
+        self.is_collecting = False
+        self._keys: list[tuple[int, bytes]] = []
+        self._due_ns = 0
+
+    def note(self, reads: list[WaitingRead]) -> None:
+        """Add the keys of reads to the next report."""
+        for read in reads:
+            session = read.sink.session
+            if not session.is_touching:
+                continue
+            for spec, args in read.task_requests or zip(cycle(read.specs), read.requests):
+                if "no_touch" in spec.traits:
+                    continue
+                for key in keys_of(spec, args):
+                    if len(self._keys) == _KEYS_MAX:
+                        self.is_collecting = False
+                        return
+                    if len(key) <= _KEY_BYTES_MAX:
+                        self._keys.append((session.db, key))
+
+    def on_tick(self, links: Transport) -> None:
+        """Send the report if it is due, and begin the next one."""
+        config = self._settings.config
+        if not (config.maxmemory and config.maxmemory_policy.endswith("lru")):
+            self.is_collecting = False
+        elif (now_ns := self._group.clock.now_ns()) >= self._due_ns:
+            self.is_collecting = True
+            if self._keys:
+                frame = msgspec.msgpack.encode(UsedKeysReport(set(self._keys)))
+                for peer in links.peer_ids:
+                    links.send_pubsub(peer, frame)
+                self._keys.clear()
+                self._due_ns = now_ns + _INTERVAL_NS
+
+    def on_report(self, report: UsedKeysReport) -> None:
+        """Count the keys as used now."""
+        clock_ms = self._group.now_ms()
+        for db, key in report.keys:
+            self._executor.begin_read(db, clock_ms).record_of(key)

@@ -1,0 +1,218 @@
+"""A bounded in-memory cache of keys and their values, with separate records for each database.
+
+Evicted records are read from the rows again. Old records are evicted first, except for those used since
+eviction last considered them (second chance). So a hit costs one assignment. Exact LRU order costs a move.
+
+Each database has many small OrderedDicts. OrderedDicts, because finding the first key of a plain dict means
+walking over the slots of removed ones. Many, because a dict that outgrows its table moves all its records
+to a larger one: 130 ms with 700,000 records.
+
+Invariants: `size_bytes` is the sum of `cost_bytes` over all cached records. The hash of a key determines its
+record's shard.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from msgspec import Struct
+
+from raftkv.server.core.keyspace.layout import ABSENT, ELEMENTS, KEY_OFFSET, KEYS, pack_value
+
+#: Approximate memory of a cached record besides its key, which is held twice, and its value.
+_OVERHEAD_BYTES: Final = 300
+
+#: The bits of a key's hash that select its shard.
+SHARD_MASK: Final = 63
+
+#: Second chances that one eviction gives at most. Without a limit it would visit every record if all were in
+#: use, and block the node.
+CHANCES_MAX: Final = 16
+
+#: A client's key, or a page key as a str, which no client's key equals.
+CacheKey = bytes | str
+
+
+class Record(Struct, gc=False):
+    """The content of a key's row, its absence, or a page. Only the keyspace changes records."""
+
+    row_key: bytes
+    #: The type byte of the row. `layout.ABSENT` if there is no row; the value is empty then, the rest unused.
+    kind: int
+    #: Log time in milliseconds of the Unix epoch; 0: never.
+    expires_ms: int
+    #: Log index of the last change plus the version offset, see `layout`.
+    version: int
+    value: bytes
+    #: The record is valid in the state after this log entry, and in later ones.
+    index: int = 0
+    #: When this node last used the key, by `Keyspace.clock_ms`.
+    used_ms: int = 0
+    #: `used_ms` when the record was loaded or last got a second chance. It gets another one if they differ.
+    spared_ms: int = 0
+
+    def row(self) -> bytes | None:
+        """Return the value of the record's row, or None if there is no such row."""
+        if not self.row_key:  # a page
+            return self.value
+        return (
+            None if self.kind == ABSENT else pack_value(self.kind, self.expires_ms, self.version, self.value)
+        )
+
+
+# Struct's own methods keep the interpreter from specializing assignments to fields: 30 ns instead of 6.
+for _name in ("__setattr__", "__delattr__"):
+    setattr(Record, _name, getattr(object, _name))
+
+
+class DatabaseCache:
+    """The cached records of one database."""
+
+    __slots__ = ("_cache", "count", "hand", "shards")
+
+    def __init__(self, cache: RecordCache) -> None:
+        self._cache = cache
+        #: Open to fast look-ups: a cached record is in `shards[hash(key) & SHARD_MASK]`. Callers only read
+        #: them, and set `used_ms` on a hit.
+        self.shards: list[OrderedDict[CacheKey, Record]] = [OrderedDict() for _ in range(SHARD_MASK + 1)]
+        #: Number of records in all shards.
+        self.count = 0
+        #: The shard that eviction visited last.
+        self.hand = 0
+
+    def get(self, key: CacheKey) -> Record | None:
+        return self.shards[hash(key) & SHARD_MASK].get(key)
+
+    @contextmanager
+    def untouched(self, keys: Iterable[bytes]) -> Iterator[None]:
+        """Context manager inside which these keys do not count as used (redis CLIENT_NO_TOUCH)."""
+        used = [(key, record.used_ms) for key in keys if (record := self.get(key)) is not None]
+        try:
+            yield
+        finally:
+            for key, used_ms in used:
+                if (record := self.get(key)) is not None:
+                    record.used_ms = used_ms
+
+    def add(self, key: CacheKey, record: Record) -> None:
+        """Add a record that is not cached yet. This may evict others."""
+        cache = self._cache
+        self.shards[hash(key) & SHARD_MASK][key] = record
+        self.count += 1
+        cache.size_bytes += 2 * len(key) + len(record.value) + _OVERHEAD_BYTES  # `cost_bytes` without a call
+        if cache.size_bytes > cache.bytes_max:
+            cache.trim(self, key)
+
+    def resize(self, key: CacheKey, grown_bytes: int) -> None:
+        """Account for a value that has grown by `grown_bytes`. Does nothing if the key is not cached."""
+        if key in self.shards[hash(key) & SHARD_MASK]:
+            cache = self._cache
+            cache.size_bytes += grown_bytes
+            if cache.size_bytes > cache.bytes_max:
+                cache.trim(self, key)
+
+    def on_deleted(self, key: CacheKey, freed_bytes: int) -> None:
+        """Subtract the size of a deleted key's value. Evict its record first, unless it is used again."""
+        records = self.shards[hash(key) & SHARD_MASK]
+        if (record := records.get(key)) is not None:
+            self._cache.size_bytes -= freed_bytes
+            record.spared_ms = record.used_ms
+            records.move_to_end(key, False)
+
+    def drop(self, key: CacheKey) -> None:
+        """Remove a record, if it is cached."""
+        record = self.shards[hash(key) & SHARD_MASK].pop(key, None)
+        if record is not None:
+            self.count -= 1
+            self._cache.size_bytes -= cost_bytes(key, record)
+
+
+class RecordCache:
+    """The cached records of all databases."""
+
+    __slots__ = ("_cleared", "_cleared_bytes", "_db_caches", "bytes_max", "size_bytes")
+
+    def __init__(self, bytes_max: int) -> None:
+        self.bytes_max = bytes_max
+        self.size_bytes = 0
+        #: Shards that `clear` removed and `free_some` has not freed yet, each with its estimated size.
+        self._cleared: deque[tuple[OrderedDict[CacheKey, Record], int]] = deque()
+        self._cleared_bytes = 0
+        self._db_caches: dict[int, DatabaseCache] = {}
+
+    def of(self, physical_db: int) -> DatabaseCache:
+        """Return the records of a physical database."""
+        db_cache = self._db_caches.get(physical_db)
+        if db_cache is None:
+            db_cache = self._db_caches[physical_db] = DatabaseCache(self)
+        return db_cache
+
+    def get_row(self, row_key: bytes) -> Record | None:
+        """Return the record of a row, or None if it is not cached. This does not count as a use."""
+        if row_key[0] == KEYS:
+            return self.of(row_key[1]).get(row_key[KEY_OFFSET:])
+        return self.of(row_key[1]).get(row_key[2:].decode("latin-1")) if row_key[0] == ELEMENTS else None
+
+    def drop_rows(self, row_keys: Iterable[bytes]) -> None:
+        """Remove the records of these rows, as far as they are cached."""
+        if not self.size_bytes:
+            return
+        for row_key in row_keys:
+            if row_key[0] == KEYS:
+                self.of(row_key[1]).drop(row_key[KEY_OFFSET:])
+            elif row_key[0] == ELEMENTS:
+                self.of(row_key[1]).drop(row_key[2:].decode("latin-1"))
+
+    def clear(self) -> None:
+        """Remove all records. `free_some` frees their memory: freeing 700,000 at once took half a second."""
+        db_caches = [db_cache for db_cache in self._db_caches.values() if db_cache.count]
+        shards = [shard for db_cache in db_caches for shard in db_cache.shards if shard]
+        for shard in shards:
+            self._cleared.append((shard, share_bytes := self.size_bytes // len(shards)))
+            self._cleared_bytes += share_bytes
+        self.size_bytes = 0
+        for db_cache in db_caches:
+            db_cache.shards[:] = [OrderedDict() for _ in db_cache.shards]
+            db_cache.count = 0
+        while self._cleared_bytes > 2 * self.bytes_max:  # flushes come faster than entries free them
+            self.free_some()
+
+    def free_some(self) -> None:
+        """Free the memory of the oldest cleared shard."""
+        if self._cleared:
+            self._cleared_bytes -= self._cleared.popleft()[1]
+
+    def trim(self, newest_db_cache: DatabaseCache, newest: CacheKey) -> None:
+        """Evict records until the rest fits. The record of `newest` stays, however large it is."""
+
+        def others_count(db_cache: DatabaseCache) -> int:
+            return db_cache.count - (db_cache is newest_db_cache)
+
+        chances_left = CHANCES_MAX
+        while self.size_bytes > self.bytes_max:
+            # Evict from the database with the most records, so that it can't starve the others.
+            db_cache = max(self._db_caches.values(), key=others_count)
+            if not others_count(db_cache):
+                return
+            db_cache.hand = hand = (db_cache.hand + 1) & SHARD_MASK
+            records = db_cache.shards[hand]
+            if not records:
+                continue
+            key, record = records.popitem(last=False)
+            if db_cache is newest_db_cache and key == newest:
+                records[key] = record
+            elif record.used_ms != record.spared_ms and chances_left:
+                chances_left -= 1
+                record.spared_ms = record.used_ms
+                records[key] = record
+            else:
+                db_cache.count -= 1
+                self.size_bytes -= cost_bytes(key, record)
+
+
+def cost_bytes(key: CacheKey, record: Record) -> int:
+    """Return approximately how much memory a cached record takes."""
+    return 2 * len(key) + len(record.value) + _OVERHEAD_BYTES

@@ -1,0 +1,116 @@
+"""Collects the keyspace notifications of one entry.
+
+An event is written as `class:name`, such as `l:lpush`. Its class is the letter of `notify-keyspace-events`
+that enables it. Most writes declare one event, which each changed key reports. If the event depends on the
+arguments or on the data, the handler calls `Keyspace.notify`. In both cases, the changed rows tell where
+`new` and `del` have to be added.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv.engine.storage.overlay import WriteBatch
+from raftkv.server.core.keyspace.cache import Record
+from raftkv.server.core.keyspace.databases import DatabaseMap
+from raftkv.server.core.keyspace.layout import ABSENT, KEY_OFFSET, KEYS
+
+NEW: Final = b"n:new"
+DEL: Final = b"g:del"
+#: The classes of the collections that are deleted with their last element.
+_COLLECTION_CLASSES: Final = b"hlsz"
+#: The classes of generic and string commands. If one of them deletes a key, the key reports only `del`.
+_WHOLE_KEY_CLASSES: Final = b"g$"
+#: Memory of an event besides its key.
+_EVENT_BYTES: Final = 128
+
+
+#: Name, database, key, and the letters K and E of `notify-keyspace-events`, as far as they were set.
+#: Entries carry it as a list.
+Event = tuple[bytes, int, bytes, bytes]
+
+
+def messages_of(event: Event) -> list[list[bytes]]:
+    """Return the messages to publish for an event, each as channel and text."""
+    name, db, key, channels = event
+    messages = []
+    if b"K" in channels:
+        messages.append([b"__keyspace@%d__:%b" % (db, key), name])
+    if b"E" in channels:
+        messages.append([b"__keyevent@%d__:%b" % (db, name), key])
+    return messages
+
+
+class Events:
+    """Exists while `notify-keyspace-events` is on."""
+
+    def __init__(self, rows: WriteBatch, flags: bytes, added: list[Event]) -> None:
+        """`flags` is the value of that setting. New events are appended to `added`."""
+        self._rows = rows
+        self._classes = flags.replace(b"A", b"g$lshzxetd")
+        self._channels = bytes([letter for letter in b"KE" if letter in flags])
+        self._added = added
+        #: By row key: True if the key existed before this command. Overwritten strings may be left out.
+        self._existed: dict[bytes, bool] = {}
+        #: Event, database and key of each call of `notify` by the running command.
+        self._notified: list[tuple[bytes, int, bytes]] = []
+
+    def begin_command(self) -> None:
+        """Forget what was noted about the previous command."""
+        self._existed.clear()
+        self._notified.clear()
+
+    def notify(self, event: bytes, db: int, key: bytes) -> None:
+        """Note an event of the running command, for `end_command`."""
+        self._notified.append((event, db, key))
+
+    def end_command(self, declared: bytes | None, databases: DatabaseMap) -> None:
+        """Add the events of the innermost write, in Redis's order. Raises TooLarge.
+
+        `declared` is the event of the command's spec. It counts only if the handler has notified nothing.
+        """
+        if declared is None and not self._notified:
+            return
+        created: set[tuple[int, bytes]] = set()
+        deleted: set[tuple[int, bytes]] = set()
+        usual_events = []
+        for row_key in self._rows.undo:
+            if row_key[0] != KEYS:
+                continue
+            existed = self._existed.get(row_key, True)
+            exists = self._rows.puts[row_key] is not None
+            if not (existed or exists):  # removing the row of an expired key is no change
+                continue
+            db = databases.database_at(row_key[1])
+            key = row_key[KEY_OFFSET:]
+            if not existed:
+                created.add((db, key))
+            if not exists:
+                deleted.add((db, key))
+            if declared is not None:
+                is_only_deleted = not exists and declared[0] in _WHOLE_KEY_CLASSES
+                usual_events.append((DEL if is_only_deleted else declared, db, key))
+
+        events = self._notified or usual_events
+        last_positions = {(db, key): position for position, (_, db, key) in enumerate(events)}
+        for position, (event, db, key) in enumerate(events):
+            if (db, key) in created and event != NEW:
+                self.add(NEW, db, key)
+            created.discard((db, key))
+            self.add(event, db, key)
+            is_emptied = (db, key) in deleted and event[0] in _COLLECTION_CLASSES
+            if is_emptied and position == last_positions[db, key]:
+                self.add(DEL, db, key)
+
+    def on_change(self, db: int, record: Record, now_ms: int) -> None:
+        """Note the old state of a key whose row has just changed. Raises TooLarge."""
+        has_expired = 0 < record.expires_ms <= now_ms
+        self._existed.setdefault(record.row_key, record.kind != ABSENT and not has_expired)
+        if has_expired:
+            self.add(b"x:expired", db, record.row_key[KEY_OFFSET:])
+
+    def add(self, event: bytes, db: int, key: bytes) -> None:
+        """Add an event, given as `class:name`, if its class is enabled. Raises TooLarge."""
+        if event[0] in self._classes:
+            self._rows.hold(_EVENT_BYTES + len(key))
+            self._added.append((event[2:], db, key, self._channels))

@@ -1,0 +1,73 @@
+"""Keeps the `expires` and `fields` rows, which list keys by a time, and finds the keys that are due."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from heapq import merge
+from operator import itemgetter
+from typing import Final
+
+from raftkv.engine.storage.overlay import WriteBatch
+from raftkv.server.core.keyspace import layout
+from raftkv.server.core.keyspace.ownership import Ownership
+
+#: Limit for the total length of the keys that `Expiries.due` returns. The last key may exceed it.
+DUE_BYTES_MAX: Final = 256 << 10
+
+_ROW_KEY: Final = itemgetter(0)
+
+#: Sort key of `expires` rows: the row key without table and database, which begins with the expiry time.
+_due_order: Final = itemgetter(slice(2, None))
+#: Sorts behind every expiry time.
+_NEVER: Final = b"\xff" * 8
+
+
+class Expiries:
+    """The rows of all databases in one of the two tables."""
+
+    def __init__(self, pending: WriteBatch, table: int, ownership: Ownership | None = None) -> None:
+        self._rows = pending
+        self._table = table
+        self._ownership = ownership
+        #: Invariant: no row of a served slot comes before this in `_due_order`.
+        self._first = b""
+
+    def move(self, row_key: bytes, before_ms: int, expires_ms: int) -> None:
+        """Move the row that belongs to a `keys` row from one time to another, where 0 means never."""
+        if before_ms:
+            self._rows.put(layout.expires_row(before_ms, row_key, self._table), None)
+        if expires_ms:
+            expires_key = layout.expires_row(expires_ms, row_key, self._table)
+            self._rows.put(expires_key, b"")
+            if (order := expires_key[2:]) < self._first:
+                self._first = order
+
+    def due(self, physical_dbs: Iterable[int], time_ms: int, count_max: int) -> dict[int, list[bytes]]:
+        """Return up to `count_max` keys that are due, by physical database.
+
+        `physical_dbs` are all that have rows in this table.
+
+        Rows are only read once `_first` is due, and only from there on: before it lie the tombstones of
+        removed rows, which RocksDB visits one by one.
+        """
+        due: dict[int, list[bytes]] = {}
+        if time_ms.to_bytes(8, "big") < self._first[:8]:
+            return due
+        ranges = [layout.db_range(self._table, physical_db) for physical_db in physical_dbs]
+        scans = [map(_ROW_KEY, self._rows.scan(first + self._first, end)) for first, end in ranges]
+        earliest = _NEVER
+        size_bytes = 0
+        position = 0
+        ownership = self._ownership
+        for row_key in merge(*scans, key=_due_order):
+            expires_ms, physical_db, key = layout.expiry_of(row_key)
+            if ownership and expires_ms <= time_ms and ownership.hides(row_key, layout.EXPIRES_SLOT_OFFSET):
+                continue
+            earliest = min(earliest, _due_order(row_key))
+            if expires_ms > time_ms or position >= count_max or size_bytes > DUE_BYTES_MAX:
+                break
+            position += 1
+            size_bytes += len(key)
+            due.setdefault(physical_db, []).append(key)
+        self._first = earliest
+        return due

@@ -1,0 +1,106 @@
+"""Translates Redis's glob patterns into regular expressions.
+
+    *  any bytes    ?  one byte    [a-c], [^x]  a class    \\x  x itself
+
+Between two stars, the leftmost match is as good as any other. So it is final (an atomic group), and a hostile
+pattern such as a*a*a*a*b cannot cause backtracking. Still, a part between stars may be tried at every
+position of a name; see `matching_work`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Final
+
+from raftkv.server.core.resp.replies import CommandError, Error
+
+#: Longest pattern that clients may use. Compiling takes up to 25 us per byte, without a pause.
+GLOB_BYTES_MAX: Final = 4096
+#: Comparisons of bytes that one match may need. They take about 0.2 s, without a pause.
+_WORK_MAX: Final = 128 << 20
+
+
+def matching_work(pattern: bytes) -> Callable[[bytes], int]:
+    """Return a function that estimates the comparisons for matching a name. It refuses too many."""
+    per_byte = len(pattern.rstrip(b"*").partition(b"*")[2])
+
+    def work_of(name: bytes) -> int:
+        if per_byte * len(name) > _WORK_MAX:
+            raise CommandError(Error(f"ERR the pattern is too complex for a name of {len(name)} bytes"))
+        return per_byte * len(name)
+
+    return work_of
+
+
+def compile_glob(pattern: bytes) -> re.Pattern[bytes]:
+    """Return an expression whose `fullmatch` matches like the pattern (redis stringmatchlen)."""
+    return re.compile(glob_expression(pattern), re.DOTALL)
+
+
+def glob_expression(pattern: bytes, stop: bytes = b"") -> bytes:
+    """Return a pattern as the text of a regular expression.
+
+    To compile it without DOTALL, pass a line break as `stop`. Then no star matches a line break.
+    """
+    if len(pattern) > GLOB_BYTES_MAX:
+        raise CommandError(Error(f"ERR the pattern is longer than {GLOB_BYTES_MAX} bytes"))
+    if len(pattern) > 1 and not pattern.strip(b"*"):
+        return b".+"  # in Redis, several stars need at least one byte, unlike a single star
+    expression, *others = _pieces_of(pattern)
+    for piece in others[:-1]:
+        text = b"".join(piece)
+        if piece[0].startswith((b".", b"[", b"(")):
+            expression.append(b"(?>.*?%b)" % text)
+        else:  # skipping to the piece's first byte is faster than trying each position
+            expression.append(b"[^%b%b]*+" % (piece[0], stop))
+            expression.append(text if len(piece) == 1 else b"(?>.*?%b)" % text)
+    if others:  # the last piece is compared only once, with the end of the name
+        tail = others[-1]
+        expression.append(b".{%d,}+(?<=%b)" % (len(tail), b"".join(tail)) if tail else b".*+")
+    return b"".join(expression)
+
+
+def _pieces_of(pattern: bytes) -> list[list[bytes]]:
+    """Split a pattern at its stars. Each piece has one expression for each byte that it matches."""
+    pieces: list[list[bytes]] = [[]]
+    position = 0
+    while position < len(pattern):
+        byte = pattern[position : position + 1]
+        position += 1
+        if byte == b"*":
+            if len(pieces) == 1 or pieces[-1]:
+                pieces.append([])
+        elif byte == b"?":
+            pieces[-1].append(b".")
+        elif byte == b"[":
+            expression, position = _class_at(pattern, position)
+            pieces[-1].append(expression)
+        else:
+            if byte == b"\\" and position < len(pattern):
+                byte = pattern[position : position + 1]
+                position += 1
+            pieces[-1].append(re.escape(byte))
+    return pieces
+
+
+def _class_at(pattern: bytes, position: int) -> tuple[bytes, int]:
+    """Return the class that begins at `position`, and the position after it. Its last ] may be missing."""
+    is_negated = pattern[position : position + 1] == b"^"
+    position += is_negated
+    listed = b""
+    while position < len(pattern) and pattern[position] != 0x5D:
+        if pattern[position] == 0x5C and position + 1 < len(pattern):
+            listed += b"\\x%02x" % pattern[position + 1]
+            position += 2
+        elif pattern[position + 1 : position + 2] == b"-" and position + 2 < len(pattern):
+            low, high = sorted((pattern[position], pattern[position + 2]))
+            listed += b"\\x%02x-\\x%02x" % (low, high)
+            position += 3
+        else:
+            listed += b"\\x%02x" % pattern[position]
+            position += 1
+    position += 1
+    if not listed:
+        return (b"." if is_negated else b"(?!)"), position
+    return b"[%b%b]" % (b"^" if is_negated else b"", listed), position

@@ -1,0 +1,970 @@
+"""The keyspace: get, set, expire, scan and delete keys, stored as rows behind a bounded cache of records.
+
+A node has a keyspace for the stored state, which reads use. A leader has a second one for the newest state,
+on which it runs writes; see `storage.overlay`. Both share one cache, which holds the newest state. Each
+record has the log index from which it is valid. If that is beyond the stored state, a read takes the row from
+the store instead. So reads never wait for a write, and never see one that may still be lost.
+
+There are two times. Keys expire by `now_ms`, the log time. `clock_ms` is the reader's clock, which runs ahead
+of it. If a key is due by `clock_ms` but not by `now_ms`, a read raises `ReadsDueKey`: a client must not see a
+key expired that the next entry could still find alive. In the newest state, both times are equal.
+During an import nothing expires, whatever the time. So compare expiry times with `due_ms`.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from random import Random
+from typing import Final, Protocol, TypeVar
+
+from msgspec import Struct
+
+from raftkv.engine.storage.overlay import Undo, WriteBatch
+from raftkv.server.core.keyspace import layout
+from raftkv.server.core.keyspace.cache import SHARD_MASK, Record, RecordCache
+from raftkv.server.core.keyspace.databases import DATABASE_COUNT, DatabaseMap
+from raftkv.server.core.keyspace.errors import ReadsDueKey, StringTooLong, TooSlow, WrongType
+from raftkv.server.core.keyspace.events import Event, Events
+from raftkv.server.core.keyspace.expiry import Expiries
+from raftkv.server.core.keyspace.layout import (
+    ABSENT,
+    HASH,
+    LONG_STRING,
+    STRING,
+    VALUE_OFFSET,
+    Found,
+    KeyCount,
+)
+from raftkv.server.core.keyspace.opened import OpenCollections
+from raftkv.server.core.keyspace.ownership import Ownership, SlotRanges, decode_ranges
+from raftkv.server.core.keyspace.pages import (
+    EXPIRING,
+    LazyFreeQueue,
+    chunks_of,
+    first_expiry_of,
+    head_of,
+    new_id,
+    pack,
+    paged_bytes_of,
+    unpack,
+)
+from raftkv.server.core.keyspace.scan import KeyScans
+from raftkv.server.core.keyspace.sizes import EXPIRY_BYTES, DataSizes, Split, size_of
+
+#: Work of reading one row, in bytes of a large value that take the same time.
+ROW_WORK: Final = 1 << 10
+#: Time of a read that counts as one unit of work. Sizes alone don't show a slow disk, the deleted rows that a
+#: scan skips, or a long value in the same block.
+NS_PER_WORK: Final = 16
+
+#: Limits of a read that looks up its keys at once, which takes milliseconds.
+_KEYS_AT_ONCE_MAX: Final = 2047
+_WORK_AT_ONCE_MAX: Final = 8 << 20
+
+#: Argument of `set_string` that keeps the key's expiry.
+KEEP_EXPIRY: Final = -1
+
+#: What `Keyspace.begin` returns: the undo of the outer write. Then the number of events, and the fields of
+#: `DataSizes`, before the inner one.
+Savepoint = tuple[Undo, int, int, Split]
+
+_Result = TypeVar("_Result")
+
+
+@dataclass(slots=True)
+class Lookups:
+    """Counts the keys of READ commands on this node, and the look-ups that found no key."""
+
+    count: int = 0
+    missed_count: int = 0
+
+
+class CallRules(Struct, frozen=True):
+    """The rules that a keyspace applies to the running commands.
+
+    For a client's request they are a part of the executor's `CallContext`.
+    """
+
+    #: By `Keyspace.timer_ns`. After this time, reading a row raises TooSlow.
+    deadline_ns: int = sys.maxsize
+    #: Longest string that a command may build from others.
+    string_bytes_max: int = sys.maxsize
+    #: Raises ScriptAborted if a script is running, and has used up its time.
+    check_script_time: Callable[[], None] = lambda: None
+    #: The client's `Session.is_standalone`. In a shard, its `Session.uses_standalone_rules`.
+    is_standalone: bool = False
+
+
+#: The rules for plain reads, and for the node's own work such as expiry and eviction.
+UNLIMITED: Final = CallRules()
+
+
+class History:
+    """Effects of writes on the newest state that its rows do not show."""
+
+    def __init__(self, first_version: int) -> None:
+        #: For WATCH. Changes up to this version are unknown.
+        self.first_version = first_version
+        #: Part of a key's hash -> version of the last removal.
+        self.removals: dict[int, int] = {}
+        #: Database -> version of the last flush or SWAPDB.
+        self.flushes: dict[int, int] = {}
+        # The rest is about the current entry.
+        self.events: list[Event] = []
+        #: The rows of keys that it has set, and then deleted or flushed.
+        self.set_and_removed: set[bytes] = set()
+        self.expired_count = 0
+        self.expired_fields_count = 0
+        self.evicted_count = 0
+        self.has_flush = False
+
+    def begin_entry(self) -> None:
+        self.events.clear()
+        self.set_and_removed.clear()
+        self.expired_count = 0
+        self.expired_fields_count = 0
+        self.evicted_count = 0
+        self.has_flush = False
+
+
+class ShardStorage(Protocol):
+    """What keyspaces and their executor leave to the sharding feature, which alone knows the slot table."""
+
+    def identify(self, keyspace: Keyspace) -> tuple[int, str]:
+        """Return `Ownership.shard` and `Ownership.repair_reason` of a state. (0, "") without shards."""
+
+    def load(self, stored: Keyspace) -> bool:
+        """Adopt the stored slot table. Return True if the shard was just stopped or repaired."""
+
+    def flush(self, newest: Keyspace) -> None:
+        """Delete all keys of database 0, which is selected. Raises CommandError if a move needs them."""
+
+    def note_renamed(self, newest: Keyspace, key: bytes) -> None:
+        """Handle a key that has just got this name. Its pages are still in the slot of its first name."""
+
+    def find_abandoned_rows(self, newest: Keyspace) -> bool:
+        """Look for rows of slots that the shard neither serves nor moves. Return True if there are any."""
+
+    def purge(self, newest: Keyspace, count_max: int) -> None:
+        """Delete up to `count_max` abandoned rows."""
+
+
+class _Unsharded:
+    """The `ShardStorage` of a single group, which has all slots."""
+
+    def identify(self, _keyspace: Keyspace) -> tuple[int, str]:
+        return 0, ""
+
+    def load(self, _stored: Keyspace) -> bool:
+        return False
+
+    def flush(self, newest: Keyspace) -> None:
+        newest.flush_db()
+
+    def note_renamed(self, _newest: Keyspace, _key: bytes) -> None:
+        """Do nothing, because no move can separate a key from its pages."""
+
+    def find_abandoned_rows(self, _newest: Keyspace) -> bool:
+        return False
+
+    def purge(self, _newest: Keyspace, _count_max: int) -> None:
+        """Do nothing, because no slot ever leaves."""
+
+
+UNSHARDED: Final[ShardStorage] = _Unsharded()
+
+
+class Keyspace:
+    """All databases of one group. Most methods are about the selected database, `db`.
+
+    The caller describes the running request with `enter`. Five fields change with each command or element,
+    where a method call would cost too much. So callers assign them directly: `db`, `work`, `is_writing`,
+    `clock_ms` and `page_view`. Only the keyspace assigns its other fields.
+
+    Invariant: every cached record equals its row in the newest state.
+    """
+
+    # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
+    __slots__ = (
+        "_counts",
+        "_db",
+        "_elements_first",
+        "_expiries",
+        "_field_expiries",
+        "_is_outdated",
+        "_lasting_string",
+        "_physical_db",
+        "_shards",
+        "_version_offset",
+        "cache",
+        "clock_ms",
+        "database_map",
+        "db_cache",
+        "events",
+        "history",
+        "index",
+        "is_importing",
+        "is_writing",
+        "lazy_free",
+        "lookups",
+        "mirror",
+        "now_ms",
+        "opened",
+        "ownership",
+        "page_view",
+        "random",
+        "reply_bytes_max",
+        "rows",
+        "rules",
+        "shard_storage",
+        "sizes",
+        "timer_ns",
+        "version",
+        "work",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        pending: WriteBatch,
+        cache: RecordCache,
+        *,
+        index: int,
+        lookups: Lookups,
+        random: Random,
+        timer_ns: Callable[[], int],
+        is_outdated: Callable[[bytes], bool] | None = None,
+        shard_storage: ShardStorage = UNSHARDED,
+        reply_bytes_max: int = sys.maxsize,
+    ) -> None:
+        """Open the state after the log entry `index`.
+
+        The stored state needs `is_outdated`, which tells if a row may differ in the newest state.
+        """
+        self.rows = pending
+        self.cache = cache
+        self.lookups = lookups
+        self.random = random
+        self.timer_ns = timer_ns
+        self._is_outdated = is_outdated
+        self.shard_storage = shard_storage
+        self.database_map = DatabaseMap(pending)
+        self.index = index
+        self.now_ms = 0
+        self.reload_slots()
+        self.reload_import()
+        #: True while a WRITE command runs. Rows may change only then.
+        self.is_writing = False
+        self.rules = UNLIMITED
+        #: Most bytes that a read may collect.
+        self.reply_bytes_max = reply_bytes_max
+        #: Bytes read so far, and `ROW_WORK` for each row. It decides only when a long read pauses.
+        self.work = 0
+        #: Cached content of the `counts` rows, by physical database.
+        self._counts: dict[int, KeyCount] = {}
+        #: Only the newest state keeps it up to date. For the stored state, see `counts_by_db`.
+        self.sizes = DataSizes({each: count.size_bytes for each, count in self._counts_by_physical_db()})
+        self.db = 0
+        #: During a step of a long read: looks up pages as they were when the read began.
+        self.page_view: Callable[[bytes], bytes | None] | None = None
+        self.opened = OpenCollections()
+        self.history = History(self.version)
+        #: None while keyspace notifications are off.
+        self.events: Events | None = None
+
+    def enter(self, rules: CallRules) -> None:
+        """Apply these rules to all commands until the next call."""
+        self.rules = rules
+
+    def set_event_flags(self, flags: bytes) -> None:
+        """Report the events that this value of `notify-keyspace-events` selects."""
+        is_on = b"K" in flags or b"E" in flags
+        self.events = Events(self.rows, flags, self.history.events) if is_on else None
+
+    @property
+    def db(self) -> int:
+        """The selected database. The executor sets it."""
+        return self._db
+
+    @db.setter
+    def db(self, db: int) -> None:
+        self._db = db
+        self._physical_db = self.database_map.of(db)
+        self.sizes.select(self._physical_db)
+        self._elements_first = layout.elements_first(self._physical_db)
+        #: Its cached records.
+        self.db_cache = self.cache.of(self._physical_db)
+        self._shards = self.db_cache.shards
+
+    @contextmanager
+    def selecting(self, db: int) -> Iterator[None]:
+        """Context manager inside which another database is selected."""
+        selected = self._db
+        self.db = db
+        try:
+            yield
+        finally:
+            self.db = selected
+
+    def advance(self, index: int, time_ms: int) -> None:
+        """Continue with the state after this log entry. In the newest state, that entry is being made."""
+        self.index = index
+        #: The version of keys that this entry sets.
+        self.version = index + self._version_offset
+        self.now_ms = self.clock_ms = time_ms
+        #: Head of the row of a string without expiry that this entry sets.
+        self._lasting_string = layout.pack_value(STRING, 0, self.version, b"")
+
+    def reload_database_map(self) -> None:
+        """Read the `db map` rows again, after something other than `swap` has changed them."""
+        self.database_map.reload()
+        self.db = self._db
+        if self.ownership is not None and self.ownership.physical_db != self.database_map.of(0):
+            self.reload_slots()  # `flush_all` has undone a SWAPDB from before `raftkv shard init`
+
+    def reload_slots(self) -> None:
+        """Read the served slots and the version offset again. Expiry and lazy free scan from their starts."""
+        rows = self.rows
+        owned = rows.get(layout.OWNED_SLOTS_ROW)
+        #: None unless the cluster is sharded. Callers must not use keys of database 0 that it lacks.
+        self.ownership: Ownership | None = None
+        shard, repair_reason = self.shard_storage.identify(self)
+        if owned is not None or shard:
+            ranges = decode_ranges(owned) if owned else ()
+            self.ownership = Ownership(
+                ranges,
+                self.database_map.of(0),
+                shard=shard,
+                has_table=owned is not None,
+                repair_reason=repair_reason,
+            )
+        mirror = owned and rows.get(layout.MIRROR_ROW)
+        #: Two prefixes of page keys. Changes of pages with the first are repeated with the second.
+        self.mirror: tuple[bytes, bytes] | None = tuple(unpack(mirror)) if mirror else None
+        self._expiries = Expiries(rows, layout.EXPIRES, self.ownership)
+        self._field_expiries = Expiries(rows, layout.FIELDS, self.ownership)
+        self.lazy_free = LazyFreeQueue(rows, self.ownership)
+        self._version_offset = layout.unpack_version_offset(rows.get(layout.VERSION_OFFSET_ROW))
+        self.advance(self.index, self.now_ms)
+
+    @property
+    def shard_number(self) -> int:
+        """The number of the shard that has this state. 0 without shards."""
+        return 0 if self.ownership is None else self.ownership.shard
+
+    def serves(self, db: int, key: bytes) -> bool:
+        """False if the key belongs to another shard. Only database 0 is sharded."""
+        return self.ownership is None or self.ownership.serves(db, (key,))
+
+    def set_owned(self, slots: SlotRanges) -> None:
+        """Serve these slots from now on."""
+        self.rows.put(layout.OWNED_SLOTS_ROW, pack(slots))
+        self.reload_slots()
+
+    def set_mirror(self, mirror: tuple[bytes, bytes] | None) -> None:
+        self.rows.put(layout.MIRROR_ROW, None if mirror is None else pack(mirror))
+        self.mirror = mirror
+
+    def continue_after(self, version: int) -> None:
+        """Make later versions and ids exceed those of another shard, whose keys this one takes over."""
+        if version >= self.version:
+            self.rows.put(layout.VERSION_OFFSET_ROW, (version + 1 - self.index).to_bytes(8))
+            self.reload_slots()
+        self._note_flush(0)  # for WATCH: the history lacks what that shard did to the keys
+
+    def reload_import(self) -> None:
+        """Read again whether an import is in progress, after an entry has changed that."""
+        self.is_importing = self.rows.get(layout.IMPORT_ROW) is not None
+
+    def set_import(self, row: bytes | None) -> None:
+        """Store the state of an import, or None at its end."""
+        self.rows.put(layout.IMPORT_ROW, row)
+        self.is_importing = row is not None
+
+    @property
+    def due_ms(self) -> int:
+        """The time up to which keys and fields have expired."""
+        return 0 if self.is_importing else self.now_ms
+
+    def check_time(self) -> None:
+        """Raise TooSlow if the deadline has passed, and ScriptAborted if that of the calling script has."""
+        if self.timer_ns() > self.rules.deadline_ns:
+            raise TooSlow
+        self.rules.check_script_time()
+
+    # -- one key ----------------------------------------------------------------------------
+
+    def find(self, key: bytes) -> Record | None:
+        """Return a key's record, or None if it is missing or has expired. Raises ReadsDueKey."""
+        record = self._shards[hash(key) & SHARD_MASK].get(key)  # `record_of` without a call
+        if record is None or record.index > self.index:
+            record = self._load(key)
+        record.used_ms = self.clock_ms
+        if record.kind == ABSENT:
+            if not self.is_writing:
+                self.lookups.missed_count += 1
+            return None
+        expires_ms = record.expires_ms
+        if expires_ms and expires_ms <= self.clock_ms and not self.is_importing:
+            if expires_ms > self.now_ms:
+                raise ReadsDueKey
+            if self.is_writing:
+                self._remove(key, record)
+                self.history.expired_count += 1
+            else:
+                self.lookups.missed_count += 1
+            return None
+        return record
+
+    def peek(self, key: bytes) -> Record | None:
+        """Like `find`, but the key does not count as used (redis LOOKUP_NOTOUCH)."""
+        held = self.db_cache.get(key)
+        used_ms = self.clock_ms if held is None else held.used_ms
+        record = self.find(key)
+        if record is not None:
+            record.used_ms = used_ms
+        return record
+
+    def get_string(self, key: bytes, needed_bytes: int = sys.maxsize) -> bytes | None:
+        """Return the string at `key`, or None if there is no such key. Raises WrongType and ReadsDueKey.
+
+        A string in chunks is cut to `needed_bytes` + 1 bytes, so the caller can tell that it is longer.
+        """
+        record = self.find(key)
+        if record is None:
+            return None
+        if record.kind == STRING:
+            return record.value
+        if record.kind != LONG_STRING:
+            raise WrongType
+        head = chunks_of(record.value)
+        head.size_bytes = min(head.size_bytes, needed_bytes + 1)
+        return head.join(self.get_page)
+
+    def get_strings(self, keys: Iterable[bytes]) -> list[bytes | None] | None:
+        """Return the string at each key. Cached strings without expiry cost a third of `get_string`.
+
+        Return None if too much has to be loaded. Use `get_string` then.
+        """
+        shards = self._shards
+        clock_ms = self.clock_ms
+        index = self.index
+        work_end = self.work + _WORK_AT_ONCE_MAX
+        strings: list[bytes | None] = []
+        for key in keys:
+            try:
+                record = shards[hash(key) & SHARD_MASK][key]  # faster than `get` of an OrderedDict
+            except KeyError:
+                if self.work > work_end:
+                    return None
+                record = self._load(key)
+            if record.kind == STRING and not record.expires_ms and record.index <= index:
+                record.used_ms = clock_ms
+                strings.append(record.value)
+            elif (found := self.find(key)) is None:
+                strings.append(None)
+            elif found.kind != STRING or self.work > work_end:
+                return None
+            else:
+                strings.append(found.value)
+        return strings
+
+    def set_string(self, key: bytes, value: bytes, expires_ms: int = 0, *, is_edit: bool = False) -> None:
+        """Set `key` to a string, whatever its type was. `expires_ms` 0 means never, or pass KEEP_EXPIRY.
+
+        `is_edit` says that most of the old value is kept.
+        """
+        record = self._shards[hash(key) & SHARD_MASK].get(key) or self._load(key)
+        record.used_ms = self.clock_ms
+        if record.kind > STRING:
+            self._drop_pages(record)
+        if expires_ms == KEEP_EXPIRY:
+            expires_ms = record.expires_ms
+        self.put(key, record, STRING, expires_ms, value, is_edit)
+
+    def set_strings(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
+        """Set each key to the value at the same position, for at most half the cost of `set_string`."""
+        shards = self._shards
+        put = self.rows.put
+        head = self._lasting_string
+        index = self.index
+        version = self.version
+        used_ms = self.clock_ms
+        sizes = self.sizes
+        new_count = 0
+        for key, value in zip(keys, values, strict=True):
+            record = shards[hash(key) & SHARD_MASK].get(key) or self._load(key)
+            if record.kind > STRING or record.expires_ms or self.events:
+                self.set_string(key, value)
+                continue
+            put(record.row_key, head + value)
+            if record.kind == ABSENT:
+                record.kind = STRING
+                new_count += 1
+                sizes.total_bytes += len(record.row_key) + VALUE_OFFSET
+            grown_bytes = len(value) - len(record.value)
+            record.used_ms = used_ms
+            record.version = version
+            record.index = index
+            record.value = value
+            if grown_bytes:
+                sizes.total_bytes += grown_bytes
+                self.db_cache.resize(key, grown_bytes)
+        if new_count:
+            self._count(new_count, 0)
+
+    def delete(self, key: bytes) -> bool:
+        """Delete a key. Return True if it existed."""
+        if (record := self.find(key)) is None:
+            return False
+        self.opened.by_key.pop(key, None)
+        self._remove(key, record)
+        return True
+
+    def evict(self, key: bytes) -> None:
+        """Delete a key to stay within `maxmemory`. This must not be undone."""
+        if self.delete(key):
+            self.history.evicted_count += 1
+            self.notify_removal(b"e:evicted", key)
+        self.db_cache.drop(key)  # its record would displace those of keys that are in use
+
+    def set_expiry(self, key: bytes, expires_ms: int) -> None:
+        """Set the expiry of an existing key, where 0 means never."""
+        record = self.record_of(key)
+        assert record.kind != ABSENT, "the key does not exist"
+        self.put(key, record, record.kind, expires_ms, record.value)
+
+    def copy(self, key: bytes, new_key: bytes, *, to_db: int) -> None:
+        """Copy the value and expiry of an existing key to `new_key` in `to_db`.
+
+        This does not copy the pages of a large collection; see `collections.copy_pages`.
+        """
+        source = self.record_of(key)
+        assert source.kind != ABSENT, "the source key does not exist"
+        kind = source.kind
+        expires_ms = source.expires_ms
+        value = source.value
+        with self.selecting(to_db):
+            target = self.record_of(new_key)
+            self._drop_pages(target)
+            self.put(new_key, target, kind, expires_ms, value)
+
+    def move(self, key: bytes, new_key: bytes, *, to_db: int) -> None:
+        """Like `copy`, but also delete `key`. Source and target must differ."""
+        assert (self._db, key) != (to_db, new_key), "a key is moved onto itself"
+        self.copy(key, new_key, to_db=to_db)
+        self._remove(key, self.record_of(key), keeps_pages=True)
+
+    def check_length(self, size_bytes: int) -> None:
+        """Raise StringTooLong if a command must not build a string of this length."""
+        if size_bytes > self.rules.string_bytes_max:
+            raise StringTooLong
+
+    # -- collections ------------------------------------------------------------------------
+
+    def set_collection(self, key: bytes, kind: int, value: bytes, expires_ms: int) -> None:
+        """Set the value of a key that is missing or holds the same collection. See `set_string`."""
+        record = self.record_of(key)
+        self.put(key, record, kind, record.expires_ms if expires_ms == KEEP_EXPIRY else expires_ms, value)
+
+    def make_way(self, key: bytes, size_bytes: int) -> None:
+        """Delete a key that a new collection of this size replaces."""
+        self.delete(key)
+        self.lazy_free.make_room(size_bytes)
+
+    def note_expired_fields(self, key: bytes, count: int) -> None:
+        """Count and report due fields that were removed from a hash. Raises TooLarge."""
+        self.history.expired_fields_count += count
+        self.notify_removal(b"h:hexpired", key)
+
+    def notify(self, event: bytes, key: bytes, db: int | None = None) -> None:
+        """Report a keyspace event of the running command, instead of the event that its spec declares.
+
+        `event` is `class:name`; see `keyspace.events`. `db` is the selected database by default.
+        The most frequent commands test `events` first, which saves the call.
+        """
+        if self.events:
+            self.events.notify(event, self._db if db is None else db, key)
+
+    def notify_removal(self, event: bytes, key: bytes) -> None:
+        """Report an event of expiry or eviction, which belongs to no command. Raises TooLarge."""
+        if self.events:
+            self.events.add(event, self._db, key)
+
+    def new_prefix(self, key: bytes) -> bytes:
+        """Return the beginning of the page keys for a collection that has become large."""
+        return layout.pages_prefix(key, new_id(self.rows, self.version))
+
+    def get_page(self, page_key: bytes) -> bytes:
+        """Return an `elements` row of the selected database, which must exist. Raises TooSlow."""
+        if self.page_view is not None:
+            row = self.page_view(page_key)
+        else:
+            name = page_key.decode("latin-1")
+            record = self._shards[hash(name) & SHARD_MASK].get(name)
+            if record is not None and record.index <= self.index:
+                record.used_ms = self.clock_ms
+                row = record.value
+            else:
+                row_key = self._elements_first + page_key
+                row = self._read_row(row_key)
+                if row is not None and record is None and self._may_cache(row_key):
+                    self.db_cache.add(name, Record(b"", ABSENT, 0, 0, row, self.index))
+        assert row is not None, f"the page {page_key.hex()} is missing"
+        self.work += ROW_WORK + len(row)
+        if self.timer_ns() > self.rules.deadline_ns:
+            raise TooSlow
+        return row
+
+    def view_pages(self) -> Callable[[bytes], bytes | None]:
+        """Return a `page_view` of the selected database as it is now."""
+        find = self.rows.view()
+        first = self._elements_first
+        return lambda page_key: find(first + page_key)
+
+    def put_page(self, page_key: bytes, row: bytes | None) -> None:
+        """Set an `elements` row of the selected database, or delete it."""
+        self.rows.edit(self._elements_first + page_key, row, is_page=True)
+        if self.mirror is not None and page_key.startswith(self.mirror[0]):
+            self.rows.put(self._elements_first + self.mirror[1] + page_key[-8:], row)
+        name = page_key.decode("latin-1")
+        if row is None:
+            self.db_cache.drop(name)
+        elif (record := self._shards[hash(name) & SHARD_MASK].get(name)) is not None:
+            grown_bytes = len(row) - len(record.value)
+            record.value = row
+            record.index = self.index
+            if grown_bytes:
+                self.db_cache.resize(name, grown_bytes)
+
+    def drop_pages_of(self, key: bytes) -> None:
+        """Have a key's pages deleted. The caller must then set a value that refers to none of them."""
+        self._drop_pages(self.record_of(key))
+
+    def _drop_pages(self, record: Record) -> None:
+        """Have the pages of a value deleted, if it has any. Cached ones are evicted in time."""
+        if record.kind > STRING and (head := head_of(record.kind, record.value)):
+            self.lazy_free.add(self._physical_db, head)
+
+    # -- many keys --------------------------------------------------------------------------
+
+    def counts(self) -> KeyCount:
+        """Return the number of keys of this database, without reading them."""
+        return KeyCount(*layout.unpack_counts(self.rows.get(layout.counts_row(self._physical_db))))
+
+    def counts_by_db(self) -> dict[int, KeyCount]:
+        """Return the number of keys of every database that is not empty."""
+        return {
+            self.database_map.database_at(physical_db): count
+            for physical_db, count in self._counts_by_physical_db()
+        }
+
+    def _counts_by_physical_db(self) -> Iterator[tuple[int, KeyCount]]:
+        for row_key, row in self.rows.scan(bytes((layout.COUNTS,)), bytes((layout.COUNTS + 1,))):
+            yield row_key[1], KeyCount(*layout.unpack_counts(row))
+
+    def find_few(self, keys: Sequence[bytes], *, touches: bool) -> list[Record | None] | None:
+        """Return what `find` or `peek` returns for each key. None if that takes long: use `find_many`."""
+        if len(keys) > _KEYS_AT_ONCE_MAX:
+            return None
+        find = self.find if touches else self.peek
+        work_end = self.work + _WORK_AT_ONCE_MAX
+        records = [find(key) for key in keys if self.work <= work_end]
+        return records if len(records) == len(keys) else None
+
+    def find_many(self, keys: Iterable[bytes], *, joins: bool = True) -> Iterator[Found]:
+        """Return each key's value and type as of this call, ABSENT if missing. This does not use the keys.
+
+        With `joins`, a string in chunks is returned as a STRING.
+        """
+        look_up = self.scans().view(self.db_cache, self.index, joins=joins)
+
+        def counted(key: bytes) -> Found:
+            found = look_up(key)
+            self.lookups.missed_count += found[1] == ABSENT
+            return found
+
+        return map(counted, keys)
+
+    def scans(self) -> KeyScans:
+        """Return the ways to iterate over the keys of this database."""
+        return KeyScans(self.rows, self._physical_db, self.due_ms, self.ownership)
+
+    def due_keys(self, time_ms: int, count_max: int) -> dict[int, list[bytes]]:
+        """Return up to `count_max` keys that are due at `time_ms`, by database, the earliest expiry first."""
+        if self.is_importing:
+            return {}
+        physical_dbs = (physical_db for physical_db, count in self._counts_by_physical_db() if count.expiring)
+        due = self._expiries.due(physical_dbs, time_ms, count_max)
+        return {self.database_map.database_at(physical_db): keys for physical_db, keys in due.items()}
+
+    def due_hashes(self, time_ms: int, count_max: int) -> dict[int, list[bytes]]:
+        """Like `due_keys`, for the keys of hashes with a field that is due."""
+        if self.is_importing:
+            return {}
+        physical_dbs = (
+            physical_db for physical_db, count in self._counts_by_physical_db() if count.expiring_hashes
+        )
+        due = self._field_expiries.due(physical_dbs, time_ms, count_max)
+        return {self.database_map.database_at(physical_db): keys for physical_db, keys in due.items()}
+
+    # -- whole databases --------------------------------------------------------------------
+
+    def swap(self, first_db: int, second_db: int) -> None:
+        self.database_map.swap(first_db, second_db)
+        self._note_flush(first_db, second_db)
+        self.db = self._db
+
+    def flush_db(self) -> None:
+        tables = (layout.KEYS, layout.ELEMENTS, layout.EXPIRES, layout.FIELDS, layout.LAZY_FREE)
+        self._flush([layout.db_range(table, self._physical_db) for table in tables])
+        self.rows.put(layout.counts_row(self._physical_db), None)
+        self.sizes.clear_selected()
+        self._note_flush(self._db)
+
+    def flush_all(self) -> None:
+        self._flush(layout.FLUSHED)
+        self.sizes.clear_all()
+        self._note_flush(*range(DATABASE_COUNT))
+        self.reload_database_map()
+
+    def _flush(self, ranges: Sequence[tuple[bytes, bytes]]) -> None:
+        """Delete ranges of rows, of which the first has the keys."""
+        self.cache.clear()  # also the records of other databases, which are loaded from the rows again
+        self._counts.clear()
+        self.history.has_flush = True
+        for row_key in self.rows.keys_within(*ranges[0]):
+            if row_key[0] == layout.KEYS and self.rows.puts[row_key] is not None:
+                self.history.set_and_removed.add(row_key)
+        for first, end in ranges:
+            self.rows.delete_range(first, end)
+
+    def _note_flush(self, *dbs: int) -> None:
+        self.history.flushes.update(dict.fromkeys(dbs, self.version))
+
+    # -- undo -------------------------------------------------------------------------------
+
+    def begin(self) -> Savepoint:
+        """Begin a write that can be undone on its own. Call `end` afterwards, also after `rollback`."""
+        sizes = self.sizes
+        return self.rows.begin(), len(self.history.events), sizes.total_bytes, sizes.split
+
+    def begin_outermost(self) -> Savepoint:
+        """Like `begin`, for a client's request. It needs no `end`, and makes the earlier writes final."""
+        self.rows.undo.clear()
+        sizes = self.sizes
+        return self.rows.undo, len(self.history.events), sizes.total_bytes, sizes.split
+
+    def end(self, savepoint: Savepoint) -> None:
+        self.rows.end(savepoint[0])
+
+    def rollback(self, savepoint: Savepoint) -> None:
+        """Undo all changes and events of the innermost write, which has begun with this savepoint."""
+        _, events_count, total_bytes, split = savepoint
+        del self.history.events[events_count:]
+        self.sizes.restore(total_bytes, split)
+        self._counts.clear()
+        row_keys, has_range = self.rows.rollback()
+        self.cache.drop_rows(row_keys)
+        if has_range:  # any key in it may have been cached as ABSENT since
+            self.cache.clear()
+            self.lazy_free.rewind(layout.LAZY_FREE_FIRST)
+        for row_key in row_keys:
+            if row_key[0] == layout.KEYS:
+                if row_key not in self.rows.puts and not self.rows.ranges:  # no earlier write has changed it
+                    self.history.set_and_removed.discard(row_key)
+            elif row_key[0] == layout.LAZY_FREE:
+                self.lazy_free.rewind(row_key)
+            elif row_key[0] == layout.DB_MAP:
+                self.reload_database_map()
+            elif row_key == layout.IMPORT_ROW:
+                self.reload_import()
+            elif row_key in (layout.OWNED_SLOTS_ROW, layout.MIRROR_ROW, layout.VERSION_OFFSET_ROW):
+                self.reload_slots()
+
+    # -- rows and cache ---------------------------------------------------------------------
+
+    def record_of(self, key: bytes) -> Record:
+        """Return a key's record, even if it has expired. Its kind is ABSENT if there is no such key."""
+        record = self._shards[hash(key) & SHARD_MASK].get(key)
+        if record is None or record.index > self.index:
+            record = self._load(key)
+        record.used_ms = self.clock_ms
+        return record
+
+    def _load(self, key: bytes) -> Record:
+        """Read a key's row, and cache it if it is the newest one."""
+        row_key = layout.key_row(self._physical_db, key)
+        used_ms = self.clock_ms
+        self.work += ROW_WORK + len(key)
+        if (row := self._read_row(row_key)) is None:
+            record = Record(row_key, ABSENT, 0, 0, b"", self.index, used_ms, used_ms)
+        else:
+            self.work += len(row)
+            kind, expires_ms, version = layout.unpack_value(row)
+            record = Record(
+                row_key, kind, expires_ms, version, row[VALUE_OFFSET:], self.index, used_ms, used_ms
+            )
+        if key not in self._shards[hash(key) & SHARD_MASK] and self._may_cache(row_key):
+            self.db_cache.add(key, record)
+        return record
+
+    def _may_cache(self, row_key: bytes) -> bool:
+        """False if the newest state has another row. The next write would start from the old value."""
+        return self._is_outdated is None or not self._is_outdated(row_key)
+
+    def _read_row(self, row_key: bytes) -> bytes | None:
+        began_ns = self.timer_ns()
+        if began_ns > self.rules.deadline_ns:
+            raise TooSlow
+        row = self.rows.get(row_key)
+        self.work += (self.timer_ns() - began_ns) // NS_PER_WORK
+        return row
+
+    def put(
+        self, key: bytes, record: Record, kind: int, expires_ms: int, value: bytes, is_edit: bool = True
+    ) -> None:
+        """Set the content of a key whose record was just found. This does not delete the old pages.
+
+        This and `_remove` keep the expiries, the counts, the sizes and the cache in line with the key's row.
+        """
+        row = layout.pack_head(kind, expires_ms, self.version) + value
+        if is_edit:
+            self.rows.edit(record.row_key, row)
+        else:
+            self.rows.put(record.row_key, row)
+        is_new = record.kind == ABSENT
+        old_expires_ms = record.expires_ms
+        if expires_ms != old_expires_ms:
+            if 0 < old_expires_ms <= self.due_ms:  # overwriting an expired key counts as a removal
+                self._note_removal(record)
+            self._expiries.move(record.row_key, old_expires_ms, expires_ms)
+            if not (expires_ms and old_expires_ms):
+                change = 1 if expires_ms else -1
+                self._count(is_new, change)
+                self.sizes.total_bytes += change * (len(record.row_key) + EXPIRY_BYTES)
+        elif is_new:
+            self._count(1, 0)
+        if is_new:
+            self.sizes.total_bytes += len(record.row_key) + VALUE_OFFSET
+        if (kind > STRING and value[0] >= EXPIRING) or (record.kind > STRING and record.value[0] >= EXPIRING):
+            self._change_other_rows(record, kind, value)
+        if self.events:
+            self.events.on_change(self._db, record, self.due_ms)
+        grown_bytes = len(value) - len(record.value)
+        record.kind = kind
+        record.expires_ms = expires_ms
+        record.version = self.version
+        record.index = self.index
+        record.value = value
+        if grown_bytes:
+            self.sizes.total_bytes += grown_bytes
+            self.db_cache.resize(key, grown_bytes)
+
+    def put_row(self, row_key: bytes, row: bytes | None) -> None:
+        """Store or delete a finished `keys`, `elements` or `lazy free` row of the selected database.
+
+        This keeps the expiries, the counts, the sizes and the cache in line with it. It reports no event,
+        and leaves the pages of a key alone.
+        """
+        assert row_key[1] == self._physical_db, "the row is of another database"
+        if row_key[0] == layout.KEYS:
+            self._account_for(row_key, self.rows.get(row_key), -1)
+            self._account_for(row_key, row, 1)
+        self.rows.put(row_key, row)
+        self.cache.drop_rows((row_key,))
+
+    def _account_for(self, row_key: bytes, row: bytes | None, sign: int) -> None:
+        """Add (1) or remove (-1) all that follows from a `keys` row."""
+        if row is None:
+            return
+        kind, expires_ms, _ = layout.unpack_value(row)
+        value = row[VALUE_OFFSET:]
+        first_ms = first_expiry_of(kind, value)
+        for expiries, time_ms in ((self._expiries, expires_ms), (self._field_expiries, first_ms)):
+            expiries.move(row_key, *((0, time_ms) if sign > 0 else (time_ms, 0)))
+        self._count(sign, sign * bool(expires_ms), sign * bool(first_ms))
+        self.sizes.total_bytes += sign * size_of(row_key, kind, expires_ms, value)
+
+    def _change_other_rows(self, record: Record, kind: int, value: bytes) -> None:
+        """Account for the pages and the `fields` row of a key that gets a new value."""
+        before = record.value
+        grown_bytes = paged_bytes_of(kind, value) - paged_bytes_of(record.kind, before)
+        self.sizes.total_bytes += grown_bytes
+        if (kind == HASH and value[0] & EXPIRING) or (record.kind == HASH and before[0] & EXPIRING):
+            self._move_first_expiry(record, first_expiry_of(kind, value))
+
+    def _remove(self, key: bytes, record: Record, *, keeps_pages: bool = False) -> None:
+        self.rows.put(record.row_key, None)
+        if not keeps_pages:
+            self._drop_pages(record)
+        if record.expires_ms:
+            self._expiries.move(record.row_key, record.expires_ms, 0)
+            self.sizes.total_bytes -= len(record.row_key) + EXPIRY_BYTES
+        if record.kind > STRING:
+            self._change_other_rows(record, ABSENT, b"")
+        self._note_removal(record)
+        if record.version == self.version:
+            self.history.set_and_removed.add(record.row_key)
+        if self.events:
+            self.events.on_change(self._db, record, self.due_ms)
+        self._count(-1, -1 if record.expires_ms else 0)
+        size_bytes = len(record.value)
+        self.sizes.total_bytes -= len(record.row_key) + VALUE_OFFSET + size_bytes
+        record.kind = ABSENT
+        record.expires_ms = record.version = 0
+        record.index = self.index
+        record.value = b""
+        self.db_cache.on_deleted(key, size_bytes)
+
+    def _move_first_expiry(self, record: Record, after_ms: int) -> None:
+        """Move a key's `fields` row to the earliest expiry in its new value, where 0 means none."""
+        before_ms = first_expiry_of(record.kind, record.value)
+        if after_ms != before_ms:
+            self._field_expiries.move(record.row_key, before_ms, after_ms)
+            if not (after_ms and before_ms):
+                change = 1 if after_ms else -1
+                self._count(0, 0, change)
+                self.sizes.total_bytes += change * (len(record.row_key) + EXPIRY_BYTES)
+
+    def _note_removal(self, record: Record) -> None:
+        self.history.removals[layout.hash_part_of(record.row_key)] = self.version
+
+    def _count(self, keys: int, expiring: int, expiring_hashes: int = 0) -> None:
+        counts = self._counts.get(self._physical_db) or self._cached_counts(self._physical_db)
+        counts.keys += keys
+        counts.expiring += expiring
+        counts.expiring_hashes += expiring_hashes
+        self._put_counts(self._physical_db, counts)
+
+    def _put_counts(self, physical_db: int, counts: KeyCount) -> None:
+        row = layout.pack_counts(counts.keys, counts.expiring, counts.expiring_hashes, counts.size_bytes)
+        # An emptied database has the same rows as one that never had keys.
+        self.rows.put(layout.counts_row(physical_db), row if counts.keys else None)
+
+    def save_sizes(self) -> None:
+        """Write the sizes that the entry has changed to the `counts` rows."""
+        for physical_db, size_bytes in self.sizes.by_physical_db().items():
+            if size_bytes and (counts := self._cached_counts(physical_db)).size_bytes != size_bytes:
+                counts.size_bytes = size_bytes
+                self._put_counts(physical_db, counts)
+
+    def _cached_counts(self, physical_db: int) -> KeyCount:
+        counts = self._counts.get(physical_db)
+        if counts is None:
+            row = self.rows.get(layout.counts_row(physical_db))
+            counts = self._counts[physical_db] = KeyCount(*layout.unpack_counts(row))
+        return counts
+
+
+def finish(keyspace: Keyspace, steps: Generator[None, None, _Result]) -> _Result:
+    """Run work that can pause to its end, and return its result. Raises TooSlow."""
+    try:
+        while True:
+            next(steps)
+            keyspace.check_time()
+    except StopIteration as end:
+        result: _Result = end.value
+        return result

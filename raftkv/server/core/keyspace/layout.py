@@ -1,0 +1,257 @@
+"""The layout of keys, expiry times and counters as rows of the ordered row store.
+
+All numbers are big-endian, so rows are ordered by their fields:
+
+    keys      01 | db 1 | slot 2 | crc32 of the key 4 | key   ->  type 1 | expires_ms 8 | version 8 | value
+    elements  02 | db 1 | slot 2 | id 12 | number 8           ->  page or node of a large collection
+    expires   03 | db 1 | expires_ms 8 | slot 2 | crc32 4 | key  ->  (empty)
+    counts    04 | db 1                                       ->  a `KeyCount`, as an array in MessagePack
+    db map    05 | database 1                                 ->  db 1
+    scripts   06 | kind 1 | digest or slot                    ->  Lua scripts; see `scripts`
+    functions 07 | kind 1 | name                              ->  Lua library or function; see `functions`
+    fields    08 | db 1 | expires_ms 8 | slot 2 | crc32 4 | key  ->  (empty)
+    slots     09 | kind 1                                     ->  the slots of a shard; see `slots.table`
+    users     0a | 00 | name                                  ->  a user; see `acl.users`
+              0a | 01 | ACL version 8                         ->  the name of its user
+              0a | 02                                         ->  summary of the users
+    settings  0a | 03 | name                                  ->  text of a setting of the whole cluster
+              0a | 04                                         ->  version 8 of the last change of table 0a
+    import    0a | 05                                         ->  the running import; see `admin.imports`
+    lazy free 0b | db 1 | slot 2 | id 12                      ->  rows of a deleted collection; see `pages`
+    last id   0c                                              ->  id 12
+
+A renamed collection keeps its `elements` rows, with the slot of its first key. In a sharded database 0,
+`slots.relocation` moves them to the slot of its current key.
+
+`db` is the physical database, which equals the client's database unless that has a `db map` row. So SWAPDB
+moves no keys. No value names a physical database, so rows can be copied to another one. Table 00 belongs to
+the store, except for two rows of the replicated state that FLUSHALL must not delete:
+
+    00 | "level"                                  ->  the cluster version; 1 if missing
+    00 | "version-offset"                         ->  8 bytes; 0 if missing
+
+A key's version is the index of the log entry that last set it, plus the version offset. A shard that takes
+over slots raises the offset above all versions that come with them.
+
+Invariants: a key with an expiry has exactly one `expires` row. A hash whose fields expire has exactly one
+`fields` row, with the earliest of their times. `counts` equals the number of rows. No two databases share a
+physical database.
+"""
+
+from __future__ import annotations
+
+import struct
+from binascii import crc32
+from dataclasses import dataclass
+from typing import Final
+
+from msgspec import msgpack
+
+from raftkv.server.core.keyspace.slots import slot_of
+
+KEYS: Final = 0x01
+ELEMENTS: Final = 0x02
+EXPIRES: Final = 0x03
+COUNTS: Final = 0x04
+DB_MAP: Final = 0x05
+SCRIPTS: Final = 0x06
+FUNCTIONS: Final = 0x07
+FIELDS: Final = 0x08
+SLOTS: Final = 0x09
+USERS: Final = 0x0A
+LAZY_FREE: Final = 0x0B
+LAST_ID: Final = 0x0C
+
+VERSION_OFFSET_ROW: Final = b"\x00version-offset"
+
+DB_MAP_FIRST: Final = bytes((DB_MAP,))
+SCRIPTS_FIRST: Final = bytes((SCRIPTS,))
+SCRIPTS_END: Final = bytes((SCRIPTS + 1,))
+OWNED_SLOTS_ROW: Final = bytes((SLOTS, 0))
+SLOT_TABLE_ROW: Final = bytes((SLOTS, 1))
+POSITION_ROW: Final = bytes((SLOTS, 2))
+RELOCATION_ROW: Final = bytes((SLOTS, 0x10))
+MIRROR_ROW: Final = bytes((SLOTS, 0x11))
+STRAYS_FIRST: Final = bytes((SLOTS, 0x12))
+STRAYS_END: Final = bytes((SLOTS, 0x13))
+USERS_FIRST: Final = bytes((USERS, 0))
+ACL_VERSIONS_FIRST: Final = bytes((USERS, 1))
+USERS_SUMMARY_ROW: Final = bytes((USERS, 2))
+SETTINGS_FIRST: Final = bytes((USERS, 3))
+SETTINGS_END: Final = bytes((USERS, 4))
+CONFIG_VERSION_ROW: Final = bytes((USERS, 4))
+IMPORT_ROW: Final = bytes((USERS, 5))
+LAZY_FREE_FIRST: Final = bytes((LAZY_FREE,))
+LAZY_FREE_END: Final = bytes((LAZY_FREE + 1,))
+LAST_ID_ROW: Final = bytes((LAST_ID,))
+
+#: The range [first, end) of all tables with data. RAFT DIGEST covers it.
+DATA_FIRST: Final = bytes((KEYS,))
+DATA_END: Final = bytes((LAST_ID + 1,))
+#: What FLUSHALL deletes. The few `db map` rows are deleted one by one, so listeners learn which there were.
+FLUSHED: Final = (
+    (DATA_FIRST, DB_MAP_FIRST),
+    (DB_MAP_FIRST, SCRIPTS_FIRST),
+    (bytes((FIELDS,)), bytes((FIELDS + 1,))),
+    (LAZY_FREE_FIRST, DATA_END),
+)
+
+#: Type bytes. ABSENT is never stored: it stands for a missing row. All above STRING may have pages.
+ABSENT: Final = 0
+STRING: Final = 1
+HASH: Final = 2
+LIST: Final = 3
+SET: Final = 4
+SORTED_SET: Final = 5
+STREAM: Final = 6
+#: A string in chunks. To clients it is a string like any other.
+LONG_STRING: Final = 7
+#: A JSON document. It never has pages.
+JSON: Final = 8
+
+#: The string in which ONCE keeps a reply begins with these bytes.
+ONCE_MARK: Final = b"\xffonce\x01"
+
+#: Offset of the key in the row key of a `keys` row.
+KEY_OFFSET: Final = 8
+#: Offset of the value in the value of a `keys` row.
+VALUE_OFFSET: Final = 17
+
+_KEY_PREFIX: Final = struct.Struct(">BBHI")
+_SLOT_PREFIX: Final = struct.Struct(">BBH")
+_KEY_VALUE: Final = struct.Struct(">BQQ")
+_EXPIRES_PREFIX: Final = struct.Struct(">BBQ")
+#: Offsets of the slot and of the key in the row key of an `expires` row.
+EXPIRES_SLOT_OFFSET: Final = _EXPIRES_PREFIX.size
+_EXPIRES_KEY_OFFSET: Final = _EXPIRES_PREFIX.size + KEY_OFFSET - 2
+#: MessagePack, because most entries carry a `counts` row, and it takes a third of the space.
+_encode_counts: Final = msgpack.Encoder().encode
+_decode_counts: Final = msgpack.Decoder(tuple[int, int, int, int]).decode
+
+#: Returns what precedes the value in a `keys` row, given the type, expiry and version.
+pack_head: Final = _KEY_VALUE.pack
+
+
+def key_row(db: int, key: bytes) -> bytes:
+    """Return the row key of a key's `keys` row."""
+    return _KEY_PREFIX.pack(KEYS, db, slot_of(key), crc32(key)) + key
+
+
+def elements_first(db: int) -> bytes:
+    """Return the beginning of the row keys of a database's `elements` rows. The rest is the page key."""
+    return bytes((ELEMENTS, db))
+
+
+def pages_prefix(key: bytes, collection_id: bytes) -> bytes:
+    """Return the beginning of the page keys of a collection."""
+    return slot_of(key).to_bytes(2) + collection_id
+
+
+def key_of(row_key: bytes) -> bytes:
+    return row_key[KEY_OFFSET:]
+
+
+def slot_and_hash_of(row_key: bytes) -> tuple[int, int]:
+    """Return the slot and the crc32 in the row key of a `keys` row."""
+    _, _, slot, key_hash = _KEY_PREFIX.unpack_from(row_key)
+    return slot, key_hash
+
+
+def keys_from(db: int, slot: int, key_hash: int) -> bytes:
+    """Return the lowest possible row key of a `keys` row with this slot and crc32."""
+    return _KEY_PREFIX.pack(KEYS, db, slot, key_hash)
+
+
+def slot_range(db: int, slot: int) -> tuple[bytes, bytes]:
+    """Return the range [first, end) of a slot's `keys` rows."""
+    first = _SLOT_PREFIX.pack(KEYS, db, slot)
+    return first, next_prefix(first)
+
+
+def db_range(table: int, db: int) -> tuple[bytes, bytes]:
+    """Return the range [first, end) of a database's rows in a table whose row keys begin with `db`."""
+    first = bytes((table, db))
+    return first, next_prefix(first)
+
+
+def next_prefix(prefix: bytes) -> bytes:
+    """Return the lowest row key above all that begin with `prefix`, which must not be all ff."""
+    kept = prefix.rstrip(b"\xff")
+    return kept[:-1] + bytes((kept[-1] + 1,))
+
+
+def expires_row(expires_ms: int, row_key: bytes, table: int = EXPIRES) -> bytes:
+    """Return the row key of the `expires` or `fields` row that belongs to a `keys` row."""
+    return _EXPIRES_PREFIX.pack(table, row_key[1], expires_ms) + row_key[2:]
+
+
+def expiry_of(expires_row_key: bytes) -> tuple[int, int, bytes]:
+    """Return the expiry time, physical database and key in the row key of an `expires` or `fields` row."""
+    _, db, expires_ms = _EXPIRES_PREFIX.unpack_from(expires_row_key)
+    return expires_ms, db, expires_row_key[_EXPIRES_KEY_OFFSET:]
+
+
+def pack_value(kind: int, expires_ms: int, version: int, value: bytes) -> bytes:
+    """Return the value of a `keys` row. `expires_ms` 0 means that the key never expires."""
+    return _KEY_VALUE.pack(kind, expires_ms, version) + value
+
+
+def unpack_value(row: bytes) -> tuple[int, int, int]:
+    """Return type, expiry and version from the value of a `keys` row. The value begins at VALUE_OFFSET."""
+    return _KEY_VALUE.unpack_from(row)
+
+
+def hash_part_of(row_key: bytes) -> int:
+    """Return 16 bits of the hash in the row key of a `keys` row. They differ for a key in two databases."""
+    return (row_key[4] << 8 | row_key[5]) ^ row_key[1]
+
+
+def counts_row(db: int) -> bytes:
+    return bytes((COUNTS, db))
+
+
+def pack_counts(keys: int, expiring: int, expiring_hashes: int, size_bytes: int) -> bytes:
+    return _encode_counts((keys, expiring, expiring_hashes, size_bytes))
+
+
+def unpack_counts(row: bytes | None) -> tuple[int, int, int, int]:
+    """Return the fields of a `KeyCount`. Raises DecodeError."""
+    return (0, 0, 0, 0) if row is None else _decode_counts(row)
+
+
+def unpack_version_offset(row: bytes | None) -> int:
+    """Return the version offset from its row, which is None if it is missing."""
+    return 0 if row is None else int.from_bytes(row, "big")
+
+
+def db_map_row(database: int) -> bytes:
+    return bytes((DB_MAP, database))
+
+
+@dataclass(slots=True)
+class KeyCount:
+    """Number of keys of one database, including expired ones that are not removed yet."""
+
+    keys: int
+    expiring: int
+    #: Hashes with at least one field that expires.
+    expiring_hashes: int = 0
+    #: Size of all keys; see `sizes`. It is up to date at the end of each entry.
+    size_bytes: int = 0
+
+
+#: What a long read takes from a `keys` row: the key or its value, its type, and the size of the row.
+Found = tuple[bytes, int, int]
+
+
+#: Redis's names of the types (redis TYPE), by type byte.
+TYPE_NAMES: Final = {
+    STRING: "string",
+    LONG_STRING: "string",
+    HASH: "hash",
+    LIST: "list",
+    SET: "set",
+    SORTED_SET: "zset",
+    STREAM: "stream",
+    JSON: "ReJSON-RL",
+}

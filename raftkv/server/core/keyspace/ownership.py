@@ -1,0 +1,110 @@
+"""The slots that a shard serves. It may store rows of other slots too, while they arrive or after they left.
+
+Such rows are hidden: they can be incomplete or outdated. Only `slots.handover` and `slots.purge` touch them.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from msgspec import msgpack
+
+from raftkv.server.core.keyspace.slots import SLOT_COUNT, slot_of
+
+#: Sorted ranges [first, end) of slots, which neither overlap nor touch.
+SlotRanges = tuple[tuple[int, int], ...]
+
+#: This shard keeps the list of all shards, the users and settings, and the databases 1 to 15.
+FIRST_SHARD: Final = 1
+
+ALL_SLOTS: Final[SlotRanges] = ((0, SLOT_COUNT),)
+
+decode_ranges: Final = msgpack.Decoder(SlotRanges).decode
+
+
+def mask_of(ranges: Iterable[tuple[int, int]], *, without: SlotRanges = ()) -> bytes:
+    """Return a byte for each slot: 1 if it is in `ranges` and not in `without`, else 0."""
+    mask = bytearray(SLOT_COUNT)
+    for first, end in ranges:
+        mask[first:end] = b"\x01" * (end - first)
+    for first, end in without:
+        mask[first:end] = bytes(end - first)
+    return bytes(mask)
+
+
+def union(*parts: Iterable[tuple[int, int]]) -> SlotRanges:
+    """Return the slots that are in any part. The ranges may overlap, and have any order."""
+    return minus((each for part in parts for each in part), ())
+
+
+def minus(ranges: Iterable[tuple[int, int]], others: SlotRanges) -> SlotRanges:
+    """Return the slots of `ranges` that are not in `others`."""
+    return tuple(found.span() for found in re.finditer(b"\x01+", mask_of(ranges, without=others)))
+
+
+def common(ranges: SlotRanges, others: SlotRanges) -> SlotRanges:
+    """Return the slots that are in both."""
+    return minus(ranges, minus(ranges, others))
+
+
+class Ownership:
+    """The slots of database 0 that a shard serves in one state. It never changes."""
+
+    __slots__ = (
+        "_mask",
+        "has_table",
+        "is_first_shard",
+        "is_restored",
+        "is_serving",
+        "physical_db",
+        "ranges",
+        "repair_reason",
+        "shard",
+    )
+
+    def __init__(
+        self,
+        ranges: SlotRanges,
+        physical_db: int,
+        *,
+        shard: int = FIRST_SHARD,
+        has_table: bool = True,
+        repair_reason: str = "",
+    ) -> None:
+        #: The shard's number, by its slot table or else by the setting `shard`.
+        self.shard = shard
+        self.is_first_shard = shard == FIRST_SHARD
+        #: False in a group that only has the setting `shard`. It may replace a shard whose data is lost.
+        self.has_table = has_table
+        #: Why the shard waits for a repair, such as "was restored or recovered". "" if it does not.
+        self.repair_reason = repair_reason
+        #: True from a restore or a stop until the repair. It serves nothing meanwhile; see `slots.repair`.
+        self.is_restored = bool(repair_reason)
+        #: False if the shard serves nothing, in any database.
+        self.is_serving = has_table and not repair_reason
+        self.ranges = ranges if self.is_serving else ()
+        #: Holds database 0. The other databases are not sharded.
+        self.physical_db = physical_db
+        self._mask = mask_of(self.ranges)
+
+    def has_slot(self, slot: int) -> bool:
+        return self._mask[slot] == 1
+
+    def has_keys(self, keys: Iterable[bytes]) -> bool:
+        """True if the shard serves all of these keys."""
+        return all(map(self._mask.__getitem__, map(slot_of, keys)))
+
+    def serves(self, db: int, keys: Iterable[bytes]) -> bool:
+        """Like `has_keys`, in any database."""
+        return self.has_keys(keys) if db == 0 else self.is_serving
+
+    def visible(self, rows: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+        """Return the rows that are not hidden."""
+        return (each for each in rows if not self.hides(each[0]))
+
+    def hides(self, row_key: bytes, slot_offset: int = 2) -> bool:
+        """True if a row belongs to a slot that is not served. The slot is at this offset in its key."""
+        slot = row_key[slot_offset] << 8 | row_key[slot_offset + 1]
+        return not self._mask[slot] and row_key[1] == self.physical_db

@@ -1,0 +1,147 @@
+"""Iterates over the keys of a database, in the order of their rows: by slot, then by hash."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from itertools import chain
+
+from raftkv.engine.storage.overlay import WriteBatch
+from raftkv.server.core.keyspace import layout
+from raftkv.server.core.keyspace.cache import SHARD_MASK, DatabaseCache
+from raftkv.server.core.keyspace.layout import ABSENT, Found, key_of, slot_and_hash_of, unpack_value
+from raftkv.server.core.keyspace.ownership import Ownership
+from raftkv.server.core.keyspace.pages import chunks_of
+from raftkv.server.core.keyspace.slots import SLOT_COUNT
+
+
+@dataclass(slots=True)
+class KeyScans:
+    """The keys of a physical database, at the log time `now_ms`."""
+
+    pending: WriteBatch
+    physical_db: int
+    now_ms: int
+    ownership: Ownership | None = None
+
+    def view(self, db_cache: DatabaseCache, index: int, *, joins: bool) -> Callable[[bytes], Found]:
+        """Return a function that looks up keys as of this call, after the entry `index`; see `find_many`."""
+        find = self.pending.view()
+        shards = db_cache.shards
+        elements_first = layout.elements_first(self.physical_db)
+
+        def look_up(key: bytes) -> Found:
+            record = shards[hash(key) & SHARD_MASK].get(key)
+            if record is not None and record.kind != ABSENT and record.index <= index:
+                kind = record.kind
+                expires_ms = record.expires_ms
+                value = record.value
+            elif (row := find(layout.key_row(self.physical_db, key))) is not None:
+                kind, expires_ms, _ = unpack_value(row)
+                value = row[layout.VALUE_OFFSET :]
+            else:
+                return b"", ABSENT, len(key)
+            if 0 < expires_ms <= self.now_ms:
+                return b"", ABSENT, len(key) + len(value)
+            if kind == layout.LONG_STRING and joins:
+                kind = layout.STRING
+                value = chunks_of(value).join(lambda page_key: find(elements_first + page_key))
+            return value, kind, len(key) + len(value)
+
+        return look_up
+
+    def all_keys(self) -> Iterator[Found]:
+        """Return the keys of this database and their types, in the order of their rows, as of this call.
+
+        Expired keys are included as ABSENT, because callers that work in slices count every row.
+        """
+        return self._keys_in(self.pending.scan(*layout.db_range(layout.KEYS, self.physical_db)))
+
+    def first_hidden_slot(self, first: int) -> int:
+        """Return the first slot from this one on that the shard does not serve, or SLOT_COUNT."""
+        ownership = self.ownership
+        if ownership is None or ownership.physical_db != self.physical_db or first >= SLOT_COUNT:
+            return SLOT_COUNT
+        return next((end for begin, end in ownership.ranges if begin <= first < end), first)
+
+    def scan(
+        self, cursor: int, count: int, has_room: Callable[[int], bool], *, end_slot: int = SLOT_COUNT
+    ) -> tuple[Iterator[Found], ScanCursor]:
+        """Return a page of at least `count` keys from `cursor` on, as of this call, and the next cursor.
+
+        `has_room` gets the size of each key in bytes. If it returns False, the page ends before that key.
+        Keys of the same hash are always on the same page. The keys come with their types, ABSENT if expired.
+        The cursor is set once the page has been consumed. It is 0 if no keys remain before `end_slot`.
+        """
+        first, end = layout.db_range(layout.KEYS, self.physical_db)
+        slot = cursor >> 32
+        key_hash = cursor & 0xFFFFFFFF
+        # A client can send a cursor that it did not get from us, with a slot that does not exist.
+        first = layout.keys_from(self.physical_db, slot, key_hash) if slot < SLOT_COUNT else end
+        if end_slot < SLOT_COUNT:
+            end, _ = layout.slot_range(self.physical_db, end_slot)
+        position = ScanCursor()
+        return self._keys_in(page_of(self.pending.scan(first, end), count, has_room, position)), position
+
+    def keys_from_anywhere(self, drawn: int) -> Iterator[Found]:
+        """Return all keys of this database and their types, beginning at a random key, as of this call.
+
+        It draws a random slot, then a random hash within the next slot that has keys. So the probability of a
+        slot or key is proportional to the gap in front of it.
+        """
+        first, end = layout.db_range(layout.KEYS, self.physical_db)
+        slot = drawn % SLOT_COUNT
+        key_hash = drawn >> 32
+        nearest = next(self.pending.scan(layout.keys_from(self.physical_db, slot, 0), end), None)
+        nearest = nearest or next(self.pending.scan(first, end), None)
+        if nearest is None:
+            return iter(())
+        slot, _ = layout.slot_and_hash_of(nearest[0])
+        slot_first, slot_end = layout.slot_range(self.physical_db, slot)
+        start = layout.keys_from(self.physical_db, slot, key_hash)
+        parts = (start, slot_end), (slot_first, start), (slot_end, end), (first, slot_first)
+        return self._keys_in(chain.from_iterable([self.pending.scan(*part) for part in parts]))
+
+    def keys_in_slots(self, slots: range) -> Iterator[Found]:
+        """Return the keys of consecutive slots and their types, ABSENT for expired ones, as of this call."""
+        first, _ = layout.slot_range(self.physical_db, slots[0])
+        _, end = layout.slot_range(self.physical_db, slots[-1])
+        return self._keys_in(self.pending.scan(first, end))
+
+    def _keys_in(self, stored: Iterator[tuple[bytes, bytes]]) -> Iterator[Found]:
+        """Yield the keys of `keys` rows with their types. That of an expired or hidden key is ABSENT."""
+        now_ms = self.now_ms
+        ownership = self.ownership
+        for row_key, value in stored:
+            kind, expires_ms, _ = unpack_value(value)
+            if 0 < expires_ms <= now_ms or (ownership is not None and ownership.hides(row_key)):
+                kind = ABSENT
+            yield key_of(row_key), kind, len(row_key) + len(value)
+
+
+class ScanCursor:
+    """The cursor of the next SCAN call. It is set once the page has been consumed."""
+
+    __slots__ = ("next",)
+
+    def __init__(self) -> None:
+        #: 0 if there are no more rows.
+        self.next = 0
+
+
+def page_of(
+    stored: Iterator[tuple[bytes, bytes]], count: int, has_room: Callable[[int], bool], position: ScanCursor
+) -> Iterator[tuple[bytes, bytes]]:
+    """Yield up to `count` rows that have room, and all further rows with the last one's slot and hash.
+
+    Then set the cursor to the slot and hash of the next row. They are never both 0, because a row with slot 0
+    and hash 0 is always in the first page.
+    """
+    last = (-1, -1)
+    for taken, (row_key, value) in enumerate(stored):
+        slot_and_hash = slot_and_hash_of(row_key)
+        if slot_and_hash != last and (taken >= count or not has_room(len(row_key))):
+            position.next = slot_and_hash[0] << 32 | slot_and_hash[1]
+            return
+        last = slot_and_hash
+        yield row_key, value

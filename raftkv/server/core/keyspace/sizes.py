@@ -1,0 +1,67 @@
+"""Measures the size of the data, which `maxmemory` bounds.
+
+The size of a key follows from its `keys` row alone; see `size_of`. So the keyspace counts it where it changes
+that row, whatever the command or the type is. A deleted collection stops counting at once, although lazy free
+removes its pages later. Otherwise evicting one would seem to free nothing, and more keys would be evicted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from raftkv.server.core.keyspace.layout import VALUE_OFFSET
+from raftkv.server.core.keyspace.pages import first_expiry_of, paged_bytes_of
+
+#: An `expires` or `fields` row is this much longer than the row key of its key.
+EXPIRY_BYTES: Final = 8
+
+#: The selected physical database, and the sizes of all others that are not empty. It is never changed.
+Split = tuple[int, Mapping[int, int]]
+
+
+def size_of(row_key: bytes, kind: int, expires_ms: int, value: bytes) -> int:
+    """Return the size of an existing key: its row, its pages, and its rows in the tables of expiry times."""
+    expiries_count = bool(expires_ms) + bool(first_expiry_of(kind, value))
+    expiries_bytes = expiries_count * (len(row_key) + EXPIRY_BYTES)
+    return len(row_key) + VALUE_OFFSET + len(value) + paged_bytes_of(kind, value) + expiries_bytes
+
+
+class DataSizes:
+    """The sizes of the databases in the newest state. They reach the `counts` rows at the end of each entry.
+
+    A write only adds to `total_bytes`. What the others don't account for belongs to the selected database.
+    Both fields hold immutable values, so a write is undone by restoring them.
+    """
+
+    __slots__ = ("split", "total_bytes")
+
+    def __init__(self, sizes: Mapping[int, int]) -> None:
+        """`sizes` are by physical database. Database 0 is selected."""
+        self.total_bytes = sum(sizes.values())
+        self.split = _split(sizes, 0)
+
+    def by_physical_db(self) -> dict[int, int]:
+        selected, others = self.split
+        return {**others, selected: self.total_bytes - sum(others.values())}
+
+    def select(self, physical_db: int) -> None:
+        if physical_db != self.split[0]:
+            self.split = _split(self.by_physical_db(), physical_db)
+
+    def restore(self, total_bytes: int, split: Split) -> None:
+        """Go back to earlier sizes. The same database stays selected."""
+        selected = self.split[0]
+        self.total_bytes = total_bytes
+        self.split = split
+        self.select(selected)
+
+    def clear_selected(self) -> None:
+        self.total_bytes = sum(self.split[1].values())
+
+    def clear_all(self) -> None:
+        self.restore(0, (0, {}))
+
+
+def _split(sizes: Mapping[int, int], selected: int) -> Split:
+    return selected, {each: size for each, size in sizes.items() if size and each != selected}

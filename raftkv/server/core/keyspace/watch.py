@@ -1,0 +1,294 @@
+"""Tells WATCH, blocked clients and client-side caching which keys the applied entries have changed.
+
+The keys are taken from the changed rows, so command handlers need not report anything.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final
+
+from msgspec import Struct
+
+from raftkv.engine.storage.overlay import Layer
+from raftkv.server.core.keyspace import layout
+from raftkv.server.core.keyspace.databases import DATABASE_COUNT
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace.ownership import SlotRanges, mask_of
+from raftkv.server.core.keyspace.pages import first_expiry_of
+from raftkv.server.core.keyspace.slots import slot_of
+
+#: Gets the database, the key, and False if the key was only deleted. It may have been missing before.
+KeyListener = Callable[[int, bytes, bool], None]
+
+#: Memory of a watched or awaited key besides its name.
+KEY_BYTES: Final = 700
+#: Each client may use this much even on a full node, so that a greedy one can't lock out the others.
+_GRANTED_BYTES: Final = 4 << 10
+#: Keys that one commit may change before all keys count as changed.
+_CHANGED_COUNT_MAX: Final = 32_768
+#: Number and length of the keys that may expire in one commit before all keys count as changed.
+_EXPIRED_COUNT_MAX: Final = 16_384
+_EXPIRED_BYTES_MAX: Final = 4 << 20
+#: The same for hashes with due fields. It is lower, because each commit visits them again.
+_DUE_HASHES_COUNT_MAX: Final = 1024
+#: Size of the rows that a node reads to name the keys of moved slots, before all keys count as changed.
+_MOVED_BYTES_MAX: Final = 4 << 20
+
+
+class MovedSlots:
+    """The slots that have left a shard in one commit, or have arrived.
+
+    This node does not see the writes of their other owner. So all their keys count as changed.
+    """
+
+    def __init__(self, slots: SlotRanges, stored: Keyspace, changes: Layer) -> None:
+        self._slots = slots
+        self._mask = mask_of(slots)
+        self._stored = stored
+        self._changes = changes
+
+    def select(self, keys: Iterable[bytes]) -> list[bytes]:
+        """Return the keys that are in these slots."""
+        return [key for key in keys if self._mask[slot_of(key)]]
+
+    def read_keys(self) -> set[bytes] | None:
+        """Return the slots' keys, except those that `changed_keys` has. None if they are too many."""
+        prefix = bytes((layout.KEYS, self._stored.database_map.of(0)))
+        keys = set()
+        size_bytes = 0
+        for first, end in self._slots:
+            for row_key, row in self._stored.rows.scan(prefix + first.to_bytes(2), prefix + end.to_bytes(2)):
+                keys.add(layout.key_of(row_key))
+                size_bytes += len(row_key) + len(row)
+                if len(keys) > _CHANGED_COUNT_MAX or size_bytes > _MOVED_BYTES_MAX:
+                    return None
+        for key in self.select(layout.key_of(each) for each in self._changes.puts if each.startswith(prefix)):
+            if self._stored.serves(0, key):
+                keys.discard(key)
+            else:  # the same commit may have purged it
+                keys.add(key)
+        return keys
+
+
+class KeyListeners:
+    """The listeners of all keys. A listener must not read the keyspace while it is called."""
+
+    def __init__(self, bytes_max: int) -> None:
+        #: The limit of `size_bytes`.
+        self._bytes_max = bytes_max
+        #: By key: the listeners, each with its database.
+        self.by_key: dict[bytes, dict[tuple[int, KeyListener], None]] = {}
+        #: Called once if whole databases change. They get, by database, False if it was only emptied.
+        self.of_databases: dict[Callable[[dict[int, bool]], None], None] = {}
+        #: Gets the results of `changed_keys` at each commit.
+        self.of_all_keys: Callable[[set[bytes] | None, bool], None] | None = None
+        self._of_moved_slots: Callable[[MovedSlots], None] | None = None
+        #: Memory of all watched and awaited keys. `Watch` and `BlockedKeys` add their shares.
+        self.size_bytes = 0
+        #: No hash has a due field from before this time. Scans begin here, to skip the deleted rows.
+        self._first_due_field_ms = 0
+
+    def has_room(self, keys: list[bytes], own_bytes: int = 0) -> bool:
+        """True if a client whose keys take `own_bytes` may add these."""
+        new_bytes = sum(map(len, keys)) + KEY_BYTES * len(keys)
+        return own_bytes + new_bytes <= _GRANTED_BYTES or self.size_bytes + new_bytes <= self._bytes_max
+
+    def add(self, db: int, key: bytes, listener: KeyListener) -> None:
+        self.by_key.setdefault(key, {})[db, listener] = None
+
+    def remove(self, db: int, key: bytes, listener: KeyListener) -> None:
+        del self.by_key[key][db, listener]
+        if not self.by_key[key]:
+            del self.by_key[key]
+
+    def notify(self, keyspace: Keyspace, changes: Layer, set_and_removed: Sequence[bytes]) -> None:
+        """Call the listeners of the keys that an entry has changed."""
+        by_key = self.by_key
+        database_at = keyspace.database_map.database_at
+        keys: dict[tuple[int, bytes], bool] = {}
+        databases: dict[int, bool] = {}
+        for first, _ in changes.ranges:
+            if first[0] == layout.KEYS:
+                for physical_db in first[1:] or range(DATABASE_COUNT):
+                    databases[database_at(physical_db)] = False
+        for row_key, row in changes.puts.items():
+            if row_key[0] == layout.DB_MAP:  # SWAPDB, or a FLUSHALL that undoes one
+                databases[row_key[1]] = True
+            elif row_key[0] == layout.KEYS and (key := row_key[layout.KEY_OFFSET :]) in by_key:
+                keys[database_at(row_key[1]), key] = row is not None
+        for row_key in set_and_removed:
+            keys[database_at(row_key[1]), layout.key_of(row_key)] = True
+        for (db, key), was_set in keys.items():
+            for own_db, listener in list(by_key.get(key, ())):
+                if own_db == db:
+                    listener(db, key, was_set)
+        if databases:
+            for on_databases in self.of_databases:
+                on_databases(databases)
+
+    def listen_to_all_keys(self, listener: Callable[[set[bytes] | None, bool], None] | None) -> None:
+        self.of_all_keys = listener
+        self._first_due_field_ms = 0
+
+    def listen_to_moves(self, listener: Callable[[MovedSlots], None]) -> None:
+        self._of_moved_slots = listener
+
+    def notify_moved(self, moved: MovedSlots) -> None:
+        """Report that all keys of some slots have changed, including the missing ones."""
+        for key in moved.select(self.by_key):
+            for db, listener in list(self.by_key.get(key, ())):
+                if db == 0:
+                    listener(db, key, True)
+        if self._of_moved_slots:
+            self._of_moved_slots(moved)
+
+    def count_memory(self, size_bytes: int) -> None:
+        """Add to `size_bytes`. A negative size frees memory."""
+        self.size_bytes += size_bytes
+
+    def notify_all(self) -> None:
+        """Report that all keys have changed, because a snapshot has arrived or the shard has stopped."""
+        self._first_due_field_ms = 0
+        if self.of_all_keys:
+            self.of_all_keys(None, False)
+        databases = dict.fromkeys(range(DATABASE_COUNT), True)
+        for on_databases in self.of_databases:
+            on_databases(databases)
+
+    def changed_keys(
+        self, keyspace: Keyspace, changes: Layer, before_ms: int
+    ) -> tuple[set[bytes] | None, bool]:
+        """Return the keys that a commit has changed, given the log time before it. None stands for all.
+
+        That includes keys that have expired, and hashes with due fields. Reads miss them already, although a
+        later entry removes them. The second result is True if there are such keys.
+        """
+        keys = set()
+        now_ms = keyspace.due_ms
+        ownership = keyspace.ownership
+        if layout.SLOT_TABLE_ROW in changes.puts:  # the hashes of an arrived slot were skipped so far
+            self._first_due_field_ms = 0
+        for row_key in changes.puts:
+            if row_key[0] == layout.KEYS and not (ownership and ownership.hides(row_key)):
+                keys.add(row_key[layout.KEY_OFFSET :])
+            if row_key[0] == layout.DB_MAP or len(keys) > _CHANGED_COUNT_MAX:
+                return None, False
+        if now_ms <= before_ms:
+            self._first_due_field_ms = min(self._first_due_field_ms, now_ms)
+            return keys, False
+        expired = _due_within(keyspace, layout.EXPIRES, before_ms + 1, _EXPIRED_COUNT_MAX)
+        # The table has only the first expiry of each hash. So a hash counts as changed at every commit, until
+        # its due fields are removed: further ones may have expired meanwhile.
+        hashes = _due_within(keyspace, layout.FIELDS, self._first_due_field_ms, _DUE_HASHES_COUNT_MAX)
+        if expired is None or hashes is None:
+            return None, True
+        self._first_due_field_ms = min((time_ms for time_ms, _ in hashes), default=now_ms)
+        keys.update(key for _, key in expired + hashes)
+        return keys, bool(expired or hashes)
+
+
+def _due_within(
+    keyspace: Keyspace, table: int, first_ms: int, count_max: int
+) -> list[tuple[int, bytes]] | None:
+    """Return the time and key of each due row of `expires` or `fields`, from a time on. None if too many."""
+    found = []
+    size_bytes = 0
+    ownership = keyspace.ownership
+    for db, count in keyspace.counts_by_db().items():
+        if count.expiring if table == layout.EXPIRES else count.expiring_hashes:
+            start = layout.db_range(table, keyspace.database_map.of(db))[0]
+            first, end = (start + time_ms.to_bytes(8) for time_ms in (first_ms, keyspace.due_ms + 1))
+            for row_key, _ in keyspace.rows.scan(first, end):
+                if ownership and ownership.hides(row_key, layout.EXPIRES_SLOT_OFFSET):
+                    continue
+                time_ms, _, key = layout.expiry_of(row_key)
+                found.append((time_ms, key))
+                size_bytes += len(row_key)
+                if len(found) >= count_max or size_bytes > _EXPIRED_BYTES_MAX:
+                    return None
+    return found
+
+
+class Guard(Struct, array_like=True):
+    """The state of a watched key."""
+
+    db: int
+    physical_db: int
+    key: bytes
+    #: 0 if the key does not exist.
+    version: int
+    #: The log time if it is a hash with due fields, else 0. Fields expire before the version shows it.
+    due_at_ms: int = 0
+
+
+def guard_of(keyspace: Keyspace, key: bytes) -> Guard:
+    """Return the current state of a key of the selected database. Raises ReadsDueKey."""
+    guard = Guard(keyspace.db, keyspace.database_map.of(keyspace.db), key, 0)
+    if record := keyspace.peek(key):
+        guard.version = record.version
+        if 0 < first_expiry_of(record.kind, record.value) <= keyspace.due_ms:
+            guard.due_at_ms = keyspace.now_ms
+    return guard
+
+
+def may_have_changed(keyspace: Keyspace, guard: Guard, since_version: int) -> bool:
+    """True if a key that equals its guard in the newest state may have differed after `since_version`."""
+    history = keyspace.history
+    if since_version < history.first_version or history.flushes.get(guard.db, 0) > since_version:
+        return True
+    if guard.version:
+        return False
+    record = keyspace.record_of(guard.key)  # it has a version if it has expired, but is not removed yet
+    return max(record.version, history.removals.get(layout.hash_part_of(record.row_key), 0)) > since_version
+
+
+class Watch:
+    """The keys that one client watches.
+
+    Three checks protect them:
+
+    1. This node listens for changes. EXEC waits until the node has applied all that is committed.
+    2. The leader compares the guards with its newest state. That finds the later changes. Guards come from
+       the stored state: if an entry is lost, another leader can give a key another value of the same version.
+    3. A guard misses a key that is created and deleted again, so the leader also checks its `History`. Keys
+       share its items, so a match may be false. The node submits EXEC again unless it saw a change.
+    """
+
+    def __init__(self, listeners: KeyListeners) -> None:
+        self._listeners = listeners
+        self.guards: dict[tuple[int, bytes], Guard] = {}
+        self.size_bytes = 0
+        self.is_broken = False
+
+    def add(self, keyspace: Keyspace, key: bytes) -> None:
+        """Watch a key of the selected database. Raises ReadsDueKey."""
+        if not self.is_broken and (keyspace.db, key) not in self.guards:
+            self.guards[keyspace.db, key] = guard_of(keyspace, key)
+            self.size_bytes += len(key) + KEY_BYTES
+            self._listeners.count_memory(len(key) + KEY_BYTES)
+            self._listeners.of_databases[self._on_databases] = None
+            self._listeners.add(keyspace.db, key, self._on_change)
+
+    def _on_change(self, db: int, key: bytes, was_set: bool) -> None:
+        # The removal of a key that had expired before WATCH is no change.
+        if was_set or self.guards[db, key].version:
+            # The other keys stay until `end`: one write can break many watches with thousands of keys each.
+            self.is_broken = True
+            del self.guards[db, key]
+            self._listeners.remove(db, key, self._on_change)
+
+    def _on_databases(self, was_set: dict[int, bool]) -> None:
+        self.is_broken = self.is_broken or any(
+            guard.db in was_set and (was_set[guard.db] or guard.version) for guard in self.guards.values()
+        )
+
+    def end(self) -> None:
+        """Stop listening. The watch counts as broken from now on."""
+        for db, key in self.guards:
+            self._listeners.remove(db, key, self._on_change)
+        self._listeners.of_databases.pop(self._on_databases, None)
+        self._listeners.count_memory(-self.size_bytes)
+        self.guards = {}
+        self.size_bytes = 0
+        self.is_broken = True

@@ -1,0 +1,121 @@
+"""Functions for the subcommands of RAFT and CLUSTER that change the cluster: parsing, redirects, waiting.
+
+Only the leader starts a change. Other nodes redirect the client with MOVED, which `redis-cli -c` follows.
+Clients of the standalone listener don't know MOVED, so they get an error with the leader's address.
+"""
+
+from __future__ import annotations
+
+from raftkv.engine.config.addresses import PEER_PORT_OFFSET, PORT_MAX, join_address
+from raftkv.engine.engine import Engine
+from raftkv.engine.status import Failed, Operation, Outcome, Succeeded, Waiting
+from raftkv.raft.types import NOBODY
+from raftkv.server.core.clients.tasks import wait_until
+from raftkv.server.core.command_table import integer_of
+from raftkv.server.core.resp.replies import (
+    CommandError,
+    Error,
+    cluster_down,
+    moved,
+    printable,
+    try_again,
+    unknown_outcome,
+)
+from raftkv.server.core.session.session import Session
+
+#: Text for a member that was removed.
+WAS_REMOVED = "was removed from the cluster"
+
+_NO_LEADER = cluster_down("no leader is known, nothing was done")
+_LATE = unknown_outcome("the change was started, but did not complete in time; RAFT MEMBERS shows its result")
+_HOST_BYTES_MAX = 255
+#: Far above any id in a membership.
+_ID_MAX = (1 << 32) - 1
+
+
+async def admit(
+    engine: Engine,
+    session: Session,
+    address: list[bytes],
+    *,
+    replaces: int = NOBODY,
+    is_learner: bool = False,
+) -> int:
+    """Admit the node at an address: host, port, and optionally its peer port. Return its id.
+
+    Without a peer port, it is the port + 10000 (redis CLUSTER MEET). Raises CommandError.
+    """
+    host, port = address[:2]
+    number = integer_of(port, Error(f"ERR Invalid base port specified: {printable(port)}"))
+    peer_number = number + PEER_PORT_OFFSET
+    for text in address[2:]:
+        peer_number = integer_of(text, Error(f"ERR Invalid bus port specified: {printable(text)}"))
+    is_host = 0 < len(host) <= _HOST_BYTES_MAX and host.isascii() and host.decode("ascii").isprintable()
+    if not is_host or b" " in host or not 0 < number <= PORT_MAX or not 0 < peer_number <= PORT_MAX:
+        given = f"{printable(host)}:{printable(port)}"
+        raise CommandError(Error(f"ERR Invalid node address specified: {given}"))
+    check_leader(session)
+    if replaces != NOBODY:
+        check_member(session, replaces)
+    operation = engine.add_member(host.decode("ascii"), peer_number, replaces=replaces, is_learner=is_learner)
+    return await complete(session, operation)
+
+
+def node_id_of(text: bytes) -> int:
+    """Parse an argument as a node id. Raises CommandError."""
+    error = Error(f"ERR Invalid node id: {printable(text)}")
+    node_id = integer_of(text, error, least=1)
+    if node_id > _ID_MAX:
+        raise CommandError(error)
+    return node_id
+
+
+def check_leader(session: Session) -> None:
+    """Raise CommandError with a redirect to the leader, unless this node leads."""
+    status = session.cluster_status()
+    if status.is_leader:
+        return
+    leader = status.find(status.raft.leader_id)
+    if leader is None:
+        raise CommandError(_NO_LEADER)
+    if session.is_standalone:
+        where = f"node {leader.node_id} at {join_address(leader.host, leader.port)}"
+        raise CommandError(Error(f"ERR only the leader can do this: send it to {where}"))
+    raise CommandError(moved(0, leader.host, leader.port))
+
+
+def check_member(session: Session, node_id: int) -> None:
+    """Raise CommandError if the node is not a member. The error tells whether the node once was one."""
+    membership = session.node.status().membership
+    if node_id not in membership.member_ids:
+        was_member = node_id <= membership.newest_id
+        reason = WAS_REMOVED if was_member else "is not a member and has never been one"
+        raise CommandError(Error(f"ERR node {node_id} {reason}"))
+
+
+async def complete(
+    session: Session, operation: Operation, *, late: Error = _LATE, timeout_ms: int | None = None
+) -> int:
+    """Wait until an operation of the engine has succeeded, and return its number, such as a node id.
+
+    `timeout_ms` is `request_timeout_ms` by default, and 0 for no limit. Raises CommandError if the operation
+    fails or the wait ends first. The error of a timeout is `late`, unless the operation has not begun.
+    """
+    outcome: Outcome | None = None
+
+    def poll() -> Succeeded | Failed | None:
+        nonlocal outcome
+        outcome = operation()
+        return None if isinstance(outcome, Waiting) else outcome
+
+    if timeout_ms is None:
+        timeout_ms = session.node.settings.config.request_timeout_ms
+    try:
+        ended = await wait_until(poll, timeout_ms)
+    except TimeoutError:
+        if isinstance(outcome, Waiting):
+            raise CommandError(try_again(f"{outcome.reason}; nothing was done")) from None
+        raise CommandError(late) from None
+    if isinstance(ended, Failed):
+        raise CommandError(try_again(ended.reason) if ended.is_temporary else Error(f"ERR {ended.reason}"))
+    return ended.number

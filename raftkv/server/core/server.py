@@ -1,0 +1,353 @@
+"""Builds one replicated Redis on an `Engine`, passes ticks on to its parts, and describes it to commands."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from functools import partial
+from random import Random
+from typing import Final
+
+from raftkv import __version__
+from raftkv.engine.engine import Engine, Resources
+from raftkv.engine.group.ticker import NOW_NS
+from raftkv.engine.health.busy import StarvationDetector
+from raftkv.engine.health.quorum_loss import QuorumLossDetector
+from raftkv.engine.membership.upgrade import raise_cluster_version
+from raftkv.engine.status import NO_PORTS, MemberStatus, NodeStatus, suffrage_of
+from raftkv.engine.storage.loader import Loader
+from raftkv.engine.version import own_cluster_version
+from raftkv.raft.types import NOBODY
+from raftkv.server.core.acl.permissions import User
+from raftkv.server.core.acl.users import Users
+from raftkv.server.core.clients.context import ServerContext, run_for_script
+from raftkv.server.core.clients.errors import UNBLOCKED
+from raftkv.server.core.clients.listener import Clients
+from raftkv.server.core.clients.other_shards import OtherShards, SingleGroup
+from raftkv.server.core.clients.pubsub import PubSub
+from raftkv.server.core.command_table import CommandSpec, CommandTable
+from raftkv.server.core.config.runtime import ServerSettings
+from raftkv.server.core.executor.callbacks import ServerCallbacks
+from raftkv.server.core.executor.executor import Executor
+from raftkv.server.core.executor.interfaces import NO_SCRIPTING, NodeHooks, Scripting
+from raftkv.server.core.executor.prefetch import Prefetcher
+from raftkv.server.core.keyspace import layout
+from raftkv.server.core.keyspace.keyspace import UNSHARDED, Keyspace, ShardStorage
+from raftkv.server.core.session.auth import default_user
+from raftkv.server.core.session.session import Session
+from raftkv.server.core.stats import LatencyMonitor, SlowLog, Statistics
+
+log = logging.getLogger(__name__)
+
+#: Clients are told of an unreachable replica for this long (redis cluster-node-timeout).
+_LISTED_SECONDS: Final = 15
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Features:
+    """What the features give to the core when it is built. The defaults make a core without features."""
+
+    #: Scripting: returns what runs the commands of the route SCRIPT.
+    make_scripting: Callable[[NodeHooks], Scripting] = lambda _hooks: NO_SCRIPTING
+    #: Sharding, for the `Executor`.
+    shard_storage: ShardStorage = UNSHARDED
+    internal_writes: Iterable[CommandSpec] = ()
+    on_table_stored: Callable[[], None] = lambda: None
+    #: Sharding, for the clients. It is called once the engine exists.
+    make_other_shards: Callable[[], OtherShards] = SingleGroup
+    #: Monitoring: where the core records durations, and the stopwatch for the engine's disk threads.
+    statistics: Statistics = field(
+        default_factory=lambda: Statistics(SlowLog(count_max=0), LatencyMonitor(threshold_ms=0))
+    )
+    timed: Callable[[str, Callable[[], None]], Callable[[], None]] = lambda _event, work: work
+
+
+class CoreServer:
+    """An `Engine` that replicates Redis data, and its clients.
+
+    Implements `NodeView`, which documents the methods for LOCAL commands.
+    """
+
+    def __init__(
+        self,
+        settings: ServerSettings,
+        resources: Resources,
+        commands: CommandTable,
+        features: Features,
+        *,
+        request_stop: Callable[[], None],
+    ) -> None:
+        """Recover the node from disk. Raises DataDirRefused."""
+        self.settings = settings
+        self._request_stop = request_stop
+        #: By member: for how many seconds it has been unreachable while this node had a leader.
+        self._missing_seconds: dict[int, int] = {}
+        links = resources.links
+        clock = self.clock = resources.clock
+        self.commands = commands
+        random = Random(resources.random.getrandbits(64))
+        pubsub = self.pubsub = PubSub(links, resources.loop, clock, {}, settings.config.subscribed_bytes_max)
+        hooks = NodeHooks(
+            on_events=pubsub.publish_events,
+            on_publication=pubsub.publish,
+            count_receivers=pubsub.count_receivers,
+            on_table_stored=features.on_table_stored,
+            ask_node=partial(run_for_script, self),
+        )
+        store = resources.disks.kv_store
+        loader = self.loader = Loader(store, settings, resources.loop, clock.now_ns)
+        executor = self.executor = Executor(
+            store,
+            commands,
+            settings,
+            random=random,
+            timer_ns=clock.now_ns,
+            hooks=hooks,
+            scripting=features.make_scripting(hooks),
+            reader=loader,
+            shard_storage=features.shard_storage,
+            internal_writes=features.internal_writes,
+        )
+        config = settings.config  # the executor has added the cluster's values
+        prefetcher = Prefetcher(store, executor, loader, clock.now_ns)
+        make_callbacks = partial(ServerCallbacks, settings, executor, prefetcher, features.statistics)
+        self.engine = Engine(settings, resources, executor, make_callbacks, features.timed)
+        group = self._group = self.engine.group
+        assert isinstance(group.callbacks, ServerCallbacks), "the group has other callbacks"
+        self.callbacks = group.callbacks
+        pubsub.add_used_keys_listener(self.callbacks.used_keys.on_report)
+        # Made here, because the sessions of clients refer to this object.
+        context = ServerContext(
+            config=config,
+            table=self.commands,
+            group=self._group,
+            executor=self.executor,
+            callbacks=self.callbacks,
+            clock=clock,
+            node=self,
+            slowlog=features.statistics.slowlog,
+            address_book=self.engine.address_book,
+            pubsub=self.pubsub,
+            other_shards=features.make_other_shards(),
+            client_ports=self.engine.links.client_ports,
+        )
+        self.clients = Clients(context)
+        self.tracked = context.tracked
+        self.quorum_loss = QuorumLossDetector(self._group, config)
+        self._starvation = StarvationDetector(self._group)
+        self.settings.watchers += [self.clients.adopt, self._on_settings_changed]
+        self.users.add_listener(self._on_users_changed)
+        self._was_current = self._must_flush = False
+        #: True if the copy of the users and settings, for a damaged state, may be outdated.
+        self._must_copy_users = True
+        if not resources.disks.data_dir.login_rows:  # after a crash, a copy may be newer than the state
+            self._maybe_copy_users()
+        if config.reset_default_user:
+            log.warning("reset_default_user is set: the default user has all rights on this node")
+        elif config.requirepass and not default_user(self).uses_requirepass:
+            message = (
+                "the cluster stores the default user's password, which overrides this node's requirepass"
+            )
+            log.warning(message, extra={"event": "setting_differs"})
+        #: True once the node was told to stop.
+        self.is_stopping = False
+        self._started_ms = clock.wall_ms()
+
+    # -- ticks ------------------------------------------------------------------------------
+
+    def on_tick(self) -> None:
+        """Run what is due. The group's `Ticker` calls it."""
+        self._was_current = self.has_caught_up
+        self.engine.on_tick()
+        self._starvation.on_tick()
+        self.pubsub.on_tick()
+        self.callbacks.used_keys.on_tick(self.engine.links)
+        self._tick_features()
+        self.clients.on_tick()
+
+    def _tick_features(self) -> None:
+        """Give the features their tick, before waiting clients look for results. The core has none."""
+
+    def tick_due_ns(self) -> int:
+        """Return when a component next needs a tick."""
+        if self.pubsub.needs_ticks:
+            return NOW_NS
+        return min(self.engine.tick_due_ns(), self.clients.tick_due_ns)
+
+    def on_second(self) -> None:
+        """Do what is done once a second, before the tick."""
+        self.engine.admission.on_tick()
+        if not (self.engine.admission.is_removed or self._group.core.has_lost_state):
+            self.quorum_loss.on_second()
+        # After a crash, the node has the flushed users and settings at first.
+        if self._must_flush:
+            self._must_flush = False
+            self.engine.flushes.begin()
+            self._must_copy_users = True
+        self._maybe_copy_users()
+        status = self.status()
+        raise_cluster_version(self._group, status)
+        # Errors make a cluster client fetch the map, and forget all other addresses. So an outage must not
+        # shrink the map: the client would depend on the surviving node, also after the others are back.
+        self._missing_seconds = {
+            member.node_id: self._missing_seconds.get(member.node_id, 0) + 1
+            for member in status.members
+            if status.has_leader and not member.is_reachable
+        }
+
+    def _maybe_copy_users(self) -> bool:
+        """Update the copy of the users and settings if that is due. Raises StorageFailure."""
+        disks = self.engine.disks
+        if not self._must_copy_users or disks.space.is_full:
+            return False
+        self._must_copy_users = False
+        disks.data_dir.save_login_rows(dict(disks.kv_store.scan(layout.USERS_FIRST, layout.IMPORT_ROW)))
+        return True
+
+    # -- users and settings -----------------------------------------------------------------
+
+    @property
+    def users(self) -> Users:
+        return self.executor.users
+
+    @property
+    def has_caught_up(self) -> bool:
+        return self._was_current or (
+            self._group.is_current and not self.clients.context.other_shards.awaits_first_copy
+        )
+
+    @property
+    def is_damaged(self) -> bool:
+        return bool(self.engine.disks.kv_store.damage)
+
+    @property
+    def reports_loading(self) -> bool:
+        return self.clients.context.is_unavailable or not self.has_caught_up
+
+    def note_failed_login(self, address: str, user: User | None) -> None:
+        self.clients.context.audit.on_failed_login(address, user)
+
+    def random_bytes(self, count: int) -> bytes:
+        return os.urandom(count)
+
+    def _on_users_changed(self, names: set[bytes]) -> None:
+        self.clients.adopt_users(names)
+        self._must_flush = True
+
+    def _on_settings_changed(self, _config: object) -> None:
+        self._must_flush = True
+
+    # -- the cluster ------------------------------------------------------------------------
+
+    @property
+    def summary(self) -> str:
+        """What this node does or waits for, in a few words."""
+        if self._group.core.has_lost_state:
+            return "has lost its state: replace it"
+        if self.is_damaged:
+            return "has a damaged state: waiting for a snapshot"
+        return "removed from the cluster" if self.engine.admission.is_removed else self.quorum_loss.summary
+
+    def status(self) -> NodeStatus:
+        now_ns = self.clock.now_ns()
+        raft = self._group.core.status(now_ns)
+        followers = {peer.node_id: peer for peer in raft.peers}
+        damaged = self.engine.snapshots.damaged_followers
+        transfers = self.engine.snapshots.progress()
+        config = self.settings.config
+        membership = self._group.core.membership
+        replaced = {staged.node_id: staged.replaces for staged in membership.staged}
+        members = []
+        endpoints = self.engine.links.peer_endpoints()
+        for member in self.engine.address_book.members:
+            node_id = member.node_id
+            status = MemberStatus(node_id, member.host, member.port, member.peer_port, is_reachable=True)
+            status.peer_host = member.peer_host
+            status.suffrage = suffrage_of(membership, node_id)
+            status.ports = self.engine.links.client_ports.get(node_id, NO_PORTS)
+            status.replaces = replaced.get(node_id, NOBODY)
+            status.snapshot = transfers.get(node_id)
+            status.is_damaged = node_id in damaged
+            status.has_other_data = node_id in self.engine.corruption_check.differing
+            status.clock_error_ms = self.engine.skew.errors_ms.get(node_id)
+            if node_id == config.node_id:
+                status.cluster_version = own_cluster_version(config.cluster_version_max)
+                status.release = __version__
+                status.memory = config.announced_memory
+            else:
+                link = self.engine.links.status(node_id)
+                status.is_reachable = link.is_connected
+                is_overdue = self._missing_seconds.get(node_id, 0) >= _LISTED_SECONDS
+                status.has_failed = is_overdue and raft.leader_id != NOBODY and not link.is_connected
+                status.connects_count = link.conn_oks
+                status.failed_connects_count = link.conn_errors
+            if (peer := endpoints.get(node_id)) is not None:
+                status.cluster_version = peer.cluster_version
+                status.release = peer.release
+                status.memory = peer.memory
+            if (follower := followers.get(node_id)) is not None:
+                status.match_index = follower.match_index
+                status.heard_ms_ago = follower.heard_ms_ago
+                status.replication = follower.state
+            elif node_id == raft.leader_id:
+                status.heard_ms_ago = self._group.transitions.heard_ms_ago(node_id, now_ns)
+            members.append(status)
+        return NodeStatus(
+            cluster_id=self.engine.admission.cluster_id,
+            node_id=config.node_id,
+            members=members,
+            raft=raft,
+            last_leader_id=raft.leader_id or self._group.transitions.last_leader_id,
+            started_ms=self._started_ms,
+            membership=membership,
+            cluster_version=self.executor.cluster_version,
+            cluster_secret=self.engine.links.secret_use,
+            plain_links_count=self.engine.links.plain_count,
+            time_lead_ms=self.engine.skew.lead_ms,
+            is_membership_committed=self._group.core.committed_membership == membership,
+        )
+
+    # -- clients ----------------------------------------------------------------------------
+
+    def now_us(self) -> int:
+        """Return microseconds since the epoch."""
+        return self.clock.wall_us()
+
+    def sessions(self, client_ids: Iterable[int] | None = None) -> Iterable[Session]:
+        return self.clients.sessions(client_ids)
+
+    def client_ids_at(self, address: str) -> list[int]:
+        return self.clients.ids_at(address)
+
+    def has_client(self, client_id: int) -> bool:
+        return client_id in self.pubsub.push_buffers
+
+    def set_monitor(self, session: Session, *, is_on: bool) -> None:
+        self.clients.context.set_monitor(session, is_on=is_on)
+
+    def kill_client(self, client_id: int) -> None:
+        connection = self.clients.find(client_id)
+        if connection is not None:
+            connection.kill()
+
+    def pause_clients(self, timeout_ms: int, *, is_of_all: bool) -> None:
+        self.clients.context.pause.begin(self.clock.now_ns() + timeout_ms * 1_000_000, is_of_all=is_of_all)
+
+    def unpause_clients(self) -> None:
+        self.clients.context.pause.end()
+
+    def unblock_client(self, client_id: int, *, with_error: bool) -> bool:
+        return self.clients.context.blocking.unblock(client_id, UNBLOCKED if with_error else None)
+
+    @property
+    def keyspace(self) -> Keyspace:
+        return self.executor.keyspace
+
+    # -- actions ----------------------------------------------------------------------------
+
+    def stop(self) -> None:
+        """Stop the node as SIGTERM does."""
+        self.is_stopping = True
+        self._request_stop()

@@ -1,0 +1,95 @@
+"""Checks passwords. That needs only this node's copy of the users, so it works without a leader."""
+
+from __future__ import annotations
+
+import hmac
+
+from msgspec.structs import replace
+
+from raftkv.engine.config.settings import is_loopback
+from raftkv.server.core.acl.permissions import DEFAULT_USER, User
+from raftkv.server.core.acl.rules import adopt_requirepass, digest_of
+from raftkv.server.core.session.session import NodeView, Session
+from raftkv.server.core.session.subscriptions import PATTERN, TopicKind
+
+
+def default_user(node: NodeView) -> User:
+    is_reset = node.settings.config.reset_default_user
+    return DEFAULT_USER if is_reset else node.users.by_name.get(DEFAULT_USER.name, DEFAULT_USER)
+
+
+def find_user(node: NodeView, name: bytes) -> User | None:
+    return default_user(node) if name == DEFAULT_USER.name else node.users.by_name.get(name)
+
+
+def required_digest(node: NodeView) -> bytes:
+    """Return the digest of `requirepass`, which is empty if that is not set."""
+    password = node.settings.config.requirepass.encode("utf-8", "surrogateescape")
+    return password and digest_of(password)
+
+
+def with_passwords(node: NodeView, user: User) -> User:
+    """Return a copy of the user. If it follows `requirepass`, the copy has this node's password."""
+    adopt_requirepass(user := replace(user), required_digest(node))
+    return user
+
+
+def is_local(session: Session) -> bool:
+    """True if the client runs on this machine."""
+    return is_loopback(
+        session.connection.address.rpartition(":")[0].strip("[]") or session.node.settings.config.bind
+    )
+
+
+def accepts(session: Session, user: User, password: bytes | None) -> bool:
+    """True if the client may log in.
+
+    Protected mode limits users with the rule `nopass` to this machine and to clients with a certificate.
+    With `tls_auth_clients_user`, a TLS client needs a password, except as the user of its certificate.
+    """
+    config = session.node.settings.config
+    if user.name == session.connection.certified_name:
+        return user.is_enabled
+    if (
+        user.is_nopass
+        and config.protected_mode
+        and not (session.connection.has_certificate or is_local(session))
+    ):
+        return False
+    user = with_passwords(session.node, user)
+    digest = b"" if password is None else digest_of(password)
+    if user.is_nopass and session.connection.is_tls and config.tls_auth_clients_user == "CN":
+        return False
+    # The comparison takes constant time, so it does not reveal how much of a digest is right.
+    return user.is_enabled and (
+        user.is_nopass or any(hmac.compare_digest(digest, each) for each in user.digests)
+    )
+
+
+def hears_too_much(session: Session) -> bool:
+    """True if the client runs MONITOR or has a subscription that its user's rights forbid."""
+    node = session.node
+    user = session.user
+    for kind in TopicKind if session.is_subscribed else ():
+        names = node.pubsub.subscriptions.names[kind].get(session.client_id)
+        if names and not user.may_listen(names, are_patterns=kind is PATTERN):
+            return True
+    return session.is_monitor and not user.allows(node.commands.resolve([b"monitor"]), [b"monitor"])
+
+
+def log_out(session: Session) -> None:
+    """Switch to the certificate's user, or else to `default`. Authenticate it if it needs no password."""
+    certified = (
+        find_user(session.node, session.connection.certified_name)
+        if session.connection.certified_name
+        else None
+    )
+    session.become(certified if certified and certified.is_enabled else default_user(session.node))
+    session.is_authenticated = accepts(session, session.user, None)
+
+
+def must_authenticate(session: Session) -> bool:
+    """True if the client needs a password and has not given it (redis authRequired)."""
+    if session.sentinel is not None and not session.node.settings.config.sentinel_auth:
+        return False
+    return not (session.is_authenticated or accepts(session, session.user, None))

@@ -1,0 +1,378 @@
+"""What the handlers of LOCAL commands can access: the client's session, and the node as a `NodeView`.
+
+The package `clients` makes one Session per connection. `CoreServer` implements `NodeView`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from enum import Enum
+from typing import Final, Protocol
+
+from raftkv.engine.group.batch import ARG_MEMORY_BYTES
+from raftkv.engine.status import NodeStatus
+from raftkv.server.core.acl.permissions import DEFAULT_USER, User
+from raftkv.server.core.acl.users import Users
+from raftkv.server.core.command_table import CommandSpec, CommandTable
+from raftkv.server.core.config.runtime import ServerSettings
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace.ownership import FIRST_SHARD
+from raftkv.server.core.keyspace.watch import KeyListeners, Watch
+from raftkv.server.core.session.subscriptions import PubSubView, Subscriptions
+from raftkv.server.core.session.tracking import TrackedKeys, Tracker
+
+#: `Session.context` is the database plus these.
+_STANDALONE: Final = 16
+_PROTOCOL_UNIT: Final = 32
+_CAN_REDIRECT: Final = 128
+_ACL_VERSION_UNIT: Final = 256
+
+
+def split_context(context: int, *, is_sharded: bool = False) -> tuple[int, bool, int, int]:
+    """Return the database, `is_standalone`, the protocol and the ACL version in a `Session.context`.
+
+    In a shard, the second value is `uses_standalone_rules` instead.
+    """
+    acl_version, rest = divmod(context, _ACL_VERSION_UNIT)
+    is_standalone = bool(rest & _STANDALONE) and not (is_sharded and rest & _CAN_REDIRECT)
+    return rest % _STANDALONE, is_standalone, rest % _CAN_REDIRECT // _PROTOCOL_UNIT, acl_version
+
+
+class NodeView(Protocol):
+    """The node, as the commands about connections see it. No method blocks.
+
+    A handler that uses another part of the server declares that part with `Needs`.
+    """
+
+    #: The commands that the node serves.
+    commands: CommandTable
+    settings: ServerSettings
+
+    @property
+    def pubsub(self) -> PubSubView:
+        """Pub/sub."""
+
+    @property
+    def tracked(self) -> TrackedKeys:
+        """Client-side caching."""
+
+    @property
+    def keyspace(self) -> Keyspace:
+        """All databases, as far as this node has applied the log."""
+
+    @property
+    def users(self) -> Users:
+        """The users, as far as this node has applied the log."""
+
+    @property
+    def has_caught_up(self) -> bool:
+        """True if this node has been up to date at some time since its start, and has the cluster's users."""
+
+    @property
+    def is_damaged(self) -> bool:
+        """True while this node waits for a snapshot to replace its damaged state."""
+
+    @property
+    def reports_loading(self) -> bool:
+        """True if this node has not served since its start, or has been unable to for `leader_wait_ms`."""
+
+    def note_failed_login(self, address: str, user: User | None) -> None:
+        """Log that the client at "host:port" could not log in as this user. None: there is no such user."""
+
+    def random_bytes(self, count: int) -> bytes:
+        """Return bytes that nobody can predict."""
+
+    def status(self) -> NodeStatus:
+        """Return a new status object. This is cheap, because it only reads memory."""
+
+    def now_us(self) -> int:
+        """Return microseconds of the Unix epoch by this node's clock."""
+
+    def sessions(self, client_ids: Iterable[int] | None = None) -> Iterable[Session]:
+        """Return the sessions of all clients, oldest first, or those of the given clients that exist."""
+
+    def client_ids_at(self, address: str) -> list[int]:
+        """Return the ids of the clients that have connected from "host:port", oldest first."""
+
+    def has_client(self, client_id: int) -> bool:
+        """True if this client is connected."""
+
+    def set_monitor(self, session: Session, *, is_on: bool) -> None:
+        """Begin or end MONITOR for a client. Raises CommandError."""
+
+    def kill_client(self, client_id: int) -> None:
+        """Close another client's connection at once, even if replies are pending."""
+
+    def pause_clients(self, timeout_ms: int, *, is_of_all: bool) -> None:
+        """Suspend this node's clients: all their commands, or only writes."""
+
+    def unpause_clients(self) -> None:
+        """Resume suspended clients."""
+
+    def unblock_client(self, client_id: int, *, with_error: bool) -> bool:
+        """Unblock a client with an error or as if it had timed out. Return False if it isn't blocked."""
+
+
+@dataclass(frozen=True, slots=True)
+class NamedMaster:
+    """The standalone port to which Sentinel clients are sent."""
+
+    node_id: int
+    host: str
+    port: int
+
+
+class SentinelView(Protocol):
+    """A Sentinel port, as the handlers of its commands see it. `clients.sentinel` implements it."""
+
+    commands: CommandTable
+    #: Those of the port's clients. They are separate from the subscriptions on the data ports.
+    subscriptions: Subscriptions
+    #: The newest master that was named. Before the first one, it is this node.
+    last_master: NamedMaster
+
+    @property
+    def master(self) -> NamedMaster | None:
+        """None while this node knows no leader."""
+
+
+class ReplyMode(Enum):
+    """The modes of CLIENT REPLY."""
+
+    ON = "on"
+    OFF = "off"
+    #: Suppresses only the reply to the next command.
+    SKIP = "skip"
+
+
+@dataclass(slots=True)
+class Queued:
+    """The requests that a client has sent since MULTI."""
+
+    requests: list[tuple[CommandSpec, list[bytes]]] = field(default_factory=list)
+    size_bytes: int = 0
+    args_count: int = 0
+    may_write: bool = False
+    #: True if a request was refused. No requests are kept then, and EXEC fails.
+    is_broken: bool = False
+    #: Only on the cluster port: the slots of all keys, and one of the keys.
+    slots: set[int] = field(default_factory=set)
+    key: bytes = b""
+    #: The ACL version of the client's user at MULTI.
+    acl_version: int = 0
+
+    def add(self, spec: CommandSpec, args: list[bytes]) -> None:
+        self.requests.append((spec, args))
+        self.size_bytes += sum(map(len, args)) + 5 * len(args) + 8
+        self.args_count += len(args)
+        self.may_write = self.may_write or spec.may_write
+
+    def add_key(self, key: bytes, slot: int) -> None:
+        self.key = key
+        self.slots.add(slot)
+
+    @property
+    def memory_bytes(self) -> int:
+        """Memory of the requests, as `command_bytes_max` counts it."""
+        return self.size_bytes + ARG_MEMORY_BYTES * self.args_count
+
+
+@dataclass(slots=True)
+class ConnectionState:
+    """What others may know about a client's socket. Only its `Connection` changes it."""
+
+    #: "host:port" of the client, and of the server's side of the connection.
+    address: str = ""
+    local_address: str = ""
+    file_descriptor: int = -1
+    #: Milliseconds of the Unix epoch.
+    created_ms: int = 0
+    #: True if the client uses TLS, and if it has shown a valid certificate.
+    is_tls: bool = False
+    has_certificate: bool = False
+    #: The user that its certificate names, if `tls_auth_clients_user` is on. None otherwise.
+    certified_name: bytes | None = None
+    #: True if it has connected to the standalone port while the node was unavailable. Commands on data get
+    #: -LOADING.
+    is_loading: bool = False
+    #: True once the client has closed its sending side. It may still receive replies.
+    has_ended: bool = False
+    #: True while the node does not read from the client, and so can't see the end of its input.
+    is_unread: bool = False
+    #: True once the connection is closed. Nothing more is run or answered.
+    is_lost: bool = False
+    #: True while the client does not take its replies.
+    is_output_full: bool = False
+
+    # These are updated only when a command lists the sessions, and the sizes also once per second.
+
+    #: True while a command such as WAIT blocks, or during CLIENT PAUSE.
+    is_blocked: bool = False
+    #: Milliseconds of the Unix epoch when bytes were last received.
+    active_ms: int = 0
+    #: Bytes of pending requests, and of replies that were not sent yet.
+    input_bytes: int = 0
+    output_bytes: int = 0
+
+    @property
+    def may_have_left(self) -> bool:
+        """True if the node could not tell if the client had disconnected."""
+        return self.has_ended or self.is_unread
+
+
+@dataclass(slots=True, eq=False)
+class Session:
+    """The state of a client that its commands read and change.
+
+    Handlers set what the client requests. The `Client` acts on that, and records the last command and write.
+    """
+
+    #: Starts at 1. Ids are never reused.
+    client_id: int
+    node: NodeView
+    connection: ConnectionState = field(default_factory=ConnectionState)
+    #: RESP version of the replies: 2, or 3 after HELLO 3.
+    protocol: int = 2
+    db: int = 0
+    name: bytes = b""
+    lib_name: bytes = b""
+    lib_ver: bytes = b""
+    #: True after CLIENT CAPA redirect.
+    follows_redirects: bool = False
+    #: True if the client gave the password or did not need one.
+    is_authenticated: bool = True
+    user: User = field(default_factory=lambda: DEFAULT_USER)
+    #: True on the listener that behaves like a single Redis: 16 databases, no slots, no other nodes.
+    is_standalone: bool = False
+    #: True for the client of an HTTP request, which also `is_standalone`.
+    is_http: bool = False
+    #: None unless it is connected to a Sentinel port.
+    sentinel: SentinelView | None = None
+    #: True on that listener, but not for HTTP: an error with `is_outage` closes the connection instead.
+    hides_outages: bool = False
+    #: True if a follower may answer its reads (redis READONLY).
+    is_readonly: bool = False
+    #: False after CLIENT NO-EVICT ON. Other clients are then closed first to free memory.
+    is_evictable: bool = True
+    #: True if its reads count as uses of keys (redis CLIENT NO-TOUCH). Writes always do.
+    is_touching: bool = True
+    #: None except between MULTI and EXEC.
+    queued: Queued | None = None
+    #: None if no keys are watched.
+    watch: Watch | None = None
+    #: None unless CLIENT TRACKING is on.
+    tracker: Tracker | None = None
+    #: True after MONITOR.
+    is_monitor: bool = False
+    #: What SYNC sends; see `export.child`. "" if the client may be a replica, which SYNC refuses. REPLCONF
+    #: sets it. So does CLUSTER NODES, the only thing that `redis-cli --cluster backup` sends before its SYNC.
+    rdb_form: str = ""
+    #: True if no replies are sent (redis CLIENT REPLY OFF).
+    is_silent: bool = False
+    #: The mode that CLIENT REPLY has just requested. See `take_reply_change`.
+    reply_change: ReplyMode | None = None
+    #: True if the connection is to be closed after the replies so far (redis QUIT).
+    is_closing: bool = False
+    #: Name of the last command, `client|list` for a subcommand.
+    last_command: bytes = b""
+    #: Log index of the last write that was answered. 0 if there was none.
+    last_write_index: int = 0
+    #: Number of its subscriptions, by `TopicKind`.
+    subscription_counts: list[int] = field(default_factory=lambda: [0, 0, 0])
+
+    @property
+    def subscriptions(self) -> Subscriptions:
+        """The subscriptions of all clients that get the same messages as this one."""
+        return (self.sentinel or self.node.pubsub).subscriptions
+
+    @property
+    def is_subscribed(self) -> bool:
+        return any(self.subscription_counts)
+
+    @property
+    def is_only_subscriber(self) -> bool:
+        """True if most commands are refused, because in RESP2 their replies could be taken for messages."""
+        return self.protocol == 2 and any(self.subscription_counts)
+
+    def cluster_status(self) -> NodeStatus:
+        """Return the node's status. For a client with TLS, the members have their TLS ports."""
+        status = self.node.status()
+        if not self.connection.is_tls:
+            return status
+        return replace(
+            status, members=[replace(each, port=each.ports.tls or each.port) for each in status.members]
+        )
+
+    def become(self, user: User) -> None:
+        if tracker := self.tracker:
+            tracker.change_user(user, has_new_rights=user.acl_version != self.user.acl_version)
+        self.user = user
+
+    @property
+    def is_at_wrong_shard(self) -> bool:
+        """True for a client of a standalone or Sentinel port of another shard than shard 1."""
+        has_such_port = self.sentinel is not None or (self.is_standalone and not self.is_http)
+        return has_such_port and self.node.keyspace.shard_number > FIRST_SHARD
+
+    @property
+    def uses_standalone_rules(self) -> bool:
+        """True if a shard keeps it from database 0. HTTP may use that, because it can redirect."""
+        return self.is_standalone and not (self.is_http and self.db == 0)
+
+    @property
+    def context(self) -> int:
+        """What the leader needs to know to run this client's commands, as one number."""
+        flags = _STANDALONE * self.is_standalone + _PROTOCOL_UNIT * self.protocol
+        if self.is_http and self.db == 0:
+            flags += _CAN_REDIRECT
+        return self.db + flags + _ACL_VERSION_UNIT * self.user.acl_version
+
+    @property
+    def transaction_bytes(self) -> int:
+        """Memory of the queued requests and the watched keys."""
+        queued_bytes = self.queued.size_bytes + 200 * len(self.queued.requests) if self.queued else 0
+        return queued_bytes + (self.watch.size_bytes if self.watch else 0)
+
+    def close(self) -> None:
+        """Run no more requests, and close the connection after the replies so far."""
+        self.is_closing = True
+
+    def note_write(self, index: int) -> None:
+        """Remember the log index of a write that was answered, for WAIT."""
+        self.last_write_index = index
+
+    def admit(self) -> None:
+        """Count the client as logged in, because no password is required any more."""
+        self.is_authenticated = True
+
+    def take_reply_change(self) -> ReplyMode | None:
+        """Return the mode that CLIENT REPLY has requested since the last call, or None."""
+        mode = self.reply_change
+        self.reply_change = None
+        return mode
+
+    def begin_watch(self, listeners: KeyListeners) -> Watch:
+        """Return the client's watched keys, which may be none yet."""
+        self.watch = self.watch or Watch(listeners)
+        return self.watch
+
+    def break_transaction(self) -> None:
+        """Drop the queued requests, and let EXEC fail."""
+        self.queued = Queued(is_broken=True)
+
+    def end_transaction(self) -> None:
+        """Forget the queued requests and the watched keys."""
+        if self.watch is not None:
+            self.watch.end()
+        self.queued = None
+        self.watch = None
+
+    def end_tracking(self) -> None:
+        if self.tracker is not None:
+            self.node.tracked.remove(self.tracker)
+            self.tracker = None
+
+    def may_read_at_follower(self, spec: CommandSpec) -> bool:
+        """True if a follower answers this READ command instead of redirecting the client."""
+        return self.is_standalone or self.is_readonly or spec.keys.has_none

@@ -1,0 +1,216 @@
+"""Records which clients of one node have subscribed to which channels and patterns. No I/O."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from enum import IntEnum
+from typing import Any, Final, Protocol
+
+import msgspec
+
+from raftkv.server.core.command_table import LateReply
+from raftkv.server.core.keyspace.glob import GLOB_BYTES_MAX, compile_glob
+from raftkv.server.core.resp.replies import CommandError, Error, Reply
+
+#: Size of a message with its channel, and of the names in one command or list.
+MESSAGE_BYTES_MAX: Final = 16 << 20
+#: Channels in one PUBSUB NUMSUB, which peers have to queue.
+COUNTED_CHANNELS_MAX: Final = 16_384
+#: Comparisons of bytes for one message or one PUBSUB CHANNELS. They take about 50 ms.
+_WORK_MAX: Final = 32 << 20
+#: The literal start of a pattern. A message needs one lookup for each length that occurs.
+_PREFIX: Final = re.compile(rb"([^*?\[\\]{0,128})")
+
+
+class TopicKind(IntEnum):
+    """What a client subscribes to. The numbers are part of the peer protocol."""
+
+    CHANNEL = 0
+    PATTERN = 1
+    SHARD = 2
+
+
+CHANNEL, PATTERN, SHARD = TopicKind
+
+
+class Verb(IntEnum):
+    """What each node does for a command. The numbers are part of the peer protocol."""
+
+    #: Arguments: channel and message.
+    PUBLISH = 0
+    #: Arguments: the channels whose subscribers are counted.
+    COUNT = 1
+    #: Arguments: none, or a pattern for the names.
+    LIST = 2
+
+
+class Tally(msgspec.Struct, array_like=True):
+    """The result of a `Verb` on one node, or the sum for several nodes."""
+
+    counts: list[int] = []
+    names: list[bytes] = []
+    is_refused: bool = False
+
+
+class PubSubView(Protocol):
+    """Pub/sub as command handlers see it. `clients.pubsub` implements it."""
+
+    subscriptions: Subscriptions
+
+    def run(
+        self, verb: Verb, kind: TopicKind, args: list[bytes], shape: Callable[[Tally], Reply], *, of_all: bool
+    ) -> Reply | LateReply:
+        """Return the reply that `shape` makes of this node's tally, or of the sum `of_all` nodes."""
+
+
+@dataclass(slots=True)
+class Topic:
+    """A channel or pattern with subscribers."""
+
+    kind: TopicKind
+    name: bytes
+    #: By client id: `Subscriptions.seq` when it subscribed. It does not get older messages.
+    subscribers: dict[int, int] = field(default_factory=dict)
+
+
+class Subscriptions:
+    """The subscriptions of one node's clients."""
+
+    def __init__(self, bytes_max: int) -> None:
+        #: The limit of `size_bytes`.
+        self._bytes_max = bytes_max
+        #: By kind, then by name.
+        self.topics: list[dict[bytes, Topic]] = [{} for _ in TopicKind]
+        #: By kind, then by client id: the names, oldest first.
+        self.names: list[dict[int, dict[bytes, None]]] = [{} for _ in TopicKind]
+        #: Rises with each new subscription.
+        self.seq = 0
+        self.size_bytes = 0
+        #: By literal prefix, then by pattern: the expression for the rest, and its `_work_per_byte`.
+        self._patterns: dict[bytes, dict[bytes, tuple[re.Pattern[bytes], int]]] = {}
+        self._prefix_lengths: Counter[int] = Counter()
+
+    def check_room(self, client_id: int, kind: TopicKind, names: list[bytes]) -> None:
+        """Raise CommandError unless the client may subscribe to all these names."""
+        own = self.names[kind].get(client_id, {})
+        topics = self.topics[kind]
+        new = {name for name in names if name not in own}
+        patterns = [name for name in new if name not in topics] if kind is PATTERN else []
+        if max(map(len, names)) > GLOB_BYTES_MAX:
+            reason = f"a channel or pattern is longer than {GLOB_BYTES_MAX} bytes"
+        elif self.size_bytes + sum(_size_of(kind, name) for name in new) > self._bytes_max:
+            reason = "this node has too many subscriptions"
+        elif sum(map(len, {_split(pattern)[1] for pattern in patterns})) > GLOB_BYTES_MAX:
+            reason = "too many complex patterns in one command"
+        else:
+            return
+        raise CommandError(Error(f"ERR {reason}, nothing was done"))
+
+    def add(self, client_id: int, kind: TopicKind, name: bytes) -> bool:
+        """Subscribe. Return False if the client has this subscription already."""
+        own = self.names[kind].setdefault(client_id, {})
+        if name in own:
+            return False
+        if name not in self.topics[kind]:
+            self.topics[kind][name] = Topic(kind, name)
+            if kind is PATTERN:
+                prefix, rest = _split(name)
+                self._patterns.setdefault(prefix, {})[name] = compile_glob(rest), _work_per_byte(rest)
+                self._prefix_lengths[len(prefix)] += 1
+        own[name] = None
+        self.seq += 1
+        self.topics[kind][name].subscribers[client_id] = self.seq
+        self.size_bytes += _size_of(kind, name)
+        return True
+
+    def remove(self, client_id: int, kind: TopicKind, name: bytes) -> bool:
+        """Unsubscribe. Return False if the client has no such subscription."""
+        own = self.names[kind].get(client_id, {})
+        if name not in own:
+            return False
+        subscribers = self.topics[kind][name].subscribers
+        del own[name], subscribers[client_id]
+        self.size_bytes -= _size_of(kind, name)
+        _shrink(own)
+        _shrink(subscribers)
+        if not own:
+            del self.names[kind][client_id]
+        if not subscribers:
+            del self.topics[kind][name]
+            if kind is PATTERN:
+                prefix = _split(name)[0]
+                del self._patterns[prefix][name]
+                if not self._patterns[prefix]:
+                    del self._patterns[prefix]
+                self._prefix_lengths[len(prefix)] -= 1
+                if not self._prefix_lengths[len(prefix)]:
+                    del self._prefix_lengths[len(prefix)]
+        return True
+
+    def remove_all(self, client_id: int) -> None:
+        for kind in TopicKind:
+            for name in list(self.names[kind].get(client_id, ())):
+                self.remove(client_id, kind, name)
+
+    def find(self, kind: TopicKind, channel: bytes) -> tuple[list[Topic], bool]:
+        """Return the topics that get a channel's messages, and False if costly patterns were left out."""
+        topic = self.topics[kind].get(channel)
+        found = [] if topic is None else [topic]
+        work = 0
+        size = len(channel)
+        for length in self._prefix_lengths if kind is CHANNEL else ():
+            if length <= size and (patterns := self._patterns.get(channel[:length])):
+                for name, (rest, work_per_byte) in patterns.items():
+                    work += work_per_byte * size
+                    if work_per_byte and work > _WORK_MAX:
+                        continue
+                    # In Redis, not even a star matches the empty channel.
+                    if rest.fullmatch(channel, length) and (channel or not name):
+                        found.append(self.topics[PATTERN][name])
+        return found, work <= _WORK_MAX
+
+    def tally(self, verb: Verb, kind: TopicKind, args: list[bytes]) -> Tally:
+        """Count subscribers, or list names."""
+        topics = self.topics[kind]
+        if verb is Verb.COUNT:
+            return Tally([len(topics[name].subscribers) if name in topics else 0 for name in args])
+        if args and not _split(args[0])[1]:  # a plain name
+            return Tally(names=[name for name in args if name in topics])
+        names = list(topics)
+        if args:
+            pattern = args[0]
+            if len(pattern) > GLOB_BYTES_MAX or _work_per_byte(pattern) * sum(map(len, names)) > _WORK_MAX:
+                return Tally(is_refused=True)
+            names = [name for name in filter(compile_glob(pattern).fullmatch, names) if name or not pattern]
+        if sum(map(len, names)) > MESSAGE_BYTES_MAX:
+            return Tally(is_refused=True)
+        return Tally(names=names)
+
+
+def _split(pattern: bytes) -> tuple[bytes, bytes]:
+    """Return the literal prefix of a pattern, and the rest. Most patterns share the rest with others."""
+    _, prefix, rest = _PREFIX.split(pattern, maxsplit=1)
+    return prefix, rest if rest.strip(b"*") else rest[:1]
+
+
+def _work_per_byte(pattern: bytes) -> int:
+    """Estimate the comparisons for each byte of a name. The part after a star is tried at every position."""
+    length = len(pattern.rstrip(b"*").partition(b"*")[2])
+    return length and length + 16
+
+
+def _shrink(table: dict[Any, Any]) -> None:
+    """Rebuild a dict that is mostly empty. Python does not shrink dicts on deletion."""
+    if sys.getsizeof(table) > 256 * (len(table) + 1):
+        items = list(table.items())
+        table.clear()
+        table.update(items)
+
+
+def _size_of(kind: TopicKind, name: bytes) -> int:
+    """Estimate the memory of a subscription. Compiled patterns are much larger than their text."""
+    return 512 + len(name) * (16 if kind is PATTERN else 1)

@@ -1,0 +1,314 @@
+"""Records which keys the clients of one node have cached, and decides which invalidations they get. No I/O.
+
+An invalidation is sent when the change is committed, so it precedes all replies that show the change. That
+alone is not enough: it could overtake a reply with the old value, which the client would then cache forever.
+
+1. A long read takes its view of a key, or a transaction reads the key.
+2. The key changes, and the invalidation is sent.
+3. The reply is sent.
+
+So the keys of a request are "open" until its reply is sent. Those that have changed by then are invalidated
+right after the reply, and the others are registered. As in Redis, keys of all databases count as one.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+from itertools import filterfalse
+from typing import Final
+
+from raftkv.server.core.acl.permissions import User
+from raftkv.server.core.keyspace.watch import KeyListeners, MovedSlots
+from raftkv.server.core.resp.replies import RESP2, CommandError, Encoded, Error, encode
+
+#: Memory for one key of one client, besides the key's bytes.
+_ITEM_BYTES: Final = 400
+#: Length of one batch's keys. Making room for more would invalidate too many other keys at once.
+_OPEN_BYTES_MAX: Final = 4 << 20
+#: Memory for the open keys of all clients, because each commit may look at all of them.
+_ALL_OPEN_BYTES_MAX: Final = 64 << 20
+#: A client may open this much even beyond that limit.
+_GRANTED_BYTES: Final = 8 << 10
+#: Prefixes of all clients together. Each commit looks at all of them.
+_PREFIXES_MAX: Final = 16_384
+#: Cost of one commit's broadcasts. Beyond it, clients are told to empty their caches instead.
+_BROADCAST_BYTES_MAX: Final = 32 << 20
+#: What compiling a user's key patterns counts towards `_BROADCAST_BYTES_MAX`: for each selector, which takes
+#: about 100 us, and for each byte of a pattern, which takes about 10 us.
+_SELECTOR_BYTES: Final = 64 << 10
+_PATTERN_BYTES: Final = 4 << 10
+#: At most this many bytes of a selector's patterns count. Any more must be plain names or prefixes, and long
+#: lists of those are not compiled.
+_COMPILED_BYTES_MAX: Final = 4096
+
+
+@dataclass(slots=True, eq=False)
+class Tracker:
+    """The state of a client that has turned tracking on."""
+
+    client_id: int
+    user: User
+    #: Any of bcast, optin, optout and noloop.
+    options: Collection[bytes] = ()
+    #: The client that gets the invalidations instead, or 0.
+    redirect_id: int = 0
+    is_redirect_broken: bool = False
+    #: Empty unless the mode is BCAST.
+    prefixes: tuple[bytes, ...] = ()
+    #: True after a change of rights. The client may have cached keys that broadcasts now hide from it.
+    has_new_rights: bool = False
+    #: True after CLIENT CACHING, up to the request with the reply slot `caching_slot`.
+    has_caching: bool = False
+    caching_slot: int = 0
+    #: The registered keys.
+    keys: set[bytes] = field(default_factory=set)
+    #: What its open keys count towards `_ALL_OPEN_BYTES_MAX`.
+    open_bytes: int = 0
+    #: The open keys that have changed. None stands for all keys.
+    stale: set[bytes] | None = field(default_factory=set)
+
+    def ignores(self, writer_id: int) -> bool:
+        """True if NOLOOP hides the writes of this client."""
+        return writer_id == self.client_id and b"noloop" in self.options
+
+    def advance_caching(self, slot: int, *, is_in_multi: bool, is_of_client: bool) -> None:
+        """End the effect of CLIENT CACHING after one command or transaction, not counting CLIENT itself.
+
+        This is called before each batch. `slot` is that of its first reply.
+        """
+        if slot > self.caching_slot and not is_in_multi:
+            self.has_caching = False
+        self.caching_slot = slot + is_of_client
+
+    def change_user(self, user: User, *, has_new_rights: bool) -> None:
+        self.user = user
+        self.has_new_rights |= has_new_rights
+
+    def on_redirect_broken(self) -> None:
+        self.is_redirect_broken = True
+
+    def on_read(self) -> None:
+        """Forget the changes of the open keys so far. The read runs after them, so it shows them."""
+        self.stale = set()
+
+
+class TrackedKeys:
+    """The keys and prefixes that one node's clients track."""
+
+    def __init__(
+        self,
+        listeners: KeyListeners,
+        send: Callable[[Tracker, Encoded | None], None],
+        take_sole_writer: Callable[[], int] = lambda: 0,
+        *,
+        bytes_max: int,
+    ) -> None:
+        """`send` delivers an array of keys, or None for all. See also `ServerCallbacks.take_sole_writer`."""
+        self._listeners = listeners
+        self._send = send
+        #: Memory for the keys of all clients. Beyond it, the oldest keys are invalidated.
+        self._bytes_max = bytes_max
+        self._take_sole_writer = take_sole_writer
+        self.trackers: set[Tracker] = set()
+        #: The registered keys, oldest first.
+        self.by_key: OrderedDict[bytes, set[Tracker]] = OrderedDict()
+        #: Number of pairs of a registered key and a client.
+        self.items_count = 0
+        self.by_prefix: dict[bytes, set[Tracker]] = {}
+        #: The open keys of each client. None if they are unknown or too many.
+        self._open: dict[Tracker, set[bytes] | None] = {}
+        self._size_bytes = 0
+        self._open_bytes = 0
+        self._prefixes_count = 0
+        listeners.listen_to_moves(self._on_moved)
+
+    def add(self, tracker: Tracker, prefixes: list[bytes]) -> None:
+        """Turn tracking on, or add prefixes. Raises CommandError."""
+        prefixes = [prefix for prefix in prefixes if prefix not in tracker.prefixes]
+        if self._prefixes_count + len(prefixes) > _PREFIXES_MAX:
+            raise CommandError(Error(f"ERR the clients of a node track at most {_PREFIXES_MAX} prefixes"))
+        self._prefixes_count += len(prefixes)
+        tracker.prefixes = tuple(sorted([*tracker.prefixes, *prefixes]))
+        for prefix in prefixes:
+            self.by_prefix.setdefault(prefix, set()).add(tracker)
+        if not self.trackers:
+            self._take_sole_writer()  # discards the writes from before tracking began
+        self.trackers.add(tracker)
+        self._listeners.listen_to_all_keys(self._on_change)
+
+    def remove(self, tracker: Tracker) -> None:
+        for table, names in (self.by_key, tracker.keys), (self.by_prefix, tracker.prefixes):
+            for name in names:
+                table[name] -= {tracker}  # unlike `remove`, this shrinks the set
+                if not table[name]:
+                    del table[name]
+        self._size_bytes -= _size_of(tracker.keys)
+        self.items_count -= len(tracker.keys)
+        self._prefixes_count -= len(tracker.prefixes)
+        self._take_open(tracker)
+        self.trackers.remove(tracker)
+        if not self.trackers:
+            self._listeners.listen_to_all_keys(None)
+
+    # -- one batch of requests --------------------------------------------------------------
+
+    def open(self, tracker: Tracker, keys: list[bytes] | None) -> None:
+        """Begin to read keys. If they are unknown, too many or too long, `close` invalidates everything."""
+        self._take_open(tracker)
+        self._open[tracker] = None
+        tracker.stale = set()
+        if keys is None or (keys_bytes := sum(map(len, keys))) > _OPEN_BYTES_MAX:
+            return
+        size_bytes = keys_bytes + _ITEM_BYTES * len(keys)
+        if size_bytes <= _GRANTED_BYTES or self._open_bytes + size_bytes <= _ALL_OPEN_BYTES_MAX:
+            self._open[tracker] = set(keys)
+            tracker.open_bytes = size_bytes
+            self._open_bytes += size_bytes
+
+    def _take_open(self, tracker: Tracker) -> set[bytes] | None:
+        self._open_bytes -= tracker.open_bytes
+        tracker.open_bytes = 0
+        return self._open.pop(tracker, None)
+
+    def close(self, tracker: Tracker) -> None:
+        """Register or invalidate the open keys, if there are any. All replies must be ready."""
+        if tracker not in self._open:
+            return
+        keys = self._take_open(tracker)
+        stale = tracker.stale
+        tracker.stale = set()
+        if keys is None or stale is None:
+            self._send(tracker, None)
+            return
+        if stale:
+            self._send(tracker, _array_of(sorted(stale)))
+        if not tracker.prefixes and (new := keys - stale - tracker.keys):
+            self._register(tracker, new)
+            if self._size_bytes > self._bytes_max:
+                self._invalidate([])
+
+    def _register(self, tracker: Tracker, keys: Collection[bytes]) -> None:
+        tracker.keys.update(keys)
+        self._size_bytes += _size_of(keys)
+        self.items_count += len(keys)
+        for key in keys:
+            self.by_key.setdefault(key, set()).add(tracker)
+
+    # -- changes ----------------------------------------------------------------------------
+
+    def _on_change(self, keys: set[bytes] | None, has_expired: bool) -> None:
+        """Send the invalidations for one commit. `keys` is None if all keys may have changed."""
+        writer_id = self._take_sole_writer()
+        if has_expired:
+            writer_id = 0
+        if keys is None:
+            self.by_key.clear()
+            self.items_count = 0
+            self._size_bytes = 0
+            for tracker in self.trackers:
+                tracker.keys = set()
+                tracker.stale = None
+                self._send(tracker, None)
+            return
+        for tracker, open_keys in self._open.items():
+            if open_keys and tracker.stale is not None and not tracker.ignores(writer_id):
+                tracker.stale |= open_keys & keys
+        self._invalidate(sorted(filter(self.by_key.__contains__, keys), reverse=True), writer_id)
+        if self.by_prefix:
+            self._broadcast(sorted(keys), writer_id)
+
+    def _on_moved(self, moved: MovedSlots) -> None:
+        """Invalidate the keys of slots that have left or arrived."""
+        for tracker, open_keys in self._open.items():
+            if open_keys and tracker.stale is not None:
+                tracker.stale.update(moved.select(open_keys))
+        self._invalidate(sorted(moved.select(self.by_key), reverse=True))
+        if not self.by_prefix:
+            return
+        # The node does not know which keys a client with BCAST has cached.
+        if (keys := moved.read_keys()) is not None:
+            self._broadcast(sorted(keys), 0)
+            return
+        for tracker in self.trackers:
+            if tracker.prefixes:
+                self._send(tracker, None)
+
+    def _invalidate(self, keys: list[bytes], writer_id: int = 0) -> None:
+        """Invalidate and forget these registered keys, and the oldest ones while there are too many."""
+        found: defaultdict[Tracker, list[bytes]] = defaultdict(list)
+        while keys or self._size_bytes > self._bytes_max:
+            key = keys.pop() if keys else next(iter(self.by_key))
+            trackers = self.by_key.pop(key)
+            self._size_bytes -= (_ITEM_BYTES + len(key)) * len(trackers)
+            self.items_count -= len(trackers)
+            for tracker in trackers:
+                found[tracker].append(key)
+        for tracker, own in found.items():
+            if tracker.ignores(writer_id):  # it must still hear of the next change by another client
+                self._register(tracker, own)
+            else:
+                tracker.keys.difference_update(own)
+                self._send(tracker, _array_of(own))
+
+    def _broadcast(self, keys: list[bytes], writer_id: int) -> None:
+        """Send one message per prefix, with the keys that the client may read. `keys` are sorted."""
+        room_bytes = _BROADCAST_BYTES_MAX
+        for prefix, trackers in self.by_prefix.items():
+            first = bisect_left(keys, prefix)
+            if first == len(keys) or not keys[first].startswith(prefix):
+                continue
+            end = bisect_left(keys, True, first, key=lambda key: not key.startswith(prefix))
+            # The message for each user's ACL version. Users that may read all keys share the one under 0.
+            arrays: dict[int, Encoded | None] = {}
+            for tracker in trackers:
+                if tracker.ignores(writer_id):
+                    continue
+                if room_bytes > 0:
+                    room_bytes -= _compile_patterns(tracker.user)
+                acl_version = tracker.user.acl_version if room_bytes > 0 and tracker.user.readable else 0
+                if acl_version not in arrays and room_bytes > 0:
+                    arrays[acl_version], room_bytes = _readable_array(
+                        tracker.user, keys[first:end], room_bytes
+                    )
+                array = arrays.get(acl_version)
+                room_bytes -= len(array.data) if array else 0
+                if room_bytes <= 0 or (acl_version and tracker.has_new_rights):
+                    tracker.has_new_rights = False
+                    self._send(tracker, None)
+                elif array:
+                    self._send(tracker, array)
+
+
+def _compile_patterns(user: User) -> int:
+    """Compile and cache `User.readable`. Return the cost in bytes: 0 if it was cached or has no patterns."""
+    if "readable" in vars(user) or user.readable is None:
+        return 0
+    sizes = [min(sum(map(len, selector.keys)), _COMPILED_BYTES_MAX) for selector in user.selectors]
+    return _SELECTOR_BYTES * len(sizes) + _PATTERN_BYTES * sum(sizes)
+
+
+def _readable_array(user: User, keys: list[bytes], room_bytes: int) -> tuple[Encoded | None, int]:
+    """Return the keys that a user may read, and the room left. None if there is no key, or no room."""
+    room_bytes -= _size_of(keys)
+    if user.readable:
+        hidden = keys
+        for patterns in user.readable:
+            room_bytes -= patterns.work_of(hidden) + _ITEM_BYTES * len(hidden)
+            if room_bytes <= 0:
+                return None, 0
+            hidden = patterns.unmatched(hidden, is_limited=False)
+            if not hidden:  # even for no keys, `unmatched` loops over all patterns
+                break
+        keys = [*filterfalse(set(hidden).__contains__, keys)]
+    return _array_of(keys) if keys and room_bytes > 0 else None, room_bytes
+
+
+def _size_of(keys: Collection[bytes]) -> int:
+    return _ITEM_BYTES * len(keys) + sum(map(len, keys))
+
+
+def _array_of(keys: list[bytes]) -> Encoded:
+    return Encoded(encode([*keys], RESP2))

@@ -1,0 +1,583 @@
+"""A B+ tree of pages that counts its elements, so it finds them by their order and by their rank.
+
+    root, in the key's row       [ 90 | 75 ]                     counts of elements
+    nodes                  [ 30 | 25 | 35 ]  [ 40 | 35 ]
+    pages                    ..   ..   ..      ..   ..
+
+A `Tree` lives for one command, or one run of a bulk handler. It decodes the rows that it needs, and keeps its
+changes to itself until the collection is saved. So the cache holds only bytes and may evict anything at any
+time, and a command that is refused halfway has changed nothing.
+Only `patch` writes pages earlier. After it, a command must either save, or raise to undo them.
+
+Rows are only read by their keys, never by iterating. Tombstones therefore can't slow a queue down.
+"""
+
+from __future__ import annotations
+
+import struct
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator
+from enum import Enum
+from hashlib import blake2b
+from itertools import accumulate, pairwise
+from typing import Any, Final
+
+from raftkv.engine.storage.overlay import ROW_BYTES
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace.pages import Head, Node, pack, page_row, unpack, unpack_node
+
+#: Limits of a page in the key's row.
+SMALL_BYTES_MAX: Final = 4096
+SMALL_COUNT_MAX: Final = 128
+#: Limits of other pages. A longer element gets a page of its own.
+PAGE_BYTES_MAX: Final = 1024
+PAGE_COUNT_MAX: Final = 64
+#: Children of a node, and of the root, which every change writes.
+NODE_COUNT_MAX: Final = 64
+ROOT_COUNT_MAX: Final = 16
+#: A node is also cut if its separators exceed this size times its limit of children.
+_SEPARATOR_BYTES: Final = 64
+
+#: The current page is cut when it has grown to this many elements, even if more are to come.
+_GROWN_COUNT_MAX: Final = 1024
+#: Size of the unchanged nodes that a command keeps decoded.
+_DECODED_BYTES_MAX: Final = 1 << 20
+
+#: A decoded page: a dict if the order is BY_HASH, else a list of bytes.
+Page = Any
+#: The way from the root to a page: each node's number (0 for the root), the node, and the child's position.
+_Path = list[tuple[int, Node, int]]
+#: One of the functions in `page_edits`.
+Edit = Callable[[bytes, int, Any], tuple[bytes, int, Any]]
+
+
+class Order(Enum):
+    """The order of a tree's pages."""
+
+    BY_HASH = "hash"
+    BY_BYTES = "bytes"
+    BY_POSITION = "position"
+
+
+BY_HASH, BY_BYTES, BY_POSITION = Order
+
+_read_number: Final[Callable[[bytes], tuple[int]]] = struct.Struct(">Q").unpack_from
+
+
+def hash_of(element: bytes) -> int:
+    """Return an element's order. It serves as a cursor, so it has 52 bits: some clients use doubles.
+
+    With crc32, a client could make any number of elements with the same hash, whose page can't be cut.
+    """
+    return _read_number(blake2b(element).digest())[0] >> 12
+
+
+def order_of_digest(digest: bytes) -> int:
+    """Return `hash_of` an element, given the beginning of its BLAKE2b digest."""
+    return _read_number(digest)[0] >> 12
+
+
+class TreeRows:
+    """The pages and nodes of one large collection, with the changes of the current command."""
+
+    __slots__ = ("_changed_bytes", "_decoded", "_decoded_bytes", "_keyspace", "changed", "head")
+
+    def __init__(self, keyspace: Keyspace, head: Head) -> None:
+        self._keyspace = keyspace
+        self.head = head
+        #: By number: a page's row, a node, or None if it is deleted.
+        self.changed: dict[int, Any] = {}
+        self._changed_bytes = 0
+        self._decoded: dict[int, Node] = {}
+        self._decoded_bytes = 0
+
+    def page(self, number: int) -> bytes:
+        return self.changed.get(number) or self._keyspace.get_page(page_row(self.head.prefix, number))
+
+    def node(self, number: int) -> Node:
+        node = self.changed.get(number) or self._decoded.get(number)
+        if node is None:
+            if self._decoded_bytes > _DECODED_BYTES_MAX:
+                self._decoded.clear()
+                self._decoded_bytes = 0
+            row = self._keyspace.get_page(page_row(self.head.prefix, number))
+            self._decoded_bytes += len(row)
+            node = self._decoded[number] = unpack_node(row)
+        return node
+
+    def new_number(self) -> int:
+        self.head.last_number += 1
+        return self.head.last_number
+
+    def put_page(self, number: int, row: bytes | None) -> None:
+        """Set or delete a page. Raises TooLarge if the command has changed too much."""
+        if number not in self.changed:
+            self._changed_bytes += ROW_BYTES
+        elif type(before := self.changed[number]) is bytes:
+            self._changed_bytes -= len(before)
+        self.changed[number] = row
+        if row is not None:
+            head = self.head
+            size_bytes = len(row)
+            head.size_bytes += size_bytes
+            self._changed_bytes += size_bytes
+            if size_bytes > PAGE_BYTES_MAX:
+                head.longest_bytes = max(head.longest_bytes, size_bytes)
+        self._keyspace.rows.check_room(self._changed_bytes)
+        self._keyspace.check_time()
+
+    def save(self, key: bytes) -> None:
+        """Write the changed rows."""
+        keyspace = self._keyspace
+        head = self.head
+        prefix = head.prefix = head.prefix or keyspace.new_prefix(key)
+        for number, row in self.changed.items():
+            keyspace.put_page(page_row(prefix, number), pack(row) if type(row) is Node else row)
+
+
+class Tree:
+    """The elements of a collection in one order.
+
+    `seek` and `at` make a page the current one. The caller may change it in place, and then calls `changed`.
+    The page is encoded, cut or joined only when another one is needed, so many changes in order are cheap.
+    """
+
+    __slots__ = (
+        "_is_changed",
+        "_keyspace",
+        "_number",
+        "_order",
+        "_path",
+        "count",
+        "page",
+        "root",
+        "row",
+        "rows",
+    )
+
+    #: Set only if there is a root, or there was one during this command.
+    _path: _Path
+    _number: int
+
+    def __init__(self, keyspace: Keyspace, order: Order, root: Node | bytes, rows: TreeRows | None) -> None:
+        """`root` is the only page's row if the tree is small. `rows` may be None then."""
+        self._keyspace = keyspace
+        self._order = order
+        self.rows = rows
+        self._is_changed = False
+        #: None if the tree is small. Its only page is always the current one.
+        self.root: Node | None
+        #: The current page, and its row as of the last `flush`.
+        self.page: Page
+        if isinstance(root, bytes):
+            self.root = None
+            self.row = root
+            self.page = unpack(root)
+            self.count = len(self.page)
+        else:
+            self.root = root
+            self._number = 0
+            self.count = sum(root.counts)
+
+    # -- finding ----------------------------------------------------------------------------
+
+    def seek(self, order: int | bytes) -> Page:
+        """Return the page where an element of this order belongs."""
+        if self._is_changed and self.root is not None:  # try the parent's separators before a descent
+            _, parent, current = self._path[-1]
+            if bisect_right(parent.separators, order) != current:
+                self.flush()
+            elif 0 < current < len(parent.separators):
+                return self.page
+        node = self.root
+        rows = self.rows
+        if node is None or rows is None:
+            return self.page
+        number = 0
+        path = []
+        while True:
+            position = bisect_right(node.separators, order)
+            path.append((number, node, position))
+            number = node.numbers[position]
+            if node.height == 1:
+                break
+            node = rows.changed.get(number) or rows.node(number)
+        if number != self._number:
+            if self._is_changed:
+                self.flush()
+                return self.seek(order)
+            self._number = number
+            self.row = rows.page(number)
+            self.page = unpack(self.row)
+        self._path = path
+        return self.page
+
+    def at(self, rank: int) -> tuple[Page, int]:
+        """Return the page of an element, and its position there. Rank `count` is the end of the last page."""
+        if self._is_changed:
+            self.flush()
+        node = self.root
+        rows = self.rows
+        if node is None or rows is None:
+            return self.page, rank
+        number = 0
+        self._path = []
+        while True:
+            position, rank = _child_at(node, rank)
+            self._path.append((number, node, position))
+            number = node.numbers[position]
+            if node.height == 1:
+                break
+            node = rows.node(number)
+        if number != self._number:
+            self._number = number
+            self.row = rows.page(number)
+            self.page = unpack(self.row)
+        return self.page, rank
+
+    def release(self) -> None:
+        """Free the current page, which may hold a long element."""
+        self.flush()
+        if self.root is not None:
+            self._number = 0
+            self.row = b""
+            self.page = None
+
+    def first_rank(self) -> int:
+        """Return the number of elements before the current page."""
+        return sum([sum(node.counts[:position]) for _, node, position in self._path]) if self.root else 0
+
+    def next_separator(self) -> Any:
+        """Return the order at which the page after the current one begins, or None if there is none."""
+        for _, node, position in reversed(self._path if self.root else ()):
+            if position < len(node.separators):
+                return node.separators[position]
+        return None
+
+    def slices(self, first: int, end: int, *, backwards: bool = False) -> Iterator[Page]:
+        """Yield the elements of the ranks [first, end) page by page. Don't change the tree meanwhile.
+
+        A tree BY_HASH can only be read forwards and as a whole.
+        """
+        self.flush()
+        if first >= end:
+            return
+        pages = self._walk(self.root, first, end, backwards) if self.root else [(self.page, first, end)]
+        for page, first_there, end_there in pages:
+            if first_there > 0 or end_there < len(page):
+                page = page[max(first_there, 0) : end_there]
+            yield page[::-1] if backwards else page
+
+    def _walk(self, node: Node, first: int, end: int, backwards: bool) -> Iterator[tuple[Page, int, int]]:
+        """Yield the pages below a node that overlap [first, end), each with that range relative to it."""
+        assert self.rows is not None, "a small tree has no nodes"
+        ends = [0, *accumulate(node.counts)]
+        positions = range(bisect_right(ends, first, 1) - 1, bisect_right(ends, end - 1, 0, len(ends) - 1))
+        for position in reversed(positions) if backwards else positions:
+            number = node.numbers[position]
+            before = ends[position]
+            if node.height == 1:
+                yield unpack(self.rows.page(number)), first - before, end - before
+            else:
+                yield from self._walk(self.rows.node(number), first - before, end - before, backwards)
+
+    # -- changing ---------------------------------------------------------------------------
+
+    def changed(self, grown_count: int) -> None:
+        """Note a change of the current page. The caller must not use that page any longer."""
+        self._is_changed = True
+        self.count += grown_count
+        if len(self.page) > _GROWN_COUNT_MAX:
+            self.flush()
+
+    def room(self) -> tuple[int, int]:
+        """Return how many more bytes and elements the current page takes without being cut."""
+        if self.root is None:
+            return SMALL_BYTES_MAX - len(self.row), SMALL_COUNT_MAX - len(self.page)
+        return PAGE_BYTES_MAX - len(self.row), PAGE_COUNT_MAX - len(self.page)
+
+    def remove_some(self, first: int, end: int, *, backwards: bool = False) -> list[bytes]:
+        """Remove and return those elements of [first, end) that are in the first (or last) one's page."""
+        page, position = self.at(end - 1 if backwards else first)
+        if backwards:
+            part = slice(max(0, position + 1 - (end - first)), position + 1)
+        else:
+            part = slice(position, position + end - first)
+        removed: list[bytes] = page[part]
+        del page[part]
+        self.changed(-len(removed))
+        return removed[::-1] if backwards else removed
+
+    def patch(self, edit: Edit, changes: Iterable[tuple[Any, Any]], *, by_rank: bool = False) -> list[Any]:
+        """Change single elements all over a large tree, which must stay large. Return the results of `edit`.
+
+        Each change is an order and an argument for `edit`. With `by_rank` it has a rank instead, and `edit`
+        gets the position in the page. Ascending orders and descending ranks need only one descent per parent
+        node. Most pages are not decoded, and are written at once.
+        """
+        self.flush()
+        rows = self.rows
+        keyspace = self._keyspace
+        self._number = 0
+        assert rows is not None, "a small tree is patched"
+        prefix = rows.head.prefix
+        changed = rows.changed
+        results = []
+        low = high = None  # `path` leads to the parent of the orders [low, high)
+        for order, argument in changes:
+            if high is None or not low <= order < high:
+                path, number, parent, low, high = self._find_parent(rows, order, by_rank)
+                counts = parent.counts
+                numbers = parent.numbers
+                bounds = list(accumulate(counts)) if by_rank else parent.separators
+            if by_rank:
+                position = bisect_right(bounds, order - low)
+                argument = order - low - (bounds[position - 1] if position else 0)
+                high = order
+            else:
+                position = bisect_right(bounds, order)
+            child = numbers[position]
+            count_before = counts[position]
+            # `page_row` without a call.
+            page_key = prefix + child.to_bytes(8)
+            held = changed.get(child)
+            before = held or keyspace.get_page(page_key)
+            row, count, result = edit(before, count_before, argument)
+            results.append(result)
+            if row is before:
+                continue
+            grown_count = count - count_before
+            if held or not fits_page(row, count, grown_count):
+                self._path = [*path, (number, parent, position)]
+                self._number = child
+                self.row = before
+                self.page = unpack(row)
+                self.changed(grown_count)
+                self.flush()
+                self._number = 0
+                high = None
+                continue
+            keyspace.put_page(page_key, row)
+            rows.head.size_bytes += len(row) - len(before)
+            if grown_count:
+                self.count += grown_count
+                counts[position] = count
+                for above, node, below in path:
+                    node.counts[below] += grown_count
+                    if above:
+                        changed[above] = node
+                if number:
+                    changed[number] = parent
+        return results
+
+    def _find_parent(self, rows: TreeRows, order: Any, by_rank: bool) -> tuple[_Path, int, Node, Any, Any]:
+        """Return the path to the parent of an element's page, its number, the node, and a range in it."""
+        node = self.root
+        number = 0
+        path = []
+        rank = order
+        high = None
+        assert node is not None, "a patched tree has become small"
+        while node.height > 1:
+            if by_rank:
+                position, rank = _child_at(node, rank)
+            elif (position := bisect_right(node.separators, order)) < len(node.separators):
+                high = node.separators[position]
+            path.append((number, node, position))
+            number = node.numbers[position]
+            node = rows.changed.get(number) or rows.node(number)
+        return path, number, node, order - rank if by_rank else order, high
+
+    def flush(self) -> None:
+        """Encode the current page if it has changed. Cut it if it is too large, join it if it is tiny."""
+        if not self._is_changed:
+            return
+        self._is_changed = False
+        page = self.page
+        row = pack(page)
+        count = len(page)
+        if self.root is None and len(row) <= SMALL_BYTES_MAX and count <= SMALL_COUNT_MAX:
+            self.row = row
+            return
+        rows = self.rows = self.rows or TreeRows(self._keyspace, Head())
+        if self.root is None:
+            self._number = rows.new_number()
+            self.row = b""
+            self.root = Node(1, [self._number], [count], [])
+            self._path = [(0, self.root, 0)]
+        _, parent, first = self._path[-1]
+        if grown_count := count - parent.counts[first]:
+            for number, node, position in self._path:
+                node.counts[position] += grown_count
+                if number:
+                    rows.changed[number] = node
+        rows.head.size_bytes -= len(self.row)
+        is_tiny = grown_count < 0 and 4 * count <= PAGE_COUNT_MAX and 4 * len(row) <= PAGE_BYTES_MAX
+        if not count:
+            self._replace(rows, first, first + 1, [], [])
+        elif count > PAGE_COUNT_MAX or (len(row) > PAGE_BYTES_MAX and count > 1):
+            pages, between = _cut_page(page, self._order, self._edge())
+            self._replace(rows, first, first + 1, pages, between)
+        elif not (is_tiny and self._maybe_join(rows, row)):
+            self.row = row
+            rows.put_page(self._number, row)
+
+    def _edge(self) -> int:
+        """Return 1 if the current page is the last, -1 if it is the first, else 0. Always 0 BY_HASH."""
+        if self._order is BY_HASH:
+            return 0
+        if all(position == len(node.separators) for _, node, position in self._path):
+            return 1
+        return 0 if any(position for _, _, position in self._path) else -1
+
+    def _maybe_join(self, rows: TreeRows, row: bytes) -> bool:
+        """Join the current page with a neighbour if both fill at most three quarters of a page.
+
+        The ends of a queue are never joined: they are about to become empty.
+        """
+        _, parent, position = self._path[-1]
+        if self._edge() or not parent.separators:
+            return False
+        other = position - 1 if position else 1
+        if 4 * (len(self.page) + parent.counts[other]) > 3 * PAGE_COUNT_MAX:
+            return False
+        other_row = rows.page(parent.numbers[other])
+        if 4 * (len(row) + len(other_row)) > 3 * PAGE_BYTES_MAX:
+            return False
+        rows.head.size_bytes -= len(other_row)
+        left, right = (unpack(other_row), self.page) if position else (self.page, unpack(other_row))
+        first = min(position, other)
+        self._replace(rows, first, first + 2, [left | right if self._order is BY_HASH else left + right], [])
+        return True
+
+    def _replace(self, rows: TreeRows, first: int, end: int, pages: list[Page], between: list[Any]) -> None:
+        """Replace children of the current page's parent by `pages`. Then repair the nodes up to the root."""
+        self._number = 0
+        children: list[Any] = pages
+        for depth in reversed(range(len(self._path))):
+            _, node, _ = self._path[depth]
+            _splice(rows, node, first, end, children, between)
+            if depth:
+                first = self._path[depth - 1][2]
+                end = first + 1
+                children, between = _cut_node(node) if node.numbers else ([], [])
+        root = self._path[0][1]
+        while _is_wide(root, ROOT_COUNT_MAX):
+            below = root
+            root = Node(root.height + 1, [rows.new_number()], [0], [])
+            _splice(rows, root, 0, 1, *_cut_node(below))
+        # An only child becomes the root if it fits half the root's limits. The margin prevents flapping.
+        while len(root.numbers) == 1 and root.height > 1:
+            below = rows.node(root.numbers[0])
+            if _is_wide(below, ROOT_COUNT_MAX // 2):
+                break
+            rows.changed[root.numbers[0]] = None
+            root = below
+        self.root = root
+        if not root.numbers:
+            self.row = pack(self.page)
+            self.root = None
+        elif len(root.numbers) == root.height == 1:
+            row = rows.page(root.numbers[0])
+            if 2 * len(row) <= SMALL_BYTES_MAX:
+                rows.put_page(root.numbers[0], None)
+                rows.head.size_bytes -= len(row)
+                self.root = None
+                self.row = row
+                self.page = unpack(row)
+
+
+def fits_page(row: bytes, count: int, grown_count: int) -> bool:
+    """True if a changed page has to be neither cut nor joined."""
+    if count > PAGE_COUNT_MAX or len(row) > PAGE_BYTES_MAX:
+        return False
+    return grown_count >= 0 or 4 * count > PAGE_COUNT_MAX or 4 * len(row) > PAGE_BYTES_MAX
+
+
+def _child_at(node: Node, rank: int) -> tuple[int, int]:
+    """Return the position of the child that has the element of this rank, and its rank within the child."""
+    if rank < node.counts[0]:
+        return 0, rank
+    ends = list(accumulate(node.counts))
+    position = bisect_right(ends, rank, 0, len(ends) - 1)
+    return position, rank - ends[position] + node.counts[position]
+
+
+def _splice(
+    rows: TreeRows, node: Node, first: int, end: int, children: list[Any], between: list[Any]
+) -> None:
+    """Replace the children [first, end) of a node. `between` are the separators between the new ones."""
+    numbers = node.numbers[first:end]
+    while len(numbers) > len(children):
+        rows.put_page(numbers.pop(), None)
+    numbers += [rows.new_number() for _ in children[len(numbers) :]]
+    node.numbers[first:end] = numbers
+    if node.height == 1:
+        node.counts[first:end] = map(len, children)
+        for number, page in zip(numbers, children, strict=True):
+            rows.put_page(number, pack(page))
+    else:
+        node.counts[first:end] = [sum(child.counts) for child in children]
+        rows.changed.update(zip(numbers, children, strict=True))
+    if children:
+        node.separators[first : end - 1] = between
+    elif node.separators:
+        del node.separators[max(first - 1, 0)]
+
+
+def _is_wide(node: Node, count_max: int) -> bool:
+    return len(node.numbers) > count_max or len(pack(node.separators)) > count_max * _SEPARATOR_BYTES
+
+
+def _cut_node(node: Node) -> tuple[list[Node], list[Any]]:
+    """Halve a node until each part is within the limits. Return the parts and the separators between them."""
+    half = len(node.numbers) // 2
+    if half < 2 or not _is_wide(node, NODE_COUNT_MAX):
+        return [node], []
+    height = node.height
+    numbers = node.numbers
+    counts = node.counts
+    separators = node.separators
+    left, in_left = _cut_node(Node(height, numbers[:half], counts[:half], separators[: half - 1]))
+    right, in_right = _cut_node(Node(height, numbers[half:], counts[half:], separators[half:]))
+    return left + right, [*in_left, separators[half - 1], *in_right]
+
+
+def _cut_page(page: Page, order: Order, edge: int) -> tuple[list[Page], list[Any]]:
+    """Cut a page into parts within the limits. Return the parts and the separators between them."""
+    if order is BY_HASH:
+        hashes, items = zip(*sorted(zip(map(hash_of, page), page.items(), strict=True)), strict=True)
+        cuts = [cut for cut in _cuts(list(map(len, map(pack, items))), 0) if hashes[cut - 1] != hashes[cut]]
+        parts = [dict(items[first:end]) for first, end in pairwise([0, *cuts, len(items)])]
+        return parts, [hashes[cut] for cut in cuts]
+    cuts = _cuts([len(item) + 3 for item in page], edge)
+    between = [_separator(page[cut - 1], page[cut]) if order is BY_BYTES else None for cut in cuts]
+    return [page[first:end] for first, end in pairwise([0, *cuts, len(page)])], between
+
+
+def _cuts(sizes: list[int], edge: int) -> list[int]:
+    """Return the positions at which new pages begin, given the sizes of the elements.
+
+    In the middle of a tree the pages get equal shares. At an `edge` they are filled, and the outermost one
+    gets the rest, because queues and time series grow there.
+    """
+    if edge < 0:
+        return [len(sizes) - cut for cut in reversed(_cuts(sizes[::-1], 1))]
+    bytes_max = PAGE_BYTES_MAX - 3  # the header of an array or map
+    parts_count = max(sum(sizes) // bytes_max, len(sizes) // PAGE_COUNT_MAX) + 1
+    share_bytes = bytes_max if edge else sum(sizes) // parts_count
+    cuts: list[int] = []
+    first = filled_bytes = 0
+    for position, size_bytes in enumerate(sizes):
+        is_full = filled_bytes + size_bytes > bytes_max or position - first == PAGE_COUNT_MAX
+        if position and (is_full or filled_bytes > share_bytes):
+            cuts.append(position)
+            first = position
+            filled_bytes = 0
+        filled_bytes += size_bytes
+    return cuts
+
+
+def _separator(left: bytes, right: bytes) -> bytes:
+    """Return the shortest beginning of `right` that is greater than `left`."""
+    return right[: bisect_right(range(len(right)), left, key=lambda length: right[:length])]

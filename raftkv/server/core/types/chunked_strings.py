@@ -1,0 +1,88 @@
+"""Reads and changes parts of strings. A long string is cut into chunks when a part of it first changes.
+
+Later changes write only their chunks and the row of the key; see `pages.ChunksHead` for the format. Commands
+that replace the whole value, such as SET, store it in the row of the key again.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv.server.core.keyspace.errors import WrongType
+from raftkv.server.core.keyspace.keyspace import KEEP_EXPIRY, Keyspace
+from raftkv.server.core.keyspace.layout import LONG_STRING, STRING
+from raftkv.server.core.keyspace.pages import CHUNK_BYTES, LARGE, RAW, ChunksHead, chunks_of, pack, page_row
+
+#: Longest string that stays in one row when a part of it changes.
+WHOLE_BYTES_MAX: Final = 16 << 10
+
+
+class StringValue:
+    """The string at a key, with the changes of the current command. A missing key counts as empty."""
+
+    __slots__ = ("_head", "_key", "_keyspace", "_whole", "changed", "exists", "length")
+
+    def __init__(self, keyspace: Keyspace, key: bytes) -> None:
+        record = keyspace.find(key)
+        if record is not None and record.kind not in (STRING, LONG_STRING):
+            raise WrongType
+        self._keyspace = keyspace
+        self._key = key
+        self.exists = record is not None
+        #: The content of a string that is in one row. A string in chunks has `_head` instead.
+        self._whole = record.value if record else b""
+        self._head = chunks_of(record.value) if record and record.kind == LONG_STRING else None
+        self.length = self._head.size_bytes if self._head else len(self._whole)
+        #: The chunks that `save` will write, by number.
+        self.changed: dict[int, bytes] = {}
+
+    def read(self, first: int, end: int) -> bytes:
+        """Return the bytes of [first, end) that are within the string."""
+        end = min(end, self.length)
+        if first >= end:
+            return b""
+        self._keyspace.work += end - first
+        if self._head is None:
+            return self._whole[first:end]
+        number, skipped = divmod(first, CHUNK_BYTES)
+        numbers = range(number, (end - 1) // CHUNK_BYTES + 1)
+        return b"".join(map(self._chunk, numbers))[skipped : skipped + end - first]
+
+    def write(self, offset: int, part: bytes) -> None:
+        """Put `part` at `offset`. Zero bytes fill a gap before it. Raises StringTooLong."""
+        end = offset + len(part)
+        self.length = max(self.length, end)
+        self._keyspace.check_length(end)
+        if self._head is None:
+            if self.length <= WHOLE_BYTES_MAX:
+                self._whole = b"".join((self._whole[:offset].ljust(offset, b"\0"), part, self._whole[end:]))
+                return
+            self._head = ChunksHead()
+            self.write(0, self._whole)
+        done = 0
+        while done < len(part):
+            number, skipped = divmod(offset + done, CHUNK_BYTES)
+            some = part[done : done + CHUNK_BYTES - skipped]
+            before = self._chunk(number)
+            if not before.startswith(some, skipped):
+                self.changed[number] = b"".join((before[:skipped], some, before[skipped + len(some) :]))
+            done += len(some)
+        self._keyspace.rows.check_room(len(self.changed) * CHUNK_BYTES)
+
+    def save(self) -> None:
+        """Store the changes. The key keeps its expiry."""
+        keyspace = self._keyspace
+        head = self._head
+        if head is None:
+            keyspace.set_string(self._key, self._whole, KEEP_EXPIRY, is_edit=True)
+            return
+        head.prefix = head.prefix or keyspace.new_prefix(self._key)
+        head.size_bytes = self.length
+        keyspace.lazy_free.make_room(head.add(self.changed) * CHUNK_BYTES)
+        for number, row in self.changed.items():
+            keyspace.put_page(page_row(head.prefix, number), row)
+        keyspace.set_collection(self._key, LONG_STRING, bytes((LARGE | RAW,)) + pack(head), KEEP_EXPIRY)
+
+    def _chunk(self, number: int) -> bytes:
+        assert self._head is not None, "the string is in one row"
+        return self.changed.get(number) or self._head.chunk(number, self._keyspace.get_page)

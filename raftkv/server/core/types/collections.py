@@ -1,0 +1,884 @@
+"""Hashes, sets, sorted sets and lists, as command handlers see them. Small and large ones look the same.
+
+A handler opens a collection, reads and changes it, and calls `save` once if Redis would signal a change:
+
+    members = Set(keyspace, key)        # empty if the key does not exist
+    if members.add(b"a"):
+        members.save()                  # sets the key's version, or deletes the key if it is empty
+
+`Set.open(keyspace, key)` does the same, but lets a script keep the collection open; see `keyspace.opened`.
+Commands on a single element use `elements` instead, which opens a collection only if it has to.
+"""
+
+from __future__ import annotations
+
+import struct
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Sequence
+from hashlib import blake2b
+from itertools import chain, islice, repeat
+from operator import itemgetter
+from typing import Any, ClassVar, Final, Generic, Self, TypeVar
+
+from raftkv.engine.storage.overlay import ROW_BYTES
+from raftkv.server.core.keyspace import layout
+from raftkv.server.core.keyspace.cache import Record
+from raftkv.server.core.keyspace.errors import ReadsDueKey, WrongType
+from raftkv.server.core.keyspace.events import DEL
+from raftkv.server.core.keyspace.keyspace import KEEP_EXPIRY, ROW_WORK, Keyspace
+from raftkv.server.core.keyspace.pages import (
+    ENCODING_BITS,
+    EXPIRING,
+    HASHTABLE,
+    INTSET,
+    LARGE,
+    LISTPACK,
+    LISTPACK_EX,
+    QUICKLIST,
+    SKIPLIST,
+    Head,
+    Node,
+    body_of,
+    children_of,
+    first_expiry_of,
+    head_of,
+    pack,
+    page_row,
+    unpack_node,
+    with_head,
+)
+from raftkv.server.core.resp.integers import parse_integer
+from raftkv.server.core.types.btree import (
+    BY_BYTES,
+    BY_HASH,
+    BY_POSITION,
+    PAGE_BYTES_MAX,
+    SMALL_BYTES_MAX,
+    SMALL_COUNT_MAX,
+    Order,
+    Tree,
+    TreeRows,
+    hash_of,
+    order_of_digest,
+)
+from raftkv.server.core.types.page_edits import pop_member, put_element, remove_scored, toggle_entry
+
+#: Redis's default limits of its compact encodings.
+LISTPACK_ELEMENT_BYTES_MAX: Final = 64
+_LISTPACK_MEMBERS_MAX: Final = 128
+_LISTPACK_FIELDS_MAX: Final = 512
+_LISTPACK_LIST_BYTES_MAX: Final = 8192
+_INTSET_MEMBERS_MAX: Final = 512
+
+#: Fewer elements than this are not worth a `Tree.patch`.
+_PATCHED_MIN: Final = 4
+#: `Keyspace.work` after which `Hash.remove_due` stops, because values may be long.
+_REMOVAL_WORK_MAX: Final = 4 << 20
+
+_V = TypeVar("_V")
+#: For each element its hash, and the argument of `put_element`.
+_Changes = list[tuple[int, tuple[bytes, Any, bool]]]
+
+
+class Collection:
+    """The value of one key, opened for one command or script."""
+
+    __slots__ = ("_encoding", "_is_unwritten", "_key", "_keyspace", "_value", "tree")
+
+    KIND: ClassVar[int]
+    _ORDER: ClassVar[Order] = BY_HASH
+    #: The value of an empty collection.
+    _EMPTY: ClassVar[bytes] = bytes((LISTPACK,)) + pack({})
+
+    def __init__(self, keyspace: Keyspace, key: bytes, *, value: bytes | None = None) -> None:
+        """Open a key. Raises WrongType, ReadsDueKey.
+
+        A given `value` is used instead of the stored one. b"" stands for an empty collection.
+        """
+        self._keyspace = keyspace
+        self._key = key
+        #: True if it has been saved while a script keeps it open.
+        self._is_unwritten = False
+        if value is None and key in keyspace.opened.by_key:
+            keyspace.opened.close(key)
+        record = keyspace.find(key) if value is None else None
+        if record is not None and record.kind != self.KIND:
+            raise WrongType
+        value = self._value = (value or self._EMPTY) if record is None else record.value
+        keyspace.work += ROW_WORK + len(value)
+        self._encoding = value[0] & ENCODING_BITS
+        if value[0] & LARGE and (head := head_of(self.KIND, value)):
+            self.tree = Tree(keyspace, self._ORDER, head.roots[0], TreeRows(keyspace, head))
+        else:
+            self.tree = Tree(
+                keyspace, self._ORDER, value[1:] if value[0] < EXPIRING else body_of(value), None
+            )
+
+    @classmethod
+    def open(cls, keyspace: Keyspace, key: bytes, *, flushes: bool = True) -> Self:
+        """Open a key, or return the collection that the running script has open. Raises like the constructor.
+
+        A caller that has changed it must call `save`. An open collection is flushed first. Pass
+        `flushes=False` if the caller only counts the elements, accesses them by name, or calls `List.push`.
+        """
+        opened = keyspace.opened
+        collection = opened.by_key.get(key)
+        if type(collection) is not cls:
+            collection = cls(keyspace, key)
+            if opened.may_open and collection.tree.count:
+                opened.by_key[key] = collection
+        elif flushes:
+            collection.flush()
+        return collection
+
+    def __len__(self) -> int:
+        return self.tree.count
+
+    @classmethod
+    def available(cls, keyspace: Keyspace, key: bytes) -> int:
+        """Return how many elements a blocked client could pop from a key: 0 if it has another type."""
+        try:
+            return len(cls(keyspace, key))
+        except WrongType:
+            return 0
+
+    def flush(self) -> None:
+        """Bring the pages into the form that they have at the end of a command."""
+        self.tree.flush()
+
+    def save(self) -> None:
+        """Write all changes, or leave that to `close`. Open it again for more changes. Raises TooLarge."""
+        by_key = self._keyspace.opened.by_key
+        if by_key.get(self._key) is self and self.tree.count:
+            self._is_unwritten = True
+        else:
+            by_key.pop(self._key, None)  # it is empty, or this is a copy that replaces it
+            self._write()
+
+    def close(self) -> None:
+        if self._is_unwritten:
+            self._write()
+
+    def _write(self) -> None:
+        tree = self.tree
+        keyspace = self._keyspace
+        self.flush()
+        if tree.rows is not None:
+            tree.rows.save(self._key)
+        if tree.root is None or tree.rows is None:
+            value = self._header(0) + tree.row
+        else:
+            tree.rows.head.roots = self._roots(tree.root)
+            value = self._header(LARGE) + pack(tree.rows.head)
+        keyspace.set_collection(self._key, self.KIND, value, KEEP_EXPIRY)  # its old pages are deleted already
+        if not tree.count:
+            keyspace.delete(self._key)
+
+    def _header(self, flags: int) -> bytes:
+        """Return the part of the value that precedes the page or head."""
+        return b"%c" % (self._encoding | flags)
+
+    def _roots(self, root: Node) -> list[Node | bytes]:
+        return [root]
+
+    def size_bytes(self) -> int:
+        """Return the size of all pages."""
+        tree = self.tree
+        tree.flush()
+        return len(tree.row) if tree.root is None or tree.rows is None else tree.rows.head.size_bytes
+
+    def _is_cheaper_to_copy(self, kept_count: int, removed_count: int, element_bytes: int) -> bool:
+        """True if a trim should copy the kept elements, and leave all old pages to be freed lazily.
+
+        Removing an element may change a row, so a backlog could not be trimmed within the limits of a write.
+        `element_bytes` is what copying a short element may cost.
+        """
+        tree = self.tree
+        if tree.root is None or tree.rows is None:
+            return False
+        return kept_count * max(element_bytes, tree.rows.head.longest_bytes) <= removed_count * ROW_BYTES
+
+    def _empty_copy(self) -> Self:
+        copy = type(self)(self._keyspace, self._key, value=b"")
+        copy._encoding = self._encoding
+        return copy
+
+
+class NamedElements(Collection, Generic[_V]):
+    """A collection that finds its elements by name: the fields of a hash, or the members of a set."""
+
+    __slots__ = ()
+
+    def get(self, name: bytes) -> _V | None:
+        tree = self.tree
+        page: dict[bytes, _V] = tree.page if tree.root is None else tree.seek(hash_of(name))
+        return page.get(name)
+
+    def set(self, name: bytes, value: _V) -> bool:
+        """Set an element's value. Return True if the element is new."""
+        before = self.get(name)
+        self.replace(name, before, value)
+        return before is None
+
+    def replace(self, name: bytes, before: _V | None, value: _V) -> None:
+        """Set an element's value, right after `get` has returned `before` for it."""
+        self.tree.page[name] = value
+        self.tree.changed(before is None)
+
+    def remove(self, name: bytes) -> _V | None:
+        """Remove an element. Return its value, or None if it does not exist."""
+        value = self.get(name)
+        if value is not None:
+            del self.tree.page[name]
+            self.tree.changed(-1)
+        return value
+
+    def suits_patch(self, count: int) -> bool:
+        """True if that many elements are best changed by `Tree.patch`, which reads a page for each.
+
+        They must be a small part of the table, which must stay large and keep its encoding.
+        """
+        tree = self.tree
+        return (
+            4 * _PATCHED_MIN <= 4 * count <= tree.count - SMALL_COUNT_MAX
+            and self._encoding in (HASHTABLE, SKIPLIST)
+            and tree.rows is not None
+            and tree.rows.head.longest_bytes <= SMALL_BYTES_MAX
+        )
+
+    def put_all(self, names: Sequence[bytes], values: Sequence[_V | None]) -> list[_V | None]:
+        """Set elements, and return their old values. The value None removes one."""
+        found: list[_V | None] = [None] * len(names)
+        if self.suits_patch(len(names)):
+            positions = _by_hash(names, range(len(names)))
+            is_hash = self.KIND == layout.HASH
+            changes = [(order, (names[each], values[each], is_hash)) for order, each in positions]
+            for (_, position), before in zip(positions, self.patch(changes), strict=True):
+                found[position] = before
+            return found
+        for position in by_page(names):
+            name = names[position]
+            value = values[position]
+            if value is None:
+                found[position] = self.remove(name)
+                continue
+            found[position] = before = self.get(name)
+            if before != value:
+                self.replace(name, before, value)
+        return found
+
+    def patch(self, changes: _Changes) -> list[_V | None]:
+        """Set or remove elements, if `suits_patch`. Return their old values."""
+        return self.tree.patch(put_element, changes)
+
+    def pages(self) -> Iterator[dict[bytes, _V]]:
+        """Return all elements, page by page. A collection that was never large has Redis's order."""
+        return self.tree.slices(0, self.tree.count)
+
+    def scan(self, cursor: int) -> tuple[dict[bytes, _V], int]:
+        """Return the elements of one page from `cursor` on, and the next cursor, which is 0 at the end.
+
+        A cursor is a hash. So it stays valid when pages are cut or joined, and on every node.
+        """
+        if self.tree.root is None or self._encoding in (LISTPACK, LISTPACK_EX, INTSET):  # as in Redis
+            return dict(chain.from_iterable(page.items() for page in self.pages())), 0
+        found = {name: value for name, value in self.tree.seek(cursor).items() if hash_of(name) >= cursor}
+        return found, self.tree.next_separator() or 0
+
+    def at(self, rank: int) -> tuple[bytes, _V]:
+        """Return an element and its value, by its position in the pages."""
+        page, position = self.tree.at(rank)
+        name = next(islice(page, position, None))
+        return name, page[name]
+
+
+def by_page(names: Sequence[bytes]) -> Iterable[int]:
+    """Return the positions of `names` in an order that visits each page of a table only a few times.
+
+    Equal names keep their order. Few names are not sorted, because small tables keep the order of insertion.
+    """
+    positions = range(len(names))
+    if len(names) <= SMALL_COUNT_MAX:
+        return positions
+    return sorted(positions, key=list(map(hash_of, names)).__getitem__)
+
+
+def _by_hash(names: Sequence[bytes], arguments: Iterable[_V]) -> list[tuple[int, _V]]:
+    """Return the hash of each name with its argument, sorted. Equal names keep their order."""
+    return sorted(zip([hash_of(name) for name in names], arguments, strict=True), key=itemgetter(0))
+
+
+def _toggle(entries: Tree, toggled: list[bytes]) -> None:
+    """Remove each of these sorted entries from a second tree if it is there, and add it otherwise."""
+    for entry in toggled:
+        page = entries.seek(entry)
+        position = bisect_left(page, entry)
+        if position < len(page) and page[position] == entry:
+            del page[position]
+            entries.changed(-1)
+        else:
+            page.insert(position, entry)
+            entries.changed(1)
+    entries.flush()
+
+
+def _delete_pages(entries: Tree | None) -> None:
+    """Delete the rows of the second tree of a collection that has become small."""
+    while entries is not None and entries.root is not None:
+        entries.remove_some(0, entries.count)
+        entries.flush()
+
+
+def expiry_entry(expires_ms: int, name: bytes) -> bytes:
+    """Return a field's entry in the second tree of a hash.
+
+    It has a digest instead of the name, which may be very long. That begins with the bits of `hash_of`, so it
+    leads to the field's page, and fields that expire at once are removed page by page.
+    """
+    return expires_ms.to_bytes(8) + blake2b(name).digest()[:16]
+
+
+def field_expiries(page: dict[bytes, Any]) -> dict[bytes, int]:
+    """Return the expiry of each field that has one in the page of a hash."""
+    return {name: stored[1] for name, stored in page.items() if type(stored) is list}
+
+
+class Hash(NamedElements[bytes]):
+    """Fields with values, which may expire; see `keyspace.pages` for their stored form.
+
+    A field is due if it had expired when the hash was opened. It stays in its page until `remove_due` or a
+    write to it, but all methods except `at` treat it as missing. So no command has to wait for the removal,
+    however many fields expire at once. The key exists until its last field is removed.
+    """
+
+    __slots__ = (
+        "_entries",
+        "_expired_count",
+        "_has_ended",
+        "_now_ms",
+        "_toggled",
+        "due_count",
+        "first_expiry_ms",
+    )
+    KIND = layout.HASH
+
+    def __init__(
+        self, keyspace: Keyspace, key: bytes, *, value: bytes | None = None, now_ms: int | None = None
+    ) -> None:
+        """A long read passes the log time at which it began as `now_ms`. That never raises ReadsDueKey."""
+        Collection.__init__(self, keyspace, key, value=value)
+        #: No field expires earlier, and 0 means that none expires. It is exact after `flush`.
+        self.first_expiry_ms = 0
+        self.due_count = 0
+        self._now_ms = keyspace.due_ms if now_ms is None else now_ms
+        #: Number of due fields that were removed since the last `save`.
+        self._expired_count = 0
+        #: True if all fields were due when it was opened.
+        self._has_ended = False
+        #: The second tree, and the changes that it gets in `flush`, as in a `SortedSet`.
+        self._entries: Tree | None = None
+        self._toggled: list[bytes] = []
+        if not self._value[0] & EXPIRING:
+            return
+        self.first_expiry_ms = first_expiry_of(layout.HASH, self._value)
+        if (rows := self.tree.rows) is not None:
+            self._entries = Tree(keyspace, BY_BYTES, rows.head.roots[1], rows)
+        self.due_count = self._count_due(self._now_ms)
+        self._has_ended = self.due_count == self.tree.count
+        is_clock_ahead = now_ms is None and keyspace.clock_ms > keyspace.now_ms and not keyspace.is_importing
+        if is_clock_ahead and self._count_due(keyspace.clock_ms) > self.due_count:
+            raise ReadsDueKey
+
+    def _count_due(self, time_ms: int) -> int:
+        if time_ms < self.first_expiry_ms:
+            return 0
+        if self._entries is None:
+            return sum([expires_ms <= time_ms for expires_ms in field_expiries(self.tree.page).values()])
+        end = (time_ms + 1).to_bytes(8)
+        return bisect_left(self._entries.seek(end), end) + self._entries.first_rank()
+
+    def __len__(self) -> int:
+        return self.tree.count - self.due_count
+
+    def _is_due(self, stored: Any) -> bool:
+        return type(stored) is list and stored[1] <= self._now_ms
+
+    def _stored(self, name: bytes) -> Any:
+        """Make a field's page the current one. Return what it has for the field, or None."""
+        return NamedElements.get(self, name)
+
+    def get(self, name: bytes) -> bytes | None:
+        if self.first_expiry_ms:
+            return self.get_with_expiry(name)[0]
+        tree = self.tree  # `_stored` without a call
+        page: dict[bytes, bytes] = tree.page if tree.root is None else tree.seek(hash_of(name))
+        return page.get(name)
+
+    def get_with_expiry(self, name: bytes) -> tuple[bytes | None, int]:
+        """Return a field's value, or None if it is missing, and its expiry, where 0 means never."""
+        stored = self._stored(name)
+        if type(stored) is not list:
+            return stored, 0
+        return (None, 0) if self._is_due(stored) else (stored[0], stored[1])
+
+    def replace(self, name: bytes, before: bytes | None, value: bytes) -> None:
+        """Like HSET, this removes the field's expiry."""
+        if self.first_expiry_ms:
+            self.set_with_expiry(name, value, 0)
+        else:
+            self._put(name, value, value, before is None)
+
+    def set_with_expiry(self, name: bytes, value: bytes, expires_ms: int) -> None:
+        """Set a field's value and its expiry, which must be in the future, or 0 for never."""
+        assert not 0 < expires_ms <= self._now_ms, "the field would be due"
+        before = self._stored(name)
+        self._forget_expiry(name, before)
+        if expires_ms:
+            if not self.first_expiry_ms and self.tree.rows is not None:
+                self._entries = Tree(self._keyspace, BY_BYTES, pack([]), self.tree.rows)
+            if self._entries is not None:
+                self._toggled.append(expiry_entry(expires_ms, name))
+            self.first_expiry_ms = min(expires_ms, self.first_expiry_ms or expires_ms)
+            if self._encoding == LISTPACK:
+                self._encoding = LISTPACK_EX
+        self._put(name, value, [value, expires_ms] if expires_ms else value, before is None)
+
+    def _put(self, name: bytes, value: bytes, stored: Any, is_new: bool) -> None:
+        """Put the stored form of a field into the current page."""
+        self.tree.page[name] = stored
+        self.tree.changed(is_new)
+        is_long = len(name) > LISTPACK_ELEMENT_BYTES_MAX or len(value) > LISTPACK_ELEMENT_BYTES_MAX
+        if is_long or self.tree.count > _LISTPACK_FIELDS_MAX:
+            self._encoding = HASHTABLE
+
+    def remove(self, name: bytes) -> bytes | None:
+        if (value := self.get(name)) is not None:
+            self._remove_from_page([name])
+        return value
+
+    def _remove_from_page(self, names: list[bytes]) -> None:
+        """Remove fields of the current page."""
+        for name in names:
+            self._forget_expiry(name, self.tree.page.pop(name))
+        self.tree.changed(-len(names))
+
+    def _forget_expiry(self, name: bytes, stored: Any) -> None:
+        """Account for what a page had for a field that is overwritten or removed."""
+        if type(stored) is list and self._entries is not None:
+            self._toggled.append(expiry_entry(stored[1], name))
+        if self._is_due(stored):
+            self.due_count -= 1
+            self._expired_count += 1
+
+    def remove_due(self, count_max: int) -> int:
+        """Remove about `count_max` due fields and save the hash. Return how many that counts as."""
+        if not self.due_count:  # the key itself has expired
+            return 1
+        if not self:
+            self.save()
+            self._keyspace.notify_removal(DEL, self._key)
+            return 1
+        if self._entries is None:
+            self._remove_due_of(self.tree.page)
+            self.save()
+            return 1
+        work_end = self._keyspace.work + _REMOVAL_WORK_MAX
+        for entry in chain.from_iterable(self._entries.slices(0, self.due_count)):
+            self._remove_due_of(self.tree.seek(order_of_digest(entry[8:])))
+            if self._expired_count >= count_max or self._keyspace.work > work_end:
+                break
+        removed_count = self._expired_count
+        self.save()
+        return removed_count
+
+    def _remove_due_of(self, page: dict[bytes, Any]) -> None:
+        if names := [name for name, expires_ms in field_expiries(page).items() if expires_ms <= self._now_ms]:
+            self._remove_from_page(names)
+
+    def put_all(self, names: Sequence[bytes], values: Sequence[bytes | None]) -> list[bytes | None]:
+        if not self.first_expiry_ms:
+            return NamedElements.put_all(self, names, values)
+        found: list[bytes | None] = [None] * len(names)
+        for position in by_page(names):
+            name = names[position]
+            found[position] = before = self.get(name)
+            if (value := values[position]) is None:
+                self.remove(name)
+            else:
+                self.replace(name, before, value)
+        return found
+
+    def pages(self) -> Iterator[dict[bytes, bytes]]:
+        return map(self._values_of, super().pages()) if self.first_expiry_ms else super().pages()
+
+    def pages_with_expiries(self) -> Iterator[list[tuple[bytes, bytes, int]]]:
+        """Like `pages`, but yield each field's name, value and expiry, where 0 means never."""
+        for page in super().pages():
+            expiries = field_expiries(page)
+            yield [(name, value, expiries.get(name, 0)) for name, value in self._values_of(page).items()]
+
+    def scan(self, cursor: int) -> tuple[dict[bytes, bytes], int]:
+        page, cursor = super().scan(cursor)
+        return self._values_of(page) if self.first_expiry_ms else page, cursor
+
+    def at(self, rank: int) -> tuple[bytes, Any]:
+        """Ranks count the due fields too. Their value is None."""
+        name, stored = super().at(rank)
+        return name, self._values_of({name: stored}).get(name)
+
+    def _values_of(self, page: dict[bytes, Any]) -> dict[bytes, bytes]:
+        return {
+            name: stored[0] if type(stored) is list else stored
+            for name, stored in page.items()
+            if type(stored) is not list or stored[1] > self._now_ms  # `_is_due` without a call
+        }
+
+    def save(self) -> None:
+        if self.due_count and not self:
+            self._keyspace.note_expired_fields(self._key, self._expired_count + self.due_count)
+            self._keyspace.delete(self._key)  # its pages are freed lazily
+            return
+        if self._expired_count:
+            self._keyspace.note_expired_fields(self._key, self._expired_count)
+            self._expired_count = 0
+        if self._has_ended:  # to clients, this write has created a new key, which has no expiry
+            self._has_ended = False
+            self._keyspace.set_expiry(self._key, 0)
+        Collection.save(self)
+
+    def flush(self) -> None:
+        tree = self.tree
+        tree.flush()
+        if not self.first_expiry_ms:
+            return
+        entries = self._entries
+        toggled = self._toggled
+        self._entries = None
+        self._toggled = []
+        if tree.root is None:
+            _delete_pages(entries)
+            self.first_expiry_ms = min(field_expiries(tree.page).values(), default=0)
+            return
+        if entries is None:  # it has become large
+            entries = Tree(self._keyspace, BY_BYTES, pack([]), tree.rows)
+            for expiries in map(field_expiries, super().pages()):
+                toggled += map(expiry_entry, expiries.values(), expiries)
+        _toggle(entries, sorted(toggled))
+        self.first_expiry_ms = 0
+        if entries.count:
+            self._entries = entries
+            first_page, _ = entries.at(0)
+            self.first_expiry_ms = int.from_bytes(first_page[0][:8])
+
+    def _header(self, flags: int) -> bytes:
+        if not self.first_expiry_ms:
+            return b"%c" % (self._encoding | flags)
+        return b"%c%b" % (self._encoding | flags | EXPIRING, self.first_expiry_ms.to_bytes(8))
+
+    def _roots(self, root: Node) -> list[Node | bytes]:
+        return [root] if self._entries is None else [root, self._entries.root or self._entries.row]
+
+
+class Set(NamedElements[bool]):
+    """Members. The value of each is True, which is also its score of 1 in ZUNION."""
+
+    __slots__ = ()
+    KIND = layout.SET
+    _EMPTY = bytes((INTSET,)) + pack({})
+
+    def add(self, name: bytes) -> bool:
+        """Add a member. Return True if it is new."""
+        if is_new := self.get(name) is None:
+            self.replace(name, None, True)
+        return is_new
+
+    def pop_at(self, ranks: list[int]) -> list[bytes]:
+        """Remove and return the members of these different ranks."""
+        ranks = sorted(ranks, reverse=True)
+        if self.suits_patch(len(ranks)):
+            return self.tree.patch(pop_member, zip(ranks, repeat(None)), by_rank=True)
+        tree = self.tree
+        popped = list[bytes]()
+        while len(popped) < len(ranks):  # page by page, from the last one
+            page, position = tree.at(ranks[len(popped)])
+            first_rank = ranks[len(popped)] - position
+            names = list(page)
+            count = len(page)
+            while len(popped) < len(ranks) and ranks[len(popped)] >= first_rank:
+                popped.append(names[ranks[len(popped)] - first_rank])
+                del page[popped[-1]]
+            tree.changed(len(page) - count)
+        return popped
+
+    def replace(self, name: bytes, before: bool | None, value: bool) -> None:
+        tree = self.tree
+        if self._encoding == INTSET and parse_integer(name) is None:
+            self._encoding = LISTPACK
+            if tree.count and tree.root is None:
+                tree.page = dict.fromkeys(sorted(tree.page, key=int), True)
+        NamedElements.replace(self, name, before, value)
+        count_max = _INTSET_MEMBERS_MAX if self._encoding == INTSET else _LISTPACK_MEMBERS_MAX
+        if len(name) > LISTPACK_ELEMENT_BYTES_MAX or tree.count > count_max:
+            self._encoding = HASHTABLE
+
+    def pages(self) -> Iterator[dict[bytes, bool]]:
+        if self._encoding == INTSET:
+            return iter([dict.fromkeys(sorted(chain.from_iterable(super().pages()), key=int), True)])
+        return super().pages()
+
+
+_DOUBLE: Final = struct.Struct(">d")
+_INVERTED: Final = bytes(reversed(range(256)))
+#: An entry of a sorted set is its score in this many bytes, followed by the member.
+SCORE_BYTES: Final = 8
+#: Memory of an entry in a list, besides its bytes.
+_ENTRY_BYTES: Final = 100
+
+
+def entry_of(score: float, member: bytes = b"") -> bytes:
+    """Return bytes that sort like (score, member): set the sign bit, or invert all bits if it is set."""
+    return (_DOUBLE.pack(-abs(score)) if score >= 0 else _DOUBLE.pack(score).translate(_INVERTED)) + member
+
+
+def score_of(entry: bytes) -> float:
+    if entry[0] & 0x80:
+        return -float(_DOUBLE.unpack_from(entry)[0])
+    return float(_DOUBLE.unpack(entry[:SCORE_BYTES].translate(_INVERTED))[0])
+
+
+class SortedSet(NamedElements[float]):
+    """Members with scores. A large one has a second tree with its entries in order; see `entry_of`.
+
+    Changes reach the second tree in `flush`, sorted. Call it before reading by rank again.
+    """
+
+    __slots__ = ("_entries", "_toggled")
+    KIND = layout.SORTED_SET
+
+    def __init__(self, keyspace: Keyspace, key: bytes, *, value: bytes | None = None) -> None:
+        Collection.__init__(self, keyspace, key, value=value)
+        stored = self.tree.rows
+        self._entries = None if stored is None else Tree(keyspace, BY_BYTES, stored.head.roots[1], stored)
+        #: Entries to remove from the second tree if they are in it, and to add otherwise.
+        self._toggled: list[bytes] = []
+
+    def replace(self, name: bytes, before: float | None, value: float) -> None:
+        NamedElements.replace(self, name, before, value + 0.0)  # turns -0 into 0
+        if len(name) > LISTPACK_ELEMENT_BYTES_MAX or self.tree.count > _LISTPACK_MEMBERS_MAX:
+            self._encoding = SKIPLIST
+        if self._entries is not None:
+            self._toggled.append(entry_of(value, name))
+            if before is not None:
+                self._toggled.append(entry_of(before, name))
+
+    def remove(self, name: bytes) -> float | None:
+        score = super().remove(name)
+        if score is not None and self._entries is not None:
+            self._toggled.append(entry_of(score, name))
+        return score
+
+    def patch(self, changes: _Changes) -> list[float | None]:
+        if self._entries is None:  # it has just become large
+            self.flush()
+        found = super().patch(changes)
+        for (_, (name, score, _)), before in zip(changes, found, strict=True):
+            if score != before and score is not None:
+                self._toggled.append(entry_of(score, name))
+            if score != before and before is not None:
+                self._toggled.append(entry_of(before, name))
+        return found
+
+    def without_ranks(self, first: int, end: int) -> SortedSet:
+        """Remove the members of the ranks [first, end). Return the set to save, which may be a copy."""
+        if not self._is_cheaper_to_copy(len(self) - (end - first), end - first, ROW_BYTES):
+            self.remove_ranks(first, [entry[SCORE_BYTES:] for entry in self._collect((first, end))])
+            return self
+        kept = self._collect((0, first), (end, len(self)))
+        copy = self._empty_copy()
+        copy.put_all([entry[SCORE_BYTES:] for entry in kept], list(map(score_of, kept)))
+        self._keyspace.drop_pages_of(self._key)
+        return copy
+
+    def _collect(self, *ranges: tuple[int, int]) -> list[bytes]:
+        """Return the entries of these ranges of ranks. Raises TooLarge."""
+        entries: list[bytes] = []
+        size_bytes = 0
+        for first, end in ranges:
+            for page in self.entries(first, end):
+                entries += page
+                size_bytes += sum(map(len, page)) + _ENTRY_BYTES * len(page)
+                self._keyspace.rows.check_room(size_bytes)
+        return entries
+
+    def remove_ranks(self, first: int, names: Sequence[bytes]) -> None:
+        """Remove `names`, which are the members from the rank `first` on."""
+        tree = self.tree
+        entries = self._entries
+        if self.suits_patch(len(names)):
+            tree.patch(remove_scored, _by_hash(names, names))
+        else:
+            for order, name in _by_hash(names, names):
+                del tree.seek(order)[name]
+                tree.changed(-1)
+        tree.flush()
+        while entries is not None and tree.root is not None and entries.count > tree.count:
+            entries.remove_some(first, first + entries.count - tree.count)
+        self.flush()
+
+    def flush(self) -> None:
+        tree = self.tree
+        entries = self._entries
+        tree.flush()
+        toggled = self._toggled
+        self._toggled = []
+        if tree.root is None:
+            self._entries = None
+            _delete_pages(entries)
+            return
+        if entries is None:  # it has become large
+            entries = self._entries = Tree(self._keyspace, BY_BYTES, pack([]), tree.rows)
+            for members in super().pages():
+                toggled += map(entry_of, members.values(), members)
+        toggled.sort()
+        if entries.root is not None and self.suits_patch(len(toggled)):
+            entries.patch(toggle_entry, zip(toggled, toggled, strict=True))
+        else:
+            _toggle(entries, toggled)
+
+    def _roots(self, root: Node) -> list[Node | bytes]:
+        assert self._entries is not None, "a large sorted set was not flushed"
+        return [root, self._entries.root or self._entries.row]
+
+    def pages(self) -> Iterator[dict[bytes, float]]:
+        if self._encoding == LISTPACK:
+            entries = chain.from_iterable(self.entries(0, len(self)))
+            return iter([{entry[SCORE_BYTES:]: score_of(entry) for entry in entries}])
+        return super().pages()
+
+    def entries(self, first: int, end: int, *, backwards: bool = False) -> Iterable[list[bytes]]:
+        """Return the entries of the ranks [first, end), page by page."""
+        if self._entries is not None:
+            return self._entries.slices(first, end, backwards=backwards)
+        found = [entry_of(*pair) for pair in self._sorted_pairs()[first : max(first, end)]]
+        return [found[::-1] if backwards else found]
+
+    def rank_of(self, score: float, member: bytes = b"") -> int:
+        """Return the number of elements that come before this score and member."""
+        if self._entries is None:
+            return bisect_left(self._sorted_pairs(), (score, member))
+        entry = entry_of(score, member)
+        return bisect_left(self._entries.seek(entry), entry) + self._entries.first_rank()
+
+    def _sorted_pairs(self) -> list[tuple[float, bytes]]:
+        return sorted(zip(self.tree.page.values(), self.tree.page, strict=True))
+
+
+class List(Collection):
+    """Items by position. Handlers work on the pages of `tree`."""
+
+    __slots__ = ("_pushed", "_pushes_left")
+    KIND = layout.LIST
+    _ORDER = BY_POSITION
+    _EMPTY = bytes((LISTPACK,)) + pack([])
+
+    def __init__(self, keyspace: Keyspace, key: bytes, *, value: bytes | None = None) -> None:
+        Collection.__init__(self, keyspace, key, value=value)
+        #: The items of `push` that are not in the tree yet, and their end of the list.
+        self._pushed: list[bytes] = []
+        self._pushes_left = False
+
+    def __len__(self) -> int:
+        return self.tree.count + len(self._pushed)
+
+    def push(self, items: Sequence[bytes], is_left: bool) -> int:
+        """Like `push_all`, but the items reach the tree in `flush`. Return the new length."""
+        if not self._pushed or is_left != self._pushes_left:
+            self.flush()
+            self._pushes_left = is_left
+        self._pushed += items
+        return self.tree.count + len(self._pushed)
+
+    def push_all(self, items: Sequence[bytes], *, is_left: bool = False) -> None:
+        """Push items, one after the other."""
+        position = 0
+        while position < len(items):
+            position = self._push_some(items, position, is_left)
+
+    def _push_some(self, items: Sequence[bytes], first: int, is_left: bool) -> int:
+        """Push `items[first:]` until the outermost page is full. Return the position of the next item."""
+        tree = self.tree
+        end = first + 1
+        page, _ = tree.at(0 if is_left else tree.count)
+        if end < len(items):
+            room_bytes, room_count = tree.room()
+            room_bytes -= len(items[first]) + 5  # the header of the page may grow by 2
+            end_max = min(len(items), end + room_count)
+            while end < end_max and room_bytes >= 0:
+                room_bytes -= len(items[end]) + 3
+                end += 1
+        if is_left:
+            page[:0] = reversed(items[first:end])
+        else:
+            page += items[first:end]
+        tree.changed(end - first)
+        return end
+
+    def pop(self, count: int, *, is_left: bool) -> list[bytes]:
+        """Pop up to `count` items, from the outermost page only."""
+        tree = self.tree
+        if is_left:
+            return tree.remove_some(0, count)
+        return tree.remove_some(tree.count - count, tree.count, backwards=True)
+
+    def trimmed(self, first: int, end: int) -> Self:
+        """Keep only the items of the ranks [first, end). Return the list to save, which may be a copy."""
+        if self._should_copy(end - first):
+            copy = self._copy(first, end)
+            self._keyspace.drop_pages_of(self._key)
+            return copy
+        while len(self) > end:
+            self.pop(len(self) - end, is_left=False)
+        while len(self) > end - first:
+            self.pop(len(self) - (end - first), is_left=True)
+        return self
+
+    def _should_copy(self, kept_count: int) -> bool:
+        return self._is_cheaper_to_copy(kept_count, len(self) - kept_count, PAGE_BYTES_MAX)
+
+    def _copy(self, first: int, end: int) -> Self:
+        copy = self._empty_copy()
+        for items in self.tree.slices(first, end):
+            copy.push_all(items)
+        return copy
+
+    def flush(self) -> None:
+        if self._pushed:
+            self.push_all(self._pushed, is_left=self._pushes_left)
+            self._pushed = []
+        size_bytes = self.size_bytes()
+        if size_bytes > _LISTPACK_LIST_BYTES_MAX:
+            self._encoding = QUICKLIST
+        elif 2 * size_bytes <= _LISTPACK_LIST_BYTES_MAX:
+            self._encoding = LISTPACK
+
+
+def copy_pages(keyspace: Keyspace, source: Record, new_key: bytes, *, to_db: int) -> None:
+    """Copy a large collection with its expiry. Raises TooLarge."""
+    kind = source.kind
+    expires_ms = source.expires_ms
+    value = source.value
+    head = head_of(kind, value)
+    assert head is not None, "the value has no pages"
+    copied = TreeRows(keyspace, Head())
+    children = head.children()
+    while children:
+        height, number = children.pop()
+        row = keyspace.get_page(page_row(head.prefix, number))
+        copied.put_page(number, row)
+        if height:
+            children += children_of(unpack_node(row))
+    with keyspace.selecting(to_db):
+        keyspace.make_way(new_key, head.size_bytes)
+        copied.save(new_key)
+        head.prefix = copied.head.prefix
+        keyspace.set_collection(new_key, kind, with_head(value, head), expires_ms)

@@ -1,0 +1,222 @@
+"""Reads, adds and pops single elements, which is what most commands on collections do.
+
+A small collection that stays small is edited in its row, for half of what opening it costs. The functions
+for many commands open a collection once for all consecutive commands on its key. They may stop early, and
+return one reply for each command that they ran.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from raftkv.server.core.keyspace import layout
+from raftkv.server.core.keyspace.cache import Record
+from raftkv.server.core.keyspace.errors import WrongType
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace.pages import EXPIRING, INTSET, LARGE, LISTPACK, pack, unpack
+from raftkv.server.core.resp.integers import parse_integer
+from raftkv.server.core.types import btree
+from raftkv.server.core.types.collections import (
+    LISTPACK_ELEMENT_BYTES_MAX,
+    Collection,
+    Hash,
+    List,
+    NamedElements,
+    Set,
+    SortedSet,
+)
+
+#: `Keyspace.work` after which the functions for many commands stop, so that the entry can end.
+_WORK_MAX: Final = 1 << 20
+_NEW: Final = bytes((LISTPACK,))
+
+
+def find_collection(kind: type[Collection], keyspace: Keyspace, key: bytes) -> Record | None:
+    """Return a key's record, or None if it is missing. Raises WrongType, ReadsDueKey."""
+    if key in keyspace.opened.by_key:
+        keyspace.opened.close(key)
+    record = keyspace.find(key)
+    if record is not None and record.kind != kind.KIND:
+        raise WrongType
+    return record
+
+
+def _should_open(keyspace: Keyspace, key: bytes) -> bool:
+    """True if a script comes back to a key: it has the key open, or has given it the current version.
+
+    For a single change, opening takes a third longer.
+    """
+    if key in keyspace.opened.by_key:
+        return True
+    record = keyspace.db_cache.get(key)
+    return record is not None and record.version == keyspace.version
+
+
+def small_page(kind: type[Collection], keyspace: Keyspace, key: bytes) -> btree.Page | None:
+    """Return the only page of a small collection. None if it is large or missing, or has expiries."""
+    record = find_collection(kind, keyspace, key)
+    if record is None:
+        keyspace.lookups.missed_count -= not keyspace.is_writing  # the caller looks it up again
+        return None
+    return None if record.value[0] >= EXPIRING else unpack(record.value[1:])
+
+
+def get_element(kind: type[NamedElements[Any]], keyspace: Keyspace, key: bytes, name: bytes) -> Any:
+    """Return the value of a field or member, or None if it does not exist."""
+    if key in keyspace.opened.by_key:
+        return kind.open(keyspace, key, flushes=False).get(name)
+    if (record := find_collection(kind, keyspace, key)) is None:
+        return None
+    if record.value[0] >= EXPIRING:
+        return kind(keyspace, key, value=record.value).get(name)
+    return unpack(record.value[1:]).get(name)
+
+
+def set_element(
+    kind: type[NamedElements[Any]],
+    keyspace: Keyspace,
+    key: bytes,
+    name: bytes,
+    value: Any,
+    keeps_expiry: bool = False,
+) -> Any:
+    """Set the value of a field or member. Return its old value, or None if it is new."""
+    if keyspace.opened.may_open and _should_open(keyspace, key):
+        if keeps_expiry:
+            return _update_field(Hash.open(keyspace, key, flushes=False), name, value)
+        table = kind.open(keyspace, key, flushes=False)
+        before = table.get(name)
+        if before != value or kind is Hash:
+            table.replace(name, before, value)
+            table.save()
+        return before
+    record = find_collection(kind, keyspace, key)
+    is_hash = kind is Hash
+    # Only a short element can leave the encoding as it is. Parsing a word as a number takes 5 microseconds.
+    is_short = max(len(name), len(value) if is_hash else 0) <= LISTPACK_ELEMENT_BYTES_MAX
+    may_be_integer = kind is Set and name < b":"  # the character after the digits
+    is_integer = may_be_integer and parse_integer(name) is not None
+    if is_short and record is None:
+        keyspace.set_collection(
+            key, kind.KIND, (b"%c" % INTSET if is_integer else _NEW) + pack({name: value}), 0
+        )
+        return None
+    encoding = record.value[0] if record else LARGE
+    keeps_encoding = is_short and encoding < EXPIRING and (is_integer or encoding != INTSET)
+    if record and keeps_encoding:
+        page = unpack(record.value[1:])
+        before = page.get(name)
+        page[name] = value
+        if (before == value and not is_hash) or _maybe_put_page(keyspace, key, record, page):
+            return before
+    if keeps_expiry:
+        return _update_field(Hash(keyspace, key), name, value)
+    return _set_all(kind(keyspace, key), [name], [value])[0]
+
+
+def _update_field(fields: Hash, name: bytes, value: bytes) -> bytes | None:
+    """Set a field's value and keep its expiry. Return its old value."""
+    if fields.first_expiry_ms:
+        before, expires_ms = fields.get_with_expiry(name)
+        fields.set_with_expiry(name, value, expires_ms)
+    else:
+        fields.replace(name, before := fields.get(name), value)
+    fields.save()
+    return before
+
+
+def set_elements(
+    kind: type[NamedElements[Any]],
+    keyspace: Keyspace,
+    keys: Sequence[bytes],
+    names: Sequence[bytes],
+    values: Sequence[Any],
+) -> list[Any]:
+    """Run many HSETs, SADDs or ZADDs of one element. Return 1 for each new element, else 0."""
+    found: list[Any] = []
+    work_end = keyspace.work + _WORK_MAX
+    while (first := len(found)) < len(keys) and keyspace.work < work_end:
+        end = _end_of_run(keys, first)
+        if end == first + 1:
+            found.append(set_element(kind, keyspace, keys[first], names[first], values[first]))
+        else:
+            found += _set_all(kind(keyspace, keys[first]), names[first:end], values[first:end])
+    return [1 if before is None else 0 for before in found]
+
+
+def _set_all(table: NamedElements[Any], names: Sequence[bytes], values: Sequence[Any]) -> list[Any]:
+    """Set elements, and save the collection if Redis would signal a change. Return their old values."""
+    found = table.put_all(names, values)
+    if type(table) not in (Set, SortedSet) or found != list(values):
+        table.save()
+    return found
+
+
+def push_items(is_left: bool, keyspace: Keyspace, key: bytes, items: Sequence[bytes]) -> int:
+    """Push items, and return the new length of the list."""
+    if keyspace.opened.may_open and _should_open(keyspace, key):
+        opened = List.open(keyspace, key, flushes=False)
+        length = opened.push(items, is_left)
+        opened.save()
+        return length
+    record = find_collection(List, keyspace, key)
+    if len(items) == 1 and (record is None or record.value[0] < LARGE):
+        page = [] if record is None else unpack(record.value[1:])
+        page.insert(0 if is_left else len(page), items[0])
+        if _maybe_put_page(keyspace, key, record or keyspace.record_of(key), page):
+            return len(page)
+    opened = List(keyspace, key)
+    opened.push_all(items, is_left=is_left)
+    opened.save()
+    return len(opened)
+
+
+def push_each(is_left: bool, keyspace: Keyspace, keys: Sequence[bytes], items: Sequence[bytes]) -> list[Any]:
+    """Run many LPUSHes or RPUSHes of one item. Return each new length."""
+    lengths: list[int] = []
+    work_end = keyspace.work + _WORK_MAX
+    while (first := len(lengths)) < len(keys) and keyspace.work < work_end:
+        end = _end_of_run(keys, first)
+        length = push_items(is_left, keyspace, keys[first], items[first:end])
+        lengths += range(length - (end - first) + 1, length + 1)
+    return lengths
+
+
+def pop_each(is_left: bool, keyspace: Keyspace, keys: Sequence[bytes]) -> list[Any]:
+    """Run LPOPs or RPOPs without a count. Return each item, or None."""
+    popped: list[bytes | None] = []
+    work_end = keyspace.work + _WORK_MAX
+    while (first := len(popped)) < len(keys) and keyspace.work < work_end:
+        key = keys[first]
+        end = _end_of_run(keys, first)
+        if (record := find_collection(List, keyspace, key)) is None:
+            popped += [None] * (end - first)
+            continue
+        if end == first + 1 and record.value[0] < LARGE and len(page := unpack(record.value[1:])) > 1:
+            popped.append(page.pop(0 if is_left else -1))
+            _maybe_put_page(keyspace, key, record, page)  # a page that shrinks stays small
+            continue
+        items = List(keyspace, key)
+        popped += items.pop(end - first, is_left=is_left)
+        while items and len(popped) < end and keyspace.work < work_end:
+            popped += items.pop(end - len(popped), is_left=is_left)
+        items.save()
+    return popped
+
+
+def _maybe_put_page(keyspace: Keyspace, key: bytes, record: Record, page: btree.Page) -> bool:
+    """Store the page of a small collection, or of a new list. Return False if it is no longer small."""
+    row = pack(page)
+    if len(row) > btree.SMALL_BYTES_MAX or len(page) > btree.SMALL_COUNT_MAX:
+        return False
+    keyspace.put(key, record, record.kind or layout.LIST, record.expires_ms, (record.value[:1] or _NEW) + row)
+    return True
+
+
+def _end_of_run(keys: Sequence[bytes], first: int) -> int:
+    """Return the position behind the keys that equal `keys[first]`."""
+    end = first + 1
+    while end < len(keys) and keys[end] == keys[first]:
+        end += 1
+    return end

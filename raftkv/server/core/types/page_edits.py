@@ -1,0 +1,92 @@
+"""Changes one element of an encoded page, mostly without decoding the others; see `Tree.patch`.
+
+The result is the same as after decoding, changing and encoding the page, which takes twice as long. A page of
+a hash, set or sorted set is a MessagePack map:
+
+    page     header with the number of elements | name | value | name | value ...
+    string   C4 | length 1 | bytes          or, from 256 bytes on, C5 | length 2 | bytes
+    value    a string in a hash, C3 in a set, CB | score 8 in a sorted set
+
+If a search does not find an encoded name, the element is missing. A match proves less, because it may lie
+inside another name or value. But in most pages the byte C4 only occurs where a string begins, and counting
+shows that. Other pages are decoded.
+
+Each function takes a page's row and its number of elements. It returns both after the change, and a result.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from itertools import islice
+from typing import Any, Final
+
+from raftkv.server.core.keyspace.pages import pack, unpack
+
+_SHORT: Final = 0xC4
+_LONG: Final = 0xC5
+#: Longer rows may hold strings that begin with C6 and a length of 4 bytes.
+_ROW_BYTES_MAX: Final = 1 << 16
+_PACKED_SCORE_BYTES: Final = 9
+#: The headers of maps, by their number of elements. A page has far fewer than 256.
+_HEADERS: Final = tuple(b"%c" % (0x80 + count) if count < 16 else b"\xde\0%c" % count for count in range(256))
+
+
+def _is_plain(row: bytes, strings_count: int) -> bool:
+    """True if all strings begin with C4, and that byte occurs nowhere else."""
+    return len(row) < _ROW_BYTES_MAX and _LONG not in row and row.count(_SHORT) == strings_count
+
+
+def put_element(row: bytes, count: int, element: tuple[bytes, Any, bool]) -> tuple[bytes, int, Any]:
+    """Set a name's value, or remove the name if the value is None. The result is its old value, or None."""
+    name, value, is_hash = element
+    left, packed, right = row.partition(wanted := pack(name))
+    if not packed:
+        if value is None:
+            return row, count, None
+        return row.replace(_HEADERS[count], _HEADERS[count + 1], 1) + (wanted + pack(value)), count + 1, None
+    if not _is_plain(row, 2 * count if is_hash else count) or (is_hash and left.count(_SHORT) % 2):
+        page = unpack(row)
+        before = page.get(name)
+        page[name] = value
+        if value is None:
+            del page[name]
+        return row if before == value else pack(page), len(page), before
+    if (end := right.find(_SHORT, 1)) < 0:
+        end = len(right)
+    before = unpack(right[:end])
+    if value is None:
+        return left.replace(_HEADERS[count], _HEADERS[count - 1], 1) + right[end:], count - 1, before
+    return row if before == value else b"".join((left, packed, pack(value), right[end:])), count, before
+
+
+def remove_scored(row: bytes, count: int, name: bytes) -> tuple[bytes, int, Any]:
+    """Remove a member of a sorted set. It must be in this page, so a single match needs no check."""
+    left, packed, right = row.partition(pack(name))
+    if row.rfind(packed) != len(left):
+        return put_element(row, count, (name, None, False))
+    left = left.replace(_HEADERS[count], _HEADERS[count - 1], 1)
+    return left + right[_PACKED_SCORE_BYTES:], count - 1, None
+
+
+def pop_member(row: bytes, count: int, position: int) -> tuple[bytes, int, bytes]:
+    """Remove the member at a position in the page of a set. The result is that member."""
+    if not _is_plain(row, count):
+        page = unpack(row)
+        name = next(islice(page, position, None))
+        del page[name]
+        return pack(page), count - 1, name
+    first = row.replace(b"\xc4", b"\0", position).find(_SHORT)  # skips that many members
+    end = first + row[first + 1] + 3
+    left = _HEADERS[count - 1] + row[len(_HEADERS[count]) : first]
+    return left + row[end:], count - 1, row[first + 2 : end - 1]
+
+
+def toggle_entry(row: bytes, count: int, entry: bytes) -> tuple[bytes, int, None]:
+    """Remove an entry from a page of a sorted set's second tree, or add it if it is missing."""
+    page = unpack(row)
+    position = bisect_left(page, entry)
+    if position < count and page[position] == entry:
+        del page[position]
+    else:
+        page.insert(position, entry)
+    return pack(page), len(page), None

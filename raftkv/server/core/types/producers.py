@@ -1,0 +1,83 @@
+"""Remembers the messages that producers have added to a stream, so that XADD IDMP can detect a retry.
+
+Each message has three elements in the stream's tree `messages`:
+
+    key                              array               purpose
+    ------------------------------   -----------------   -----------------------------------
+    "m" | producer | message         entry id, serial    finds a duplicate
+    "p" | producer | serial          message, entry id   finds a producer's oldest message
+    "t" | entry id | serial          producer, message   finds the messages that have expired
+
+A message expires `message_duration_s` after the time in its entry's id. It is ignored from then on, and each
+new message removes a few expired ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from raftkv.server.core.keyspace.pages import unpack
+from raftkv.server.core.types.streams import BEHIND, ID, ID_BYTES, Stream, name_key
+
+_SERIAL_BYTES: Final = 8
+#: Expired messages that a new one removes. Any number above 1 makes them disappear in the end.
+_REMOVED_MAX: Final = 4
+
+
+class Producers:
+    """The messages of one stream, as of the time `now_ms`. The caller saves the stream."""
+
+    def __init__(self, stream: Stream, now_ms: int) -> None:
+        self._stream = stream
+        self._map = stream.messages
+        #: The messages of entries before this id have expired.
+        self._first_id = ID.pack(max(0, now_ms + 1 - 1000 * stream.counters.message_duration_s), 0)
+
+    def entry_of(self, producer: bytes, message: bytes) -> bytes | None:
+        """Return the id of the entry that a message has become. None if the message is not remembered."""
+        found = self._map.get(_message_key(producer, message))
+        return entry_id if found and (entry_id := unpack(found)[0]) >= self._first_id else None
+
+    def add(self, producer: bytes, message: bytes, entry_id: bytes) -> None:
+        """Remember a message as the producer's newest. If it has too many then, forget its oldest."""
+        for element in list(self._map.elements(self._expired()[:_REMOVED_MAX])):
+            self._forget(*unpack(element[1 + ID_BYTES + _SERIAL_BYTES :]))
+        self._forget(producer, message)
+        serial = self._stream.new_serial().to_bytes(_SERIAL_BYTES)
+        tag = name_key(b"p", producer)
+        self._map.put(_message_key(producer, message), (entry_id, serial))
+        self._map.put(tag + serial, (message, entry_id))
+        self._map.put(b"t" + entry_id + serial, (producer, message))
+        if len(ranks := self._map.tagged(tag)) > self._stream.counters.messages_max:
+            self._forget(producer, unpack(self._map.at(ranks.start)[len(tag) + _SERIAL_BYTES :])[0])
+
+    def _forget(self, producer: bytes, message: bytes) -> None:
+        if found := self._map.remove(_message_key(producer, message)):
+            entry_id, serial = unpack(found)
+            self._map.remove(name_key(b"p", producer) + serial)
+            self._map.remove(b"t" + entry_id + serial)
+
+    def clear(self) -> None:
+        self._map.remove_ranks(range(self._map.tree.count))
+
+    def _expired(self) -> range:
+        return range(self._map.rank_of(b"t"), self._map.rank_of(b"t" + self._first_id))
+
+    def messages_count(self) -> int:
+        """Return the number of messages that have not expired."""
+        return self._map.tree.count - self._expired().stop
+
+    def are_active(self) -> Iterator[bool]:
+        """Yield for each producer whether its newest message has not expired."""
+        ranks = self._map.tagged(b"p")
+        rank = ranks.start
+        while rank < ranks.stop:
+            element = self._map.at(rank)
+            tag = element[: element.index(b"\0\0") + 2]
+            rank = self._map.rank_of(tag + BEHIND)
+            yield unpack(self._map.at(rank - 1)[len(tag) + _SERIAL_BYTES :])[1] >= self._first_id
+
+
+def _message_key(producer: bytes, message: bytes) -> bytes:
+    return name_key(name_key(b"m", producer), message)

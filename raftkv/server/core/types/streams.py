@@ -1,0 +1,504 @@
+"""Streams and their consumer groups, as command handlers see them.
+
+A stream always has a `Head`, so it is copied and deleted like a large collection. The head's `roots` are four
+to six trees, followed by the `StreamCounters`. Each tree sorts bytes: a key followed by a MessagePack array.
+
+    tree      key                        array
+    -------   ------------------------   -----------------
+    entries   id                         fields and values
+    names     00 | name                  ConsumerGroup
+              group's tag | name         Consumer
+    pending   group's tag | id           Delivery
+    owned     consumer's tag | id        empty
+    by_time   group's tag | time_key     empty
+    messages  see `producers`
+
+The last two get their roots when they are first used.
+
+An id has 16 bytes: milliseconds and sequence number. A tag is a serial number in MessagePack. A consumer's
+tag begins with its group's tag, so a group is one range in each tree.
+
+Invariant: no key is a prefix of another key. So keys alone determine the order, and the separators in a
+tree's inner nodes hold no part of an array. Replacing an array never moves its element.
+"""
+
+from __future__ import annotations
+
+import struct
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator
+from functools import cached_property
+from itertools import chain
+from typing import Final, Self
+
+from msgspec import Struct
+
+from raftkv.server.core.keyspace import layout
+from raftkv.server.core.keyspace.keyspace import KEEP_EXPIRY, Keyspace
+from raftkv.server.core.keyspace.pages import LARGE, STREAM_ENCODING, Head, pack, unpack
+from raftkv.server.core.resp.integers import INT64_MAX
+from raftkv.server.core.types.btree import BY_BYTES, PAGE_BYTES_MAX, Tree
+from raftkv.server.core.types.collections import List
+
+ID: Final = struct.Struct(">QQ")
+ID_BYTES: Final = ID.size
+ZERO_ID: Final = bytes(ID_BYTES)
+MAX_ID: Final = b"\xff" * ID_BYTES
+#: `key + BEHIND` sorts directly after the key's element, because no array begins with this byte.
+BEHIND: Final = b"\xff"
+#: The tag under which the groups are listed.
+GROUPS_TAG: Final = pack(0)
+#: The `time_ms` of a pending entry that XNACK has released.
+RELEASED: Final = -1
+#: Sorts deliveries: their time, counted from RELEASED, and their serial number.
+_TIME_KEY: Final = struct.Struct(">QQ")
+
+
+class StreamCounters(Struct, array_like=True, omit_defaults=True, gc=False):
+    #: The highest id so far, even if its entry was deleted. New entries get higher ids.
+    last_id: bytes = ZERO_ID
+    #: The highest id that XDEL has deleted. Trimming does not count.
+    deleted_id: bytes = ZERO_ID
+    added_count: int = 0
+    tags_count: int = 0
+    serials_count: int = 0
+    #: For XADD IDMP: how long messages are remembered, and how many for each producer.
+    message_duration_s: int = 100
+    messages_max: int = 100
+    #: Number of messages that were ever remembered, and of retries that were detected.
+    messages_count: int = 0
+    duplicates_count: int = 0
+
+
+class ConsumerGroup(Struct, array_like=True, gc=False):
+    name: bytes
+    tag: bytes
+    #: Entries after this id are new to the group.
+    last_id: bytes
+    #: Number of entries that were ever added up to `last_id`. None if that is not known.
+    read_count: int | None
+    #: True if `by_time` has its pending entries. Only groups that use XREADGROUP CLAIM pay for that tree.
+    is_sorted_by_time: bool = False
+
+    @property
+    def nobody(self) -> Consumer:
+        """The owner of the released entries. It is not among the group's consumers."""
+        return Consumer(b"", self.tag + pack(0), 0)
+
+
+class Consumer(Struct, array_like=True, gc=False):
+    name: bytes
+    tag: bytes
+    #: When it last asked for entries, and when it last got some (-1: never).
+    seen_ms: int
+    active_ms: int = -1
+
+
+class Delivery(Struct, array_like=True, gc=False):
+    """The state of an entry that a consumer has received and not acknowledged."""
+
+    consumer_name: bytes
+    consumer_tag: bytes
+    time_ms: int
+    count: int
+    #: Orders the deliveries of one millisecond. `Stream.deliver` sets it.
+    serial: int = 0
+
+    def idle_ms(self, now_ms: int) -> int:
+        """Return the time since the delivery, which is unlimited for a released entry.
+
+        A restored delivery may lie in the future.
+        """
+        return INT64_MAX if self.time_ms == RELEASED else max(0, now_ms - self.time_ms)
+
+    def time_key(self, entry_id: bytes) -> bytes:
+        return _TIME_KEY.pack(self.time_ms - RELEASED, self.serial) + entry_id
+
+
+class OrderedMap:
+    """A tree whose elements each consist of a key and an array."""
+
+    def __init__(self, tree: Tree) -> None:
+        self.tree = tree
+
+    def _find(self, key: bytes) -> tuple[list[bytes], int, bool]:
+        """Return the page and position where a key belongs, and True if it is there."""
+        page = self.tree.seek(key)
+        position = bisect_left(page, key)
+        return page, position, position < len(page) and page[position].startswith(key)
+
+    def __contains__(self, key: bytes) -> bool:
+        return self._find(key)[2]
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return a key's encoded array, or None."""
+        page, position, exists = self._find(key)
+        return page[position][len(key) :] if exists else None
+
+    def put(self, key: bytes, array: object = ()) -> None:
+        page, position, exists = self._find(key)
+        page[position : position + exists] = [key + pack(array)]
+        self.tree.changed(not exists)
+
+    def remove(self, key: bytes) -> bytes | None:
+        """Remove a key. Return its encoded array, or None if it does not exist."""
+        page, position, exists = self._find(key)
+        if not exists:
+            return None
+        element = page.pop(position)
+        self.tree.changed(-1)
+        return element[len(key) :]
+
+    def rank_of(self, key: bytes) -> int:
+        """Return the number of elements before a key."""
+        return bisect_left(self.tree.seek(key), key) + self.tree.first_rank()
+
+    def between(self, low: bytes, high: bytes) -> range:
+        """Return the ranks of the keys from `low` to `high`, including both."""
+        return range(self.rank_of(low), self.rank_of(high + BEHIND))
+
+    def tagged(self, tag: bytes) -> range:
+        """Return the ranks of the keys that begin with a tag."""
+        return range(self.rank_of(tag), self.rank_of(layout.next_prefix(tag)))
+
+    def at(self, rank: int) -> bytes:
+        page, position = self.tree.at(rank)
+        element: bytes = page[position]
+        return element
+
+    def elements(self, ranks: range, *, backwards: bool = False) -> Iterator[bytes]:
+        """Return the elements of these ranks. Don't change the map meanwhile."""
+        return chain.from_iterable(self.tree.slices(ranks.start, ranks.stop, backwards=backwards))
+
+    def remove_ranks(self, ranks: range) -> None:
+        tree = self.tree
+        kept_count = self.tree.count - len(ranks)
+        while tree.count > kept_count:
+            tree.remove_some(ranks.start, ranks.start + tree.count - kept_count)
+
+
+def name_key(tag: bytes, name: bytes) -> bytes:
+    """Return a key that sorts like the name. Two zero bytes end it, so those in the name are escaped."""
+    return b"%b%b\0\0" % (tag, name.replace(b"\0", b"\0\1"))
+
+
+class Stream(List):
+    """A list of entries whose ids rise. Unlike other collections, it exists even if it is empty."""
+
+    KIND = layout.STREAM
+    _ORDER = BY_BYTES
+    _EMPTY = bytes((STREAM_ENCODING | LARGE,)) + pack(Head(roots=[*[pack([])] * 4, pack(StreamCounters())]))
+
+    def __init__(self, keyspace: Keyspace, key: bytes, *, value: bytes | None = None) -> None:
+        super().__init__(keyspace, key, value=value)
+        assert self.tree.rows is not None, "a stream has no head"
+        self._rows = self.tree.rows
+        self.exists = bool(self._rows.head.prefix)
+        self.entries = OrderedMap(self.tree)
+        counters = self._rows.head.roots[-1]
+        assert isinstance(counters, bytes), "a stream has no counters"
+        self.counters = StreamCounters(*unpack(counters))
+        #: The trees that this command has opened, by the positions of their roots.
+        self._trees = {0: self.tree}
+
+    def _open(self, position: int) -> OrderedMap:
+        roots = self._rows.head.roots
+        while position >= len(roots) - 1:
+            roots.insert(-1, pack([]))
+        self._trees[position] = Tree(self._keyspace, BY_BYTES, roots[position], self._rows)
+        return OrderedMap(self._trees[position])
+
+    @cached_property
+    def names(self) -> OrderedMap:
+        return self._open(1)
+
+    @cached_property
+    def pending(self) -> OrderedMap:
+        return self._open(2)
+
+    @cached_property
+    def owned(self) -> OrderedMap:
+        return self._open(3)
+
+    @cached_property
+    def by_time(self) -> OrderedMap:
+        return self._open(4)
+
+    @cached_property
+    def messages(self) -> OrderedMap:
+        return self._open(5)
+
+    def new_bytes(self) -> int:
+        """Return the size of a stream that this command has built. `size_bytes` may omit the groups."""
+        trees = self._trees.values()
+        for tree in trees:
+            tree.flush()
+        return self._rows.head.size_bytes + sum([len(tree.row) for tree in trees if tree.root is None])
+
+    def _write(self) -> None:
+        head = self._rows.head
+        for position, tree in self._trees.items():
+            tree.flush()
+            head.roots[position] = tree.root or tree.row
+        head.roots[-1] = pack(self.counters)
+        self._rows.save(self._key)
+        self._keyspace.set_collection(self._key, self.KIND, self._EMPTY[:1] + pack(head), KEEP_EXPIRY)
+
+    # -- entries ----------------------------------------------------------------------------
+
+    def append(self, entries: list[bytes]) -> None:
+        """Add entries whose ids rise, and are above the last id."""
+        self.push_all(entries)
+        self.counters.last_id = entries[-1][:ID_BYTES]
+        self.counters.added_count = min(self.counters.added_count + len(entries), INT64_MAX)
+
+    def delete(self, entry_id: bytes) -> bool:
+        """Delete an entry, as XDEL does. Return True if it existed."""
+        if self.entries.remove(entry_id) is None:
+            return False
+        self.counters.deleted_id = max(self.counters.deleted_id, entry_id)
+        return True
+
+    def _should_copy(self, kept_count: int) -> bool:
+        removed_count = len(self) - kept_count
+        if not super()._should_copy(kept_count):  # the usual case needs no other tree
+            return False
+        kept_count += sum([each.tree.count for each in self._other_maps()])
+        return self._is_cheaper_to_copy(kept_count, removed_count, PAGE_BYTES_MAX)
+
+    def _copy(self, first: int, end: int) -> Self:
+        copy = super()._copy(first, end)
+        copy.counters = self.counters
+        for source, target in zip(self._other_maps(), copy._other_maps(), strict=True):
+            for element in source.elements(range(source.tree.count)):
+                target.tree.seek(element).append(element)
+                target.tree.changed(1)
+        return copy
+
+    def _other_maps(self) -> tuple[OrderedMap, ...]:
+        return self.names, self.pending, self.owned, self.by_time, self.messages
+
+    def behind(self, entry_id: bytes) -> range:
+        """Return the ranks of the entries with a higher id."""
+        if entry_id >= self.counters.last_id:  # readers that have caught up need no page
+            return range(0)
+        return range(self.entries.rank_of(entry_id + BEHIND), len(self))
+
+    @cached_property
+    def first_id(self) -> bytes:
+        """The id of the first entry, or ZERO_ID. Only for commands that change no entries."""
+        return self.entries.at(0)[:ID_BYTES] if self else ZERO_ID
+
+    # -- groups and consumers ---------------------------------------------------------------
+
+    def new_tag(self) -> bytes:
+        self.counters.tags_count += 1
+        return pack(self.counters.tags_count)
+
+    def new_serial(self) -> int:
+        self.counters.serials_count += 1
+        return self.counters.serials_count
+
+    def group(self, name: bytes) -> ConsumerGroup | None:
+        found = self.names.get(name_key(GROUPS_TAG, name))
+        return ConsumerGroup(*unpack(found)) if found else None
+
+    def consumer(self, group: ConsumerGroup, name: bytes) -> Consumer | None:
+        found = self.names.get(name_key(group.tag, name))
+        return Consumer(*unpack(found)) if found else None
+
+    @property
+    def has_groups(self) -> bool:
+        return bool(self.names.tree.count)
+
+    def groups(self) -> Iterator[ConsumerGroup]:
+        return (ConsumerGroup(*unpack(array)) for array in self._named(GROUPS_TAG))
+
+    def consumers(self, group: ConsumerGroup) -> Iterator[Consumer]:
+        return (Consumer(*unpack(array)) for array in self._named(group.tag))
+
+    def _named(self, tag: bytes) -> Iterator[bytes]:
+        for element in self.names.elements(self.names.tagged(tag)):
+            yield element[element.index(b"\0\0", len(tag)) + 2 :]
+
+    def put_group(self, group: ConsumerGroup, consumer: Consumer | None = None) -> None:
+        """Add or update a group, and one of its consumers."""
+        self.names.put(name_key(GROUPS_TAG, group.name), group)
+        if consumer is not None:
+            self.names.put(name_key(group.tag, consumer.name), consumer)
+
+    def remove_group(self, group: ConsumerGroup) -> None:
+        self.names.remove(name_key(GROUPS_TAG, group.name))
+        for each in (self.names, self.pending, self.owned, self.by_time):
+            each.remove_ranks(each.tagged(group.tag))
+
+    def remove_consumer(self, group: ConsumerGroup, consumer: Consumer) -> None:
+        self.names.remove(name_key(group.tag, consumer.name))
+        for entry_id in self.pending_ids(consumer):
+            self._remove_pending(group, entry_id)
+        self.owned.remove_ranks(self.owned.tagged(consumer.tag))
+
+    # -- pending entries --------------------------------------------------------------------
+
+    def _pending_of(self, owner: ConsumerGroup | Consumer) -> OrderedMap:
+        return self.owned if isinstance(owner, Consumer) else self.pending
+
+    def pending_count(self, owner: ConsumerGroup | Consumer) -> int:
+        return len(self._pending_of(owner).tagged(owner.tag))
+
+    def pending_ids(
+        self,
+        owner: ConsumerGroup | Consumer,
+        low: bytes = ZERO_ID,
+        high: bytes = MAX_ID,
+        *,
+        backwards: bool = False,
+    ) -> Iterator[bytes]:
+        """Yield ids from `low` to `high`. Don't change the owner's tree meanwhile."""
+        source = self._pending_of(owner)
+        tag = owner.tag
+        for element in source.elements(source.between(tag + low, tag + high), backwards=backwards):
+            yield element[len(tag) : len(tag) + ID_BYTES]
+
+    def delivery(self, group: ConsumerGroup, entry_id: bytes) -> Delivery | None:
+        found = self.pending.get(group.tag + entry_id)
+        return Delivery(*unpack(found)) if found else None
+
+    def deliveries(self, group: ConsumerGroup, ids: Iterator[bytes]) -> Iterator[tuple[bytes, Delivery]]:
+        """Return those of the ids that are pending, each with its state."""
+        return ((entry_id, found) for entry_id in ids if (found := self.delivery(group, entry_id)))
+
+    def deliver(self, group: ConsumerGroup, entry_id: bytes, delivery: Delivery) -> None:
+        """Make an entry pending. It may have belonged to another consumer."""
+        before = self.delivery(group, entry_id)
+        delivery.serial = self.new_serial()
+        self.pending.put(group.tag + entry_id, delivery)
+        if group.is_sorted_by_time:
+            if before is not None:
+                self.by_time.remove(group.tag + before.time_key(entry_id))
+            self.by_time.put(group.tag + delivery.time_key(entry_id))
+        if before is None or before.consumer_tag != delivery.consumer_tag:
+            if before is not None:
+                self.owned.remove(before.consumer_tag + entry_id)
+            self.owned.put(delivery.consumer_tag + entry_id)
+
+    def release(self, group: ConsumerGroup, entry_id: bytes, count: int) -> None:
+        """Make an entry pending without a consumer, so that any consumer can claim it at once."""
+        self.deliver(group, entry_id, Delivery(b"", group.nobody.tag, RELEASED, count))
+
+    def acknowledge(self, group: ConsumerGroup, entry_id: bytes) -> bool:
+        """Forget a delivery. Return True if there was one."""
+        if delivery := self._remove_pending(group, entry_id):
+            self.owned.remove(delivery.consumer_tag + entry_id)
+        return delivery is not None
+
+    def _remove_pending(self, group: ConsumerGroup, entry_id: bytes) -> Delivery | None:
+        """Remove a delivery from the trees of its group, and return it."""
+        if (found := self.pending.remove(group.tag + entry_id)) is None:
+            return None
+        delivery = Delivery(*unpack(found))
+        if group.is_sorted_by_time:
+            self.by_time.remove(group.tag + delivery.time_key(entry_id))
+        return delivery
+
+    def sort_by_time(self, group: ConsumerGroup) -> None:
+        """Fill `by_time` for a group, unless that was done before. The caller stores the group."""
+        if not group.is_sorted_by_time:
+            group.is_sorted_by_time = True
+            for entry_id, delivery in self.deliveries(group, self.pending_ids(group)):
+                self.by_time.put(group.tag + delivery.time_key(entry_id))
+
+    def delivered_until(self, group: ConsumerGroup, time_ms: int) -> range:
+        """Return the ranks in `by_time` of the released entries, and of those delivered up to a time."""
+        if time_ms < 0:
+            return range(0)
+        end = group.tag + _TIME_KEY.pack(time_ms + 1 - RELEASED, 0)
+        return range(self.by_time.rank_of(group.tag), self.by_time.rank_of(end))
+
+    def idle_ids(self, group: ConsumerGroup, time_ms: int, count: int) -> list[bytes]:
+        """Return the first `count` ids of `delivered_until` whose entries still exist.
+
+        Deleted entries stay pending, as in Redis. But they leave `by_time`, so they are skipped only once.
+        """
+        ranks = self.delivered_until(group, time_ms)
+        ids: list[bytes] = []
+        for _ in ranks:
+            if len(ids) == count:
+                break
+            key = self.by_time.at(ranks.start + len(ids))[:-1]  # without the empty array
+            if key[-ID_BYTES:] in self.entries:
+                ids.append(key[-ID_BYTES:])
+            else:
+                self.by_time.remove(key)
+        return ids
+
+    def forget_deliveries(self, ids: Iterable[bytes]) -> bool:
+        """Acknowledge entries in all groups. Return True if any was pending."""
+        before = self.pending.tree.count
+        groups = list(self.groups())
+        for entry_id in ids if before else ():
+            self._keyspace.check_time()
+            for group in groups:
+                self.acknowledge(group, entry_id)
+        return self.pending.tree.count < before
+
+    def is_referenced(self, entry_id: bytes) -> bool:
+        """True if a group has not read this id yet, or has not acknowledged it."""
+        self._keyspace.check_time()
+        return any(entry_id > each.last_id or each.tag + entry_id in self.pending for each in self.groups())
+
+    def remove_unreferenced(self, count: int, *, end_id: bytes | None) -> None:
+        """Remove up to `count` of the oldest entries before `end_id` that all groups have acknowledged."""
+        groups = list(self.groups())
+        end = self.entries.rank_of(min(group.last_id for group in groups) + BEHIND)
+        if end_id is not None:
+            end = min(end, self.entries.rank_of(end_id))
+        rank = 0
+        while rank < end and count:
+            self._keyspace.check_time()
+            entry_id = self.entries.at(rank)[:ID_BYTES]
+            if any(group.tag + entry_id in self.pending for group in groups):
+                rank += 1
+            else:
+                self.entries.remove(entry_id)
+                end -= 1
+                count -= 1
+
+    # -- the progress of a group ------------------------------------------------------------
+    # The tree could always give the exact lag. But clients expect Redis's figures, including its nulls.
+
+    def advance(self, group: ConsumerGroup, entry_id: bytes) -> None:
+        """Move a group to its next entry."""
+        if group.read_count is None or group.last_id < self.first_id or self._has_gap_from(group.last_id):
+            group.read_count = self._added_up_to(entry_id)
+        else:
+            group.read_count = min(group.read_count + 1, INT64_MAX)
+        group.last_id = entry_id
+
+    def lag(self, group: ConsumerGroup) -> int | None:
+        """Return the number of entries that a group has not read, or None if that is not known."""
+        read_count = group.read_count
+        added_count = self.counters.added_count
+        if not self or max(group.last_id, self.counters.deleted_id) < self.first_id:
+            return len(self)
+        if read_count is None or self._has_gap_from(group.last_id):
+            read_count = self._added_up_to(group.last_id)
+        return None if read_count is None else added_count - read_count
+
+    def _has_gap_from(self, entry_id: bytes) -> bool:
+        """True if XDEL has left a gap among the entries, at this id or a higher one."""
+        deleted_id = self.counters.deleted_id
+        return entry_id <= deleted_id and ZERO_ID < self.first_id <= deleted_id
+
+    def _added_up_to(self, entry_id: bytes) -> int | None:
+        """Return how many entries were ever added up to an id, or None if the counters do not tell.
+
+        They tell it for the last id. Without gaps, they also tell it for ids up to the first entry.
+        """
+        added_count = self.counters.added_count
+        last_id = self.counters.last_id
+        if entry_id == last_id:
+            return added_count
+        if entry_id > self.first_id or self._has_gap_from(ZERO_ID):
+            return None
+        return added_count - len(self) + (entry_id == self.first_id)

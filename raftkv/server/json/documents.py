@@ -1,0 +1,135 @@
+"""JSON documents. A document is stored in the row of its key, and has no pages:
+
+    RAW 1 | the JSON text, without white space
+
+So a read of a whole document parses nothing. Other commands parse the text, and writes encode it again. The
+log carries only the changed part of a long row.
+
+A parsed document needs many times the memory of its text. A write may store only a document that it could
+parse within `command_bytes_max`, so a stored one is parsed without a check.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import Any, Final
+
+import msgspec
+
+from raftkv.server.core.keyspace import layout
+from raftkv.server.core.keyspace.keyspace import KEEP_EXPIRY, Keyspace
+from raftkv.server.core.keyspace.pages import RAW
+from raftkv.server.core.resp.integers import INT64_MIN
+from raftkv.server.core.resp.replies import HELD_ITEM_BYTES, CommandError, Error, printable
+
+#: None, bool, int, float, str, or a list or dict of these.
+Value = Any
+CONTAINERS: Final = (list, dict)
+
+#: Arrays and objects inside each other. RedisJSON refuses the 128th level, also when it loads a file.
+DEPTH_MAX: Final = 127
+TOO_DEEP: Final = Error("ERR recursion limit exceeded")
+_WRONG_TYPE: Final = Error("WRONGTYPE Existing key has wrong Redis type")
+
+_HEAD: Final = bytes((RAW,))
+_UINT64_MAX: Final = (1 << 64) - 1
+_LONG_NUMBER: Final = re.compile(rb"\d{19}")
+
+encode: Final = msgspec.json.Encoder().encode
+decode: Final = msgspec.json.Decoder().decode
+
+
+def parsed_bytes(text: bytes) -> int:
+    """Return about how much memory a text takes once parsed. Commas and brackets in strings count too."""
+    return len(text) + HELD_ITEM_BYTES * (text.count(b",") + _count_brackets(text))
+
+
+def _count_brackets(text: bytes) -> int:
+    return text.count(b"[") + text.count(b"{")
+
+
+def parse(keyspace: Keyspace, text: bytes) -> Value:
+    """Return the value of a text from a client. Raises CommandError and TooLarge."""
+    keyspace.rows.check_room(parsed_bytes(text))
+    try:
+        value = decode(text)
+        _check_depth(value, text)
+        return _with_short_integers(value) if _LONG_NUMBER.search(text) else value
+    except RecursionError:
+        raise CommandError(TOO_DEEP) from None
+    except (msgspec.DecodeError, UnicodeDecodeError, OverflowError) as fault:
+        reason = printable(str(fault).removeprefix("JSON is malformed: ").encode())
+        raise CommandError(Error(f"ERR invalid JSON: {reason}")) from None
+
+
+def _check_depth(value: Value, text: bytes) -> None:
+    if _count_brackets(text) <= DEPTH_MAX:
+        return
+    level = [[value]]
+    for _ in range(DEPTH_MAX + 1):
+        level = [
+            child
+            for container in level
+            for child in (container.values() if isinstance(container, dict) else container)
+            if type(child) in CONTAINERS
+        ]
+    if level:
+        raise CommandError(TOO_DEEP)
+
+
+def _with_short_integers(value: Value) -> Value:
+    """Return the value with floats for the integers beyond 64 bits, as in RedisJSON. Raises OverflowError."""
+    if type(value) is list:
+        return [_with_short_integers(item) for item in value]
+    if type(value) is dict:
+        return {name: _with_short_integers(item) for name, item in value.items()}
+    return float(value) if type(value) is int and not INT64_MIN <= value <= _UINT64_MAX else value
+
+
+def text_in(stored: bytes) -> bytes:
+    """Return the JSON text in the value of a key's row."""
+    return stored[len(_HEAD) :]
+
+
+def find_text(keyspace: Keyspace, key: bytes) -> bytes | None:
+    """Return the text of the document at `key`, or None if there is no such key. Raises CommandError."""
+    if (record := keyspace.find(key)) is None:
+        return None
+    if record.kind != layout.JSON:
+        raise CommandError(_WRONG_TYPE)
+    return text_in(record.value)
+
+
+def save(keyspace: Keyspace, key: bytes, root: Value, *, may_grow: bool = True) -> None:
+    """Store a document at a key that is missing or has one, and keep its expiry.
+
+    Raises CommandError, StringTooLong and TooLarge. Without `may_grow`, size and depth are not checked.
+    """
+    text = encode(root)
+    if may_grow:
+        keyspace.check_length(len(text))
+        keyspace.rows.check_room(parsed_bytes(text))
+        _check_depth(root, text)
+    keyspace.set_collection(key, layout.JSON, _HEAD + text, KEEP_EXPIRY)
+
+
+@dataclass(slots=True)
+class Document:
+    """A new document that RESTORE saves like a collection."""
+
+    keyspace: Keyspace
+    key: bytes
+    root: Value
+
+    def save(self) -> None:
+        save(self.keyspace, self.key, self.root)
+
+
+def fault_of(stored: bytes) -> str:
+    """Return what is wrong with the value of a key's row, or "" if nothing is."""
+    try:
+        decode(text_in(stored))
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as fault:
+        return f"its document is damaged: {fault}"
+    return "" if stored.startswith(_HEAD) else "its document is damaged: its first byte is wrong"

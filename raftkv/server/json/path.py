@@ -1,0 +1,240 @@
+"""Finds the values that a path selects in a JSON document, with the results and order of RedisJSON.
+
+`json_path_parser` makes the paths. A short path can take hours and select billions of values, such as
+`$..*..*..*..*`. So the search is lazy, and yields after each small piece of work: a read then lets other
+commands run, and a write checks its time. No library for JSONPath can be interrupted like that.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Generator, Iterable, Iterator
+from dataclasses import dataclass
+from typing import Any, Final
+
+import msgspec
+
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.resp.replies import CommandError, Error
+from raftkv.server.json.documents import CONTAINERS, Value
+
+#: Limit of a path, and of a regular expression from a document.
+PATH_BYTES_MAX: Final = 4096
+
+#: RE2 does not backtrack. At worst it takes a step of about 10 ns for each instruction and byte of text.
+_REGEX_STEPS_MAX: Final = 1 << 28
+#: Memory for the instructions of one expression, and the number of compiled ones that a search keeps.
+_REGEX_MEMORY_BYTES: Final = 512 << 10
+_REGEXES_MAX: Final = 4
+#: `Keyspace.work` of compiling one byte of an expression. That is the size of the syntax tree of `\pL\pL...`.
+_REGEX_BYTE_WORK: Final = 8192
+_REGEX_TOO_SLOW: Final = Error("ERR the regular expression is too large for this string; use a simpler one")
+
+_ORDERS: Final[dict[str, Callable[[Any, Any], bool]]] = {
+    "<": operator.lt,
+    "<=": operator.le,
+    ">": operator.gt,
+    ">=": operator.ge,
+}
+_NUMBERS: Final = (int, float)
+_encode_sorted: Final = msgspec.json.Encoder(order="sorted").encode
+
+
+@dataclass(frozen=True, slots=True)
+class Query:
+    """An operand of a filter that begins with `@`, or with `$`."""
+
+    segments: tuple[Segment, ...]
+    is_relative: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Condition:
+    """A filter, or a part of one."""
+
+    #: `&&`, `||` or `!` with conditions. `exists` with a query. A comparison with queries or plain values.
+    operator: str
+    left: Any
+    right: Any = None
+
+
+#: A name, an index, a slice, a filter, or None for `*`.
+Selector = str | int | slice | Condition | None
+
+
+@dataclass(frozen=True, slots=True)
+class Segment:
+    """One step of a path: `.name`, `[0,1]` or `..name`."""
+
+    selectors: tuple[Selector, ...]
+    is_recursive: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Path:
+    """A parsed path. That of the root has no segments."""
+
+    segments: tuple[Segment, ...]
+    #: True for the older syntax without `$`. Commands then reply with one result instead of an array.
+    is_legacy: bool
+
+    @property
+    def is_static(self) -> bool:
+        """True if it names one place, whatever the document is."""
+        return all(
+            not each.is_recursive and len(each.selectors) == 1 and isinstance(each.selectors[0], str | int)
+            for each in self.segments
+        )
+
+
+class Match(msgspec.Struct, gc=False):
+    """A selected value: `container[key]` at the time of the search."""
+
+    container: Any
+    key: str | int
+    value: Value
+
+
+class Search:
+    """Evaluates paths on one document. It adds to `keyspace.work` where a piece of work can be long."""
+
+    def __init__(self, keyspace: Keyspace, root: Value) -> None:
+        self._keyspace = keyspace
+        #: The container of the root, so that the root can be replaced like any other value.
+        self._top = [root]
+        self._regexes: dict[bytes, Any] = {}
+
+    @property
+    def root(self) -> Value:
+        return self._top[0]
+
+    def matches(self, segments: tuple[Segment, ...], start: Match | None = None) -> Iterator[Match | None]:
+        """Yield the matches below `start` or the root, depth first. Yield None after other work."""
+        first = Match(self._top, 0, self.root) if start is None else start
+        # For each level: the values that are left, and the position of the segment that they go through next.
+        pending: list[tuple[Iterator[Match | None], int]] = [(iter((first,)), 0)]
+        while pending:
+            candidates, position = pending[-1]
+            for match in candidates:
+                if position == len(segments):
+                    yield match
+                    continue
+                yield None
+                if match is not None and type(match.value) in CONTAINERS:
+                    segment = segments[position]
+                    if segment.is_recursive:
+                        pending.append((self._select(match.value, (None,)), position))
+                    pending.append((self._select(match.value, segment.selectors), position + 1))
+                    break
+            else:
+                pending.pop()
+
+    def _select(self, container: Value, selectors: tuple[Selector, ...]) -> Iterator[Match | None]:
+        for selector in selectors:
+            for key in _keys_of(container, selector):
+                match = Match(container, key, container[key])
+                if not isinstance(selector, Condition) or (yield from self._holds(selector, match)):
+                    yield match
+            yield None
+
+    def _holds(self, condition: Condition, current: Match) -> Generator[None, None, bool]:
+        """Evaluate a filter. A comparison holds if it does for any values of its operands."""
+        yield
+        name = condition.operator
+        if name == "!":
+            return not (yield from self._holds(condition.left, current))
+        if name in ("&&", "||"):
+            holds = yield from self._holds(condition.left, current)
+            return holds if holds == (name == "||") else (yield from self._holds(condition.right, current))
+        for left in self._operand(condition.left, current):
+            yield
+            if left is None:
+                continue
+            if name == "exists":
+                return True
+            for right in self._operand(condition.right, current):
+                yield
+                if right is not None and self._compare(left.value, name, right.value):
+                    return True
+        return False
+
+    def _operand(self, operand: Any, current: Match) -> Iterable[Match | None]:
+        if isinstance(operand, Query):
+            return self.matches(operand.segments, current if operand.is_relative else None)
+        return (Match(None, 0, operand),)
+
+    def _compare(self, left: Value, name: str, right: Value) -> bool:
+        if name == "=~":
+            return type(left) is type(right) is str and self._contains(left.encode(), right.encode())
+        are_numbers = type(left) in _NUMBERS and type(right) in _NUMBERS
+        if name == "==":
+            return bool(left == right) if are_numbers else self.are_same(left, right)
+        if not are_numbers and (type(left) is not type(right) or type(left) in CONTAINERS):
+            return False
+        if type(left) is str:
+            self._keyspace.work += len(left)
+        return "=" in name if left is None else _ORDERS[name](left, right)
+
+    def are_same(self, left: Value, right: Value) -> bool:
+        """True if two values are equal, and have the same types. In Python, 1, 1.0 and True are equal."""
+        if type(left) is not type(right):
+            return False
+        if type(left) in CONTAINERS:
+            if len(left) != len(right):
+                return False
+            left = _encode_sorted(left)
+            right = _encode_sorted(right)
+            self._keyspace.work += len(left) + len(right)
+        elif type(left) is str:
+            self._keyspace.work += len(left)
+        return bool(left == right)
+
+    def _contains(self, text: bytes, pattern: bytes) -> bool:
+        """True if a regular expression matches a part of the text. An invalid one matches nothing."""
+        self._keyspace.work += len(text)
+        if pattern not in self._regexes:
+            if len(self._regexes) == _REGEXES_MAX:
+                self._regexes.clear()
+            self._keyspace.work += _REGEX_BYTE_WORK * len(pattern)
+            self._regexes[pattern] = _compile_regex(pattern)
+        if (regex := self._regexes[pattern]) is None:
+            return False
+        steps = regex.programsize * len(text)
+        if steps > _REGEX_STEPS_MAX:
+            raise CommandError(_REGEX_TOO_SLOW)
+        self._keyspace.work += steps
+        return regex.search(text) is not None
+
+
+def _compile_regex(pattern: bytes) -> Any:
+    """Return a compiled expression, or None if it is invalid. Raises CommandError if it is too large."""
+    import re2  # few programs need it
+
+    if len(pattern) > PATH_BYTES_MAX:
+        raise CommandError(_REGEX_TOO_SLOW)
+    options = re2.Options()
+    options.max_mem = _REGEX_MEMORY_BYTES
+    options.never_capture = True
+    options.log_errors = False
+    try:
+        return re2.compile(pattern, options)
+    except re2.error as fault:
+        if b"too large" in fault.args[0]:
+            raise CommandError(_REGEX_TOO_SLOW) from None
+        return None
+    finally:
+        re2.purge()  # its cache would keep 128 syntax trees, which `max_mem` does not limit
+
+
+def _keys_of(container: Value, selector: Selector) -> Iterable[Any]:
+    """Return the names or indexes that a selector chooses, or that a filter has to test."""
+    if selector is None or isinstance(selector, Condition):
+        return container if type(container) is dict else range(len(container))
+    if type(container) is dict:
+        return (selector,) if type(selector) is str and selector in container else ()
+    if isinstance(selector, slice):
+        return range(len(container))[selector]
+    if isinstance(selector, str):
+        return ()
+    index = selector if selector >= 0 else max(0, len(container) + selector)  # as in RedisJSON
+    return (index,) if index < len(container) else ()

@@ -1,0 +1,131 @@
+"""Parses the paths of JSON commands with the library python-jsonpath, for `json_path` to evaluate.
+
+The library reads RFC 9535 and extensions of it. RedisJSON is older than that standard, and allows more after
+a dot: `$.2024`, `$.user:1` and `$.[0]`. These are first rewritten with brackets.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+
+import jsonpath
+from jsonpath import filter as filters
+from jsonpath import selectors
+from jsonpath.exceptions import JSONPathRecursionError
+from jsonpath.segments import JSONPathRecursiveDescentSegment
+from jsonpath.stream import TokenStream
+
+from raftkv.server.core.resp.replies import CommandError, Error, printable
+from raftkv.server.json.path import PATH_BYTES_MAX, Condition, Path, Query, Segment, Selector
+
+#: Strings and decimal numbers are matched so that their dots stay as they are.
+_PARTS: Final = re.compile(
+    r"""
+    (?P<quote>["']) (?P<string>(?:\\.|[^\\])*?) (?P=quote)
+    | \d+\.\d+
+    | (?P<dots>\.\.?) (?: (?P<name>[-\w`~+#%$^/:\x80-\U0010ffff]+) | (?=\[) )
+    """,
+    re.VERBOSE | re.DOTALL,
+)
+_ESCAPE: Final = re.compile(r"""\\([\\"'])""")
+_COMPARISONS: Final = frozenset({"==", "!=", "<", "<=", ">", ">=", "=~"})
+
+
+class _Parser(jsonpath.Parser):
+    def parse_integer_literal(self, stream: TokenStream) -> filters.BaseExpression:
+        """The library goes through a float, which would change ids of more than 53 bits."""
+        return filters.IntegerLiteral(value=int(stream.next().value))
+
+    def parse_regex(self, _stream: TokenStream) -> filters.BaseExpression:
+        """The library would compile `/.../` with `re`, which can take seconds."""
+        raise ValueError("put the regular expression in quotes")
+
+
+class _Environment(jsonpath.JSONPathEnvironment):
+    parser_class = _Parser
+    max_int_index = 1 << 64
+    min_int_index = -max_int_index
+
+
+#: It holds only the tables of the parser.
+_ENVIRONMENT: Final = _Environment(well_typed=False, unicode_escape=False)
+
+
+def parse_path(text: bytes) -> Path:
+    """Parse `$.a.b`, or one of the older forms `.a.b` and `a.b`. Raises CommandError."""
+    is_legacy = text[:2] not in (b"$", b"$.", b"$[")
+    try:
+        if len(text) > PATH_BYTES_MAX:
+            raise ValueError(f"it is longer than {PATH_BYTES_MAX} bytes")
+        rooted = text.decode()
+        if is_legacy:
+            rooted = "$" if rooted == "." else f"${rooted}" if rooted.startswith(".") else f"$.{rooted}"
+        return Path(_segments_of(_ENVIRONMENT.compile(_PARTS.sub(_rewritten, rooted))), is_legacy)
+    except (RecursionError, JSONPathRecursionError):
+        reason = "it has too many conditions"
+    except jsonpath.JSONPathError as fault:
+        reason = str(fault.message)
+    except (ValueError, OverflowError, KeyError) as fault:  # the library lets some through
+        reason = str(fault)
+    raise CommandError(Error(f"ERR invalid path '{printable(text)}': {printable(reason.encode())}"))
+
+
+def _rewritten(part: re.Match[str]) -> str:
+    if not part["dots"]:
+        return part[0]
+    dots = ".." if part["dots"] == ".." else ""
+    return f"{dots}['{part['name']}']" if part["name"] else dots
+
+
+def _segments_of(path: object) -> tuple[Segment, ...]:
+    if not isinstance(path, jsonpath.JSONPath) or path.pseudo_root:
+        raise _unsupported(path)
+    return tuple(
+        Segment(tuple(map(_selector_of, each.selectors)), isinstance(each, JSONPathRecursiveDescentSegment))
+        for each in path.segments
+    )
+
+
+def _selector_of(selector: object) -> Selector:
+    match selector:
+        case selectors.NameSelector():
+            return _ESCAPE.sub(r"\1", selector.name)
+        case selectors.IndexSelector():
+            return selector.index
+        case selectors.SliceSelector() if selector.slice.step != 0:
+            return selector.slice
+        case selectors.WildcardSelector():
+            return None
+        case selectors.Filter():
+            return _condition_of(selector.expression.expression)
+    raise _unsupported(selector)
+
+
+def _condition_of(expression: object) -> Condition:
+    match expression:
+        case filters.PrefixExpression():
+            return Condition("!", _condition_of(expression.right))
+        case filters.InfixExpression(operator=name, left=left, right=right) if expression.logical:
+            return Condition(name, _condition_of(left), _condition_of(right))
+        case filters.InfixExpression(operator=name, left=left, right=right) if name in _COMPARISONS:
+            operands = (_operand_of(left), _operand_of(right))
+            return Condition("!", Condition("==", *operands)) if name == "!=" else Condition(name, *operands)
+    return Condition("exists", _operand_of(expression))
+
+
+def _operand_of(expression: object) -> Any:
+    match expression:
+        case filters.RelativeFilterQuery() | filters.RootFilterQuery():
+            return Query(_segments_of(expression.path), isinstance(expression, filters.RelativeFilterQuery))
+        case filters.StringLiteral():
+            return _ESCAPE.sub(r"\1", expression.value)
+        case filters.IntegerLiteral() | filters.FloatLiteral() | filters.BooleanLiteral():
+            return expression.value
+        case filters.Nil():
+            return None
+    raise _unsupported(expression)
+
+
+def _unsupported(part: object) -> ValueError:
+    return ValueError(f"{part} is not supported")

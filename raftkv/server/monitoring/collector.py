@@ -1,0 +1,147 @@
+"""Fetches the reports of all nodes, and has them judged, for /v1/status, the console and the metrics.
+
+The other nodes are asked only when a request needs the status, and at most about once a second.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable, Coroutine, Iterable
+from contextlib import suppress
+from dataclasses import asdict
+from typing import Any, Final, Generic, TypeVar
+
+from raftkv.engine.transport.handshake import REPORT, Address, decode_struct
+from raftkv.engine.transport.link import Refused
+from raftkv.raft.types import ProtocolError
+from raftkv.server.monitoring.overview import judge_shard, overview_of, sharded_status, without_table
+from raftkv.server.monitoring.probe import NodeProbe
+from raftkv.server.monitoring.report import NodeReport
+from raftkv.server.monitoring.reporter import ACTIVITY, Activity, Reports, node_report
+from raftkv.server.monitoring.verdict import GroupStatus, judge
+from raftkv.server.sharding.commands.shard import ClusterView, cluster_view
+
+#: Longest wait for an answer, and the time for which the answers are cached.
+_ASK_SECONDS: Final = 0.9
+#: So many other shards are asked at a time, and per `_ASK_SECONDS`. Each question needs a connection.
+_ASKED_SHARDS_MAX: Final = 16
+_EVENTS_MAX: Final = 50
+_EVENT_CHARS_MAX: Final = 400
+
+_Result = TypeVar("_Result")
+_Answer = TypeVar("_Answer", NodeReport, Activity)
+
+
+class _Shared(Generic[_Result]):
+    """Lets all requests within some time use the result of one task."""
+
+    def __init__(self) -> None:
+        self._task: asyncio.Task[_Result] | None = None
+        self._started_at = 0.0
+
+    async def get(
+        self, fetch: Callable[[], Coroutine[None, None, _Result]], seconds: float = _ASK_SECONDS
+    ) -> _Result:
+        now = asyncio.get_running_loop().time()
+        if self._task is None or (self._task.done() and now >= self._started_at + seconds):
+            self._task = asyncio.create_task(fetch())
+            self._started_at = now
+        return await asyncio.shield(self._task)  # other requests may wait for it too
+
+    def cancel(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+
+class StatusCollector(logging.Handler):
+    """Collects the reports of the nodes. As a handler of logging, it keeps this node's newest lines."""
+
+    def __init__(self) -> None:
+        super().__init__(logging.INFO)
+        self._events: deque[dict[str, object]] = deque(maxlen=_EVENTS_MAX)
+        self._group: _Shared[GroupStatus] = _Shared()
+        self._shards: _Shared[tuple[ClusterView, dict[int, GroupStatus]]] = _Shared()
+        self._activities: _Shared[list[Activity]] = _Shared()
+        logging.getLogger("raftkv").addHandler(self)
+
+    def close(self) -> None:
+        logging.getLogger("raftkv").removeHandler(self)
+        for shared in (self._group, self._shards, self._activities):
+            shared.cancel()
+        super().close()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        text = record.getMessage()[:_EVENT_CHARS_MAX].encode(errors="replace").decode()
+        self._events.append({"time_ms": int(record.created * 1000), "level": record.levelname, "text": text})
+
+    def events(self) -> list[dict[str, object]]:
+        """Return the newest log lines, the oldest of them first."""
+        return list(self._events)
+
+    async def group_status(self, probe: NodeProbe) -> GroupStatus:
+        """Return the verdict on this node's own group."""
+
+        async def fetch() -> GroupStatus:
+            others = await _ask_all(probe, _peers_of(probe), b"", NodeReport)
+            return judge([node_report(probe), *others], {})
+
+        return await self._group.get(fetch)
+
+    async def status(self, probe: NodeProbe) -> dict[str, Any]:
+        """Return the object of /v1/status."""
+        own = await self.group_status(probe)
+        if not own.shard:
+            return asdict(own)
+        if probe.shards.map.own_table is None:
+            return sharded_status(own, without_table(own, repair_reason=probe.shards.repair_reason))
+        seconds = _ASK_SECONDS * max(1, len(probe.shards.map.reports) / _ASKED_SHARDS_MAX)
+        view, others = await self._shards.get(lambda: _ask_shards(probe), seconds)
+        answers = {view.own_number: view} if view.is_leader else {}
+        return sharded_status(own, overview_of(view, {**others, view.own_number: own}, answers))
+
+    async def activities(self, reports: Reports) -> list[Activity]:
+        """Return the activity of this node, and of the members that answer."""
+
+        async def fetch() -> list[Activity]:
+            own = reports.activity()
+            others = await _ask_all(reports.probe, _peers_of(reports.probe), ACTIVITY, Activity)
+            return [own, *(each for each in others if each.cluster_id == own.cluster_id)]
+
+        return await self._activities.get(fetch)
+
+
+def _peers_of(probe: NodeProbe) -> Iterable[Address]:
+    return probe.engine.address_book.peer_addresses(probe.engine.group.core.membership.member_ids).values()
+
+
+async def _ask_shards(probe: NodeProbe) -> tuple[ClusterView, dict[int, GroupStatus]]:
+    """Return this node's view of the shards, and the verdicts on the other shards by number."""
+    view = cluster_view(probe.shards, probe.node, is_tls=False)
+    known = probe.shards.map.others()
+    groups = {}
+    pending = (shard for shard in view.shards if shard.number != view.own_number)
+
+    async def ask_pending() -> None:
+        for shard in pending:
+            addresses = [(each.node.peer_host, each.node.peer_port) for each in known[shard.number].members]
+            groups[shard.number] = judge_shard(shard, await _ask_all(probe, addresses, b"", NodeReport), {})
+
+    await asyncio.gather(*(ask_pending() for _ in range(_ASKED_SHARDS_MAX)))
+    return view, groups
+
+
+async def _ask_all(
+    probe: NodeProbe, addresses: Iterable[Address], question: bytes, kind: type[_Answer]
+) -> list[_Answer]:
+    """Return the answers of the nodes that give one. The links log why the others don't."""
+
+    async def ask(address: Address) -> _Answer | None:
+        with suppress(OSError, Refused, ProtocolError):
+            async with asyncio.timeout(_ASK_SECONDS):
+                answer = await probe.engine.links.ask_address(address, question, kind=REPORT)
+            return decode_struct(kind, answer)
+        return None
+
+    return [each for each in await asyncio.gather(*map(ask, addresses)) if each is not None]

@@ -1,0 +1,252 @@
+"""LATENCY and SLOWLOG: show slow events of this node by kind, slow commands, and the execution times.
+
+The node records the events: `command` and `fast-command` (a handler), `fsync` (of the log), `state-flush`,
+and `event-loop` (a late tick). HISTOGRAM shows the measured calls, which are a sample of all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import pairwise, zip_longest
+from types import MappingProxyType
+from typing import Final
+
+from raftkv.server.core.command_table import (
+    CommandSpec,
+    CommandTable,
+    Needs,
+    check_count,
+    decode_text,
+    integer_of,
+)
+from raftkv.server.core.commands.specs import command, container
+from raftkv.server.core.resp.replies import OK, Error, Reply, Verbatim, printable
+from raftkv.server.core.session.session import Session
+from raftkv.server.core.stats import LatencySample, Statistics
+
+#: Redis's text.
+_BAD_COUNT: Final = Error("ERR count should be greater than or equal to -1")
+
+_COLUMNS: Final = 80
+_ROWS: Final = 4
+#: From the bottom of a row to its top (redis sparkline.c).
+_FILLS: Final = "_o#"
+_UNITS: Final = ((86400, "d"), (3600, "h"), (60, "m"), (1, "s"))
+
+#: Advice for each kind of event.
+_ADVICE: Final[Mapping[str, str]] = MappingProxyType(
+    {
+        "fsync": (
+            "The log is synced to disk before a write is acknowledged. Look for other programs that write to "
+            "this disk, or use a faster one, preferably with power-loss protection."
+        ),
+        "state-flush": (
+            "The state was flushed to disk in the background. This delays no client, but shows that the disk "
+            "is slow or busy."
+        ),
+        "command": (
+            "The slow log (SLOWLOG GET) shows the slow commands. Prefer many small commands to a large one: "
+            "use SCAN instead of KEYS, and smaller values."
+        ),
+        "fast-command": (
+            "Commands that usually take microseconds were slow. Either the process had to wait for a CPU, or "
+            "a value was read from a slow disk. Look for other programs on this machine."
+        ),
+        "event-loop": (
+            "The event loop was delayed. If the slow log is empty, the CPUs were busy with other programs. "
+            "On a virtual machine, check the steal time."
+        ),
+    }
+)
+
+
+def on_graph(statistics: Statistics, session: Session, args: list[bytes]) -> Reply:
+    """Draw the newest samples as columns, each labelled with its age (redis LATENCY GRAPH)."""
+    name = decode_text(args[2])
+    event = statistics.latency.events.get(name)
+    if event is None:
+        return Error(f"ERR No samples available for event '{printable(args[2])}'")
+    samples = list(event.samples)[-_COLUMNS:]
+    now_s = session.node.now_us() // 1_000_000
+    latencies = [sample.latency_ms for sample in samples]
+    heading = f"{name} - high {max(latencies)} ms, low {min(latencies)} ms (all time high {event.max_ms} ms)"
+    # The ages are written from top to bottom, side by side.
+    ages = zip_longest(*[_age(max(0, now_s - sample.time_s)) for sample in samples], fillvalue=" ")
+    lines = [heading, "-" * _COLUMNS, *_columns(latencies), *map("".join, ages)]
+    return Verbatim(("\n".join(lines) + "\n").encode())
+
+
+def _columns(latencies: Sequence[int]) -> list[str]:
+    """Return `_ROWS` lines from top to bottom, and an empty one (redis sparklineRenderRange)."""
+    low = min(latencies)
+    high = max(latencies)
+    steps = len(_FILLS) * _ROWS
+    heights = [min(steps - 1, (latency - low) * steps // ((high - low) or 1)) for latency in latencies]
+    return [
+        "".join(_fill(height - row * len(_FILLS)) for height in heights) for row in reversed(range(_ROWS))
+    ] + [" " * len(latencies)]
+
+
+def _fill(height: int) -> str:
+    """Return the character of a column in one row. `height` counts from the bottom of the row."""
+    return " " if height < 0 else "|" if height >= len(_FILLS) else _FILLS[height]
+
+
+def _age(seconds: int) -> str:
+    """Return an age in one unit: 45s, 3m, 2h."""
+    unit_s, unit = next((each for each in _UNITS if seconds >= each[0]), _UNITS[-1])
+    return f"{seconds // unit_s}{unit}"
+
+
+def on_doctor(statistics: Statistics, _session: Session, _args: list[bytes]) -> Reply:
+    """Return a report about the observed events, with advice."""
+    monitor = statistics.latency
+    if not monitor.threshold_ms:
+        return Verbatim(
+            b"Latency monitoring is off on this node. Turn it on with CONFIG SET latency-monitor-threshold "
+            b"<milliseconds>, and repeat this command after something was slow.\n"
+        )
+    if not monitor.events:
+        return Verbatim(
+            b"No event on this node took %d ms (latency-monitor-threshold) or longer since the last reset.\n"
+            % monitor.threshold_ms
+        )
+    lines = ["Slow events on this node:", ""]
+    for position, (name, event) in enumerate(sorted(monitor.events.items()), 1):
+        lines.append(
+            f"{position}. {name}: {_spikes(list(event.samples))}. Worst all time event {event.max_ms}ms."
+        )
+    lines += ["", "Advice:", ""]
+    lines += [f"- {name}: {_ADVICE[name]}" for name in sorted(monitor.events) if name in _ADVICE]
+    return Verbatim(("\n".join(lines) + "\n").encode())
+
+
+def _spikes(samples: Sequence[LatencySample]) -> str:
+    latencies = [sample.latency_ms for sample in samples]
+    mean_ms = sum(latencies) / len(latencies)
+    deviation_ms = sum(abs(latency - mean_ms) for latency in latencies) / len(latencies)
+    spans_s = [later.time_s - earlier.time_s for earlier, later in pairwise(samples)]
+    period_s = sum(spans_s) / len(spans_s) if spans_s else 0
+    return (
+        f"{len(samples)} latency spikes (average {mean_ms:.0f}ms, mean deviation {deviation_ms:.0f}ms, "
+        f"period {period_s:.2f} sec)"
+    )
+
+
+def on_latest(statistics: Statistics, _session: Session, _args: list[bytes]) -> Reply:
+    """Return each event's name, the time and latency of its newest sample, and its maximum ever."""
+    events = statistics.latency.events
+    return [
+        [name.encode(), event.samples[-1].time_s, event.samples[-1].latency_ms, event.max_ms]
+        for name, event in events.items()
+    ]
+
+
+def on_history(statistics: Statistics, _session: Session, args: list[bytes]) -> Reply:
+    """Return an event's samples, oldest first. An unknown event has none."""
+    event = statistics.latency.events.get(decode_text(args[2]))
+    return [] if event is None else [[sample.time_s, sample.latency_ms] for sample in event.samples]
+
+
+def on_reset(statistics: Statistics, _session: Session, args: list[bytes]) -> Reply:
+    """Delete the records of some events, or of all. Return how many events had records."""
+    return statistics.latency.reset([decode_text(arg) for arg in args[2:]])
+
+
+def on_histogram(statistics: Statistics, session: Session, args: list[bytes]) -> Reply:
+    """Return for each command how many measurements took less than a number of microseconds.
+
+    `calls` is the number of measurements. Commands without any are left out, and so are unknown ones.
+    """
+    timings = statistics.timings
+    names = timings if len(args) == 2 else dict.fromkeys(_names(session.node.commands, args[2:]))
+    return {
+        name: {b"calls": timings[name].count, b"histogram_usec": dict(timings[name].cumulated())}
+        for name in names
+        if name in timings and timings[name].count
+    }
+
+
+def _names(table: CommandTable, words: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield the full names of the given commands. A container includes all its subcommands."""
+    for word in words:
+        spec = table.find(word.lower().split(b"|", 1))
+        if spec is not None:
+            yield spec.name
+            yield from (each.name for each in spec.subcommands.values())
+
+
+def on_slowlog_get(statistics: Statistics, _session: Session, args: list[bytes]) -> Reply:
+    """Return the newest slow commands: ten by default, all with -1."""
+    check_count(args, 3)
+    count = 10 if len(args) == 2 else integer_of(args[2], _BAD_COUNT, least=-1)
+    return [
+        [each.number, each.time_s, each.duration_us, each.args, each.address.encode(), each.client_name]
+        for each in statistics.slowlog.newest(count)
+    ]
+
+
+def on_slowlog_len(statistics: Statistics, _session: Session, _args: list[bytes]) -> Reply:
+    return len(statistics.slowlog)
+
+
+def on_slowlog_reset(statistics: Statistics, _session: Session, _args: list[bytes]) -> Reply:
+    statistics.slowlog.reset()
+    return OK
+
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    container(
+        "latency",
+        command(
+            "latency|doctor",
+            2,
+            Needs(Statistics, on_doctor),
+            "admin noscript loading stale",
+            traits=["only_reads"],
+        ),
+        command(
+            "latency|graph",
+            3,
+            Needs(Statistics, on_graph),
+            "admin noscript loading stale",
+            traits=["only_reads"],
+        ),
+        command(
+            "latency|histogram",
+            -2,
+            Needs(Statistics, on_histogram),
+            "admin noscript loading stale",
+            traits=["only_reads"],
+        ),
+        command(
+            "latency|history",
+            3,
+            Needs(Statistics, on_history),
+            "admin noscript loading stale",
+            traits=["only_reads"],
+        ),
+        command(
+            "latency|latest",
+            2,
+            Needs(Statistics, on_latest),
+            "admin noscript loading stale",
+            traits=["only_reads"],
+        ),
+        command("latency|reset", -2, Needs(Statistics, on_reset), "admin noscript loading stale"),
+    ),
+    container(
+        "slowlog",
+        command(
+            "slowlog|get", -2, Needs(Statistics, on_slowlog_get), "admin loading stale", traits=["only_reads"]
+        ),
+        command(
+            "slowlog|len",
+            2,
+            Needs(Statistics, on_slowlog_len),
+            "admin loading stale",
+            traits=["only_reads"],
+        ),
+        command("slowlog|reset", 2, Needs(Statistics, on_slowlog_reset), "admin loading stale"),
+    ),
+)

@@ -1,0 +1,124 @@
+"""MEMORY: shows the memory use of keys and of this node's process."""
+
+from __future__ import annotations
+
+import gc
+
+from raftkv.server.core.command_table import CommandSpec, KeySpec, Needs, integer_of
+from raftkv.server.core.commands.specs import command, container
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace.sizes import size_of
+from raftkv.server.core.resp.replies import OK, SYNTAX_ERROR, Reply, Verbatim
+from raftkv.server.core.session.session import Session
+from raftkv.server.core.status import ProcessStatus
+from raftkv.server.monitoring.probe import NodeProbe
+
+#: MEMORY DOCTOR does not examine a process that uses less memory.
+_LITTLE_BYTES = 128 << 20
+#: Maximum share of the machine's memory. The rest is the file cache, which speeds up reads from disk.
+_SHARE_MAX = 0.75
+#: Limits relative to the memory of the process.
+_CLIENTS_SHARE_MAX = 0.25
+_PEAK_FACTOR_MAX = 1.5
+
+
+def on_stats(probe: NodeProbe, session: Session, _args: list[bytes]) -> Reply:
+    node = session.node
+    keys_count = sum(count.keys for count in node.keyspace.counts_by_db().values())
+    return memory_stats(
+        probe.process(), pending_bytes=probe.clients.buffers.total_bytes, keys_count=keys_count
+    )
+
+
+def memory_stats(process: ProcessStatus, *, pending_bytes: int, keys_count: int) -> dict[bytes, Reply]:
+    """Return the figures that Redis also has, by its names. The clients' buffers hold `pending_bytes`."""
+    overhead_bytes = process.memory_startup_bytes + pending_bytes
+    grown_bytes = max(0, process.memory_bytes - process.memory_startup_bytes)
+    return {
+        b"peak.allocated": process.memory_peak_bytes,
+        b"total.allocated": process.memory_bytes,
+        b"startup.allocated": process.memory_startup_bytes,
+        b"clients.normal": pending_bytes,
+        b"overhead.total": overhead_bytes,
+        b"keys.count": keys_count,
+        b"keys.bytes-per-key": grown_bytes // keys_count if keys_count else 0,
+        b"dataset.bytes": process.cache_bytes,
+        b"dataset.percentage": 100 * min(1.0, process.cache_bytes / grown_bytes) if grown_bytes else 0.0,
+        b"dataset.bytes-on-disk": process.state_bytes,
+        b"peak.percentage": 100 * process.memory_bytes / process.memory_peak_bytes,
+    }
+
+
+def on_doctor(probe: NodeProbe, session: Session, _args: list[bytes]) -> Reply:
+    node = session.node
+    pending_bytes = probe.clients.buffers.total_bytes
+    text = diagnose(probe.process(), pending_bytes=pending_bytes, budget_bytes=node.settings.config.memory)
+    return Verbatim(f"{text}\n".encode())
+
+
+def diagnose(process: ProcessStatus, *, pending_bytes: int, budget_bytes: int) -> str:
+    """Return what is wrong with a node's memory use, with advice. `budget_bytes` is the setting `memory`."""
+    if process.memory_bytes < _LITTLE_BYTES:
+        return "This node uses little memory, so there is nothing to report."
+    found = []
+    if process.memory_bytes > _SHARE_MAX * process.memory_total_bytes:
+        found.append(
+            "The process uses most of the machine's memory. Lower the setting memory, which is "
+            f"{budget_bytes} bytes. Cached keys use {process.cache_bytes}."
+        )
+    if process.memory_peak_bytes > _PEAK_FACTOR_MAX * process.memory_bytes:
+        found.append(
+            f"The process has used up to {process.memory_peak_bytes} bytes, and uses {process.memory_bytes} "
+            "now. Very large commands and clients that don't read their replies cause such peaks; see "
+            "proto-max-bulk-len and output-buffer-bytes-max."
+        )
+    if pending_bytes > _CLIENTS_SHARE_MAX * process.memory_bytes:
+        found.append(
+            f"Requests and replies of clients use {pending_bytes} bytes. "
+            "CLIENT LIST shows the amount for each client (qbuf, omem)."
+        )
+    return "\n".join(f"- {each}" for each in found) or "This node's memory use is normal."
+
+
+def on_malloc_stats(_session: Session, _args: list[bytes]) -> Reply:
+    """Return Redis's reply for an allocator without statistics."""
+    return Verbatim(b"Stats not supported for the current allocator")
+
+
+def on_purge(_session: Session, _args: list[bytes]) -> Reply:
+    """Collect garbage now, instead of when enough has accumulated.
+
+    The oldest generation is left out: with millions of cached keys, that would stop the event loop.
+    """
+    gc.collect(1)
+    return OK
+
+
+def on_usage(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """Return the size of the key's rows before compression: the same on every node (redis MEMORY USAGE).
+
+    The memory that they use depends on the cache. SAMPLES has no effect, because the sizes are known.
+    """
+    for position in range(3, len(args), 2):
+        if args[position].lower() != b"samples" or position + 1 == len(args):
+            return SYNTAX_ERROR
+        if integer_of(args[position + 1]) < 0:
+            return SYNTAX_ERROR
+    record = keyspace.peek(args[2])
+    if record is None:
+        return None
+    return size_of(record.row_key, record.kind, record.expires_ms, record.value)
+
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    container(
+        "memory",
+        command(
+            "memory|usage", -3, on_usage, "readonly", keys=KeySpec(2, 2, 1, ("RO",)), traits=["no_touch"]
+        ),
+        command("memory|doctor", 2, Needs(NodeProbe, on_doctor)),
+        command("memory|malloc-stats", 2, on_malloc_stats),
+        command("memory|purge", 2, on_purge),
+        command("memory|stats", 2, Needs(NodeProbe, on_stats)),
+    ),
+)

@@ -1,0 +1,459 @@
+"""Writes a node's metrics in the text format of Prometheus. docs/reference/metrics.md is made from `METRICS`.
+
+Metrics that Redis has too are named as in redis_exporter. Those of Raft follow etcd, with the prefix raftkv.
+
+A scrape runs on the event loop, so no metric may visit each client, key or file. Counters count from the
+start of the process. CONFIG RESETSTAT does not affect them.
+"""
+
+from __future__ import annotations
+
+import os
+import resource
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Any, Final, Literal
+
+from raftkv import __version__
+from raftkv.server.core.config.settings import REDIS_VERSION
+from raftkv.server.core.stats import BOUNDS_NS, Histogram
+from raftkv.server.monitoring.probe import NodeProbe, resident_bytes
+from raftkv.server.monitoring.verdict import GroupStatus
+from raftkv.server.scripting.stored_scripts import scripts_info
+from raftkv.server.sharding.state.table import count_slots, shared_version
+
+_BOUNDS: Final = (*(f"{bound_ns / 1e9:g}" for bound_ns in BOUNDS_NS), "+Inf")
+#: Series whose text is cached. A node has fewer than 1000.
+_SERIES_COUNT_MAX: Final = 2048
+#: The errors with which the cluster fails a correct request.
+_FAILURES: Final = ("UNKNOWN", "TRYAGAIN", "CLUSTERDOWN", "LOADING", "MISCONF")
+
+
+class Scrape:
+    """The sources of the metrics. Those that several metrics need are read once."""
+
+    def __init__(self, probe: NodeProbe, verdict: GroupStatus | None) -> None:
+        self.probe = probe
+        self.verdict = verdict
+        self.status = probe.node.status()
+        self.raft = self.status.raft
+        self.others = [member for member in self.status.members if member.node_id != self.status.node_id]
+        self.heard = self.status.heard_others(probe.node.settings.config.election_timeout_ms)
+        #: Empty unless this node leads.
+        self.followers = self.others if self.status.is_leader else []
+        self.health = probe.engine.health.status()
+        self.clients = probe.clients
+        self.context = probe.clients.context
+        self.keyspace = probe.node.keyspace
+        self.key_counts = probe.node.keyspace.counts_by_db()
+        self.scripts = scripts_info(probe.node.keyspace.rows)
+        self.durations = probe.statistics.durations
+        self.shards = probe.shards
+        self.table = probe.shards.map.own_table
+
+
+Found = float | Histogram | dict[Any, Any] | None
+
+
+@dataclass(frozen=True, slots=True)
+class Metric:
+    """One row of the table."""
+
+    name: str
+    kind: Literal["counter", "gauge", "histogram"]
+    help: str
+    #: Without labels it returns the value, or None if there is none. With labels it returns the values by
+    #: label value, or by tuple of label values if there are several labels.
+    read: Callable[[Scrape], Found]
+    labels: tuple[str, ...] = ()
+
+
+def _open_files_count(_scrape: Scrape) -> int | None:
+    """Return the number of open files, or None before Linux 6.2. Listing them would take milliseconds."""
+    return os.stat("/proc/self/fd").st_size or None
+
+
+def _requests(scrape: Scrape) -> dict[str, Histogram]:
+    durations = scrape.durations
+    return {"read": durations.read, "write": durations.write, "forwarded": durations.forwarded}
+
+
+def _served_slots_count(scrape: Scrape) -> int:
+    ownership = scrape.keyspace.ownership
+    return 0 if ownership is None else count_slots(ownership.ranges)
+
+
+def _moving_slots_count(scrape: Scrape) -> int:
+    table = scrape.table
+    return 0 if table is None or table.outgoing is None else count_slots(table.outgoing.move.slots)
+
+
+def _shared_version(scrape: Scrape) -> int | None:
+    if scrape.shards.is_restored:  # its version can't be compared with the others
+        return None
+    version = shared_version(scrape.keyspace, scrape.table)
+    return -1 if version is None else version.number
+
+
+#: A cluster without shards lacks the metrics under this heading.
+_SHARDS: Final = "Shards"
+
+#: By the heading in the documentation.
+METRICS: Final = {
+    "Verdict": (
+        Metric(
+            "raftkv_health", "gauge",
+            "As in `raftkv status`: 2 is ok, 1 degraded, and 0 failed. Only the leader has it.",
+            lambda s: None if s.verdict is None else ("failed", "degraded", "ok").index(s.verdict.health),
+        ),
+        Metric(
+            "raftkv_survivable_failures", "gauge",
+            "How many more nodes may fail without stopping reads or writes. Only the leader has it.",
+            lambda s: None if s.verdict is None else s.verdict.survivable_failures,
+        ),
+    ),
+    "Node": (
+        Metric(
+            "raftkv_build_info", "gauge",
+            "Always 1. The labels give the release, and the newest cluster version that it supports.",
+            lambda s: {(__version__, s.status.myself.cluster_version): 1}, ("version", "cluster_version"),
+        ),
+        Metric("raftkv_node_id", "gauge", "The id of this node.", lambda s: s.status.node_id),
+        Metric("raftkv_cluster_version", "gauge", "The current cluster version.",
+               lambda s: s.status.cluster_version),
+        Metric(
+            "raftkv_state_lost", "gauge",
+            "1 if this node has lost writes that it acknowledged, and must be replaced.",
+            lambda s: s.raft.has_lost_state,
+        ),
+        Metric(
+            "raftkv_state_damaged", "gauge",
+            "1 if the state of this node is damaged, until a snapshot has replaced it.",
+            lambda s: bool(s.health.damage),
+        ),
+        Metric("redis_up", "gauge", "Always 1.", lambda _: 1),
+        Metric(
+            "redis_instance_info", "gauge",
+            "Always 1. The role is master on the leader, and slave on other nodes.",
+            lambda s: {("master" if s.status.is_leader else "slave", REDIS_VERSION): 1},
+            ("role", "redis_version"),
+        ),
+        Metric(
+            "raftkv_event_loop_lag_seconds", "histogram",
+            "Delay of the event loop's tick, due every 10 ms under load. Clients have the same delay.",
+            lambda s: s.durations.loop_lag,
+        ),
+        Metric(
+            "raftkv_lease_trusted", "gauge",
+            "1 if the clock is good enough for reads under a lease.", lambda s: s.health.is_clock_trusted,
+        ),
+        Metric(
+            "raftkv_clock_error_seconds", "gauge",
+            "How far the clock of the member is ahead of those of the majority. Only the leader has it.",
+            lambda s: {
+                each.node_id: each.clock_error_ms / 1000
+                for each in s.status.members if each.clock_error_ms is not None
+            },
+            ("member",),
+        ),
+        Metric(
+            "raftkv_time_lead_seconds", "gauge",
+            "How far the time of the cluster is ahead of the clocks of the majority. 0 on followers.",
+            lambda s: s.status.time_lead_ms / 1000,
+        ),
+        Metric(
+            "raftkv_tls_certificate_expiry_timestamp_seconds", "gauge",
+            "Unix time at which the first certificate of a file expires.",
+            lambda s: s.probe.secrets.certificates.expiries if s.probe.secrets else None, ("file",),
+        ),
+        Metric(
+            "raftkv_config_last_reload_successful", "gauge",
+            "0 if the last attempt to read certificates and secrets again has failed.",
+            lambda s: not s.probe.secrets.has_reload_failed if s.probe.secrets else None,
+        ),
+    ),
+    "Clients": (
+        Metric(
+            "raftkv_request_duration_seconds", "histogram",
+            "Time from the submission of a command to its reply. The kind is read, write or forwarded.",
+            _requests, ("kind",),
+        ),
+        Metric(
+            "raftkv_server_proposals_failed_total", "counter",
+            "Reads and writes that the cluster failed: unknown, tryagain, clusterdown, loading or misconf.",
+            lambda s: {prefix.lower(): s.context.errors[prefix] for prefix in _FAILURES}, ("reason",),
+        ),
+        Metric(
+            "redis_commands_processed_total", "counter",
+            "Commands of this node's clients.", lambda s: sum(s.context.calls.values()),
+        ),
+        Metric(
+            "redis_commands_total", "counter", "Commands of this node's clients, by name.",
+            lambda s: s.context.calls, ("cmd",),
+        ),
+        Metric(
+            "redis_errors_total", "counter", "Error replies, by their first word.",
+            lambda s: s.context.errors, ("err",),
+        ),
+        Metric("redis_connected_clients", "gauge", "Open connections.", lambda s: s.clients.connected_count),
+        Metric(
+            "redis_config_maxclients", "gauge",
+            "The limit for open connections.", lambda s: s.context.config.clients_max,
+        ),
+        Metric(
+            "redis_connections_received_total", "counter",
+            "Accepted connections.", lambda s: s.clients.accepted_count,
+        ),
+        Metric(
+            "redis_rejected_connections_total", "counter",
+            "Connections that were rejected at the limit.", lambda s: s.clients.rejected_count,
+        ),
+        Metric(
+            "raftkv_auth_failures_total", "counter", "Failed logins.",
+            lambda s: s.probe.node.users.denials["auth"],
+        ),
+        Metric(
+            "redis_net_input_bytes_total", "counter", "Bytes from clients.", lambda s: s.context.input_bytes
+        ),
+        Metric(
+            "redis_net_output_bytes_total", "counter", "Bytes to clients.", lambda s: s.context.output_bytes
+        ),
+    ),
+    "Raft": (
+        Metric(
+            "raftkv_server_has_leader", "gauge",
+            "1 if this node knows a leader.", lambda s: s.status.has_leader,
+        ),
+        Metric("raftkv_server_is_leader", "gauge", "1 if this node leads.", lambda s: s.status.is_leader),
+        Metric(
+            "raftkv_server_leader_changes_seen_total", "counter",
+            "Times that this node has learned of a new leader, including the first one.",
+            lambda s: s.probe.engine.group.proposals.leaders_count,
+        ),
+        Metric(
+            "raftkv_commit_stalled", "gauge",
+            "1 if the leader reports that its entries reach no majority.",
+            lambda s: s.health.is_commit_stalled,
+        ),
+        Metric("raftkv_term", "gauge", "The current term.", lambda s: s.raft.current_term),
+        Metric(
+            "raftkv_voters", "gauge", "Members that vote.",
+            lambda s: sum(member.is_voter for member in s.status.members),
+        ),
+        Metric(
+            "raftkv_voters_heard", "gauge",
+            "Voters that this node hears, including itself. Only the leader hears all of them.",
+            lambda s: sum(member.is_voter for member in (s.status.myself, *s.heard)),
+        ),
+        Metric(
+            "raftkv_network_peer_connected", "gauge", "1 if this node is connected to the member.",
+            lambda s: {member.node_id: member.is_reachable for member in s.others}, ("To",),
+        ),
+        Metric(
+            "raftkv_follower_lag_entries", "gauge",
+            "Committed entries that the member lacks. Only the leader has it.",
+            lambda s: {each.node_id: max(0, s.raft.commit_index - each.match_index) for each in s.followers},
+            ("To",),
+        ),
+        Metric(
+            "raftkv_digest_mismatch", "gauge",
+            "1 if the data of the member differs from that of the majority. Only the leader has it.",
+            lambda s: {each.node_id: each.has_other_data for each in s.status.members if s.status.is_leader},
+            ("member",),
+        ),
+        Metric(
+            "raftkv_member_damaged", "gauge",
+            "1 if the state of the member is damaged. Only the leader has it.",
+            lambda s: None if s.verdict is None else {each.id: bool(each.damage) for each in s.verdict.nodes},
+            ("member",),
+        ),
+        Metric(
+            "raftkv_commit_duration_seconds", "histogram",
+            "Time from the proposal of an entry until a majority has synced it. Only the leader adds to it.",
+            lambda s: s.durations.commit,
+        ),
+        Metric(
+            "raftkv_apply_duration_seconds", "histogram",
+            "Time that one turn of the event loop takes to apply committed entries.",
+            lambda s: s.durations.apply,
+        ),
+    ),
+    "Data and disk": (
+        Metric(
+            "redis_db_keys", "gauge", "Keys in each database that has any.",
+            lambda s: {f"db{db}": count.keys for db, count in s.key_counts.items()}, ("db",),
+        ),
+        Metric(
+            "redis_db_keys_expiring", "gauge", "Keys with a time to live.",
+            lambda s: {f"db{db}": count.expiring for db, count in s.key_counts.items()}, ("db",),
+        ),
+        Metric(
+            "redis_memory_used_bytes", "gauge", "Size of the data, which `maxmemory` bounds.",
+            lambda s: sum(count.size_bytes for count in s.key_counts.values()),
+        ),
+        Metric(
+            "redis_memory_max_bytes", "gauge", "The setting `maxmemory`; 0 if there is no limit.",
+            lambda s: s.probe.node.settings.config.maxmemory,
+        ),
+        Metric(
+            "raftkv_eviction_enabled", "gauge", "1 unless `maxmemory-policy` is noeviction.",
+            lambda s: s.probe.node.settings.config.maxmemory_policy != "noeviction",
+        ),
+        Metric(
+            "redis_evicted_keys_total", "counter", "Keys that were evicted to stay within `maxmemory`.",
+            lambda s: s.probe.executor.evicted_count,
+        ),
+        Metric(
+            "redis_number_of_cached_scripts", "gauge", "Stored Lua scripts.", lambda s: s.scripts.count
+        ),
+        Metric(
+            "redis_memory_used_scripts_bytes", "gauge",
+            "Size of the stored Lua scripts on disk.", lambda s: s.scripts.text_bytes,
+        ),
+        Metric(
+            "redis_evicted_scripts_total", "counter",
+            "Texts of EVAL that the cluster has evicted since the last SCRIPT FLUSH.",
+            lambda s: s.scripts.evicted_count,
+        ),
+        Metric(
+            "raftkv_disk_wal_fsync_duration_seconds", "histogram",
+            "Time of an fsync of the Raft log.", lambda s: s.durations.fsync,
+        ),
+        Metric(
+            "raftkv_disk_size_bytes", "gauge",
+            "Size of the data directory's disk.", lambda s: s.probe.engine.disks.space.disk_bytes,
+        ),
+        Metric("raftkv_disk_free_bytes", "gauge", "Free space on that disk.", lambda s: s.health.free_bytes),
+        Metric(
+            "raftkv_disk_free_min_bytes", "gauge",
+            "Free space below which this node is short of space. It grows with the data.",
+            lambda s: s.health.free_bytes_min,
+        ),
+        Metric(
+            "raftkv_writes_refused", "gauge",
+            "1 if writes that add data are refused for lack of disk space.",
+            lambda s: s.health.is_refusing_writes,
+        ),
+        Metric(
+            "raftkv_disk_stalled", "gauge",
+            "1 if an fsync hangs, or did recently.", lambda s: s.health.is_disk_stalled,
+        ),
+        Metric(
+            "raftkv_disk_slow", "gauge",
+            "1 if the fsyncs stay far slower than those of a majority.", lambda s: s.health.is_disk_slow,
+        ),
+        Metric(
+            "raftkv_importing", "gauge",
+            "1 while clients can't write because of an import.", lambda s: s.keyspace.is_importing,
+        ),
+        Metric(
+            "raftkv_backup_last_success_timestamp_seconds", "gauge",
+            "Unix time at which a backup from this node was last completed. 0 if none was since its start.",
+            lambda s: s.probe.backups.completed_s,
+        ),
+    ),
+    _SHARDS: (
+        Metric("raftkv_shard_slots", "gauge", "Slots that this node's shard serves.", _served_slots_count),
+        Metric(
+            "raftkv_shard_needs_repair", "gauge",
+            "1 if the shard waits for `raftkv shard repair`: it was restored, or is outdated or replaced.",
+            lambda s: s.shards.is_restored,
+        ),
+        Metric(
+            "raftkv_shard_reachable", "gauge", "1 if the other shard reports to this node, and has a leader.",
+            lambda s: {number: not s.shards.failure_of(number) for number in s.shards.map.others()},
+            ("other",),
+        ),
+        Metric(
+            "raftkv_shard_shared_version", "gauge",
+            "Version of the users and cluster settings. Below that of shard 1, they lag. -1 without a copy.",
+            _shared_version,
+        ),
+        Metric(
+            "raftkv_shard_moving_slots", "gauge",
+            "Slots that the shard is sending to another one.", _moving_slots_count,
+        ),
+        Metric(
+            "raftkv_shard_moved_rows_total", "counter",
+            "Rows that this node has sent to other shards. Only the leader adds to it.",
+            lambda s: s.shards.sent_rows_count,
+        ),
+        Metric(
+            "raftkv_shard_moves_total", "counter",
+            "Moves from this shard that have ended, as moved or cancelled. Each of its nodes counts them.",
+            lambda s: s.shards.move_stats.ended_counts, ("outcome",),
+        ),
+        Metric(
+            "raftkv_shard_release_age_seconds", "gauge",
+            "Time since the shard released slots whose move has not ended. 0 if there are none.",
+            lambda s: s.shards.move_stats.release_age_ns / 1e9,
+        ),
+    ),
+    "Process": (
+        Metric("process_cpu_seconds_total", "counter", "Processor time.", lambda _: time.process_time()),
+        Metric("process_resident_memory_bytes", "gauge", "Resident memory.", lambda _: resident_bytes()),
+        Metric("process_open_fds", "gauge", "Open files. Missing before Linux 6.2.", _open_files_count),
+        Metric(
+            "process_max_fds", "gauge",
+            "The limit for open files.", lambda _: resource.getrlimit(resource.RLIMIT_NOFILE)[0],
+        ),
+        Metric(
+            "process_start_time_seconds", "gauge",
+            "Unix time at which the node started.", lambda s: s.status.started_ms / 1000,
+        ),
+    ),
+}  # fmt: skip
+
+
+def render_metrics(probe: NodeProbe, verdict: GroupStatus | None = None) -> bytes:
+    """Return the page, in version 0.0.4 of the format. Only a leader passes the `verdict` on its group."""
+    scrape = Scrape(probe, verdict)
+    lines: list[str] = []
+    shard = probe.shards.number
+    for heading, metrics in METRICS.items():
+        if shard or heading != _SHARDS:
+            for metric in metrics:
+                lines += metric_lines(metric, metric.read(scrape), shard)
+    return "".join(lines).encode(errors="replace")
+
+
+def metric_lines(metric: Metric, found: Found, shard: int = 0) -> list[str]:
+    """Return the lines of a metric with the result of its `read`. A `shard` other than 0 becomes a label."""
+    name = metric.name
+    labels = metric.labels
+    lines = [f"# HELP {name} {metric.help}\n# TYPE {name} {metric.kind}\n"]
+    if found is not None:
+        for key, value in found.items() if isinstance(found, dict) else [((), found)]:
+            if isinstance(value, Histogram):
+                counts = value.cumulated()
+                lines.append(
+                    _histogram_format(name, labels, key, shard) % (*counts, value.total_ns / 1e9, counts[-1])
+                )
+            else:
+                lines.append(f"{_series(name, labels, key, shard)} {+value}\n")  # the plus turns True into 1
+    return lines
+
+
+# The text around the numbers hardly ever changes, and making it is most of the work.
+
+
+@lru_cache(_SERIES_COUNT_MAX)
+def _series(name: str, labels: tuple[str, ...], key: object, shard: int) -> str:
+    """Return a name with its labels. `key` is the value of the only label, or a tuple of all values."""
+    pairs = [f'shard="{shard}"'] if shard else []
+    for label, value in zip(labels, key if isinstance(key, tuple) else (key,), strict=True):
+        text = value.decode() if isinstance(value, bytes) else str(value)
+        escaped = text.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")
+        pairs.append(f'{label}="{escaped}"')
+    return f"{name}{{{','.join(pairs)}}}" if pairs else name
+
+
+@lru_cache(_SERIES_COUNT_MAX)
+def _histogram_format(name: str, labels: tuple[str, ...], key: object, shard: int) -> str:
+    """Return the lines of a histogram, with places for its buckets, its sum and its count."""
+    values = key if isinstance(key, tuple) else (key,)
+    series = [_series(f"{name}_bucket", (*labels, "le"), (*values, bound), shard) for bound in _BOUNDS]
+    series += [_series(f"{name}_{part}", labels, values, shard) for part in ("sum", "count")]
+    return "".join(f"{each.replace('%', '%%')} %s\n" for each in series)

@@ -1,0 +1,213 @@
+"""Combines the verdicts on all shards, for `raftkv status`, `shard list`, /v1/status and the console."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from typing import Any
+
+from raftkv.engine.config.addresses import join_address
+from raftkv.server.core.checks import INIT_OR_REPAIR, repair_advice
+from raftkv.server.core.keyspace.ownership import FIRST_SHARD
+from raftkv.server.core.keyspace.slots import SLOT_COUNT
+from raftkv.server.monitoring.report import NodeReport
+from raftkv.server.monitoring.verdict import GroupStatus, Health, Refusal, judge
+from raftkv.server.sharding.commands.shard import NO_LEADER, ClusterView, ShardState
+from raftkv.server.sharding.state.table import SharedVersion, count_slots, slots_text
+
+
+@dataclass(frozen=True, slots=True)
+class ShardSummary:
+    """One row of the table of shards. The fields are the keys of its JSON object."""
+
+    shard: int
+    health: Health
+    survivable_failures: int
+    #: "ok", or else its problems and its part in moves.
+    state: str
+    #: The first and the last slot of each range.
+    slots: list[tuple[int, int]]
+    slots_count: int
+    #: Addresses for clients. A shard that is down has no leader.
+    leader: str | None
+    nodes: list[str]
+    #: The URL of a node's console. None if its nodes have no HTTP port.
+    console: str | None
+    voters_count: int
+    #: These three are None if it is down.
+    answering_count: int | None
+    keys: int | None
+    bytes: int | None
+
+
+@dataclass(frozen=True, slots=True)
+class Overview:
+    """The verdict on all shards. Its fields replace those of `GroupStatus` in the JSON object."""
+
+    verdict: str
+    #: Sentences such as "shard 2 lacks the newest users and settings".
+    problems: list[str]
+    notes: list[str]
+    health: Health = "failed"
+    #: These two are True if they are True for every shard, and each slot belongs to a shard.
+    is_serving: bool = False
+    serves_reads: bool = False
+    #: That of the weakest shard, because all failures may hit that one.
+    survivable_failures: int = 0
+    moves: list[str] = field(default_factory=list)
+    shards: list[ShardSummary] = field(default_factory=list)
+
+
+def sharded_status(own: GroupStatus, overview: Overview) -> dict[str, Any]:
+    """Return the JSON object of a sharded cluster, with the nodes of the shard that was asked."""
+    return asdict(own) | {"shard_verdict": own.verdict} | asdict(overview)
+
+
+def judge_shard(
+    shard: ShardState, reports: Sequence[NodeReport], refusals: Mapping[str, Refusal]
+) -> GroupStatus:
+    """Judge a shard by the reports from its addresses. Ignore other groups that now have these addresses."""
+    listed = [each for each in reports if each.cluster_id == shard.cluster_id]
+    restored = [each for each in reports if each.shard == shard.number and each.repair_advice]
+    if reports and not (listed or restored):
+        return GroupStatus("does not serve: another group of nodes has its addresses")
+    return judge(listed or restored, refusals)
+
+
+def overview_of(
+    view: ClusterView, groups: Mapping[int, GroupStatus], answers: Mapping[int, ClusterView]
+) -> Overview:
+    """Judge the shards in one node's `view`. `groups` has the verdict on each of them, by number.
+
+    `answers` has the views of some leaders, which know the progress of their moves.
+    """
+    states = [_newest_state(each, answers) for each in view.shards]
+    newest = next((each.shared for each in states if each.number == FIRST_SHARD), None)
+    problems = []
+    notes = []
+    moves = []
+    rows = []
+    for seen, shard in zip(view.shards, states, strict=True):
+        group = groups[shard.number]
+        is_own = shard.number == view.own_number
+        failure = "" if group.serves_reads else group.verdict.removeprefix("does not serve: ")
+        if is_own and seen.failure not in ("", NO_LEADER):
+            failure = seen.failure  # it is not registered
+        elif seen.failure and not group.nodes:
+            failure += f"; {seen.failure}"
+        faults = [f"is down: {failure}"] if failure else _faults_of(shard, group, newest)
+        if seen.failure and not (failure or is_own):
+            faults.append(f"serves clients, but shard {view.own_number} can't reach it: {seen.failure}")
+        sending = _sending(shard, answers.get(shard.number))
+        if (awaited := answers.get(FIRST_SHARD, view).leaving.get(shard.number)) is not None:
+            sending.append(f"is being removed: {awaited}")
+        problems += [f"shard {shard.number} {text}" for text in faults]
+        problems += _in_shard(shard.number, group.problems)
+        notes += _in_shard(shard.number, group.notes)
+        moves += [f"shard {shard.number} {text}" for text in sending]
+        rows.append(_summary_of(shard, group, faults, sending, is_up=not failure))
+
+    if view.own is None:
+        problems.append(f"shard {view.own_number} was removed; stop its nodes")
+    # Leaders answer at different moments, so only the map of one node can show a gap.
+    unlisted_count = SLOT_COUNT - sum(count_slots(each.slots) for each in view.shards)
+    if unlisted_count:
+        problems.append(f"{unlisted_count} slots belong to no shard that this node knows")
+    down = [row for row in rows if row.leader is None]
+    failed = [row for row in rows if row.health == "failed"]
+    up_count = len(rows) - len(down)
+    count = f"{up_count} of {len(rows)} {'shard' if len(rows) == 1 else 'shards'}"
+    count += " is up" if up_count == 1 else " are up"
+    if unlisted_count:
+        verdict = (
+            f"does not serve: shard {view.own_number} is not in the list of shards; read its leader's log"
+        )
+    elif down:
+        verdict = f"does not serve in {_name_shards(down)}: {count}"
+    elif failed:
+        verdict = f"serves only reads in {_name_shards(failed)}: {count}"
+    else:
+        verdict = f"serves: {count}"
+    is_serving = not (failed or unlisted_count)
+    return Overview(
+        verdict,
+        problems,
+        notes,
+        health="failed" if not is_serving else "degraded" if problems else "ok",
+        is_serving=is_serving,
+        serves_reads=not (down or unlisted_count),
+        survivable_failures=min(row.survivable_failures for row in rows) if is_serving else 0,
+        moves=moves,
+        shards=rows,
+    )
+
+
+def without_table(own: GroupStatus, *, repair_reason: str) -> Overview:
+    """Return the overview of a node that has no slot table yet, or whose shard waits for its repair."""
+    number = own.shard
+    advice = INIT_OR_REPAIR if number == FIRST_SHARD else "its leader will make one"
+    verdict = f"does not serve: shard {number} has no slot table yet; {advice}"
+    if repair_reason:
+        verdict = f"does not serve: shard {number} {repair_advice(repair_reason)}"
+    elif any(node.damage for node in own.nodes):  # the table is a part of the damaged state
+        verdict = f"can't be judged by a damaged node; shard {number} {own.verdict}"
+    return Overview(verdict, _in_shard(number, own.problems), _in_shard(number, own.notes))
+
+
+def _in_shard(number: int, sentences: list[str]) -> list[str]:
+    return [f"in shard {number}, {text}" for text in sentences]
+
+
+def _name_shards(rows: list[ShardSummary]) -> str:
+    return f"{'shard' if len(rows) == 1 else 'shards'} {', '.join(str(row.shard) for row in rows)}"
+
+
+def _newest_state(shard: ShardState, answers: Mapping[int, ClusterView]) -> ShardState:
+    answer = answers.get(shard.number)
+    return shard if answer is None or answer.own is None else answer.own
+
+
+def _faults_of(shard: ShardState, group: GroupStatus, newest: SharedVersion | None) -> list[str]:
+    faults = [] if group.is_serving else ["serves only reads"]
+    if newest is not None and not (shard.shared and shard.shared.includes(newest)):
+        faults.append("lacks the newest users and settings")
+    return faults
+
+
+def _sending(shard: ShardState, answer: ClusterView | None) -> list[str]:
+    """Describe a shard's outgoing move, if it has one. Only its leader knows the progress."""
+    if shard.outgoing is None:
+        return []
+    move = shard.outgoing.move
+    verb = "has released" if shard.outgoing.is_released else "sends"
+    text = f"{verb} the slots {slots_text(move.slots)} to shard {move.target}"
+    if answer is not None:
+        text += f": {answer.obstacle or f'{answer.sent_rows_count:,} rows sent'}"
+    return [text]
+
+
+def _summary_of(
+    shard: ShardState, group: GroupStatus, faults: list[str], sending: list[str], *, is_up: bool
+) -> ShardSummary:
+    doings = [*faults, *group.problems, *sending]
+    if shard.incoming is not None:
+        doings.append(
+            f"receives the slots {slots_text(shard.incoming.slots)} from shard {shard.incoming.source}"
+        )
+    nodes = [join_address(*node) for node in shard.nodes]
+    is_serving = is_up and group.is_serving
+    return ShardSummary(
+        shard=shard.number,
+        health="failed" if not is_serving else "degraded" if faults else group.health,
+        survivable_failures=group.survivable_failures if is_serving else 0,
+        state="; ".join(doings) or "ok",
+        slots=[(first, end - 1) for first, end in shard.slots],
+        slots_count=count_slots(shard.slots),
+        leader=next(node.address for node in group.nodes if node.id == group.leader) if is_up else None,
+        nodes=nodes,
+        console=shard.http_url or None,
+        voters_count=len(group.voters) or len(nodes),
+        answering_count=group.answering_count if is_up else None,
+        keys=shard.keys_count if is_up else None,
+        bytes=shard.size_bytes if is_up else None,
+    )

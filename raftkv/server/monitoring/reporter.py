@@ -1,0 +1,207 @@
+"""Builds this node's report and records its recent activity, for RAFT INFO JSON and for the other nodes.
+
+So any HTTP port can show the whole cluster.
+Each travels as the answer to a QUESTION of the peer protocol, so it can have at most 16 KB.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import deque
+from typing import Final
+
+import msgspec
+
+from raftkv import __version__
+from raftkv.engine.transport.handshake import REPORT
+from raftkv.server.core.checks import repair_advice
+from raftkv.server.core.resp.replies import printable
+from raftkv.server.core.session.session import Session
+from raftkv.server.core.stats import BOUNDS_NS
+from raftkv.server.monitoring.probe import NodeProbe
+from raftkv.server.monitoring.report import ADDRESS_KINDS, MemberReport, NodeReport
+from raftkv.server.rdb.imports import import_state
+from raftkv.server.sharding.commands.cluster import role_name
+
+#: The question for the `Activity`. An empty question asks for the `NodeReport`.
+ACTIVITY: Final = b"activity"
+#: Five minutes.
+_SAMPLES_MAX: Final = 300
+_SLOW_COUNT_MAX: Final = 10
+_SLOW_BYTES_MAX: Final = 120
+_TIMING_SETTINGS: Final = ("election_timeout_ms", "heartbeat_interval_ms", "clock_drift_percent")
+#: Longer texts are cut, because the size of a report is limited.
+_TEXT_CHARS_MAX: Final = 300
+
+
+def node_report(probe: NodeProbe, asking: Session | None = None) -> NodeReport:
+    """Return the report for the client that is `asking`, or else for another node."""
+    node = probe.node
+    status = node.status() if asking is None else asking.cluster_status()
+    raft = status.raft
+    config = node.settings.config
+    health = probe.engine.health.status()
+    process = probe.process()
+    heard = [status.myself, *status.heard_others(config.election_timeout_ms)] if status.is_leader else []
+    members = [
+        MemberReport(
+            member.node_id,
+            member.host,
+            member.port,
+            ports=tuple(getattr(member.ports, kind) for kind in ADDRESS_KINDS),
+            suffrage=member.suffrage.value,
+            is_heard=member in heard,
+            is_damaged=member.is_damaged,
+            has_other_data=member.has_other_data,
+            snapshot_percent=None if member.snapshot is None else member.snapshot.percent,
+            clock_error_ms=member.clock_error_ms,
+        )
+        for member in status.members
+    ]
+    running = import_state(node.keyspace)
+    ownership = node.keyspace.ownership
+    repair_reason = "" if ownership is None else ownership.repair_reason
+    return NodeReport(
+        node_id=status.node_id,
+        cluster_id=status.cluster_id.hex(),
+        shard=node.keyspace.shard_number,
+        release=__version__,
+        pid=process.pid,
+        role=role_name(raft.role),
+        term=raft.current_term,
+        leader_id=raft.leader_id if status.has_leader else None,
+        is_current=probe.engine.group.is_current,
+        commit_index=raft.commit_index,
+        applied_index=raft.last_applied,
+        last_index=raft.last_index,
+        members=members,
+        quorums=[ids for ids in (status.membership.voters, status.membership.outgoing) if ids],
+        is_removed=status.is_removed,
+        cluster_version=status.cluster_version,
+        cluster_version_held_back_by=_shortened(status.held_back_by),
+        time_lead_ms=status.time_lead_ms,
+        has_lost_state=raft.has_lost_state,
+        damage=_shortened(health.damage),
+        disk=health.disk_state,
+        disk_free_bytes=health.free_bytes,
+        is_refusing_writes=health.is_refusing_writes,
+        is_commit_stalled=health.is_commit_stalled,
+        repair_advice=repair_advice(_shortened(repair_reason)) if repair_reason else "",
+        import_source=None if running is None else _shortened(printable(running.source)),
+        keys_count=sum(count.keys for count in node.keyspace.counts_by_db().values()),
+        data_bytes=process.state_bytes + process.log_bytes,
+        memory_bytes=process.memory_bytes,
+        clients_count=probe.clients.connected_count - (asking is not None),
+        clients_max=config.clients_max,
+        timing={name: getattr(config, name) for name in _TIMING_SETTINGS},
+        sentinel_name=config.sentinel_name,
+        is_open=status.cluster_secret == "optional",
+        plain_links=None if config.tls_cluster == "no" else status.plain_links_count,
+    )
+
+
+def _shortened(text: str) -> str:
+    """Return the beginning of a text, without the surrogates that JSON can't encode."""
+    return text[:_TEXT_CHARS_MAX].encode(errors="replace").decode()
+
+
+class Sample(msgspec.Struct, array_like=True, gc=False):
+    """The requests of this node's clients during about one second."""
+
+    #: Its end, in milliseconds of the Unix epoch.
+    time_ms: int
+    term: int
+    reads_per_second: int
+    writes_per_second: int
+    #: How long the requests took. 0 if there were none.
+    median_us: int
+    p99_us: int
+
+
+class SlowRequest(msgspec.Struct):
+    time_s: int
+    duration_us: int
+    #: The beginning of the request.
+    text: str
+
+
+class Activity(msgspec.Struct):
+    """The recent requests of a node's clients, for the console."""
+
+    node_id: int
+    cluster_id: bytes
+    time_ms: int
+    samples: list[Sample]
+    slow: list[SlowRequest]
+
+
+class Reports:
+    """Keeps the node's recent samples, and answers the other nodes' questions for its report."""
+
+    def __init__(self, probe: NodeProbe) -> None:
+        self.probe = probe
+        self._samples: deque[Sample] = deque(maxlen=_SAMPLES_MAX)
+        self._sampled_ns = probe.clock.now_ns()
+        #: The histograms of reads and writes at that time; see `Histogram.cumulated`.
+        self._reads = self._writes = [0] * (len(BOUNDS_NS) + 1)
+        probe.engine.links.answer_questions(REPORT, self._on_question)
+
+    def _on_question(self, question: bytes) -> bytes:
+        return msgspec.msgpack.encode(self.activity() if question == ACTIVITY else node_report(self.probe))
+
+    def on_second(self) -> None:
+        """Take a sample."""
+        durations = self.probe.statistics.durations
+        clock = self.probe.clock
+        reads = durations.read.cumulated()
+        writes = list(
+            map(sum, zip(durations.write.cumulated(), durations.forwarded.cumulated(), strict=True))
+        )
+        new_reads = [now - before for now, before in zip(reads, self._reads, strict=True)]
+        new_writes = [now - before for now, before in zip(writes, self._writes, strict=True)]
+        requests = list(map(sum, zip(new_reads, new_writes, strict=True)))
+        now_ns = clock.now_ns()
+        seconds = max(now_ns - self._sampled_ns, 1) / 1e9
+        self._reads = reads
+        self._writes = writes
+        self._sampled_ns = now_ns
+        self._samples.append(
+            Sample(
+                clock.wall_ms(),
+                self.probe.engine.group.core.current_term,
+                round(new_reads[-1] / seconds),
+                round(new_writes[-1] / seconds),
+                quantile_us(requests, 0.5),
+                quantile_us(requests, 0.99),
+            )
+        )
+
+    def activity(self) -> Activity:
+        probe = self.probe
+        return Activity(
+            node_id=probe.node.settings.config.node_id,
+            cluster_id=probe.engine.admission.cluster_id,
+            time_ms=probe.clock.wall_ms(),
+            samples=list(self._samples),
+            slow=[
+                SlowRequest(
+                    each.time_s,
+                    each.duration_us,
+                    b" ".join(each.args)[:_SLOW_BYTES_MAX].decode(errors="replace"),
+                )
+                for each in probe.statistics.slowlog.newest(_SLOW_COUNT_MAX)
+            ],
+        )
+
+
+def quantile_us(cumulated: list[int], share: float) -> int:
+    """Estimate a quantile of a histogram, as Prometheus does. Return 0 if the histogram is empty."""
+    if not cumulated[-1]:
+        return 0
+    rank = share * cumulated[-1]
+    bucket = bisect_left(cumulated, rank)
+    if bucket == len(BOUNDS_NS):
+        return int(BOUNDS_NS[-1]) // 1000
+    low_ns, before = (BOUNDS_NS[bucket - 1], cumulated[bucket - 1]) if bucket else (0, 0)
+    within = (rank - before) / (cumulated[bucket] - before)
+    return max(1, round((low_ns + within * (BOUNDS_NS[bucket] - low_ns)) / 1000))

@@ -1,0 +1,453 @@
+"""Reads and writes the parts of Redis's RDB format: lengths, strings, collections and the checksum.
+
+The numbers are sizes in bytes:
+
+    payload     content | RDB version 2 | CRC-64 of all that 8
+    listpack    size 4 | count 2 | (encoding | data | size of both) ... | ff
+    ziplist     size 4 | offset of the last item 4 | count 2 | (previous size | encoding | data) ... | ff
+    zipmap      count 1 | (size | field | size | free 1 | value | free bytes) ... | ff
+    intset      width 4 | count 4 | integer ...
+
+Anybody can compute a checksum, so the reader trusts no length or count. DUMP works in steps.
+"""
+
+from __future__ import annotations
+
+import struct
+from abc import ABC, abstractmethod
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator
+from enum import IntEnum
+from typing import Any, Final
+
+import anycrc
+import lzf
+
+from raftkv.server.core.command_table import integer_of
+from raftkv.server.core.keyspace import layout
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.resp.integers import INT64_MAX
+from raftkv.server.core.resp.replies import HELD_ITEM_BYTES, REPLY_TOO_LONG, CommandError, Error
+
+#: The RDB versions of these releases.
+REDIS_6: Final = 9
+REDIS_7_0: Final = 10
+REDIS_7_2: Final = 11
+REDIS_7_4: Final = 12
+#: Valkey counts from here on. Its types from 22 on differ from those of Redis with the same number.
+VALKEY_9: Final = 80
+
+
+class RdbType(IntEnum):
+    """The byte that precedes a value. Redis and Valkey agree on those up to STREAM_7_2."""
+
+    STRING = 0
+    LIST = 1
+    SET = 2
+    SORTED_SET_OF_TEXTS = 3
+    HASH = 4
+    SORTED_SET = 5
+    MODULE_VALUE_BETA = 6
+    MODULE_VALUE = 7
+    #: Lists that consist of packed lists.
+    ZIPLISTS = 14
+    LISTPACKS = 18
+    STREAM_6 = 15
+    STREAM_7_0 = 19
+    STREAM_7_2 = 21
+    #: Hashes whose fields expire. The release candidates of Redis 7.4 wrote the first two.
+    EXPIRING_HASH_BETA = 22
+    EXPIRING_LISTPACK_BETA = 23
+    EXPIRING_HASH = 24
+    EXPIRING_LISTPACK = 25
+    VALKEY_EXPIRING_HASH = 22
+    STREAM_8_6 = 26
+    STREAM_8_8 = 27
+    ARRAY = 28
+
+
+class Opcode(IntEnum):
+    """The first byte of a record in a file that is not a key."""
+
+    #: The next key's metadata in Redis, and a running migration of slots in Valkey.
+    METADATA = 243
+    SLOT_SIZES = 244
+    LIBRARY = 245
+    MODULE_DATA = 247
+    IDLE_TIME = 248
+    FREQUENCY = 249
+    PROPERTY = 250
+    DB_SIZES = 251
+    EXPIRES_MS = 252
+    EXPIRES_S = 253
+    SELECT = 254
+    END = 255
+
+
+STREAM_TYPES: Final = frozenset(
+    {RdbType.STREAM_6, RdbType.STREAM_7_0, RdbType.STREAM_7_2, RdbType.STREAM_8_6, RdbType.STREAM_8_8}
+)
+REDIS_EXPIRING_TYPES: Final = frozenset(range(RdbType.EXPIRING_HASH_BETA, RdbType.EXPIRING_LISTPACK + 1))
+
+BAD_FORMAT: Final = Error("ERR Bad data format")
+
+#: Widths of integers, by the byte that precedes them.
+_LISTPACK_WIDTHS: Final = {0xF1: 2, 0xF2: 3, 0xF3: 4, 0xF4: 8}
+_ZIPLIST_WIDTHS: Final = {0xFE: 1, 0xC0: 2, 0xF0: 3, 0xD0: 4, 0xE0: 8}
+#: Each item of a listpack ends with its size. That trailer grows by one byte at each of these sizes.
+_TRAILER_STEPS: Final = (0, 128, (1 << 14) - 1, (1 << 21) - 1, (1 << 28) - 1)
+_UNKNOWN_COUNT: Final = 0xFFFF
+#: Widths of strings that are stored as integers, by their first byte.
+_INTEGER_WIDTHS: Final = {0xC0: 1, 0xC1: 2, 0xC2: 4}
+#: The first byte of a compressed string.
+_COMPRESSED: Final = 0xC3
+SCORE: Final = struct.Struct("<d")
+
+_CRC_64: Final = anycrc.Model("CRC64-REDIS")
+#: LZF's longest instruction has 3 bytes, and gives 264.
+_LZF_RATIO: Final = 88
+
+
+def require(condition: object) -> None:
+    """Refuse the payload unless the condition holds."""
+    if not condition:
+        raise CommandError(BAD_FORMAT)
+
+
+def checksum_of(data: bytes | bytearray | memoryview, before: bytes = bytes(8)) -> bytes:
+    """Return the checksum of some bytes. If others precede them, `before` is the checksum of those."""
+    crc: int = _CRC_64.calc(data, int.from_bytes(before, "little"))
+    return crc.to_bytes(8, "little")
+
+
+class RdbBytes:
+    """Bytes that are read from first to last. Reading beyond the end raises CommandError."""
+
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+        self._pos = 0
+        self._end = len(data)
+
+    @property
+    def has_more(self) -> bool:
+        return self._pos < self._end
+
+    def take(self, count: int) -> bytes:
+        first = self._pos
+        self._pos = end = first + count
+        if end > self._end:
+            raise CommandError(BAD_FORMAT)
+        return self._data[first:end]
+
+    def integer(self, width: int, *, signed: bool = False) -> int:
+        return int.from_bytes(self.take(width), "little", signed=signed)
+
+    def length(self) -> int:
+        return self._length_from(self.take(1)[0])
+
+    def _length_from(self, mark: int) -> int:
+        """Read the rest of a length whose first byte is `mark`. It has 6, 14, 32 or 64 bits."""
+        if mark < 0x80:
+            return mark if mark < 0x40 else (mark & 0x3F) << 8 | self.take(1)[0]
+        require(mark <= 0x81)
+        return int.from_bytes(self.take(4 if mark == 0x80 else 8))
+
+    def listpack(self) -> Iterator[bytes]:
+        """Yield the items, with integers as text. So do `ziplist` and `intset`."""
+        require(self.integer(4) == self._end)
+        stated_count = self.integer(2)
+        count = 0
+        while (mark := self.take(1)[0]) != 0xFF:
+            first = self._pos - 1
+            if mark < 0x80:
+                yield b"%d" % mark
+            elif mark < 0xC0:
+                yield self.take(mark & 0x3F)
+            elif mark < 0xE0:  # a signed integer of 13 bits
+                yield b"%d" % (((mark & 0x0F) - (mark & 0x10) << 8) + self.integer(1))
+            elif mark <= 0xF0:
+                yield self.take(self.integer(4) if mark == 0xF0 else (mark & 0x0F) << 8 | self.integer(1))
+            else:
+                require(mark in _LISTPACK_WIDTHS)
+                yield b"%d" % self.integer(_LISTPACK_WIDTHS[mark], signed=True)
+            self._pos += bisect_right(_TRAILER_STEPS, self._pos - first)  # skip the trailer
+            count += 1
+        require(stated_count in (count, _UNKNOWN_COUNT) and not self.has_more)
+
+    def ziplist(self) -> Iterator[bytes]:
+        require(self.integer(4) == self._end and self.integer(4) < self._end)
+        stated_count = self.integer(2)
+        count = 0
+        while (previous_size := self.integer(1)) != 0xFF:
+            mark = self.take(5 if previous_size == 0xFE else 1)[-1]
+            if mark <= 0x80:
+                yield self.take(self._length_from(mark))
+            elif mark in _ZIPLIST_WIDTHS:
+                yield b"%d" % self.integer(_ZIPLIST_WIDTHS[mark], signed=True)
+            else:
+                require(0xF1 <= mark <= 0xFD)
+                yield b"%d" % (mark - 0xF1)
+            count += 1
+        require(stated_count in (count, _UNKNOWN_COUNT) and not self.has_more)
+
+    def zipmap(self) -> Iterator[bytes]:
+        self.take(1)  # the count, which is only known up to 253
+        while (mark := self.integer(1)) != 0xFF:
+            yield self.take(mark if mark < 0xFE else self.integer(4))
+            require((mark := self.integer(1)) != 0xFF)
+            size_bytes = mark if mark < 0xFE else self.integer(4)
+            free_bytes = self.integer(1)
+            yield self.take(size_bytes)
+            self.take(free_bytes)
+        require(not self.has_more)
+
+    def score_text(self) -> bytes:
+        """Read a score of the oldest sorted sets. The highest lengths stand for special values."""
+        size_bytes = self.integer(1)
+        return self.take(size_bytes) if size_bytes < 253 else (b"nan", b"inf", b"-inf")[size_bytes - 253]
+
+    def intset(self) -> Iterator[bytes]:
+        width = self.integer(4)
+        count = self.integer(4)
+        require(width in (2, 4, 8) and 8 + width * count == self._end)
+        return (b"%d" % self.integer(width, signed=True) for _ in range(count))
+
+    def whole(self) -> Iterator[bytes]:
+        """Yield all bytes as one item."""
+        yield self._data
+
+
+#: The way in which a string holds items, such as `RdbBytes.listpack`.
+Packing = Callable[[RdbBytes], Iterator[bytes]]
+#: The RDB types that are one packed list, each with the type byte of its key and its packing.
+_PACKED_TYPES: Final[dict[int, tuple[int, Packing]]] = {
+    9: (layout.HASH, RdbBytes.zipmap),
+    10: (layout.LIST, RdbBytes.ziplist),
+    11: (layout.SET, RdbBytes.intset),
+    12: (layout.SORTED_SET, RdbBytes.ziplist),
+    13: (layout.HASH, RdbBytes.ziplist),
+    16: (layout.HASH, RdbBytes.listpack),
+    17: (layout.SORTED_SET, RdbBytes.listpack),
+    20: (layout.SET, RdbBytes.listpack),
+}
+#: The RDB types that `RdbDecoder.elements` reads, each with the type byte of its key.
+COLLECTION_KINDS: Final[dict[int, int]] = {
+    RdbType.LIST: layout.LIST,
+    RdbType.SET: layout.SET,
+    RdbType.SORTED_SET_OF_TEXTS: layout.SORTED_SET,
+    RdbType.HASH: layout.HASH,
+    RdbType.SORTED_SET: layout.SORTED_SET,
+    RdbType.ZIPLISTS: layout.LIST,
+    RdbType.LISTPACKS: layout.LIST,
+    **{code: kind for code, (kind, _) in _PACKED_TYPES.items()},
+}
+
+
+class RdbDecoder(RdbBytes, ABC):
+    """Decodes strings and collections, for RESTORE and for RDB files.
+
+    The methods raise CommandError if the format is invalid. Each subclass adds its own limits on memory.
+    """
+
+    #: The RDB version of the server that has written the bytes.
+    version: int
+
+    def string(self) -> bytes:
+        """Read a string. It is stored after its length, as an integer, or compressed."""
+        mark = self.take(1)[0]
+        if mark < 0x40:
+            return self.take(mark)
+        if mark in _INTEGER_WIDTHS:
+            return b"%d" % self.integer(_INTEGER_WIDTHS[mark], signed=True)
+        stored_bytes, expanded_bytes = self._string_sizes(mark)
+        if not self._admit_string(stored_bytes, expanded_bytes):
+            return b""
+        data = self.take(stored_bytes)
+        return decompress(data, expanded_bytes) if mark == _COMPRESSED else data
+
+    def _string_sizes(self, mark: int) -> tuple[int, int]:
+        """Read the rest of the header of a string whose first byte is `mark`.
+
+        Return how many bytes follow, and their size after decompression, or 0 if they are not compressed.
+        """
+        if mark == _COMPRESSED:
+            return self.length(), self.length()
+        return _INTEGER_WIDTHS.get(mark) or self._length_from(mark), 0
+
+    @abstractmethod
+    def _admit_string(self, stored_bytes: int, expanded_bytes: int) -> bool:
+        """Return True if a string of these sizes may be decoded. Else raise, or skip it and return False."""
+
+    @abstractmethod
+    def items(self, packing: Packing) -> Iterator[bytes]:
+        """Read a string, and return the items that are packed in it."""
+
+    def elements(self, code: int) -> Iterator[tuple[Any, ...]]:
+        """Return the elements of a collection whose type is in `COLLECTION_KINDS`. They are read lazily.
+
+        An element of a list or set is (item,), that of a hash (field, value), and that of a sorted set
+        (member, score). A score is a float or a text, and is not validated.
+        """
+        if code in _PACKED_TYPES:
+            kind, packing = _PACKED_TYPES[code]
+            return _grouped(self.items(packing), 2 if kind in (layout.HASH, layout.SORTED_SET) else 1)
+        each = range(self.length())
+        if code == RdbType.HASH:
+            return ((self.string(), self.string()) for _ in each)
+        if code == RdbType.SORTED_SET_OF_TEXTS:
+            return ((self.string(), self.score_text()) for _ in each)
+        if code == RdbType.SORTED_SET:
+            return ((self.string(), SCORE.unpack(self.take(8))[0]) for _ in each)
+        if code in (RdbType.LIST, RdbType.SET):
+            return ((self.string(),) for _ in each)
+        return ((item,) for _ in each for item in self._list_node(code))
+
+    def _list_node(self, code: int) -> Iterator[bytes]:
+        if code == RdbType.ZIPLISTS:
+            return self.items(RdbBytes.ziplist)
+        container = self.length()
+        require(container in (1, 2))  # one plain element, or a listpack
+        return self.items(RdbBytes.whole if container == 1 else RdbBytes.listpack)
+
+    def expiring_fields(self, code: int) -> Iterator[tuple[bytes, bytes, int]]:
+        """Yield the name, value and expiry time in ms of each field of a hash. The time 0 means never."""
+        earliest_ms = self.integer(8) if code in (RdbType.EXPIRING_HASH, RdbType.EXPIRING_LISTPACK) else 1
+        if code in (RdbType.EXPIRING_LISTPACK_BETA, RdbType.EXPIRING_LISTPACK):
+            for name, value, text in _grouped(self.items(RdbBytes.listpack), 3):
+                yield name, value, integer_of(text, BAD_FORMAT, least=0)
+            return
+        for _ in range(self.length()):
+            if self.version >= VALKEY_9:
+                name = self.string()
+                value = self.string()
+                stored_ms = self.integer(8, signed=True)
+                expires_ms = 0 if stored_ms == -1 else stored_ms
+            else:
+                later_ms = self.length()  # 1 stands for the earliest time
+                name = self.string()
+                value = self.string()
+                expires_ms = later_ms and earliest_ms + later_ms - 1
+            require(0 <= expires_ms <= INT64_MAX)
+            yield name, value, expires_ms
+
+
+def _grouped(items: Iterator[bytes], width: int) -> Iterator[tuple[bytes, ...]]:
+    """Yield tuples of `width` consecutive items. Raises CommandError if items are left over."""
+    try:
+        yield from zip(*[items] * width, strict=True)
+    except ValueError:
+        raise CommandError(BAD_FORMAT) from None
+
+
+class PayloadReader(RdbDecoder):
+    """Reads a payload with limited work and memory. Call `verify` first."""
+
+    def __init__(self, keyspace: Keyspace, payload: bytes) -> None:
+        super().__init__(payload)
+        self._keyspace = keyspace
+        self._end -= 10  # the version and the checksum
+        self._size_bytes = 0
+        self.version = int.from_bytes(payload[-10:-8], "little")
+
+    def verify(self) -> None:
+        """Check the checksum. Any version is valid, because a new format always gets a new type."""
+        data = self._data
+        if self._end < 0 or checksum_of(memoryview(data)[:-8]) != data[-8:]:
+            raise CommandError(Error("ERR DUMP payload version or checksum are wrong"))
+
+    def count_item(self, size_bytes: int = 0) -> None:
+        """Count an item before it is decoded or copied. Raises TooLarge, TooSlow."""
+        self._size_bytes += size_bytes + HELD_ITEM_BYTES
+        self._keyspace.rows.check_room(self._size_bytes)
+        self._keyspace.check_time()
+
+    def string(self) -> bytes:
+        """Read a string, and count its memory. Also raises StringTooLong, TooLarge and TooSlow."""
+        text = super().string()
+        self.count_item(len(text))
+        return text
+
+    def _admit_string(self, _stored_bytes: int, expanded_bytes: int) -> bool:
+        if expanded_bytes:  # other strings are no longer than the payload
+            self._keyspace.check_length(expanded_bytes)
+            self._keyspace.rows.check_room(self._size_bytes + expanded_bytes)
+        return True
+
+    def items(self, packing: Packing) -> Iterator[bytes]:
+        for item in packing(RdbBytes(self.string())):
+            self.count_item()
+            yield item
+
+
+def decompress(data: bytes, size_bytes: int) -> bytes:
+    """Decode a string that is compressed with LZF. Raises CommandError unless it has `size_bytes` bytes.
+
+    The C library allocates the stated size, counts in 32 bits, and reads the first byte of the input without
+    a check. So impossible sizes and empty inputs are refused before the call.
+    """
+    require(0 < size_bytes <= _LZF_RATIO * len(data) and max(size_bytes, len(data)) < 1 << 31)
+    try:
+        text: bytes = lzf.decompress(data, size_bytes) or b""  # None if the string is longer
+    except ValueError:
+        raise CommandError(BAD_FORMAT) from None
+    require(len(text) == size_bytes)
+    return text
+
+
+class PayloadWriter:
+    """Builds a payload, without compression."""
+
+    def __init__(self, keyspace: Keyspace, *, is_for_valkey: bool = False) -> None:
+        self._keyspace = keyspace
+        #: Decides the format of values that Redis and Valkey store in different ways.
+        self.is_for_valkey = is_for_valkey
+        self.data = bytearray()
+
+    def begin_value(self, code: int) -> None:
+        """Append the type byte of a value. In a file, the key follows it."""
+        self.put(code.to_bytes(1))
+
+    def put(self, data: bytes | bytearray) -> None:
+        if len(self.data) + len(data) > self._keyspace.reply_bytes_max:
+            raise CommandError(REPLY_TOO_LONG)
+        self._keyspace.work += len(data) + 64
+        self.data += data
+
+    def lengths(self, *numbers: int) -> None:
+        for number in numbers:
+            if number < 1 << 14:
+                self.put(number.to_bytes(1) if number < 0x40 else (0x4000 | number).to_bytes(2))
+            else:
+                self.put(b"\x80" + number.to_bytes(4) if number < 1 << 32 else b"\x81" + number.to_bytes(8))
+
+    def string(self, text: bytes | bytearray) -> None:
+        self.lengths(len(text))
+        self.put(text)
+
+    def listpack(self, items: Iterable[bytes | int]) -> Iterator[None]:
+        """Append a string that holds the items. Integers wrap around at 64 bits."""
+        packed = bytearray(6)
+        count = 0
+        for item in items:
+            if isinstance(item, int):
+                data = item.to_bytes(1) if 0 <= item < 0x80 else struct.pack("<BQ", 0xF4, item % (1 << 64))
+            elif len(item) < 0x40:
+                data = b"%c%b" % (0x80 | len(item), item)
+            else:
+                data = struct.pack("<BI", 0xF0, len(item)) + item
+            packed += data
+            highest = 7 * (bisect_right(_TRAILER_STEPS, len(data)) - 1)
+            for shift in range(highest, -1, -7):
+                packed.append(len(data) >> shift & 0x7F | (shift < highest) << 7)
+            count += 1
+            yield
+        packed.append(0xFF)
+        struct.pack_into("<IH", packed, 0, len(packed), min(count, _UNKNOWN_COUNT))
+        self._keyspace.work += 64 * count
+        self.string(packed)
+
+    def finish(self, version: int) -> bytes:
+        """Append the version and the checksum, and return the payload."""
+        self.data += version.to_bytes(2, "little")
+        self.data += checksum_of(self.data)
+        return bytes(self.data)

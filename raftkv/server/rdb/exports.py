@@ -1,0 +1,94 @@
+"""Makes a checkpoint for SYNC, runs the process that writes it as an RDB file, and cleans up afterwards."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import logging
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from raftkv.engine.storage.errors import StorageFailure
+from raftkv.engine.storage.space import Disks
+from raftkv.engine.storage.state.snapshots import make_checkpoint
+from raftkv.engine.storage.threads import Worker
+from raftkv.server.core.resp.replies import Error, encode
+
+log = logging.getLogger(__name__)
+
+#: The node empties the pipe once per tick, so this allows 100 MB per second.
+PIPE_BYTES: Final = 1 << 20
+#: Longest wait for the exit code of the child, before it is killed.
+_EXIT_SECONDS: Final = 1.0
+
+
+class Exports:
+    """The exports of one node. One runs at a time, because each has a process and keeps old files alive."""
+
+    def __init__(self, disks: Disks, worker: Worker) -> None:
+        """`worker` is the thread that makes snapshots."""
+        self._disks = disks
+        self._worker = worker
+        #: True from the beginning of an export until its files are removed.
+        self.is_busy = False
+        # Only the worker uses these.
+        self._checkpoint: Path | None = None
+        self._child: subprocess.Popen[bytes] | None = None
+
+    @property
+    def is_short_of_space(self) -> bool:
+        return self._disks.space.is_short
+
+    @contextlib.contextmanager
+    def running(self, form: str) -> Iterator[int]:
+        """Export the state as it is now or a little later. `child` describes `form`. Raises OSError.
+
+        Yields a non-blocking pipe with the answer to SYNC, which may be an error or incomplete.
+        """
+        assert not self.is_busy, "another export is running"
+        read_end, write_end = os.pipe()
+        os.set_blocking(read_end, False)
+        with contextlib.suppress(OSError):  # beyond the user's quota, the export is only slower
+            fcntl.fcntl(read_end, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
+        self.is_busy = True
+        self._worker.submit(lambda: self._start(form, write_end))
+        try:
+            yield read_end
+        finally:
+            os.close(read_end)
+            self._worker.submit(self._clean_up, self._on_cleaned_up)
+
+    def _start(self, form: str, write_end: int) -> None:
+        try:
+            self._checkpoint = make_checkpoint(self._disks.kv_store, self._disks.data_dir.snapshots_path)
+            # The child finds its modules where this process does, whatever the working directory has.
+            environ = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
+            command = (sys.executable, "-P", "-m", "raftkv.server.rdb.export_process", self._checkpoint, form)
+            self._child = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=write_end, env=environ)
+        except (StorageFailure, OSError) as failure:
+            log.warning("export: %s", failure)
+            with contextlib.suppress(OSError):  # the client has left
+                os.write(write_end, encode(Error(f"ERR the export can't begin: {failure}"), 2))
+        finally:
+            os.close(write_end)
+
+    def _clean_up(self) -> None:
+        if self._child is not None:
+            # A child that has failed may have met damage. The pipe is closed, so a running child ends soon.
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                if self._child.wait(_EXIT_SECONDS) > 0:
+                    self._disks.kv_store.suspect()
+            self._child.kill()
+            self._child.wait()
+        if self._checkpoint is not None:
+            shutil.rmtree(self._checkpoint, ignore_errors=True)  # the next start removes what is left
+        self._child = None
+        self._checkpoint = None
+
+    def _on_cleaned_up(self, _result: None) -> None:
+        self.is_busy = False

@@ -1,0 +1,580 @@
+"""Reads an RDB file of Redis or Valkey, and turns its keys and functions into commands.
+
+    file     "REDIS0014" or "VALKEY080" | record ... | ff | CRC-64 of all that 8
+    record   [expiry] [other notes] | type 1 | key | value,  or  opcode 1 | its operands
+
+`server.rdb.encoding` describes the parts of values. A collection becomes a series of commands with a bounded
+number of elements each, so neither this process nor a node ever holds it as a whole. The same record always
+becomes the same commands. That lets an import resume in the middle of one.
+
+The file may be hostile. No length is trusted, and every loop consumes bytes.
+"""
+
+from __future__ import annotations
+
+import io
+import re
+from array import array
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
+from math import isnan
+from random import Random
+from typing import Any, BinaryIO, Final, NamedTuple
+
+from raftkv.engine.storage.overlay import TooLarge, WriteBatch
+from raftkv.server.core.commands.data.sorted_sets import MEMBER_BYTES_MAX
+from raftkv.server.core.commands.data.streams import format_id
+from raftkv.server.core.keyspace import layout
+from raftkv.server.core.keyspace.cache import RecordCache
+from raftkv.server.core.keyspace.databases import DATABASE_COUNT
+from raftkv.server.core.keyspace.errors import StringTooLong
+from raftkv.server.core.keyspace.keyspace import CallRules, Keyspace, Lookups
+from raftkv.server.core.resp.replies import CommandError, quoted
+from raftkv.server.core.types.streams import ID_BYTES
+from raftkv.server.rdb.commands import entries_in, on_restore
+from raftkv.server.rdb.encoding import (
+    COLLECTION_KINDS,
+    REDIS_EXPIRING_TYPES,
+    STREAM_TYPES,
+    VALKEY_9,
+    Opcode,
+    Packing,
+    RdbBytes,
+    RdbDecoder,
+    RdbType,
+    checksum_of,
+    require,
+)
+
+Command = list[bytes]
+#: The arguments for one element. That of a hash is its field and its value.
+Element = tuple[bytes, ...]
+
+#: A command has about this many elements or bytes at most.
+ELEMENTS_MAX: Final = 1000
+COMMAND_BYTES: Final = 256 << 10
+#: Limit for the names of the groups, consumers and producers of one stream.
+_GROUPS_BYTES_MAX: Final = 8 << 20
+_CHECKED_AT_ONCE: Final = 256 << 10
+_HEADER_BYTES: Final = 9
+_FIRST_VERSION_WITH_CHECKSUM: Final = 5
+
+#: The command that adds elements, by the type byte of a key.
+_ADDING: Final = {
+    layout.HASH: b"HSET",
+    layout.LIST: b"RPUSH",
+    layout.SET: b"SADD",
+    layout.SORTED_SET: b"ZADD",
+}
+#: The notes that consist of so many lengths.
+_LENGTHS_OF_NOTES: Final[dict[int, int]] = {Opcode.IDLE_TIME: 1, Opcode.DB_SIZES: 2, Opcode.SLOT_SIZES: 3}
+#: The beginning of a stream without entries: no listpacks, and eight counters of 0.
+_EMPTY_STREAM: Final = bytes(9)
+
+_JSON_MODULE: Final = "ReJSON-RL"
+_MODULE_LETTERS: Final = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
+_UNKNOWN_COUNT: Final = (1 << 64) - 1
+
+
+class Limits(NamedTuple):
+    """The cluster's settings proto-max-bulk-len and command-bytes-max."""
+
+    string_bytes_max: int
+    command_bytes_max: int
+
+
+class Record(NamedTuple):
+    """A key or a library of functions."""
+
+    offset: int
+    db: int
+    #: None for a library.
+    key: bytes | None
+    #: They replace the key. The file is read while they are taken, so take all before the next record.
+    commands: Iterable[Command]
+
+
+class DamagedFile(Exception):
+    """The file can't be read any further. The text has the offset and the key."""
+
+
+class RdbReader(RdbDecoder):
+    """An RDB file. Its methods and the commands of its records raise DamagedFile."""
+
+    def __init__(self, file: BinaryIO, name: str, limits: Limits) -> None:
+        """`name` is for messages. A key that exceeds the limits can't be imported."""
+        super().__init__(b"")
+        self._file = file
+        self._name = name
+        self._limits = limits
+        self._end = self.size_bytes = file.seek(0, io.SEEK_END)
+        #: The key of the current record, and that of the one before.
+        self._key: bytes | None = None
+        self._last_key: bytes | None = None
+        #: Why the current record can't be imported, or "". Its commands are invalid from then on.
+        self.obstacle = ""
+        #: The modules that have stored something besides the values of keys.
+        self.modules: set[str] = set()
+        self._seek(0)
+        if not (header := re.fullmatch(rb"REDIS(\d{4})|VALKEY(\d{3})", file.read(_HEADER_BYTES))):
+            raise self._damage("it does not begin like an RDB file")
+        self.version = int(header[1] or header[2])
+        self._is_valkey = self.version >= VALKEY_9
+        self._seek(_HEADER_BYTES)
+        #: The database that is selected in the replication stream which continues this file.
+        self.stream_db = 0
+        try:
+            while self.take(1)[0] == Opcode.PROPERTY:
+                field = self.string()
+                value = self.string()
+                if field == b"repl-stream-db" and value.isdigit():
+                    self.stream_db = int(value[:9])
+        except CommandError:
+            raise self._damage() from None
+
+    def _damage(self, reason: str = "its format is invalid") -> DamagedFile:
+        place = f"at offset {self._pos}"
+        if self._key is not None:
+            place += f", in the key {quoted(self._key)}"
+        elif self._last_key is not None:
+            place += f", after the key {quoted(self._last_key)}"
+        return DamagedFile(f"{self._name} can't be read {place}: {reason}")
+
+    # -- the whole file ---------------------------------------------------------------------
+
+    def verify(self) -> Iterator[int]:
+        """Check that the file is complete and undamaged, and yield the offset from time to time.
+
+        Then `fingerprint` identifies the content.
+        """
+        self._seek(0)
+        crc = bytes(8)
+        while (left_bytes := self._end - 8 - self._pos) > 0:
+            crc = checksum_of(self.take(min(left_bytes, _CHECKED_AT_ONCE)), crc)
+            yield self._pos
+        stored = self.take(8)
+        self.fingerprint = checksum_of(stored[::-1], crc).hex()
+        if stored == crc:
+            return
+        # The file has no checksum, or is damaged. In that case, the records may show where.
+        last = 0
+        for record in self.records():
+            for _ in record.commands:
+                if self._pos - last >= _CHECKED_AT_ONCE:
+                    yield (last := self._pos)
+        if any(stored) and self.version >= _FIRST_VERSION_WITH_CHECKSUM:
+            raise self._damage("the checksum is wrong, so some value before it is damaged")
+
+    def records(self, offset: int = 0, db: int = 0) -> Iterator[Record]:
+        """Yield all records, or those from a record's `offset` and `db` on."""
+        self._seek(offset := offset or _HEADER_BYTES)
+        expires_ms = None
+        try:
+            while (code := self.take(1)[0]) != Opcode.END:
+                if code < Opcode.METADATA or code == Opcode.LIBRARY:
+                    self.obstacle = "" if db < DATABASE_COUNT else f"raftkv has {DATABASE_COUNT} databases"
+                    self._key = key = None if code == Opcode.LIBRARY else self.string()
+                    yield Record(offset, db, key, self._commands(code, key, expires_ms))
+                    self._last_key = key
+                    self._key = expires_ms = None
+                    offset = self._pos
+                elif code == Opcode.EXPIRES_MS:
+                    expires_ms = self.integer(8, signed=True)
+                elif code == Opcode.EXPIRES_S:
+                    expires_ms = 1000 * self.integer(4)
+                elif code == Opcode.SELECT:
+                    db = self.length()
+                    offset = self._pos
+                    expires_ms = None
+                else:
+                    self._skip_note(code)
+        except CommandError:
+            raise self._damage() from None
+        if self.version >= _FIRST_VERSION_WITH_CHECKSUM:
+            self.take(8)
+        if self.has_more:
+            raise self._damage("more data follows its end, as in an append-only file; make a file with SAVE")
+
+    def _skip_note(self, code: int) -> None:
+        if code == Opcode.FREQUENCY:
+            self.take(1)
+        elif count := _LENGTHS_OF_NOTES.get(code):
+            self._lengths(count)
+        elif code == Opcode.PROPERTY:
+            self._skip_string()
+            self._skip_string()
+        elif code == Opcode.MODULE_DATA:
+            self.modules.add(self._module_name())
+            self._skip_module_value()
+        elif code == Opcode.METADATA and self._is_valkey:
+            raise self._damage("it was saved while slots were migrated; save it again afterwards")
+        elif code == Opcode.METADATA:
+            for _ in range(self.length()):
+                self.take(4)
+                self._skip_module_value()
+        else:
+            raise self._damage(f"the opcode {code} of RDB version {self.version} is unknown")
+
+    # -- strings ----------------------------------------------------------------------------
+
+    def take(self, count: int) -> bytes:
+        if count > self._end - self._pos or len(data := self._file.read(count)) < count:
+            raise self._damage("the file is truncated, or a length is wrong")
+        self._pos += count
+        return data
+
+    def _seek(self, offset: int) -> None:
+        if offset > self._end:
+            raise self._damage("the file is truncated, or a length is wrong")
+        self._pos = self._file.seek(offset)
+
+    def _copy(self, first: int) -> bytes:
+        """Return the bytes from `first` to the current position."""
+        count = self._pos - first
+        self._seek(first)
+        return self.take(count)
+
+    def _lengths(self, count: int) -> list[int]:
+        return [self.length() for _ in range(count)]
+
+    def _admit_string(self, stored_bytes: int, expanded_bytes: int) -> bool:
+        """Skip a string that exceeds the limit, and note it as the obstacle of its record."""
+        size_bytes = max(stored_bytes, expanded_bytes)
+        if size_bytes <= self._limits.string_bytes_max:
+            return True
+        self._seek(self._pos + stored_bytes)
+        self.obstacle = f"it has a string of {size_bytes} bytes, which exceeds proto-max-bulk-len"
+        return False
+
+    def _skip_string(self) -> None:
+        stored_bytes, _ = self._string_sizes(self.take(1)[0])
+        self._seek(self._pos + stored_bytes)
+
+    def items(self, packing: Packing) -> Iterator[bytes]:
+        packed = self.string()
+        return iter(()) if self.obstacle else packing(RdbBytes(packed))
+
+    # -- values -----------------------------------------------------------------------------
+
+    def _commands(self, code: int, key: bytes | None, expires_ms: int | None) -> Iterator[Command]:
+        try:
+            if key is None:
+                yield [b"FUNCTION", b"LOAD", b"REPLACE", self.string()]
+                return
+            if code == RdbType.STRING:
+                value = self.string()
+                yield [b"SET", key, value[:COMMAND_BYTES]]
+                for first in range(COMMAND_BYTES, len(value), COMMAND_BYTES):
+                    yield [b"APPEND", key, value[first : first + COMMAND_BYTES]]
+            else:
+                yield from self._value(code, key)
+            if expires_ms is not None:
+                yield [b"PEXPIREAT", key, b"%d" % expires_ms]
+        except CommandError:
+            raise self._damage() from None
+
+    def _value(self, code: int, key: bytes) -> Iterable[Command]:
+        """Return the commands for any value but a string."""
+        if self._is_valkey and code == RdbType.VALKEY_EXPIRING_HASH:
+            return _expiring_hash(key, self.expiring_fields(code))
+        if code <= RdbType.STREAM_7_2 or not self._is_valkey:
+            if code in COLLECTION_KINDS:
+                return self._collection(code, key)
+            if code in REDIS_EXPIRING_TYPES:
+                return _expiring_hash(key, self.expiring_fields(code))
+            if code in STREAM_TYPES:
+                return self._stream(code, key)
+            if code == RdbType.MODULE_VALUE:
+                return self._module_value(key)
+            if code == RdbType.ARRAY:
+                self._skip_array()
+                self.obstacle = "raftkv has no arrays"
+                return ()
+        raise self._damage(f"the type {code} of RDB version {self.version} is unknown")
+
+    def _collection(self, code: int, key: bytes) -> Iterator[Command]:
+        kind = COLLECTION_KINDS[code]
+        elements = self.elements(code)
+        yield [b"DEL", key]
+        for some in _chunks(self._scored(elements) if kind == layout.SORTED_SET else elements):
+            yield [_ADDING[kind], key, *chain(*some)]
+
+    def _scored(self, elements: Iterable[tuple[Any, ...]]) -> Iterator[Element]:
+        """Validate each (member, score), and yield it as (score, member) for ZADD."""
+        for member, score in elements:
+            try:
+                require(not isnan(float(score)))
+            except ValueError:
+                raise self._damage("a score is not a number") from None
+            if len(member) > MEMBER_BYTES_MAX:
+                self.obstacle = f"it has a member of more than {MEMBER_BYTES_MAX} bytes"
+            yield (b"%r" % score if isinstance(score, float) else score), member
+
+    def _skip_array(self) -> None:
+        count = self.length()
+        if self.length():
+            self.length()  # where ARINSERT continues
+        for _ in range(count):
+            _, kind = self._lengths(2)
+            if kind in (1, 2):  # an integer or a float
+                self.take(8)
+            else:
+                self._skip_string()
+
+    # -- modules ----------------------------------------------------------------------------
+
+    def _module_value(self, key: bytes) -> list[Command]:
+        first = self._pos
+        name = self._module_name()
+        self._skip_module_value()
+        if name != _JSON_MODULE:
+            self.obstacle = f"raftkv lacks the module type {name}"
+        elif self._pos - first + 11 > self._limits.string_bytes_max:
+            self.obstacle = "the document exceeds proto-max-bulk-len"
+        return [] if self.obstacle else [self._restore(key, RdbType.MODULE_VALUE, self._copy(first))]
+
+    def _module_name(self) -> str:
+        """Read the id of a module's type: nine letters of 6 bits, and a version of 10 bits."""
+        module_id = self.length()
+        return "".join(_MODULE_LETTERS[module_id >> shift & 63] for shift in range(58, 9, -6))
+
+    def _skip_module_value(self) -> None:
+        """Skip items up to the mark 0. Each begins with its kind: two of integers, float, double, string."""
+        while kind := self.length():
+            require(kind <= 5)
+            if kind <= 2:
+                self.length()
+            elif kind == 5:
+                self._skip_string()
+            else:
+                self.take(4 if kind == 3 else 8)
+
+    def _restore(self, key: bytes, code: int, value: bytes) -> Command:
+        """Return a RESTORE of the value. It is an obstacle if a node would refuse it."""
+        payload = b"%c%b%b" % (code, value, self.version.to_bytes(2, "little"))
+        command = [b"RESTORE", key, b"0", payload + checksum_of(payload), b"REPLACE"]
+        self.obstacle = self.obstacle or _refusal_of(command, self._limits)
+        return command
+
+    # -- streams ----------------------------------------------------------------------------
+
+    def _stream(self, code: int, key: bytes) -> Iterator[Command]:
+        """Yield one RESTORE for a small stream. A large one is built in four steps.
+
+        1. RESTORE creates it with its groups and consumers, but without entries.
+        2. `_pending` adds the pending entries.
+        3. XADD adds the entries.
+        4. XSETID sets the counters.
+        """
+        first = self._pos
+        for _ in range(2 * self.length()):
+            self._skip_string()
+        counters = self._lengths(3 if code == RdbType.STREAM_6 else 8)
+        groups_first = self._pos
+        groups = bytearray()
+        for piece in self._bare_groups(code):
+            if len(groups) <= _GROUPS_BYTES_MAX:
+                groups += piece
+        end = self._pos
+        if len(groups) > _GROUPS_BYTES_MAX:
+            self.obstacle = f"its groups and consumers have more than {_GROUPS_BYTES_MAX} bytes"
+            return
+        is_small = end - first <= COMMAND_BYTES
+        if is_small:
+            yield self._restore(key, code, self._copy(first))
+        else:
+            yield self._restore(key, max(code, RdbType.STREAM_7_0), _EMPTY_STREAM + groups)
+            self._seek(groups_first)
+            yield from self._pending(code, key)
+            self._seek(first)
+            for entry_id, pairs in self._entries():
+                yield [b"XADD", key, format_id(entry_id), *pairs]
+            last = [b"XSETID", key, b"%d-%d" % (counters[1], counters[2])]
+            if code != RdbType.STREAM_6:
+                last += b"MAXDELETEDID", b"%d-%d" % (counters[5], counters[6])
+                last += b"ENTRIESADDED", b"%d" % counters[7]
+            yield last
+            self._seek(end)
+
+    def _entries(self) -> Iterator[tuple[bytes, list[bytes]]]:
+        for _ in range(self.length()):
+            base_id = self.string()
+            items = self.items(RdbBytes.listpack)
+            if not self.obstacle:
+                require(len(base_id) == ID_BYTES)
+                yield from entries_in(items, base_id)
+
+    def _bare_groups(self, code: int) -> Iterator[bytes]:
+        """Read the rest of a stream after its counters. Yield it in pieces, without the pending entries."""
+        first = self._pos
+        groups_count = self.length()
+        yield self._piece(first)
+        for _ in range(groups_count):
+            first = self._pos
+            self._skip_string()
+            self._lengths(2 if code == RdbType.STREAM_6 else 3)
+            yield self._piece(first)
+            if code == RdbType.STREAM_6:
+                yield b"\x81" + _UNKNOWN_COUNT.to_bytes(8)  # the number of entries that it has read
+            for _ in range(self.length()):
+                self.take(ID_BYTES + 8)
+                self.length()
+            first = self._pos
+            consumers_count = self.length()
+            yield b"\0" + self._piece(first)
+            for _ in range(consumers_count):
+                first = self._pos
+                self._skip_string()
+                self.take(16 if code >= RdbType.STREAM_7_2 else 8)
+                yield self._piece(first) + b"\0"
+                self._skip_ids()
+            if code >= RdbType.STREAM_8_8:
+                self._skip_ids()
+                yield b"\0"
+        if code >= RdbType.STREAM_8_6:  # the producers of XADD IDMP
+            first = self._pos
+            self._lengths(2)
+            for _ in range(self.length()):
+                self._skip_string()
+                for _ in range(self.length()):
+                    self._skip_string()
+                    self._lengths(2)
+            self._lengths(2)
+            yield self._piece(first)
+
+    def _piece(self, first: int) -> bytes:
+        """Like `_copy`, but return no more than is needed to exceed the limit of groups."""
+        return self._copy(max(first, self._pos - _GROUPS_BYTES_MAX - 1))
+
+    def _skip_ids(self) -> None:
+        count = self.length()
+        self._seek(self._pos + count * ID_BYTES)
+
+    def _pending(self, code: int, key: bytes) -> Iterator[Command]:
+        """Yield the commands that add the pending entries to a stream which has no entries, and keep it so.
+
+        XCLAIM ignores an id whose entry is missing, but deleted entries may be pending. So each id gets a
+        placeholder first.
+        """
+        empty = ([b"XTRIM", key, b"MAXLEN", b"0"], [b"XSETID", key, b"0-0"])
+        last_id = b""
+        for _ in range(self.length()):
+            group = self.string()
+            self._lengths(2 if code == RdbType.STREAM_6 else 3)
+            # The group lists the deliveries in the order of their ids, and then each consumer lists its ids.
+            offsets = array("Q")
+            for _ in range(self.length()):
+                offsets.append(self._pos)
+                self.take(ID_BYTES + 8)
+                self.length()
+            for consumer, entry_id in self._owners(code):
+                time_ms, count = self._delivery(offsets, entry_id)
+                if entry_id <= last_id:
+                    yield from empty
+                last_id = entry_id
+                text = format_id(entry_id)
+                yield [b"XADD", key, text, b"", b""]
+                options = (b"RETRYCOUNT", b"%d" % count, b"FORCE")
+                if consumer is None:
+                    yield [b"XNACK", key, group, b"FAIL", b"IDS", b"1", text, *options]
+                else:
+                    yield [
+                        b"XCLAIM",
+                        key,
+                        group,
+                        consumer,
+                        b"0",
+                        text,
+                        b"TIME",
+                        b"%d" % time_ms,
+                        b"JUSTID",
+                        *options,
+                    ]
+        yield from empty
+
+    def _owners(self, code: int) -> Iterator[tuple[bytes | None, bytes]]:
+        """Yield the pending ids of a group with their consumers, which are None after XNACK."""
+        for _ in range(self.length()):
+            consumer = self.string()
+            self.take(16 if code >= RdbType.STREAM_7_2 else 8)
+            for _ in range(self.length()):
+                yield consumer, self.take(ID_BYTES)
+        for _ in range(self.length() if code >= RdbType.STREAM_8_8 else 0):
+            yield None, self.take(ID_BYTES)
+
+    def _delivery(self, offsets: array[int], entry_id: bytes) -> tuple[int, int]:
+        """Return the time and the number of deliveries of a pending entry."""
+
+        def id_at(offset: int) -> bytes:
+            self._seek(offset)
+            return self.take(ID_BYTES)
+
+        current = self._pos
+        index = bisect_left(offsets, entry_id, key=id_at)
+        require(index < len(offsets) and id_at(offsets[index]) == entry_id)
+        delivery = self.integer(8), self.length()
+        self._seek(current)
+        return delivery
+
+
+class _NoRows:
+    """The `RowReader` of an empty state."""
+
+    def get(self, _row_key: bytes) -> None:
+        return None
+
+    def scan(self, _first: bytes, _end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        return iter(())
+
+    def view(self) -> Callable[[bytes], bytes | None]:
+        return self.get
+
+
+def _refusal_of(restore: Command, limits: Limits) -> str:
+    """Run RESTORE on an empty state, as a node would. Return why it is refused, or ""."""
+    rows = WriteBatch(_NoRows())
+    rows.size_bytes_max = limits.command_bytes_max
+    keyspace = Keyspace(
+        rows, RecordCache(COMMAND_BYTES), index=1, lookups=Lookups(), random=Random(0), timer_ns=int
+    )
+    keyspace.is_writing = True
+    keyspace.enter(CallRules(string_bytes_max=limits.string_bytes_max))
+    try:
+        on_restore(keyspace, restore)
+    except CommandError as refused:
+        return f"RESTORE answers {refused.reply.text}"
+    except TooLarge:
+        return "building it takes more memory than command-bytes-max"
+    except StringTooLong:
+        return "it exceeds proto-max-bulk-len"
+    return ""
+
+
+def _chunks(elements: Iterable[Element]) -> Iterator[list[Element]]:
+    """Yield the elements for one command at a time."""
+    some = []
+    size_bytes = 0
+    for element in elements:
+        some.append(element)
+        size_bytes += sum(map(len, element))
+        if len(some) == ELEMENTS_MAX or size_bytes >= COMMAND_BYTES:
+            yield some
+            some = []
+            size_bytes = 0
+    if some:
+        yield some
+
+
+def _expiring_hash(key: bytes, fields: Iterator[tuple[bytes, bytes, int]]) -> Iterator[Command]:
+    yield [b"DEL", key]
+    for some in _chunks((name, value, b"%d" % time_ms) for name, value, time_ms in fields):
+        command = [b"HSET", key]
+        by_time: dict[bytes, list[bytes]] = {}
+        for name, value, expires_ms in some:
+            command += name, value
+            if expires_ms != b"0":
+                by_time.setdefault(expires_ms, []).append(name)
+        yield command
+        for expires_ms, names in by_time.items():
+            yield [b"HPEXPIREAT", key, expires_ms, b"FIELDS", b"%d" % len(names), *names]

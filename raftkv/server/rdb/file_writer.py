@@ -1,0 +1,188 @@
+"""Writes a state that no node has open as an RDB file, in parts of bounded size.
+
+    file       "REDIS0011" | (f5 | code of a library) ... | database ... | ff | CRC-64 of all that 8
+    database   fe | number | fb | keys | keys with an expiry | key ...
+    key        (fc | expires_ms 8) | type 1 | key | value
+
+Types and values are those of DUMP. Version 11 is the newest that Redis and Valkey have in common. It has no
+hashes whose fields expire. With those, the file begins with "REDIS0012" or "VALKEY080".
+
+The keyspace is opened at the time 0. So keys and fields that are due are written too, and the server that
+loads the file drops them. A shard writes only the keys of the slots that it serves.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from random import Random
+from typing import Final, Literal, NamedTuple
+
+from rocksdict import Rdict
+
+from raftkv.engine.storage.overlay import WriteBatch
+from raftkv.engine.storage.rocks import opened_to_read, rows_between
+from raftkv.engine.storage.state.store import state_options
+from raftkv.server.core.keyspace import layout
+from raftkv.server.core.keyspace.cache import RecordCache
+from raftkv.server.core.keyspace.keyspace import Keyspace, Lookups
+from raftkv.server.core.keyspace.ownership import ALL_SLOTS, Ownership, SlotRanges
+from raftkv.server.rdb.commands import dump_value
+from raftkv.server.rdb.encoding import REDIS_7_2, REDIS_7_4, VALKEY_9, Opcode, PayloadWriter, checksum_of
+from raftkv.server.rdb.functions import dump_libraries
+from raftkv.server.sharding.state.table import read_table
+
+#: The server that is to load the file. "both" refuses data that the two store in different ways.
+Loader = Literal["both", "redis", "valkey"]
+
+_PART_BYTES: Final = 256 << 10
+_CACHE_BYTES: Final = 8 << 20
+
+
+class ExportRefused(Exception):
+    """The data can't be written as requested. The text says what to do."""
+
+
+@dataclass(slots=True)
+class Progress:
+    """Numbers of keys."""
+
+    written_count: int = 0
+    total_count: int = 0
+    #: Those of the written keys that hold JSON.
+    json_count: int = 0
+
+
+class Share(NamedTuple):
+    """Which keys of database 0 a file has."""
+
+    #: The number of the shard. 0 in a cluster that is not sharded.
+    shard: int
+    slots: SlotRanges
+
+
+#: Gets the next bytes of the file. It may raise OSError.
+OnPart = Callable[[bytes, Progress], None]
+
+
+def write_rdb(
+    state_path: Path,
+    loader: Loader,
+    on_share: Callable[[Share], None],
+    on_part: OnPart,
+    *,
+    has_keys: bool = True,
+    slots: SlotRanges | None = None,
+) -> None:
+    """Write the libraries of a state, and its keys. Makes a temporary directory inside of `state_path`.
+
+    `slots` replace those that the shard serves, because a backup can count for released slots too.
+    Calls `on_share` before the first part. Raises ExportRefused before both, StorageFailure, and the OSErrors
+    of the callbacks.
+    """
+    with opened_to_read(
+        state_path, state_options(_CACHE_BYTES), what="the state", scratch=state_path
+    ) as rows:
+        keyspace = Keyspace(
+            WriteBatch(_ClosedRows(rows)),
+            RecordCache(_CACHE_BYTES),
+            index=0,
+            lookups=Lookups(),
+            random=Random(),
+            timer_ns=time.monotonic_ns,
+        )
+        counts = keyspace.counts_by_db() if has_keys else {}
+        hashes_count = sum(count.expiring_hashes for count in counts.values())
+        if not hashes_count or loader != "both":
+            version = REDIS_7_2 if not hashes_count else VALKEY_9 if loader == "valkey" else REDIS_7_4
+            table = read_table(keyspace)
+            if slots is None:
+                slots = ALL_SLOTS if keyspace.ownership is None else keyspace.ownership.ranges
+            on_share(Share(table.shard if table else 0, slots))
+            _FileWriter(keyspace, slots, version, on_part).write_all(counts)
+            return
+    raise ExportRefused(
+        f"fields expire in {hashes_count} of the hashes, which Redis and Valkey store in different ways;"
+        " add --for redis (7.4 or later) or --for valkey (9.0 or later)"
+    )
+
+
+class _ClosedRows:
+    """The `RowReader` of a database that does not change."""
+
+    def __init__(self, database: Rdict) -> None:
+        self._database = database
+
+    def get(self, row_key: bytes) -> bytes | None:
+        row: bytes | None = self._database.get(row_key)
+        return row
+
+    def scan(self, first: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        return rows_between(self._database, first, end)
+
+    def view(self) -> Callable[[bytes], bytes | None]:
+        return self.get
+
+
+class _FileWriter(PayloadWriter):
+    """Passes the bytes on in parts, instead of building a payload."""
+
+    def __init__(self, keyspace: Keyspace, slots: SlotRanges, version: int, on_part: OnPart) -> None:
+        super().__init__(keyspace, is_for_valkey=version == VALKEY_9)
+        self._slots = slots
+        self._version = version
+        self._on_part = on_part
+        self._progress = Progress()
+        self._checksum = bytes(8)
+        #: The key whose value is written next.
+        self._key = b""
+
+    def write_all(self, counts: dict[int, layout.KeyCount]) -> None:
+        self._progress.total_count = sum(count.keys for count in counts.values())
+        self.put((b"VALKEY%03d" if self.is_for_valkey else b"REDIS%04d") % self._version)
+        dump_libraries(self._keyspace, self)
+        for db, count in sorted(counts.items()):
+            self.put(Opcode.SELECT.to_bytes())
+            self.lengths(db)
+            self.put(Opcode.DB_SIZES.to_bytes())
+            self.lengths(count.keys, count.expiring)
+            self._write_keys(db)
+        self.put(Opcode.END.to_bytes())
+        self._flush()
+        self._on_part(self._checksum, self._progress)
+
+    def _write_keys(self, db: int) -> None:
+        keyspace = self._keyspace
+        keyspace.db = db
+        rows = keyspace.rows.scan(*layout.db_range(layout.KEYS, keyspace.database_map.of(db)))
+        if self._slots != ALL_SLOTS:
+            rows = Ownership(self._slots, keyspace.database_map.of(0)).visible(rows)
+        for row_key, row in rows:
+            kind, expires_ms, _ = layout.unpack_value(row)
+            if expires_ms:
+                self.put(Opcode.EXPIRES_MS.to_bytes() + expires_ms.to_bytes(8, "little"))
+            self._key = layout.key_of(row_key)
+            for _ in dump_value(keyspace, self, self._key, kind, row[layout.VALUE_OFFSET :]):
+                pass
+            self._progress.written_count += 1
+            self._progress.json_count += kind == layout.JSON
+
+    def begin_value(self, code: int) -> None:
+        super().begin_value(code)
+        self.string(self._key)
+
+    def put(self, data: bytes | bytearray) -> None:
+        if len(self.data) + len(data) < _PART_BYTES:
+            self.data += data
+            return
+        for first in range(0, len(data), _PART_BYTES):
+            self.data += data[first : first + _PART_BYTES]
+            self._flush()
+
+    def _flush(self) -> None:
+        part = bytes(self.data)
+        self.data.clear()
+        self._checksum = checksum_of(part, self._checksum)
+        self._on_part(part, self._progress)

@@ -1,0 +1,190 @@
+"""RAFT IMPORT: the cluster's side of `raftkv import`.
+
+    RAFT IMPORT BEGIN id source [MERGE] [FOLLOW]
+    RAFT IMPORT APPLY id part from to [count argument ...] ...
+    RAFT IMPORT RESET id new-id
+    RAFT IMPORT END id
+    RAFT IMPORT STATE      ->  [id, source, 1 with MERGE, 1 with FOLLOW, [part, position, ...]], or null
+
+From BEGIN to END, the state has the row of an `ImportState`. Then nothing expires or is evicted, and other
+clients can't write. The source alone decides when a key goes, as a master does for its replicas. Otherwise:
+
+1. The source runs RPUSH on a list that is about to expire, and then PERSIST.
+2. The list expires here before these two commands arrive.
+3. RPUSH creates another list, which lacks the old elements.
+
+An import has a part for each master of the source. APPLY runs commands and moves the part's position in one
+write, and only if the position is still `from`. So no command runs twice. Positions mean nothing to the
+server. Every step may be repeated if its reply was lost.
+
+Each shard has an import of its own, and the tool sends it the commands for its slots. So no slot may move
+from BEGIN to END: BEGIN is refused during a move, and `handover.start` during an import.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from itertools import chain
+from typing import Final
+
+from msgspec import Struct, msgpack
+
+from raftkv.server.core.checks import is_refused_in_import
+from raftkv.server.core.command_table import SCRIPT, integer_of
+from raftkv.server.core.commands.data.keys import read_database
+from raftkv.server.core.commands.specs import command
+from raftkv.server.core.executor.calls import run_call
+from raftkv.server.core.executor.interfaces import ScriptAborted
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace.layout import IMPORT_ROW
+from raftkv.server.core.resp.replies import OK, SYNTAX_ERROR, CommandError, Error, Reply
+from raftkv.server.scripting.runner import ScriptRunner
+from raftkv.server.scripting.stored_functions import all_libraries
+from raftkv.server.sharding.state.table import read_table
+
+HAS_DATA: Final = Error("ERR the cluster has keys or functions")
+NO_SUCH_IMPORT: Final = Error("ERR this import has ended")
+OTHER_POSITION: Final = Error("ERR the import is at another position")
+_OTHER_IMPORT: Final = Error("ERR another import is in progress")
+#: Each APPLY rewrites the row. This suffices for the 1,000 masters that a Redis Cluster can have.
+_ROW_BYTES_MAX: Final = 1 << 20
+
+
+class ImportState(Struct, array_like=True):
+    #: Chosen by the tool.
+    id: bytes
+    #: The name of the file or the address of the server.
+    source: bytes
+    #: True if the cluster may have data that are not from the source.
+    is_merge: bool
+    #: True if the tool must not end the import after the snapshot.
+    follows: bool
+    positions: dict[bytes, bytes] = {}
+
+
+def import_state(keyspace: Keyspace) -> ImportState | None:
+    """Return the import that is in progress, or None."""
+    found = keyspace.rows.get(IMPORT_ROW)
+    return None if found is None else msgpack.decode(found, type=ImportState)
+
+
+def on_import(host: ScriptRunner, args: list[bytes]) -> Reply:
+    keyspace = host.keyspace
+    state = import_state(keyspace)
+    match args[2].lower(), len(args):
+        case b"state", 3:
+            if state is None:
+                return None
+            positions = [*chain(*state.positions.items())]
+            return [state.id, state.source, int(state.is_merge), int(state.follows), positions]
+        case b"begin", 5 | 6 | 7 if (options := set(map(bytes.lower, args[5:]))) <= {b"merge", b"follow"}:
+            if state is not None:
+                return OK if state.id == args[3] else _OTHER_IMPORT
+            if (table := read_table(keyspace)) is not None and (table.outgoing or table.incoming):
+                return Error(f"ERR shard {table.shard} is moving slots; import when that is over")
+            is_merge = b"merge" in options
+            if not is_merge and (keyspace.counts_by_db() or all_libraries(keyspace.rows)):
+                return HAS_DATA
+            keyspace.set_import(_encode(ImportState(args[3], args[4], is_merge, b"follow" in options)))
+        case b"apply", count if count >= 7:
+            _apply(host, _checked(state, args[3]), args)
+        case b"reset", 5:
+            if state is None or state.id != args[4]:
+                _reset(keyspace, _checked(state, args[3]), args[4])
+        case b"end", 4:
+            if state is not None:
+                _checked(state, args[3])
+                keyspace.set_import(None)
+        case _:
+            return SYNTAX_ERROR
+    return OK
+
+
+def _checked(state: ImportState | None, import_id: bytes) -> ImportState:
+    if state is None or state.id != import_id:
+        raise CommandError(NO_SUCH_IMPORT)
+    return state
+
+
+def _encode(state: ImportState) -> bytes:
+    encoded = msgpack.encode(state)
+    if len(encoded) > _ROW_BYTES_MAX:
+        raise CommandError(Error("ERR the names and positions of an import may have at most 1 MB"))
+    return encoded
+
+
+def _apply(host: ScriptRunner, state: ImportState, args: list[bytes]) -> None:
+    part, before, after = args[4:7]
+    position = state.positions.get(part, b"")
+    if position == after:
+        return
+    if position != before:
+        raise CommandError(OTHER_POSITION)
+    state.positions[part] = after
+    encoded = _encode(state)
+    _run_all(host, _requests_in(args, 7))
+    host.keyspace.set_import(encoded)
+
+
+def _run_all(host: ScriptRunner, requests: Iterable[list[bytes]]) -> None:
+    """Run SELECT and writes, beginning in database 0.
+
+    Raises ScriptAborted if one of them fails, so that the whole RAFT IMPORT is undone.
+    """
+    keyspace = host.keyspace
+    keyspace.db = 0
+    try:
+        for args in requests:
+            if type(reply := _run_one(host, args)) is Error:
+                raise ScriptAborted(reply)
+            keyspace.check_time()
+    except CommandError as refused:
+        raise ScriptAborted(refused.reply) from None
+
+
+def _run_one(host: ScriptRunner, args: list[bytes]) -> Reply:
+    spec = host.commands.resolve(args)
+    keyspace = host.keyspace
+    if spec.name == b"select":
+        keyspace.opened.close_all()
+        keyspace.db = read_database(args[1], is_standalone=True)
+        return OK
+    if not is_refused_in_import(spec) or spec.is_local or spec.wrapped is not None:
+        return Error(f"ERR raftkv can't import the command '{spec.name.decode()}'")
+    user = host.context.user
+    if user.is_restricted and (denial := user.denial(spec, args)):
+        return Error(f"NOPERM {denial.text(user)}")
+    if user.is_restricted and (refusal := user.sort_refusal(spec, args)):
+        return refusal
+    if refusal := host.checks.refusal(spec, args, keyspace.db, is_imported=True):
+        return refusal
+    return host.run(spec, args, host.context) if spec.route is SCRIPT else run_call(keyspace, spec, args)
+
+
+def _requests_in(args: list[bytes], first: int) -> Iterator[list[bytes]]:
+    """Yield the requests from `first` on. Each is preceded by its number of arguments."""
+    while first < len(args):
+        end = first + 1 + integer_of(args[first], SYNTAX_ERROR, least=1)
+        if end > len(args):
+            raise CommandError(SYNTAX_ERROR)
+        yield args[first + 1 : end]
+        first = end
+
+
+def _reset(keyspace: Keyspace, state: ImportState, new_id: bytes) -> None:
+    """Forget the positions. Delete what was imported, unless it is mixed with other data."""
+    encoded = _encode(ImportState(new_id, state.source, state.is_merge, state.follows))
+    # Without a position, any keys are from a move that ended before its source could begin the import.
+    if state.positions and not state.is_merge:
+        keyspace.flush_all()
+        for library in all_libraries(keyspace.rows):
+            for row_key in library.rows():
+                keyspace.rows.put(row_key, None)
+    keyspace.set_import(encoded)
+
+
+#: It has the route SCRIPT because it runs other commands, and so that any port of any node accepts it.
+IMPORT_COMMAND: Final = replace(
+    command("raft|import", -3, on_import, "admin noscript no_multi"), runs_scripts=True
+)

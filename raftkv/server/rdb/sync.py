@@ -1,0 +1,115 @@
+"""REPLCONF and SYNC, as far as `redis-cli --rdb` and `raftkv export` need them to fetch an RDB file.
+
+A child process writes the file into a pipe; see `exports`. The loop only copies bytes from there to the
+socket, as fast as the client takes them. So TLS and the limits of the connection apply as usual.
+
+A replica is refused: the log has rows, and no commands that it could follow.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from typing import Final
+
+from raftkv.server.core.checks import refusal_of_all
+from raftkv.server.core.clients.tasks import Task, current_task
+from raftkv.server.core.command_table import CommandSpec, Needs
+from raftkv.server.core.commands.specs import command, unsupported
+from raftkv.server.core.resp.replies import OK, SYNTAX_ERROR, CommandError, Encoded, Error, Reply
+from raftkv.server.core.session.session import Session
+from raftkv.server.rdb.exports import PIPE_BYTES, Exports
+
+log = logging.getLogger(__name__)
+
+#: A client that takes no bytes for this long is closed (the default of redis repl-timeout).
+_STALL_NS_MAX: Final = 60_000_000_000
+
+#: The `Session.rdb_form` that each option and value of REPLCONF requests. "export" is an option of raftkv.
+_FORMS: Final = {
+    (b"rdb-only", b"1"): "keys",
+    (b"rdb-filter-only", b"functions"): "functions",
+    (b"export", b"both"): "both",
+    (b"export", b"redis"): "redis",
+    (b"export", b"valkey"): "valkey",
+}
+
+_NO_STREAM = (
+    "raftkv does not replicate to Redis. Copy the data with `raftkv export`, or add another raftkv node with "
+    "RAFT ADD"
+)
+
+
+def on_replconf(session: Session, args: list[bytes]) -> Reply:
+    if len(args) % 2 == 0:
+        return SYNTAX_ERROR
+    words = [arg.lower() for arg in args]
+    for option in zip(words[1::2], words[2::2], strict=True):
+        if option[0] == b"capa":
+            continue
+        if (form := _FORMS.get(option)) is None:
+            return Error(f"ERR REPLCONF is only supported for redis-cli --rdb: {_NO_STREAM}")
+        if form != "keys" or not session.rdb_form:  # rdb-only does not lift a filter
+            session.rdb_form = form
+    return OK
+
+
+async def on_sync(exports: Exports, session: Session, _args: list[bytes]) -> Reply:
+    """Send an RDB file with every write that was acknowledged before, and then close the connection.
+
+    A replica that PSYNC has refused tries SYNC next. So a client must first show that it wants only a file,
+    with REPLCONF or with CLUSTER NODES: `redis-cli --cluster backup` sends that, and a replica never does.
+    """
+    if not session.rdb_form:
+        return Error(f"ERR SYNC is only supported for redis-cli --rdb, from Redis 6.2 on: {_NO_STREAM}")
+    if refusal := refusal_of_all(session.node.keyspace.ownership):
+        return refusal
+    task = await current_task()
+    try:
+        await task.read(lambda _keyspace: None)
+    except CommandError as refused:  # as ERR, because the standalone port hides outages
+        return Error(f"ERR this node can't export now: {refused.reply.text}")
+    while exports.is_busy and not session.connection.has_ended:
+        await task.wait_for_tick()
+    if exports.is_short_of_space:
+        return Error("ERR this node is short of disk space; use another node")
+    if not session.connection.has_ended:
+        try:
+            with exports.running(session.rdb_form) as pipe:
+                log.info("export: begun for client %s", session.connection.address)
+                await _pass_on(task, pipe)
+        except OSError as failure:
+            return Error(f"ERR the export can't begin: {failure.strerror}")
+    session.close()
+    return Encoded(b"")
+
+
+async def _pass_on(task: Task, pipe: int) -> None:
+    """Copy the pipe to the client until one of them ends."""
+    context = task.context
+    session = task.session
+    push_buffer = context.pubsub.push_buffers[session.client_id]
+    taken_ns = context.tick_ns
+    while not session.connection.has_ended:
+        if not session.connection.is_output_full:
+            taken_ns = context.tick_ns
+            try:
+                data = os.read(pipe, PIPE_BYTES)
+            except BlockingIOError:
+                pass
+            else:
+                if not data:
+                    return
+                push_buffer.write((push_buffer.replies.take() or b"") + data)
+        elif context.tick_ns - max(taken_ns, context.stall_end_ns) > _STALL_NS_MAX:
+            log.warning("closing client %s: it does not read its export", session.connection.address)
+            session.node.kill_client(session.client_id)
+            return
+        await task.wait_for_tick()
+
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    command("replconf", -1, on_replconf, "admin noscript loading stale allow_busy"),
+    command("sync", 1, Needs(Exports, on_sync), "admin noscript no_async_loading no_multi"),
+    unsupported("psync", -3, _NO_STREAM, "admin noscript no_async_loading no_multi"),
+)

@@ -1,0 +1,410 @@
+"""Compiles and runs Lua scripts. The other half of the engine is in limits.lua and redis.lua.
+
+Only strings, numbers, booleans and Lua's own tables pass from Python to a script. Exceptions never do: a
+function that Lua calls stores its exception and returns nothing. Lua unwinds, and the runtime is replaced.
+"""
+
+from __future__ import annotations
+
+import logging
+import struct
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from hashlib import sha1
+from importlib.resources import files
+from time import monotonic_ns, thread_time_ns
+from typing import Any, Final, Protocol
+
+from raftkv.server.core.executor.interfaces import ScriptAborted
+from raftkv.server.core.resp.replies import OK, RESP2, Error, Reply, format_double, printable
+from raftkv.server.scripting.lua.bytecode import patch_bytecode
+from raftkv.server.scripting.lua.decoders import decode_json, decode_msgpack
+from raftkv.server.scripting.lua.values import (
+    PIECE_BYTES_MAX,
+    PIECE_ITEMS_MAX,
+    Piece,
+    one_line,
+    pieces_of,
+    reply_from,
+)
+
+logger = logging.getLogger(__name__)
+
+TEXT_BYTES_MAX: Final = 1 << 20
+CACHED_SCRIPTS_MAX: Final = 1000
+CACHED_BYTES_MAX: Final = 8 << 20
+LOG_LINES_MAX: Final = 10
+
+#: Time between two checks of the processor time, each of which needs a system call.
+_CHECK_NS: Final = 1_000_000
+_FLAGS: Final = {"no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"}
+_LOG_LEVELS: Final = (logging.DEBUG, logging.DEBUG, logging.INFO, logging.WARNING)
+#: In the order of loading. A file may use what earlier files have put into the table `shared`.
+_LUA_FILES: Final = ("limits", "patterns", "standard", "cjson", "binary", "functions", "redis")
+_TOO_LONG: Final = Error("ERR Error compiling script (new function): the script is too long")
+
+
+class InvalidScript(Exception):
+    """The text cannot be compiled."""
+
+    def __init__(self, reply: Error) -> None:
+        super().__init__(reply.text)
+        self.reply = reply
+
+
+class ScriptTimedOut(ScriptAborted):
+    """The script has exceeded a time limit."""
+
+
+class Limits(Protocol):
+    """The settings that limit a script; see `ServerConfig`."""
+
+    @property
+    def bulk_bytes_max(self) -> int: ...
+
+    @property
+    def script_bytes_max(self) -> int: ...
+
+    @property
+    def script_ms_max(self) -> int: ...
+
+    @property
+    def work_ms_max(self) -> int: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Script:
+    """A compiled script. It stays valid when the Lua runtime is replaced."""
+
+    #: The digest of a script, or `digest:name` for a function of a library. The name "*" lists all functions.
+    sha: bytes
+    flags: frozenset[str]
+    bytecode: bytes
+    #: True if the text begins with `#!lua`. Without the flag no-writes, such a script counts as a write.
+    has_shebang: bool = False
+
+
+class LuaEngine:
+    """Runs one script at a time."""
+
+    def __init__(self, limits: Callable[[], Limits]) -> None:
+        """`limits` returns the current settings. They apply to compiling too."""
+        self._limits = limits
+        self._listeners: list[Callable[[bytes], None]] = []
+        #: Scripts by text and libraries by digest, oldest first.
+        self._scripts: dict[bytes | str, Script] = {}
+        self._cached_bytes = 0
+        #: The runtime, and the function `enter` of its redis.lua. Nothing else refers to the runtime.
+        self._runtime: Any = None
+        self._enter: Any = None
+        #: The limit for values when the runtime was made. The other sizes change only together with it.
+        self._value_bytes_max = 0
+        #: Limit for a request, a result, or a string that enters Lua.
+        self._message_bytes_max = 0
+        # The other fields belong to the current run.
+        self._call: Callable[[list[bytes]], Reply] | None = None
+        self._check_deadline: Callable[[], None] | None = None
+        #: True once the script has called a write command. `script_ms_max` then no longer applies.
+        self.has_written = False
+        self._bytecode = b""
+        self._failure: BaseException | None = None
+        self._pieces: Iterator[Piece] | None = None
+        self._tokens: list[Any] = []
+        self._began_ns = self._next_check_ns = self._log_lines = 0
+        #: Processor time when the script began, and when `_begin` last read it.
+        self._processor_ns = self._sampled_at_ns = 0
+
+    def add_listener(self, listener: Callable[[bytes], None]) -> None:
+        """Have a function called with the digest or name of each script that begins."""
+        self._listeners.append(listener)
+
+    def compile(self, text: bytes) -> Script:
+        """Return the script with this text. Raises InvalidScript."""
+        return self._scripts.get(text) or self._compile(text, text)
+
+    def function(self, sha: bytes, name: bytes, get_code: Callable[[], bytes]) -> Script:
+        """Return a script that calls a function of the library with this digest. Raises InvalidScript."""
+        library = self._scripts.get(sha.decode()) or self._compile(sha.decode(), get_code())
+        return Script(b"%b:%b" % (sha, name), library.flags, library.bytecode)
+
+    def register(self, code: bytes) -> list[list[Any]]:
+        """Run a library. Return each function's digest, name, description and flags."""
+        sha = _sha_of(code)
+        listed = self.run(self.function(sha, b"*", lambda: code), [], [], lambda _: None)
+        if not isinstance(listed, list) or not listed:
+            raise InvalidScript(listed if isinstance(listed, Error) else Error("ERR No functions registered"))
+        return [[sha, *fields] for fields in listed]
+
+    def _compile(self, key: bytes | str, text: bytes) -> Script:
+        """Compile and cache a script, or a library if `key` is a str."""
+        if len(text) > TEXT_BYTES_MAX:
+            raise InvalidScript(_TOO_LONG)
+        if isinstance(key, str):
+            flags = frozenset[str]()
+            argv = [text[text.index(b"\n") :], b"library"]
+        else:
+            flags, *argv = split_shebang(text)
+        try:
+            bytecode = self.run(_COMPILER, [], argv, lambda _: None)
+        except ScriptAborted as aborted:
+            raise InvalidScript(aborted.reply) from None
+        if isinstance(bytecode, Error):
+            raise InvalidScript(bytecode)
+        assert isinstance(bytecode, bytes), "the compiler returns bytecode or an error"
+        script = self._scripts[key] = Script(_sha_of(text), flags, bytecode, text.startswith(b"#!"))
+        self._cached_bytes += len(key) + len(bytecode)
+        while len(self._scripts) > CACHED_SCRIPTS_MAX or self._cached_bytes > CACHED_BYTES_MAX:
+            oldest = next(iter(self._scripts))
+            self._cached_bytes -= len(oldest) + len(self._scripts.pop(oldest).bytecode)
+        return script
+
+    def run(
+        self,
+        script: Script,
+        keys: list[bytes],
+        argv: list[bytes],
+        call: Callable[[list[bytes]], Reply],
+        check_deadline: Callable[[], None] | None = None,
+    ) -> Reply:
+        """Return the script's result or error. Raises ScriptAborted, and any exception of the two callbacks.
+
+        `check_deadline` raises once the time of the whole request is over. In a transaction, earlier commands
+        have used a part of that time.
+        """
+        if self._enter is None or self._limits().bulk_bytes_max != self._value_bytes_max:
+            self._enter = self._new_runtime()
+        self._begin(script.sha, call, check_deadline)
+        self._bytecode = script.bytecode
+        self._log_lines = 0
+        try:
+            args = keys + argv
+            if len(args) <= PIECE_ITEMS_MAX and sum(map(len, args)) <= PIECE_BYTES_MAX:
+                result = self._enter(script.sha, len(keys), *args)
+            else:
+                self._pieces = pieces_of([keys, argv], RESP2)
+                result = self._enter(script.sha)
+            if result is True:
+                return OK
+            if type(result) is not tuple:
+                return result  # type: ignore[no-any-return]  # bytes, int or None
+            tokens = self._tokens
+            self._tokens = []
+            tokens[result[0] :] = result[1:]
+            return reply_from(iter(tokens))
+        except BaseException as error:
+            self._retire()
+            self._tokens = []
+            if self._failure is None and not type(error).__module__.startswith("lupa"):
+                raise
+            raise self._failure or _exceeded("memory limit") from None
+        finally:
+            self._call = self._check_deadline = self._failure = self._pieces = None
+
+    def run_python(
+        self,
+        name: bytes,
+        run: Callable[..., Reply],
+        call: Callable[[list[bytes]], Reply],
+        check_deadline: Callable[[], None],
+    ) -> Reply:
+        """Return `run(call)`. Python can't be interrupted, so the time is checked only before each call."""
+
+        def checked(args: list[bytes]) -> Reply:
+            self.check_time()
+            return call(args)
+
+        self._begin(name, call, check_deadline)
+        try:
+            return run(checked)
+        finally:
+            self._call = self._check_deadline = None
+
+    def _begin(
+        self, name: bytes, call: Callable[[list[bytes]], Reply], check_deadline: Callable[[], None] | None
+    ) -> None:
+        assert self._call is None, "a script is running"
+        self._call = call
+        self._check_deadline = check_deadline
+        self.has_written = False
+        for listener in self._listeners:
+            listener(name)
+        # Short scripts share one reading of the processor's clock, so a limit may come a millisecond early.
+        now_ns = self._began_ns = monotonic_ns()
+        if now_ns - self._sampled_at_ns > _CHECK_NS:
+            self._sampled_at_ns = now_ns
+            self._processor_ns = thread_time_ns()
+        self._next_check_ns = now_ns + _CHECK_NS
+
+    def on_write(self) -> None:
+        """Note that the running script calls a write command. Redis can't kill such a script either."""
+        self.has_written = True
+
+    def check_time(self) -> None:
+        """Raise ScriptAborted if the running script has used up its processor time or its real time."""
+        now_ns = monotonic_ns()
+        if now_ns < self._next_check_ns or self._call is None:
+            return
+        self._next_check_ns = now_ns + _CHECK_NS
+        limits = self._limits()
+        if self._check_deadline is not None:
+            self._check_deadline()
+        processor_ns_max = 0 if self.has_written else limits.script_ms_max * 1_000_000
+        if 0 < processor_ns_max <= thread_time_ns() - self._processor_ns:
+            raise _exceeded(f"time limit of {limits.script_ms_max} ms (lua-time-limit)", ScriptTimedOut)
+        if limits.work_ms_max * 1_000_000 <= now_ns - self._began_ns:
+            raise _exceeded(
+                f"time limit of {limits.work_ms_max} ms (two thirds of busy-ms-max)", ScriptTimedOut
+            )
+
+    def _new_runtime(self) -> Any:
+        try:
+            from lupa.lua51 import LuaRuntime
+        except ImportError as error:
+            raise ScriptAborted(Error("ERR this node cannot load lupa, which runs scripts")) from error
+        # limits.lua enforces the limit, and calls Python with at most a quarter more in use. The allocator
+        # allows twice the limit, so lupa always has room for a message.
+        limits = self._limits()
+        self._value_bytes_max = limits.bulk_bytes_max
+        self._message_bytes_max = limits.script_bytes_max // 2
+        runtime = self._runtime = LuaRuntime(
+            encoding=None,
+            register_eval=False,
+            register_builtins=False,
+            unpack_returned_tuples=True,
+            attribute_handlers=(lambda *_: None, lambda *_: None),
+            max_memory=2 * limits.script_bytes_max,
+        )
+        functions: dict[bytes, Callable[..., Any]] = {
+            b"exceed": _exceed,
+            b"next_piece": self._next_piece,
+            b"emit": self._emit,
+            b"bytecode": lambda: self._bytecode,
+            b"patch": patch_bytecode,
+            b"retire": self._retire,
+            b"log": self._log,
+            b"sha": _sha_of,
+            b"format_double": lambda number: format_double(float(number)),
+            b"decode_json": lambda text, null: self._make_table(decode_json(text, null)),
+            b"decode_msgpack": lambda data: self._make_table(decode_msgpack(data)),
+            b"pack_float": struct.pack,
+            b"unpack_float": struct.unpack,
+        }
+        python = {name: self._guarded(function) for name, function in functions.items()}
+        python[b"call"] = self._on_call
+        python[b"may_run"] = self._may_run
+        shared = runtime.table_from(
+            {
+                b"python": runtime.table_from(python),
+                b"TEXT_BYTES_MAX": TEXT_BYTES_MAX,
+                b"STRING_BYTES_MAX": self._value_bytes_max,
+                b"MESSAGE_BYTES_MAX": self._message_bytes_max,
+                b"MEMORY_BYTES_MAX": limits.script_bytes_max,
+                b"SEED": monotonic_ns() % (1 << 31),
+            }
+        )
+        for name in _LUA_FILES:
+            runtime.execute(files(__package__).joinpath(f"{name}.lua").read_bytes(), shared, name="=engine")
+        return shared[b"enter"]
+
+    def _guarded(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap a function for Lua. The wrapper returns None if, and only if, the script must end."""
+
+        def guarded(*args: Any) -> Any:
+            try:
+                self.check_time()
+                result = function(*args)
+            except BaseException as error:  # noqa: BLE001  # `run` raises it
+                self._failure = self._failure or error
+                return None
+            return True if result is None else result
+
+        return guarded
+
+    def _may_run(self) -> bool:
+        if monotonic_ns() >= self._next_check_ns:
+            self._guarded(bool)()
+        return self._failure is None
+
+    def _on_call(self, protocol: int, *request: bytes) -> Piece | bool | None:
+        """Run a command. Return the first piece of its reply, or True for OK. `_guarded` is inlined."""
+        try:
+            if monotonic_ns() >= self._next_check_ns:
+                self.check_time()
+            args = [*request]
+            if not args:  # a long request has come through `emit`
+                args = self._tokens
+                self._tokens = []
+            reply = self._call(args)  # type: ignore[misc]  # set during a run
+            if reply is OK:
+                return True
+            if type(reply) is int or (type(reply) is bytes and len(reply) <= self._message_bytes_max):
+                return b"value", reply
+            if reply is None and protocol == RESP2:
+                return b"value", False
+            self._pieces = pieces_of(reply, protocol)
+            return self._next_piece()
+        except BaseException as error:  # noqa: BLE001  # `run` raises it
+            self._failure = error
+            return None
+
+    def _next_piece(self) -> Piece:
+        assert self._pieces is not None, "a reply is being passed to Lua"
+        piece = next(self._pieces)
+        if type(piece[-1]) is bytes and len(piece[-1]) > self._message_bytes_max:
+            raise _exceeded("size limit for strings")
+        return piece
+
+    def _emit(self, offset: int, *tokens: Any) -> None:
+        """Receive a part of a long request or result."""
+        self._tokens[offset:] = tokens
+
+    def _make_table(self, content: Any) -> Any:
+        """Return a Lua table, or False for None."""
+        return content is not None and self._runtime.table_from(content, recursive=True)
+
+    def _retire(self) -> None:
+        """Free the runtime after this run."""
+        self._runtime = self._enter = None
+
+    def _log(self, level: int, message: bytes) -> None:
+        self._log_lines += 1
+        if self._log_lines <= LOG_LINES_MAX:
+            logger.log(_LOG_LEVELS[level], "script: %r", one_line(message))
+
+
+#: A script built into redis.lua that compiles its argument. This way the limits apply to compiling too.
+_COMPILER: Final = Script(b"compiler", frozenset(), b"")
+
+
+def _exceeded(limit: str, kind: type[ScriptAborted] = ScriptAborted) -> ScriptAborted:
+    return kind(Error(f"ERR the script exceeded the {limit}, nothing was done"))
+
+
+def _exceed(limit: bytes) -> None:
+    raise _exceeded(limit.decode())
+
+
+def _sha_of(text: bytes) -> bytes:
+    return sha1(text, usedforsecurity=False).hexdigest().encode()
+
+
+def split_shebang(text: bytes) -> tuple[frozenset[str], bytes]:
+    """Return the flags and the Lua code. The code keeps its line numbers. Raises InvalidScript."""
+    if not text.startswith(b"#!"):
+        return frozenset(), text
+    end = text.find(b"\n", 0, 4096)
+    if end < 0:
+        raise InvalidScript(Error("ERR Invalid script shebang"))
+    engine, *options = text[:end].split()
+    if engine != b"#!lua":
+        raise InvalidScript(Error(f"ERR Unexpected engine in script shebang: {printable(engine)}"))
+    flags: list[str] = []
+    for option in options:
+        if not option.startswith(b"flags="):
+            raise InvalidScript(Error(f"ERR Unknown lua shebang option: {printable(option)}"))
+        if names := option.removeprefix(b"flags="):
+            flags += map(printable, names.split(b","))
+    for flag in flags:
+        if flag not in _FLAGS:
+            raise InvalidScript(Error(f"ERR Unexpected flag in script shebang: {flag}"))
+    return frozenset(flags), text[end:]

@@ -1,0 +1,121 @@
+"""Converts replies for Lua, and the results of scripts to replies. redis.lua has the counterparts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+from raftkv.server.core.resp.replies import (
+    NULL_ARRAY,
+    OK,
+    RESP3,
+    ByProtocol,
+    Error,
+    PairedMap,
+    Pairs,
+    Reply,
+    ReplyMap,
+    ReplySet,
+    Simple,
+    Verbatim,
+    format_double,
+    printable,
+)
+
+#: A kind, followed by plain values. Replies enter Lua in pieces, and the limits are checked between them.
+Piece = tuple[Any, ...]
+PIECE_ITEMS_MAX: Final = 128
+#: Size of the strings in one piece. A longer string gets a piece of its own.
+PIECE_BYTES_MAX: Final = 64 << 10
+LINE_BYTES_MAX: Final = 64 << 10
+
+
+def pieces_of(reply: Any, protocol: int) -> Iterator[Piece]:
+    """Yield the pieces from which `build` in redis.lua makes a Lua value."""
+    kind = type(reply)
+    is_resp3 = protocol == RESP3
+    if reply is None or reply is NULL_ARRAY:
+        yield b"value", None if is_resp3 else False
+    elif kind is bytes or kind is int:
+        yield b"value", reply
+    elif kind is bool:
+        yield b"value", reply if is_resp3 else int(reply)
+    elif isinstance(reply, float):
+        yield (b"double", float(reply)) if is_resp3 else (b"value", format_double(reply))
+    elif kind is Simple or kind is Error:
+        yield b"ok" if kind is Simple else b"err", reply.text.encode("utf-8", "surrogateescape")
+    elif kind is PairedMap or kind is ByProtocol:
+        yield from pieces_of(reply.for_protocol(protocol), protocol)
+    elif kind is Verbatim:
+        yield b"verbatim" if is_resp3 else b"value", reply.text
+    else:
+        if kind is dict:
+            kind = ReplyMap
+            items = [item for pair in reply.items() for item in pair]
+        else:
+            items = reply if kind is list or kind is tuple else reply.items
+        step = PIECE_ITEMS_MAX
+        if is_resp3 and kind is Pairs:
+            yield b"array", len(items) // 2
+            for first in range(0, len(items), 2):
+                yield from pieces_of(items[first : first + 2], protocol)
+            return
+        if is_resp3 and kind in (ReplyMap, ReplySet):
+            yield b"map" if kind is ReplyMap else b"set", len(items)
+        elif len(items) <= step and (strings := _short_strings(items, is_resp3)) is not None:
+            yield b"list", *strings
+            return
+        else:
+            yield b"array", len(items)
+        for first in range(0, len(items), step):
+            some = items[first : first + step]
+            if (strings := _short_strings(some, is_resp3)) is not None:
+                yield b"items", *strings
+            else:
+                for item in some:
+                    yield from pieces_of(item, protocol)
+
+
+def _short_strings(items: list[Any], is_resp3: bool) -> list[Any] | None:
+    """Return the items for one piece, if they are short strings or the nulls of RESP2. Otherwise None."""
+    size_bytes = 0
+    for item in items:
+        if type(item) is bytes:
+            size_bytes += len(item)
+        elif item is not None or is_resp3:
+            return None
+    return [False if item is None else item for item in items] if size_bytes <= PIECE_BYTES_MAX else None
+
+
+def reply_from(tokens: Iterator[Any]) -> Reply:
+    """Return the next reply in the output of `flatten` in redis.lua.
+
+    A string, an integer or None is a whole reply. Other replies begin with three tokens: True, a kind, and
+    a value or the number of items. So `{7, {ok = "a"}}` is `True, b"array", 2, 7, True, b"ok", b"a"`.
+    """
+    token: Reply = next(tokens)
+    if token is not True:
+        return token
+    kind = next(tokens)
+    value = next(tokens)
+    match kind:
+        case b"array" | b"map" | b"set":
+            items = [reply_from(tokens) for _ in range(value)]
+            return items if kind == b"array" else ReplyMap(items) if kind == b"map" else ReplySet(items)
+        case b"ok":
+            return OK if value == b"OK" else Simple(one_line(value))
+        case b"err":
+            return Error(one_line(value.rstrip(b"\r\n")))
+        case b"double":
+            return float(value)
+        case b"verbatim":
+            return Verbatim(value)
+        case b"big_number":
+            return bytes(value.replace(b"\r", b" ").replace(b"\n", b" "))
+        case _:
+            return bool(value)
+
+
+def one_line(text: bytes) -> str:
+    """Return the text as one line of limited length, as a status or an error needs it."""
+    return printable(text, LINE_BYTES_MAX)

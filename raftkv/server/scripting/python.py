@@ -1,0 +1,235 @@
+"""Turns an operator's Python functions into commands. Their modules import the names in `__all__`.
+
+The commands have the route SCRIPT, so the log holds their writes and never a call; see `executor.scripts`.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from itertools import chain, takewhile
+from typing import Any, Final, NewType, Protocol, TypeVar, get_type_hints
+
+from raftkv.server.core.command_table import NO_KEYS, CommandSpec, KeySpec, decode_text, integer_of
+from raftkv.server.core.commands.data.sorted_sets import read_score
+from raftkv.server.core.commands.data.steps import wrong_arity
+from raftkv.server.core.commands.specs import Argument, CommandDocs
+from raftkv.server.core.resp.replies import (
+    NULL_ARRAY,
+    OK,
+    ByProtocol,
+    Error,
+    PairedMap,
+    Pairs,
+    Reply,
+    ReplyMap,
+    ReplySet,
+    Simple,
+    Verbatim,
+)
+from raftkv.server.scripting.lua.values import one_line
+
+__all__ = ["OK", "Key", "Redis", "ResponseError", "command"]
+
+#: The annotation of an argument that names a key.
+Key = NewType("Key", bytes)
+_Function = TypeVar("_Function", bound=Callable[..., object])
+
+#: By annotation: the type in COMMAND DOCS, and the parser.
+_TYPES: Final[dict[Any, tuple[str, Callable[[bytes], object]]]] = {
+    Key: ("key", bytes),
+    bytes: ("string", bytes),
+    str: ("string", decode_text),
+    int: ("integer", integer_of),
+    float: ("double", read_score),
+}
+_TYPES.update({each | None: _TYPES[each] for each in (bytes, str, int, float)})
+
+
+class ResponseError(Exception):
+    """An error for the client. Its text gets the prefix ERR, unless it begins with a word in capitals."""
+
+
+class _Ended(BaseException):
+    """Unwinds a function that must not go on. `except Exception` does not catch it."""
+
+
+def command(*, name: str = "", readonly: bool = False) -> Callable[[_Function], _Function]:
+    """Mark a function as a command, by default of the same name. A name with a dot cannot clash with Redis's.
+
+    The first parameter is a `Redis`. The others are the command's arguments, annotated as `Key`, `bytes`,
+    `str`, `int` or `float`. They may have defaults, and the last may be `*rest`. An invalid number gets
+    Redis's usual error. Keys come first, have no default, and arrive as bytes. Declare every key that the
+    client chooses: redirections, client-side caching and `COMMAND GETKEYS` rely on it. `COMMAND DOCS` shows
+    the docstring's first paragraph.
+
+    The function returns None, bytes, str, int, float, bool, `OK`, or lists, tuples and dicts of these. If it
+    raises, its writes are undone. Any exception but ResponseError is logged, at most once a minute, and the
+    client gets `ERR 'name' failed, nothing was done`.
+
+    With `readonly` it cannot write, needs no log entry, and outside of `MULTI` runs at the node that answers
+    the read.
+    """
+
+    def mark(function: _Function) -> _Function:
+        vars(function)["raftkv_command"] = (name or function.__name__).lower(), readonly
+        return function
+
+    return mark
+
+
+class Redis:
+    """Calls commands with the rights of the client. It is valid until the function returns."""
+
+    def __init__(self, call: Callable[[list[bytes]], Reply]) -> None:
+        self._call: Callable[[list[bytes]], Reply] | None = call
+        #: What `_call` has raised, such as an exceeded limit. The function can't suppress it.
+        self._failure: BaseException | None = None
+
+    def call(self, name: str, *args: bytes | str | int | float) -> Any:
+        """Run a command that a Lua script may run. Raises ResponseError for an error reply.
+
+        Return the reply in the shape of RESP3: bytes, int, float, None, list or dict, and str for a status.
+        Other commands in Python cannot be called this way; call their functions.
+        """
+        if self._call is None:
+            raise RuntimeError("the command that got this Redis has ended")
+        request = [_bytes_of(arg) for arg in (name, *args)]
+        if self._failure is None:
+            try:
+                reply = self._call(request)
+            except BaseException as failure:  # noqa: BLE001 - `_run` raises it
+                self._failure = failure
+            else:
+                return _value_of(reply)
+        raise _Ended
+
+
+def _bytes_of(value: object) -> bytes:
+    if isinstance(value, str):
+        return value.encode("utf-8", "surrogateescape")
+    if isinstance(value, bytes):
+        return bytes(value)
+    if isinstance(value, int | float):
+        return b"%d" % value if isinstance(value, int) else b"%r" % float(value)
+    raise TypeError(f"{type(value).__name__} is not bytes, str, int or float")
+
+
+def _value_of(reply: Reply) -> Any:
+    """Return a reply as plain values. Containers are copied, because the keyspace may own them."""
+    match reply:
+        case Error():
+            raise ResponseError(reply.text)
+        case Simple() | Verbatim():
+            return reply.text
+        case ByProtocol():
+            return _value_of(reply.resp3)
+        case list(items) | tuple(items) | ReplySet(items):
+            return [*map(_value_of, items)]
+        case dict():
+            return {key: _value_of(value) for key, value in reply.items()}
+        case ReplyMap(items) | PairedMap(items) | Pairs(items):
+            pairs = _value_of([*zip(items[::2], items[1::2], strict=True)])
+            return pairs if type(reply) is Pairs else dict(pairs)
+    return None if reply is NULL_ARRAY else reply
+
+
+def _reply_of(result: object) -> Reply:
+    """Return a copy of a function's result that can be encoded. Raises TypeError."""
+    match result:
+        case _ if result is None or result is OK or type(result) is bool:
+            return result
+        case bytes() | str():
+            return _bytes_of(result)
+        case int() if -(1 << 63) <= result < 1 << 63:
+            return int(result)
+        case float():
+            return float(result)
+        case list() | tuple():
+            return [*map(_reply_of, result)]
+        case dict():
+            return ReplyMap([*map(_reply_of, chain.from_iterable(result.items()))])
+    raise TypeError(f"this {type(result).__name__} can't be sent as a reply")
+
+
+def _run(work: Callable[[Redis], object], on_bug: Callable[[], Error], call: Callable[..., Reply]) -> Reply:
+    """Return the function's reply or an error. Raises only what `call` has raised."""
+    redis = Redis(call)
+    try:
+        try:
+            reply = _reply_of(work(redis))
+        except ResponseError as error:
+            text = one_line(_bytes_of(str(error)))
+            reply = Error(text if re.match(r"[A-Z][A-Z_]+( |$)", text) else f"ERR {text}")
+    except BaseException:  # noqa: BLE001 - not even SystemExit may stop the node
+        reply = None if redis._failure else on_bug()
+    redis._call = None
+    if redis._failure:
+        raise redis._failure
+    return reply
+
+
+class PythonHost(Protocol):
+    """What the handlers of these commands get."""
+
+    def call_python(self, name: bytes, run: Callable[..., Reply], is_readonly: bool) -> Reply:
+        """Call `run` with a function that runs commands. Undo these if the reply is an error."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PythonSpec(CommandSpec):
+    """The spec of a command in Python."""
+
+    docs: CommandDocs
+
+
+def spec_of(function: Any, on_bug: Callable[[str], Error]) -> PythonSpec:
+    """Return the spec of a marked function. Raises TypeError. `on_bug` is called in an `except` block."""
+    name, is_readonly = function.raftkv_command
+    hints = get_type_hints(function)
+    parameters = list(inspect.signature(function).parameters.values())
+    if not re.fullmatch(r"[a-z][a-z0-9_.-]{0,63}", name):
+        raise TypeError(f"{name!r} must be a letter and up to 63 letters, digits, '_', '.' or '-'")
+    takes_redis = bool(parameters) and hints.get(parameters.pop(0).name) is Redis
+    if inspect.iscoroutinefunction(function) or not takes_redis:
+        raise TypeError(f"{name} must be a plain function whose first parameter is a Redis")
+    keys = [*takewhile(lambda each: hints.get(each.name) is Key and each.default is each.empty, parameters)]
+    arguments = []
+    parsers = []
+    for each in parameters:
+        if each.kind in (each.KEYWORD_ONLY, each.VAR_KEYWORD) or hints.get(each.name) not in _TYPES:
+            raise TypeError(f"{name}: {each.name} must be positional, and a Key, bytes, str, int or float")
+        kind, parse = _TYPES[hints[each.name]]
+        if kind == "key" and each not in keys:
+            raise TypeError(f"{name}: the key {each.name} must precede other arguments, and have no default")
+        is_many = each.kind is each.VAR_POSITIONAL
+        is_optional = each.default is not each.empty or (is_many and keys != [each])
+        flags = ("optional",) * is_optional + ("multiple",) * is_many
+        arguments.append(Argument(each.name, kind, flags=flags, key_spec_index=0 if each in keys else None))
+        parsers.append(parse)
+    has_rest = any("multiple" in each.flags for each in arguments)
+    args_min = 1 + sum("optional" not in each.flags for each in arguments)
+
+    def handler(host: PythonHost, args: list[bytes]) -> Reply:
+        if len(args) - 1 > len(parsers) and not has_rest:
+            return wrong_arity(args)
+        values = [parsers[min(position, len(parsers) - 1)](arg) for position, arg in enumerate(args[1:])]
+        run = partial(_run, lambda redis: function(redis, *values), partial(on_bug, name))
+        return host.call_python(name.encode(), run, is_readonly)
+
+    last_key = -1 if has_rest and keys == parameters else len(keys)
+    key_flags = ("RO", "access") if is_readonly else ("RW", "access", "update")
+    summary = " ".join((inspect.getdoc(function) or "").partition("\n\n")[0].split())
+    return PythonSpec(
+        name=name.encode(),
+        arity=-args_min if any(each.flags for each in arguments) else args_min,
+        flags=frozenset({"noscript", "readonly" if is_readonly else "write"}),
+        runs_scripts=True,
+        keys=KeySpec(1, last_key, 1, key_flags) if keys else NO_KEYS,
+        handler=handler,
+        acl_categories=frozenset({"slow", "read" if is_readonly else "write"}),
+        docs=CommandDocs(summary, group="module", arguments=tuple(arguments)),
+    )

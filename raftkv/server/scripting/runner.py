@@ -1,0 +1,351 @@
+"""Runs Lua scripts, functions and commands in Python on a keyspace.
+
+One that may write runs at the leader, like any other write. So it need not be deterministic, and it can be
+undone at a limit. A read-only one runs on the stored state of its client's node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, cast
+
+from raftkv.engine.group.batch import memory_of
+from raftkv.server.core.checks import NON_LOCAL_KEY, unserved_slot
+from raftkv.server.core.command_table import READ, WRITE, CommandSpec, integer_of
+from raftkv.server.core.commands.connection.client import parse_timeout_ms
+from raftkv.server.core.commands.connection.pubsub import MESSAGE_TOO_LONG, NO_SHARD_CHANNELS
+from raftkv.server.core.commands.data.keys import read_database
+from raftkv.server.core.commands.data.steps import wrong_arity
+from raftkv.server.core.config.runtime import ServerSettings
+from raftkv.server.core.executor.calls import error_of, run_in_script
+from raftkv.server.core.executor.interfaces import (
+    NO_CLIENT,
+    NO_HOOKS,
+    NOT_FROM_SCRIPT,
+    CallContext,
+    NodeHooks,
+    Publication,
+    ScriptAborted,
+    ScriptEnvironment,
+)
+from raftkv.server.core.keyspace.errors import TooSlow
+from raftkv.server.core.keyspace.layout import SCRIPTS_END, SCRIPTS_FIRST
+from raftkv.server.core.resp.replies import NO_SPACE, OK, PONG, CommandError, Error, Reply
+from raftkv.server.core.session.subscriptions import MESSAGE_BYTES_MAX
+from raftkv.server.scripting.commands import MAY_WRITE, NO_SCRIPT
+from raftkv.server.scripting.lua.interpreter import (
+    InvalidScript,
+    LuaEngine,
+    Script,
+    ScriptTimedOut,
+)
+from raftkv.server.scripting.stored_functions import LIBRARY_PREFIX, Library, LuaFunction, decode_library
+from raftkv.server.scripting.stored_scripts import is_evictable, mark_used, script_text, store_script
+
+#: Precedes the request that redis.acl_check_cmd asks about.
+_CHECK: Final = b"\x00check"
+#: LOCAL commands that describe the node which runs the script, with their subcommands.
+_ABOUT_THE_NODE: Final = (b"info", b"command", b"lastsave", b"memory", b"slowlog")
+
+_JUST_TIMED_OUT: Final = Error(
+    "ERR the script was not run, because a script ahead of it in the queue has exceeded its time limit"
+)
+#: Timeouts are forgotten this long after the last one, even if the queue of writes is never empty.
+_TIMED_OUT_NS: Final = 5_000_000_000
+#: After so many different scripts have timed out, all queued scripts are refused.
+_TIMED_OUT_COUNT: Final = 3
+
+
+class _NeedsEntry(Exception):
+    """A read-only script is new, and has to be stored through the log."""
+
+
+class TimedOutScripts:
+    """The scripts that have exceeded a time limit since the queue of writes was last empty.
+
+    Their queued calls are refused. Otherwise a pipeline of endless ones would hold all writes for hours.
+    """
+
+    def __init__(self) -> None:
+        self.names: set[bytes] = set()
+        self._last_ns = 0
+
+    def add(self, name: bytes, now_ns: int) -> None:
+        self.names.add(name)
+        self._last_ns = now_ns
+
+    def clear(self) -> None:
+        self.names.clear()
+
+    def check(self, name: bytes, now_ns: int) -> None:
+        """Raise CommandError if a script must not run now."""
+        if now_ns - self._last_ns >= _TIMED_OUT_NS:
+            self.clear()
+        elif name in self.names or len(self.names) >= _TIMED_OUT_COUNT:
+            raise CommandError(_JUST_TIMED_OUT)
+
+
+class Scripts:
+    """Owns the node's Lua engine. Implements `Scripting`, which documents the methods."""
+
+    def __init__(self, settings: ServerSettings, hooks: NodeHooks = NO_HOOKS) -> None:
+        self.engine = LuaEngine(lambda: settings.config)
+        self.check_time = self.engine.check_time
+        self.timed_out = TimedOutScripts()
+        self.count_receivers = hooks.count_receivers
+        self.ask_node = hooks.ask_node
+
+    def make_runner(self, environment: ScriptEnvironment) -> ScriptRunner:
+        return ScriptRunner(self, environment)
+
+    def on_queue_empty(self) -> None:
+        if self.timed_out.names:
+            self.timed_out.clear()
+
+
+class ScriptRunner:
+    """Runs the commands of the route SCRIPT on one state, as the host that their handlers expect.
+
+    Implements `RunsScripts`, which documents `run` and `read`.
+    """
+
+    def __init__(self, scripts: Scripts, environment: ScriptEnvironment) -> None:
+        self._scripts = scripts
+        self._engine = scripts.engine
+        self.keyspace = environment.keyspace
+        self.commands = environment.commands
+        self.checks = environment.checks
+        self._users = environment.users
+        self._counts = environment.counts
+        self._publications = environment.publications
+        self._may_store = True
+        #: Scripts that are known to be stored and marked as used, by their digests.
+        self._known: dict[bytes, Script] = {}
+        # The other fields belong to the running script.
+        self.context = NO_CLIENT
+        #: True while the script gets -OOM. As in Redis, its first write ends that.
+        self._denies_oom = False
+        self._is_readonly = False
+        #: Number of changed rows and of messages when the running script began. Its text may be among them.
+        self._earlier_count = 0
+        #: The digest or name of the script that has begun last.
+        self._name = b""
+
+    def run(
+        self, spec: CommandSpec, args: list[bytes], context: CallContext, *, is_out_of_memory: bool = False
+    ) -> Reply:
+        self.context = context
+        self._denies_oom = is_out_of_memory
+        keyspace = self.keyspace
+        published_count = len(self._publications)
+        savepoint = keyspace.begin()
+        keyspace.is_writing = self._may_store
+        try:
+            reply = spec.handler(self, args)
+            if keyspace.opened.by_key:
+                keyspace.opened.close_all()
+            return reply  # type: ignore[return-value]  # a plain reply
+        except (CommandError, InvalidScript) as refused:
+            return refused.reply
+        except _NeedsEntry:
+            raise
+        except Exception as failure:  # noqa: BLE001 - `error_of` raises what must not be answered
+            keyspace.rollback(savepoint)
+            del self._publications[published_count:]
+            self._known.clear()
+            if self._may_store and isinstance(failure, ScriptTimedOut | TooSlow):
+                self._scripts.timed_out.add(self._name, keyspace.timer_ns())
+            return failure.reply if isinstance(failure, ScriptAborted) else error_of(failure, args)
+        finally:
+            keyspace.opened.by_key.clear()
+            keyspace.end(savepoint)
+
+    def read(self, spec: CommandSpec, args: list[bytes], context: CallContext) -> list[Reply] | None:
+        self._may_store = False
+        try:
+            return [self.run(spec, args, context)]
+        except _NeedsEntry:
+            return None
+
+    # -- ScriptHost -------------------------------------------------------------------------
+
+    def has(self, sha: bytes) -> bool:
+        return sha in self._known or script_text(self.keyspace.rows, sha) is not None
+
+    def text_of(self, sha: bytes) -> bytes | None:
+        return script_text(self.keyspace.rows, sha)
+
+    def load(self, text: bytes, *, may_evict: bool) -> bytes:
+        script = self._engine.compile(text)
+        if not self.has(script.sha) or (not may_evict and is_evictable(self.keyspace.rows, script.sha)):
+            if not self._may_store:
+                raise _NeedsEntry
+            if not (self.checks.may_add or may_evict or self.has(script.sha)):
+                raise CommandError(NO_SPACE)  # nothing else bounds the size of such texts
+            store_script(self.keyspace.rows, script.sha, text, may_evict=may_evict)
+            self._known = {script.sha: script}  # others may be evicted now, or marked as unused
+        return script.sha
+
+    def flush(self) -> None:
+        self._known.clear()
+        self.keyspace.rows.delete_range(SCRIPTS_FIRST, SCRIPTS_END)
+
+    def evaluate(self, sha: bytes, keys: list[bytes], argv: list[bytes], is_readonly: bool) -> Reply:
+        script = self._known.get(sha)
+        if script is None:
+            if (text := script_text(self.keyspace.rows, sha)) is None:
+                return NO_SCRIPT
+            script = self._known[sha] = self._engine.compile(text)
+            if self._may_store:  # a read leaves no mark, because it has to work while writes are refused
+                mark_used(self.keyspace.rows, sha)
+        if is_readonly and script.has_shebang and "no-writes" not in script.flags:
+            return MAY_WRITE
+        self._is_readonly = is_readonly or "no-writes" in script.flags
+        self._denies_oom = self._denies_oom and "allow-oom" not in script.flags
+        return self._execute(script, keys, argv)
+
+    def _execute(self, script: Script, keys: list[bytes], argv: list[bytes]) -> Reply:
+        self._begin(script.sha)
+        self._earlier_count = len(self.keyspace.rows.undo) + len(self._publications)
+        return self._engine.run(script, keys, argv, self._call, self._check_deadline)
+
+    def _check_deadline(self) -> None:
+        if self.keyspace.timer_ns() > self.context.deadline_ns:
+            raise TooSlow
+
+    def _begin(self, name: bytes) -> None:
+        """Note which script runs now. Raises CommandError if it must not; see `TimedOutScripts`."""
+        self._name = name
+        if self._scripts.timed_out.names and self._may_store:
+            self._scripts.timed_out.check(name, self.keyspace.timer_ns())
+
+    # -- FunctionHost -----------------------------------------------------------------------
+
+    def register(self, name: bytes, code: bytes) -> Library:
+        self._begin(name)
+        return Library(name, code, [LuaFunction(name, *fields) for fields in self._engine.register(code)])
+
+    def call_function(self, function: LuaFunction, keys: list[bytes], argv: list[bytes]) -> Reply:
+        def get_code() -> bytes:
+            return decode_library(self.keyspace.rows.get(LIBRARY_PREFIX + function.library_name) or b"").code
+
+        self._is_readonly = b"no-writes" in function.flags
+        self._denies_oom = self._denies_oom and b"allow-oom" not in function.flags
+        return self._execute(self._engine.function(function.sha, function.name, get_code), keys, argv)
+
+    # -- PythonHost -------------------------------------------------------------------------
+
+    def call_python(self, name: bytes, run: Callable[..., Reply], is_readonly: bool) -> Reply:
+        self._begin(name)
+        self._is_readonly = is_readonly
+        self._earlier_count = len(self._publications)
+        reply = self._engine.run_python(name, run, self._call, self._check_deadline)
+        if type(reply) is Error:
+            raise ScriptAborted(reply)
+        return reply
+
+    # -- redis.call -------------------------------------------------------------------------
+
+    def _call(self, args: list[bytes]) -> Reply:
+        counts = self._counts
+        spec = self.commands.known(args[0])
+        try:
+            if spec is None or not spec.args_min <= len(args) <= spec.args_max:
+                spec = self.commands.resolve(args)
+        except CommandError:
+            if args[0] == _CHECK and args[1:]:
+                return self._check(args[1:])
+            if (known := self.commands.find(args)) is None:
+                return Error("ERR Unknown Redis command called from script")
+            counts.rejected[known.name] += bool(known.acl_categories)
+            return Error("ERR Wrong number of args calling Redis command from script")
+        if not spec.acl_categories:  # an internal command
+            return NOT_FROM_SCRIPT
+        if (refusal := self._refusal(spec, args)) is not None:
+            counts.rejected[spec.name] += 1
+            return refusal
+        if spec.route is READ or spec.route is WRITE:
+            if spec.route is WRITE and not self._engine.has_written:
+                self._engine.on_write()
+            reply = run_in_script(self.keyspace, spec, args)
+        else:
+            try:
+                reply = self._call_local(spec, args)
+            except CommandError as refused:
+                reply = refused.reply
+        counts.calls[spec.name] += 1
+        if type(reply) is Error:
+            counts.failed[spec.name] += 1
+        return reply
+
+    def _refusal(self, spec: CommandSpec, args: list[bytes]) -> Error | None:
+        """Return the error if the script may not call this. Raises ScriptAborted."""
+        if "noscript" in spec.flags:
+            return NOT_FROM_SCRIPT
+        user = self.context.user
+        if user.is_restricted and not user.allows(spec, args):
+            if denial := user.denial(spec, args):
+                self._users.note(denial, b"lua", user.name, self.keyspace.clock_ms)
+                return Error(f"ERR ACL failure in script: {denial.text(user)}")
+            if refusal := user.sort_refusal(spec, args):
+                return refusal
+        if self._is_readonly and (spec.route is WRITE or spec.name in (b"publish", b"spublish")):
+            return Error("ERR Write commands are not allowed from read-only scripts.")
+        if not (self.checks.are_needed or self._denies_oom):
+            return None
+        keyspace = self.keyspace
+        refusal = self.checks.refusal(spec, args, keyspace.db, is_out_of_memory=self._denies_oom)
+        if refusal is None:
+            if spec.route is WRITE:
+                self._denies_oom = False
+        elif refusal is NO_SPACE:
+            keyspace.opened.close_all()
+            # Abort only if there is something to undo, because an abort replaces the Lua runtime.
+            if len(keyspace.rows.undo) + len(self._publications) > self._earlier_count:
+                raise ScriptAborted(NO_SPACE)
+        elif unserved_slot(refusal) is not None:
+            return NON_LOCAL_KEY  # MOVED would say that nothing was done, but the script may have written
+        return refusal
+
+    def _check(self, args: list[bytes]) -> Reply:
+        """redis.acl_check_cmd"""
+        if (spec := self.commands.find(args)) is None or not spec.acl_categories:
+            return Error("ERR Invalid command passed to redis.acl_check_cmd()")
+        if not spec.accepts(len(args)):
+            return Error("ERR Wrong number of args for redis.acl_check_cmd()")
+        return int(self.context.user.denial(spec, args) is None)
+
+    def _call_local(self, spec: CommandSpec, args: list[bytes]) -> Reply:
+        """Run one of the few LOCAL commands that make sense without a connection."""
+        match spec.name:
+            case b"ping" if len(args) > 2:
+                return wrong_arity(args)
+            case b"ping" | b"echo":
+                return args[1] if args[1:] else PONG
+            case b"time":
+                seconds, ms = divmod(self.keyspace.clock_ms, 1000)
+                return [b"%d" % seconds, b"%d" % (ms * 1000)]
+            case b"select":
+                self.keyspace.opened.close_all()
+                has_all = self.context.is_standalone or self.keyspace.ownership is None
+                self.keyspace.db = read_database(args[1], is_standalone=has_all)
+                return OK
+            case b"wait":  # it never blocks, and no replica has the writes of a running script
+                integer_of(args[1])
+                parse_timeout_ms(args[2], self.keyspace.clock_ms)
+                return 0
+            case b"asking" | b"readonly" | b"readwrite":
+                return OK
+            case name if name in (b"lolwut", b"cluster|keyslot") or name.endswith(b"|help"):
+                return cast(Reply, spec.handler(None, args))  # these handlers ignore the session
+            case name if name.partition(b"|")[0] in _ABOUT_THE_NODE:
+                return self._scripts.ask_node(spec, args, self.context.user, self.context.is_standalone)
+            case b"spublish" if self.context.is_standalone and self.keyspace.ownership is not None:
+                return NO_SHARD_CHANNELS
+            case b"publish" | b"spublish":
+                if len(args[1]) + len(args[2]) > MESSAGE_BYTES_MAX:
+                    return MESSAGE_TOO_LONG
+                self.keyspace.rows.hold(memory_of(args))
+                self._publications.append(Publication(args[1], args[2], spec.name == b"spublish"))
+                return self._scripts.count_receivers(args[1], is_shard=spec.name == b"spublish")
+        return NOT_FROM_SCRIPT

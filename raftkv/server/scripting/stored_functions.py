@@ -1,0 +1,62 @@
+"""The rows of Lua libraries (redis FUNCTION). Their values are MessagePack arrays:
+
+    07 | "f" | name in lower case   ->  LuaFunction
+    07 | "l" | name                 ->  Library
+
+Invariant: the table consists of `Library.rows` of each library. FCALL usually reads only the function's row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from msgspec import DecodeError, Struct, msgpack
+
+from raftkv.engine.storage.overlay import WriteBatch
+from raftkv.server.core.keyspace.layout import FUNCTIONS, next_prefix
+
+FUNCTION_PREFIX: Final = b"%cf" % FUNCTIONS
+LIBRARY_PREFIX: Final = b"%cl" % FUNCTIONS
+
+
+class LuaFunction(Struct, array_like=True, gc=False):
+    library_name: bytes
+    #: The digest of the library's code.
+    sha: bytes
+    name: bytes
+    description: bytes | None
+    flags: list[bytes]
+
+
+class Library(Struct, array_like=True, gc=False):
+    name: bytes
+    code: bytes
+    functions: list[LuaFunction]
+
+    def rows(self) -> dict[bytes, bytes]:
+        found = {FUNCTION_PREFIX + each.name.lower(): msgpack.encode(each) for each in self.functions}
+        return found | {LIBRARY_PREFIX + self.name: msgpack.encode(self)}
+
+
+decode_function: Final = msgpack.Decoder(LuaFunction).decode
+decode_library: Final = msgpack.Decoder(Library).decode
+
+
+def all_libraries(rows: WriteBatch) -> list[Library]:
+    return [decode_library(row) for _, row in rows.scan(LIBRARY_PREFIX, next_prefix(LIBRARY_PREFIX))]
+
+
+def library_fault(get: Callable[[bytes], bytes | None], row_key: bytes, row: bytes) -> str:
+    """Return what is wrong with a row of this table, or "" if nothing is."""
+    try:
+        if row_key.startswith(FUNCTION_PREFIX):
+            function = decode_function(row)
+            library = decode_library(get(LIBRARY_PREFIX + function.library_name) or b"")
+            agree = function in library.functions and row_key == FUNCTION_PREFIX + function.name.lower()
+        else:
+            expected = decode_library(row).rows()
+            agree = row_key in expected and all(get(key) == value for key, value in expected.items())
+    except DecodeError:
+        return "its library is damaged or missing"
+    return "" if agree else "a library and its functions differ"

@@ -1,0 +1,312 @@
+"""The commands of the Sentinel port, which tells clients where the leader's standalone port is.
+
+Each node plays one Sentinel that monitors one master without replicas. The port has a command table of its
+own, so no request can reach the data or the application's channels. Clients may use it without a login, so
+every command here takes little time, and reveals only the nodes' addresses.
+
+The replies have the fields of Redis Sentinel 7.2. Fields about its pings and failovers are constant.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from raftkv.engine.status import MemberStatus, NodeStatus
+from raftkv.server.core.command_table import CommandSpec, CommandTable, decode_text
+from raftkv.server.core.commands.connection import client, connection, pubsub
+from raftkv.server.core.commands.specs import command, container, unsupported
+from raftkv.server.core.config.settings import REDIS_VERSION
+from raftkv.server.core.resp.replies import NULL_ARRAY, CommandError, Error, Reply, Simple, Verbatim, loading
+from raftkv.server.core.session.session import SentinelView, Session
+from raftkv.server.core.session.subscriptions import CHANNEL, PATTERN, TopicKind
+from raftkv.server.core.status import master_of, member_name
+from raftkv.server.monitoring.info import Fields, section_text
+
+#: The commands, and the subcommands of CLIENT, that are the same as on the data ports.
+_SHARED: Final = (b"ping", b"hello", b"auth", b"quit", b"unsubscribe", b"punsubscribe")
+_SHARED_OF_CLIENT: Final = (b"id", b"setname", b"getname", b"setinfo", b"info")
+
+#: Limits of one client, far below those of the data ports. Sentinel has about 40 channels with short names.
+_SUBSCRIPTIONS_MAX: Final = 64
+_CHANNEL_BYTES_MAX: Final = 64
+
+#: Redis's text.
+_NO_SUCH_MASTER: Final = Error("ERR No such master with that name")
+#: Without a leader, each question gets the reply after which its clients ask the next Sentinel at once:
+#: * MASTER gets this error. node-redis stays with a Sentinel that answers with the flag s_down.
+#: * MASTERS gets that flag. redis-py raises most errors, and retries LOADING there for seconds.
+#:   Celery pays that for each of its many pools.
+#: * GET-MASTER-ADDR-BY-NAME gets nil. redis-rb 4 raises any error.
+_NO_LEADER: Final = loading("this node knows no leader; ask another Sentinel")
+_NO_PUBLISHING: Final = Error("ERR only the node itself publishes on the Sentinel port")
+_TOO_MANY_SUBSCRIPTIONS: Final = Error(
+    f"ERR a Sentinel client may have {_SUBSCRIPTIONS_MAX} subscriptions of up to {_CHANNEL_BYTES_MAX} bytes"
+)
+
+_HELP: Final = """SENTINEL has these subcommands:
+GET-MASTER-ADDR-BY-NAME <name>, GET-PRIMARY-ADDR-BY-NAME <name>
+    Return the host and the standalone port of the leader.
+MASTER <name>, PRIMARY <name>, MASTERS, PRIMARIES
+    Describe the leader.
+REPLICAS <name>, SLAVES <name>
+    Return an empty list, because every standalone port acts as a master.
+SENTINELS <name>
+    Describe the Sentinel ports of the other nodes.
+CKQUORUM <name>
+    Check whether this node is connected to a majority of the voters.
+MYID
+    Return the id of this node.
+HELP
+    Return this text."""
+
+
+def _sentinel_of(session: Session) -> SentinelView:
+    assert session.sentinel is not None, "a command of the Sentinel port has run on another port"
+    return session.sentinel
+
+
+def _is_own_name(session: Session, name: bytes) -> bool:
+    return decode_text(name) == session.node.settings.config.sentinel_name
+
+
+def _check_name(session: Session, name: bytes) -> None:
+    if not _is_own_name(session, name):
+        raise CommandError(_NO_SUCH_MASTER)
+
+
+def _sentinel_port(session: Session, member: MemberStatus) -> int:
+    """Return a member's Sentinel port of the kind that the client uses, or 0."""
+    return member.ports.tls_sentinel if session.connection.is_tls else member.ports.sentinel
+
+
+def _other_sentinels(session: Session, status: NodeStatus) -> list[MemberStatus]:
+    return [
+        each for each in status.members if each.node_id != status.node_id and _sentinel_port(session, each)
+    ]
+
+
+def _quorum(status: NodeStatus) -> int:
+    return len(status.membership.voters) // 2 + 1
+
+
+def _as_texts(fields: dict[str, object]) -> Reply:
+    return {name.encode(): str(value).encode() for name, value in fields.items()}
+
+
+def _link_fields(session: Session, heard_ms_ago: int | None) -> dict[str, object]:
+    """Return the fields that Sentinel reports about its connection to any other server."""
+    return {
+        "link-pending-commands": 0,
+        "link-refcount": 1,
+        "last-ping-sent": 0,
+        "last-ok-ping-reply": heard_ms_ago or 0,
+        "last-ping-reply": heard_ms_ago or 0,
+        "down-after-milliseconds": session.node.settings.config.election_timeout_ms,
+    }
+
+
+def on_get_master_addr(session: Session, args: list[bytes]) -> Reply:
+    master = _sentinel_of(session).master
+    if master is None or not _is_own_name(session, args[2]):
+        return NULL_ARRAY
+    return [master.host.encode(), b"%d" % master.port]
+
+
+def on_master(session: Session, args: list[bytes]) -> Reply:
+    _check_name(session, args[2])
+    return _NO_LEADER if _sentinel_of(session).master is None else _describe_master(session)
+
+
+def on_masters(session: Session, _args: list[bytes]) -> Reply:
+    return [_describe_master(session)]
+
+
+def _describe_master(session: Session) -> Reply:
+    sentinel = _sentinel_of(session)
+    master = sentinel.master or sentinel.last_master
+    config = session.node.settings.config
+    status = session.node.status()
+    return _as_texts(
+        {
+            "name": config.sentinel_name,
+            "ip": master.host,
+            "port": master.port,
+            "runid": member_name(status.cluster_id, master.node_id),
+            "flags": "s_down,master,disconnected" if sentinel.master is None else "master",
+            **_link_fields(session, master_of(status).heard_ms_ago),
+            "info-refresh": 0,
+            "role-reported": "master",
+            "role-reported-time": 0,
+            "config-epoch": status.raft.current_term,
+            "num-slaves": 0,
+            "num-other-sentinels": len(_other_sentinels(session, status)),
+            "quorum": _quorum(status),
+            "failover-timeout": config.leader_wait_ms,
+            "parallel-syncs": 1,
+        }
+    )
+
+
+def on_replicas(session: Session, args: list[bytes]) -> Reply:
+    """List no replicas. Standalone ports have the role master, which some clients refuse for a replica."""
+    _check_name(session, args[2])
+    return []
+
+
+def on_sentinels(session: Session, args: list[bytes]) -> Reply:
+    _check_name(session, args[2])
+    status = session.node.status()
+    described = []
+    for member in _other_sentinels(session, status):
+        name = member_name(status.cluster_id, member.node_id)
+        fields = {
+            "name": name,
+            "ip": member.host,
+            "port": _sentinel_port(session, member),
+            "runid": name,
+            "flags": "sentinel" if member.is_reachable else "s_down,sentinel,disconnected",
+            **_link_fields(session, member.heard_ms_ago),
+            "last-hello-message": member.heard_ms_ago or 0,
+            "voted-leader": "?",
+            "voted-leader-epoch": 0,
+        }
+        described.append(_as_texts(fields))
+    return described
+
+
+def on_ckquorum(session: Session, args: list[bytes]) -> Reply:
+    """Check whether the voters that this node is connected to could elect a leader."""
+    _check_name(session, args[2])
+    status = session.node.status()
+    count = sum(member.is_voter and member.is_reachable for member in status.members)
+    if count < _quorum(status):
+        return Error(f"NOQUORUM {count} usable Sentinels. An election needs {_quorum(status)} voters")
+    return Simple(f"OK {count} usable Sentinels. Quorum and failover authorization can be reached")
+
+
+def on_myid(session: Session, _args: list[bytes]) -> Reply:
+    status = session.node.status()
+    return member_name(status.cluster_id, status.node_id).encode()
+
+
+def on_role(session: Session, _args: list[bytes]) -> Reply:
+    return [b"sentinel", [session.node.settings.config.sentinel_name.encode()]]
+
+
+def on_info(session: Session, args: list[bytes]) -> Reply:
+    """Return the sections Server and Sentinel. The others would tell strangers about the data's clients."""
+    wanted = {arg.lower() for arg in args[1:]}
+    wants_all = not wanted or bool(wanted & {b"default", b"all", b"everything"})
+    status = session.node.status()
+    sections = []
+    if wants_all or b"server" in wanted:
+        sections.append(section_text("Server", _server_fields(session, status)))
+    if wants_all or b"sentinel" in wanted:
+        sections.append(section_text("Sentinel", _sentinel_fields(session, status)))
+    return Verbatim("\r\n".join(sections).encode())
+
+
+def _server_fields(session: Session, status: NodeStatus) -> Fields:
+    config = session.node.settings.config
+    uptime_s = max(0, session.node.now_us() // 1000 - status.started_ms) // 1000
+    yield "redis_version", REDIS_VERSION
+    yield "redis_mode", "sentinel"
+    yield "run_id", member_name(status.cluster_id, status.node_id)
+    yield "tcp_port", config.tls_sentinel_port if session.connection.is_tls else config.sentinel_port
+    yield "uptime_in_seconds", uptime_s
+    yield "uptime_in_days", uptime_s // 86400
+
+
+def _sentinel_fields(session: Session, status: NodeStatus) -> Fields:
+    sentinel = _sentinel_of(session)
+    yield "sentinel_masters", 1
+    yield "sentinel_tilt", 0
+    yield "sentinel_tilt_since_seconds", -1
+    yield "sentinel_running_scripts", 0
+    yield "sentinel_scripts_queue_length", 0
+    yield "sentinel_simulate_failure_flags", 0
+    master = sentinel.master or sentinel.last_master
+    fields = {
+        "name": session.node.settings.config.sentinel_name,
+        "status": "sdown" if sentinel.master is None else "ok",
+        "address": f"{master.host}:{master.port}",
+        "slaves": 0,
+        "sentinels": 1 + len(_other_sentinels(session, status)),
+    }
+    yield "master0", ",".join(f"{name}={value}" for name, value in fields.items())
+
+
+def on_subscribe(kind: TopicKind, session: Session, args: list[bytes]) -> Reply:
+    names = set(args[1:])
+    new_names = names - session.subscriptions.names[kind].get(session.client_id, {}).keys()
+    count = sum(session.subscription_counts) + len(new_names)
+    if count > _SUBSCRIPTIONS_MAX or max(map(len, names)) > _CHANNEL_BYTES_MAX:
+        return _TOO_MANY_SUBSCRIPTIONS
+    return pubsub.on_subscribe(kind, session, args)
+
+
+def _refused(words: str, reason: str) -> list[CommandSpec]:
+    """Return the specs of subcommands that always answer with the reason why they are not supported."""
+    return [unsupported(f"sentinel|{word}", -2, reason) for word in words.split()]
+
+
+def _answer(reply: Reply, _session: Session, _args: list[bytes]) -> Reply:
+    return reply
+
+
+def build_sentinel_table() -> CommandTable:
+    """Return the commands of the Sentinel port. All are LOCAL."""
+    sentinel = container(
+        "sentinel",
+        command("sentinel|get-master-addr-by-name", 3, on_get_master_addr, traits=["needs_master"]),
+        command("sentinel|get-primary-addr-by-name", 3, on_get_master_addr, traits=["needs_master"]),
+        command("sentinel|master", 3, on_master, traits=["needs_master"]),
+        command("sentinel|primary", 3, on_master, traits=["needs_master"]),
+        command("sentinel|masters", 2, on_masters, traits=["needs_master"]),
+        command("sentinel|primaries", 2, on_masters, traits=["needs_master"]),
+        command("sentinel|replicas", 3, on_replicas),
+        command("sentinel|slaves", 3, on_replicas),
+        command("sentinel|sentinels", 3, on_sentinels),
+        command("sentinel|ckquorum", 3, on_ckquorum),
+        command("sentinel|myid", 2, on_myid),
+        *_refused(
+            "monitor remove reset set config flushconfig debug info-cache pending-scripts",
+            "a node monitors only its own cluster, with the settings of its configuration",
+        ),
+        *_refused(
+            "failover simulate-failure is-master-down-by-addr is-primary-down-by-addr",
+            "the nodes elect their leader. Change it with `raftkv transfer-leader`",
+        ),
+    )
+    # The usual HELP is made from `docs.json`, which describes the commands of the data ports.
+    help_spec = command("sentinel|help", 2, partial(_answer, [Simple(line) for line in _HELP.splitlines()]))
+    (client_spec,) = client.COMMANDS
+    return CommandTable(
+        (
+            replace(sentinel, subcommands={**sentinel.subcommands, b"help": help_spec}),
+            command("subscribe", -2, partial(on_subscribe, CHANNEL), "pubsub", traits=["while_subscribed"]),
+            command("psubscribe", -2, partial(on_subscribe, PATTERN), "pubsub", traits=["while_subscribed"]),
+            command("publish", 3, partial(_answer, _NO_PUBLISHING), traits=["publishes"]),
+            command("role", 1, on_role),
+            command("info", -1, on_info),
+            container("client", *[client_spec.subcommands[word] for word in _SHARED_OF_CLIENT]),
+            *[spec for spec in (*connection.COMMANDS, *pubsub.COMMANDS) if spec.name in _SHARED],
+        )
+    )
+
+
+def on_sentinel(session: Session, _args: list[bytes]) -> Reply:
+    """Tell a Sentinel client that it has connected to a data port."""
+    config = session.node.settings.config
+    if session.connection.is_tls:
+        port = config.tls_sentinel_port or config.sentinel_port
+    else:
+        port = config.sentinel_port or config.tls_sentinel_port
+    advice = f"use this node's Sentinel port {port}" if port else "set sentinel_port, and use that port"
+    return Error(f"ERR SENTINEL is not supported on this port: {advice}")
+
+
+#: For the data ports.
+COMMANDS: tuple[CommandSpec, ...] = (command("sentinel", -1, on_sentinel, "noscript loading stale"),)

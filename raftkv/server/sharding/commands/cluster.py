@@ -1,0 +1,426 @@
+"""CLUSTER: presents the Raft groups to clients as a Redis Cluster.
+
+Without shards, one group owns all slots. A group's leader is the master of its slots. All other members,
+including learners, are its replicas, but clients are not sent to members that have yet to catch up. Without a
+leader, the last one stays the master in all replies, because clients fail on an empty slot map. Only CLUSTER
+INFO reports the failure, and only that of the node's own group. A node of a removed shard still shows clients
+the way to the others, but lists neither itself nor its shard.
+
+Invariant: nodes that know the same leaders and tables give the same replies, except for `myself` and the
+state of their links. `redis-cli --cluster check` compares them.
+
+MEET, FORGET and FAILOVER request changes of the Raft group. `migration` has the subcommands that move slots,
+and `unsupported` the refused ones.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from operator import itemgetter
+from typing import Any
+
+from raftkv.engine.engine import Engine
+from raftkv.engine.status import NodeStatus
+from raftkv.raft.types import FOLLOWER, LEADER, NOBODY, Role
+from raftkv.server.core.command_table import CommandSpec, Needs, Sliced, check_count, in_slices, integer_of
+from raftkv.server.core.commands.data.keys import count_present
+from raftkv.server.core.commands.data.scan import present_keys, read_slot
+from raftkv.server.core.commands.specs import command, container
+from raftkv.server.core.keyspace.layout import Found
+from raftkv.server.core.keyspace.slots import SLOT_COUNT, slot_of
+from raftkv.server.core.membership import admit, check_leader, complete
+from raftkv.server.core.resp.replies import (
+    OK,
+    SYNTAX_ERROR,
+    CommandError,
+    Encoded,
+    Error,
+    Reply,
+    Verbatim,
+    encode,
+)
+from raftkv.server.core.session.session import Session
+from raftkv.server.core.status import member_name, shard_name
+from raftkv.server.sharding.commands.migration import MIGRATION_SPECS
+from raftkv.server.sharding.commands.topology import KnownShard, known_shards, member_named
+from raftkv.server.sharding.shards import Shards
+from raftkv.server.sharding.state.map import NodeState
+from raftkv.server.sharding.state.removal import removed_text
+from raftkv.server.sharding.state.table import RESTORED, count_slots, slots_text
+
+#: Redis's texts.
+_NOT_A_REPLICA = Error("ERR You should send CLUSTER FAILOVER to a replica")
+_MASTER_IS_DOWN = Error("ERR Master is down or failed, please use CLUSTER FAILOVER FORCE")
+
+_NO_TAKEOVER = Error(
+    "ERR CLUSTER FAILOVER TAKEOVER is not supported: a leader without the votes of a majority could lose "
+    "writes. Use FORCE, or `raftkv recover` if a majority of the nodes is lost permanently"
+)
+_NO_VOTER = Error("ERR only voters can lead, and this node is not one; RAFT PROMOTE makes a learner a voter")
+_DISK_HANGS = Error("ERR this node can't lead, because its disk does not respond")
+#: Number of former ids that are checked to recognize a removed member by its name.
+_FORMER_IDS_MAX = 4096
+
+
+async def on_meet(engine: Engine, session: Session, args: list[bytes]) -> Reply:
+    """Admit the node that waits at an address, as a voter. Unlike Redis, reply once it is a member."""
+    check_count(args, 5)
+    await admit(engine, session, args[2:])
+    return OK
+
+
+async def on_forget(shards: Shards, session: Session, args: list[bytes]) -> Reply:
+    """Remove a member. Reply OK if it was removed already (redis CLUSTER FORGET)."""
+    status = session.node.status()
+    membership = status.membership
+    name = args[2].lower()
+
+    def has_name(node_id: int) -> bool:
+        return member_name(status.cluster_id, node_id).encode() == name
+
+    node_id = next(filter(has_name, membership.member_ids), NOBODY)
+    if node_id == NOBODY:
+        former_ids = range(membership.newest_id, max(0, membership.newest_id - _FORMER_IDS_MAX), -1)
+        if any(map(has_name, former_ids)):
+            return OK
+        shard, _ = member_named(shards, session, args[2])
+        return Error(
+            f"ERR this node belongs to shard {shard.number}; remove it with `raftkv member remove` at a node "
+            f"of that shard, or the whole shard with `raftkv shard remove {shard.number}`"
+        )
+    check_leader(session)
+    await complete(session, shards.engine.remove_member(node_id))
+    return OK
+
+
+def on_failover(engine: Engine, session: Session, args: list[bytes]) -> Reply:
+    """Ask the leader to transfer leadership to this node. With FORCE, also ask the voters directly.
+
+    A majority decides in any case, and voters that heard a leader within an election timeout refuse. So FORCE
+    only saves the random wait after that. TAKEOVER would not need a majority, which is impossible here.
+    """
+    check_count(args, 3)
+    option = args[2].lower() if len(args) == 3 else b""
+    if option not in (b"", b"force", b"takeover"):
+        return SYNTAX_ERROR
+    status = session.node.status()
+    if status.is_leader:
+        return _NOT_A_REPLICA
+    if option == b"takeover":
+        return _NO_TAKEOVER
+    if not status.myself.is_voter:
+        return _NO_VOTER
+    if engine.health.status().is_disk_stalled:
+        return _DISK_HANGS
+    if not status.has_leader and not option:
+        return _MASTER_IS_DOWN
+    if status.has_leader:
+        engine.group.request_leadership()
+    if option:  # the known leader may be down
+        engine.group.campaign()
+    return OK
+
+
+#: Redis's texts.
+_INVALID_SLOT = Error("ERR Invalid slot")
+_INVALID_SLOT_OR_COUNT = Error("ERR Invalid slot or number of keys")
+_INVALID_LIMIT = Error(f"ERR Limit has to lie in between 1 and {SLOT_COUNT} (maximum number of slots).")
+_NOT_A_MASTER = Error("ERR The specified node is not a master")
+
+
+def role_name(role: Role) -> str:
+    """Return the role's name in replies. A pre-candidate is a candidate there."""
+    return "leader" if role is LEADER else "follower" if role is FOLLOWER else "candidate"
+
+
+def on_slots(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
+    """Return which nodes serve which slots, the master first."""
+    is_tls = session.connection.is_tls
+    serving = []
+    for shard in known_shards(shards, session):
+        report = shard.report
+        # Redis leaves out replicas that have failed, or have no data yet (isReplicaAvailable).
+        replicas = [each.node for each in report.replicas if each.is_ready and not each.has_failed]
+        serving.append((report.cluster_id, [report.master.node, *replicas], shard.slots))
+
+    def build() -> Reply:
+        ranges: list[list[Any]] = []
+        for cluster_id, nodes, slots in serving:
+            items = [
+                [
+                    node.host.encode(),
+                    node.port_for(is_tls=is_tls),
+                    member_name(cluster_id, node.node_id).encode(),
+                    {},
+                ]
+                for node in nodes
+            ]
+            ranges += [[first, end - 1, *items] for first, end in slots]
+        return sorted(ranges, key=itemgetter(0))
+
+    if len(serving) == 1:
+        return build()
+    # All clients ask after an election, and with 128 shards the reply takes 6 ms to build.
+    name = f"slots {session.protocol} {is_tls}"
+    return Encoded(shards.cached(name, serving, lambda: encode(build(), session.protocol)))
+
+
+def on_shards(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
+    """Return the shards with their slots and nodes."""
+    return [
+        {
+            b"slots": [slot for first, end in shard.slots for slot in (first, end - 1)],
+            b"nodes": [
+                _node_of_shard(session, shard, each) for each in (shard.report.master, *shard.report.replicas)
+            ],
+        }
+        for shard in known_shards(shards, session)
+    ]
+
+
+def _node_of_shard(session: Session, shard: KnownShard, member: NodeState) -> Reply:
+    node = member.node
+    host = node.host.encode()
+    is_down = not member.is_reachable if member is shard.report.master else member.has_failed
+    health = b"fail" if is_down else b"online" if member.is_ready else b"loading"
+    return {
+        b"id": shard.name_of(member),
+        b"port": node.port_for(is_tls=session.connection.is_tls),
+        **({b"tls-port": node.tls_port} if node.tls_port else {}),
+        b"ip": host,
+        b"endpoint": host,
+        b"role": b"master" if member is shard.report.master else b"replica",
+        b"replication-offset": member.offset,
+        b"health": health,
+    }
+
+
+def on_nodes(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
+    """Describe all nodes, one per line (redis CLUSTER NODES)."""
+    if session.node.keyspace.ownership is not None and shards.map.is_removed:
+        return Error(f"ERR {removed_text(shards.map.own_number)}")
+    status = session.node.status()
+    # `redis-cli --cluster backup` sends SYNC next, without REPLCONF. A replica never asks for the nodes.
+    session.rdb_form = session.rdb_form or "keys"
+    lines = (
+        line
+        for shard in known_shards(shards, session)
+        for line in _node_lines(session, status, shard, shard.report.members)
+    )
+    return Verbatim("".join(f"{line}\n" for line in lines).encode())
+
+
+def _node_lines(
+    session: Session, status: NodeStatus, shard: KnownShard, members: Iterable[NodeState]
+) -> Iterator[str]:
+    """Yield `id host:port@peer_port flags master ping-sent pong-received epoch link-state slots`."""
+    report = shard.report
+    for member in members:
+        node = member.node
+        is_master = member is report.master
+        flags = ["myself"] if (report.cluster_id, node.node_id) == (status.cluster_id, status.node_id) else []
+        flags.append("master" if is_master else "slave")
+        if not member.is_reachable:
+            flags.append("fail?")
+        if not member.is_voter:
+            flags.append("nofailover")
+        words = [
+            shard.name_of(member).decode(),
+            f"{node.host}:{node.port_for(is_tls=session.connection.is_tls)}@{node.peer_port}",
+            ",".join(flags),
+            "-" if is_master else shard.name_of(report.master).decode(),
+            "0",
+            "0",
+            str(shard.epoch),
+            "connected" if member.is_reachable else "disconnected",
+        ]
+        if is_master and shard.slots:
+            words += slots_text(shard.slots).split(",")
+        yield " ".join(words)
+
+
+def on_info(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
+    """Return the state of the cluster and of Raft. The `cluster_raft_` names are those planned for Valkey."""
+    status = session.node.status()
+    raft = status.raft
+    known = known_shards(shards, session)
+    own = next((shard for shard in known if shard.report.cluster_id == status.cluster_id), None)
+    assigned = sum(count_slots(shard.slots) for shard in known)
+    failed = 0 if status.has_leader or own is None else count_slots(own.slots)
+    doubtful = sum(
+        count_slots(shard.slots)
+        for shard in known
+        if shard is not own and not shard.report.master.is_reachable
+    )
+    has_stopped = shards.is_restored and shards.repair_reason != RESTORED
+    is_ok = status.has_leader and own is not None and not has_stopped
+    fields: dict[str, object] = {
+        "cluster_state": "ok" if is_ok else "fail",
+        "cluster_slots_assigned": assigned,
+        "cluster_slots_ok": assigned - doubtful - failed,
+        "cluster_slots_pfail": doubtful,
+        "cluster_slots_fail": failed,
+        "cluster_known_nodes": sum(len(shard.report.members) for shard in known),
+        "cluster_size": sum(bool(shard.slots) for shard in known),
+        "cluster_current_epoch": max(shard.epoch for shard in known),
+        "cluster_my_epoch": 0 if own is None else own.epoch,
+        "cluster_stats_messages_sent": 0,
+        "cluster_stats_messages_received": 0,
+        "total_cluster_links_buffer_limit_exceeded": 0,
+        "cluster_raft_role": role_name(raft.role),
+        "cluster_raft_current_term": raft.current_term,
+        "cluster_raft_commit_index": raft.commit_index,
+        "cluster_raft_last_applied": raft.last_applied,
+        "cluster_raft_log_entries": raft.last_index - raft.first_index + 1,
+        "cluster_raft_leader": member_name(status.cluster_id, raft.leader_id) if status.has_leader else "",
+        "cluster_raft_voters": len(status.membership.voters),
+        "cluster_raft_learners": len(status.membership.learners),
+        "cluster_raft_changing": int(status.membership.is_joint or not status.is_membership_committed),
+    }
+    return Verbatim("".join(f"{name}:{value}\r\n" for name, value in fields.items()).encode())
+
+
+def on_myid(session: Session, _args: list[bytes]) -> Reply:
+    status = session.node.status()
+    return member_name(status.cluster_id, status.node_id).encode()
+
+
+def on_myshardid(session: Session, _args: list[bytes]) -> Reply:
+    return shard_name(session.node.status().cluster_id, 0).encode()
+
+
+def on_countkeysinslot(session: Session, args: list[bytes]) -> Reply | Sliced:
+    slot = integer_of(args[2])
+    return (
+        count_present(_keys_in(session, range(slot, slot + 1))) if 0 <= slot < SLOT_COUNT else _INVALID_SLOT
+    )
+
+
+def on_getkeysinslot(session: Session, args: list[bytes]) -> Reply | Sliced:
+    slot = integer_of(args[2])
+    count_max = integer_of(args[3])
+    if not 0 <= slot < SLOT_COUNT or count_max < 0:
+        return _INVALID_SLOT_OR_COUNT
+    found = _keys_in(session, range(slot, slot + 1))
+    return in_slices(
+        found, present_keys, count_max=count_max, bytes_max=session.node.settings.config.reply_bytes_max
+    )
+
+
+def on_slot_stats(session: Session, args: list[bytes]) -> Reply | Sliced:
+    """Count the keys of some slots, or of the fullest or emptiest ones. This reads all keys of the slots."""
+    if args[2].lower() == b"slotsrange" and len(args) == 5:
+        first, last = map(read_slot, args[3:])
+        if first > last:
+            return Error(f"ERR Start slot number {first} is greater than end slot number {last}")
+        slots = range(first, last + 1)
+        sign, slots_max = 0, SLOT_COUNT
+    else:
+        if args[2].lower() != b"orderby":
+            check_count(args, 3)  # always raises: Redis uses this error for unknown options
+        slots = range(SLOT_COUNT)
+        sign, slots_max = _read_order(args[3:])
+    counts: Counter[int] = Counter()
+
+    def count(found: list[Found]) -> list[Found]:
+        counts.update(map(slot_of, present_keys(found)))
+        return []
+
+    def report(_taken: list[Found]) -> Reply:
+        chosen = sorted(slots, key=lambda slot: sign * counts[slot])[:slots_max]
+        return [[slot, {b"key-count": counts[slot]}] for slot in chosen]
+
+    return in_slices(_keys_in(session, slots), count, report)
+
+
+def _read_order(words: list[bytes]) -> tuple[int, int]:
+    """Parse what follows ORDERBY. Return 1 for ASC or -1 for DESC, and the number of slots to report."""
+    if words[0].lower() != b"key-count":
+        raise CommandError(Error("ERR Unrecognized sort metric for ORDERBY."))
+    given: dict[bytes, int] = {}
+    rest = iter(words[1:])
+    for word in map(bytes.lower, rest):
+        if word in (b"asc", b"desc"):
+            name, number = b"sign", 1 if word == b"asc" else -1
+        elif word != b"limit" or (text := next(rest, None)) is None:
+            raise CommandError(SYNTAX_ERROR)
+        else:
+            name, number = word, integer_of(text, _INVALID_LIMIT, least=1)
+            if number > SLOT_COUNT:
+                raise CommandError(_INVALID_LIMIT)
+        if name in given:
+            raise CommandError(Error("ERR Multiple filters of the same type are disallowed."))
+        given[name] = number
+    return given.get(b"sign", -1), given.get(b"limit", SLOT_COUNT)
+
+
+def _keys_in(session: Session, slots: range) -> Iterator[Found]:
+    keyspace = session.node.keyspace
+    keyspace.db = 0  # the only database of a Redis cluster (redis cluster spec)
+    return keyspace.scans().keys_in_slots(slots)
+
+
+def on_replicas(shards: Shards, session: Session, args: list[bytes]) -> Reply:
+    """Describe the replicas of a master, one per line."""
+    shard, member = member_named(shards, session, args[2])
+    if member is not shard.report.master:
+        return _NOT_A_MASTER
+    return [
+        line.encode() for line in _node_lines(session, session.node.status(), shard, shard.report.replicas)
+    ]
+
+
+def on_links(session: Session, _args: list[bytes]) -> Reply:
+    """Describe the links to the connected nodes, one for each direction."""
+    status = session.node.status()
+    now_ms = session.node.now_us() // 1000
+    return [
+        {
+            b"direction": way,
+            b"node": member_name(status.cluster_id, member.node_id).encode(),
+            b"create-time": min(now_ms, status.started_ms),
+            b"events": events,
+            b"send-buffer-allocated": 0,
+            b"send-buffer-used": 0,
+        }
+        for member in status.connected_others
+        for way, events in ((b"to", b"rw"), (b"from", b"r"))
+    ]
+
+
+def on_count_failure_reports(shards: Shards, session: Session, args: list[bytes]) -> Reply:
+    """Return 0 for any member. Nodes hold elections instead of reporting failures of others."""
+    member_named(shards, session, args[2])
+    return 0
+
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    container(
+        "cluster",
+        command("cluster|slots", 2, Needs(Shards, on_slots), "loading stale"),
+        command("cluster|shards", 2, Needs(Shards, on_shards), "loading stale"),
+        command("cluster|nodes", 2, Needs(Shards, on_nodes), "stale", traits=["for_new_shards"]),
+        command("cluster|info", 2, Needs(Shards, on_info), "stale", traits=["for_new_shards"]),
+        command("cluster|myid", 2, on_myid, "stale", traits=["for_new_shards"]),
+        command("cluster|myshardid", 2, on_myshardid, "stale"),
+        command("cluster|keyslot", 3, lambda _, args: slot_of(args[2]), "stale"),
+        command("cluster|countkeysinslot", 3, on_countkeysinslot, "stale"),
+        command("cluster|getkeysinslot", 4, on_getkeysinslot, "stale", traits=["lists_keys"]),
+        command("cluster|slot-stats", -4, on_slot_stats, "loading stale"),
+        command("cluster|replicas", 3, Needs(Shards, on_replicas), "admin stale", traits=["only_reads"]),
+        command("cluster|slaves", 3, Needs(Shards, on_replicas), "admin stale", traits=["only_reads"]),
+        command("cluster|links", 2, on_links, "stale"),
+        command(
+            "cluster|count-failure-reports",
+            3,
+            Needs(Shards, on_count_failure_reports),
+            "admin stale",
+            traits=["only_reads"],
+        ),
+        command("cluster|meet", -4, Needs(Engine, on_meet), "admin stale no_async_loading"),
+        command("cluster|forget", 3, Needs(Shards, on_forget), "admin stale no_async_loading"),
+        command("cluster|failover", -2, Needs(Engine, on_failover), "admin stale no_async_loading"),
+        *MIGRATION_SPECS,
+    ),
+)

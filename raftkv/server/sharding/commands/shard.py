@@ -1,0 +1,267 @@
+"""RAFT SHARD and RAFT SHARDS: the cluster's side of `raftkv shard`.
+
+    RAFT SHARDS                                             ->  a `ClusterView` as JSON
+    RAFT SHARD INIT                                         ->  OK
+    RAFT SHARD INITSTATE                                    ->  an `InitState` as JSON
+    RAFT SHARD MOVE target [IGNORECLOCKS] first last ...    ->  the move's epoch, once it has begun
+    RAFT SHARD CANCEL                                       ->  OK
+    RAFT SHARD REMOVE number                                ->  OK, once the removal has begun
+    RAFT SHARD SURVEY                                       ->  a `Survey` as JSON; see `slots.repair`
+    RAFT SHARD SHARED                                       ->  a `SharedCopy` as JSON
+    RAFT SHARD REPAIR json                                  ->  1, or 0 if the `Fence` or `Settle` is outdated
+
+All but SHARDS and INITSTATE need the leader, and may be repeated if their reply was lost.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from msgspec import Struct, json
+
+from raftkv.server.core.checks import NOT_SHARDED, TABLE_DAMAGED, refusal_of_all
+from raftkv.server.core.clients.tasks import wait_for_callback
+from raftkv.server.core.command_table import Needs, integer_of
+from raftkv.server.core.commands.data.scan import read_slot
+from raftkv.server.core.commands.specs import command
+from raftkv.server.core.keyspace.ownership import FIRST_SHARD, SlotRanges, union
+from raftkv.server.core.membership import check_leader
+from raftkv.server.core.resp.replies import OK, SYNTAX_ERROR, CommandError, Error, Reply, unknown_outcome
+from raftkv.server.core.session.session import NodeView, Session
+from raftkv.server.sharding.shards import Shards
+from raftkv.server.sharding.state.handover import (
+    INIT_OF_REPLACEMENT,
+    BeginRemoval,
+    Cancel,
+    Create,
+    Start,
+    Step,
+)
+from raftkv.server.sharding.state.relocation import Relocation, read_relocation
+from raftkv.server.sharding.state.repair import AskShared, AskSurvey, RepairStep, read_step
+from raftkv.server.sharding.state.table import Ended, Move, Outgoing, SharedVersion
+
+#: The reason of a move that an operator has cancelled.
+CANCELLED: Final = "it was cancelled"
+
+_LATE: Final = unknown_outcome("no majority confirmed the step in time; it is safe to repeat it")
+NO_LEADER: Final = "it has no leader"
+
+
+class ShardState(Struct):
+    number: int
+    slots: SlotRanges
+    #: Hosts and ports for clients. The master comes first.
+    nodes: list[tuple[str, int]]
+    keys_count: int
+    size_bytes: int
+    #: Why it does not serve, or does not report to the node that was asked. "" if it does both.
+    failure: str
+    outgoing: Outgoing | None
+    incoming: Move | None
+    ended: tuple[Ended, ...]
+    #: Of its Raft group, in hex digits.
+    cluster_id: str
+    shared: SharedVersion | None
+    #: The URL of one node, if possible the master. "" if none has an HTTP port.
+    http_url: str
+
+
+class ClusterView(Struct):
+    """All shards, as one node sees them."""
+
+    #: The number of that node's shard.
+    own_number: int
+    is_leader: bool
+    shards: list[ShardState]
+    #: Only the leader knows these two about its outgoing move.
+    sent_rows_count: int
+    obstacle: str
+    #: By number: what the removal of a shard waits for. Only shard 1 knows that exactly.
+    leaving: dict[int, str]
+    removed: tuple[int, ...]
+
+    @property
+    def own(self) -> ShardState | None:
+        """None if that node's shard was removed."""
+        return next((shard for shard in self.shards if shard.number == self.own_number), None)
+
+
+class InitState(Struct):
+    """What `raftkv shard init` asks each node, to explain its effects and show progress."""
+
+    #: By its slot table or its settings. 0 if neither names a shard.
+    shard: int
+    has_table: bool
+    replaces_first_shard: bool
+    is_importing: bool
+    is_short_of_space: bool
+    keys_by_db: dict[int, int]
+    #: The connections to its standalone ports that have selected database 0, by the client's host.
+    clients_by_host: dict[str, int]
+    relocation: Relocation | None
+
+
+def _init_state_of(shards: Shards, node: NodeView) -> InitState:
+    keyspace = node.keyspace
+    hosts = (
+        session.connection.address.rpartition(":")[0]
+        for session in node.sessions()
+        if session.uses_standalone_rules
+        and session.db == 0
+        and not (session.sentinel or session.is_subscribed)
+    )
+    return InitState(
+        shard=shards.number,
+        has_table=shards.map.own_table is not None,
+        replaces_first_shard=shards.replaces_first_shard,
+        is_importing=keyspace.is_importing,
+        is_short_of_space=bool(shards.engine.group.proposals.disk_pressure),
+        keys_by_db={db: count.keys for db, count in keyspace.counts_by_db().items()},
+        clients_by_host=dict(Counter(hosts)),
+        relocation=read_relocation(keyspace),
+    )
+
+
+async def on_shard(shards: Shards, session: Session, args: list[bytes]) -> Reply:
+    table = shards.map.own_table
+    word = args[2].lower()
+    if word == b"init" and len(args) == 3:
+        if (number := shards.number) > FIRST_SHARD:
+            return Error(
+                f"ERR this is shard {number}, which registers by itself; only shard 1 is initialized"
+            )
+        if shards.replaces_first_shard:
+            return INIT_OF_REPLACEMENT
+        return await submit_step(shards, session, Create(shards.listed_as(FIRST_SHARD)))
+    if word == b"initstate" and len(args) == 3:
+        return json.encode(_init_state_of(shards, session.node))
+    if word == b"move" and len(args) > 3:
+        return await submit_step(shards, session, _read_move(args[3:]))
+    if word == b"remove" and len(args) == 4:
+        return await submit_step(shards, session, BeginRemoval(_read_number(args[3])))
+    if (word, len(args)) in ((b"survey", 3), (b"shared", 3), (b"repair", 4)):
+        return await _on_repair(shards, session, word, args[-1]) if shards.number else NOT_SHARDED
+    if word != b"cancel" or len(args) != 3:
+        return SYNTAX_ERROR
+    check_leader(session)
+    if table is None:
+        return refusal_of_all(session.node.keyspace.ownership) or NOT_SHARDED
+    return (
+        OK
+        if table.outgoing is None
+        else await submit_step(shards, session, Cancel(table.outgoing.move, CANCELLED))
+    )
+
+
+def _read_number(word: bytes) -> int:
+    return integer_of(word, Error("ERR Invalid number of a shard"), least=1)
+
+
+def _read_move(words: list[bytes]) -> Start:
+    target = _read_number(words[0])
+    ignores_clocks = words[1:] != [] and words[1].lower() == b"ignoreclocks"
+    return Start(read_ranges(words[1 + ignores_clocks :]), target, ignores_clocks)
+
+
+def read_ranges(words: list[bytes]) -> SlotRanges:
+    """Parse pairs of a first and a last slot. Raises CommandError."""
+    slots = list(map(read_slot, words))
+    if not slots or len(slots) % 2:
+        raise CommandError(SYNTAX_ERROR)
+    ranges = [(first, last + 1) for first, last in zip(slots[::2], slots[1::2], strict=True)]
+    for first, end in ranges:
+        if first >= end:
+            raise CommandError(
+                Error(f"ERR Start slot number {first} is greater than end slot number {end - 1}")
+            )
+    return union(ranges)
+
+
+async def _on_repair(shards: Shards, session: Session, word: bytes, text: bytes) -> Reply:
+    step: RepairStep
+    if word == b"survey":
+        step = AskSurvey(tuple(number for number in shards.map.reports if not shards.failure_of(number)))
+    elif word == b"shared":
+        step = AskShared()
+    else:
+        step = read_step(text)
+    return await _submit(session, partial(shards.submit_repair, step))
+
+
+async def submit_step(shards: Shards, session: Session, step: Step) -> Reply:
+    """Take a step through the log, and return its reply. Raises CommandError unless this node leads."""
+    return await _submit(session, partial(shards.submit, step))
+
+
+async def _submit(session: Session, submit: Callable[[Callable[[Reply], None]], None]) -> Reply:
+    check_leader(session)
+    try:
+        return await wait_for_callback(submit, session.node.settings.config.request_timeout_ms)
+    except TimeoutError:
+        return _LATE
+
+
+def on_shards(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
+    """Answer RAFT SHARDS. It is a command of its own, so that a user may read this and change nothing."""
+    if session.node.is_damaged:
+        return TABLE_DAMAGED
+    if shards.map.own_table is None:
+        return refusal_of_all(session.node.keyspace.ownership) or NOT_SHARDED
+    return json.encode(cluster_view(shards, session.node, is_tls=session.connection.is_tls))
+
+
+def cluster_view(shards: Shards, node: NodeView, *, is_tls: bool) -> ClusterView:
+    """Return the view of a node that has a slot table. `is_tls` selects the ports for clients."""
+    status = node.status()
+    own_number = shards.map.own_number
+    slots = shards.map.slots_by_owner()
+    states = []
+    for number, report in sorted({**shards.map.others(), own_number: shards.own_report()}.items()):
+        nodes = [each.node for each in (report.master, *report.replicas)]
+        failure = shards.failure_of(number)
+        if number == own_number and not status.has_leader:
+            failure = NO_LEADER
+        table = report.table
+        state = ShardState(
+            number,
+            slots.get(number, ()),
+            [(each.host, each.port_for(is_tls=is_tls)) for each in nodes],
+            report.keys_count,
+            report.size_bytes,
+            failure=failure,
+            outgoing=table.outgoing if table else None,
+            incoming=table.incoming if table else None,
+            ended=table.ended if table else (),
+            cluster_id=report.cluster_id.hex(),
+            shared=report.shared,
+            http_url=next((each.http_url for each in nodes if each.http_url), ""),
+        )
+        states.append(state)
+    removals = shards.removals()
+    return ClusterView(
+        own_number,
+        shards.engine.group.is_serving,
+        [state for state in states if state.number not in shards.map.shard_list.removed],
+        *shards.move_progress(),
+        leaving={
+            number: each if isinstance(each, str) else "almost done" for number, each in removals.items()
+        },
+        removed=shards.map.shard_list.removed,
+    )
+
+
+SHARD_SPECS: Final = (
+    command("raft|shard", -3, Needs(Shards, on_shard), "admin noscript stale no_multi", has_secrets=True),
+    command(
+        "raft|shards",
+        2,
+        Needs(Shards, on_shards),
+        "noscript loading stale",
+        "dangerous",
+        traits=["for_new_shards"],
+    ),
+)

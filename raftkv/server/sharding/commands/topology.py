@@ -1,0 +1,63 @@
+"""The shards and their members, as the subcommands of CLUSTER name them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from raftkv.server.core.checks import TABLE_DAMAGED
+from raftkv.server.core.config.settings import SHARD_NUMBER_MAX
+from raftkv.server.core.keyspace.ownership import ALL_SLOTS, SlotRanges
+from raftkv.server.core.resp.replies import (
+    CommandError,
+    Error,
+    printable_at_end,
+)
+from raftkv.server.core.session.session import Session
+from raftkv.server.core.status import member_name
+from raftkv.server.sharding.shards import Shards
+from raftkv.server.sharding.state.map import NodeState, ShardReport, report_of
+
+
+@dataclass(slots=True)
+class KnownShard:
+    #: 0 if the cluster is not sharded.
+    number: int
+    report: ShardReport
+    slots: SlotRanges
+
+    @property
+    def epoch(self) -> int:
+        """Its config epoch. As in Redis, it rises with each election, and no two masters have the same."""
+        term = self.report.term
+        return term * (SHARD_NUMBER_MAX + 1) + self.number if self.number else term
+
+    def name_of(self, member: NodeState) -> bytes:
+        return member_name(self.report.cluster_id, member.node.node_id).encode()
+
+
+def known_shards(shards: Shards, session: Session) -> list[KnownShard]:
+    """Return all shards, by number. A cluster that is not sharded counts as one. Raises CommandError."""
+    if session.node.is_damaged:
+        raise CommandError(TABLE_DAMAGED)
+    own = report_of(session.node.status())
+    if session.node.keyspace.ownership is None:
+        return [KnownShard(0, own, ALL_SLOTS)]
+    slot_map = shards.map
+    slots = slot_map.slots_by_owner()
+    reports = shards.other_reports()
+    if not slot_map.is_removed:
+        reports[slot_map.own_number] = own
+    return [KnownShard(number, reports[number], slots.get(number, ())) for number in sorted(reports)]
+
+
+def member_named(shards: Shards, session: Session, name: bytes) -> tuple[KnownShard, NodeState]:
+    """Return the member with this name, and its shard. Raises CommandError if no member has it."""
+    for shard in known_shards(shards, session):
+        for member in shard.report.members:
+            if shard.name_of(member) == name.lower():
+                return shard, member
+    raise CommandError(unknown_node(name))
+
+
+def unknown_node(name: bytes) -> Error:
+    return Error(f"ERR Unknown node {printable_at_end(name)}")

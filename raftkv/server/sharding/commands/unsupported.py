@@ -1,0 +1,35 @@
+"""Refuses the subcommands of CLUSTER that would bypass Raft, and tells what to do instead."""
+
+from __future__ import annotations
+
+from raftkv.server.core.command_table import CommandSpec
+from raftkv.server.core.commands.specs import unsupported
+
+_SLOTS = (
+    "a slot always belongs to one shard. Create shards with `raftkv shard init`, move slots with "
+    "`raftkv shard move`, and bring a restored shard back with `raftkv shard repair`"
+)
+_RESET = (
+    "a running node can't leave its cluster by itself. Remove it with RAFT REMOVE, then delete its data "
+    "directory. To create a new cluster, start nodes with empty directories"
+)
+_EPOCH = "raftkv uses Raft terms instead of epochs, and only elections change them"
+_NODES_FILE = "there is no nodes.conf: the members are stored in the Raft log, which is already on disk"
+_REPLICATE = (
+    "every node follows the elected leader by itself. Add nodes with RAFT ADD, or without a vote with "
+    "RAFT ADD LEARNER. CLUSTER FAILOVER makes this node the leader, and `raftkv shard remove` removes a shard"
+)
+_OF_CLUSTER = "admin stale no_async_loading"
+
+COMMANDS: tuple[CommandSpec, ...] = (
+    unsupported("cluster|addslots", -3, _SLOTS, _OF_CLUSTER),
+    unsupported("cluster|addslotsrange", -4, _SLOTS, _OF_CLUSTER),
+    unsupported("cluster|delslots", -3, _SLOTS, _OF_CLUSTER),
+    unsupported("cluster|delslotsrange", -4, _SLOTS, _OF_CLUSTER),
+    unsupported("cluster|flushslots", 2, _SLOTS, _OF_CLUSTER),
+    unsupported("cluster|replicate", -3, _REPLICATE, _OF_CLUSTER),
+    unsupported("cluster|reset", -2, _RESET, "admin noscript stale"),
+    unsupported("cluster|saveconfig", 2, _NODES_FILE, _OF_CLUSTER),
+    unsupported("cluster|bumpepoch", 2, _EPOCH, _OF_CLUSTER),
+    unsupported("cluster|set-config-epoch", 3, _EPOCH, _OF_CLUSTER),
+)

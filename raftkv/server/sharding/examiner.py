@@ -1,0 +1,73 @@
+"""Compares the tables of other shards with this node's, and has the leader examine those that contradict it.
+
+A contradiction may just mean that this node lags, so the node decides nothing. The step `Examine` repeats the
+comparison in the newest state, and stops the shard if `slots.proofs` says so.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftkv.engine.group.group import Group
+from raftkv.engine.group.ticker import NEVER_NS
+from raftkv.server.core.executor.executor import Executor
+from raftkv.server.core.resp.replies import Error, Reply
+from raftkv.server.sharding.state.handover import Examine
+from raftkv.server.sharding.state.storage import StoredShard
+from raftkv.server.sharding.state.table import SlotTable
+from raftkv.server.sharding.writer import StepWriter
+
+_RETRY_NS: Final = 100_000_000
+_ID_SUFFIX_BYTES: Final = 8
+
+
+class Examiner:
+    def __init__(
+        self,
+        group: Group,
+        executor: Executor,
+        shard: StoredShard,
+        writer: StepWriter,
+        random_bytes: Callable[[int], bytes],
+    ) -> None:
+        self._group = group
+        self._executor = executor
+        self._shard = shard
+        self._writer = writer
+        self._random_bytes = random_bytes
+        #: By the number of the witness: the steps that wait for a leader.
+        self._pending: dict[int, Examine] = {}
+        #: No step is submitted before this time. NEVER_NS while one is under way.
+        self._resume_ns = 0
+
+    def on_witness(self, witness: SlotTable, *, has_lost_first: bool = False) -> None:
+        step = Examine(witness, has_lost_first)
+        if self._contradicts(step):
+            self._pending[witness.shard] = step
+            self.advance()
+
+    def _contradicts(self, step: Examine) -> bool:
+        table = self._shard.table
+        if table is None or table.stop is not None:
+            return False
+        return step.proof_in(self._executor.keyspace, table, self._group.now_ms()) is not None
+
+    def advance(self) -> None:
+        """Submit the next pending step. Drop the steps whose witness no longer contradicts the table."""
+        group = self._group
+        while self._pending and group.is_current and group.clock.now_ns() >= self._resume_ns:
+            _, step = self._pending.popitem()
+            if self._contradicts(step):
+                self._resume_ns = NEVER_NS
+                group.ticker.on_input()
+                step = replace(step, id_suffix=self._random_bytes(_ID_SUFFIX_BYTES))
+                self._writer.submit(step, partial(self._on_reply, step))
+
+    def _on_reply(self, step: Examine, reply: Reply) -> None:
+        self._resume_ns = self._group.clock.now_ns() + _RETRY_NS
+        if isinstance(reply, Error):
+            self._pending.setdefault(step.witness.shard, step)

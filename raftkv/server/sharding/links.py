@@ -1,0 +1,168 @@
+"""Carries requests between the nodes of different shards.
+
+A link is a call on the peer port, so the cluster secret and TLS protect it. It has one request under way at a
+time. Each message is preceded by its length in 4 bytes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from functools import partial
+from typing import cast
+
+from msgspec import DecodeError
+
+from raftkv.engine.config.addresses import join_address
+from raftkv.engine.launcher import MESSAGE_BYTES_MAX
+from raftkv.engine.storage.threads import Loop
+from raftkv.engine.transport.handshake import Address
+from raftkv.engine.transport.link import Refused
+from raftkv.engine.transport.rpc import MessageSplitter, with_length
+from raftkv.engine.transport.sockets import failure_text
+from raftkv.engine.transport.timeouts import peer_timeout
+from raftkv.engine.transport.transport import Transport
+from raftkv.raft.types import ProtocolError
+from raftkv.server.sharding.messages import (
+    Answer,
+    OnAnswer,
+    Request,
+    RequestFailed,
+    decode_answer,
+    decode_request,
+    encode,
+)
+
+
+class _Connection(asyncio.Protocol, ABC):
+    """Either end of a link. It sends and receives one message at a time."""
+
+    def __init__(self) -> None:
+        self.transport: asyncio.Transport | None = None
+        self._splitter = MessageSplitter(MESSAGE_BYTES_MAX)
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+
+    def connection_lost(self, _exc: Exception | None) -> None:
+        self.transport = None
+
+    def send(self, message: Request | Answer) -> None:
+        if self.transport is not None and not self.transport.is_closing():
+            self.transport.write(with_length(encode(message)))
+
+    def data_received(self, data: bytes) -> None:
+        self._splitter.feed(data)
+        if (body := self._splitter.take()) is not None:
+            if self._splitter.has_bytes:
+                raise ProtocolError("another shard has sent two messages at once")
+            self.on_message(body)
+
+    @abstractmethod
+    def on_message(self, body: bytes) -> None:
+        """Handle a complete message. Raises ProtocolError."""
+
+
+class _Outgoing(_Connection):
+    def __init__(self, address: Address) -> None:
+        super().__init__()
+        self.address = address
+        self._answer: asyncio.Future[Answer] | None = None
+
+    def ask(self, request: Request) -> asyncio.Future[Answer]:
+        self._answer = asyncio.get_running_loop().create_future()
+        self.send(request)
+        return self._answer
+
+    def on_message(self, body: bytes) -> None:
+        if self._answer is None or self._answer.done():
+            raise ProtocolError("another shard has sent an answer without a request")
+        self._answer.set_result(decode_answer(body))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        if self._answer is not None and not self._answer.done():
+            self._answer.set_exception(ConnectionResetError("the connection was closed"))
+
+    def abort(self) -> None:
+        if self.transport is not None:
+            self.transport.abort()
+
+
+class _Incoming(_Connection):
+    def __init__(self, on_request: Callable[[Request, OnAnswer], None], loop: Loop) -> None:
+        super().__init__()
+        self._on_request = on_request
+        self._loop = loop
+        self._owes_answer = False
+
+    def on_message(self, body: bytes) -> None:
+        is_unread = self.transport is not None and self.transport.get_write_buffer_size() > 0
+        if self._owes_answer or is_unread:
+            raise ProtocolError("another shard has sent a request before it had the last answer")
+        try:
+            request = decode_request(body)
+        except DecodeError as error:
+            raise ProtocolError(f"invalid request of another shard: {error}") from None
+        self._owes_answer = True
+        self._loop.call_soon(partial(self._on_request, request, self._answer))
+
+    def _answer(self, answer: Answer) -> None:
+        self._owes_answer = False
+        self.send(answer)
+
+
+class PeerLinks:
+    """Implements `Links`, which documents the methods."""
+
+    def __init__(self, transport: Transport, loop: Loop) -> None:
+        self._transport = transport
+        self._loop = loop
+        #: By name: the open links that wait for no answer.
+        self._idle: dict[str, _Outgoing] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def serve(self, on_request: Callable[[Request, OnAnswer], None]) -> None:
+        self._transport.accept_callers(lambda: _Incoming(on_request, self._loop))
+
+    def ask(
+        self, name: str, address: Address, request: Request, timeout_ms: int, on_answer: OnAnswer
+    ) -> None:
+        task = asyncio.get_running_loop().create_task(
+            self._ask(name, address, request, timeout_ms, on_answer)
+        )
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _ask(
+        self, name: str, address: Address, request: Request, timeout_ms: int, on_answer: OnAnswer
+    ) -> None:
+        link = self._idle.pop(name, None) or _Outgoing(address)
+        if link.address != address:
+            link.abort()
+            link = _Outgoing(address)
+        try:
+            async with peer_timeout(timeout_ms / 1000):
+                if link.transport is None:
+                    link = _Outgoing(address)
+                    await self._transport.call(address, link)
+                answer = await link.ask(request)
+            self._idle[name] = link
+        except (OSError, Refused, ProtocolError) as failure:
+            answer = RequestFailed(f"{join_address(*address)}: {failure_text(failure)}")
+        finally:
+            if self._idle.get(name) is not link:
+                link.abort()
+        self._loop.call_soon(partial(on_answer, answer))
+
+    def drop(self, name: str) -> None:
+        if (link := self._idle.pop(name, None)) is not None:
+            link.abort()
+
+    async def close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        for link in self._idle.values():
+            link.abort()

@@ -1,0 +1,262 @@
+"""Drives a shard's outgoing move at its leader: sends the pieces, and decides when to release or to cancel.
+
+It keeps nothing that a new leader would need. That one finds the move in the table, and learns the position
+from the target. The decisions here only concern speed and availability: `slots.handover` is safe with any.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from raftkv.engine.group.group import Group
+from raftkv.engine.storage.space import DiskPressure
+from raftkv.engine.transport.handshake import Address
+from raftkv.server.core.config.runtime import ServerSettings
+from raftkv.server.core.executor.executor import Executor
+from raftkv.server.core.resp.replies import Error, Reply
+from raftkv.server.sharding.messages import Answer, Links, RequestFailed, RequestRefused, Taken, Transfer
+from raftkv.server.sharding.state.handover import Cancel, Finish, Relayed, Release
+from raftkv.server.sharding.state.map import ShardReport, SlotMap
+from raftkv.server.sharding.state.pieces import LOG_BYTES, SCANNED, Piece, is_complete, is_full, make_piece
+from raftkv.server.sharding.state.storage import StoredShard
+from raftkv.server.sharding.state.table import CopyPosition, Move, Outgoing, slots_text
+from raftkv.server.sharding.writer import StepWriter
+
+log = logging.getLogger(__name__)
+
+#: After the scan, the slots are released after this many pieces full of changes, even if more remain.
+_CATCH_UP_PIECES_MAX: Final = 10
+#: A move that is not released is cancelled after more restarts, or if the target takes no piece for so long.
+_RESTARTS_MAX: Final = 3
+_SILENCE_NS_MAX: Final = 15_000_000_000
+#: The log times of the two shards must be closer than this.
+_CLOCK_ERROR_MS_MAX: Final = 2000
+#: A piece may have taken long because the target had an election, which is no reason to spare it.
+_PAUSE_NS_MAX: Final = 2_000_000_000
+_RETRY_NS: Final = 50_000_000
+#: Time for the target to commit a piece. It grows by a millisecond for every so many bytes.
+_ANSWER_MS: Final = 3000
+_BYTES_PER_MS: Final = 1000
+
+
+@dataclass(slots=True)
+class MoveProgress:
+    """What this leader knows of the outgoing move."""
+
+    move: Move
+    #: When the target last answered with a receipt, by `DeadlineClock`.
+    heard_ns: int
+    #: `Group.logged_bytes` when the last piece was made.
+    logged_bytes: int
+    position: CopyPosition | None = None
+    rows_count: int = 0
+    #: Why the last piece was not taken. "" if it was.
+    obstacle: str = ""
+    restarts_count: int = 0
+    catch_up_count: int = 0
+    #: Failures since the target last answered. Each one selects its next node.
+    failures_count: int = 0
+    #: The node that has answered last. It is probably still the leader.
+    address: Address | None = None
+    #: Nothing is sent before this time, unless the log grows fast. It might be trimmed past the position.
+    resume_ns: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class _Sent:
+    """A piece that is under way."""
+
+    piece: Piece
+    outgoing: Outgoing
+    address: Address
+    target_cluster_id: bytes
+    #: True if the piece has left no row and no change to send.
+    is_complete: bool
+    #: True if it has left changes.
+    is_behind: bool
+    began_ns: int
+    began_ms: int
+
+
+class Mover:
+    def __init__(
+        self,
+        settings: ServerSettings,
+        group: Group,
+        executor: Executor,
+        shard: StoredShard,
+        slot_map: SlotMap,
+        links: Links,
+        *,
+        writer: StepWriter,
+    ) -> None:
+        self._settings = settings
+        self._group = group
+        self._executor = executor
+        self._shard = shard
+        self._map = slot_map
+        self._links = links
+        self._writer = writer
+        #: None unless this node leads a shard with an outgoing move.
+        self.progress: MoveProgress | None = None
+        #: Rows that targets have taken from this node since it started.
+        self.sent_rows_count = 0
+        #: True while a piece or a step is under way, even one of an earlier move.
+        self._is_waiting = False
+
+    def advance(self) -> None:
+        """Send the next piece, if one is due."""
+        group = self._group
+        table = self._map.own_table
+        if table is None or table.outgoing is None or table.is_removed or not group.is_serving:
+            self.progress = None
+            return
+        outgoing = table.outgoing
+        if self.progress is None or self.progress.move != outgoing.move:
+            self.progress = MoveProgress(outgoing.move, group.deadline_clock.now_ns, group.logged_bytes)
+        progress = self.progress
+        began_ns = group.clock.now_ns()
+        target = self._map.report_for(outgoing.move.target)
+        target_id = self._map.shard_list.id_of(outgoing.move.target)
+        grown_bytes = group.logged_bytes - progress.logged_bytes
+        is_pausing = began_ns < progress.resume_ns and grown_bytes < LOG_BYTES
+        if self._is_waiting or is_pausing or target is None or target_id is None:
+            return
+        progress.logged_bytes += grown_bytes
+        if group.proposals.disk_pressure is DiskPressure.FULL and not outgoing.is_released:
+            # It can neither release nor cancel. Without pieces, the target soon takes other moves again.
+            progress.obstacle = f"the disks of shard {table.shard} are full"
+            return
+        # The pieces must gain on the log. Reading the new entries costs far less than writing them did.
+        log_bytes_max = LOG_BYTES + 2 * grown_bytes
+        stored = self._executor.keyspace
+        piece = make_piece(stored, outgoing, progress.position, group.core.applied_entries, log_bytes_max)
+        if piece is None:  # a newer leader has sent pieces
+            return
+        sent = _Sent(
+            piece,
+            outgoing,
+            _address_in(target, progress),
+            target_id,
+            is_complete=piece.end is not None and is_complete(piece.end, stored, outgoing),
+            is_behind=piece.end is not None and piece.end.index < stored.index,
+            began_ns=began_ns,
+            began_ms=group.now_ms(),
+        )
+        version = self._executor.cluster_version
+        shared = self._shard.shared_version
+        request = Transfer(table.cluster_id, target_id, version, outgoing.is_released, piece, shared)
+        timeout_ms = _ANSWER_MS + sum(len(row or b"") for row in piece.rows.values()) // _BYTES_PER_MS
+        self._is_waiting = True
+        self._links.ask("move", sent.address, request, timeout_ms, partial(self._on_answer, progress, sent))
+
+    def _on_answer(self, progress: MoveProgress, sent: _Sent, answer: Answer) -> None:
+        self._is_waiting = False
+        if progress is self.progress:
+            step = self._on_taken(progress, sent, answer) if isinstance(answer, Taken) else None
+            if isinstance(answer, RequestRefused | RequestFailed):
+                step = self._on_failure(progress, answer)
+            if isinstance(step, Cancel) and sent.outgoing.is_released:
+                step = None
+            if step is not None:
+                self._is_waiting = True
+                on_reply = partial(self._on_step, progress, step)
+                if isinstance(step, Finish):
+                    self._writer.submit(Relayed(step.move.target, sent.target_cluster_id, step), on_reply)
+                else:
+                    self._writer.submit(step, on_reply)
+        self.advance()
+
+    def _on_failure(self, progress: MoveProgress, answer: RequestRefused | RequestFailed) -> Cancel | None:
+        target = f"shard {progress.move.target}"
+        progress.address = None
+        progress.failures_count += 1
+        progress.resume_ns = self._group.clock.now_ns() + _RETRY_NS
+        if isinstance(answer, RequestRefused):
+            progress.obstacle = f"{target} refuses the slots: {answer.reason}"
+            return Cancel(progress.move, progress.obstacle)
+        progress.obstacle = f"{target} does not take the slots: {answer.reason}"
+        is_silent = self._group.deadline_clock.now_ns - progress.heard_ns > _SILENCE_NS_MAX
+        return Cancel(progress.move, progress.obstacle) if is_silent else None
+
+    def _on_taken(
+        self, progress: MoveProgress, sent: _Sent, answer: Taken
+    ) -> Release | Cancel | Finish | None:
+        """Note the target's position, and return the step that is due."""
+        move = progress.move
+        receipt = answer.receipt
+        now_ns = self._group.clock.now_ns()
+        progress.heard_ns = self._group.deadline_clock.now_ns
+        progress.address = sent.address
+        progress.failures_count = 0
+        progress.obstacle = ""
+        progress.resume_ns = now_ns + _RETRY_NS
+        if receipt.state == "done":
+            self.sent_rows_count += len(sent.piece.rows)
+            return Finish(move)
+        if receipt.state == "busy":
+            progress.position = None
+            progress.obstacle = f"shard {move.target} receives other slots, or deletes old keys of these"
+            return None
+
+        # The target has read its clock at some moment between these two.
+        error_ms = max(sent.began_ms - answer.time_ms, answer.time_ms - self._group.now_ms())
+        if error_ms > _CLOCK_ERROR_MS_MAX and not (sent.outgoing.ignores_clocks or sent.outgoing.is_released):
+            clocks = (
+                f"the clocks of the shards {move.source} and {move.target} differ by {error_ms / 1000:.1f} s"
+            )
+            return Cancel(move, f"{clocks}, so keys would expire early or late; correct them, or ignore that")
+
+        progress.position = receipt.position
+        if receipt.position != sent.piece.start:
+            progress.resume_ns = 0
+        if receipt.position is None and sent.piece.start is not None:
+            progress.restarts_count += 1
+            progress.catch_up_count = 0
+            reason = (
+                "the copy had to begin again too often, because of FLUSHALL or because the log was trimmed"
+            )
+            return Cancel(move, reason) if progress.restarts_count > _RESTARTS_MAX else None
+        if receipt.position is None or receipt.position != sent.piece.end:
+            return None
+
+        progress.rows_count += len(sent.piece.rows)
+        self.sent_rows_count += len(sent.piece.rows)
+        if sent.outgoing.is_released:
+            return None
+        progress.catch_up_count += receipt.position.cursor == SCANNED and is_full(sent.piece)
+        if sent.is_complete or progress.catch_up_count > _CATCH_UP_PIECES_MAX:
+            progress.resume_ns = 0
+            return Release(move)
+        if not sent.is_behind:
+            percent = self._settings.config.move_share_percent
+            progress.resume_ns = now_ns + min(
+                _PAUSE_NS_MAX, (now_ns - sent.began_ns) * (100 - percent) // percent
+            )
+        return None
+
+    def _on_step(self, progress: MoveProgress, step: Release | Cancel | Finish, reply: Reply) -> None:
+        self._is_waiting = False
+        slots = slots_text(step.move.slots)
+        if isinstance(reply, Error):
+            progress.obstacle = reply.text
+            progress.resume_ns = self._group.clock.now_ns() + _RETRY_NS
+        elif isinstance(step, Finish):
+            log.info(
+                "shard %d owns the slots %s now", step.move.target, slots, extra={"event": "slots_moved"}
+            )
+        elif isinstance(step, Cancel):
+            log.warning("the slots %s stay here: %s", slots, step.reason, extra={"event": "move_cancelled"})
+        self.advance()
+
+
+def _address_in(target: ShardReport, progress: MoveProgress) -> Address:
+    """Return the peer address to try. The map may be outdated, so every other attempt goes to any member."""
+    if progress.address is not None:
+        return progress.address
+    turn, is_guess = divmod(progress.failures_count, 2)
+    node = (target.members[turn % len(target.members)] if is_guess else target.master).node
+    return node.peer_host, node.peer_port

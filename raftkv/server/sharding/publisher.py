@@ -1,0 +1,172 @@
+"""Sends the messages of PUBLISH to the nodes of all other shards, at most once and in order.
+
+    `PubSub` --> one batch per turn --> a queue per node --> `Published` --> that node's `PubSub`
+
+Each node gets the messages directly. If one node passed them on within its shard, its failure would cost all
+subscribers of that shard their messages, and those of its successor could overtake its own.
+
+A link has one request under way, and the next one takes all batches that were queued meanwhile. The queues
+share their batches and drop the oldest first. So all of them together need no more memory than the longest.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, Protocol
+
+from raftkv.engine.engine import Engine
+from raftkv.engine.transport.handshake import Address
+from raftkv.server.core.session.session import NodeView
+from raftkv.server.sharding.messages import Accepted, Answer, Links, Published, RequestRefused
+from raftkv.server.sharding.state.map import SlotMap
+
+#: Size of one node's queue. The oldest messages are dropped beyond it.
+_QUEUE_BYTES_MAX: Final = 64 << 20
+#: Size after which a request takes no further batch.
+_REQUEST_BYTES: Final = 2 << 20
+#: Size of all requests under way, each of which is a copy. Further requests wait.
+_SENT_BYTES_MAX: Final = 64 << 20
+#: The memory of a message besides its channel and text.
+_MESSAGE_BYTES: Final = 256
+#: A node that runs a long command answers late, and should not lose messages for that.
+_ANSWER_MS: Final = 10_000
+#: After a failure, the messages for that node are dropped for so long.
+_RETRY_NS: Final = 100_000_000
+
+#: The id of a shard's Raft group, and a node's id in it.
+_NodeName = tuple[bytes, int]
+
+
+class Subscribers(Protocol):
+    """This node's subscribers. `clients.pubsub` implements it."""
+
+    def deliver_from_shard(self, messages: list[tuple[bytes, bytes]]) -> None:
+        """Queue messages of another shard, each with its channel, for this node only."""
+
+    def count_dropped(self, count: int) -> None:
+        """Count messages that a node has missed."""
+
+
+@dataclass(slots=True)
+class _Batch:
+    messages: list[tuple[bytes, bytes]]
+    size_bytes: int
+
+
+@dataclass(slots=True)
+class _Queue:
+    """The messages for one node."""
+
+    address: Address
+    batches: deque[_Batch] = field(default_factory=deque)
+    size_bytes: int = 0
+    #: The size of the pending request. 0 while the link is idle.
+    sent_bytes: int = 0
+    resume_ns: int = 0
+
+    def pop(self) -> _Batch:
+        batch = self.batches.popleft()
+        self.size_bytes -= batch.size_bytes
+        return batch
+
+
+class Publisher:
+    """Exchanges one node's messages with the other shards."""
+
+    def __init__(
+        self, node: NodeView, engine: Engine, slot_map: SlotMap, links: Links, subscribers: Subscribers
+    ) -> None:
+        self._name = engine.admission.cluster_id, node.settings.config.node_id
+        self._map = slot_map
+        self._links = links
+        self._clock = engine.group.clock
+        self._subscribers = subscribers
+        self._queues: dict[_NodeName, _Queue] = {}
+        self._sent_bytes = 0
+        #: Tells the runs of this node apart, because `_seq` begins anew in each.
+        self._run_id = node.random_bytes(8)
+        self._seq = 0
+        #: By sender: `run_id` and `seq` of its last request.
+        self._last_received: dict[_NodeName, tuple[bytes, int]] = {}
+
+    def publish(self, published: Iterable[list[bytes]]) -> None:
+        """Send messages, each a channel and a text, to all nodes that the map lists in other shards."""
+        if self._map.own_table is None:
+            return
+        messages = [(channel, text) for channel, text in published]
+        if not messages:
+            return
+        batch = _Batch(messages, sum(_MESSAGE_BYTES + len(channel) + len(text) for channel, text in messages))
+        now_ns = self._clock.now_ns()
+        removed = set(self._queues)
+        for report in self._map.others().values():
+            for member in report.members:
+                node = member.node
+                address = node.peer_host, node.peer_port
+                name = report.cluster_id, node.node_id
+                queue = self._queues.get(name) or self._queues.setdefault(name, _Queue(address))
+                removed.discard(name)
+                queue.address = address
+                queue.batches.append(batch)
+                queue.size_bytes += batch.size_bytes
+                self._trim(queue, _QUEUE_BYTES_MAX if now_ns >= queue.resume_ns else 0)
+        for name in removed:  # the node or its shard was removed
+            if not (self._queues[name].batches or self._queues[name].sent_bytes):
+                del self._queues[name]
+                self._links.drop(f"publish {name}")
+        self._send_all()
+
+    def _trim(self, queue: _Queue, size_bytes: int) -> None:
+        while queue.size_bytes > size_bytes:
+            self._subscribers.count_dropped(len(queue.pop().messages))
+
+    def _send_all(self) -> None:
+        for name, queue in self._queues.items():
+            self._maybe_send(name, queue)
+
+    def _maybe_send(self, name: _NodeName, queue: _Queue) -> None:
+        if queue.sent_bytes or not queue.batches or self._sent_bytes >= _SENT_BYTES_MAX:
+            return
+        messages: list[tuple[bytes, bytes]] = []
+        while queue.batches and queue.sent_bytes < _REQUEST_BYTES:
+            batch = queue.pop()
+            messages += batch.messages
+            queue.sent_bytes += batch.size_bytes
+        self._sent_bytes += queue.sent_bytes
+        self._seq += 1
+        request = Published(self._name, name, self._run_id, self._seq, messages)
+        on_answer = partial(self._on_answer, name, len(messages))
+        self._links.ask(f"publish {name}", queue.address, request, _ANSWER_MS, on_answer)
+
+    def _on_answer(self, name: _NodeName, messages_count: int, answer: Answer) -> None:
+        queue = self._queues[name]
+        were_others_waiting = self._sent_bytes >= _SENT_BYTES_MAX
+        self._sent_bytes -= queue.sent_bytes
+        queue.sent_bytes = 0
+        if not isinstance(answer, Accepted):
+            # The request is not repeated, because it may have arrived. The queue is dropped too: a node that
+            # comes back should not get old messages.
+            self._subscribers.count_dropped(messages_count)
+            self._trim(queue, 0)
+            queue.resume_ns = self._clock.now_ns() + _RETRY_NS
+        if were_others_waiting:
+            self._queues[name] = self._queues.pop(name)  # they come first
+            self._send_all()
+        else:
+            self._maybe_send(name, queue)
+
+    def on_published(self, request: Published) -> Answer:
+        """Pass another shard's messages to this node's subscribers.
+
+        A request that its sender has given up can arrive after the next one, which has a new connection.
+        """
+        if request.target != self._name:
+            return RequestRefused("another node has its address")
+        run_id, seq = self._last_received.get(request.source, (b"", 0))
+        if request.run_id != run_id or request.seq > seq:
+            self._last_received[request.source] = request.run_id, request.seq
+            self._subscribers.deliver_from_shard(request.messages)
+        return Accepted()

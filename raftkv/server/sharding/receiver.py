@@ -1,0 +1,108 @@
+"""Takes the pieces of other shards at the target's leader, and drops a copy that its source has given up."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv.engine.group.group import Group
+from raftkv.server.core.config.runtime import ServerSettings
+from raftkv.server.core.executor.executor import Executor
+from raftkv.server.core.resp.replies import Error, Reply
+from raftkv.server.sharding.messages import OnAnswer, RequestFailed, RequestRefused, Taken, Transfer
+from raftkv.server.sharding.state.handover import Drop, Relayed, decode_receipt
+from raftkv.server.sharding.state.map import SlotMap
+from raftkv.server.sharding.state.pieces import growth_bytes
+from raftkv.server.sharding.state.shared import includes
+from raftkv.server.sharding.state.storage import StoredShard
+from raftkv.server.sharding.state.table import Move
+from raftkv.server.sharding.writer import StepWriter
+
+#: A copy is dropped after this time without a piece.
+_IDLE_NS_MAX: Final = 60_000_000_000
+
+
+class Receiver:
+    def __init__(
+        self,
+        settings: ServerSettings,
+        group: Group,
+        executor: Executor,
+        shard: StoredShard,
+        slot_map: SlotMap,
+        writer: StepWriter,
+    ) -> None:
+        self._settings = settings
+        self._group = group
+        self._executor = executor
+        self._shard = shard
+        self._map = slot_map
+        self._writer = writer
+        #: When the last piece of the incoming move arrived, or this node had no such move to watch.
+        self._active_ns = 0
+        self._is_dropping = False
+
+    def on_transfer(self, transfer: Transfer, answer: OnAnswer) -> None:
+        group = self._group
+        piece = transfer.piece
+        if (refusal := self._refusal(transfer)) is not None:
+            answer(refusal)
+            return
+        if self._shard.table and piece.move == self._shard.table.incoming:
+            self._active_ns = group.deadline_clock.now_ns
+        if piece.is_last:
+            group.log_clock.raise_to(piece.time_ms)
+
+        def on_reply(reply: Reply) -> None:
+            if isinstance(reply, bytes):
+                answer(Taken(decode_receipt(reply), group.now_ms()))
+            else:
+                answer(RequestFailed(reply.text if isinstance(reply, Error) else "its reply is invalid"))
+
+        self._writer.submit(Relayed(piece.move.source, transfer.source_cluster_id, piece), on_reply)
+
+    def _refusal(self, transfer: Transfer) -> RequestRefused | RequestFailed | None:
+        table = self._shard.table
+        move = transfer.piece.move
+        if table is None or not self._group.is_serving:
+            return RequestFailed("the node does not lead it")
+        if (table.shard, table.cluster_id) != (move.target, transfer.target_cluster_id):
+            return RequestFailed("another group of nodes has its address")
+        source = table.shard_list.find(move.source)
+        if source is None or source.cluster_id != transfer.source_cluster_id:
+            return RequestFailed(f"its list of shards lacks this shard {move.source}")
+        if transfer.is_released:  # no shard would serve the slots
+            return None
+        if transfer.cluster_version != (version := self._executor.cluster_version):
+            return RequestRefused(
+                f"its cluster version is {version}, not {transfer.cluster_version}; end the upgrade"
+            )
+        if not includes(self._shard.shared_version, transfer.shared):
+            return RequestFailed("it lacks the newest users and cluster settings; it must reach shard 1")
+        if self._executor.keyspace.is_importing:
+            return RequestRefused("it takes part in an import")
+        if self._group.proposals.disk_pressure:
+            return RequestRefused("it is short of disk space")
+        if self._settings.config.maxmemory:
+            size_bytes = growth_bytes(self._executor.keyspace, transfer.piece)
+            if not self._executor.has_room_for(size_bytes):
+                return RequestRefused("its data would exceed maxmemory")
+        return None
+
+    def advance(self) -> None:
+        """Drop the copy of an abandoned move. It would keep all other moves from this shard."""
+        table = self._shard.table
+        now_ns = self._group.deadline_clock.now_ns
+        if table is None or table.incoming is None or not self._group.is_serving:
+            self._active_ns = now_ns
+        elif not self._is_dropping and (
+            now_ns - self._active_ns > _IDLE_NS_MAX or self._is_cancelled(table.incoming)
+        ):
+            self._is_dropping = True
+            self._writer.submit(Drop(table.incoming), self._on_dropped)
+
+    def _is_cancelled(self, move: Move) -> bool:
+        source = self._map.reports.get(move.source)
+        return bool(source and source.table and any(ended.move == move for ended in source.table.ended))
+
+    def _on_dropped(self, _reply: Reply) -> None:
+        self._is_dropping = False

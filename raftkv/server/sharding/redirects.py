@@ -1,0 +1,113 @@
+"""Sends the clients of a shard to the shard that serves a slot.
+
+No shard serves a slot between its release and the target's last piece. Requests for it are refused at once,
+because a release is never undone. But their replies are held until MOVED can name the new owner.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from raftkv.engine.group.group import Group
+from raftkv.server.core.checks import (
+    ONLY_CLUSTER_PORT,
+    needs_repair,
+    unserved_slot,
+)
+from raftkv.server.core.executor.executor import Executor
+from raftkv.server.core.resp.replies import Error, Reply, cluster_down, moved, try_again
+from raftkv.server.core.session.session import NodeView, Session
+from raftkv.server.sharding.state.map import SlotMap, report_of
+
+#: Redis's text.
+_NO_OWNER: Final = cluster_down("Hash slot not served")
+_STILL_MOVING: Final = try_again("the slot is being handed over to another shard, nothing was done")
+
+
+@dataclass(slots=True)
+class _Held:
+    session: Session
+    replies: Sequence[Reply]
+    slots: set[int]
+    #: By `DeadlineClock`.
+    deadline_ns: int
+    deliver: Callable[[list[Reply]], None]
+
+
+class Redirects:
+    """The redirects between shards of one node's clients."""
+
+    def __init__(self, node: NodeView, group: Group, executor: Executor, slot_map: SlotMap) -> None:
+        self._node = node
+        self._group = group
+        self._executor = executor
+        self._map = slot_map
+        self._held: list[_Held] = []
+
+    @property
+    def has_held(self) -> bool:
+        return bool(self._held)
+
+    def is_elsewhere(self, slot: int) -> bool:
+        """True if this node neither serves a slot, nor is handing it over. A damaged node can't tell."""
+        return not (self.is_served(slot) or self.is_in_transit(slot) or self._node.is_damaged)
+
+    def is_served(self, slot: int) -> bool:
+        ownership = self._executor.keyspace.ownership
+        return ownership is None or ownership.has_slot(slot)
+
+    def is_in_transit(self, slot: int) -> bool:
+        """True if the map names this shard, but its stored state does not serve the slot."""
+        return not self.is_served(slot) and self._map.owner_of(slot) == self._map.own_number != 0
+
+    def to_owner(self, session: Session, slot: int) -> Error:
+        """Return MOVED with a slot's master, or another error if the slot is in transit or has no owner."""
+        if self.is_in_transit(slot):
+            return _STILL_MOVING
+        if self.is_served(slot):  # it has arrived since the request was refused
+            report = report_of(self._node.status())
+        elif (found := self._map.report_for(self._map.owner_of(slot))) is not None:
+            report = found
+        else:
+            ownership = self._executor.keyspace.ownership
+            return needs_repair(ownership.repair_reason) if ownership and ownership.is_restored else _NO_OWNER
+        node = report.master.node
+        return moved(slot, node.host, node.port_for(is_tls=session.connection.is_tls))
+
+    def resolve(
+        self, session: Session, replies: Sequence[Reply], deliver: Callable[[list[Reply]], None]
+    ) -> Sequence[Reply] | None:
+        """Return replies with MOVED for the slots that are not served. None if `deliver` gets them later."""
+        slots = {slot for slot in map(unserved_slot, replies) if slot is not None}
+        if not any(map(self.is_in_transit, slots)):
+            return self._redirected(session, replies)
+        wait_ns = self._node.settings.config.leader_wait_ms * 1_000_000
+        self._held.append(
+            _Held(session, replies, slots, self._group.deadline_clock.now_ns + wait_ns, deliver)
+        )
+        return None
+
+    def deliver_held(self) -> None:
+        """Deliver the replies whose slots have an owner again, or whose time is over."""
+        now_ns = self._group.deadline_clock.now_ns
+        waiting = self._held
+        self._held = []
+        for held in waiting:
+            if held.session.connection.is_lost:
+                continue
+            if now_ns < held.deadline_ns and any(map(self.is_in_transit, held.slots)):
+                self._held.append(held)
+            else:
+                held.deliver(self._redirected(held.session, held.replies))
+
+    def _redirected(self, session: Session, replies: Sequence[Reply]) -> list[Reply]:
+        return [self._with_address(session, reply) if type(reply) is Error else reply for reply in replies]
+
+    def _with_address(self, session: Session, error: Error) -> Error:
+        if error.text == ONLY_CLUSTER_PORT.text:
+            config = self._node.settings.config
+            needs_tls = config.tls_port and (session.connection.is_tls or not config.port)
+            return Error(f"{error.text} {config.tls_port if needs_tls else config.port}")
+        return error if (slot := unserved_slot(error)) is None else self.to_owner(session, slot)

@@ -1,0 +1,247 @@
+"""Keeps a node's map current, by asking one node of every other shard for its report.
+
+That node holds the request until its leader, table or users change, or for a second. So news arrives at once,
+and a silent node is noticed. The next request then goes to another member.
+
+A shard may have new addresses on all nodes. It registers them, so the others find them in the list. If it is
+shard 1, they can't ask for that list. Its leader notices their old one, and brings them its report.
+
+Both sides also show each other their tables, at first and after each change, whichever groups they are.
+That is how an outdated or replaced shard finds out; see `slots.proofs`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+from raftkv.engine.group.group import Group
+from raftkv.engine.transport.handshake import Address
+from raftkv.raft.types import NOBODY
+from raftkv.server.core.config.runtime import ServerSettings
+from raftkv.server.core.executor.executor import Executor
+from raftkv.server.core.keyspace.ownership import FIRST_SHARD
+from raftkv.server.sharding.examiner import Examiner
+from raftkv.server.sharding.messages import Answer, AskReport, Links, OnAnswer, Reports, RequestFailed, Stamp
+from raftkv.server.sharding.state.map import ShardReport, SlotMap
+from raftkv.server.sharding.state.proofs import as_witness
+from raftkv.server.sharding.state.storage import StoredShard
+from raftkv.server.sharding.state.table import SlotTable
+
+log = logging.getLogger(__name__)
+
+_HOLD_NS: Final = 1_000_000_000
+_ANSWER_MS: Final = 3000
+#: The pause after a failure. It grows with each further one, up to `_HOLD_NS`.
+_RETRY_NS: Final = 50_000_000
+#: So many failures in a row are logged. They take longer than an election.
+_LOGGED_FAILURES: Final = 12
+
+
+@dataclass(slots=True)
+class _Subscription:
+    """This node's requests to one other shard."""
+
+    #: The node that has sent the last report, and its stamp. None after a failure.
+    address: Address | None = None
+    seen: Stamp | None = None
+    #: The table that this node had at its last request.
+    shown: SlotTable | None = None
+    is_waiting: bool = False
+    resume_ns: int = 0
+    failures_count: int = 0
+    #: The failures since a node of that shard has last answered, even without a leader.
+    absences_count: int = 0
+    #: The reason for the last failure. "" after a report.
+    failure: str = "it has not answered yet"
+    #: The nodes that did not answer when they were asked, since the last report.
+    silent: set[Address] = field(default_factory=set)
+
+
+class ReportExchange:
+    def __init__(
+        self,
+        settings: ServerSettings,
+        group: Group,
+        executor: Executor,
+        shard: StoredShard,
+        slot_map: SlotMap,
+        links: Links,
+        *,
+        examiner: Examiner,
+        own_number: Callable[[], int],
+        own_report: Callable[[], ShardReport],
+        on_news: Callable[[], None],
+    ) -> None:
+        self._settings = settings
+        self._group = group
+        self._executor = executor
+        self._shard = shard
+        self._map = slot_map
+        self._links = links
+        self._examiner = examiner
+        self._own_number = own_number
+        self._own_report = own_report
+        self._on_news = on_news
+        self._subscriptions: dict[int, _Subscription] = {}
+        #: The held requests of other nodes, each with its deadline. Every link has at most one.
+        self._held: list[tuple[AskReport, OnAnswer, int]] = []
+        #: The id that another shard has last expected when it asked this node as shard 1. Empty if none has.
+        self.expected_first_id = b""
+
+    def failure_of(self, number: int) -> str:
+        """Return why another shard does not report, or "" if it does."""
+        return self._subscriptions.get(number, _Subscription()).failure
+
+    def silent_nodes(self, number: int) -> set[Address]:
+        """Return the peer addresses of the nodes of another shard that have failed since its last report."""
+        return self._subscriptions.get(number, _Subscription()).silent
+
+    def address_of(self, number: int) -> Address | None:
+        """Return the peer address of a node of another shard that has a leader, or None."""
+        return self._subscriptions.get(number, _Subscription()).address
+
+    def advance(self) -> None:
+        """Answer the held requests that are due, and ask the shards that are not being asked."""
+        now_ns = self._group.clock.now_ns()
+        stamp = self._stamp()
+        held = self._held
+        self._held = []
+        own = None
+        for request, answer, deadline_ns in held:
+            if stamp is not None and request.seen == stamp and now_ns < deadline_ns:
+                self._held.append((request, answer, deadline_ns))
+                continue
+            if stamp is not None and own is None:
+                own = self._own_report()
+            others = list(self._map.reports.values()) if request.seen is None else []
+            has_news = request.witness is not None or request.seen != stamp
+            answer(Reports(stamp, own, others, self._witness() if has_news else None))
+
+        for number in self._map.shard_list.removed:
+            if number in self._subscriptions and not self._subscriptions[number].is_waiting:
+                del self._subscriptions[number]
+                self._links.drop(f"report {number}")
+        own_number = self._own_number()
+        for number in sorted(
+            {FIRST_SHARD, *(each.number for each in self._map.shard_list.shards)} - {own_number}
+        ):
+            subscription = self._subscriptions.setdefault(number, _Subscription())
+            if subscription.is_waiting or now_ns < subscription.resume_ns:
+                continue
+            if address := subscription.address or self._choose(number, subscription.failures_count):
+                self._ask(number, subscription, address)
+
+    def refuse_held(self, failure: RequestFailed) -> None:
+        while self._held:
+            _, answer, _ = self._held.pop()
+            answer(failure)
+
+    def _witness(self) -> SlotTable | None:
+        return self._map.own_table and as_witness(self._map.own_table)
+
+    def _ask(self, number: int, subscription: _Subscription, address: Address) -> None:
+        request = AskReport(subscription.seen)
+        if subscription.seen is None or subscription.shown is not self._map.own_table:
+            subscription.shown = self._map.own_table
+            request.witness = self._witness()
+            if (report := self._map.reports.get(number)) and report.table:  # that shard may be down
+                self._examiner.on_witness(report.table)
+        if number == FIRST_SHARD and (listed := self._map.shard_list.find(FIRST_SHARD)):
+            request.first_id = listed.cluster_id
+            request.has_lost_first = subscription.absences_count >= _LOGGED_FAILURES
+        elif subscription.address and (leader := self._leader_with_old_list(number)):
+            request.first = self._own_report()
+            address = leader
+        subscription.is_waiting = True
+        on_answer = partial(self._on_answer, number, address)
+        self._links.ask(f"report {number}", address, request, _ANSWER_MS, on_answer)
+
+    def _leader_with_old_list(self, number: int) -> Address | None:
+        """As the leader of shard 1, return the address of another shard's leader if its list is old."""
+        report = self._map.reports.get(number)
+        if self._map.own_number != FIRST_SHARD or not self._group.is_serving or not (report and report.table):
+            return None
+        leader = report.master.node
+        is_old = report.table.shard_list.revision < self._map.shard_list.revision
+        return (leader.peer_host, leader.peer_port) if is_old else None
+
+    def on_request(self, request: AskReport, answer: OnAnswer) -> None:
+        self.expected_first_id = request.first_id or self.expected_first_id
+        if request.witness is not None:
+            self._examiner.on_witness(request.witness, has_lost_first=request.has_lost_first)
+        first = request.first
+        known = self._map.shard_list.find(FIRST_SHARD)
+        if first and first.table and known and known != first.table.shard_list.find(FIRST_SHARD):
+            self._map.add([first])  # it has other nodes, which this one may be unable to ask
+        self._held.append((request, answer, self._group.clock.now_ns() + _HOLD_NS))
+        self.advance()
+
+    def _stamp(self) -> Stamp | None:
+        group = self._group
+        table = self._map.own_table
+        if table is None or group.leader_id == NOBODY:
+            return None
+        return group.core.current_term, group.leader_id, table.revision, self._shard.shared_version
+
+    def _choose(self, number: int, failures_count: int) -> Address | None:
+        """Return the next node of a shard to ask. Followers come first, because leaders have more to do."""
+        addresses: list[Address] = []
+        if (report := self._map.report_for(number)) is not None:
+            replicas = report.replicas
+            first = self._settings.config.node_id % max(1, len(replicas))
+            members = (*replicas[first:], *replicas[:first], report.master)
+            addresses += [(each.node.peer_host, each.node.peer_port) for each in members]
+        if (listed := self._map.shard_list.find(number)) is not None:  # it may be newer than the report
+            addresses += [(node.peer_host, node.peer_port) for node in listed.nodes]
+        if number == FIRST_SHARD:
+            addresses += self._settings.config.first_shard_addresses
+        addresses = list(dict.fromkeys(addresses))
+        return addresses[failures_count % len(addresses)] if addresses else None
+
+    def _on_answer(self, number: int, address: Address, answer: Answer) -> None:
+        subscription = self._subscriptions[number]
+        subscription.is_waiting = False
+        ownership = self._executor.keyspace.ownership
+        if ownership is not None and ownership.is_restored:  # it has stopped since the request
+            del self._subscriptions[number]
+            return
+        failure = (
+            answer.reason if isinstance(answer, RequestFailed) else "it has no leader, or no slot table yet"
+        )
+        subscription.absences_count += 1
+        if isinstance(answer, Reports):
+            table = answer.witness or (answer.own and answer.own.table)
+            if table and table.cluster_id == self._map.shard_list.id_of(number):
+                subscription.absences_count = 0
+            for witness in filter(None, (answer.witness, *(report.table for report in answer.others))):
+                self._examiner.on_witness(witness)
+            self._map.add([answer.own, *answer.others] if answer.own else answer.others)
+            if answer.own is not None:
+                known = self._map.reports.get(number)
+                is_that_shard = known is not None and known.listed_id == answer.own.listed_id
+                failure = "" if is_that_shard else "another group of nodes has its address"
+        subscription.failure = failure
+        if isinstance(answer, Reports) and not failure:
+            if subscription.failures_count >= _LOGGED_FAILURES:
+                log.info("shard %d reports again", number, extra={"event": "shard_reports"})
+            subscription.address = address
+            subscription.seen = answer.stamp
+            subscription.failures_count = 0
+            subscription.silent.clear()
+        else:
+            if isinstance(answer, RequestFailed):
+                subscription.silent.add(address)
+            else:
+                subscription.silent.discard(address)
+            subscription.address = None
+            subscription.seen = None
+            subscription.failures_count += 1
+            if subscription.failures_count == _LOGGED_FAILURES:
+                log.warning("shard %d does not report: %s", number, failure, extra={"event": "shard_silent"})
+            pause_ns = min(_HOLD_NS, _RETRY_NS * subscription.failures_count)
+            subscription.resume_ns = self._group.clock.now_ns() + pause_ns
+        self._on_news()

@@ -1,0 +1,257 @@
+"""Keeps the users and cluster settings equal on all shards. `slots.shared` has the rules.
+
+    a client's node      passes a change to any node of shard 1, which submits it like a client's write
+    shard 1              reports the new version
+    the other leaders    ask for a copy, and log it
+    the client's node    replies once all shards report that version
+
+Only the version is pushed. So a shard that has missed changes needs nothing but one report to catch up.
+"""
+
+from __future__ import annotations
+
+import hmac
+import logging
+from functools import partial
+from typing import Final
+
+from msgspec import msgpack
+
+from raftkv.engine.group.batch import memory_of
+from raftkv.engine.group.group import Group
+from raftkv.engine.group.ticker import NEVER_NS
+from raftkv.engine.transport.handshake import Address
+from raftkv.engine.transport.rate_limited_log import RateLimitedLog
+from raftkv.server.core.checks import needs_repair
+from raftkv.server.core.clients.errors import TOO_LARGE
+from raftkv.server.core.clients.other_shards import WritingTask
+from raftkv.server.core.executor.executor import Executor
+from raftkv.server.core.keyspace.layout import USERS_FIRST
+from raftkv.server.core.keyspace.ownership import FIRST_SHARD
+from raftkv.server.core.resp.replies import Error, Reply, cluster_down, unknown_outcome
+from raftkv.server.core.session.auth import default_user, required_digest
+from raftkv.server.core.session.session import NodeView
+from raftkv.server.sharding.messages import (
+    Answer,
+    AskCopy,
+    Change,
+    Links,
+    OnAnswer,
+    RequestFailed,
+    RequestRefused,
+)
+from raftkv.server.sharding.reports import ReportExchange
+from raftkv.server.sharding.state.map import SlotMap
+from raftkv.server.sharding.state.removal import removed_text
+from raftkv.server.sharding.state.shared import STORE_COPY, ChangeOutcome, SharedCopy, includes, make_copy
+from raftkv.server.sharding.state.storage import StoredShard
+from raftkv.server.sharding.writer import NOT_TAKEN, StepWriter
+
+log = logging.getLogger(__name__)
+
+_COPY_MS: Final = 3000
+#: Added to `request_timeout_ms`, so that the node of shard 1 gives up first.
+_TRAVEL_MS: Final = 1000
+#: The pause after a failure.
+_RETRY_NS: Final = 100_000_000
+_LOG_INTERVAL_MS: Final = 10_000
+
+
+class SettingsSync:
+    """A node's three parts in a change: as the client's node, in shard 1, and as another shard's leader."""
+
+    def __init__(
+        self,
+        node: NodeView,
+        group: Group,
+        executor: Executor,
+        shard: StoredShard,
+        slot_map: SlotMap,
+        links: Links,
+        *,
+        writer: StepWriter,
+        reports: ReportExchange,
+    ) -> None:
+        self._node = node
+        self._group = group
+        self._executor = executor
+        self._shard = shard
+        self._map = slot_map
+        self._links = links
+        self._writer = writer
+        self._reports = reports
+        self._limited_log = RateLimitedLog(log, interval_ms=_LOG_INTERVAL_MS, clock_ns=group.clock.now_ns)
+        #: No copy is requested before this time. NEVER_NS while one is under way.
+        self._copy_ns = 0
+        self._is_passing = False
+
+    # -- the client's node ------------------------------------------------------------------
+
+    async def change(self, task: WritingTask, command: list[bytes]) -> tuple[Reply, Error | None]:
+        """Run a client's change on all shards. Raises CommandError; see `OtherShards.change_shared`."""
+        ownership = self._executor.keyspace.ownership
+        if ownership is None:
+            return await task.write(command), None
+        if ownership.is_restored:  # the repair would replace the change
+            return needs_repair(ownership.repair_reason), None
+        if ownership.is_first_shard:
+            outcome = self._outcome_of(await task.write(command))
+        elif memory_of(command) > self._node.settings.config.command_bytes_max:
+            return TOO_LARGE, None
+        else:
+            passed = await task.retry(lambda: self._pass_to_first_shard(task, command))
+            if isinstance(passed, str):
+                return _no_first_shard(passed), None
+            outcome = passed
+
+        clock = self._group.deadline_clock
+        deadline_ns = clock.now_ns + self._node.settings.config.request_timeout_ms * 1_000_000
+        await task.wait_for_outcome(lambda: not self._lagging(outcome) or clock.now_ns >= deadline_ns)
+        lagging = self._lagging(outcome)
+        return outcome.reply, _shards_lag(lagging) if lagging else None
+
+    async def _pass_to_first_shard(self, task: WritingTask, command: list[bytes]) -> ChangeOutcome | str:
+        """Send a change to shard 1 once. Return the reason as a text if nothing was done."""
+        address = self._reports.address_of(FIRST_SHARD)
+        first = self._map.shard_list.find(FIRST_SHARD)
+        if address is None or first is None:
+            return self._reports.failure_of(FIRST_SHARD) or "it is not registered"
+        if self._is_passing:
+            return "earlier changes wait for it"
+        name = task.session.user.name
+        change = Change(
+            self._map.own_number, first.cluster_id, task.session.context, name, self._row_of(name), command
+        )
+        answer: Answer = await task.write_elsewhere(partial(self._send, address, change))
+        if isinstance(answer, ChangeOutcome):
+            return answer
+        if isinstance(answer, RequestRefused):
+            return answer.reason
+        reason = answer.reason if isinstance(answer, RequestFailed) else "its answer is invalid"
+        text = f"the change was sent to shard 1, but its outcome is unknown: {reason}"
+        return ChangeOutcome.of_error(unknown_outcome(text))
+
+    def _send(self, address: Address, change: Change, on_answer: OnAnswer) -> None:
+        def free_link(answer: Answer) -> None:
+            self._is_passing = False  # not in the task, which ends early if its client leaves
+            on_answer(answer)
+
+        timeout_ms = self._node.settings.config.request_timeout_ms + _TRAVEL_MS
+        self._is_passing = True
+        self._links.ask("change", address, change, timeout_ms, free_link)
+
+    def _row_of(self, user_name: bytes) -> bytes | None:
+        return self._executor.keyspace.rows.get(USERS_FIRST + user_name)
+
+    def _outcome_of(self, reply: Reply) -> ChangeOutcome:
+        """In shard 1, return the outcome of a change that has just got this reply."""
+        if isinstance(reply, Error):
+            return ChangeOutcome.of_error(reply)
+        numbers = tuple(shard.number for shard in self._map.shard_list.shards)
+        return ChangeOutcome(reply if isinstance(reply, int) else None, self._shard.shared_version, numbers)
+
+    def _lagging(self, outcome: ChangeOutcome) -> list[int]:
+        """Return the numbers of the shards that are not known to have a change."""
+        versions = {number: report.shared for number, report in self._map.reports.items()}
+        versions[FIRST_SHARD] = outcome.version
+        versions[self._map.own_number] = self._shard.shared_version
+        numbers = (each for each in outcome.shard_numbers if each not in self._map.shard_list.removed)
+        return [each for each in numbers if not includes(versions.get(each), outcome.version)]
+
+    # -- shard 1 ----------------------------------------------------------------------------
+
+    def on_change(self, change: Change, answer: OnAnswer) -> None:
+        """Submit a change, unless its client was checked with an outdated user.
+
+        A shard without a leader can't log copies, so its nodes accept old passwords for any time. Comparing
+        the user's row keeps their clients out. The leader then checks the ACL version, as for any write.
+        """
+
+        def on_reply(reply: Reply) -> None:
+            answer(RequestRefused("it takes no writes") if reply is NOT_TAKEN else self._outcome_of(reply))
+
+        table = self._map.own_table
+        spec = self._executor.commands.known(change.command[0]) if change.command else None
+        if table is None or table.cluster_id != change.cluster_id:
+            answer(RequestRefused("another group of nodes has its address"))
+        elif change.shard in table.shard_list.removed:
+            answer(ChangeOutcome.of_error(Error(f"ERR {removed_text(change.shard)}")))
+        elif change.user_row != self._row_of(change.user_name):
+            answer(RequestRefused("it has changed your user, and this shard has not copied that yet"))
+        elif spec is not None and "first_shard_only" in spec.traits:
+            self._group.ticker.on_input()
+            self._writer.submit_command(change.command, change.context, on_reply)
+        else:
+            answer(RequestRefused("it does not know this kind of change"))
+
+    def on_ask_copy(self, request: AskCopy, answer: OnAnswer) -> None:
+        """Answer from the stored state, but only if that lists the shard.
+
+        So even a follower that lags gives a new shard every change whose reply did not wait for that shard.
+        """
+        version = self._shard.shared_version
+        is_first_shard = self._map.own_number == FIRST_SHARD
+        if not is_first_shard or version is None or self._map.shard_list.find(request.shard) is None:
+            answer(RequestFailed("the node does not list this shard yet"))
+        else:
+            answer(make_copy(self._executor.keyspace, version, is_first=request.is_first))
+
+    def fits_password(self, digest: bytes) -> bool:
+        """True if a new shard may join with this digest of its `requirepass`, which no copy replaces.
+
+        A stored password overrides it, but only until RAFT CONFIG RESET.
+        """
+        own = required_digest(self._node)
+        if default_user(self._node).uses_requirepass:
+            return hmac.compare_digest(own, digest)
+        return bool(digest or not own)
+
+    # -- the other leaders ------------------------------------------------------------------
+
+    def advance(self) -> None:
+        """Ask for a copy if shard 1 has reported a version that this shard lacks."""
+        table = self._map.own_table
+        first = self._map.reports.get(FIRST_SHARD)
+        address = self._reports.address_of(FIRST_SHARD)
+        if table is None or first is None or address is None or includes(table.copied, first.shared):
+            return
+        is_due = self._group.is_serving and self._group.clock.now_ns() >= self._copy_ns
+        if is_due and table.shard_list.find(table.shard) is not None:
+            self._copy_ns = NEVER_NS
+            self._links.ask(
+                "copy", address, AskCopy(table.shard, table.copied is None), _COPY_MS, self._on_copy
+            )
+
+    def _on_copy(self, answer: Answer) -> None:
+        if isinstance(answer, SharedCopy) and not includes(self._shard.shared_version, answer.version):
+            command = [STORE_COPY, msgpack.encode(answer)]
+            self._writer.submit_command(command, 0, partial(self._on_stored, answer))
+        else:
+            self._retry(answer.reason if isinstance(answer, RequestFailed) else "")
+
+    def _on_stored(self, copy: SharedCopy, reply: Reply) -> None:
+        if isinstance(reply, Error):
+            self._retry(reply.text)
+            return
+        text = "this shard has the users and cluster settings of shard 1, at version %d"
+        log.info(text, copy.version.number, extra={"event": "shared_copied"})
+        self._copy_ns = 0
+        self.advance()
+
+    def _retry(self, reason: str) -> None:
+        self._copy_ns = self._group.clock.now_ns() + _RETRY_NS
+        if reason:
+            text = f"this shard lacks the newest users and cluster settings of shard 1: {reason}"
+            self._limited_log.warn("lags", text, extra={"event": "shared_lags"})
+
+
+def _no_first_shard(reason: str) -> Error:
+    return cluster_down(
+        f"users and cluster settings can't change without shard 1, nothing was done: {reason}"
+    )
+
+
+def _shards_lag(numbers: list[int]) -> Error:
+    """Return the reply to a change that shard 1 has stored. Only UNKNOWN says that it may have an effect."""
+    names = ", ".join(f"shard {number}" for number in numbers)
+    return unknown_outcome(f"the change is stored and will reach all shards, but these still lag: {names}")

@@ -1,0 +1,480 @@
+"""A node's part in a sharded cluster: connects the other modules, and keeps its shard in the list of shards.
+
+    a new shard     makes its empty table, and asks shard 1 to list it
+    shard 1         logs the new list, and reports it
+    every shard     logs a copy, so that it finds the others while shard 1 is down
+
+None of this runs before the node has a slot table or the setting `shard`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftkv.engine.engine import Engine
+from raftkv.engine.group.ticker import NEVER_NS, NOW_NS
+from raftkv.engine.storage.errors import DataDirRefused
+from raftkv.engine.storage.threads import Loop
+from raftkv.engine.transport.listener import NO_CALLERS
+from raftkv.engine.transport.rate_limited_log import RateLimitedLog
+from raftkv.server.core.checks import needs_repair, repair_advice
+from raftkv.server.core.clients.other_shards import WritingTask
+from raftkv.server.core.executor.executor import Executor
+from raftkv.server.core.keyspace.ownership import FIRST_SHARD
+from raftkv.server.core.resp.replies import Error, Reply
+from raftkv.server.core.session.auth import required_digest
+from raftkv.server.core.session.session import NodeView, Session
+from raftkv.server.sharding.examiner import Examiner
+from raftkv.server.sharding.messages import (
+    Answer,
+    AskCopy,
+    AskRegistration,
+    AskReport,
+    Change,
+    Links,
+    OnAnswer,
+    Published,
+    Registered,
+    Request,
+    RequestFailed,
+    RequestRefused,
+    Transfer,
+)
+from raftkv.server.sharding.mover import Mover
+from raftkv.server.sharding.publisher import Publisher, Subscribers
+from raftkv.server.sharding.receiver import Receiver
+from raftkv.server.sharding.redirects import Redirects
+from raftkv.server.sharding.reports import ReportExchange
+from raftkv.server.sharding.settings_sync import SettingsSync
+from raftkv.server.sharding.state.handover import CopyList, Create, FinishRemoval, Register, Relocate, Step
+from raftkv.server.sharding.state.map import ShardReport, SlotMap, report_of
+from raftkv.server.sharding.state.relocation import read_relocation
+from raftkv.server.sharding.state.removal import claims_without, removed_text
+from raftkv.server.sharding.state.repair import RepairStep, repair_command
+from raftkv.server.sharding.state.storage import StoredShard
+from raftkv.server.sharding.state.table import ListedShard, ShardList, SlotTable
+from raftkv.server.sharding.writer import StepWriter
+
+log = logging.getLogger(__name__)
+
+#: Time between two comparisons of the shard's members with the list.
+_LISTING_NS: Final = 250_000_000
+_REGISTER_MS: Final = 5000
+_LOG_INTERVAL_MS: Final = 10_000
+_NUMBER_IS_TAKEN: Final = (
+    "these nodes serve nothing, because another group is listed with this number; choose a new number, or run"
+    " `raftkv shard repair` if they replace that group"
+)
+
+
+class MoveStats:
+    """Follows the stored slot table, to count and time the outgoing moves for the metrics."""
+
+    def __init__(self, clock_ns: Callable[[], int]) -> None:
+        self._clock_ns = clock_ns
+        #: The moves that have ended since the node started, by outcome.
+        self.ended_counts = {"moved": 0, "cancelled": 0}
+        #: When the node stored the release of the outgoing move, or started with it. None without a release.
+        self._released_ns: int | None = None
+
+    @property
+    def release_age_ns(self) -> int:
+        """0 unless the outgoing move is released."""
+        return 0 if self._released_ns is None else self._clock_ns() - self._released_ns
+
+    def on_table(self, old: SlotTable | None, new: SlotTable | None) -> None:
+        if old is not None and new is not None:
+            for ended in set(new.ended) - set(old.ended):
+                self.ended_counts["cancelled" if ended.failure else "moved"] += 1
+        if new is None or new.outgoing is None or not new.outgoing.is_released:
+            self._released_ns = None
+        elif old is None or old.outgoing != new.outgoing:
+            self._released_ns = self._clock_ns()
+
+
+class Shards:
+    """The sharding feature of one node. Its commands are bound to this object.
+
+    Implements `OtherShards`, which documents the methods for clients.
+    """
+
+    def __init__(
+        self,
+        node: NodeView,
+        engine: Engine,
+        executor: Executor,
+        stored: StoredShard,
+        links: Links,
+        loop: Loop,
+        *,
+        subscribers: Subscribers,
+    ) -> None:
+        """Raises DataDirRefused if the state is of another shard."""
+        settings = node.settings
+        self._node = node
+        self.engine = engine
+        group = self._group = engine.group
+        self._executor = executor
+        self.stored = stored
+        self._links = links
+        self._loop = loop
+        #: Empty unless the cluster is sharded.
+        self.map = SlotMap()
+        self._writer = StepWriter(group, loop, Session(0, node, last_command=b"raft|shard"))
+        self._mover = Mover(settings, group, executor, stored, self.map, links, writer=self._writer)
+        self._receiver = Receiver(settings, group, executor, stored, self.map, self._writer)
+        self._examiner = Examiner(group, executor, stored, self._writer, node.random_bytes)
+        self._reports = ReportExchange(
+            settings,
+            group,
+            executor,
+            stored,
+            self.map,
+            links,
+            examiner=self._examiner,
+            own_number=lambda: self.number,
+            own_report=self.own_report,
+            on_news=self._advance,
+        )
+        self.settings_sync = SettingsSync(
+            node, group, executor, stored, self.map, links, writer=self._writer, reports=self._reports
+        )
+        self.publisher = Publisher(node, engine, self.map, links, subscribers)
+        self.redirects = Redirects(node, group, executor, self.map)
+        self._release_listeners: list[Callable[[], None]] = []
+        #: `SlotTable.releases_count` when the release listeners were last called.
+        self._releases_count: int | None = None
+        self._listeners: list[Callable[[], None]] = []
+        self._limited_log = RateLimitedLog(log, interval_ms=_LOG_INTERVAL_MS, clock_ns=group.clock.now_ns)
+        self._cache: dict[str, tuple[object, bytes]] = {}
+        self._is_serving_links = False
+        #: True until the stored relocation is complete, and while one of its steps is under way.
+        self._has_strays = False
+        self._is_relocating = False
+        #: When the list is checked next. NEVER_NS while a change of it is under way.
+        self._listing_ns = 0
+        self.move_stats = MoveStats(group.clock.now_ns)
+        #: Why the last attempt to get into the list has failed.
+        self._unregistered_reason = "it has not asked shard 1 yet"
+        #: The number of the shard when the settings were last checked.
+        self._checked_number = 0
+        self._adopt_table()
+
+    def add_listener(self, listener: Callable[[], None]) -> None:
+        """Call `listener` whenever the map may have changed."""
+        self._listeners.append(listener)
+
+    def add_release_listener(self, listener: Callable[[], None]) -> None:
+        """Call `listener` for the first slot table, and whenever the shard has stopped serving some slots."""
+        self._release_listeners.append(listener)
+
+    def on_table_stored(self) -> None:
+        """Handle a change of the slot table, or of the shared rows. Raises DataDirRefused."""
+        self._adopt_table()
+        self._loop.call_soon(self._advance)
+
+    def _adopt_table(self) -> None:
+        table = self.stored.table
+        self._check_settings()
+        before = self.map.own_table
+        self.move_stats.on_table(before, table)
+        # The list of a restored shard may lead to the cluster of which this one is a copy.
+        self.map.set_own_table(None if self.is_restored else table)
+        self._has_strays = read_relocation(self._executor.keyspace) is not None
+        if table is not None and table.is_removed and not (before and before.is_removed):
+            text = f"{removed_text(table.shard)}; stop its nodes, and delete their data"
+            log.warning(text, extra={"event": "shard_removed"})
+
+    def _check_settings(self) -> None:
+        """Warn once about settings that do not fit the shard. Raises DataDirRefused.
+
+        A node that joins may vote before it has the table, so it must not stop because of that table. An
+        initial member with another number was given the wrong directory.
+        """
+        config = self._node.settings.config
+        number = self.number
+        warnings = []
+        if config.shard not in (0, number):
+            reason = f"belongs to shard {number}, but the setting shard is {config.shard}"
+            if not config.join:
+                raise DataDirRefused(Path(config.data_dir), f"it {reason}")
+            warnings.append(f"this node {reason}; correct or delete that setting")
+        if number > FIRST_SHARD and (config.standalone_port or config.tls_standalone_port):
+            warnings.append(
+                f"this is shard {number}, and only shard 1 serves standalone and Sentinel clients;"
+                " those ports of this node answer with an error"
+            )
+        if number != self._checked_number:
+            self._checked_number = number
+            for text in warnings:
+                log.warning(text, extra={"event": "shard_settings"})
+
+    @property
+    def is_restored(self) -> bool:
+        """True while this node's shard waits for its repair. The map is empty meanwhile."""
+        return bool(self.repair_reason)
+
+    @property
+    def repair_reason(self) -> str:
+        """Why the shard waits for its repair, to follow the words "this shard". "" if it does not."""
+        ownership = self._executor.keyspace.ownership
+        return "" if ownership is None else ownership.repair_reason
+
+    @property
+    def replaces_first_shard(self) -> bool:
+        """True if this node has no slot table, and other shards have asked it for another group's report."""
+        expected_id = self._reports.expected_first_id
+        return self.stored.table is None and expected_id not in (b"", self._node.status().cluster_id)
+
+    def on_tick(self) -> None:
+        if self._executor.keyspace.ownership is not None:
+            self._advance()
+            self._relocate()
+
+    @property
+    def tick_due_ns(self) -> int:
+        """Only a move, a relocation and held replies need more ticks than a resting node has."""
+        is_busy = self._mover.progress is not None or self._has_strays or self.redirects.has_held
+        return NOW_NS if is_busy else NEVER_NS
+
+    def _relocate(self) -> None:
+        """As the leader of a new shard 1, take a step of `slots.relocation`. One per tick spares clients."""
+
+        def on_reply(_reply: Reply) -> None:
+            self._is_relocating = False
+
+        group = self._group
+        self._has_strays = self._has_strays and read_relocation(self._executor.keyspace) is not None
+        if (
+            self._has_strays
+            and group.is_serving
+            and not (self._is_relocating or group.proposals.disk_pressure)
+        ):
+            self._is_relocating = True
+            self._writer.submit(Relocate(), on_reply)
+
+    def _advance(self) -> None:
+        if self._executor.keyspace.ownership is None:
+            return
+        self._mover.advance()
+        if reason := self.repair_reason:
+            text = needs_repair(reason).text.removeprefix("ERR ")
+            self._limited_log.warn("repair", text, extra={"event": "shard_needs_repair"})
+            self._reports.refuse_held(RequestFailed(f"it {repair_advice(reason)}"))
+        else:
+            self._talk_to_shards()
+        self.redirects.deliver_held()
+        table = self.stored.table
+        if table is not None and table.releases_count != self._releases_count:
+            self._releases_count = table.releases_count
+            for listener in self._release_listeners:
+                listener()
+        for listener in self._listeners:
+            listener()
+
+    def _talk_to_shards(self) -> None:
+        if not self._is_serving_links:
+            self._is_serving_links = True
+            self._links.serve(self._on_request)
+        self._examiner.advance()
+        self._receiver.advance()
+        self._reports.advance()
+        self.settings_sync.advance()
+        if self._group.is_serving and self._group.clock.now_ns() >= self._listing_ns:
+            self._keep_listed()
+
+    def _on_request(self, request: Request, answer: OnAnswer) -> None:
+        match request:
+            case _ if self.is_restored:
+                answer(RequestFailed(f"it {repair_advice(self.repair_reason)}"))
+            case AskReport():
+                self._reports.on_request(request, answer)
+            case Published():
+                answer(self.publisher.on_published(request))
+            case Transfer():
+                self._group.ticker.on_input()
+                self._receiver.on_transfer(request, answer)
+            case Change():
+                self.settings_sync.on_change(request, answer)
+            case AskCopy():
+                self.settings_sync.on_ask_copy(request, answer)
+            case AskRegistration(shard, digest) if not (
+                self.map.shard_list.find(shard.number) or self.settings_sync.fits_password(digest)
+            ):
+                answer(
+                    RequestRefused("its requirepass differs from that of shard 1; give all nodes the same")
+                )
+            case AskRegistration(shard):
+                self._writer.submit(Register(shard), lambda reply: answer(_answer_of(reply)))
+
+    # -- the list of shards -----------------------------------------------------------------
+
+    def listed_as(self, number: int) -> ListedShard:
+        """Return this node's group as an item of the list of shards."""
+        report = report_of(self._node.status())
+        table = self.stored.table
+        cluster_id = report.cluster_id if table is None else table.id_in(report.cluster_id)
+        return ListedShard(number, cluster_id, tuple(each.node for each in report.members))
+
+    def _keep_listed(self) -> None:
+        """As the leader, take the next step towards a stored list that has this shard's current members."""
+        table = self.stored.table
+        number = self.number
+        own = self.listed_as(number)
+        newest = self.map.shard_list
+        listed = newest.find(number)
+        self._listing_ns = self._group.clock.now_ns() + _LISTING_NS
+        if table is None:
+            if number != FIRST_SHARD:  # that one waits for `raftkv shard init`, because it takes all slots
+                self._change_list(Create(own))
+        elif number == FIRST_SHARD:
+            if listed != own:
+                self._change_list(Register(own))
+            elif step := next(
+                (each for each in self.removals().values() if isinstance(each, FinishRemoval)), None
+            ):
+                self._change_list(step)
+        elif number in newest.removed:
+            if not table.is_removed:
+                self._change_list(CopyList(newest))
+        elif listed and listed.cluster_id == own.cluster_id and newest.revision > table.shard_list.revision:
+            self._change_list(CopyList(newest))
+        elif listed != own and (address := self._reports.address_of(FIRST_SHARD)):
+            self._listing_ns = NEVER_NS
+            request = AskRegistration(own, required_digest(self._node))
+            self._links.ask("register", address, request, _REGISTER_MS, self._on_registered)
+        elif listed != own:
+            failure = self._reports.failure_of(FIRST_SHARD)
+            if listed is None and failure.endswith(NO_CALLERS):
+                failure += "; if that cluster has never been sharded, run `raftkv shard init` there"
+            self._warn_unregistered(f"shard 1 can't be asked: {failure}")
+
+    def removals(self) -> dict[int, FinishRemoval | str]:
+        """Return for each leaving shard the step that removes it, or why that has to wait."""
+        table = self.stored.table
+        if table is None or table.shard != FIRST_SHARD:
+            return dict.fromkeys(self.map.shard_list.leaving, "shard 1 has not removed it yet")
+        reported = [report.table for report in self.map.reports.values() if report.table]
+        found = {number: claims_without(number, table, reported) for number in table.shard_list.leaving}
+        return {
+            number: each if isinstance(each, str) else FinishRemoval(number, each)
+            for number, each in found.items()
+        }
+
+    def _change_list(self, step: Step) -> None:
+        self._listing_ns = NEVER_NS
+        self._writer.submit(step, lambda reply: self._on_registered(_answer_of(reply)))
+
+    def _on_registered(self, answer: Answer) -> None:
+        self._listing_ns = self._group.clock.now_ns() + _LISTING_NS
+        if isinstance(answer, RequestRefused | RequestFailed):
+            self._warn_unregistered(answer.reason)
+
+    def _warn_unregistered(self, reason: str) -> None:
+        self._unregistered_reason = reason
+        text = f"the list of shards lacks this shard, or its current nodes: {reason}"
+        self._limited_log.warn("unregistered", text, extra={"event": "shard_unregistered"})
+
+    # -- OtherShards ------------------------------------------------------------------------
+
+    @property
+    def awaits_first_copy(self) -> bool:
+        return self.stored.shared_version is None and self.number > FIRST_SHARD
+
+    def redirect(self, session: Session, slot: int) -> Error | None:
+        return self.redirects.to_owner(session, slot) if self.redirects.is_elsewhere(slot) else None
+
+    def redirect_refused(
+        self, session: Session, replies: Sequence[Reply], deliver: Callable[[list[Reply]], None]
+    ) -> Sequence[Reply] | None:
+        return self.redirects.resolve(session, replies, deliver) if Error in map(type, replies) else replies
+
+    async def change_shared(self, task: WritingTask, command: list[bytes]) -> tuple[Reply, Error | None]:
+        return await self.settings_sync.change(task, command)
+
+    # -- for commands -----------------------------------------------------------------------
+
+    def submit(self, step: Step, on_reply: Callable[[Reply], None]) -> None:
+        """Take a step through the log. `on_reply` is called in a later turn."""
+        self._writer.submit(step, on_reply)
+
+    def submit_repair(self, step: RepairStep, on_reply: Callable[[Reply], None]) -> None:
+        """Like `submit`, for a step of `slots.repair`."""
+        self._writer.submit_command(repair_command(self.listed_as(self.number), step), 0, on_reply)
+
+    def own_report(self) -> ShardReport:
+        """Return what this node tells the other shards about its own."""
+        table = self.stored.table
+        if table is not None and table.shard != FIRST_SHARD:
+            # Only the list of shard 1 is news.
+            table = replace(table, shard_list=ShardList(table.shard_list.revision))
+        counts = self._executor.keyspace.counts_by_db().values()
+        return replace(
+            report_of(self._node.status()),
+            table=table,
+            shared=self.stored.shared_version,
+            keys_count=sum(count.keys for count in counts),
+            size_bytes=sum(count.size_bytes for count in counts),
+        )
+
+    @property
+    def number(self) -> int:
+        """The number of this node's shard, also before it has a slot table. 0 without shards."""
+        return self._executor.keyspace.shard_number
+
+    @property
+    def sent_rows_count(self) -> int:
+        return self._mover.sent_rows_count
+
+    def cached(self, name: str, inputs: object, build: Callable[[], bytes]) -> bytes:
+        """Return the result of `build`. It is only called if `inputs` differ from the last ones of `name`."""
+        if name not in self._cache or self._cache[name][0] != inputs:
+            self._cache[name] = inputs, build()
+        return self._cache[name][1]
+
+    def failure_of(self, number: int) -> str:
+        """Return why a shard does not report to this node, or why its own is not registered. Else ""."""
+        if number != self.map.own_number:
+            return self._reports.failure_of(number)
+        listed = self.map.shard_list.find(number)
+        if listed is None:
+            return f"it is not registered: {self._unregistered_reason}"
+        return "" if listed.cluster_id == self.listed_as(number).cluster_id else _NUMBER_IS_TAKEN
+
+    def other_reports(self) -> dict[int, ShardReport]:
+        """Return the other shards by number. Nodes that have failed since the report are unreachable."""
+        reports = self.map.others()
+        for number, report in reports.items():
+            if self._reports.failure_of(number):
+                silent = self._reports.silent_nodes(number)
+                members = tuple(
+                    replace(
+                        each,
+                        is_reachable=each.is_reachable
+                        and (each.node.peer_host, each.node.peer_port) not in silent,
+                        has_failed=False,  # any of them may be the one that returns
+                    )
+                    for each in report.members
+                )
+                reports[number] = replace(report, members=members)
+        return reports
+
+    def move_progress(self) -> tuple[int, str]:
+        """Return how many rows this leader has sent in the outgoing move, and what delays it, if anything."""
+        progress = self._mover.progress
+        return (0, "") if progress is None else (progress.rows_count, progress.obstacle)
+
+
+def _answer_of(reply: Reply) -> Answer:
+    if not isinstance(reply, Error):
+        return Registered()
+    return (
+        RequestRefused(reply.text.removeprefix("ERR "))
+        if reply.prefix == "ERR"
+        else RequestFailed(reply.text)
+    )

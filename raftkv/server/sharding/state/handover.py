@@ -1,0 +1,436 @@
+"""The steps that change a shard's `SlotTable`. Each runs as a write, on the leader's newest state.
+
+    source                                    target
+    Start     raises the slots' epoch
+                              -- Piece -->    stores the rows, hidden from clients
+                              <- Receipt --
+    Release   stops serving the slots
+                              -- Piece -->    the last one: serves the slots, at that epoch
+                              <- Receipt --   "done"
+    Finish    forgets the move
+
+The source alone decides: it may `Cancel` until it has released, and never afterwards. The target may `Drop`
+its copy at any time, because the source keeps its rows until it has heard "done". Any step may be repeated or
+arrive late. `tests/simulation/handover_model.py` is a model of this protocol.
+
+The steps that create a table and change its list of shards are here too: `Create`, `Register`, `CopyList`,
+`BeginRemoval` and `FinishRemoval`. So is `Examine`, with which an outdated shard stops.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Final, Literal
+
+from msgspec import Struct, msgpack
+from msgspec.structs import replace
+
+from raftkv.server.core.checks import NOT_SHARDED, needs_repair
+from raftkv.server.core.command_table import CommandSpec
+from raftkv.server.core.config.settings import SHARDS_MAX
+from raftkv.server.core.keyspace import layout
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace.ownership import ALL_SLOTS, FIRST_SHARD, SlotRanges, common, minus, union
+from raftkv.server.core.keyspace.slots import SLOT_COUNT
+from raftkv.server.core.resp.replies import OK, CommandError, Error, Reply, try_again
+from raftkv.server.sharding.state import removal
+from raftkv.server.sharding.state.pieces import Piece, row_ranges, with_db
+from raftkv.server.sharding.state.proofs import NEW_MS, find_proof
+from raftkv.server.sharding.state.relocation import begin_relocation, read_relocation, relocate
+from raftkv.server.sharding.state.shared import has_own_rows
+from raftkv.server.sharding.state.table import (
+    Claim,
+    CopyPosition,
+    Ended,
+    ListedShard,
+    Move,
+    Outgoing,
+    Proof,
+    ShardList,
+    SlotTable,
+    Stop,
+    group_id_of,
+    owned_slots,
+    read_position,
+    read_table,
+    slots_text,
+    write_table,
+)
+
+#: Number of ended moves that a table remembers.
+_ENDED_MAX: Final = 16
+
+INIT_OF_REPLACEMENT: Final = Error(
+    "ERR other shards know another group at these addresses as shard 1; run `raftkv shard repair` to replace"
+    " it. For a new cluster, first stop those shards, and restart these nodes"
+)
+INIT_IN_IMPORT: Final = Error(
+    "ERR an import is in progress; finish or abort it before the cluster becomes a shard"
+)
+
+
+class Create(Struct, array_like=True, tag=True):
+    """Makes a cluster a shard. Shard 1 begins with all slots and keeps its keys. The others begin empty."""
+
+    shard: ListedShard
+
+
+class Relocate(Struct, array_like=True, tag=True):
+    """At a new shard 1: the next step of `slots.relocation`."""
+
+
+class Register(Struct, array_like=True, tag=True):
+    """At shard 1: adds a shard to the list, or updates its nodes."""
+
+    shard: ListedShard
+
+
+class CopyList(Struct, array_like=True, tag=True):
+    """At the other shards: stores a newer list of shard 1."""
+
+    shard_list: ShardList
+
+
+class BeginRemoval(Struct, array_like=True, tag=True):
+    """At shard 1: begins the removal of a shard."""
+
+    number: int
+
+
+class FinishRemoval(Struct, array_like=True, tag=True):
+    """At shard 1: takes the shard off the list, with the result of `removal.claims_without`."""
+
+    number: int
+    claims: tuple[Claim, ...]
+
+
+class Examine(Struct, array_like=True, tag=True):
+    """Stops the shard if another table proves that it must; see `slots.proofs`."""
+
+    witness: SlotTable
+    has_lost_first: bool
+    #: Random bytes for the shard's next id.
+    id_suffix: bytes = b""
+
+    def proof_in(self, keyspace: Keyspace, table: SlotTable, now_ms: int) -> Proof | None:
+        owned = owned_slots(keyspace)
+        return find_proof(table, owned, self.witness, has_lost_first=self.has_lost_first, now_ms=now_ms)
+
+
+class Start(Struct, array_like=True, tag=True):
+    slots: SlotRanges
+    target: int
+    ignores_clocks: bool = False
+
+
+class Release(Struct, array_like=True, tag=True):
+    move: Move
+
+
+class Cancel(Struct, array_like=True, tag=True):
+    move: Move
+    reason: str
+
+
+class Finish(Struct, array_like=True, tag=True):
+    """The target has answered "done" for this move."""
+
+    move: Move
+
+
+class Drop(Struct, array_like=True, tag=True):
+    move: Move
+
+
+class Relayed(Struct, array_like=True, tag=True):
+    """A step that a message of another shard causes. It is refused if a repair has replaced the sender."""
+
+    sender: int
+    cluster_id: bytes
+    step: Piece | Finish
+
+
+Step = (
+    Create
+    | Relocate
+    | Register
+    | CopyList
+    | BeginRemoval
+    | FinishRemoval
+    | Examine
+    | Start
+    | Release
+    | Cancel
+    | Finish
+    | Drop
+    | Piece
+    | Relayed
+)
+
+
+class Receipt(Struct, array_like=True):
+    """The target's answer to a piece. Like any reply to a write, it leaves only after its entry is stored."""
+
+    #: "busy": it receives another move, or is still sending or purging the slots.
+    state: Literal["copying", "busy", "done"]
+    position: CopyPosition | None = None
+
+
+_decode_step: Final = msgpack.Decoder(Step).decode
+decode_receipt: Final = msgpack.Decoder(Receipt).decode
+
+
+def command_of(step: Step) -> list[bytes]:
+    """Return the write that takes a step. Its reply is an error, OK, an epoch, or an encoded `Receipt`."""
+    return [STEP_COMMAND.name, msgpack.encode(step)]
+
+
+def _on_step(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    step: Step = _decode_step(args[1])
+    table = read_table(keyspace)
+    if keyspace.ownership and keyspace.ownership.is_restored and not isinstance(step, Relocate):
+        return needs_repair(keyspace.ownership.repair_reason)
+    if isinstance(step, Create):
+        return _create(keyspace, table, step.shard)
+    if table is None:
+        return NOT_SHARDED
+    if isinstance(step, Relayed):
+        sender = table.shard_list.find(step.sender)
+        if sender is None or sender.cluster_id != step.cluster_id:
+            return try_again(f"another group of nodes is shard {step.sender} now")
+        step = step.step
+    match step:
+        case Relocate():
+            relocate(keyspace)
+        case Register(shard):
+            return _register(keyspace, table, shard)
+        case CopyList(shard_list) if is_successor(shard_list, table.shard_list):
+            write_table(keyspace, with_list(table, shard_list))
+        case BeginRemoval(number):
+            _change_list(keyspace, table, removal.with_leaving(table.shard_list, number))
+        case FinishRemoval(number, claims):
+            _change_list(keyspace, table, removal.without(table.shard_list, number, claims))
+        case Examine():
+            examine(keyspace, table, step)
+        case Start():
+            return start(keyspace, table, step)
+        case Release(move):
+            release(keyspace, table, move)
+        case Cancel(move, reason):
+            return cancel(keyspace, table, move, reason)
+        case Finish(move):
+            finish(keyspace, table, move)
+        case Drop(move) if move == table.incoming:
+            write_table(keyspace, replace(table, incoming=None))
+        case Piece():
+            return msgpack.encode(take_piece(keyspace, table, step))
+    return OK
+
+
+#: Only the node submits it: the table of clients lacks it.
+STEP_COMMAND: Final = CommandSpec(name=b"\x00shard", arity=2, flags=frozenset({"write"}), handler=_on_step)
+
+
+# -- the list of shards -------------------------------------------------------------------------
+
+
+def _create(keyspace: Keyspace, table: SlotTable | None, shard: ListedShard) -> Reply:
+    if table is not None:
+        return OK if table.shard == shard.number else Error(f"ERR this is shard {table.shard} already")
+    if keyspace.is_importing:
+        return INIT_IN_IMPORT
+    if shard.number != FIRST_SHARD and (keyspace.counts_by_db() or keyspace.lazy_free.has_any()):
+        return Error("ERR only shard 1 can begin with keys, and this cluster has some; start a new one")
+    if shard.number != FIRST_SHARD and has_own_rows(keyspace):
+        return Error(
+            "ERR this group has users, cluster settings or functions of its own, but a shard gets those of"
+            " shard 1; start its nodes with empty data directories"
+        )
+    is_first = shard.number == FIRST_SHARD
+    claims = (Claim(0, SLOT_COUNT, int(is_first), FIRST_SHARD),)
+    shard_list = ShardList(1, (shard,)) if is_first else ShardList()
+    new_until_ms = keyspace.now_ms + NEW_MS if is_first else 0
+    table = SlotTable(shard.number, shard.cluster_id, claims, shard_list, new_until_ms=new_until_ms)
+    write_table(keyspace, table, ALL_SLOTS if is_first else ())
+    begin_relocation(keyspace)
+    return OK
+
+
+def _register(keyspace: Keyspace, table: SlotTable, shard: ListedShard) -> Reply:
+    if table.shard != FIRST_SHARD:
+        return Error(f"ERR this is shard {table.shard}; first_shard must have the addresses of shard 1")
+    listed = table.shard_list.find(shard.number)
+    if listed is not None and listed.cluster_id != shard.cluster_id:
+        return Error(
+            f"ERR another group of nodes is or was shard {shard.number}; choose a new number, or run"
+            " `raftkv shard repair` if this group replaces that one"
+        )
+    if shard.number in table.shard_list.removed:
+        return Error(f"ERR {removal.removed_text(shard.number)}")
+    if listed is None and len(table.shard_list.shards) >= SHARDS_MAX:
+        return Error(f"ERR the cluster has {SHARDS_MAX} shards already, which is the limit")
+    if listed is None:
+        table = replace(table, new_until_ms=0)
+    if listed != shard:
+        by_number = {each.number: each for each in (*table.shard_list.shards, shard)}
+        shards = tuple(by_number[number] for number in sorted(by_number))
+        revision = table.shard_list.revision + 1
+        _change_list(keyspace, table, replace(table.shard_list, revision=revision, shards=shards))
+    return OK
+
+
+def is_successor(new: ShardList, old: ShardList) -> bool:
+    """True if a list is newer, and from the same shard 1. Only a repair may replace that."""
+    first_ids = {first.cluster_id for each in (new, old) if (first := each.find(FIRST_SHARD))}
+    return new.revision > old.revision and len(first_ids) == 1
+
+
+def with_list(table: SlotTable, shard_list: ShardList) -> SlotTable:
+    """Return a table with this list, and without an incoming move from a group that the list replaces.
+
+    The new group may begin an equal move, but the position of the copy is one in the old group's log.
+    """
+    if table.incoming is not None:
+        sources = table.shard_list.find(table.incoming.source), shard_list.find(table.incoming.source)
+        if len({source and source.cluster_id for source in sources}) > 1:
+            table = replace(table, incoming=None)
+    return replace(table, shard_list=shard_list, new_until_ms=0)
+
+
+def _change_list(keyspace: Keyspace, table: SlotTable, shard_list: ShardList) -> None:
+    if table.shard != FIRST_SHARD:
+        raise CommandError(Error(f"ERR this is shard {table.shard}; only shard 1 changes the list of shards"))
+    if shard_list != table.shard_list:
+        write_table(keyspace, replace(table, shard_list=shard_list))
+
+
+# -- the source ---------------------------------------------------------------------------------
+
+
+def start(keyspace: Keyspace, table: SlotTable, step: Start) -> Reply:
+    """Begin a move, and return its epoch. If the same move is under way, only return its epoch."""
+    if table.outgoing is not None:
+        move = table.outgoing.move
+        if (move.slots, move.target) == (step.slots, step.target):
+            return move.epoch
+        return try_again(f"shard {table.shard} is moving the slots {slots_text(move.slots)}; wait for that")
+    if read_relocation(keyspace) is not None:
+        return Error("ERR shard 1 is still preparing its keys for moves; `raftkv shard init` waits for that")
+    if keyspace.is_importing:
+        return Error(
+            "ERR slots can't move during an import; end that with `raftkv import --finish` or --abort"
+        )
+    if missing := minus(step.slots, owned_slots(keyspace)):
+        return Error(f"ERR shard {table.shard} does not own the slots {slots_text(missing)}")
+    if step.target == table.shard:
+        return Error(f"ERR shard {table.shard} owns these slots already")
+    if table.shard_list.find(step.target) is None:
+        return Error(f"ERR shard {table.shard} knows no shard {step.target}")
+    if step.target in table.shard_list.leaving:
+        return Error(f"ERR shard {step.target} is being removed, and takes no slots")
+    move = Move(table.shard, step.target, table.epoch_of(step.slots) + 1, step.slots)
+    outgoing = Outgoing(move, step.ignores_clocks)
+    write_table(keyspace, replace(table.with_claim(move, table.shard), outgoing=outgoing))
+    return move.epoch
+
+
+def release(keyspace: Keyspace, table: SlotTable, move: Move) -> None:
+    outgoing = table.outgoing
+    if outgoing is not None and outgoing.move == move and not outgoing.is_released:
+        released = replace(outgoing, release_index=keyspace.index)
+        table = replace(table, outgoing=released, releases_count=table.releases_count + 1)
+        write_table(keyspace, table, minus(owned_slots(keyspace), move.slots))
+
+
+def cancel(keyspace: Keyspace, table: SlotTable, move: Move, reason: str) -> Reply:
+    """End a move. The slots keep its epoch, so that no later move accepts one of its pieces or receipts."""
+    if table.outgoing is not None and table.outgoing.move == move:
+        if table.outgoing.is_released:  # the target may serve the slots already
+            return Error("ERR the slots are released, so the move can't be cancelled any more")
+        write_table(keyspace, _ended(table, Ended(move, reason)))
+    return OK
+
+
+def finish(keyspace: Keyspace, table: SlotTable, move: Move) -> None:
+    if table.outgoing is not None and table.outgoing.move == move and table.outgoing.is_released:
+        write_table(keyspace, _ended(table.with_claim(move, move.target), Ended(move, "")))
+
+
+def _ended(table: SlotTable, ended: Ended) -> SlotTable:
+    return replace(table, outgoing=None, ended=(*table.ended, ended)[-_ENDED_MAX:])
+
+
+# -- the target ---------------------------------------------------------------------------------
+
+
+def take_piece(keyspace: Keyspace, table: SlotTable, piece: Piece) -> Receipt:
+    """Store a piece if it is the next one. The last piece also needs an entry with at least its time."""
+    move = piece.move
+    if is_done(table, move):
+        return Receipt("done")
+    if table.incoming != move and _is_busy(keyspace, table, move):
+        return Receipt("busy")
+    position = read_position(keyspace)
+    is_too_early = piece.is_last and keyspace.now_ms < piece.time_ms  # an expired key would come back
+    if piece.start != position or is_too_early:
+        return Receipt("copying", position)
+    if piece.end is None:
+        write_table(keyspace, replace(table, incoming=None))
+        return Receipt("copying")
+
+    # The size of a piece is bounded. A limit that refused one would leave released slots without an owner.
+    keyspace.rows.size_bytes_max = sys.maxsize
+    physical_db = keyspace.database_map.of(0)
+    for short_key, row in piece.rows.items():
+        keyspace.put_row(with_db(short_key, physical_db), row)
+    if piece.is_last:
+        keyspace.continue_after(piece.version)
+        table = replace(table.with_claim(move, table.shard), incoming=None)
+        write_table(keyspace, table, union(owned_slots(keyspace), move.slots))
+        return Receipt("done")
+    if table.incoming is None:
+        write_table(keyspace, replace(table, incoming=move))
+    keyspace.rows.put(layout.POSITION_ROW, msgpack.encode(piece.end))
+    return Receipt("copying", piece.end)
+
+
+def is_done(table: SlotTable, move: Move) -> bool:
+    """True if the target has received this move or a later one. It may have passed the slots on since."""
+    return table.epoch_of(move.slots) >= move.epoch
+
+
+def _is_busy(keyspace: Keyspace, table: SlotTable, move: Move) -> bool:
+    """True if the copy of a move can't begin yet.
+
+    Slots may be on their way back before this shard has heard that they arrived. `finish` would then lower
+    their epoch, and the shard would take the pieces of their return a second time.
+    """
+    is_leaving = table.outgoing is not None and bool(common(move.slots, table.outgoing.move.slots))
+    return is_leaving or table.incoming is not None or has_rows(keyspace, move.slots)
+
+
+def has_rows(keyspace: Keyspace, slots: SlotRanges) -> bool:
+    ranges = row_ranges(keyspace.database_map.of(0), slots)
+    return any(any(keyspace.rows.scan(first, end)) for first, end in ranges)
+
+
+# -- both ---------------------------------------------------------------------------------------
+
+
+def examine(keyspace: Keyspace, table: SlotTable, step: Examine) -> None:
+    """Stop serving if there is a proof. The shard keeps all its rows, and waiting clients see a release."""
+    if (proof := step.proof_in(keyspace, table, keyspace.now_ms)) is not None:
+        stop = Stop(proof, group_id_of(table.cluster_id) + step.id_suffix)
+        write_table(keyspace, replace(table, stop=stop, releases_count=table.releases_count + 1))
+
+
+def flush_shard(keyspace: Keyspace) -> None:
+    """Delete all keys of a shard, and its copy of an incoming move. Raises CommandError."""
+    table = read_table(keyspace)
+    if table is None:  # these keys were stored before the setting `shard` was given
+        raise CommandError(NOT_SHARDED)
+    if table.outgoing is not None and table.outgoing.is_released:  # the target may still need the rows
+        raise CommandError(try_again("slots are being handed over, nothing was done"))
+    keyspace.flush_db()
+    if table.incoming is not None:
+        write_table(keyspace, replace(table, incoming=None))

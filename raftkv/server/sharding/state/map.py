@@ -1,0 +1,225 @@
+"""Combines what all shards report into the map that tells clients where a slot is.
+
+The map is only a hint: a shard checks its own state when a command runs. Each slot is listed with the owner
+that its highest epoch names. So the map has no gaps, which clients would take for a failed cluster.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Mapping
+from itertools import groupby
+from operator import attrgetter
+
+from msgspec import Struct
+
+from raftkv.engine.config.addresses import join_address
+from raftkv.engine.status import MemberStatus, NodeStatus
+from raftkv.server.core.keyspace.ownership import FIRST_SHARD, SlotRanges
+from raftkv.server.core.status import master_of
+from raftkv.server.sharding.state.table import (
+    Claim,
+    ListedShard,
+    ShardList,
+    ShardNode,
+    SharedVersion,
+    SlotTable,
+    claims_in,
+    group_id_of,
+    newest_claims,
+)
+
+
+class NodeState(Struct, frozen=True, array_like=True):
+    """A member of a shard, as the node that has made a `ShardReport` sees it."""
+
+    node: ShardNode
+    is_reachable: bool
+    is_voter: bool = True
+    is_ready: bool = True
+    #: Its progress as a log index. 0 if that is unknown.
+    offset: int = 0
+    #: See `MemberStatus`.
+    has_failed: bool = False
+    memory: int = 0
+
+
+class ShardReport(Struct, frozen=True, array_like=True):
+    """A shard, as one of its nodes sees it."""
+
+    #: The id of its Raft group. The table has the id that counts in the list of shards.
+    cluster_id: bytes
+    term: int
+    applied_index: int
+    #: The leader, or else the last one.
+    master_id: int
+    members: tuple[NodeState, ...]
+    table: SlotTable | None = None
+    #: Both include the keys that arrive, and those that have left and are not purged yet.
+    keys_count: int = 0
+    size_bytes: int = 0
+    #: It lags unless this includes the version of shard 1. None until it has copied the shared rows.
+    shared: SharedVersion | None = None
+
+    @property
+    def listed_id(self) -> bytes | None:
+        return None if self.table is None else self.table.cluster_id
+
+    @property
+    def master(self) -> NodeState:
+        return next((each for each in self.members if each.node.node_id == self.master_id), self.members[0])
+
+    @property
+    def replicas(self) -> list[NodeState]:
+        master = self.master
+        return [each for each in self.members if each is not master]
+
+
+def report_of(status: NodeStatus) -> ShardReport:
+    """Return the report of this node's own group, without its table and sizes."""
+    master = master_of(status)
+
+    def state_of(member: MemberStatus) -> NodeState:
+        peer_host = member.peer_host or member.host
+        node = ShardNode(
+            member.node_id,
+            member.host,
+            member.port,
+            peer_host,
+            member.peer_port,
+            member.ports.tls,
+            _http_url_of(member),
+        )
+        offset = member.match_index or (status.raft.commit_index if member is master else 0)
+        if member.node_id == status.node_id:
+            offset = status.raft.last_applied
+        return NodeState(
+            node,
+            member.is_reachable,
+            member.is_voter,
+            member.is_ready,
+            offset,
+            member.has_failed,
+            member.memory,
+        )
+
+    members = tuple(map(state_of, status.members))
+    return ShardReport(
+        status.cluster_id, status.raft.current_term, status.raft.last_applied, master.node_id, members
+    )
+
+
+def _http_url_of(member: MemberStatus) -> str:
+    if member.ports.https:
+        return f"https://{join_address(member.host, member.ports.https)}"
+    return f"http://{join_address(member.host, member.ports.http)}" if member.ports.http else ""
+
+
+def _silent_report(shard: ListedShard) -> ShardReport:
+    """Return what stands for a shard that has not reported since this node started."""
+    members = tuple(NodeState(node, is_reachable=False) for node in shard.nodes)
+    return ShardReport(group_id_of(shard.cluster_id), 0, 0, 0, members)
+
+
+class SlotMap:
+    """One node's view of all shards."""
+
+    def __init__(self) -> None:
+        #: The table in this node's stored state.
+        self.own_table: SlotTable | None = None
+        #: The newest report of each other shard.
+        self._reports: dict[int, ShardReport] = {}
+        #: The result of `claims`. None after a change.
+        self._claims: tuple[Claim, ...] | None = None
+
+    @property
+    def own_number(self) -> int:
+        """0 until this node has a table."""
+        return 0 if self.own_table is None else self.own_table.shard
+
+    @property
+    def shard_list(self) -> ShardList:
+        """The newest list that this node knows."""
+        first = self._reports.get(FIRST_SHARD)
+        tables = (self.own_table, first and first.table)
+        lists = [table.shard_list for table in tables if table]
+        return max(lists, key=lambda each: each.revision, default=ShardList())
+
+    @property
+    def is_removed(self) -> bool:
+        """True if this node's shard is no longer part of the cluster."""
+        return self.own_number in self.shard_list.removed
+
+    @property
+    def reports(self) -> Mapping[int, ShardReport]:
+        return self._reports
+
+    def set_own_table(self, table: SlotTable | None) -> None:
+        self.own_table = table
+        if table is None:
+            self._reports.clear()
+        self._on_table_changed()
+
+    def _on_table_changed(self) -> None:
+        self._claims = None
+        for number in (self.own_number, *self.shard_list.removed):
+            self._reports.pop(number, None)
+        # A repair has replaced these groups. The list in the report of a former shard 1 no longer counts.
+        first = self.own_table.shard_list.find(FIRST_SHARD) if self.own_table else None
+        self._forget_others_than(() if first is None else (first,))
+        self._forget_others_than(self.shard_list.shards)
+
+    def _forget_others_than(self, shards: tuple[ListedShard, ...]) -> None:
+        for shard in shards:
+            if (report := self._reports.get(shard.number)) and report.listed_id != shard.cluster_id:
+                del self._reports[shard.number]
+
+    def add(self, reports: list[ShardReport]) -> None:
+        """Keep reports of other shards, unless they are outdated, or of a group that is not that shard."""
+        by_number = {report.table.shard: report for report in reports if report.table}
+        for number in sorted(by_number.keys() - {self.own_number}):  # the list of shard 1 decides on the rest
+            self._add(number, by_number[number])
+
+    def _add(self, number: int, report: ShardReport) -> None:
+        listed = self.shard_list.find(number)
+        is_genuine = number == FIRST_SHARD if listed is None else listed.cluster_id == report.listed_id
+        known = self._reports.get(number)
+        is_outdated = known and (known.term, known.applied_index) > (report.term, report.applied_index)
+        if is_genuine and not is_outdated:
+            self._reports[number] = report
+            if known is None or known.table != report.table:
+                self._on_table_changed()
+
+    def others(self) -> dict[int, ShardReport]:
+        """Return a report for each other shard, by number."""
+        return {
+            shard.number: self._reports.get(shard.number) or _silent_report(shard)
+            for shard in self.shard_list.shards
+            if shard.number != self.own_number
+        }
+
+    def report_for(self, number: int) -> ShardReport | None:
+        """Return the report of another shard. None if it is unknown."""
+        if (report := self._reports.get(number)) is not None:
+            return report
+        listed = self.shard_list.find(number)
+        return None if listed is None else _silent_report(listed)
+
+    def owner_of(self, slot: int) -> int:
+        """Return the number of the shard that serves a slot, or 0 if that is unknown."""
+        claims = self.claims()
+        return claims[bisect_right(claims, slot, key=attrgetter("first")) - 1].owner
+
+    def slots_by_owner(self) -> dict[int, SlotRanges]:
+        found: dict[int, list[tuple[int, int]]] = {}
+        for owner, alike in groupby(self.claims(), attrgetter("owner")):
+            claims = list(alike)
+            found.setdefault(owner, []).append((claims[0].first, claims[-1].end))
+        return {owner: tuple(ranges) for owner, ranges in found.items() if owner}
+
+    def claims(self) -> tuple[Claim, ...]:
+        """Return the newest claim that this node knows for each slot, in order."""
+        if self._claims is None:
+            tables = (self.own_table, *(report.table for report in self._reports.values()))
+            self._claims = newest_claims([*self.shard_list.claims, *claims_in(filter(None, tables))])
+        return self._claims

@@ -1,0 +1,194 @@
+"""Makes the pieces in which a source sends the rows of slots, and their later changes, to the target.
+
+A piece depends only on committed state, and on the target's position. So a deposed leader may go on sending,
+and a new one continues where the target is. Rows travel without the byte of their database, because SWAPDB
+may have given database 0 another one in each shard.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from msgspec import Struct
+
+from raftkv.engine.group.batch import Changes, decode_payload
+from raftkv.engine.storage.overlay import Range
+from raftkv.raft.types import COMMAND, Compacted, Entry
+from raftkv.server.core.keyspace import layout
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace.ownership import SlotRanges, mask_of
+from raftkv.server.core.keyspace.sizes import size_of
+from raftkv.server.sharding.state.table import CopyPosition, Move, Outgoing
+
+#: A piece takes no further row once it has this size.
+PIECE_BYTES: Final = 256 << 10
+#: What a row counts besides its bytes. This bounds the target's work for a piece of short rows.
+_ROW_BYTES: Final = 64
+#: While the log does not grow, one piece covers entries of about this size, however few rows it needs.
+LOG_BYTES: Final = 2 << 20
+#: The tables whose rows belong to a slot. The rows of expiry times follow from those of the keys.
+_TABLES: Final = (layout.KEYS, layout.ELEMENTS, layout.LAZY_FREE)
+#: The cursor after the last row.
+SCANNED: Final = b"\xff"
+
+#: Returns applied entries from an index on: at least one, and up to a size. Raises Compacted.
+ReadLog = Callable[[int, int], list[Entry]]
+
+
+class Piece(Struct, array_like=True, tag=True):
+    move: Move
+    #: The target takes the piece only at this position. None if it has no copy yet.
+    start: CopyPosition | None
+    #: None tells the target to drop its copy.
+    end: CopyPosition | None
+    #: By row key without the database. None deletes a row.
+    rows: dict[bytes, bytes | None] = {}
+    #: True if the target owns the slots after this piece.
+    is_last: bool = False
+    #: The source's log time and highest version. The target raises its own to these before it serves.
+    time_ms: int = 0
+    version: int = 0
+
+
+class _Flushed(Exception):
+    """An entry has deleted rows without naming them."""
+
+
+def row_ranges(physical_db: int, slots: SlotRanges) -> list[Range]:
+    """Return the ranges of the rows of these slots, in order. The keys come before their pages."""
+    prefixes = [bytes((table, physical_db)) for table in _TABLES]
+    return [(each + first.to_bytes(2), each + end.to_bytes(2)) for each in prefixes for first, end in slots]
+
+
+def with_db(short_key: bytes, physical_db: int) -> bytes:
+    """Return the row key for one that lacks the database."""
+    return short_key[:1] + bytes((physical_db,)) + short_key[1:]
+
+
+def _without_db(row_key: bytes) -> bytes:
+    return row_key[:1] + row_key[2:]
+
+
+def make_piece(
+    stored: Keyspace,
+    outgoing: Outgoing,
+    start: CopyPosition | None,
+    read_log: ReadLog,
+    log_bytes_max: int = LOG_BYTES,
+) -> Piece | None:
+    """Return the piece for the target's position. None if this node has not applied the log that far.
+
+    The piece covers no further entry once those that it covers have the size `log_bytes_max`.
+    """
+    move = outgoing.move
+    position = start or CopyPosition(b"", stored.index)
+    if position.index + bool(position.logged_key) > stored.index:
+        return None
+    physical_db = stored.database_map.of(0)
+    rows: dict[bytes, bytes | None] = {}
+
+    # Changes leave room for the scan. Otherwise a busy slot would never be scanned to its end.
+    room_bytes = PIECE_BYTES if position.cursor == SCANNED else PIECE_BYTES // 2
+    index = position.index
+    logged_key = position.logged_key
+    size_bytes = 0
+    try:
+        for short_key in _changed_keys(stored, outgoing, position, read_log, log_bytes_max):
+            if short_key is None:
+                index += 1
+                logged_key = b""
+            elif size_bytes >= room_bytes:
+                break
+            else:
+                logged_key = short_key
+                if short_key not in rows:
+                    row = rows[short_key] = stored.rows.get(with_db(short_key, physical_db))
+                    size_bytes += len(short_key) + len(row or b"") + _ROW_BYTES
+    except (Compacted, _Flushed):
+        return Piece(move, start, None)
+
+    cursor = SCANNED
+    for row_key, row in _rows_from(stored, move, position.cursor):
+        if size_bytes >= PIECE_BYTES:
+            cursor = _without_db(row_key)
+            break
+        rows[_without_db(row_key)] = row
+        size_bytes += len(row_key) + len(row) + _ROW_BYTES
+
+    end = CopyPosition(cursor, index, logged_key)
+    is_last = outgoing.is_released and is_complete(end, stored, outgoing)
+    return Piece(move, start, end, rows, is_last, stored.now_ms, stored.version)
+
+
+def is_complete(position: CopyPosition, stored: Keyspace, outgoing: Outgoing) -> bool:
+    """True if a copy at this position equals the stored rows."""
+    return position.cursor == SCANNED and position.index >= _last_index(stored, outgoing)
+
+
+def _last_index(stored: Keyspace, outgoing: Outgoing) -> int:
+    """Return the last entry that may have changed the slots. So no load can keep a released move open."""
+    return outgoing.release_index or stored.index
+
+
+def is_full(piece: Piece) -> bool:
+    """True if a piece has no room for another row."""
+    return sum(len(key) + len(row or b"") + _ROW_BYTES for key, row in piece.rows.items()) >= PIECE_BYTES
+
+
+def growth_bytes(stored: Keyspace, piece: Piece) -> int:
+    """Return what a piece adds to the target's size. The row of a key counts with all its pages."""
+    physical_db = stored.database_map.of(0)
+    grown_bytes = 0
+    for short_key, row in piece.rows.items():
+        if short_key[0] == layout.KEYS:
+            row_key = with_db(short_key, physical_db)
+            grown_bytes += _size_of(row_key, row) - _size_of(row_key, stored.rows.get(row_key))
+    return grown_bytes
+
+
+def _size_of(row_key: bytes, row: bytes | None) -> int:
+    if row is None:
+        return 0
+    kind, expires_ms, _ = layout.unpack_value(row)
+    return size_of(row_key, kind, expires_ms, row[layout.VALUE_OFFSET :])
+
+
+def _changed_keys(
+    stored: Keyspace, outgoing: Outgoing, position: CopyPosition, read_log: ReadLog, room_bytes: int
+) -> Iterator[bytes | None]:
+    """Yield the keys of the copied rows that entries change after a position, and None after each entry.
+
+    Raises Compacted, _Flushed.
+    """
+    physical_db = stored.database_map.of(0)
+    table_starts = [bytes((table, physical_db)) for table in _TABLES]
+    is_moving = mask_of(outgoing.move.slots)
+    last_index = _last_index(stored, outgoing)
+    index = position.index
+    sent_key = position.logged_key
+    while index < last_index and room_bytes > 0:
+        for entry in read_log(index + 1, min(room_bytes, LOG_BYTES))[: last_index - index]:
+            changes = decode_payload(entry.payload).changes if entry.kind is COMMAND else Changes()
+            if changes.has_cleared and any(
+                first <= start < end for first, end in changes.ranges for start in table_starts
+            ):
+                raise _Flushed
+            short_keys = (
+                _without_db(key)
+                for key in (*changes.puts, *(splice.row_key for splice in changes.splices))
+                if key[0] in _TABLES and key[1] == physical_db and is_moving[key[2] << 8 | key[3]]
+            )
+            yield from sorted(key for key in short_keys if sent_key < key < position.cursor)
+            yield None
+            index += 1
+            sent_key = b""
+            room_bytes -= len(entry.payload) + _ROW_BYTES
+
+
+def _rows_from(stored: Keyspace, move: Move, cursor: bytes) -> Iterator[tuple[bytes, bytes]]:
+    physical_db = stored.database_map.of(0)
+    lowest = with_db(cursor, physical_db) if cursor else b""
+    for first, end in row_ranges(physical_db, move.slots):
+        if lowest < end:
+            yield from stored.rows.scan(max(first, lowest), end)

@@ -1,0 +1,55 @@
+"""Deletes the rows of slots that a shard neither serves, nor sends, nor receives."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv.engine.storage.overlay import Range
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace.ownership import ALL_SLOTS, Ownership, SlotRanges, minus
+from raftkv.server.sharding.state.pieces import row_ranges
+from raftkv.server.sharding.state.table import SlotTable, owned_slots, read_table
+
+#: One call reads no further row once it has read this much.
+_READ_BYTES_MAX: Final = 4 << 20
+
+
+def abandoned_slots(table: SlotTable, owned: SlotRanges) -> SlotRanges:
+    outgoing = table.outgoing.move.slots if table.outgoing else ()
+    incoming = table.incoming.slots if table.incoming else ()
+    return minus(ALL_SLOTS, (*owned, *outgoing, *incoming))
+
+
+class Purge:
+    """Purges the newest state row by row. Range deletes would slow all later reads."""
+
+    def __init__(self) -> None:
+        #: `_ranges` was made for this object. Each keyspace has its own, and a new one for each table.
+        self._ownership: Ownership | None = None
+        #: The ranges that may still have rows. The next one is last.
+        self._ranges: list[Range] = []
+
+    def find_work(self, keyspace: Keyspace) -> bool:
+        """Skip the ranges that are empty. Return True if rows are left."""
+        if keyspace.ownership is not self._ownership:
+            self._ownership = keyspace.ownership
+            table = read_table(keyspace)
+            slots = () if table is None else abandoned_slots(table, owned_slots(keyspace))
+            self._ranges = row_ranges(keyspace.database_map.of(0), slots)[::-1]
+        while self._ranges and not any(keyspace.rows.scan(*self._ranges[-1])):
+            self._ranges.pop()
+        return bool(self._ranges)
+
+    def run(self, keyspace: Keyspace, count_max: int) -> None:
+        """Delete up to `count_max` rows."""
+        read_bytes = 0
+        while self.find_work(keyspace):
+            keyspace.db = 0
+            first, end = self._ranges.pop()
+            for row_key, row in keyspace.rows.scan(first, end):
+                if count_max <= 0 or read_bytes > _READ_BYTES_MAX:
+                    self._ranges.append((row_key, end))
+                    return
+                keyspace.put_row(row_key, None)
+                count_max -= 1
+                read_bytes += len(row_key) + len(row)

@@ -1,0 +1,186 @@
+"""Brings the pages of renamed collections into the slots of their keys, once a cluster has become shard 1.
+
+RENAME does not touch pages, so they keep the slot of their first key. Such a collection is a *stray*: a move
+would separate it from its pages. So no move begins until the steps here have scanned database 0. A shard
+refuses RENAME across slots, so no new strays appear. Each stray goes through this, while clients use it:
+
+1. `Keyspace.mirror` is set. From now on, each change of a page is also made in the key's slot.
+2. The pages are copied, in as many steps as it takes.
+3. One step points the key to the copy, and passes the old pages to lazy free. If the collection is gone by
+   then, the copy is deleted instead.
+
+The pages of deleted collections need none of this. They are in the slot of their `lazy free` row.
+The values of the rows are MessagePack:
+
+    09 | 10            ->  `Relocation`; missing once the work is complete
+    09 | 11            ->  `Keyspace.mirror`
+    09 | 12 | prefix   ->  the key of a stray that is being copied, or was renamed during the scan
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Final
+
+from msgspec import Struct, msgpack
+
+from raftkv.server.core.keyspace import layout
+from raftkv.server.core.keyspace.cache import Record
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace.pages import CHUNK_BYTES, Head, head_of, pack, page_row, unpack, with_head
+
+#: A step takes no further row once it has done the work of writing this many bytes.
+STEP_BYTES: Final = 256 << 10
+#: What a row counts besides its bytes. A byte that is only read counts for a fraction.
+_ROW_BYTES: Final = 128
+_READ_BYTES_PER_BYTE: Final = 16
+
+
+class Relocation(Struct, array_like=True):
+    """How far the work has come."""
+
+    #: The scan continues with this row key, which lacks the table and the database. None after its end.
+    cursor: bytes | None = b""
+    checked_keys_count: int = 0
+    copied_pages_count: int = 0
+    #: The pages [next_number, end_number) of the current stray are left. Later ones reach the copy by the
+    #: mirror alone, so a client that appends can't outrun it.
+    next_number: int = 0
+    end_number: int = 0
+    #: If that stray is gone: the pages of its copy are deleted up to this number.
+    deleted_number: int = 0
+
+
+decode_relocation: Final = msgpack.Decoder(Relocation).decode
+
+
+def read_relocation(keyspace: Keyspace) -> Relocation | None:
+    row = keyspace.rows.get(layout.RELOCATION_ROW)
+    return None if row is None else decode_relocation(row)
+
+
+def begin_relocation(keyspace: Keyspace) -> None:
+    if 0 in keyspace.counts_by_db():
+        keyspace.rows.put(layout.RELOCATION_ROW, pack(Relocation()))
+
+
+def stray_prefix(row_key: bytes, kind: int, value: bytes) -> bytes | None:
+    """Return the prefix of a key's pages if that has another slot than the key, else None."""
+    head = head_of(kind, value)
+    return None if head is None or head.prefix[:2] == row_key[2:4] else head.prefix
+
+
+def note_renamed(keyspace: Keyspace, key: bytes) -> None:
+    """Keep track of a stray that has just got this name. The scan may have passed that already."""
+    if keyspace.ownership is not None and keyspace.db == 0:
+        record = keyspace.record_of(key)
+        if prefix := stray_prefix(record.row_key, record.kind, record.value):
+            keyspace.rows.put(layout.STRAYS_FIRST + prefix, pack(key))
+
+
+def relocate(keyspace: Keyspace) -> None:
+    """Take the next step, if there is one. Database 0 must be selected."""
+    if (state := read_relocation(keyspace)) is None:
+        return
+    rows = keyspace.rows
+    rows.size_bytes_max = sys.maxsize  # a limit that refused a step would refuse it forever
+    step = _Step(keyspace, state)
+    while step.room_bytes > 0:
+        step.room_bytes -= _ROW_BYTES
+        if keyspace.mirror is not None:
+            step.continue_with(*keyspace.mirror)
+        elif state.cursor is not None:
+            step.scan(state.cursor)
+        elif renamed := next(rows.scan(layout.STRAYS_FIRST, layout.STRAYS_END), None):
+            step.begin_with(renamed[0].removeprefix(layout.STRAYS_FIRST), unpack(renamed[1]))
+        else:
+            rows.put(layout.RELOCATION_ROW, None)
+            return
+    rows.put(layout.RELOCATION_ROW, pack(state))
+
+
+class _Step:
+    def __init__(self, keyspace: Keyspace, state: Relocation) -> None:
+        self._keyspace = keyspace
+        self._rows = keyspace.rows
+        self._state = state
+        self._physical_db = keyspace.database_map.of(0)
+        self._elements_first = layout.elements_first(self._physical_db)
+        self.room_bytes = STEP_BYTES
+
+    def scan(self, cursor: bytes) -> None:
+        """Look for the next stray, and begin with it."""
+        state = self._state
+        first, end = layout.db_range(layout.KEYS, self._physical_db)
+        for row_key, row in self._rows.scan(first + cursor, end):
+            state.checked_keys_count += 1
+            self.room_bytes -= _ROW_BYTES + (len(row_key) + len(row)) // _READ_BYTES_PER_BYTE
+            if prefix := stray_prefix(row_key, row[0], row[layout.VALUE_OFFSET :]):
+                self.begin_with(prefix, layout.key_of(row_key))
+            if prefix or self.room_bytes <= 0:
+                state.cursor = row_key.removeprefix(first) + b"\0"
+                return
+        state.cursor = None
+
+    def begin_with(self, prefix: bytes, key: bytes) -> None:
+        head = _head_with(prefix, self._keyspace.record_of(key)) or Head()
+        self._state.next_number = 0
+        self._state.deleted_number = 0
+        # The chunks of a long string are numbered by their offsets.
+        self._state.end_number = max(head.last_number, head.size_bytes // CHUNK_BYTES) + 1
+        self._rows.put(layout.STRAYS_FIRST + prefix, pack(key))
+        self._keyspace.set_mirror((prefix, layout.pages_prefix(key, prefix[2:])))
+
+    def continue_with(self, old_prefix: bytes, new_prefix: bytes) -> None:
+        keyspace = self._keyspace
+        stray_row = layout.STRAYS_FIRST + old_prefix
+        record = keyspace.record_of(unpack(self._rows.get(stray_row) or b""))
+        if (head := _head_with(old_prefix, record)) is None:
+            if not self._delete_pages(new_prefix):
+                return
+        elif self._copy_pages(old_prefix, new_prefix):
+            keyspace.lazy_free.add(self._physical_db, head)
+            head.prefix = new_prefix
+            value = with_head(record.value, head)
+            keyspace.put_row(
+                record.row_key, layout.pack_value(record.kind, record.expires_ms, record.version, value)
+            )
+            self.room_bytes -= len(value)
+        else:
+            return
+        self._rows.put(stray_row, None)
+        keyspace.set_mirror(None)
+
+    def _copy_pages(self, old_prefix: bytes, new_prefix: bytes) -> bool:
+        """Copy as many pages as the step has room for. Return True if none are left."""
+        state = self._state
+        old = self._elements_first + old_prefix
+        new = self._elements_first + new_prefix
+        for row_key, row in self._rows.scan(
+            page_row(old, state.next_number), page_row(old, state.end_number)
+        ):
+            state.next_number = int.from_bytes(row_key.removeprefix(old))
+            if self.room_bytes <= 0:
+                return False
+            self._rows.put(page_row(new, state.next_number), row)
+            state.copied_pages_count += 1
+            self.room_bytes -= _ROW_BYTES + len(row)
+        return True
+
+    def _delete_pages(self, prefix: bytes) -> bool:
+        """Like `_copy_pages`, to delete a copy."""
+        state = self._state
+        first = self._elements_first + prefix
+        for row_key, row in self._rows.scan(page_row(first, state.deleted_number), layout.next_prefix(first)):
+            state.deleted_number = int.from_bytes(row_key.removeprefix(first))
+            if self.room_bytes <= 0:
+                return False
+            self._rows.put(row_key, None)
+            self.room_bytes -= _ROW_BYTES + len(row) // _READ_BYTES_PER_BYTE
+        return True
+
+
+def _head_with(prefix: bytes, record: Record) -> Head | None:
+    """Return a key's head, or None unless its pages have this prefix."""
+    head = head_of(record.kind, record.value)
+    return head if head is not None and head.prefix == prefix else None

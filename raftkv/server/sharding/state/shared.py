@@ -1,0 +1,114 @@
+"""The shared rows: the users and cluster settings, which shard 1 changes and the other shards copy.
+
+A copy has all of these rows, as one node of shard 1 has stored them, and their `SharedVersion`. Copies may be
+repeated or arrive late, so a shard only takes one that is newer than its own. The first copy of a new shard
+also has the functions. Afterwards each shard keeps its own.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Final
+
+from msgspec import Struct, msgpack
+from msgspec.structs import replace
+
+from raftkv.server.core.command_table import decode_text
+from raftkv.server.core.config.memory import SMALLEST_NODE
+from raftkv.server.core.keyspace import layout
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace.ownership import FIRST_SHARD
+from raftkv.server.core.resp.replies import OK, Error, Reply, try_again
+from raftkv.server.sharding.state.table import SharedVersion, read_table, write_table
+
+#: The write that stores a `SharedCopy`. Only the node submits it.
+STORE_COPY: Final = b"\x00store-shared"
+
+_SHARED_ROWS: Final = (layout.USERS_FIRST, layout.next_prefix(layout.CONFIG_VERSION_ROW))
+_FUNCTION_ROWS: Final = (bytes((layout.FUNCTIONS,)), bytes((layout.FUNCTIONS + 1,)))
+
+
+class SharedCopy(Struct, array_like=True, tag=True):
+    version: SharedVersion
+    rows: dict[bytes, bytes]
+    #: Empty unless the shard has asked for its first copy.
+    function_rows: dict[bytes, bytes]
+
+
+class ChangeOutcome(Struct, array_like=True, tag=True):
+    """What became of a change of the shared rows."""
+
+    #: The text of an error, the count of ACL DELUSER, or None for OK.
+    result: bytes | int | None
+    #: A version that includes the change, and the shards that were listed by then. None after an error.
+    version: SharedVersion | None = None
+    shard_numbers: tuple[int, ...] = ()
+
+    @classmethod
+    def of_error(cls, error: Error) -> ChangeOutcome:
+        return cls(error.text.encode("utf-8", "surrogateescape"))
+
+    @property
+    def reply(self) -> Reply:
+        if isinstance(self.result, bytes):
+            return Error(decode_text(self.result))
+        return OK if self.result is None else self.result
+
+
+decode_copy: Final = msgpack.Decoder(SharedCopy).decode
+
+
+def includes(own: SharedVersion | None, wanted: SharedVersion | None) -> bool:
+    """Like `SharedVersion.includes`. None stands for a shard without a copy."""
+    return wanted is None or (own is not None and own.includes(wanted))
+
+
+def make_copy(stored: Keyspace, version: SharedVersion, *, is_first: bool) -> SharedCopy:
+    function_rows = dict(stored.rows.scan(*_FUNCTION_ROWS)) if is_first else {}
+    return SharedCopy(version, dict(stored.rows.scan(*_SHARED_ROWS)), function_rows)
+
+
+def take_copy(keyspace: Keyspace, copy: SharedCopy) -> Reply:
+    """Replace the shared rows, unless they are at least as new.
+
+    A restore takes the numbers of shard 1 back, and gives it another cluster id. The list of shards decides
+    which id is the right one. Any copy with that id is newer than one with a former id.
+    """
+    table = read_table(keyspace)
+    first = table and table.shard_list.find(FIRST_SHARD)
+    if table is None or first is None or first.cluster_id != copy.version.cluster_id:
+        return try_again("the copy is not from the shard 1 of this shard's list")
+    if includes(table.copied, copy.version):
+        return OK
+    replace_shared_rows(keyspace, copy, with_functions=table.copied is None)
+    write_table(keyspace, replace(table, copied=copy.version))
+    return OK
+
+
+def replace_shared_rows(keyspace: Keyspace, copy: SharedCopy, *, with_functions: bool) -> None:
+    rows = keyspace.rows
+    rows.size_bytes_max = sys.maxsize  # shard 1 has bounded their size
+    before = dict(rows.scan(*_SHARED_ROWS))
+    for row_key in sorted(before.keys() | copy.rows.keys()):
+        if before.get(row_key) != copy.rows.get(row_key):
+            rows.put(row_key, copy.rows.get(row_key))
+    # Nodes adopt the settings when this row is stored. It may be equal or missing after a restore.
+    rows.put(layout.CONFIG_VERSION_ROW, copy.version.number.to_bytes(8))
+    if with_functions:
+        for row_key, row in copy.function_rows.items():
+            rows.put(row_key, row)
+
+
+def has_functions(keyspace: Keyspace) -> bool:
+    return any(keyspace.rows.scan(*_FUNCTION_ROWS))
+
+
+def has_own_rows(keyspace: Keyspace) -> bool:
+    """True if a group has users, cluster settings or functions, which its first copy would replace."""
+    ranges = (
+        (layout.USERS_FIRST, layout.ACL_VERSIONS_FIRST),
+        (layout.SETTINGS_FIRST, layout.SETTINGS_END),
+        _FUNCTION_ROWS,
+    )
+    automatic = layout.SETTINGS_FIRST + SMALLEST_NODE.encode()
+    return any(row_key != automatic for first, end in ranges for row_key, _ in keyspace.rows.scan(first, end))

@@ -1,0 +1,324 @@
+"""What a shard stores about slots and about the other shards. The values are MessagePack:
+
+    09 | 00   ->  the ranges of slots that the shard serves; see `keyspace.ownership`
+    09 | 01   ->  `SlotTable`
+    09 | 02   ->  the `CopyPosition` of the incoming move
+
+A cluster without these rows is not sharded.
+
+Invariants:
+* At most one shard serves a slot.
+* A shard's epoch of a slot rises when the shard begins to send the slot, or has received it. It falls only in
+  a restore.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import groupby
+from typing import Final, Literal
+
+from msgspec import Struct, msgpack
+from msgspec.structs import replace
+
+from raftkv.engine.transport.handshake import CLUSTER_ID_BYTES
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace.layout import (
+    CONFIG_VERSION_ROW,
+    OWNED_SLOTS_ROW,
+    POSITION_ROW,
+    SLOT_TABLE_ROW,
+)
+from raftkv.server.core.keyspace.ownership import ALL_SLOTS, FIRST_SHARD, SlotRanges, decode_ranges, union
+from raftkv.server.core.keyspace.slots import SLOT_COUNT
+
+#: The `repair_reason` of a table in another Raft group than its own.
+RESTORED: Final = "was restored or recovered"
+
+ProofKind = Literal["outdated", "replaced", "duplicate"]
+
+
+class Move(Struct, frozen=True, array_like=True):
+    """One attempt to hand slots over. No two attempts are equal, because each raises the slots' epoch."""
+
+    source: int
+    target: int
+    epoch: int
+    slots: SlotRanges
+
+
+class Outgoing(Struct, frozen=True, array_like=True):
+    """A move, as its source sees it."""
+
+    move: Move
+    #: True if it goes on although the clocks of the two shards differ.
+    ignores_clocks: bool = False
+    #: The entry with which the source has stopped serving the slots. 0 until then. This is never undone.
+    #: Earlier writes of that entry may change the slots' rows. No later entry does, until the move ends.
+    release_index: int = 0
+
+    @property
+    def is_released(self) -> bool:
+        return self.release_index > 0
+
+
+class Ended(Struct, frozen=True, array_like=True):
+    """A move that its source has finished or cancelled."""
+
+    move: Move
+    #: Why it was cancelled. "" if the target owns the slots.
+    failure: str
+
+
+class CopyPosition(Struct, frozen=True, array_like=True):
+    """How far the target's copy has come.
+
+    Invariant: its copy of a row before `cursor` differs from the source's row only if the source's log
+    changes that row after the place that `index` and `logged_key` name.
+    """
+
+    #: The scan continues with this row key. Like `logged_key`, it lacks the byte of the database.
+    cursor: bytes
+    #: The changes of all entries up to this one were sent, and those of the next one up to `logged_key`.
+    index: int
+    logged_key: bytes = b""
+
+
+class Claim(Struct, frozen=True, array_like=True):
+    """What a shard last knew about the slots [first, end)."""
+
+    first: int
+    end: int
+    epoch: int
+    owner: int
+    #: True if the move of this epoch has reached its target. Until then, its source is the owner here.
+    has_arrived: bool = False
+
+    @property
+    def rank(self) -> tuple[int, bool]:
+        """Higher for a later claim. Both ends of a move have the same epoch, and the target is right."""
+        return self.epoch, self.has_arrived
+
+
+class ShardNode(Struct, frozen=True, array_like=True):
+    """The addresses of a member of a shard."""
+
+    node_id: int
+    host: str
+    port: int
+    peer_host: str
+    peer_port: int
+    #: 0 if it has none.
+    tls_port: int = 0
+    #: Such as "https://10.0.0.1:8001". "" if it has no HTTP port.
+    http_url: str = ""
+
+    def port_for(self, *, is_tls: bool) -> int:
+        """Return the port to which a client is sent."""
+        return self.tls_port if is_tls and self.tls_port else self.port
+
+
+class ListedShard(Struct, frozen=True, array_like=True):
+    number: int
+    #: The id of its Raft group, with a suffix if it has ever stopped. Only a repair changes it.
+    cluster_id: bytes
+    nodes: tuple[ShardNode, ...]
+
+
+def group_id_of(cluster_id: bytes) -> bytes:
+    """Return the id of a shard's Raft group, given the shard's id in a list or table."""
+    return cluster_id[:CLUSTER_ID_BYTES]
+
+
+class Replacement(Struct, frozen=True, array_like=True):
+    """A repair has taken an id off the list, in this revision of the list."""
+
+    cluster_id: bytes
+    revision: int
+
+
+class Proof(Struct, frozen=True, array_like=True):
+    """Why a shard must stop. `slots.proofs` explains the kinds."""
+
+    kind: ProofKind
+    #: Continues the words "this shard".
+    text: str
+
+
+class Stop(Struct, frozen=True, array_like=True):
+    proof: Proof
+    #: The shard's id from now on. Its old id may stand for two histories, whose messages must not count.
+    next_id: bytes
+
+
+class ShardList(Struct, frozen=True, array_like=True):
+    """All shards. Shard 1 changes the list, and the others copy it."""
+
+    revision: int = 0
+    shards: tuple[ListedShard, ...] = ()
+    #: The numbers of the listed shards that get no more slots, and of the former shards. See `removal`.
+    leaving: tuple[int, ...] = ()
+    removed: tuple[int, ...] = ()
+    #: What the remaining shards knew at the last removal. They never name a removed shard.
+    claims: tuple[Claim, ...] = ()
+    replaced: tuple[Replacement, ...] = ()
+
+    def id_of(self, number: int) -> bytes | None:
+        listed = self.find(number)
+        return None if listed is None else listed.cluster_id
+
+    def find(self, number: int) -> ListedShard | None:
+        return next((shard for shard in self.shards if shard.number == number), None)
+
+
+class SharedVersion(Struct, frozen=True, array_like=True):
+    """Names one state of the shared rows: the users and cluster settings, which only shard 1 changes."""
+
+    #: The id of shard 1. A restore changes it, and only numbers with the same id can be compared.
+    cluster_id: bytes
+    #: Rises with each change, by any amount.
+    number: int
+
+    def includes(self, other: SharedVersion) -> bool:
+        """True if this is the same state, or a later one."""
+        return self.cluster_id == other.cluster_id and self.number >= other.number
+
+
+class SlotTable(Struct, frozen=True, array_like=True):
+    shard: int
+    #: The id under which the shard has last served. A restored or stopped shard has another one: `id_in`.
+    cluster_id: bytes
+    #: They cover all slots, in order.
+    claims: tuple[Claim, ...]
+    shard_list: ShardList = ShardList()
+    outgoing: Outgoing | None = None
+    incoming: Move | None = None
+    #: The newest outgoing moves that have ended, oldest first.
+    ended: tuple[Ended, ...] = ()
+    #: Rises with each release and each stop. Nodes then check the slots of blocked clients and subscribers.
+    releases_count: int = 0
+    #: Rises with each change.
+    revision: int = 0
+    #: The version of this shard's copy of the shared rows. None in shard 1, and before the first copy.
+    copied: SharedVersion | None = None
+    #: Set from the entry in which the shard has stopped until its repair.
+    stop: Stop | None = None
+    #: The log time until which shard 1 may turn out to be a duplicate. 0 once it has listed another shard.
+    new_until_ms: int = 0
+
+    @property
+    def stop_kind(self) -> ProofKind | None:
+        return None if self.stop is None else self.stop.proof.kind
+
+    def id_in(self, group_id: bytes) -> bytes:
+        """Return the shard's current id, given the id of the Raft group that stores this table.
+
+        That is `cluster_id` while the shard serves, `stop.next_id` after a stop, and `group_id` after a
+        restore into another group.
+        """
+        own_id = self.cluster_id if self.stop is None else self.stop.next_id
+        return own_id if group_id_of(own_id) == group_id else group_id
+
+    def repair_reason(self, group_id: bytes) -> str:
+        """Return why this Raft group must not serve with the table, or "" if it may."""
+        if self.stop is not None:
+            return self.stop.proof.text
+        return "" if self.id_in(group_id) == self.cluster_id else RESTORED
+
+    @property
+    def is_removed(self) -> bool:
+        return self.shard in self.shard_list.removed
+
+    def epoch_of(self, slots: SlotRanges) -> int:
+        """Return the highest epoch of these slots."""
+        epochs = [claim.epoch for claim in self.claims for _ in range(claim.first, claim.end)]
+        return max(max(epochs[first:end]) for first, end in slots)
+
+    def with_claim(self, move: Move, owner: int) -> SlotTable:
+        """Return a table in which the slots of a move have its epoch, and this owner."""
+        by_slot: list[tuple[int, int, bool]] = []
+        for claim in self.claims:
+            by_slot += [(claim.epoch, claim.owner, claim.has_arrived)] * (claim.end - claim.first)
+        for first, end in move.slots:
+            by_slot[first:end] = [(move.epoch, owner, owner == move.target)] * (end - first)
+        return replace(self, claims=_claims_of(by_slot))
+
+
+def claims_in(tables: Iterable[SlotTable]) -> list[Claim]:
+    """Return the claims of these tables.
+
+    Claims in which a shard names itself come last, so that they win a tie in `newest_claims`. Only the moves
+    of an outdated shard can cause a tie.
+    """
+    found = [(claim.owner == table.shard, claim) for table in tables for claim in table.claims]
+    return [claim for _, claim in sorted(dict.fromkeys(found), key=lambda each: each[0])]
+
+
+def newest_claims(claims: Iterable[Claim]) -> tuple[Claim, ...]:
+    """Return the claim with the highest epoch for each slot. A slot without a claim gets the owner 0."""
+    by_slot = [(-1, 0, False)] * SLOT_COUNT
+    for claim in sorted(claims, key=lambda claim: claim.rank):
+        fields = claim.epoch, claim.owner, claim.has_arrived
+        by_slot[claim.first : claim.end] = [fields] * (claim.end - claim.first)
+    return _claims_of(by_slot)
+
+
+def _claims_of(by_slot: list[tuple[int, int, bool]]) -> tuple[Claim, ...]:
+    claims = []
+    first = 0
+    for fields, alike in groupby(by_slot):
+        claims.append(Claim(first, first + len(list(alike)), *fields))
+        first = claims[-1].end
+    return tuple(claims)
+
+
+decode_table: Final = msgpack.Decoder(SlotTable).decode
+decode_position: Final = msgpack.Decoder(CopyPosition).decode
+
+
+def read_table(keyspace: Keyspace) -> SlotTable | None:
+    row = keyspace.rows.get(SLOT_TABLE_ROW)
+    return None if row is None else decode_table(row)
+
+
+def shared_version(keyspace: Keyspace, table: SlotTable | None) -> SharedVersion | None:
+    """Return the version of the shared rows in a state with this table. None if it has no copy yet."""
+    if table is None or table.shard != FIRST_SHARD:
+        return None if table is None else table.copied
+    return SharedVersion(table.cluster_id, int.from_bytes(keyspace.rows.get(CONFIG_VERSION_ROW) or b""))
+
+
+def write_table(keyspace: Keyspace, table: SlotTable, owned: SlotRanges | None = None) -> None:
+    """Store the table. With `owned`, the shard serves these slots from now on."""
+    keyspace.rows.put(SLOT_TABLE_ROW, msgpack.encode(replace(table, revision=table.revision + 1)))
+    if table.incoming is None:
+        keyspace.rows.put(POSITION_ROW, None)
+    keyspace.set_owned(owned_slots(keyspace) if owned is None else owned)
+
+
+def owned_slots(keyspace: Keyspace) -> SlotRanges:
+    """Return the slots that a shard serves, or has served before its restore."""
+    assert keyspace.ownership is not None, "the cluster is not sharded"
+    if keyspace.ownership.is_restored:
+        return decode_ranges(keyspace.rows.get(OWNED_SLOTS_ROW) or b"")
+    return keyspace.ownership.ranges
+
+
+def read_position(keyspace: Keyspace) -> CopyPosition | None:
+    row = keyspace.rows.get(POSITION_ROW)
+    return None if row is None else decode_position(row)
+
+
+def count_slots(slots: SlotRanges) -> int:
+    return sum(end - first for first, end in slots)
+
+
+def is_partition(shares: Iterable[SlotRanges]) -> bool:
+    """True if each slot is in exactly one of the shares."""
+    ranges = tuple(each for share in shares for each in share)
+    return count_slots(ranges) == SLOT_COUNT and union(ranges) == ALL_SLOTS
+
+
+def slots_text(slots: SlotRanges) -> str:
+    """Return slots as operators write them: `0-99,200`."""
+    return ",".join(f"{first}-{end - 1}" if end - first > 1 else str(first) for first, end in slots)

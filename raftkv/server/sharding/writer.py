@@ -1,0 +1,68 @@
+"""Submits the steps of `slots.handover` to this node's own shard, like the writes of a client."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from raftkv.engine.group.group import Group
+from raftkv.engine.group.proposals import NoSpace
+from raftkv.engine.storage.threads import Loop
+from raftkv.raft.types import ProposalDropped
+from raftkv.server.core.resp.replies import NO_SPACE, Reply, try_again, unknown_outcome
+from raftkv.server.core.session.session import Session
+from raftkv.server.sharding.state.handover import Step, command_of
+
+NOT_TAKEN: Final = try_again("the shard has no leader, or its leader is overloaded; nothing was done")
+_UNKNOWN: Final = unknown_outcome("the step was proposed, but its outcome could not be learned in time")
+
+
+@dataclass(slots=True)
+class _Sink:
+    """The `WriteSink` of one step."""
+
+    session: Session
+    on_reply: Callable[[Reply], None]
+    #: No connection has this id. All steps share it, so they keep their order.
+    client_id: int = 0
+
+    def resolve(self, _first_slot: int, replies: Sequence[Reply]) -> None:
+        self.on_reply(replies[0])
+
+    def reject(self, _first_slot: int, _commands: list[list[bytes]]) -> None:
+        self.on_reply(NOT_TAKEN)
+
+    def time_out(self, _first_slot: int, _commands: list[list[bytes]]) -> None:
+        self.on_reply(_UNKNOWN)
+
+
+class StepWriter:
+    def __init__(self, group: Group, loop: Loop, session: Session) -> None:
+        """`session` stands for the client in the slow log."""
+        self._group = group
+        self._loop = loop
+        self._session = session
+
+    def submit(self, step: Step, on_reply: Callable[[Reply], None]) -> None:
+        """Call `on_reply` in a later turn: with an error, or once the step is stored."""
+        self.submit_command(command_of(step), self._session.context, on_reply)
+
+    def submit_command(self, command: list[bytes], context: int, on_reply: Callable[[Reply], None]) -> None:
+        """Like `submit`, for another internal write. `context` is a `Session.context`."""
+
+        def reply_soon(reply: Reply) -> None:
+            self._loop.call_soon(partial(on_reply, reply))
+
+        group = self._group
+        if not group.is_current:
+            reply_soon(NOT_TAKEN)
+            return
+        sink = _Sink(self._session, reply_soon)
+        try:
+            group.proposals.submit(sink, 0, context, [command], sum(map(len, command)) + 16)
+        except NoSpace:
+            reply_soon(NO_SPACE)
+        except ProposalDropped:
+            reply_soon(NOT_TAKEN)

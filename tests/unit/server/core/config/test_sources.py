@@ -1,0 +1,24 @@
+"""Variables in the environment that are not settings."""
+
+from __future__ import annotations
+
+from raftkv.server.core.config.sources import SETTINGS, kubernetes_variables
+
+
+def test_the_variables_of_kubernetes_services_are_recognized() -> None:
+    """A real setting is never ignored, not even with a value that begins with tcp://."""
+    injected = {
+        f"{service}_{name}": text
+        for service in ("RAFTKV", "RAFTKV_CLIENT", "RAFTKV_PEER")
+        for name, text in {
+            "SERVICE_HOST": "10.0.0.1",
+            "SERVICE_PORT": "7001",
+            "SERVICE_PORT_REDIS": "7001",
+            "PORT": "tcp://10.0.0.1:7001",
+            "PORT_7001_TCP": "tcp://10.0.0.1:7001",
+            "PORT_7001_TCP_ADDR": "10.0.0.1",
+        }.items()
+    }
+    assert kubernetes_variables(injected | {"OTHER_SERVICE_HOST": "10.0.0.2"}) == sorted(injected)
+    settings = {setting.environment_name: "7001" for setting in SETTINGS}
+    assert kubernetes_variables(settings | {"RAFTKV_JOIN": "tcp://h:1", "RAFTKV_REQUIREPASS": "tcp://"}) == []

@@ -1,0 +1,60 @@
+"""Reads of large values: no step reads many of them, and no reply holds more than its limit."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from raftkv.server.core.command_table import Sliced
+from raftkv.server.core.resp.replies import REPLY_TOO_LONG
+from tests.support.executor import Replica
+
+VALUE = bytes(3 << 20)
+KEYS = [b"%d" % number for number in range(20)]
+
+
+@pytest.fixture(scope="module")
+def replica() -> Iterator[Replica]:
+    """A replica whose values are not cached."""
+    replica = Replica(cache_bytes_max=1)
+    for key in KEYS:
+        replica.write(b"SET", key, VALUE)
+    yield replica
+    replica.write(b"FLUSHALL")
+
+
+@pytest.mark.parametrize(
+    "args",
+    [
+        [b"MGET", *KEYS],
+        [b"EXISTS", *KEYS],
+        [b"TOUCH", *KEYS],
+        [b"KEYS", b"*"],
+        [b"SCAN", b"0"],
+        [b"RANDOMKEY"],
+    ],
+    ids=lambda args: args[0].decode(),
+)
+def test_few_keys_with_large_values_are_read_in_slices(replica: Replica, args: list[bytes]) -> None:
+    """A step was 256 rows of any size. With values of 16 MB it took longer than an election timeout."""
+    reply = replica.executor.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
+    assert isinstance(reply, Sliced)
+    assert sum(1 for _ in reply.steps()) >= 8
+
+
+def test_sliced_reads_give_the_same_replies(replica: Replica) -> None:
+    assert replica.read(b"MGET", b"none", *KEYS) == [None, *[VALUE] * 20]
+    assert replica.read(b"EXISTS", b"none", *KEYS) == replica.read(b"TOUCH", *KEYS) == 20
+    assert replica.read(b"RANDOMKEY") in KEYS
+
+
+def test_a_read_ends_when_its_reply_is_too_long(replica: Replica) -> None:
+    """MGET with 3,000 times the key of a 15 MB value took 15 GB before it looked at the limit."""
+    assert replica.read(b"MGET", *KEYS * 3) is REPLY_TOO_LONG
+
+
+def test_gets_of_large_values_are_not_run_together(replica: Replica) -> None:
+    """The GETs of all connections were loaded at once, and then dropped because their replies were long."""
+    get = replica.commands.resolve([b"GET", b"0"])
+    assert replica.executor.read_keys(get, KEYS, db=0, clock_ms=0) is None

@@ -1,0 +1,226 @@
+"""Keyspace notifications in a cluster.
+
+`tests/compat/differential/test_events.py` checks each command's events.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.server.core.clients import pubsub
+from raftkv.server.core.commands.connection.config import STORE_SETTINGS
+from raftkv.server.core.commands.specs import command
+from raftkv.server.core.executor.runner import TOO_LARGE
+from tests.support.driven.cluster import Client, Node, single_node, three_nodes
+from tests.support.executor import Replica, transaction
+
+SET, GET = "CONFIG SET notify-keyspace-events", "CONFIG GET notify-keyspace-events"
+OFF = [*SET.encode().split(), b""]
+
+
+def subscribed(node: Node, flags: str = "KA") -> Client:
+    client = node.connect()
+    assert client.ask(f"{SET} {flags}", "PSUBSCRIBE *")[0] == b"OK"
+    return client
+
+
+def heard(client: Client) -> list[bytes]:
+    return [message[3] for message in client.replies()]
+
+
+def test_a_write_must_declare_its_event() -> None:
+    with pytest.raises(AssertionError, match="needs an event"):
+        command("new", 1, lambda *_: None, "write")
+    with pytest.raises(AssertionError, match="class:name"):
+        command("new", 1, lambda *_: None, "write", event=b"new")
+
+
+@pytest.mark.parametrize(
+    ("request_text", "expected"),
+    [
+        ("LMPOP 2 {list}0 list RIGHT", "rpop"),
+        ("LMPOP 1 list LEFT COUNT 2", "lpop del"),
+        ("ZMPOP 2 {scores}0 scores MAX", "zpopmax"),
+        ("ZMPOP 1 scores MIN COUNT 2", "zpopmin del"),
+        ("ZADD scores GT INCR 1 incr", "zincr"),
+        ("ZADD scores 1 incr", "zadd"),
+        ("ZADD scores NX INCR 1 a", ""),
+        ("ZUNIONSTORE scores 1 {scores}0", "del"),
+        ("LMOVE list list LEFT RIGHT", "rpush lpop"),
+        ("EXPIRE list -1", "del"),
+        ("SET list 1 XX EX 9", "set expire"),
+    ],
+)
+def test_options_choose_the_event(request_text: str, expected: str) -> None:
+    node = single_node()
+    node.ask("RPUSH list a b", "ZADD scores 1 a 2 b")
+    client = subscribed(node)
+    node.ask(request_text)
+    assert heard(client) == expected.encode().split()
+
+
+def test_json_commands_report_their_names_in_the_class_of_modules() -> None:
+    """As in RedisJSON, a deleted document reports no `del`, and a command without a match reports nothing."""
+    node = single_node()
+    client = subscribed(node, "Kdgn")
+    node.ask("JSON.SET a $ [1]", "JSON.MSET a $[0] 2 a $[0] [3]", "JSON.TOGGLE a $", "JSON.ARRPOP a $[0]")
+    node.ask("JSON.ARRPOP a $[0]", "JSON.FORGET a")
+    assert heard(client) == b"new json.set json.mset json.mset json.arrpop json.del".split()
+    node.ask(f"{SET} KA", "JSON.MERGE a $ 1", f"{SET} Kg$", "JSON.DEL a")
+    assert heard(client) == [b"json.merge"]
+
+
+def test_the_setting_of_a_follower_reaches_all_nodes_and_lasts_until_it_is_emptied() -> None:
+    cluster = three_nodes()
+    assert cluster[2].ask("MULTI", f"{SET} K$ timeout 7", "EXEC")[-1] == [b"OK"]
+    cluster[1].ask("FLUSHALL")
+    cluster.run(100)
+    cluster[3].flush()
+    cluster.restart(3)
+    cluster.run(300)
+    clients = [node.connect() for node in cluster.nodes.values()]
+    assert [client.ask(GET, "PSUBSCRIBE *")[0][1] for client in clients] == [b"$K"] * 3
+    cluster[1].ask("SET a 1", "SET a 2", OFF, "SET a 3")
+    cluster.run(100)
+    assert [heard(client) for client in clients] == [[b"set", b"set"]] * 3
+    assert not cluster[3].executor.is_observed
+
+
+def test_the_setting_takes_effect_in_the_middle_of_an_entry() -> None:
+    node = single_node()
+    client = subscribed(node, "g")
+    for request in ("SET a 1", f"{SET} KA", "INCR a", OFF, "DEL a"):
+        node.connect().send(request)
+    node.ask("PING")
+    assert heard(client) == [b"incrby"]
+
+
+@pytest.mark.parametrize("rest", ["KA timeout x", "K? timeout 7", "Km", "KA nosuch 1", "KA timeout"])
+def test_a_refused_config_set_changes_nothing(rest: str) -> None:
+    error, flags, timeout = single_node().ask(f"{SET} {rest}", GET, "CONFIG GET timeout")
+    assert (str(error)[:3], flags[1], timeout[1]) == ("ERR", b"", b"0")
+
+
+def test_a_write_is_reported_only_once_it_is_committed() -> None:
+    cluster = three_nodes()
+    client = subscribed(cluster[1])
+    cluster.isolate(1)
+    cluster[1].ask("EVAL redis.call('incr','a') 0")
+    assert heard(client) == []
+    cluster.heal()
+    cluster.run(500)
+    assert heard(client) == [b"incrby"]
+
+
+def test_an_undone_transaction_reports_nothing() -> None:
+    client = subscribed(node := single_node(command_bytes_max=10_000))
+    replies = node.ask("INCR a", "MULTI", "SET a 1", "SETRANGE a 15000 x", "EXEC", "DEL a")
+    assert "command-bytes-max" in str(replies[-2])
+    assert heard(client) == [b"incrby", b"del"]
+
+
+@pytest.mark.parametrize(
+    ("request_", "then"),
+    [("PING", b""), ("DEL a", b""), ("LPOP a", b""), ("SET a 1", b"new set"), ("SADD a 1", b"new sadd")],
+)
+def test_a_key_expires_once_whatever_removes_it(request_: str, then: bytes) -> None:
+    cluster = three_nodes()
+    client = subscribed(cluster[2], "KAn")
+    cluster[1].ask("MULTI", "SET a 1 PXAT 1", request_, "EXEC")
+    cluster.run(500)
+    assert heard(client) == [b"new", b"set", b"expire", b"expired", *then.split()]
+
+
+def test_a_blocked_client_reports_its_pop() -> None:
+    client = subscribed(node := single_node())
+    node.connect().ask("BRPOP a 0")
+    node.ask("LPUSH a 1")
+    assert heard(client) == [b"lpush", b"rpop", b"del"]
+
+
+def test_events_count_towards_the_limit_of_a_write() -> None:
+    replica = Replica(command_bytes_max=10_000)
+    increments = transaction(*[[b"INCR", b"a"]] * 100)
+    assert replica.write(*increments) == list(range(1, 101))
+    replica.write(STORE_SETTINGS, b"notify-keyspace-events", b"E$")
+    assert replica.write(*increments) is TOO_LARGE
+
+
+def test_a_follower_reports_the_events_of_all_keys_in_order() -> None:
+    leader, follower, sent = Replica(), Replica(), list[list[bytes]]()
+    follower.executor.on_events = sent.extend
+    words = [b"%d" % number for number in range(4000)]
+    leader.apply([STORE_SETTINGS, b"notify-keyspace-events", b"E$"], [b"MSET", *words])
+    follower.follow(leader)
+    assert [key for _, key in sent] == words[::2]
+
+
+def test_a_transaction_reports_its_commands_in_order() -> None:
+    client, keys = subscribed(node := single_node()), list(map(str, range(600)))
+    requests = f"MSET {' x '.join(keys)} x", "SADD s a", f"DEL {' '.join(keys)}"
+    assert node.connect_standalone().ask("MULTI", *requests, "EXEC")[-1] == [b"OK", 1, 600]
+    assert heard(client) == [b"set"] * 600 + [b"sadd"] + [b"del"] * 600
+
+
+@pytest.mark.parametrize(("old", "new", "expected"), [("g", "KA", [b"incrby"]), ("KA", "g", [])])
+def test_a_snapshot_brings_the_setting_but_no_events(old: str, new: str, expected: list[bytes]) -> None:
+    cluster = three_nodes(log_cache_bytes_max=0)
+    client = subscribed(cluster[2], old)
+    cluster.isolate(2)
+    for request in ("SET a 1", f"{SET} {new}", "SET a 2"):
+        cluster[1].ask(request)
+    cluster[1].disk.compact(cluster[1].core.last_applied)
+    cluster.heal()
+    cluster.run(1000)
+    assert cluster[2].connect_standalone().ask("INCR a") == [3]
+    assert heard(client) == expected
+
+
+def test_events_are_dropped_while_the_queue_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
+    client = subscribed(node := single_node())
+    monkeypatch.setattr(pubsub, "_QUEUE_BYTES_MAX", 100_000)
+    with monkeypatch.context() as patch:
+        patch.setattr(pubsub, "_SLICE_NS", 0)
+        for text in (b"1", b"2", b"3"):
+            node.executor.on_events([[bytes(60_000), text]])
+    assert b"pubsub_dropped_messages:1\r" in node.ask("INFO stats")[0]
+    node.ask("SET a 1")
+    assert heard(client) == [b"1", b"2", b"set"]
+
+
+@pytest.mark.parametrize("is_script", [False, True])
+def test_a_message_waits_for_queued_events_until_they_are_late(
+    monkeypatch: pytest.MonkeyPatch, is_script: bool
+) -> None:
+    """Behind 24,000 events for a subscriber with 16,000 patterns, a PUBLISH took more than 15 s."""
+    monkeypatch.setattr(pubsub, "_ROUND_COST", 2)  # few events per turn
+    client = subscribed(node := single_node())
+    node.executor.on_events([[b"key", b"set"]] * 1000)
+    if is_script:
+        node.executor.on_publication(b"news", b"hello", is_shard=False)
+    else:
+        node.connect().send("PUBLISH news hello")
+    texts: list[bytes] = []
+    for ticks, has_arrived in (95, False), (10, True):
+        for _ in range(ticks):
+            node.tick()
+            node.cluster.turn()
+        texts += heard(client)
+        assert (b"hello" in texts) is has_arrived
+    node.cluster.settle()
+    texts += heard(client)
+    assert (len(texts), texts[-1]) == (1001, b"set")
+
+
+def test_messages_of_scripts_take_turns_with_late_events(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A script that published without pause kept all events back for 49 s."""
+    client = subscribed(node := single_node())
+    with monkeypatch.context() as patch:
+        patch.setattr(pubsub, "_SLICE_NS", 0)  # everything stays queued
+        node.executor.on_events([[b"key", b"set"]] * 3)
+        for _ in range(3):
+            node.executor.on_publication(b"news", b"hello", is_shard=False)
+        for _ in range(101):
+            node.tick()
+    node.cluster.settle()
+    assert heard(client) == [b"hello", b"set"] * 3

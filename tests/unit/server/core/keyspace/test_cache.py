@@ -1,0 +1,79 @@
+"""What the cache evicts, and what that costs. `test_keyspace` tests its bookkeeping."""
+
+from __future__ import annotations
+
+import weakref
+
+from raftkv.server.core.keyspace.cache import CHANCES_MAX, Record, RecordCache, cost_bytes
+from tests.support.executor import Replica
+
+
+def record() -> Record:
+    """Return a record without a value."""
+    return Record(b"", 1, 0, 0, b"")
+
+
+def held(cache: RecordCache) -> list[Record]:
+    """Return all cached records of the first database."""
+    return [each for records in cache.of(0).shards for each in records.values()]
+
+
+def filled(count: int) -> RecordCache:
+    """Return a full cache with room for `count` keys of four bytes, all of them recently used."""
+    cache = RecordCache(count * cost_bytes(b"0000", record()))
+    for number in range(count):
+        cache.of(0).add(b"%04d" % number, record())
+    for each in held(cache):
+        each.used_ms += 1
+    return cache
+
+
+def test_one_key_more_does_not_walk_over_all_others() -> None:
+    """If all keys are in use, a search for an unused one would scan the whole cache."""
+    cache = filled(1000)
+    cache.of(0).add(b"more", record())
+    assert cache.of(0).count == 1000
+    assert sum(each.used_ms == each.spared_ms for each in held(cache)) == CHANCES_MAX + 1
+
+
+def test_a_database_gets_its_room_from_the_largest() -> None:
+    """Without this rule, a new database would find the cache full of another database's keys."""
+    cache = filled(100)
+    for number in range(1000):
+        cache.of(1).add(b"%04d" % number, record())
+    assert cache.of(1).count == 51, "a half, and the newest"
+    assert cache.of(0).count == 49
+
+
+def test_what_was_cleared_is_freed_in_parts() -> None:
+    """FLUSHALL freed 700,000 records at once, which blocked the node for half a second."""
+    cache = filled(1000)
+    references = [weakref.ref(shard) for shard in cache.of(0).shards]
+    cache.clear()
+    assert (cache.of(0).count, cache.size_bytes, held(cache)) == (0, 0, [])
+    assert all(reference() is not None for reference in references)
+    cache.free_some()
+    assert sum(reference() is None for reference in references) == 1
+    for _ in references:
+        cache.free_some()
+    assert all(reference() is None for reference in references)
+
+
+def test_frequent_clearing_keeps_a_limited_amount() -> None:
+    """A loop of MSET and FLUSHDB cleared 64 shards for each one that was freed, until the node crashed."""
+    cache, references = RecordCache(10 * cost_bytes(b"key", record())), []
+    for _ in range(100):
+        cache.of(0).add(b"key", record())
+        references += [weakref.ref(shard) for shard in cache.of(0).shards if shard]
+        cache.clear()
+    assert sum(reference() is not None for reference in references) == 20
+
+
+def test_deleted_keys_do_not_displace_older_ones() -> None:
+    """The finished jobs of a queue would otherwise fill the cache."""
+    replica = Replica(cache_bytes_max=4000 * cost_bytes(b"0000", record()))
+    lasting = [b"k%03d" % number for number in range(100)]
+    replica.apply(*[[b"SET", key, b""] for key in lasting])
+    for number in range(4600):
+        replica.apply([b"SET", b"%04d" % number, b""], [b"DEL", b"%04d" % number])
+    assert all(map(replica.executor.keyspace.db_cache.get, lasting))

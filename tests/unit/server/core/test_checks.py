@@ -1,0 +1,52 @@
+"""Commands, batches, transactions and scripts pass the same checks, in the same order."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.engine.group.batch import Answer, SubBatch
+from raftkv.server.core.checks import IMPORTING, first_refusal, not_served
+from raftkv.server.core.resp.replies import NO_SPACE, OK, OUT_OF_MEMORY, Error, Reply
+from tests.support.executor import Replica, transaction
+
+SET = [b"SET", b"key", b"value"]
+BEGIN_IMPORT = [b"RAFT", b"IMPORT", b"BEGIN", b"id", b"dump.rdb", b"MERGE"]
+END_IMPORT = [b"RAFT", b"IMPORT", b"END", b"id"]
+
+in_every_form = pytest.mark.parametrize(
+    "commands",
+    [
+        pytest.param([SET], id="alone"),
+        pytest.param([SET, SET], id="bulk"),
+        pytest.param([[b"ONCE", b"record", b"60", *SET]], id="once"),
+        pytest.param([transaction([b"DEL", b"key"], SET)], id="transaction"),
+        pytest.param([[b"EVAL", b"return redis.pcall('SET', 'key', 'value')", b"0"]], id="script"),
+    ],
+)
+
+
+def run_on_full_disk(replica: Replica, commands: list[list[bytes]]) -> list[Reply]:
+    answer = Answer(None)
+    replica.executor.begin_entry(replica.next_id().index, 1, may_add=False)
+    replica.executor.execute(SubBatch(0, commands), answer)
+    return answer.replies
+
+
+@in_every_form
+def test_a_full_disk_is_reported_before_maxmemory(commands: list[list[bytes]]) -> None:
+    replica = Replica(maxmemory=1)
+    assert replica.apply(SET, SET) == [OK, OUT_OF_MEMORY]
+    assert run_on_full_disk(replica, commands) == [NO_SPACE] * len(commands)
+
+
+@in_every_form
+def test_an_import_refuses_the_writes_behind_it_in_its_own_batch(commands: list[list[bytes]]) -> None:
+    replies = Replica().apply(BEGIN_IMPORT, *commands, END_IMPORT, SET)
+    assert replies == [OK, *[IMPORTING] * len(commands), OK, OK]
+
+
+def test_a_transaction_gets_the_error_of_the_earliest_check() -> None:
+    refusals: list[Error | None] = []
+    for earlier in (None, OUT_OF_MEMORY, IMPORTING, NO_SPACE, not_served(7)):
+        refusals.append(earlier)
+        assert first_refusal(refusals) == earlier

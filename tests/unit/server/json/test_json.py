@@ -1,0 +1,394 @@
+"""The JSON commands: what redis-py's own tests (tests/compat/apps) leave out, and hostile requests."""
+
+from __future__ import annotations
+
+import struct
+import subprocess
+import sys
+from itertools import count, islice
+from random import Random
+
+import pytest
+
+from raftkv.server.core.command_table import Sliced
+from raftkv.server.core.executor.runner import TOO_LARGE, TOO_SLOW
+from raftkv.server.core.keyspace import layout
+from raftkv.server.core.resp.replies import (
+    OK,
+    REPLY_TOO_LONG,
+    RESP2,
+    RESP3,
+    WRONG_TYPE,
+    Error,
+    Reply,
+    Simple,
+    encode,
+)
+from raftkv.server.json.documents import TOO_DEEP, fault_of
+from raftkv.server.rdb.encoding import BAD_FORMAT, PayloadWriter
+from tests.support.executor import Replica, check_cache, check_rows, transaction
+
+DOCUMENT = (
+    '{"a":[0,1,2,3,4],"s":"hey","o":{"x":{"n":1},"y":{"n":"1"},"z":{"n":true}},"limit":2,"re":"^c",'
+    '"b":[{"n":1,"t":"ab"},{"n":5.0,"t":"cd"},{"m":null}],"2024":{"5":6},"k:v":7,"é":8,"a.b":9,"q\\"\\\\":10,'
+    '"ids":[9007199254740992,9007199254740993]}'
+).encode()
+#: The type 7 and the id of ReJSON-RL, without the last byte, which is the version of the format.
+MODULE = bytes.fromhex("07 81 45e25238df912c")
+
+
+class _Hurried(Replica):
+    """Its timer advances by a millisecond at each look."""
+
+    @property
+    def now_ns(self) -> int:
+        return next(self._times_ns)
+
+    @now_ns.setter
+    def now_ns(self, first_ns: int) -> None:
+        self._times_ns = count(first_ns, 1_000_000)
+
+
+def holding(text: bytes) -> Replica:
+    """Return a replica that has this document at the key `k`."""
+    replica = Replica()
+    assert replica.write(b"JSON.SET", b"k", b"$", text) is OK
+    return replica
+
+
+def nested(depth: int) -> bytes:
+    return b"[" * depth + b"]" * depth
+
+
+def payload_of(replica: Replica, content: bytes) -> bytes:
+    out = PayloadWriter(replica.executor.keyspace)
+    out.put(content)
+    return out.finish(9)
+
+
+def restore_cbor(replica: Replica, cbor: bytes) -> Reply:
+    content = MODULE + b"\x04\x05\x80" + len(cbor).to_bytes(4) + cbor + b"\x00"
+    return replica.write(b"RESTORE", b"k", b"0", payload_of(replica, content), b"REPLACE")
+
+
+# -- paths --------------------------------------------------------------------------------------
+
+SELECTED = {
+    "$.a[1:4:2]": "[1,3]",
+    "$.a[-2:]": "[3,4]",
+    "$.a[3,0,3]": "[3,0,3]",
+    "$.a[9]": "[]",
+    "$.a[-9]": "[0]",
+    "$.a.[1]": "[1]",
+    "$.s[0:1]": "[]",
+    "$[2024]": "[]",
+    "$.2024.5": "[6]",
+    "$..5": "[6]",
+    "$.k:v": "[7]",
+    "$.é": "[8]",
+    "$['a.b',\"s\"]": '[9,"hey"]',
+    r'$["q\"\\"]': "[10]",
+    "$..n": '[1,"1",true,1,5.0]',
+    "$.o.*.n": '[1,"1",true]',
+    "$.o[?(@.n==1)].n": "[1]",
+    "$.o[?(@.n!=1)].n": '["1",true]',
+    "$.o[?(@.n>0)].n": "[1]",
+    "$.a[?(@)]": "[0,1,2,3,4]",
+    "$.a[?(2.5<@)]": "[3,4]",
+    "$.a[?@>=$.limit&&@<4||@==0]": "[0,2,3]",
+    "$.a[?(@>=$.limit && (@<4 || @==0))]": "[2,3]",
+    "$.b[?(@.n==5)].t": '["cd"]',
+    "$.b[?(@.m==null)]": '[{"m":null}]',
+    "$.b[?(!@.n)]": '[{"m":null}]',
+    "$.b[?(@.t=~'(?i)B$')].n": "[1]",
+    r"$.b[?(@.t=~'^\\w\\w$')].n": "[1,5.0]",
+    "$.b[?(@.t=~$.re)].t": '["cd"]',
+    "$.b[?(@.t=~'(')]": "[]",
+    "$[?(@..t=='cd')][0].n": "[1]",
+    "$.ids[?(@==9007199254740993)]": "[9007199254740993]",
+    "b[1].t": '"cd"',
+    '["s"]': '"hey"',
+    "..n": "1",
+}
+
+
+def test_paths_select_what_they_do_in_redisjson() -> None:
+    replica = holding(DOCUMENT)
+    found = {path: replica.read(b"JSON.GET", b"k", path.encode()) for path in SELECTED}
+    assert found == {path: text.encode() for path, text in SELECTED.items()}
+
+
+def test_an_invalid_path_gets_an_error_that_says_so() -> None:
+    replica = holding(DOCUMENT)
+    paths = [b"$[", b"$.", b"", b"$.\xff", b"$.a | $.s", b"$.a[::0]", b"$[?length(@)>1]", b"$[?@=~/(/]"]
+    paths += [
+        b"$[?" + b"(" * 2000 + b"@" + b")" * 2000 + b"]",
+        b"$" + b".a" * 2048,
+        b"$[1e999]",
+        b"$[?(@ @)]",
+    ]
+    for path in paths:
+        reply = replica.read(b"JSON.GET", b"k", path)
+        assert isinstance(reply, Error), path
+        assert reply.text.startswith("ERR invalid path '"), path
+
+
+def test_random_paths_cause_no_internal_error() -> None:
+    random = Random(1)
+    words = ". .. * [ ] [?( )] ( ) @ $ @.n $.a a b o 0 -1 1.5 1e3 : , 'a' \" \\ == != < =~ && || ! null true"
+    words += " ~ # ^ _ / in [0] [*] .a ..* length("
+    replica = holding(DOCUMENT)
+    for _ in range(3000):
+        path = random.choice(("$", "$.", "$..[?", "")) + "".join(
+            random.choices(words.split(), k=random.randint(1, 6))
+        )
+        reply = replica.read(b"JSON.GET", b"k", (path + random.choice(("", "]"))).encode())
+        assert not isinstance(reply, Error) or reply.text.startswith(("ERR invalid path", "ERR Path")), path
+
+
+def test_the_libraries_for_paths_are_not_loaded_at_the_start() -> None:
+    code = "import sys, raftkv.cli.main, raftkv.server.server as s; s.build_table(); print(*sys.modules)"
+    modules = subprocess.run([sys.executable, "-c", code], capture_output=True, check=True).stdout.split()
+    assert b"raftkv.server.json.commands" in modules
+    assert {b"jsonpath", b"re2"}.isdisjoint(modules)
+
+
+# -- values and replies -------------------------------------------------------------------------
+
+
+def test_numbers_and_the_order_of_members_are_kept() -> None:
+    text = (
+        b'{"z":-9223372036854775808,"y":18446744073709551615,"x":1.0,"w":0.1,"v":1e-7,"\\u0000":"\xc3\xa9"}'
+    )
+    assert holding(text.replace(b",", b" ,\n")).read(b"JSON.GET", b"k") == text
+    assert holding(b"[18446744073709551616]").read(b"JSON.GET", b"k") == b"[1.8446744073709552e19]"
+
+
+@pytest.mark.parametrize("text", [b"", b"{", b"NaN", b"1e999", b"9" * 400, b'"\xff"', b'"\\ud800"', b"1 2"])
+def test_invalid_json_is_refused(text: bytes) -> None:
+    replica = Replica()
+    reply = replica.write(b"JSON.SET", b"k", b"$", text)
+    assert isinstance(reply, Error)
+    assert reply.text.startswith("ERR invalid JSON: ")
+    assert replica.all_rows() == []
+
+
+def test_get_adds_white_space() -> None:
+    replica = holding(b'{"a":[1,{}],"b":[]}')
+    options = b"INDENT", b"\t", b"newline", b"\n", b"SPACE", b" "
+    assert replica.read(b"JSON.GET", b"k", *options) == b'{\n\t"a": [\n\t\t1,\n\t\t{}\n\t],\n\t"b": []\n}'
+    assert replica.read(b"JSON.GET", b"k", b"$.b", b".a[0]", b"SPACE", b"_") == b'{"$.b":_[[]],".a[0]":_[1]}'
+
+
+def test_type_and_numincrby_differ_between_the_protocols() -> None:
+    replica = holding(b'{"a":1,"b":"x"}')
+    replies = [
+        replica.read(b"JSON.TYPE", b"k", b".b"),
+        replica.write(b"JSON.NUMINCRBY", b"k", b"$.*", b"0.5"),
+    ]
+    assert encode(replies, RESP2) == b"*2\r\n$6\r\nstring\r\n$10\r\n[1.5,null]\r\n"
+    assert encode(replies, RESP3) == b"*2\r\n*1\r\n$6\r\nstring\r\n*2\r\n,1.5\r\n_\r\n"
+    script = b"""local two = redis.call('JSON.TYPE', 'k')
+        redis.setresp(3)
+        return {two, redis.call('JSON.TYPE', 'k')}"""
+    assert replica.write(b"EVAL", script, b"0") == [b"object", [b"object"]]
+
+
+def test_a_write_that_fails_at_one_match_changes_nothing() -> None:
+    text = b'{"a":1,"b":9223372036854775807,"c":1e308,"d":[[1],[]]}'
+    replica = holding(text)
+    assert replica.write(b"JSON.NUMINCRBY", b"k", b"$.*", b"1") == Error("ERR numeric overflow")
+    assert replica.write(b"JSON.NUMMULTBY", b"k", b"$.c", b"10") == Error("ERR result is not a number")
+    assert replica.write(b"JSON.ARRINSERT", b"k", b"$.d[1,0]", b"1", b"0") == Error("ERR index out of bounds")
+    refused = replica.write(b"JSON.MSET", b"k", b"$.a", b"2", b"other", b"$.a", b"2")
+    assert refused == Error("ERR new objects must be created at the root")
+    assert replica.read(b"JSON.GET", b"k") == text
+
+
+def test_matches_may_repeat_and_contain_each_other() -> None:
+    replica = holding(b"[[1,[2,3]],4,5]")
+    assert replica.write(b"JSON.ARRPOP", b"k", b"$..*") == [b"[2]", None, None, None, b"3", None, None]
+    assert replica.write(b"JSON.DEL", b"k", b"$..[0,0,2]") == 2
+    assert replica.read(b"JSON.GET", b"k") == b"[4]"
+    assert replica.write(b"JSON.DEL", b"k", b"$[0]") == 1
+    assert replica.read(b"EXISTS", b"k") == 0
+
+
+def test_toggle_clear_and_merge() -> None:
+    replica = holding(b'{"t":true,"n":1.5,"o":{"a":1,"b":2},"s":"x","z":0}')
+    assert replica.write(b"JSON.TOGGLE", b"k", b".t") == b"false"
+    assert replica.write(b"JSON.MERGE", b"k", b"$['o','s']", b'{"a":null,"c":{"d":null}}') is OK
+    assert replica.read(b"JSON.GET", b"k", b"$['o','s']") == b'[{"b":2,"c":{}},{"c":{}}]'
+    assert replica.write(b"JSON.CLEAR", b"k", b"$.*") == 3
+    assert replica.read(b"JSON.GET", b"k") == b'{"t":false,"n":0,"o":{},"s":{},"z":0}'
+
+
+def test_mget_of_many_keys_sees_one_state() -> None:
+    replica = holding(b'{"a":1}')
+    replica.write(b"SET", b"text", b'{"a":1}')
+    args = [b"JSON.MGET", *[b"k", b"text", b"none"] * 1000, b".a"]
+    read = replica.executor.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
+    assert isinstance(read, Sliced)
+    replica.write(b"JSON.SET", b"k", b".a", b"2")
+    assert read.run() == [b"1", None, None] * 1000
+
+
+# -- documents among other keys -----------------------------------------------------------------
+
+
+def test_a_waiting_mget_declares_the_memory_of_all_its_documents() -> None:
+    replica = Replica()
+    replica.write(b"JSON.SET", b"long", b"$", b'["%b"]' % (b"x" * (2 << 20)))
+    args = [b"JSON.MGET", b"missing", b"long", b"$[0]"]
+    read = replica.executor.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
+    assert isinstance(read, Sliced)
+    assert read.held_bytes >= 2 << 20
+
+
+def test_generic_commands_treat_a_document_like_any_key() -> None:
+    replica = holding(b'{"a":1}')
+    replica.write(b"SET", b"text", b"1")
+    assert replica.apply([b"PEXPIREAT", b"k", b"500"], [b"COPY", b"k", b"copy"]) == [1, 1]
+    assert replica.apply([b"JSON.SET", b"k", b"$", b"[2]"], [b"RENAME", b"k", b"new"]) == [OK, OK]
+    assert replica.read(b"JSON.MGET", b"k", b"copy", b"new", b".") == [None, b'{"a":1}', b"[2]"]
+    assert replica.read(b"PEXPIRETIME", b"new") == 500
+    assert replica.read(b"TYPE", b"new") == Simple("ReJSON-RL")
+    assert replica.read(b"OBJECT", b"ENCODING", b"new") == b"raw"
+    assert replica.read(b"MEMORY", b"USAGE", b"new") > replica.read(b"MEMORY", b"USAGE", b"text")
+    assert sorted(replica.read(b"SCAN", b"0", b"TYPE", b"ReJSON-RL")[1]) == [b"copy", b"new"]
+    for request in (b"GET new", b"HLEN new", b"LLEN new", b"STRLEN new", b"XLEN new", b"SUNION new"):
+        assert replica.read(*request.split()) == WRONG_TYPE
+    assert replica.write(b"JSON.SET", b"text", b"$", b"1").prefix == "WRONGTYPE"
+    assert replica.write(b"SET", b"copy", b"1") is OK
+    check_rows(replica)
+    check_cache(replica)
+    assert replica.write(b"JSON.SET", b"new", b"$", b"1", b"NX", time_ms=500) is OK
+    assert replica.read(b"PTTL", b"new") == -1
+
+
+def test_a_small_change_of_a_long_document_makes_a_small_entry() -> None:
+    leader = holding(b'{"n":1,"text":"%b"}' % Random(1).randbytes(50_000).hex().encode())
+    follower = Replica()
+    follower.follow(leader)
+    leader.write(b"JSON.NUMINCRBY", b"k", b"$.n", b"99")
+    follower.follow(leader)
+    assert len(leader.last_entry) < 1000
+    assert follower.all_rows() == leader.all_rows()
+
+
+def test_the_check_finds_a_damaged_document() -> None:
+    stored = holding(b"[1]").all_rows()[0][1][layout.VALUE_OFFSET :]
+    assert fault_of(stored) == ""
+    assert fault_of(stored[:-1]).startswith("its document is damaged")
+    assert fault_of(b"\x00" + stored[1:]).startswith("its document is damaged")
+
+
+# -- hostile requests ---------------------------------------------------------------------------
+
+
+def test_a_document_has_at_most_127_levels() -> None:
+    replica = holding(nested(127))
+    assert len(replica.read(b"JSON.ARRLEN", b"k", b"$..*")) == 126
+    assert encode(replica.read(b"JSON.RESP", b"k"), RESP2) == b"*2\r\n+[\r\n" * 126 + b"*1\r\n+[\r\n"
+    assert replica.read(b"JSON.GET", b"k", b"SPACE", b" ") == nested(127)
+    assert replica.write(b"EVAL", b"return #redis.call('JSON.RESP', 'k')", b"0") == 2
+    assert replica.write(b"JSON.ARRAPPEND", b"k", b"$" + b"[0]" * 126, b"[]") == TOO_DEEP
+    assert replica.write(b"JSON.SET", b"k", b"$[0]", nested(127)) == TOO_DEEP
+    for depth in (128, 900, 100_000):
+        assert replica.write(b"JSON.SET", b"k", b"$", nested(depth)) == TOO_DEEP
+
+
+def test_writes_that_would_need_too_much_memory_are_refused_beforehand() -> None:
+    replica = holding(b"[%b]" % b",".join([b"[]"] * 10_000))
+    long = b'"%b"' % (b"x" * 10_000_000)
+    assert replica.write(b"JSON.SET", b"k", b"$", b"[%b0]" % (b"[]," * 1_000_000)) == TOO_LARGE
+    assert replica.write(b"JSON.SET", b"k", b"$[*]", long) == TOO_LARGE
+    assert replica.write(b"JSON.ARRAPPEND", b"k", b"$[*]", long) == TOO_LARGE
+
+
+def test_replies_that_would_be_too_long_are_refused() -> None:
+    replica = holding(b'[[[["%b"]]]]' % (b"x" * 1_000_000))
+    path = b"$" + b"[0,0,0,0,0,0,0,0,0,0]" * 4
+    assert replica.read(b"JSON.GET", b"k", path) == REPLY_TOO_LONG
+    assert replica.read(b"JSON.RESP", b"k", path) == REPLY_TOO_LONG
+    assert replica.read(b"JSON.GET", b"k", b"INDENT", b" " * 20_000_000) == REPLY_TOO_LONG
+
+
+@pytest.mark.parametrize("path", [b"$" + b"..*" * 20 + b".x", b"$" + b"[?@..*" * 20 + b".x" + b"]" * 20])
+def test_an_endless_search_pauses_in_a_read_and_ends_in_a_write(path: bytes) -> None:
+    replica = _Hurried(busy_ms_max=1000, script_ms_max=0)
+    replica.write(b"JSON.SET", b"k", b"$", nested(120))
+    args = [b"JSON.GET", b"k", path]
+    read = replica.executor.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
+    assert isinstance(read, Sliced)
+    assert len(list(islice(read.steps(), 20))) == 20
+    assert replica.write(b"JSON.DEL", b"k", path) == TOO_SLOW
+    assert replica.write(*transaction(args)) == TOO_SLOW
+
+
+def test_regular_expressions_do_not_backtrack() -> None:
+    replica = holding(b'["%b!"]' % (b"a" * 1_000_000))
+    assert replica.read(b"JSON.GET", b"k", b'$[?(@=~"^(a+)+$")]') == b"[]"
+    for pattern in (b"(a|b){1000}$", rb"\\pL{1000}"):
+        refused = replica.read(b"JSON.GET", b"k", b'$[?(@=~"%b")]' % pattern)
+        assert refused.text.startswith("ERR the regular expression is too large")
+    assert replica.read(b"JSON.GET", b"k", b"$[?(@=~/a/)]").text.endswith(
+        "put the regular expression in quotes"
+    )
+
+
+# -- DUMP and RESTORE ---------------------------------------------------------------------------
+
+
+def test_dump_writes_the_text_as_the_value_of_a_module() -> None:
+    replica = holding(b'{"a":1}')
+    payload = replica.read(b"DUMP", b"k")
+    assert payload[:-10] == MODULE + b'\x03\x05\x07{"a":1}\x00'
+    replica.write(b"HSET", b"other", b"a", b"1")
+    assert replica.write(b"RESTORE", b"other", b"900", payload, b"REPLACE", b"ABSTTL") is OK
+    assert (replica.read(b"JSON.GET", b"other"), replica.read(b"PEXPIRETIME", b"other")) == (b'{"a":1}', 900)
+    check_rows(replica)
+
+
+def test_restore_reads_the_format_with_an_index() -> None:
+    replica = Replica()
+    payload = payload_of(replica, MODULE + b"\x02\x05\x04[1 ]\x02\x01\x05\x01i\x05\x01$\x00")
+    assert replica.write(b"RESTORE", b"k", b"0", payload) is OK
+    assert replica.read(b"JSON.GET", b"k") == b"[1]"
+
+
+#: The first ones are examples of RFC 8949, appendix A.
+CBOR = {
+    "a26161016162820203": '{"a":1,"b":[2,3]}',
+    "83f4f5f6": "[false,true,null]",
+    "821bffffffffffffffff3903e7": "[18446744073709551615,-1000]",
+    "83f93e00fa47c35000fb3ff199999999999a": "[1.5,100000.0,1.1]",
+    "62c3bc": '"ü"',
+    "d8484201ff": "[1,-1]",
+    "d8454401000001": "[1,256]",
+    "d85444" + struct.pack("<2e", 0.3, 65504).hex(): "[0.3,65504.0]",
+    "d85548" + struct.pack("<2f", 0.3, 3.4028234e38).hex(): "[0.3,3.4028235e38]",
+    "d85648" + struct.pack("<d", 0.3).hex(): "[0.3]",
+    "da00010000429a3e": "[0.3]",
+}
+
+
+def test_restore_reads_the_cbor_of_redis_8_8() -> None:
+    replica = Replica()
+    for cbor, text in CBOR.items():
+        assert restore_cbor(replica, bytes.fromhex(cbor)) is OK
+        assert replica.read(b"JSON.GET", b"k") == text.encode()
+
+
+def test_restore_refuses_damaged_documents() -> None:
+    replica = holding(b"1")
+    for cbor in ("", "0101", "9bffffffffffffffff", "a10101", "61ff", "81" * 5000, "c24101", "d8454101", "f7"):
+        assert restore_cbor(replica, bytes.fromhex(cbor)) == BAD_FORMAT, cbor
+    for content, reason in (
+        (b"\x03\x05\x01{\x00", "ERR invalid JSON"),
+        (b"\x03\x02\x01\x00", "ERR Bad data format"),
+        (b"\x05\x05\x011\x00", "ERR raftkv can't restore the value of a module"),
+    ):
+        refused = replica.write(b"RESTORE", b"k", b"0", payload_of(replica, MODULE + content), b"REPLACE")
+        assert refused.text.startswith(reason)
+    assert replica.read(b"JSON.GET", b"k") == b"1"

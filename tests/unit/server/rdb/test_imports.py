@@ -1,0 +1,210 @@
+"""RAFT IMPORT, and the state between its BEGIN and END. Each scenario fails once its rule is broken."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from raftkv.server.core.checks import IMPORTING
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.resp.replies import OK, SYNTAX_ERROR, WRONG_TYPE, Reply
+from raftkv.server.rdb import imports
+from raftkv.server.rdb.imports import HAS_DATA, NO_SUCH_IMPORT, OTHER_POSITION
+from raftkv.server.scripting.runner import ScriptRunner
+from tests.support.driven.cluster import three_nodes
+from tests.support.executor import Replica, check_rows, transaction
+from tests.support.wire import error_prefix
+
+LIBRARY = b"#!lua name=library\nredis.register_function('one', function() return 1 end)"
+NOW_MS = 5000
+
+
+def words(text: str) -> list[bytes]:
+    return text.encode().split()
+
+
+def batch(before: str, after: str, *requests: str | list[bytes], import_id: bytes = b"id") -> list[bytes]:
+    command = [b"RAFT", b"IMPORT", b"APPLY", import_id, b"all", before.encode(), after.encode()]
+    for request in requests:
+        args = words(request) if isinstance(request, str) else request
+        command += b"%d" % len(args), *args
+    return command
+
+
+def write(replica: Replica, request: str | list[bytes]) -> Reply:
+    return replica.write(*(words(request) if isinstance(request, str) else request), time_ms=NOW_MS)
+
+
+def read(replica: Replica, request: str) -> Reply:
+    return replica.read(*words(request), clock_ms=2 * NOW_MS)
+
+
+def importing(options: str = "") -> Replica:
+    replica = Replica()
+    assert write(replica, f"RAFT IMPORT BEGIN id dump.rdb {options}") == OK
+    return replica
+
+
+def late_writes_find_their_keys() -> None:
+    """The source ran these commands in time, but they arrive after all expiry times."""
+    replica = importing()
+    write(replica, "SET other 1")
+    expiring = (
+        *("RPUSH list a", "PEXPIREAT list 100", "SET string a PXAT 100", "MSETEX 1 many a PXAT 100"),
+        *("SET got a", "GETEX got PXAT 100", "HSET hash a 1", "HPEXPIREAT hash 100 FIELDS 1 a"),
+        "HSETEX hash PXAT 100 FIELDS 1 b 1",
+    )
+    assert write(replica, batch("", "1", *expiring)) == OK
+    assert not replica.executor.has_due(NOW_MS)
+    replica.apply(time_ms=NOW_MS)
+    assert (read(replica, "PTTL list"), read(replica, "HPTTL hash FIELDS 1 a")) == (0, [0])
+    assert sorted(read(replica, "KEYS *")) == words("got hash list many string")  # type: ignore[arg-type, type-var]  # an array
+    late = ("RPUSH list b", "PERSIST list", "HINCRBY hash a 1", "HPERSIST hash FIELDS 1 a", "APPEND string b")
+    assert write(replica, batch("1", "2", *late)) == OK
+    assert read(replica, "MGET string many got") == [b"ab", b"a", b"a"]
+
+    assert write(replica, "RAFT IMPORT END id") == OK
+    replica.apply(time_ms=NOW_MS)
+    assert (read(replica, "DBSIZE"), read(replica, "LRANGE list 0 -1")) == (2, [b"a", b"b"])
+    assert read(replica, "HMGET hash a b") == [b"2", None]
+    check_rows(replica)
+
+
+def a_batch_runs_once() -> None:
+    """The reply of a batch is lost, and a killed process has left an older batch on its way."""
+    replica = importing()
+    first = batch("", "1", "INCR counter")
+    second = batch("1", "2", "INCR counter")
+    replies = [write(replica, each) for each in (first, first, second, second, first)]
+    assert read(replica, "GET counter") == b"2"
+    assert replies == [OK, OK, OK, OK, OTHER_POSITION]
+
+
+def _expire_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Keyspace, "due_ms", property(lambda self: self.now_ms))
+
+
+def _ignore_positions(monkeypatch: pytest.MonkeyPatch) -> None:
+    apply = imports._apply
+
+    def unchecked(host: ScriptRunner, state: imports.ImportState, args: list[bytes]) -> None:
+        state.positions[args[4]] = args[5]
+        apply(host, state, args)
+
+    monkeypatch.setattr(imports, "_apply", unchecked)
+
+
+@pytest.mark.parametrize(
+    ("scenario", "break_rule"),
+    [(late_writes_find_their_keys, _expire_keys), (a_batch_runs_once, _ignore_positions)],
+)
+def test_a_scenario_passes_and_catches_its_broken_rule(
+    monkeypatch: pytest.MonkeyPatch,
+    scenario: Callable[[], None],
+    break_rule: Callable[[pytest.MonkeyPatch], None],
+) -> None:
+    scenario()
+    break_rule(monkeypatch)
+    with pytest.raises(AssertionError):
+        scenario()
+
+
+@pytest.mark.parametrize("policy", ["noeviction", "allkeys-lru"])
+def test_maxmemory_applies_only_after_the_import(policy: str) -> None:
+    replica = Replica(maxmemory=1000, maxmemory_policy=policy)
+    write(replica, "RAFT IMPORT BEGIN id dump.rdb")
+    for number in range(20):
+        assert write(replica, batch(str(number or ""), str(number + 1), f"SET {number} {'v' * 200}")) == OK
+    replica.apply(time_ms=NOW_MS)
+    assert read(replica, "DBSIZE") == 20
+    write(replica, "RAFT IMPORT END id")
+    replica.apply(time_ms=NOW_MS)
+    assert (read(replica, "DBSIZE") == 20) == (write(replica, "SET a 1") != OK) == (policy == "noeviction")
+    check_rows(replica)
+
+
+def test_clients_can_only_read_during_an_import() -> None:
+    replica = importing()
+    write(replica, batch("", "1", "SET a 1"))
+    assert replica.apply(words("SET a 2"), words("SET b 2"), time_ms=NOW_MS) == [IMPORTING] * 2
+    for refused in (
+        words("FLUSHALL"),
+        [b"FUNCTION", b"LOAD", LIBRARY],
+        transaction(words("GET a"), words("DEL a")),
+    ):
+        assert write(replica, refused) == IMPORTING
+    assert IMPORTING.text in str(write(replica, [b"EVAL", b"return redis.call('DEL', 'a')", b"0"]))
+    assert write(replica, [b"EVAL", b"return redis.call('GET', 'a')", b"0"]) == b"1"
+    write(replica, "RAFT IMPORT END id")
+    assert write(replica, "SET a 2") == OK
+
+
+def test_a_batch_with_a_failing_command_changes_nothing() -> None:
+    replica = importing()
+    rows = replica.all_rows()
+    done = ("SET a 1", [b"FUNCTION", b"LOAD", LIBRARY], "SELECT 1", "SET a 1")
+    assert write(replica, batch("", "1", *done, "LPUSH a 1")) == WRONG_TYPE
+    assert write(replica, [*batch("", "1", *done), b"2", b"DEL"]) == SYNTAX_ERROR
+    for refused in (
+        "NOSUCH",
+        "SELECT 16",
+        "RAFT IMPORT END id",
+        "SHUTDOWN",
+        "MIGRATE h 1 a 0 0",
+        "\0exec a b",
+    ):
+        assert write(replica, batch("", "1", *done, refused)).text.startswith("ERR")  # type: ignore[union-attr]  # an error
+    assert replica.all_rows() == rows
+
+
+def test_only_a_merge_accepts_a_cluster_with_data() -> None:
+    for request in (words("SET a 1"), [b"FUNCTION", b"LOAD", LIBRARY]):
+        replica = Replica()
+        write(replica, request)
+        assert write(replica, "RAFT IMPORT BEGIN id dump.rdb") == HAS_DATA
+        assert [write(replica, "RAFT IMPORT BEGIN id dump.rdb MERGE") for _ in range(2)] == [OK, OK]
+        assert "another import" in str(write(replica, "RAFT IMPORT BEGIN other dump.rdb MERGE"))
+
+
+def test_an_import_whose_beginning_is_undone_refuses_no_writes() -> None:
+    replica = Replica(command_bytes_max=100_000)
+    too_long = [b"ONCE", bytes(60_000), b"60", *words("RAFT IMPORT BEGIN id dump.rdb")]
+    assert "nothing was done" in str(write(replica, too_long))
+    assert write(replica, "SET a 1") == OK
+
+
+@pytest.mark.parametrize(("options", "left_count"), [("", 0), ("MERGE", 1)])
+def test_a_reset_deletes_what_was_imported_unless_it_was_merged(options: str, left_count: int) -> None:
+    replica = importing(options)
+    write(replica, batch("", "1", "SET a 1", [b"FUNCTION", b"LOAD", LIBRARY]))
+    assert write(replica, "RAFT IMPORT RESET id new") == OK
+    assert write(replica, "RAFT IMPORT STATE") == [b"new", b"dump.rdb", left_count, 0, []]
+    assert read(replica, "DBSIZE") == len(write(replica, "FUNCTION LIST")) == left_count  # type: ignore[arg-type]  # an array
+    assert write(replica, batch("", "1", "SET b 1")) == write(replica, "RAFT IMPORT END id") == NO_SUCH_IMPORT
+    write(replica, batch("", "1", "SET b 1", import_id=b"new"))
+    assert write(replica, "RAFT IMPORT RESET id new") == OK  # a late repetition
+    assert read(replica, "GET b") == b"1"
+
+
+def test_followers_and_restarted_nodes_know_of_the_import() -> None:
+    leader = Replica()
+    follower = Replica()
+    for request in (words("RAFT IMPORT BEGIN id dump.rdb"), batch("", "1", "SET a 1 PXAT 100")):
+        write(leader, request)
+        follower.follow(leader)
+    restarted = Replica(follower.store)
+    assert read(follower, "GET a") == read(restarted, "GET a") == b"1"
+    assert write(restarted, "DEL a") == IMPORTING
+
+
+def test_imported_commands_need_the_rights_of_the_user() -> None:
+    client = three_nodes()[2].connect_standalone()
+    client.ask("ACL SETUSER mover on nopass +@all ~own:*")
+    client.ask("ACL SETUSER application on nopass +@write +@keyspace ~*")
+    assert "no permissions" in str(client.ask("ACL DRYRUN application RAFT IMPORT STATE"))
+    client.ask("AUTH mover any")
+    assert client.ask([*words("RAFT IMPORT BEGIN id"), b"\xff\n.rdb"]) == [b"OK"]
+    assert error_prefix(client.ask(batch("", "1", "SET other 1"))[0]) == "NOPERM"
+    assert client.ask(batch("", "1", "SET own:a 1")) == [b"OK"]
+    assert b"raft_importing:1\r\nraft_import_source:? .rdb" in client.ask("INFO raft")[0]

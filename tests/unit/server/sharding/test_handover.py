@@ -1,0 +1,734 @@
+"""The rules by which slots move between shards: those of `tests.simulation.handover_model`, and more.
+
+Each scenario passes as it is, and fails once the real code is changed to break its rule.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from raftkv.engine.group.group import Group
+from raftkv.server.core import checks
+from raftkv.server.core.executor.eviction import Eviction
+from raftkv.server.core.executor.executor import Executor
+from raftkv.server.core.executor.reads import ReadRunner
+from raftkv.server.core.executor.runner import Runner
+from raftkv.server.core.executor.transactions import Call, Transaction
+from raftkv.server.core.keyspace.expiry import Expiries
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace.ownership import ALL_SLOTS, Ownership
+from raftkv.server.core.keyspace.pages import LazyFreeQueue
+from raftkv.server.core.keyspace.scan import KeyScans
+from raftkv.server.core.keyspace.slots import slot_of
+from raftkv.server.core.keyspace.watch import KeyListeners, guard_of
+from raftkv.server.core.resp.replies import NULL_ARRAY
+from raftkv.server.scripting.runner import ScriptRunner
+from raftkv.server.sharding import mover
+from raftkv.server.sharding.messages import OnAnswer, Taken, Transfer
+from raftkv.server.sharding.mover import Mover
+from raftkv.server.sharding.receiver import Receiver
+from raftkv.server.sharding.state import handover, pieces, purge
+from raftkv.server.sharding.state.handover import Drop, Finish, Release, Step
+from raftkv.server.sharding.state.pieces import Piece
+from raftkv.server.sharding.state.table import Move, read_position, read_table
+from tests.support.broken_rules import (
+    BrokenRule,
+    Scenario,
+    assert_catches,
+    edited,
+    replaced,
+    returning,
+    wrapped,
+)
+from tests.support.driven.shards import NEVER_STOPS, Gate, Shards, texts
+
+KEYS = [f"{{t}}{number}" for number in range(20)]
+MOVED_TO_2 = f"MOVED {slot_of(b't')} 127.0.0.1:7201"
+MOVED_TO_1 = f"MOVED {slot_of(b't')} 127.0.0.1:7101"
+LARGE_HASH = "HSET {t}h" + "".join(f" field{number} old" for number in range(1000))
+
+
+@pytest.fixture(autouse=True)
+def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A piece has about four short keys."""
+    monkeypatch.setattr(pieces, "PIECE_BYTES", 350)
+
+
+def set_all(value: str) -> str:
+    return "MSET " + " ".join(f"{key} {value}" for key in KEYS)
+
+
+def values_at(shards: Shards, number: int) -> Any:
+    """Return the different values of `KEYS`, or the error."""
+    (reply,) = shards.ask(number, "MGET " + " ".join(KEYS))
+    return set(reply) if isinstance(reply, list) else reply
+
+
+def moving(*, pieces_count: int = 0, nodes_count: int = 1, **settings: Any) -> tuple[Shards, Gate]:
+    """Return two shards. The slot of `KEYS` is on its way to the second, which has so many pieces."""
+    shards = Shards(nodes_count=nodes_count, **settings)
+    shards.ask(1, set_all("old"))
+    gate = Gate(shards, 1)
+    shards.start_move("t", 1, 2)
+    gate.let_pass(pieces_count)
+    return shards, gate
+
+
+def released(*, nodes_count: int = 1) -> tuple[Shards, Gate]:
+    """Like `moving`, but only the last piece is missing."""
+    shards, gate = moving(nodes_count=nodes_count)
+    gate.let_pass(holds_last=True)
+    assert not shards.owns(1, "t")
+    return shards, gate
+
+
+def outgoing(shards: Shards) -> Move:
+    found = shards.table(1).outgoing
+    assert found is not None
+    return found.move
+
+
+def submit(shards: Shards, number: int, step: Step) -> None:
+    shards.leader(number).server.shards.submit(step, lambda _reply: None)
+
+
+def assert_arrives(shards: Shards, *values: bytes | None) -> None:
+    shards.heal()
+    assert shards.end_move(1) == ""
+    assert values_at(shards, 2) == set(values)
+    shards.assert_clean()
+
+
+# -- only committed state leaves a shard ------------------------------------------------------------
+
+
+def rows_of_a_lost_entry_are_not_sent() -> None:
+    shards, gate = moving(nodes_count=3)
+    shards[1].isolate(1)
+    shards[1][1].connect().send(set_all("lost"))
+    shards.run(10)
+    gate.let_pass()
+    shards.run_until(lambda: shards[1].leader not in (None, shards[1][1]))
+    assert_arrives(shards, b"old")
+
+
+def a_lost_release_does_not_count() -> None:
+    shards, gate = moving(nodes_count=3)
+    shards[1].isolate(1)
+    submit(shards, 1, Release(outgoing(shards)))
+    shards.run(10)
+    gate.let_pass()
+    assert not shards.owns(2, "t")
+    shards.run_until(lambda: shards[1].leader not in (None, shards[1][1]))
+    assert_arrives(shards, b"old")
+
+
+def a_lost_last_piece_is_sent_again() -> None:
+    shards, gate = released(nodes_count=3)
+    shards[2].isolate(1)
+    gate.let_pass()
+    shards.run_until(lambda: shards[2].leader not in (None, shards[2][1]))
+    assert_arrives(shards, b"old")
+
+
+# -- ownership is checked where a command runs ------------------------------------------------------
+
+
+def behind_a_release(*requests: str) -> list[Any]:
+    """Return the replies to requests that run in the entry of the release."""
+    shards, gate = moving()
+    client = shards.leader(1).connect()
+    submit(shards, 1, Release(outgoing(shards)))
+    client.send(*requests)
+    shards.run(10)
+    gate.let_pass()
+    replies = texts(client.replies())
+    assert_arrives(shards, b"old")
+    return replies
+
+
+def a_write_behind_the_release_is_redirected() -> None:
+    assert behind_a_release("APPEND {t}0 x") == [MOVED_TO_2]
+
+
+def writes_in_bulk_behind_the_release_are_redirected() -> None:
+    shards = Shards(nodes_count=1)
+    shards.move("t", 1, 2)
+    assert shards.ask(1, "set a 1", "set {t}0 new", "set b 1") == [b"OK", MOVED_TO_2, b"OK"]
+
+
+def a_transaction_behind_the_release_is_redirected_as_a_whole() -> None:
+    assert behind_a_release("MULTI", "DEL {t}0", "DEL {t}1", "EXEC")[-1] == MOVED_TO_2
+
+
+def once_behind_the_release_leaves_no_record() -> None:
+    assert behind_a_release("ONCE {t}once 60000 DEL {t}0") == [MOVED_TO_2]
+
+
+def a_script_can_not_write_to_a_released_slot() -> None:
+    assert "non local key" in str(behind_a_release("EVAL return(redis.call('APPEND','{t}0','x')) 0")[0])
+
+
+def a_script_can_not_sort_by_the_keys_of_other_slots() -> None:
+    shards = Shards(nodes_count=1)
+    shards.ask(1, "RPUSH list 0")
+    assert "Cluster mode" in str(shards.ask(1, "EVAL return(redis.call('SORT','list','GET','{t}*')) 0")[0])
+
+
+def a_script_can_not_rename_across_slots() -> None:
+    shards = Shards(nodes_count=1)
+    shards.ask(1, LARGE_HASH)
+    assert "CROSSSLOT" in str(shards.ask(1, "EVAL return(redis.call('RENAME','{t}h','other')) 0")[0])
+
+
+def the_guard_of_a_key_that_has_left_fails() -> None:
+    shards, _ = moving()
+    newest = shards.leader(1).executor._open_newest()
+    transaction = Transaction([Call(0, [b"SET", b"other", b"1"])], True, (guard_of(newest, b"{t}0"),))
+    submit(shards, 1, Release(outgoing(shards)))
+    shards.run(10)
+    assert transaction.refusal(newest) is NULL_ARRAY
+
+
+def the_target_reads_nothing_before_the_last_piece_is_stored() -> None:
+    shards, gate = released()
+    shards[2][1].disk.is_slow = True
+    gate.let_pass()
+    assert shards.ask(2, "STRLEN {t}0") == [MOVED_TO_1]
+
+
+def after_its_wait(request: str) -> str:
+    """Return the reply to a read that reaches a follower of the source before that knows of the move."""
+    shards, gate = moving(nodes_count=3)
+    client = shards[1][3].connect()
+    client.ask("READONLY")
+    shards[1].cut.add((1, 3))
+    gate.let_pass()
+    assert shards.ask(2, set_all("newer")) == [b"OK"]
+    client.send(request)
+    shards.heal()
+    shards.run(500)
+    return str(client.replies()[0])
+
+
+def a_read_checks_the_owner_after_its_wait() -> None:
+    assert after_its_wait("STRLEN {t}0") == MOVED_TO_2
+
+
+def a_read_in_bulk_checks_the_owner_after_its_wait() -> None:
+    assert after_its_wait("GET {t}0") == MOVED_TO_2
+
+
+def watch_checks_the_owner_after_its_wait() -> None:
+    assert after_its_wait("WATCH {t}0") == MOVED_TO_2
+
+
+def a_deposed_leader_does_not_read_a_slot_that_has_left() -> None:
+    shards, gate = moving(nodes_count=3)
+    old = shards[1][1]
+    old.is_stopped = True
+    shards[1].isolate(1)
+    gate.let_pass()
+    shards.run_until(lambda: shards.owns(2, "t"))
+    shards.ask(2, set_all("new"))
+    old.is_stopped = False
+    assert old.ask("GET {t}0") != [b"old"]
+
+
+def a_new_leader_reads_only_after_it_has_applied_the_release() -> None:
+    shards, gate = moving(nodes_count=3)
+    source = shards[1]
+    new = source[2]
+    source.cut |= {(1, 3)}
+    submit(shards, 1, Release(outgoing(shards)))
+    while source[1].server.keyspace.ownership.has_keys([b"t"]):
+        source.turn()
+        source.sync()
+        if source[1].server.keyspace.ownership.has_keys([b"t"]):
+            source.deliver()
+    source.isolate(1)  # node 2 has the release, and does not know that it is committed
+    gate.let_pass()
+    assert shards.ask(2, set_all("new")) == [b"OK"]
+    source[1].is_stopped = True
+    while not new.group.is_leader:
+        for node in (new, source[3]):
+            node.clock.advance(10)
+            node.tick()
+        for _ in range(10):
+            if not new.group.is_leader:
+                source.turn()
+                source.sync()
+                source.deliver()
+    source.isolate(3)
+    assert new.ask("GET {t}0") != [b"old"]
+
+
+# -- old and repeated messages ----------------------------------------------------------------------
+
+
+def a_released_move_can_not_be_cancelled() -> None:
+    shards, _ = released()
+    assert "can't be cancelled" in str(shards.ask(1, "RAFT SHARD CANCEL")[0])
+    assert_arrives(shards, b"old")
+
+
+def the_pieces_of_a_finished_move_are_ignored() -> None:
+    shards, gate = moving(pieces_count=100)
+    shards.move("t", 2, 1)
+    shards.run(100)
+    shards.replay(*gate.passed)
+    assert not shards.owns(2, "t")
+
+
+def a_move_after_a_cancelled_one_has_a_higher_epoch() -> None:
+    shards, _ = moving(pieces_count=2)
+    first = outgoing(shards)
+    shards.ask(1, "RAFT SHARD CANCEL")
+    shards.start_move("t", 1, 2)
+    assert outgoing(shards).epoch > first.epoch
+    assert_arrives(shards, b"old")
+
+
+def the_end_of_an_earlier_move_does_not_end_this_one() -> None:
+    shards, gate = moving(pieces_count=100)
+    earlier = gate.passed[0].piece.move
+    shards.move("t", 2, 1)
+    gate.let_pass(holds_last=True)
+    shards.start_move("t", 1, 2)
+    shards.run_until(lambda: not shards.owns(1, "t"))
+    submit(shards, 1, Finish(earlier))
+    shards.run(10)
+    assert shards.table(1).outgoing is not None
+    assert_arrives(shards, b"old")
+
+
+def an_empty_slot_that_returns_before_its_move_is_finished_keeps_its_epoch() -> None:
+    """With the lower epoch of the first move, shard 1 would take the pieces of the second again."""
+    shards = Shards(nodes_count=1)
+    gate = Gate(shards, 1)
+    shards.start_move("t", 1, 2)
+    gate.let_pass(holds_last=True)
+    stored = shards.leader(1).server.keyspace
+    released_move = shards.table(1).outgoing
+    assert released_move is not None
+    position = read_position(shards.leader(2).server.keyspace)
+    last = pieces.make_piece(stored, released_move, position, shards.leader(1).core.applied_entries)
+    assert last is not None
+    submit(shards, 2, last)  # its receipt is lost
+    shards.run(10)
+    shards.start_move("t", 2, 1)
+    back = shards.table(2).epoch_of(last.move.slots)
+    shards.run(500)
+    shards.assert_clean()
+    assert shards.owns(1, "t")
+    assert shards.table(1).epoch_of(last.move.slots) == back
+
+
+def a_repeated_piece_does_not_bring_old_rows_back() -> None:
+    shards, gate = moving(pieces_count=2)
+    shards.ask(1, set_all("new"))
+    gate.let_pass(holds_last=True)
+    shards.replay(gate.passed[0])
+    assert_arrives(shards, b"new")
+
+
+def a_node_that_lags_behind_the_position_makes_no_piece() -> None:
+    shards, gate = moving(nodes_count=3)
+    shards.run(200)
+    lagging = shards[1][3]
+    shards[1].isolate(3)
+    shards.ask(1, set_all("new"))
+    gate.let_pass(3)
+    position = read_position(shards.leader(2).server.keyspace)
+    sent = lagging.server.shards.stored.table.outgoing
+    assert pieces.make_piece(lagging.server.keyspace, sent, position, lagging.core.applied_entries) is None
+
+
+# -- the copy is complete ---------------------------------------------------------------------------
+
+
+def deletions_follow_the_copied_rows() -> None:
+    shards, _ = moving(pieces_count=2)
+    shards.ask(1, "DEL " + " ".join(KEYS))
+    assert_arrives(shards, None)
+
+
+def all_changes_arrive_before_the_target_serves() -> None:
+    shards, _ = moving(pieces_count=4)
+    shards.ask(1, set_all("new"))
+    submit(shards, 1, Release(outgoing(shards)))
+    shards.run(10)
+    assert_arrives(shards, b"new")
+
+
+def writes_in_the_entry_of_the_release_arrive() -> None:
+    shards, _ = moving(pieces_count=4)
+    source = shards.leader(1)
+    index = source.server.keyspace.index
+    source.server.shards._writer.submit_command(set_all("new").encode().split(), 0, lambda _reply: None)
+    submit(shards, 1, Release(outgoing(shards)))
+    shards.settle()
+    assert source.server.keyspace.index == index + 1
+    assert_arrives(shards, b"new")
+
+
+def a_released_move_needs_no_later_entry() -> None:
+    shards, gate = moving(pieces_count=4)
+    shards.ask(1, set_all("new"))
+    submit(shards, 1, Release(outgoing(shards)))
+    shards.run(10)
+    submit(shards, 2, Drop(outgoing(shards)))
+    source = shards.leader(1)
+    source.core._state.log._cache_bytes_max = 0
+    for _ in range(15):  # the log is trimmed before each piece
+        shards.ask(1, "SET other 1")
+        source.connect().send("RAFT COMPACT")
+        source.flush()
+        gate.let_pass(1)
+    assert values_at(shards, 2) == {b"new"}
+
+
+def edits_of_long_rows_follow_the_copied_rows() -> None:
+    shards = Shards(nodes_count=1)
+    shards.ask(1, [b"SET", b"{t}long", b"a" * 2000])
+    gate = Gate(shards, 1)
+    shards.start_move("t", 1, 2)
+    shards.ask(1, "APPEND {t}long b")
+    gate.let_pass()
+    assert shards.ask(2, "GET {t}long") == [b"a" * 2000 + b"b"]
+
+
+def the_copy_begins_again_if_the_log_was_trimmed() -> None:
+    shards, _ = moving(pieces_count=2)
+    shards.leader(1).core._state.log._cache_bytes_max = 0
+    shards.ask(1, set_all("new"), "SET other 1")
+    source = shards.leader(1)
+    source.connect().send("RAFT COMPACT")
+    source.flush()
+    shards.run(50)
+    assert_arrives(shards, b"new")
+
+
+def flushall_at_the_source_reaches_the_copy() -> None:
+    shards, _ = moving(pieces_count=2)
+    shards.ask(1, "MSET " + " ".join(f"{{other}}{number} 1" for number in range(300)))  # enough for a range
+    shards.ask(1, "FLUSHALL")
+    assert_arrives(shards, None)
+
+
+def flushall_at_the_target_makes_the_copy_begin_again() -> None:
+    shards, _ = moving(pieces_count=2)
+    assert shards.ask(2, "FLUSHALL") == [b"OK"]
+    assert_arrives(shards, b"old")
+
+
+def flushall_spares_released_slots() -> None:
+    shards, _ = released()
+    assert str(shards.ask(1, "FLUSHALL")[0]).startswith("TRYAGAIN")
+    assert_arrives(shards, b"old")
+
+
+def a_copy_does_not_begin_on_the_rows_of_an_earlier_one() -> None:
+    shards, gate = moving(pieces_count=2)
+    shards.ask(1, "DEL " + " ".join(KEYS))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(purge.Purge, "find_work", lambda *_: False)  # as with millions of rows
+        shards.ask(1, "RAFT SHARD CANCEL")
+        shards.run_until(lambda: shards.table(2).incoming is None)
+        shards.start_move("t", 1, 2)
+        gate.let_pass()
+        shards.run(100)
+    assert_arrives(shards, None)
+
+
+def the_source_keeps_released_rows_until_the_target_has_them() -> None:
+    shards, _ = released()
+    shards.run(100)
+    submit(shards, 2, Drop(outgoing(shards)))
+    shards.run(100)
+    assert_arrives(shards, b"old")
+
+
+# -- what the model omits ---------------------------------------------------------------------------
+
+
+def versions_and_ids_continue_above_those_of_the_source() -> None:
+    shards = Shards(nodes_count=1)
+    for _ in range(40):
+        shards.ask(1, "INCR {t}0")
+    version = shards.leader(1).server.keyspace.record_of(b"{t}0").version
+    shards.move("t", 1, 2)
+    shards.ask(2, "INCR {t}0")
+    assert shards.leader(2).server.keyspace.record_of(b"{t}0").version > version
+
+
+def an_expired_key_does_not_come_back_at_a_target_with_a_late_clock() -> None:
+    shards = Shards(nodes_count=1)
+    shards[1][1].clock.wall_offset_ms += 1500
+    shards.run(10)
+    shards.ask(1, "SET {t}0 old PX 100")
+    gate = Gate(shards, 1)
+    shards.start_move("t", 1, 2)
+    expires_ms = shards.leader(1).server.keyspace.record_of(b"{t}0").expires_ms
+    shards.run(120)
+    gate.let_pass()
+    assert shards.owns(2, "t")
+    assert shards.leader(2).executor.log_time_ms >= expires_ms
+
+
+def a_copied_key_does_not_expire_before_its_slot_has_arrived() -> None:
+    shards = Shards(nodes_count=1)
+    shards[2][1].clock.wall_offset_ms += 1500
+    shards.ask(1, set_all("old"), *(f"PEXPIRE {key} 1000" for key in KEYS))
+    gate = Gate(shards, 1)
+    shards.start_move("t", 1, 2)
+    gate.let_pass(holds_last=True)
+    shards.run(100)
+    assert shards.ask(2, "DBSIZE") == [len(KEYS)]
+    gate.let_pass()
+    shards.run(100)
+    assert shards.ask(2, "DBSIZE") == [0]
+
+
+def a_copied_key_is_not_evicted() -> None:
+    shards = Shards(nodes_count=1, maxmemory=3000, maxmemory_policy="allkeys-random")
+    shards.move("u", 1, 2)
+    shards.ask(1, set_all("old"))
+    gate = Gate(shards, 1)
+    shards.start_move("t", 1, 2)
+    gate.let_pass(holds_last=True)
+    for number in range(20):
+        shards.ask(2, f"SET {{u}}{number} {'x' * 300}")
+    shards.ask(2, "DEL " + " ".join(f"{{u}}{number}" for number in range(20)))
+    assert_arrives(shards, b"old")
+
+
+def the_target_frees_no_pages_of_an_incomplete_copy() -> None:
+    shards = Shards(nodes_count=1)
+    shards.ask(1, "SETRANGE {t}long 0 " + "x" * 100_000)
+    gate = Gate(shards, 1)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(shards.leader(1).executor, "has_due", lambda _time_ms: False)
+        shards.ask(1, "DEL {t}long")
+        shards.start_move("t", 1, 2)
+        gate.let_pass(holds_last=True)
+        count = len(shards[2][1].rows.rows)
+        shards.run(100)
+        assert len(shards[2][1].rows.rows) == count > 25
+    shards.assert_clean()
+    assert len(shards[2][1].rows.rows) < 10
+
+
+def a_cached_absence_does_not_outlast_the_arrival_of_the_key() -> None:
+    shards = Shards(nodes_count=1)
+    assert values_at(shards, 1) == {None}
+    shards.move("t", 1, 2)
+    shards.ask(2, set_all("new"))
+    shards.move("t", 2, 1)
+    assert values_at(shards, 1) == {b"new"}
+
+
+def listings_omit_keys_that_arrive_or_have_left() -> None:
+    shards, _ = released()
+    for number in (1, 2):
+        listings = "KEYS *", "SCAN 0", "RANDOMKEY", f"CLUSTER COUNTKEYSINSLOT {slot_of(b't')}"
+        assert shards.ask(number, *listings) == [[], [b"0", []], None, 0]
+
+
+def a_release_breaks_a_watch_even_if_the_slot_returns() -> None:
+    shards = Shards(nodes_count=1)
+    client = shards.leader(1).connect()
+    client.ask("WATCH {t}0")
+    shards.move("t", 1, 2)
+    shards.ask(2, "SET {t}0 1", "DEL {t}0")
+    shards.move("t", 2, 1)
+    assert client.ask("MULTI", "GET {t}0", "EXEC")[-1] is None
+
+
+# -- the broken variants ----------------------------------------------------------------------------
+
+
+def _send_newest_rows(advance: Callable[[Mover], None], source: Mover) -> None:
+    executor = source._executor
+    with pytest.MonkeyPatch.context() as patch:
+        if source._group.is_serving:
+            patch.setattr(executor.keyspace, "rows", executor._open_newest().rows)
+        advance(source)
+
+
+def _trust_newest_release(advance: Callable[[Mover], None], source: Mover) -> None:
+    executor = source._executor
+    stored = source._map.own_table
+    newest = read_table(executor._open_newest()) if source._group.is_serving else None
+    with pytest.MonkeyPatch.context() as patch:
+        if stored and stored.outgoing and newest and newest.outgoing:
+            index = min(newest.outgoing.release_index, executor.keyspace.index)
+            outgoing = replace(newest.outgoing, release_index=index)
+            patch.setattr(source._map, "own_table", replace(stored, outgoing=outgoing))
+        advance(source)
+
+
+def _confirm_before_storing(
+    on_transfer: Callable[..., None], target: Receiver, transfer: Transfer, answer: OnAnswer
+) -> None:
+    on_transfer(target, transfer, answer)
+    if transfer.piece.is_last:
+        answer(Taken(handover.Receipt("done"), target._group.now_ms()))
+
+
+def _serve_after_release(release: Callable[..., None], keyspace: Keyspace, *args: object) -> None:
+    release(keyspace, *args)
+    keyspace.ownership = Ownership(ALL_SLOTS, 0)
+
+
+def _omit_deletions(make_piece: Callable[..., Piece | None], *args: object) -> Piece | None:
+    piece = make_piece(*args)
+    return piece and replace(piece, rows={key: row for key, row in piece.rows.items() if row})
+
+
+def _omit_time(make_piece: Callable[..., Piece | None], *args: object) -> Piece | None:
+    piece = make_piece(*args)
+    return piece and replace(piece, time_ms=0)
+
+
+_NO_LEASE_CHECK = wrapped(
+    Group, "has_lease", lambda real, group, now_ns: group.is_leader or real(group, now_ns)
+)
+_NO_READ_CHECK = returning(ReadRunner, "_shard_refusal", None)
+_NO_WRITE_CHECK = returning(checks.Checks, "refusal", None)
+
+VARIANTS: list[tuple[Scenario, BrokenRule]] = [
+    (rows_of_a_lost_entry_are_not_sent, wrapped(Mover, "advance", _send_newest_rows)),
+    (a_lost_release_does_not_count, wrapped(Mover, "advance", _trust_newest_release)),
+    (a_lost_last_piece_is_sent_again, wrapped(Receiver, "on_transfer", _confirm_before_storing)),
+    (a_write_behind_the_release_is_redirected, wrapped(handover, "release", _serve_after_release)),
+    (
+        writes_in_bulk_behind_the_release_are_redirected,
+        returning(checks.Checks, "allows_bulk", True),
+    ),
+    (
+        a_transaction_behind_the_release_is_redirected_as_a_whole,
+        returning(Runner, "_transaction_refusal", None),
+    ),
+    (once_behind_the_release_leaves_no_record, _NO_WRITE_CHECK),
+    (
+        a_script_can_not_write_to_a_released_slot,
+        returning(ScriptRunner, "_refusal", None),
+    ),
+    (
+        a_script_can_not_sort_by_the_keys_of_other_slots,
+        edited(checks.shard_refusal, "spec.cluster_refusal is not None", "False"),
+    ),
+    (a_script_can_not_rename_across_slots, edited(checks.shard_refusal, "len(slots) > 1", "False")),
+    (the_guard_of_a_key_that_has_left_fails, edited(Transaction.refusal, "if has_left or", "if")),
+    (
+        the_target_reads_nothing_before_the_last_piece_is_stored,
+        edited(Executor.read_refusal, "self.keyspace.ownership", "(self._newest or self.keyspace).ownership"),
+    ),
+    (a_read_checks_the_owner_after_its_wait, _NO_READ_CHECK),
+    (a_read_in_bulk_checks_the_owner_after_its_wait, returning(Ownership, "serves", True)),
+    (watch_checks_the_owner_after_its_wait, _NO_READ_CHECK),
+    (a_deposed_leader_does_not_read_a_slot_that_has_left, _NO_LEASE_CHECK),
+    (a_new_leader_reads_only_after_it_has_applied_the_release, _NO_LEASE_CHECK),
+    (
+        a_released_move_can_not_be_cancelled,
+        edited(handover.cancel, "if table.outgoing.is_released", "if False"),
+    ),
+    (the_pieces_of_a_finished_move_are_ignored, returning(handover, "is_done", False)),
+    (
+        the_pieces_of_a_finished_move_are_ignored,
+        edited(handover.finish, "with_claim(move,", "with_claim(replace(move, epoch=0),"),
+    ),
+    (
+        a_move_after_a_cancelled_one_has_a_higher_epoch,
+        edited(handover.start, "table.with_claim(move, table.shard)", "table"),
+    ),
+    (
+        the_end_of_an_earlier_move_does_not_end_this_one,
+        edited(handover.finish, "table.outgoing.move == move", "True"),
+    ),
+    (
+        an_empty_slot_that_returns_before_its_move_is_finished_keeps_its_epoch,
+        wrapped(
+            handover,
+            "_is_busy",
+            lambda real, keyspace, table, move: real(keyspace, replace(table, outgoing=None), move),
+        ),
+    ),
+    (
+        a_repeated_piece_does_not_bring_old_rows_back,
+        edited(handover.take_piece, "piece.start != position", "False"),
+    ),
+    (
+        a_node_that_lags_behind_the_position_makes_no_piece,
+        edited(pieces.make_piece, "> stored.index:", "< 0:"),
+    ),
+    (deletions_follow_the_copied_rows, wrapped(mover, "make_piece", _omit_deletions)),
+    (
+        all_changes_arrive_before_the_target_serves,
+        replaced(pieces, "is_complete", lambda position, *_: position.cursor == pieces.SCANNED),
+    ),
+    (
+        writes_in_the_entry_of_the_release_arrive,
+        edited(handover.release, "keyspace.index", "keyspace.index - 1"),
+    ),
+    (
+        a_released_move_needs_no_later_entry,
+        replaced(pieces, "_last_index", lambda stored, _outgoing: stored.index),
+    ),
+    (edits_of_long_rows_follow_the_copied_rows, edited(pieces._changed_keys, "in changes.splices", "in ()")),
+    (
+        the_copy_begins_again_if_the_log_was_trimmed,
+        edited(pieces.make_piece, "return Piece(move, start, None)", "index = stored.index"),
+    ),
+    (flushall_at_the_source_reaches_the_copy, edited(pieces._changed_keys, "changes.has_cleared", "False")),
+    (
+        flushall_at_the_target_makes_the_copy_begin_again,
+        edited(handover.flush_shard, "table.incoming is not None", "False"),
+    ),
+    (flushall_spares_released_slots, edited(handover.flush_shard, "table.outgoing.is_released", "False")),
+    (a_copy_does_not_begin_on_the_rows_of_an_earlier_one, returning(handover, "has_rows", False)),
+    (
+        the_source_keeps_released_rows_until_the_target_has_them,
+        wrapped(
+            purge, "abandoned_slots", lambda real, table, owned: real(replace(table, outgoing=None), owned)
+        ),
+    ),
+    (
+        versions_and_ids_continue_above_those_of_the_source,
+        wrapped(Keyspace, "continue_after", lambda real, keyspace, _version: real(keyspace, 0)),
+    ),
+    (
+        an_expired_key_does_not_come_back_at_a_target_with_a_late_clock,
+        wrapped(mover, "make_piece", _omit_time),
+    ),
+    (
+        a_copied_key_does_not_expire_before_its_slot_has_arrived,
+        edited(Expiries.due, "if ownership and", "if False and"),
+    ),
+    (a_copied_key_is_not_evicted, returning(Eviction, "_is_hidden", False)),
+    (
+        the_target_frees_no_pages_of_an_incomplete_copy,
+        edited(LazyFreeQueue._scan, "self._ownership is None", "True"),
+    ),
+    (
+        a_cached_absence_does_not_outlast_the_arrival_of_the_key,
+        edited(Keyspace.put_row, "self.cache.drop_rows((row_key,))", "pass"),
+    ),
+    (
+        listings_omit_keys_that_arrive_or_have_left,
+        edited(KeyScans._keys_in, "ownership is not None", "False"),
+    ),
+    (a_release_breaks_a_watch_even_if_the_slot_returns, returning(KeyListeners, "notify_moved", None)),
+]
+
+
+@pytest.mark.parametrize(
+    ("scenario", "broken_rule"), VARIANTS, ids=[scenario.__name__ for scenario, _ in VARIANTS]
+)
+def test_scenario_holds_and_catches_its_broken_rule(scenario: Scenario, broken_rule: BrokenRule) -> None:
+    assert_catches(scenario, broken_rule, NEVER_STOPS)

@@ -1,0 +1,451 @@
+"""Outdated and replaced shards stop, and sound ones never do. Each scenario catches a broken rule."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from raftkv.cli.shard.repair import effects_of
+from raftkv.server.core.checks import needs_repair
+from raftkv.server.core.keyspace.ownership import ALL_SLOTS, minus
+from raftkv.server.sharding.commands.shard import cluster_view
+from raftkv.server.sharding.messages import AskReport
+from raftkv.server.sharding.reports import ReportExchange
+from raftkv.server.sharding.state import handover, pieces, proofs, repair
+from raftkv.server.sharding.state.handover import Examine
+from raftkv.server.sharding.state.repair import RepairRefused
+from raftkv.server.sharding.state.table import Move, SlotTable
+from tests.support.broken_rules import (
+    BrokenRule,
+    Scenario,
+    assert_catches,
+    edited,
+    replaced,
+    wrapped,
+)
+from tests.support.driven.cluster import Cluster
+from tests.support.driven.repairs import (
+    FILL,
+    ONLY_SLOT,
+    SLOT,
+    back_up,
+    end_of_moves,
+    filled,
+    owners,
+    restore,
+    submit,
+    surveys_of,
+    take_steps,
+    values_at,
+)
+from tests.support.driven.shards import Gate, Shards, overview_in, texts
+
+OUTDATED = f"is outdated: shard 2 knows a later move of slot {SLOT}"
+#: By node: its log and its flushed rows.
+Volumes = dict[int, tuple[Any, ...]]
+
+
+@pytest.fixture(autouse=True)
+def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pieces, "PIECE_BYTES", 350)
+
+
+def copy_volumes(shards: Shards, number: int) -> Volumes:
+    volumes = {}
+    for node_id, node in shards[number].nodes.items():
+        disk = node.disk
+        log = deepcopy((disk.directory, disk.hard_state, disk.entries, disk.boundary))
+        volumes[node_id] = *log, node.rows.after_crash()
+    return volumes
+
+
+def revert(shards: Shards, number: int, volumes: Volumes, *, is_cut: bool = False) -> None:
+    """Restart all nodes of a shard on older volumes. With `is_cut`, they reach no other shard."""
+    for node_id, (*log, rows) in volumes.items():
+        node = shards[number][node_id]
+        disk = node.disk
+        disk.directory, disk.hard_state, disk.entries, disk.boundary = deepcopy(log)
+        node.rows = rows
+        shards[number].restart(node_id).shard_links.is_cut = is_cut
+    shards.run(4000)
+
+
+def start_again(shards: Shards, old: Cluster) -> None:
+    """Start the old node of a restored shard. It comes after the last shard."""
+    old[1].is_stopped = False
+    shards.clusters.append(old)
+    shards.run(4000)
+
+
+def stops(shards: Shards) -> list[str | None]:
+    return [shards.table(number).stop_kind for number in shards.numbers]
+
+
+def losses(shards: Shards) -> list[str]:
+    return [text for effect in effects_of(surveys_of(shards)) for text in effect.losses()]
+
+
+def show(shards: Shards, number: int, witness: SlotTable, *, has_lost_first: bool = False) -> None:
+    submit(shards, number, Examine(witness, has_lost_first, b"suffix"))
+
+
+def assert_repair_gives_slot_to(shards: Shards, number: int) -> None:
+    take_steps(shards)
+    assert not any(stops(shards))
+    assert owners(shards) == [number]
+    shards.assert_clean()
+
+
+def with_duplicate() -> Shards:
+    """Return shards whose first was lost and initialized again. The second has the slot, and is cut off."""
+    shards = filled()
+    shards.ask(1, "ACL SETUSER app on")
+    shards.move("t", 1, 2)
+    shards[2][1].shard_links.is_cut = True
+    restore(shards, 1, None, keeps_addresses=True)
+    assert shards.ask(1, "RAFT SHARD INIT") == [b"OK"]
+    return shards
+
+
+# -- shards that must stop ----------------------------------------------------------------------
+
+
+def a_source_from_before_a_move_stops_and_keeps_its_keys() -> None:
+    shards = filled()
+    volumes = copy_volumes(shards, 1)
+    shards.move("t", 1, 2)
+    revert(shards, 1, volumes, is_cut=True)
+    assert shards.ask(1, "SET {t}0 second", "SET other kept") == [b"OK"] * 2
+    end_of_moves(shards)
+    shards[1].restart(1).shard_links.is_cut = True
+    shards.run(2000)
+    assert shards.ask(1, "GET {t}0", "SET other 1", "DBSIZE") == [needs_repair(OUTDATED).text] * 3
+    assert any(row.endswith(b"second") for row in shards[1][1].rows.rows.values())
+    assert losses(shards) == [f"shard 1 may have taken writes beside the owner of 1 slot: {SLOT}"]
+    shards.heal()
+    assert_repair_gives_slot_to(shards, 2)
+    shards.move("t", 2, 1)
+    assert shards.ask(1, "GET {t}0", "GET other") == [b"old", b"kept"]
+    revert(shards, 1, volumes)
+    assert stops(shards) == ["replaced", None]
+
+
+def a_source_from_the_middle_of_a_move_stops() -> None:
+    """Both shards have the same epoch."""
+    shards = filled()
+    gate = Gate(shards, 1)
+    shards.start_move("t", 1, 2)
+    volumes = copy_volumes(shards, 1)
+    gate.let_pass()
+    revert(shards, 1, volumes)
+    assert stops(shards) == ["outdated", None]
+    assert shards[1][1].server.shards.move_progress() == (0, "")
+    assert_repair_gives_slot_to(shards, 2)
+
+
+def a_source_that_has_forgotten_its_open_move_stops() -> None:
+    shards = filled()
+    volumes = copy_volumes(shards, 1)
+    gate = Gate(shards, 1)
+    shards.start_move("t", 1, 2)
+    gate.let_pass(2)
+    shards[1][1].is_stopped = True
+    shards[2].restart(1)  # it forgets the source's report
+    revert(shards, 1, volumes)
+    assert stops(shards) == ["outdated", None]
+    assert losses(shards) == []
+    assert_repair_gives_slot_to(shards, 1)
+
+
+def a_target_from_before_a_move_stops() -> None:
+    """No shard serves the slot, and only a repair can change that."""
+    shards = filled()
+    volumes = copy_volumes(shards, 2)
+    shards.move("t", 1, 2)
+    revert(shards, 2, volumes)
+    assert stops(shards) == [None, "outdated"]
+    assert losses(shards) == [f"shard 2 lacks the keys of 1 slot: {SLOT}, which belong to it"]
+    assert_repair_gives_slot_to(shards, 2)
+
+
+def a_shard_1_from_before_the_second_shard_stops() -> None:
+    shards = Shards(nodes_count=1, is_initialized=False)
+    shards.ask(1, "RAFT SHARD INIT")
+    volumes = copy_volumes(shards, 1)
+    shards.init()
+    shards.move("t", 1, 2)
+    revert(shards, 1, volumes)
+    assert stops(shards) == ["outdated", None]
+    assert_repair_gives_slot_to(shards, 2)
+
+
+def a_shard_1_from_before_a_repair_stops() -> None:
+    shards = filled()
+    volumes = copy_volumes(shards, 1)
+    restore(shards, 2, back_up(shards, 2))
+    take_steps(shards)
+    shards.move("t", 1, 2)
+    shards[1][1].is_stopped = True
+    revert(shards, 1, volumes)
+    assert stops(shards) == ["outdated", None]
+    assert_repair_gives_slot_to(shards, 2)
+
+
+def a_third_shard_passes_the_proof_on() -> None:
+    shards = filled(3)
+    volumes = copy_volumes(shards, 1)
+    shards.move("t", 1, 2)
+    shards.run(100)
+    shards[2][1].shard_links.is_cut = True
+    revert(shards, 1, volumes)
+    assert stops(shards) == ["outdated", None, None]
+
+
+def a_slot_that_was_given_away_twice_gets_one_owner() -> None:
+    shards = filled(3)
+    volumes = copy_volumes(shards, 1)
+    shards[3][1].shard_links.is_cut = True
+    shards.move("t", 1, 2)
+    shards[2][1].shard_links.is_cut = True
+    shards[3].restart(1)
+    revert(shards, 1, volumes)
+    shards.move("t", 1, 3)
+    assert owners(shards) == [2, 3]
+    end_of_moves(shards)
+    assert len(owners(shards)) < 2
+    assert len(losses(shards)) == 1
+    take_steps(shards)
+    shards.assert_clean()
+    assert [[cluster[1].server.shards.map.owner_of(SLOT)] for cluster in shards.clusters] == [
+        owners(shards)
+    ] * 3
+
+
+def the_old_nodes_of_a_restored_shard_stop() -> None:
+    for number in (1, 2):
+        shards = filled()
+        old = restore(shards, number, back_up(shards, number))
+        take_steps(shards)
+        start_again(shards, old)
+        assert stops(shards) == [None, None, "replaced"]
+
+
+def a_second_shard_1_stops() -> None:
+    shards = with_duplicate()
+    assert shards.ask(1, "SET {t}0 second", "SET other kept") == [b"OK"] * 2
+    shards.heal()
+    shards.run(9000)
+    assert stops(shards) == ["duplicate", None]
+    (effect,) = effects_of(surveys_of(shards))
+    assert (effect.given_away, effect.lost) == (ONLY_SLOT, minus(ALL_SLOTS, ONLY_SLOT))
+    assert_repair_gives_slot_to(shards, 2)
+    assert values_at(shards, 2) == {b"old"}
+    assert shards.ask(1, "GET other", "ACL USERS") == [b"kept", [b"app", b"default"]]
+
+
+# -- shards that must not -----------------------------------------------------------------------
+
+
+def a_lagging_follower_stops_nothing() -> None:
+    shards = Shards()
+    follower = shards[1][3]
+    follower.is_stopped = True
+    shards.move("t", 1, 2)
+    follower.is_stopped = False
+    assert follower.shard_links.on_request is not None
+    follower.shard_links.on_request(AskReport(None, witness=shards.table(2)), lambda _answer: None)
+    shards.run(500)
+    assert stops(shards) == [None, None]
+
+
+def no_earlier_table_stops_a_shard() -> None:
+    """The old shard 2 has begun a move, so it has a higher epoch than its successor."""
+    shards = filled(3)
+    tables = set()
+
+    def show_all() -> bool:
+        tables.update(map(shards.table, shards.numbers))
+        for number in shards.numbers:
+            for table in tables:
+                show(shards, number, table)
+        assert not any(stops(shards))
+        return not any(shards.table(number).outgoing for number in shards.numbers)
+
+    for source, target in ((1, 2), (2, 1), (1, 2)):
+        shards.start_move("t", source, target)
+        shards.run_until(show_all)
+    backup = back_up(shards, 2)
+    gate = Gate(shards, 2)
+    shards.start_move("t", 2, 3)
+    gate.let_pass(2)
+    show_all()
+    restore(shards, 2, backup)
+    for _ in range(2):  # the fence, and the claims
+        take_steps(shards, 1)
+        show_all()
+    assert owners(shards) == [2]
+
+
+def a_copy_and_its_original_do_not_stop_each_other() -> None:
+    shards = filled()
+    originals = [restore(shards, number, back_up(shards, number)) for number in (1, 2)]
+    take_steps(shards)
+    shards.move("t", 1, 2)
+    for original in originals:
+        start_again(shards, original)
+    for table in list(map(shards.table, shards.numbers)):
+        for number in shards.numbers:
+            show(shards, number, table, has_lost_first=True)
+    assert stops(shards) == [None] * 4
+
+
+def a_shard_1_that_has_stayed_alone_for_a_day_is_established() -> None:
+    shards = with_duplicate()
+    shards[1][1].clock.advance(proofs.NEW_MS)
+    shards.run(3000)
+    show(shards, 1, shards.table(2), has_lost_first=True)
+    assert stops(shards) == [None, None]
+
+
+def a_new_cluster_at_one_address_of_a_living_shard_1_goes_on() -> None:
+    """That shard 1 has no leader, so the other shard tries all its addresses."""
+    shards = Shards()
+    shards[1][1].is_stopped = shards[1][2].is_stopped = True
+    foreign = Shards(1, nodes_count=1, is_initialized=False)
+    restore(foreign, 1, None, keeps_addresses=True)
+    foreign.init()
+    shards.clusters.insert(0, foreign[1])
+    shards.run(10_000)
+    assert foreign[1][1].server.shards._reports.expected_first_id
+    assert stops(foreign) == [None]
+
+
+_FIND = proofs.find_proof
+_COMPARE = proofs._first_outdated_slot
+
+VARIANTS: list[tuple[Scenario, BrokenRule]] = [
+    (
+        a_source_from_before_a_move_stops_and_keeps_its_keys,
+        wrapped(
+            handover,
+            "examine",
+            lambda real, keyspace, table, step: real(keyspace, table, replace(step, id_suffix=b"")),
+        ),
+    ),
+    (
+        a_source_from_the_middle_of_a_move_stops,
+        edited(_COMPARE, "is_later or is_rival", "theirs.epoch > ours.epoch"),
+    ),
+    (a_source_that_has_forgotten_its_open_move_stops, edited(_FIND, "witness.incoming", "None")),
+    (a_target_from_before_a_move_stops, edited(_COMPARE, "theirs.owner == own.shard", "False")),
+    (a_shard_1_from_before_the_second_shard_stops, edited(ReportExchange._ask, "self._witness()", "None")),
+    (a_shard_1_from_before_a_repair_stops, edited(_FIND, "id_here in missed", "False")),
+    (a_third_shard_passes_the_proof_on, edited(_FIND, "not is_listed_there and not", "True or not")),
+    (a_slot_that_was_given_away_twice_gets_one_owner, edited(_COMPARE, "is_later or is_rival", "is_later")),
+    (the_old_nodes_of_a_restored_shard_stop, edited(_FIND, "own.cluster_id in missed", "False")),
+    (a_second_shard_1_stops, replaced(handover, "NEW_MS", 0)),
+    (
+        a_lagging_follower_stops_nothing,
+        edited(
+            handover.examine, "step.proof_in(keyspace, table, keyspace.now_ms)", "Proof('outdated', 'lags')"
+        ),
+    ),
+    (no_earlier_table_stops_a_shard, edited(_FIND, "own.cluster_id in missed", "True")),
+    (
+        a_copy_and_its_original_do_not_stop_each_other,
+        edited(repair._replacements, "not each.is_restored", "True"),
+    ),
+    (a_copy_and_its_original_do_not_stop_each_other, edited(handover._register, ", new_until_ms=0", "")),
+    (a_shard_1_that_has_stayed_alone_for_a_day_is_established, edited(_FIND, "now_ms < own", "0 < own")),
+    (
+        a_new_cluster_at_one_address_of_a_living_shard_1_goes_on,
+        edited(ReportExchange._ask, "absences_count", "failures_count"),
+    ),
+]
+
+
+@pytest.mark.parametrize(
+    ("scenario", "broken_rule"), VARIANTS, ids=[scenario.__name__ for scenario, _ in VARIANTS]
+)
+def test_scenario_holds_and_catches_its_broken_rule(scenario: Scenario, broken_rule: BrokenRule) -> None:
+    assert_catches(scenario, broken_rule)
+
+
+def test_all_nodes_of_a_stopped_shard_tell_their_clients_and_work_again_after_the_repair() -> None:
+    shards = Shards()
+    volumes = copy_volumes(shards, 1)
+    shards.move("t", 1, 2)
+    revert(shards, 1, volumes, is_cut=True)
+    leader = shards.leader(1)
+    popper, caching, subscriber = (leader.connect() for _ in range(3))
+    standalone = leader.connect_standalone()
+    popper.ask("BLPOP other 0")
+    standalone.ask("SELECT 1", "BLPOP other 0")
+    caching.ask("HELLO 3", "CLIENT TRACKING ON", "GET t")
+    subscriber.ask("SUBSCRIBE news")
+    next(node for node in shards[1].nodes.values() if node is not leader).shard_links.is_cut = False
+    shards.run_until(lambda: shards.table(1).stop)
+    end_of_moves(shards)
+    reason = leader.server.shards.repair_reason
+    assert texts(popper.replies() + standalone.replies()) == [needs_repair(reason).text] * 2
+    assert caching.replies() == [[b"invalidate", None]]
+    for node in shards[1].nodes.values():
+        assert texts(node.ask("READONLY", "GET other")) == [b"OK", needs_repair(reason).text]
+        assert b"cluster_state:fail" in node.ask("CLUSTER INFO")[0]
+        assert node.server.unready_reason() == "waiting for raftkv shard repair"
+    overview = overview_in(
+        shards, cluster_view(shards.leader(2).server.shards, shards.leader(2).server, is_tls=False), {}
+    )
+    assert not overview.is_serving
+    assert overview.problems == [f"shard 1 is down: it {reason}; run `raftkv shard repair`"]
+
+    assert_repair_gives_slot_to(shards, 2)
+    assert shards.ask(2, "ACL SETUSER app on", "PUBLISH news hello")[0] == b"OK"
+    shards.run(200)
+    assert subscriber.replies() == [[b"message", b"news", b"hello"]]
+    assert shards.ask(1, "CLUSTER MYID")[0] in shards.ask(2, "CLUSTER NODES")[0]
+
+
+def test_a_shard_stops_if_it_and_another_name_each_other_as_the_owner() -> None:
+    shards = filled(3)
+    shards.move("t", 1, 2)
+    first = shards.table(1)
+    claims = first.with_claim(Move(2, 1, first.epoch_of(ONLY_SLOT), ONLY_SLOT), 1).claims
+    show(shards, 1, replace(shards.table(3), claims=claims))
+    assert stops(shards) == [None] * 3
+    show(shards, 1, replace(shards.table(2), claims=claims))
+    assert stops(shards) == ["outdated", None, None]
+
+
+def test_old_nodes_come_back_only_if_their_successor_is_lost() -> None:
+    shards = filled()
+    shards.move("t", 1, 2)
+    start = restore(shards, 2, back_up(shards, 2))
+    take_steps(shards)
+    shards.ask(2, FILL.replace("old", "new"))
+    start_again(shards, start)
+    first, _, old = surveys_of(shards)
+    with pytest.raises(RepairRefused, match="another group of nodes serves as shard 2"):
+        repair.next_steps([first, old])
+    successor = shards.clusters.pop(1)
+    shards.run(4000)
+    assert losses(shards) == ["shard 2 lacks the writes of the group that had replaced it"]
+    assert_repair_gives_slot_to(shards, 2)
+    assert values_at(shards, 2) == {b"old"}
+    start_again(shards, successor)
+    assert stops(shards) == [None, None, "replaced"]
+
+
+def test_a_new_cluster_that_was_taken_for_a_duplicate_is_repaired_alone_without_a_loss() -> None:
+    shards = with_duplicate()
+    shards.ask(1, "SET t kept")
+    stranger = shards.table(2)
+    shards.clusters.pop()
+    show(shards, 1, stranger, has_lost_first=True)
+    assert (stops(shards), losses(shards)) == (["duplicate"], [])
+    take_steps(shards)
+    show(shards, 1, stranger, has_lost_first=True)
+    assert shards.ask(1, "GET t") == [b"kept"]
