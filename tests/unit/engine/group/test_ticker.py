@@ -10,7 +10,7 @@ from raftkv.engine.group import group
 from raftkv.engine.group.ticker import NEVER_NS, Interval, Ticker
 from raftkv.raft import liveness
 from raftkv.raft.types import FOLLOWER
-from raftkv.server.core.clients.waiting import AwaitedReplies
+from raftkv.server.core.clients.waiting import BlockingCommands
 from tests.support.clock import MILLISECOND, DrivenClock
 from tests.support.driven.cluster import ELECTION_TIMEOUT_MS, Cluster, single_node, three_nodes
 
@@ -106,7 +106,7 @@ def test_a_resting_node_meets_its_deadlines(check: Callable[[], None]) -> None:
 @pytest.mark.parametrize(
     ("owner", "name", "broken", "check"),
     [
-        (AwaitedReplies, "tick_due_ns", NEVER_NS, check_blocking_timeout),
+        (BlockingCommands, "tick_due_ns", NEVER_NS, check_blocking_timeout),
         (group, "REST_NS_MAX", 0, check_expiry),
         (
             liveness,
