@@ -123,6 +123,8 @@ class Sliced:
     result: Reply = None
     #: Size of the arguments and long values that `work` holds while it waits for its turn.
     held_bytes: int = 0
+    #: True if `work` also holds the result of a first step.
+    has_begun: bool = False
 
     def hold(self, size_bytes: int) -> None:
         self.held_bytes += size_bytes

@@ -456,6 +456,20 @@ class Executor:
         self.lookups.count += 1 if spec.has_one_key else len(keys_of(spec, args))
         return reply  # type: ignore[return-value]  # reads never return an Awaited
 
+    def read_again(
+        self, spec: CommandSpec, args: list[bytes], *, db: int, clock_ms: int, touches: bool
+    ) -> Reply | Sliced:
+        """Repeat a `read` that turned out to be long, with the shortest possible first step."""
+        lookups_count = self.lookups.count
+        missed_count = self.lookups.missed_count
+        self.keyspace.pauses_early = True
+        try:
+            return self.read(spec, args, db=db, clock_ms=clock_ms, touches=touches)
+        finally:
+            self.keyspace.pauses_early = False
+            self.lookups.count = lookups_count
+            self.lookups.missed_count = missed_count
+
     def read_keys(
         self, spec: CommandSpec, keys: list[bytes], *, db: int, clock_ms: int
     ) -> list[Reply] | None:

@@ -30,8 +30,10 @@ log = logging.getLogger(__name__)
 
 #: Maximum number of long reads that run in turns. The others are queued.
 _TURNS_MAX: Final = 4
-#: Maximum number of queued reads. Each may hold the result of its first step, up to about 1 MB.
+#: Maximum number of queued reads.
 _WAITING_MAX: Final = 1024
+#: Approximate memory of the result of a read's first step.
+_FIRST_STEP_BYTES: Final = 1 << 20
 #: A read ends once it has run this long for a client that `may_have_left`, because a read may take hours.
 _UNATTENDED_MS_MAX: Final = 30_000
 #: The same while the reads of other clients wait, and the node has only stopped reading from this one.
@@ -79,6 +81,11 @@ class LongReads:
 
     def __len__(self) -> int:
         return len(self._reads) + len(self._waiting) + len(self._refused)
+
+    @property
+    def is_crowded(self) -> bool:
+        """True if further reads must be queued without the result of a whole first step."""
+        return len(self._waiting) * _FIRST_STEP_BYTES >= self._held_bytes_max
 
     def begin(self, sliced: Sliced, sink: ReplySink, slot: int) -> None:
         """Queue a long read. The slot gets its reply, unless the connection is lost before."""

@@ -176,6 +176,10 @@ class ReadRunner:
         if type(reply) not in SEQUENCES:
             if type(reply) is Error:
                 self._executor.counts.failed[spec.name] += 1
+            elif type(reply) is Sliced and reply.has_begun and self._long_reads.is_crowded:
+                return self._executor.read_again(
+                    spec, args, db=session.db, clock_ms=clock_ms, touches=session.is_touching
+                )
             return reply
         bytes_max = self._executor.keyspace.reply_bytes_max
         encoded = Encoded(encode(reply, session.protocol, bytes_max))  # type: ignore[arg-type]  # it is not `Sliced`

@@ -215,6 +215,7 @@ class Keyspace:
         "opened",
         "ownership",
         "page_view",
+        "pauses_early",
         "random",
         "reply_bytes_max",
         "rows",
@@ -269,6 +270,8 @@ class Keyspace:
         self.db = 0
         #: During a step of a long read: looks up pages as they were when the read began.
         self.page_view: Callable[[bytes], bytes | None] | None = None
+        #: True if a read in steps must end its first step as soon as it has opened its keys.
+        self.pauses_early = False
         self.opened = OpenCollections()
         self.history = History(self.version)
         #: None while keyspace notifications are off.

@@ -64,7 +64,10 @@ def in_steps(keyspace: Keyspace, key: bytes, steps: Steps) -> Reply | Sliced:
     """Return the reply of a read that ends within its first step, or the rest of its work."""
     work_end = keyspace.work + WORK_PER_STEP
     try:
-        _step(keyspace, steps)
+        if keyspace.pauses_early:
+            next(steps)
+        else:
+            _step(keyspace, steps)
     except StopIteration as end:
         reply: Reply = end.value
         return reply
@@ -72,7 +75,7 @@ def in_steps(keyspace: Keyspace, key: bytes, steps: Steps) -> Reply | Sliced:
     # Slow look-ups count as work too, so the memory may be overestimated.
     cached = keyspace.db_cache.get(key)
     held_bytes = max(keyspace.work - work_end, len(cached.value) if cached else 0)
-    return Sliced(_read_on(keyspace, steps, keyspace.view_pages()), held_bytes=held_bytes)
+    return Sliced(_read_on(keyspace, steps, keyspace.view_pages()), held_bytes=held_bytes, has_begun=True)
 
 
 def _read_on(keyspace: Keyspace, steps: Steps, view: Callable[[bytes], bytes | None]) -> Steps:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from collections.abc import Generator
 
 import pytest
@@ -76,6 +77,29 @@ def test_waiting_reads_hold_a_limited_amount_of_long_pages() -> None:
         client.send("SSCAN s 0 MATCH a")
     node.cluster.settle()
     assert [client.take()[:9] for client in clients] == [b"*2\r\n$1\r\n0"] * 2 + [b"-TRYAGAIN"] * 2
+
+
+def test_reads_in_a_long_queue_do_not_hold_their_first_step() -> None:
+    """1,000 clients that read a hash of 50,000 short fields exhausted a node of 512 MB."""
+    node = single_node()
+    long_reads = node.server.callbacks.long_reads
+    long_reads._held_bytes_max = 1 << 20
+    items = [b"%0100d" % number for number in range(6000)]
+    node.ask([b"RPUSH", b"list", *items])
+    clients = [node.connect() for _ in range(20)]
+    for client in clients:
+        client.send("LRANGE list 0 -1")
+    tracemalloc.start()
+    try:
+        node.cluster.turn()
+        held_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert len(long_reads) >= 18
+    assert held_bytes < 3 << 20
+    node.ask("LSET list -1 later")
+    node.cluster.settle()
+    assert all(client.replies() == [items] for client in clients)
 
 
 def test_equal_reads_share_a_reply_only_within_a_database_protocol_and_state() -> None:
