@@ -52,7 +52,7 @@ class _LongRead:
     steps: Generator[None, None, Reply]
     sink: ReplySink
     slot: int
-    held_bytes: int
+    sliced: Sliced
     #: The result of `stored_bytes` when it was queued.
     stored_bytes: int
     #: The slices that it has had while its client `may_have_left`.
@@ -91,13 +91,13 @@ class LongReads:
         """Queue a long read. The slot gets its reply, unless the connection is lost before."""
         if len(self._waiting) >= _WAITING_MAX or (
             sliced.held_bytes > LONG_BYTES
-            and sum(read.held_bytes for read in self._waiting) > self._held_bytes_max
+            and sum(read.sliced.held_bytes for read in self._waiting) > self._held_bytes_max
         ):
             sliced.work.close()  # frees what it holds, even if the caller keeps `sliced`
             self._refused.append((sink, slot))
             return
         steps = _steps(sliced, sink.session.protocol, self._reply_bytes_max)
-        self._waiting.append(_LongRead(steps, sink, slot, sliced.held_bytes, self._stored_bytes()))
+        self._waiting.append(_LongRead(steps, sink, slot, sliced, self._stored_bytes()))
 
     def abandon(self) -> None:
         """Answer all long reads with an error, because their rows were replaced."""
@@ -151,7 +151,10 @@ class LongReads:
             next(read.steps)
             while self._clock.now_ns() <= end_ns:
                 next(read.steps)
-            self._reads.append(read)
+            if read.sliced.result is None:
+                self._reads.append(read)
+            else:  # encoding copies the result, so only one read at a time may do that
+                self._reads.appendleft(read)
             return
         except StopIteration as end:
             reply: Reply = end.value
@@ -165,7 +168,8 @@ class LongReads:
 
 def _steps(sliced: Sliced, protocol: int, bytes_max: int) -> Generator[None, None, Reply]:
     """Compute the reply, then encode it. Encoding a million items takes as long as computing them."""
-    reply = yield from sliced.work
+    yield from sliced.steps()
+    reply = sliced.result
     if type(reply) not in SEQUENCES:
         return reply
     return Encoded((yield from encode_in_steps(reply, protocol, bytes_max)))

@@ -392,11 +392,12 @@ def _join_in_steps(pieces: list[bytes]) -> Generator[None, None, bytes]:
     """Join pieces, a few MB per step. In a virtual machine, the first use of memory can take 3 ms per MB."""
     joined = BytesIO()
     end = _JOINED_BYTES_PER_STEP
-    for piece in pieces:
+    pieces.reverse()
+    while pieces:
         if joined.tell() > end:
             yield
             end = joined.tell() + _JOINED_BYTES_PER_STEP
-        joined.write(piece)
+        joined.write(pieces.pop())  # this frees the piece
     return joined.getvalue()  # this does not copy
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from raftkv.server.core.command_table import Sliced
 from raftkv.server.core.keyspace.layout import ELEMENTS
+from raftkv.server.core.resp.replies import Reply
 from tests.support.driven.cluster import single_node, three_nodes
 from tests.unit.engine.group.queues import Sink
 from tests.unit.server.core.clients.conversations import MOVED_TO_1, talk
@@ -100,6 +101,23 @@ def test_reads_in_a_long_queue_do_not_hold_their_first_step() -> None:
     node.ask("LSET list -1 later")
     node.cluster.settle()
     assert all(client.replies() == [items] for client in clients)
+
+
+def test_long_reads_encode_their_replies_one_after_the_other() -> None:
+    """Four replies of 32 MB, each with two copies, exhausted a node of 512 MB."""
+    node = single_node()
+    long_reads = node.server.callbacks.long_reads
+    clients = [node.connect() for _ in range(2)]
+
+    def work(count: int) -> Generator[None, None, Reply]:
+        yield
+        return [b"a"] * count
+
+    for client, count in zip(clients, (9000, 3000), strict=True):
+        long_reads.begin(Sliced(work(count)), client.connection.client, client.connection.replies.reserve())
+    while len(long_reads) == 2:
+        long_reads.run(slice_ms=-1)  # one step
+    assert [len(client.replies()) for client in clients] == [1, 0]
 
 
 def test_equal_reads_share_a_reply_only_within_a_database_protocol_and_state() -> None:
