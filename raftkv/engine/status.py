@@ -25,25 +25,25 @@ class Suffrage(Enum):
     #: Votes until the current change is complete. Then it is no longer a member.
     OUTGOING = "outgoing"
     #: Not a member: it was removed, or is not admitted yet.
-    STRANGER = "stranger"
+    NON_MEMBER = "stranger"
 
 
 VOTER = Suffrage.VOTER
 LEARNER = Suffrage.LEARNER
 STAGED = Suffrage.STAGED
 OUTGOING = Suffrage.OUTGOING
-STRANGER = Suffrage.STRANGER
+NON_MEMBER = Suffrage.NON_MEMBER
 
 
 def suffrage_of(membership: Membership, node_id: int) -> Suffrage:
-    """Return how a node belongs to a membership. STRANGER if it does not."""
+    """Return how a node belongs to a membership. NON_MEMBER if it does not."""
     if node_id in membership.voters:
         return VOTER
     if node_id in membership.outgoing:
         return OUTGOING
     if any(staged.node_id == node_id for staged in membership.staged):
         return STAGED
-    return LEARNER if node_id in membership.learners else STRANGER
+    return LEARNER if node_id in membership.learners else NON_MEMBER
 
 
 @dataclass(slots=True)
@@ -126,12 +126,12 @@ class MemberStatus:
     @property
     def is_voter(self) -> bool:
         """True if it counts in a majority."""
-        return self.suffrage not in (LEARNER, STAGED, STRANGER)
+        return self.suffrage not in (LEARNER, STAGED, NON_MEMBER)
 
     @property
     def is_ready(self) -> bool:
         """True if clients may be sent to it: it is neither being admitted, nor damaged."""
-        return self.suffrage not in (STAGED, STRANGER) and not self.is_damaged
+        return self.suffrage not in (STAGED, NON_MEMBER) and not self.is_damaged
 
 
 @dataclass(slots=True)
@@ -219,7 +219,7 @@ class NodeStatus:
     @property
     def is_removed(self) -> bool:
         """True if this node has been removed from the cluster, according to its own log."""
-        return self.node_id <= self.membership.newest_id and self.myself.suffrage is STRANGER
+        return self.node_id <= self.membership.newest_id and self.myself.suffrage is NON_MEMBER
 
     @property
     def myself(self) -> MemberStatus:

@@ -160,9 +160,9 @@ class ClusterMember(ABC):
         #: Why calls are refused. None while the replica runs.
         self._end: str | None = "the replica has not started; use `async with`"
         self._cause: BaseException | None = None
-        #: The callers of `_propose`, by slot, and of `_until`.
+        #: The callers of `_propose`, by sequence number, and of `_until`.
         self._writes: dict[int, asyncio.Future[bytes]] = {}
-        self._slots = itertools.count()
+        self._seqs = itertools.count()
         self._waits: dict[asyncio.Future[bool], Callable[[], object]] = {}
         #: The queues of `events`, and the newest events of each kind.
         self._listeners: dict[int, deque[object]] = {}
@@ -387,37 +387,37 @@ class ClusterMember(ABC):
         self._check()
         if not (self._is_started and self._engine.group.is_current):
             await self._wait_for_leader()
-        slot = next(self._slots)
+        seq = next(self._seqs)
         size_bytes = sum(map(len, words)) + 32
         if size_bytes > self._config.command_bytes_max:
             raise ValueError(f"the call has {size_bytes} bytes, which exceeds command_bytes_max")
         try:
-            self._engine.group.proposals.submit(self, slot, 0, [words], size_bytes)
+            self._engine.group.proposals.submit(self, seq, 0, [words], size_bytes)
         except NoSpace:
             raise NotDone(NO_SPACE_TEXT) from None
         except ProposalDropped:
             raise NotDone(_NOT_TAKEN_TEXT) from None
-        self._writes[slot] = self._loop.create_future()
-        return await self._writes[slot]
+        self._writes[seq] = self._loop.create_future()
+        return await self._writes[seq]
 
     # This field and the next three methods make this a `WriteSink`.
 
     #: For the engine: all calls of a replica count as one client, so they keep their order.
     client_id = 0
 
-    def resolve(self, first_slot: int, replies: Sequence[Any]) -> None:
-        """For the engine: pass the replies of consecutive slots to the callers of `_propose`."""
-        for slot, reply in enumerate(replies, first_slot):
-            _resolve(self._writes.pop(slot), reply)
+    def resolve(self, first_seq: int, replies: Sequence[Any]) -> None:
+        """For the engine: pass the replies of consecutive writes to the callers of `_propose`."""
+        for seq, reply in enumerate(replies, first_seq):
+            _resolve(self._writes.pop(seq), reply)
 
-    def reject(self, first_slot: int, commands: list[list[bytes]]) -> None:
+    def reject(self, first_seq: int, commands: list[list[bytes]]) -> None:
         """For the engine: these commands will never run, so their callers get NotDone."""
-        self.resolve(first_slot, [error_reply(NotDone(_NOT_TAKEN_TEXT))] * len(commands))
+        self.resolve(first_seq, [error_reply(NotDone(_NOT_TAKEN_TEXT))] * len(commands))
 
-    def time_out(self, first_slot: int, commands: list[list[bytes]]) -> None:
+    def time_out(self, first_seq: int, commands: list[list[bytes]]) -> None:
         """For the engine: these commands may still be committed, so their callers get OutcomeUnknown."""
         unknown = OutcomeUnknown("the command was proposed, but no majority confirmed it in time")
-        self.resolve(first_slot, [error_reply(unknown)] * len(commands))
+        self.resolve(first_seq, [error_reply(unknown)] * len(commands))
 
     async def _catch_up(self) -> None:
         """Return once this replica has stored all that was acknowledged anywhere before the call."""

@@ -38,7 +38,7 @@ class MemberRow:
 
     id: int
     name: str
-    #: "leader", "voter", "learner", "staged", "outgoing" or "stranger".
+    #: "leader", "voter", "learner", "staged", "outgoing" or, for a non-member, "stranger".
     role: str
     host: str
     port: int

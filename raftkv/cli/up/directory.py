@@ -264,11 +264,11 @@ class ClusterDir:
             saved = _read_cluster_file(self.path / _CLUSTER_FILE)
         except FileNotFoundError:
             own = (_LOCK_FILE, _UNFINISHED_FILE)
-            strangers = sorted(each.name for each in self.path.iterdir() if each.name not in own)
-            if strangers:
+            foreign = sorted(each.name for each in self.path.iterdir() if each.name not in own)
+            if foreign:
                 raise ConfigError(
                     f"{self.path} was not created by raftkv up: it has no {_CLUSTER_FILE}, but contains "
-                    f"{', '.join(strangers[:3])}{' ...' * (len(strangers) > 3)}. Choose another with --dir"
+                    f"{', '.join(foreign[:3])}{' ...' * (len(foreign) > 3)}. Choose another with --dir"
                 ) from None
             return
         if (saved.nodes, saved.port) != (

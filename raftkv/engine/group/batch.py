@@ -38,7 +38,7 @@ class SubBatch(Struct, array_like=True):
     commands: list[list[bytes]]
 
 
-#: (id of a client at its node, its first slot, number of commands): a `Waiter` as other nodes know it.
+#: (id of a client at its node, first sequence number, number of commands): a `Waiter` as other nodes know it.
 RemoteWaiter = tuple[int, int, Annotated[int, Meta(gt=0)]]
 
 

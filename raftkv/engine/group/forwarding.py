@@ -117,7 +117,7 @@ class ForwardOutbox:
         if not self._open:
             self._progress_ns = now_ns
         self._newest_number += 1
-        waiters = [(sink.client_id, first_slot, count) for sink, first_slot, count in batch.waiters]
+        waiters = [(sink.client_id, first_seq, count) for sink, first_seq, count in batch.waiters]
         payload = encode_batch(ForwardedBatch(batch.sub_batches, waiters, batch.left_ids))
         waiting = self._open[self._newest_number] = _Open(self._newest_number, batch, payload)
         self.size_bytes += len(payload)

@@ -26,22 +26,22 @@ BATCH_BYTES_MAX: Final = 1 << 20
 
 
 class WriteSink(Protocol):
-    """Receives the outcomes of one client's writes. A slot is the number that it has given a command."""
+    """Receives the outcomes of one client's writes. The client gives each command a sequence number."""
 
     #: Writes with the same id keep their order. Those with different ids take turns; see `WriteQueue`.
     client_id: int
 
-    def resolve(self, first_slot: int, replies: Sequence[Any], /) -> None:
-        """Take the replies for the slots from `first_slot` on."""
+    def resolve(self, first_seq: int, replies: Sequence[Any], /) -> None:
+        """Take the replies for the sequence numbers from `first_seq` on."""
 
-    def reject(self, first_slot: int, commands: list[list[bytes]], /) -> None:
+    def reject(self, first_seq: int, commands: list[list[bytes]], /) -> None:
         """Answer each command with a definite error: none of them was done or ever will be."""
 
-    def time_out(self, first_slot: int, commands: list[list[bytes]], /) -> None:
+    def time_out(self, first_seq: int, commands: list[list[bytes]], /) -> None:
         """Answer that the outcome of each command is unknown: it may or may not take effect."""
 
 
-#: (client, its first slot, number of commands): consecutive commands of a batch that one client waits for.
+#: (client, first sequence number, count): consecutive commands of a batch that one client waits for.
 #: One is made per chunk of requests. It is a tuple because an object would take six times as long to make.
 #: The client is a `WriteSink`, or only its id if another node has forwarded the batch.
 Waiter = tuple[Any, int, int]
@@ -145,24 +145,24 @@ class PendingBatch:
         """Send the replies to all commands."""
         self._mark_answered()
         first = 0
-        for sink, first_slot, count in self.waiters:
+        for sink, first_seq, count in self.waiters:
             end = first + count
-            sink.resolve(first_slot, replies[first:end])
+            sink.resolve(first_seq, replies[first:end])
             first = end
         self._forget()
 
     def reject(self) -> None:
         """Tell every client that its commands were not done and never will be."""
         self._mark_answered()
-        for sink, first_slot, commands in self._commands_by_waiter():
-            sink.reject(first_slot, commands)
+        for sink, first_seq, commands in self._commands_by_waiter():
+            sink.reject(first_seq, commands)
         self._forget()
 
     def time_out(self) -> None:
         """Tell every client that the outcome is unknown."""
         self._mark_answered()
-        for sink, first_slot, commands in self._commands_by_waiter():
-            sink.time_out(first_slot, commands)
+        for sink, first_seq, commands in self._commands_by_waiter():
+            sink.time_out(first_seq, commands)
         self._forget()
 
     def cut(self, count: int) -> PendingBatch:
@@ -191,14 +191,14 @@ class PendingBatch:
         taken_waiters: list[Waiter] = []
         kept_waiters: list[Waiter] = []
         is_taken: list[bool] = []
-        for client_id, (sink, first_slot, count) in zip(self.client_ids(), self.waiters, strict=True):
+        for client_id, (sink, first_seq, count) in zip(self.client_ids(), self.waiters, strict=True):
             taken_count = min(count, counts.get(client_id, 0))
             if taken_count:
                 counts[client_id] -= taken_count
-                taken_waiters.append((sink, first_slot, taken_count))
+                taken_waiters.append((sink, first_seq, taken_count))
                 is_taken += [True] * taken_count
             if kept_count := count - taken_count:
-                kept_waiters.append((sink, first_slot + taken_count, kept_count))
+                kept_waiters.append((sink, first_seq + taken_count, kept_count))
                 is_taken += [False] * kept_count
         if not kept_waiters:
             return self
@@ -254,7 +254,7 @@ class PendingBatch:
 
     def _commands_by_waiter(self) -> list[tuple[WriteSink, int, list[list[bytes]]]]:
         commands = iter([command for sub_batch in self.sub_batches for command in sub_batch.commands])
-        return [(sink, first_slot, list(islice(commands, count))) for sink, first_slot, count in self.waiters]
+        return [(sink, first_seq, list(islice(commands, count))) for sink, first_seq, count in self.waiters]
 
     def _mark_answered(self) -> None:
         """Mark the batch as answered before any sink is called: a sink may submit more requests at once."""
@@ -270,10 +270,10 @@ class PendingBatch:
 
 def _split(waiters: list[Waiter], count: int) -> tuple[list[Waiter], list[Waiter]]:
     """Return the waiters for the first `count` commands, and the waiters for the rest."""
-    for position, (sink, first_slot, wanted) in enumerate(waiters):
+    for position, (sink, first_seq, wanted) in enumerate(waiters):
         if count < wanted:
-            told = [*waiters[:position], (sink, first_slot, count)] if count else waiters[:position]
-            return told, [(sink, first_slot + count, wanted - count), *waiters[position + 1 :]]
+            told = [*waiters[:position], (sink, first_seq, count)] if count else waiters[:position]
+            return told, [(sink, first_seq + count, wanted - count), *waiters[position + 1 :]]
         count -= wanted
     return waiters, []
 
@@ -317,7 +317,7 @@ class WriteQueue:
     def add(
         self,
         sink: WriteSink,
-        first_slot: int,
+        first_seq: int,
         context: int,
         commands: list[list[bytes]],
         size_bytes: int,
@@ -344,10 +344,10 @@ class WriteQueue:
             sub_batch.commands.extend(commands)
         else:
             batch.sub_batches.append(SubBatch(context, list(commands)))
-        if waiters and (last := waiters[-1])[0] is sink and last[1] + last[2] == first_slot:
+        if waiters and (last := waiters[-1])[0] is sink and last[1] + last[2] == first_seq:
             waiters[-1] = (sink, last[1], last[2] + count)  # its replies are sent together
         else:
-            waiters.append((sink, first_slot, count))
+            waiters.append((sink, first_seq, count))
         batch.count += count
         batch.size_bytes += size_bytes
         batch.memory_bytes += memory_bytes

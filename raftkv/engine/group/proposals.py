@@ -208,11 +208,11 @@ class Proposals:
     # -- queue ------------------------------------------------------------------------------
 
     def submit(
-        self, sink: WriteSink, first_slot: int, context: int, commands: list[list[bytes]], size_bytes: int
+        self, sink: WriteSink, first_seq: int, context: int, commands: list[list[bytes]], size_bytes: int
     ) -> PendingBatch:
         """Queue one client's consecutive commands, or none of them. Return the batch that they have joined.
 
-        `sink` gets the outcome of each command exactly once, under the slots from `first_slot` on. For
+        `sink` gets the outcome of each command exactly once, numbered from `first_seq` on. For
         `context`, see `SubBatch`. `size_bytes` is the size of the commands. Raises NoSpace, or
         ProposalDropped if the queue is full.
         """
@@ -222,7 +222,7 @@ class Proposals:
             raise ProposalDropped("the queue of proposals is full")
         args_count = len(commands[0]) if len(commands) == 1 else sum(map(len, commands))
         memory_bytes = size_bytes + ARG_MEMORY_BYTES * args_count
-        batch = self._queue.add(sink, first_slot, context, commands, size_bytes, memory_bytes)
+        batch = self._queue.add(sink, first_seq, context, commands, size_bytes, memory_bytes)
         self.memory_bytes += memory_bytes
         if batch.size_bytes == size_bytes:  # an older batch has a turn scheduled, or waits for an event
             self._forget_answered()

@@ -202,7 +202,7 @@ def _opened(path: Path) -> Iterator[Callable[[str], IO[bytes]]]:
     if not path.exists():
         raise BackupDamaged(path, "there is no such file or directory")
     try:
-        # Compressed files are refused: a small one from a stranger could expand without a limit.
+        # Compressed files are refused: a small one from an attacker could expand without a limit.
         tar = tarfile.open(path, "r:")  # noqa: SIM115 - it is closed below
     except _TAR_FAILURES as error:
         raise BackupDamaged(path, f"it is neither a directory nor a tar file: {error}") from error

@@ -10,7 +10,7 @@ This is how a node heals:
 5. The snapshot replaces the placeholder and the damaged files. The entries after the snapshot stay, because
    this node may have acknowledged them (`raft.snapshot`).
 
-In step 3 the node needs two parts of the state: the membership, and the users, to keep strangers out. So the
+In step 3 the node needs two parts of the state: the membership, and the users, to check logins. So the
 file MEMBERS has a copy of both.
 """
 

@@ -29,7 +29,7 @@ from raftkv.engine.transport.send_queue import SendQueue
 from raftkv.raft.codec import decode, encode
 from raftkv.raft.types import Entry, EntryKind, Message, ProtocolError
 
-#: A larger batch is sent in parts. gRPC has one size limit for strangers and members, so it must be low.
+#: A larger batch is sent in parts. gRPC has one size limit for members and non-members, so it must be low.
 #: Small parts also show that a large entry is still arriving; see `health.progress`.
 PART_BYTES: Final = CHUNK_BYTES_MAX
 ENVELOPE_BYTES_MAX: Final = PART_BYTES + 64

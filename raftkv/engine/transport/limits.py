@@ -10,7 +10,7 @@ from raftkv.engine.transport.handshake import BUSY, PUBSUB, SNAPSHOT, URGENT, Ch
 
 @dataclass(frozen=True, slots=True)
 class TransportLimits:
-    """The sizes, counts and times that bound what a peer, or a stranger, can make this node spend."""
+    """The sizes, counts and times that bound what a peer, or a non-member, can make this node spend."""
 
     #: Maximum size of a message, and so of an entry. Same on all nodes.
     frame_bytes_max: int = (64 << 20) + (1 << 20)

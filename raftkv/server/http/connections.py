@@ -1,6 +1,6 @@
 """Limits the number of HTTP connections, their time and their memory. aiohttp limits none of these.
 
-Strangers can open connections and never finish a request. So a new connection replaces the one that has been
+Attackers can open connections and never finish a request. So a new connection replaces the one that has been
 idle for longest, and health checks always find room.
 
 aiohttp parses all the bytes that it gets, at once. So a connection keeps them, and passes them on in steps:

@@ -305,7 +305,7 @@ def _check_origin(request: web.BaseRequest, server: Server) -> None:
 
 
 def _check_host(request: web.BaseRequest, server: Server) -> None:
-    """Refuse a host name that a stranger may have pointed at this node."""
+    """Refuse a host name that an attacker may have pointed at this node."""
     host = request.headers.get("Host", "localhost").lower()
     name = host[1:].partition("]")[0] if host.startswith("[") else host.partition(":")[0]
     known = {"localhost", *server.settings.config.http_host_names}

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
 from raftkv.engine.config.addresses import join_address, name_nodes
-from raftkv.engine.status import SKEW_MS_MAX, STRANGER
+from raftkv.engine.status import NON_MEMBER, SKEW_MS_MAX
 from raftkv.server.monitoring.report import ADDRESS_KINDS, MemberReport, NodeReport
 
 Health = Literal["ok", "degraded", "failed"]
@@ -242,7 +242,7 @@ def _summary_of(
     member: MemberReport, report: NodeReport | None, newest: NodeReport, refusals: Mapping[str, Refusal]
 ) -> NodeSummary:
     address = join_address(member.host, member.port)
-    is_member = member in newest.members and member.suffrage != STRANGER.value
+    is_member = member in newest.members and member.suffrage != NON_MEMBER.value
     node = NodeSummary(
         member.node_id,
         address,
@@ -325,7 +325,7 @@ def _addresses_in(report: NodeReport) -> dict[str, list[str]]:
 
     Members that are down are included if they have connected since the reporting node started.
     """
-    members = [each for each in report.members if each.suffrage != STRANGER.value]
+    members = [each for each in report.members if each.suffrage != NON_MEMBER.value]
     addresses = {
         kind: [join_address(each.host, each.ports[pos]) for each in members if each.ports[pos]]
         for pos, kind in enumerate(ADDRESS_KINDS)

@@ -196,7 +196,7 @@ def on_role(session: Session, _args: list[bytes]) -> Reply:
 
 
 def on_info(session: Session, args: list[bytes]) -> Reply:
-    """Return the sections Server and Sentinel. The others would tell strangers about the data's clients."""
+    """Return the sections Server and Sentinel. Unauthenticated clients must not see the other sections."""
     wanted = {arg.lower() for arg in args[1:]}
     wants_all = not wanted or bool(wanted & {b"default", b"all", b"everything"})
     status = session.node.status()

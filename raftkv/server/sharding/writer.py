@@ -28,13 +28,13 @@ class _Sink:
     #: No connection has this id. All steps share it, so they keep their order.
     client_id: int = 0
 
-    def resolve(self, _first_slot: int, replies: Sequence[Reply]) -> None:
+    def resolve(self, _first_seq: int, replies: Sequence[Reply]) -> None:
         self.on_reply(replies[0])
 
-    def reject(self, _first_slot: int, _commands: list[list[bytes]]) -> None:
+    def reject(self, _first_seq: int, _commands: list[list[bytes]]) -> None:
         self.on_reply(NOT_TAKEN)
 
-    def time_out(self, _first_slot: int, _commands: list[list[bytes]]) -> None:
+    def time_out(self, _first_seq: int, _commands: list[list[bytes]]) -> None:
         self.on_reply(_UNKNOWN)
 
 

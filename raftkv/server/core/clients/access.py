@@ -88,8 +88,8 @@ def is_too_early(session: Session, spec: CommandSpec) -> bool:
     if session.user is DEFAULT_USER and session.node.settings.config.reset_default_user:
         return False
     if "admin" in spec.flags or "lists_keys" in spec.traits:
-        is_stranger = with_passwords(session.node, session.user).is_nopass and not is_local(session)
-        return is_stranger or session.node.is_damaged
+        is_unverified = with_passwords(session.node, session.user).is_nopass and not is_local(session)
+        return is_unverified or session.node.is_damaged
     return "pubsub" in spec.acl_categories
 
 

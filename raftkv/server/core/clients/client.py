@@ -122,7 +122,7 @@ class Client:
         self.was_read_cut = False
         self._is_running = False
         self._ignores_pause = False
-        #: MONITOR has shown the requests before this slot.
+        #: MONITOR has shown the requests before this sequence number.
         self._shown_end = 0
         self._published_bytes = 0
 
@@ -437,9 +437,9 @@ class Client:
         if not (tracker or context.monitoring):
             return self._dispatch(specs, batch, 0, is_followed)
         queued = session.queued
-        slot = replies.next_slot
+        seq = replies.next_seq
         if tracker:
-            tracker.advance_caching(slot, is_in_multi=queued is not None, is_of_client=spec.is_of_client)
+            tracker.advance_caching(seq, is_in_multi=queued is not None, is_of_client=spec.is_of_client)
             if tracker.has_caching:
                 specs = specs[:1]
                 batch = batch[:1]
@@ -459,9 +459,9 @@ class Client:
                 self._block(FOR_REPLIES)
             else:
                 context.tracked.close(tracker)
-        not_shown = requests[max(self._shown_end - slot, 0) : count]
+        not_shown = requests[max(self._shown_end - seq, 0) : count]
         if not_shown and context.monitoring and session.sentinel is None:
-            self._shown_end = slot + count
+            self._shown_end = seq + count
             show_requests(context.monitoring, session, inner + not_shown)
         return count
 
@@ -482,24 +482,24 @@ class Client:
 
     # -- replies from the group: see `ReplySink` --------------------------------------------
 
-    def resolve(self, first_slot: int, replies: Sequence[Reply], has_run: bool = True) -> None:
+    def resolve(self, first_seq: int, replies: Sequence[Reply], has_run: bool = True) -> None:
         """Send these replies in their turn, and resume if the client has waited for them."""
         if self._connection.is_lost:
             return
-        if first_slot <= self._router.message_slot and self._context.pubsub.maybe_await_counts(
-            replies, partial(self.resolve, first_slot)
+        if first_seq <= self._router.message_seq and self._context.pubsub.maybe_await_counts(
+            replies, partial(self.resolve, first_seq)
         ):
             return
         if self._executor.keyspace.ownership is not None:
-            deliver = partial(self.resolve, first_slot, has_run=has_run)
+            deliver = partial(self.resolve, first_seq, has_run=has_run)
             if (
                 redirected := self._context.other_shards.redirect_refused(self.session, replies, deliver)
             ) is None:
                 return
             replies = redirected
-        if has_run and first_slot <= self._router.queued_slot:  # only the queue of writes concerns WAIT
+        if has_run and first_seq <= self._router.queued_seq:  # only the queue of writes concerns WAIT
             self.session.last_write_index = self._context.group.core.last_applied
-        data = self.replies.resolve(first_slot, replies)
+        data = self.replies.resolve(first_seq, replies)
         has_waited = self.blocked_reason is ORDER and not self.replies.pending
         if has_waited and self._has_nothing_to_resume():
             self.blocked_reason = None
@@ -513,18 +513,18 @@ class Client:
         has_input = queue.backlog or queue.unparsed or queue.parser.error
         return not (has_input or self.session.tracker or self._connection.is_output_full)
 
-    def reject(self, first_slot: int, commands: list[list[bytes]]) -> None:
+    def reject(self, first_seq: int, commands: list[list[bytes]]) -> None:
         if self._connection.is_lost:
             return
-        self.resolve(first_slot, [self._router.refusal_of(args) for args in commands], has_run=False)
+        self.resolve(first_seq, [self._router.refusal_of(args) for args in commands], has_run=False)
 
-    def time_out(self, first_slot: int, commands: list[list[bytes]]) -> None:
+    def time_out(self, first_seq: int, commands: list[list[bytes]]) -> None:
         def error_for(args: list[bytes]) -> Error:
             spec = self._context.table.find(args)
             is_read = spec is not None and spec.route is READ
             return self._router.refusal_of(args) if is_read else errors.UNKNOWN
 
-        self.resolve(first_slot, list(map(error_for, commands)), has_run=False)
+        self.resolve(first_seq, list(map(error_for, commands)), has_run=False)
 
     def resolve_encoded(self, read: WaitingRead, data: bytes) -> bool:
         count = len(read.requests)
@@ -532,7 +532,7 @@ class Client:
         if self._timer.since_ns is not None:
             self._timer.reset()
         self.blocked_reason = ORDER if self._connection.is_output_full else None
-        self._write(self.replies.resolve_encoded(read.first_slot, count, data))
+        self._write(self.replies.resolve_encoded(read.first_seq, count, data))
         if tracker := self.session.tracker:
             tracker.on_read()
             self._context.tracked.close(tracker)
@@ -577,7 +577,7 @@ class Client:
         is_publish = "publishes" in spec.traits
         needs_catch_up = "needs_catch_up" in spec.traits
         push_buffer = pubsub.push_buffers[session.client_id]
-        follows_write = replies.is_pending(self._router.queued_slot)
+        follows_write = replies.is_pending(self._router.queued_seq)
         if replies.pending and not (is_publish and (follows_write or push_buffer.has_all_pending)):
             return 0, FOR_REPLIES
         if is_publish and not pubsub.maybe_admit(push_buffer):

@@ -38,7 +38,7 @@ from raftkv.server.core.command_table import (
 from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.core.executor.callbacks import ServerCallbacks
 from raftkv.server.core.executor.executor import Executor
-from raftkv.server.core.resp.parser import Limits
+from raftkv.server.core.resp.parser import RequestLimits
 from raftkv.server.core.resp.replies import NO_CLUSTER, CommandError, Error, Reply, moved
 from raftkv.server.core.session.session import NodeView, Session
 from raftkv.server.core.session.tracking import TrackedKeys
@@ -178,7 +178,7 @@ class ServerContext:
         self.config = config
         #: Requests up to this size are submitted together, and can't exceed `command_bytes_max` in memory.
         self.long_bytes = min(BATCH_BYTES_MAX, config.command_bytes_max // 20)
-        self.parser_limits = Limits(bulk_bytes_max=config.bulk_bytes_max)
+        self.parser_limits = RequestLimits(bulk_bytes_max=config.bulk_bytes_max)
 
     def count_allocated(self, size_bytes: int) -> None:
         self.allocated_bytes += size_bytes

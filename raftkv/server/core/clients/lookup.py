@@ -43,7 +43,7 @@ class Lookup:
         #: Like `common_command`.
         self.common: Callable[..., CommandSpec | None]
         #: True if the client must authenticate first. Always True on the Sentinel port, so that its
-        #: clients keep the limits for strangers.
+        #: clients keep the limits for unauthenticated clients.
         self.is_locked = not session.is_authenticated or session.sentinel is not None
         #: True after `is_locked` has changed, until `take_lock_change`.
         self.has_lock_changed = False

@@ -1,7 +1,7 @@
 """Delivers published messages to the subscribers of all nodes, at most once and without Raft.
 
     PUBLISH --+--> deliveries --> a `PushBuffer` per subscriber --> one write for all its messages
-              +--> one `Broadcast` per turn --> every peer's deliveries; its `Receipt` has the counts
+              +--> one `Broadcast` per turn --> every peer's deliveries; its `PeerReceipt` has the counts
                                             --> the nodes of other shards; see `shards.publisher`
 
 All queues are first in, first out, so the messages of one publisher keep their order. Every node gets every
@@ -78,14 +78,14 @@ class Broadcast(msgspec.Struct, array_like=True, tag=1):
     requests: Annotated[list[_Request], msgspec.Meta(max_length=_BROADCAST_BYTES // _REQUEST_BYTES)]
 
 
-class Receipt(msgspec.Struct, array_like=True, tag=2):
+class PeerReceipt(msgspec.Struct, array_like=True, tag=2):
     """A peer's answer to a broadcast: one tally per request."""
 
     seq: int
     tallies: list[Tally]
 
 
-_DECODER: Final = msgspec.msgpack.Decoder(Broadcast | Receipt | UsedKeysReport)
+_DECODER: Final = msgspec.msgpack.Decoder(Broadcast | PeerReceipt | UsedKeysReport)
 
 
 @dataclass(slots=True)
@@ -143,7 +143,7 @@ class PushBuffer:
     adopt_session: Callable[[], None]
     pushes: list[bytes] = field(default_factory=list)
     #: The slots reserved for late replies, and the replies received so far.
-    slots: range = range(0)
+    seqs: range = range(0)
     results: list[Reply] = field(default_factory=list)
     #: See `PubSub.holding`.
     is_held: bool = False
@@ -156,7 +156,7 @@ class PushBuffer:
     @property
     def has_all_pending(self) -> bool:
         """True if only late replies are pending. The next PUBLISH need not wait for them."""
-        return len(self.slots) == self.replies.pending + len(self.replies.answers)
+        return len(self.seqs) == self.replies.pending + len(self.replies.answers)
 
     def count_unread(self, size_bytes: int) -> int:
         """Count an invalidation or lines of MONITOR. Return `unread_bytes`."""
@@ -191,8 +191,8 @@ class PushBuffer:
             self.release_pushes()
         self.pushes = []
         if results := self.results:
-            first = self.slots[0]
-            self.slots = self.slots[len(results) :]
+            first = self.seqs[0]
+            self.seqs = self.seqs[len(results) :]
             self.results = []
             self.resolve(first, results)
         elif not self.session.connection.is_lost:
@@ -278,7 +278,7 @@ class PubSub:
         #: Cost that is left in this round.
         self._room = _ROUND_COST
         #: The peers' broadcasts: sender, requests, the receipt so far, size.
-        self._incoming: deque[tuple[int, list[_Request], Receipt, int]] = deque()
+        self._incoming: deque[tuple[int, list[_Request], PeerReceipt, int]] = deque()
         self._outgoing: list[_Request] = []
         self._deliveries_bytes = 0
         self._incoming_bytes = 0
@@ -453,15 +453,15 @@ class PubSub:
             self._loop.call_soon(push_buffer.flush)
 
     def reserve(self, push_buffer: PushBuffer, later: LateReply) -> None:
-        """Give a reply the client's next slot. No other kind of reply may be pending."""
+        """Give a reply the client's next seq. No other kind of reply may be pending."""
 
         def on_reply(reply: Reply) -> None:
             if not (push_buffer.pushes or push_buffer.results):
                 self._unflushed.append(push_buffer)
             push_buffer.results.append(reply)
 
-        slot = push_buffer.replies.reserve(1)
-        push_buffer.slots = range(slot - len(push_buffer.slots), slot + 1)
+        seq = push_buffer.replies.reserve(1)
+        push_buffer.seqs = range(seq - len(push_buffer.seqs), seq + 1)
         later.send_to(on_reply)
 
     def forget(self, client_id: int) -> None:
@@ -603,7 +603,7 @@ class PubSub:
             frame = _DECODER.decode(body)
         except (msgspec.DecodeError, RecursionError) as error:
             raise ProtocolError(f"invalid pub/sub frame: {error}") from None
-        if isinstance(frame, Receipt):
+        if isinstance(frame, PeerReceipt):
             self._on_receipt(sender, frame)
         elif isinstance(frame, UsedKeysReport):
             for listener in self._used_keys_listeners:
@@ -628,7 +628,7 @@ class PubSub:
             self.dropped_count += sum(request[0] is Verb.PUBLISH for request in broadcast.requests)
         else:
             size_bytes = body_bytes + _REQUEST_BYTES * (1 + len(broadcast.requests))
-            self._incoming.append((sender, broadcast.requests, Receipt(broadcast.seq, []), size_bytes))
+            self._incoming.append((sender, broadcast.requests, PeerReceipt(broadcast.seq, []), size_bytes))
             self._incoming_bytes += size_bytes
 
     def _execute_incoming(self) -> None:
@@ -644,7 +644,7 @@ class PubSub:
                 receipt.tallies = [Tally(each.counts, is_refused=True) for each in receipt.tallies]
                 self._links.send_pubsub(sender, msgspec.msgpack.encode(receipt))
 
-    def _on_receipt(self, sender: int, receipt: Receipt) -> None:
+    def _on_receipt(self, sender: int, receipt: PeerReceipt) -> None:
         awaited = self._awaited[sender]
         awaited.ticks = 0
         while awaited.broadcasts and awaited.broadcasts[0].seq <= receipt.seq <= self._seq:

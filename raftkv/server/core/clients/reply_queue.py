@@ -1,14 +1,14 @@
 """Encodes one client's replies and puts them into the order of its requests.
 
-Each request gets a slot when it starts. Replies may become known in any order. They are sent together, up to
-the first slot that is still open:
+Each request gets a seq when it starts. Replies may become known in any order. They are sent together, up to
+the first seq that is still open:
 
     slots     0   1   2   3   4   5   6   7
               sent    |ready| ?  |waiting| ?
                       ^          ^
-                 take() returns  kept until slot 4 is filled
+                 take() returns  kept until seq 4 is filled
 
-Invariants: every slot is sent once, in order. `ReplyQueue._waiting` never contains the slot `_open`.
+Invariants: every seq is sent once, in order. `ReplyQueue._waiting` never contains the seq `_open`.
 
 Clients of the standalone port take every error for "not done", and recover only from a lost connection. So
 an error with `is_outage` ends their stream: the earlier replies are sent, and the connection is closed.
@@ -23,7 +23,7 @@ from raftkv.server.core.acl.users import RIGHTS_CHANGED
 from raftkv.server.core.resp.replies import OK, Error, Reply, encode, encode_many
 from raftkv.server.core.session.session import ReplyMode, Session
 
-#: A slot number that no connection reaches.
+#: A seq number that no connection reaches.
 _NEVER: Final = 1 << 62
 #: Later writes of the connection may be done although this one is not, so closing it would hide a gap.
 _PLAIN_RIGHTS_CHANGED: Final = Error(RIGHTS_CHANGED.text.replace("TRYAGAIN", "ERR"))
@@ -41,17 +41,17 @@ class ReplyQueue:
         self.answers: list[Reply] = []
         #: Slots whose replies are not sent (redis CLIENT REPLY), or None.
         self.silent: range | None = None
-        #: The first slot without a reply.
+        #: The first seq without a reply.
         self._open = 0
-        #: The first slot that is not reserved.
+        #: The first seq that is not reserved.
         self._reserved = 0
-        #: No reply is sent from this slot on; see `cut_at`.
+        #: No reply is sent from this seq on; see `cut_at`.
         self._end = _NEVER
         #: True while the replies that were just encoded have an error that this client must not see.
         self._must_hide = False
         #: Replies before `_open` that were not taken yet.
         self.ready: list[bytes] = []
-        #: Replies behind an open slot: lists of consecutive ones, by their first slot.
+        #: Replies behind an open seq: lists of consecutive ones, by their first seq.
         self._waiting: dict[int, list[bytes]] = {}
         #: Total size of the replies in `_waiting`.
         self.waiting_bytes = 0
@@ -61,9 +61,9 @@ class ReplyQueue:
         """Number of reserved slots from the first open one on. Some of them may be filled."""
         return self._reserved - self._open
 
-    def is_pending(self, slot: int) -> bool:
-        """True if this reserved slot, or an earlier one, has no reply yet."""
-        return slot >= self._open
+    def is_pending(self, seq: int) -> bool:
+        """True if this reserved seq, or an earlier one, has no reply yet."""
+        return seq >= self._open
 
     @property
     def buffered_bytes(self) -> int:
@@ -83,7 +83,7 @@ class ReplyQueue:
         return recorded
 
     def reserve(self, count: int = 1) -> int:
-        """Reserve slots for the next `count` requests, whose replies come later. Return the first slot."""
+        """Reserve slots for the next `count` requests, whose replies come later. Return the first seq."""
         if self.answers:
             self.encode_answers()
         first = self._reserved
@@ -95,38 +95,38 @@ class ReplyQueue:
         self._reserved -= count
 
     @property
-    def next_slot(self) -> int:
-        """The slot of the next request. A request that starts again gets the same one."""
+    def next_seq(self) -> int:
+        """The seq of the next request. A request that starts again gets the same one."""
         return self._reserved + len(self.answers)
 
     @property
     def skips_next(self) -> bool:
         """True if CLIENT REPLY SKIP suppresses the reply to the next request."""
-        return self.silent is not None and self.next_slot + 1 == self.silent.stop
+        return self.silent is not None and self.next_seq + 1 == self.silent.stop
 
     def answer(self, reply: Reply) -> None:
         """Append a reply to `answers`. Use this if it may be an outage: no later request must start then."""
         if type(reply) is Error and reply.is_outage and self._session.hides_outages:
-            self.cut_at(self.next_slot)
+            self.cut_at(self.next_seq)
         self.answers.append(reply)
 
-    def cut_at(self, slot: int) -> None:
-        """Start no more requests, and drop the replies from this slot on that are not sent yet."""
-        self._end = min(self._end, slot)
+    def cut_at(self, seq: int) -> None:
+        """Start no more requests, and drop the replies from this seq on that are not sent yet."""
+        self._end = min(self._end, seq)
         self._session.close()
 
-    def resolve_encoded(self, first_slot: int, count: int, data: bytes) -> bytes | None:
+    def resolve_encoded(self, first_seq: int, count: int, data: bytes) -> bytes | None:
         """Like `resolve`, for the bytes of the newest `count` replies."""
-        if first_slot == self._open and self.silent is None and not self.ready and first_slot < self._end:
+        if first_seq == self._open and self.silent is None and not self.ready and first_seq < self._end:
             self._open = self._reserved
             return data
-        self.fill(first_slot, [data, *[b""] * (count - 1)])
+        self.fill(first_seq, [data, *[b""] * (count - 1)])
         return self.take()
 
-    def resolve(self, first_slot: int, replies: Sequence[Reply]) -> bytes | None:
-        """Fill reserved slots from `first_slot` on. Return all replies that can be sent now, or None."""
+    def resolve(self, first_seq: int, replies: Sequence[Reply]) -> bytes | None:
+        """Fill reserved slots from `first_seq` on. Return all replies that can be sent now, or None."""
         count = len(replies)
-        is_all = first_slot == self._open and first_slot + count == self._reserved
+        is_all = first_seq == self._open and first_seq + count == self._reserved
         is_alone = is_all and count and self.silent is None and not (self.answers or self.ready)
         is_direct = is_alone and self._end == _NEVER
         if is_direct and replies[0] is OK and (count == 1 or replies.count(OK) == count):
@@ -134,11 +134,11 @@ class ReplyQueue:
             return b"+OK\r\n" * count
         datas = encode_many(replies, self._session.protocol, self._on_error, self._reply_bytes_max)
         if self._must_hide:
-            self._hide_errors(first_slot, replies, datas)
+            self._hide_errors(first_seq, replies, datas)
         if is_alone and self._end == _NEVER:
             self._open = self._reserved
             return b"".join(datas)
-        self.fill(first_slot, datas)
+        self.fill(first_seq, datas)
         return self.take()
 
     def _on_error(self, error: Error) -> None:
@@ -146,24 +146,24 @@ class ReplyQueue:
         if self._session.hides_outages and (error.is_outage or error is RIGHTS_CHANGED):
             self._must_hide = True
 
-    def _hide_errors(self, first_slot: int, replies: Sequence[Reply], datas: list[bytes]) -> None:
+    def _hide_errors(self, first_seq: int, replies: Sequence[Reply], datas: list[bytes]) -> None:
         """Cut the stream at the first outage, and replace the other errors that Redis never sends."""
         self._must_hide = False
         for position, reply in enumerate(replies):
             if reply is RIGHTS_CHANGED:
                 datas[position] = encode(_PLAIN_RIGHTS_CHANGED, self._session.protocol)
             elif type(reply) is Error and reply.is_outage:
-                self.cut_at(first_slot + position)
+                self.cut_at(first_seq + position)
 
     def fill(self, first: int, datas: list[bytes]) -> None:
         """Fill the slots from `first` on, each of them once. The queue keeps the list `datas`."""
-        assert first + len(datas) <= self._reserved, "a reply for a slot that was not reserved"
+        assert first + len(datas) <= self._reserved, "a reply for a sequence number that was not reserved"
         if (silent := self.silent) is not None:
-            datas = [b"" if slot in silent else data for slot, data in enumerate(datas, first)]
+            datas = [b"" if seq in silent else data for seq, data in enumerate(datas, first)]
         if first != self._open:
-            assert first > self._open, "a reply for a slot that was already sent"
+            assert first > self._open, "a reply for a sequence number that was already sent"
             if datas:
-                assert first not in self._waiting, "a second reply for a slot"
+                assert first not in self._waiting, "a second reply for a sequence number"
                 self._waiting[first] = datas
                 self.waiting_bytes += sum(map(len, datas))
             return
@@ -182,12 +182,12 @@ class ReplyQueue:
             self.ready = datas
 
     def end(self) -> None:
-        """Free the replies that wait behind an open slot, because the connection is closed."""
+        """Free the replies that wait behind an open seq, because the connection is closed."""
         self._waiting = {}
         self.waiting_bytes = 0
 
     def change_mode(self, mode: ReplyMode) -> None:
-        """Apply CLIENT REPLY, whose own reply gets the next slot. All earlier requests are answered."""
+        """Apply CLIENT REPLY, whose own reply gets the next seq. All earlier requests are answered."""
         own = self._reserved
         ends = {ReplyMode.ON: own, ReplyMode.SKIP: own + 2, ReplyMode.OFF: _NEVER}
         self.silent = range(own, ends[mode]) or None

@@ -1,6 +1,6 @@
 """Submits one client's reads and writes to the group, or finds that this node can't serve them.
 
-Both travel in the same way: a batch of requests reserves its reply slots, and the group fills them later
+Both travel in the same way: a batch of requests reserves its reply numbers, and the group fills them later
 through the `Client`. Requests that this node can't serve are redirected, or wait for a leader.
 """
 
@@ -82,10 +82,10 @@ class Router:
         self._timer = timer
         self._replies = replies
         self._proposals = context.group.proposals
-        #: The slot of the newest request that went into the queue of writes.
-        self.queued_slot = -1
-        #: The slot of the newest PUBLISH among them.
-        self.message_slot = -1
+        #: The seq of the newest request that went into the queue of writes.
+        self.queued_seq = -1
+        #: The seq of the newest PUBLISH among them.
+        self.message_seq = -1
         #: Reads that went there since the last one that ran at this node.
         self._queued_reads_count = 0
 
@@ -99,10 +99,10 @@ class Router:
     def read(self, specs: Specs, requests: list[list[bytes]], is_followed: bool = False) -> Started:
         """Submit a batch of reads. `is_followed` is True if another kind of request waits behind them."""
         replies = self._replies
-        if self.queued_slot >= 0:
-            if replies.is_pending(self.queued_slot):
+        if self.queued_seq >= 0:
+            if replies.is_pending(self.queued_seq):
                 return self._queue_reads(specs, requests, is_followed)
-            self.queued_slot = -1
+            self.queued_seq = -1
             self._queued_reads_count = 0
         if replies.answers and not (self._group.is_leader or self._session.may_read_at_follower(specs[0])):
             # A write before it may just have got MOVED. By the end of the turn, this node may be on its way
@@ -171,7 +171,7 @@ class Router:
         has_other_rules = is_in_shard and (session.is_http or not spec.keys.has_none)
         if has_events or has_other_rules or not self._maybe_make_room(size_bytes):
             return 0, FOR_REPLIES
-        self.message_slot = self._replies.next_slot
+        self.message_seq = self._replies.next_seq
         return self._submit((spec,), [args], size_bytes)
 
     # -- writes -----------------------------------------------------------------------------
@@ -195,9 +195,9 @@ class Router:
             self._timer.start()
             return 0, Wait(NODE, self._maybe_make_pipeline_room)
         count = len(requests)
-        slot = self._replies.reserve(count)
+        seq = self._replies.reserve(count)
         try:
-            proposals.submit(self._client, slot, self._session.context, requests, size_bytes)
+            proposals.submit(self._client, seq, self._session.context, requests, size_bytes)
         except NoSpace:
             self._replies.release(count)
             # A batch may mix deletions with other writes. Handle only the leading requests
@@ -213,7 +213,7 @@ class Router:
                 return self._refuse_all(requests)
             self._timer.start()
             return 0, Wait(NODE, lambda: not self._timer.must_wait_for_queue())
-        self.queued_slot = slot + count - 1
+        self.queued_seq = seq + count - 1
         if len(specs) == 1:
             self._calls[specs[0].name] += count
         else:

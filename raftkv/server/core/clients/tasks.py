@@ -341,16 +341,16 @@ class Task:
 
     # -- ReplySink --------------------------------------------------------------------------
 
-    def resolve(self, _first_slot: int, replies: Sequence[Reply]) -> None:
+    def resolve(self, _first_seq: int, replies: Sequence[Reply]) -> None:
         if self.is_writing:
             self.session.note_write(self.context.group.core.last_applied)
         if replies:  # a read that has to be repeated has none
             self.resume(replies[0])
 
-    def reject(self, _first_slot: int, _commands: list[list[bytes]]) -> None:
+    def reject(self, _first_seq: int, _commands: list[list[bytes]]) -> None:
         self.resume(self.context.refusal())
 
-    def time_out(self, _first_slot: int, _commands: list[list[bytes]]) -> None:
+    def time_out(self, _first_seq: int, _commands: list[list[bytes]]) -> None:
         self.resume(errors.UNKNOWN)
 
     def resolve_encoded(self, _read: WaitingRead, data: bytes) -> bool:

@@ -153,9 +153,9 @@ class ServerCallbacks(GroupCallbacks):
                 group.wake()
                 return
 
-    def run_sliced(self, sliced: Sliced, sink: ReplySink, slot: int) -> None:
-        """Run a long read in slices, one per turn. The slot gets its reply."""
-        self.long_reads.begin(sliced, sink, slot)
+    def run_sliced(self, sliced: Sliced, sink: ReplySink, seq: int) -> None:
+        """Run a long read in slices, one per turn. `sink` gets the reply under the number `seq`."""
+        self.long_reads.begin(sliced, sink, seq)
         self._group.wake()
 
     def continue_long_reads(self) -> None:

@@ -51,7 +51,7 @@ _UNATTENDED: Final = outage(try_again("the read took long, and this client seeme
 class _LongRead:
     steps: Generator[None, None, Reply]
     sink: ReplySink
-    slot: int
+    seq: int
     sliced: Sliced
     #: The result of `stored_bytes` when it was queued.
     stored_bytes: int
@@ -59,7 +59,7 @@ class _LongRead:
     unattended_ms: int = 0
 
     def done(self, reply: Reply) -> None:
-        self.sink.resolve(self.slot, [reply])
+        self.sink.resolve(self.seq, [reply])
 
 
 class LongReads:
@@ -76,7 +76,7 @@ class LongReads:
         self._written_bytes_max = 2 * reply_bytes_max
         self._reads: deque[_LongRead] = deque()
         self._waiting: deque[_LongRead] = deque()
-        #: Sink and slot of each refused read. `run` answers them, because callers of `begin` expect no reply.
+        #: Sink and seq of each refused read. `run` answers them, because callers of `begin` expect no reply.
         self._refused: list[tuple[ReplySink, int]] = []
 
     def __len__(self) -> int:
@@ -87,17 +87,17 @@ class LongReads:
         """True if further reads must be queued without the result of a whole first step."""
         return len(self._waiting) * _FIRST_STEP_BYTES >= self._held_bytes_max
 
-    def begin(self, sliced: Sliced, sink: ReplySink, slot: int) -> None:
-        """Queue a long read. The slot gets its reply, unless the connection is lost before."""
+    def begin(self, sliced: Sliced, sink: ReplySink, seq: int) -> None:
+        """Queue a long read. `sink` gets the reply under the number `seq`, unless its connection is lost."""
         if len(self._waiting) >= _WAITING_MAX or (
             sliced.held_bytes > LONG_BYTES
             and sum(read.sliced.held_bytes for read in self._waiting) > self._held_bytes_max
         ):
             sliced.work.close()  # frees what it holds, even if the caller keeps `sliced`
-            self._refused.append((sink, slot))
+            self._refused.append((sink, seq))
             return
         steps = _steps(sliced, sink.session.protocol, self._reply_bytes_max)
-        self._waiting.append(_LongRead(steps, sink, slot, sliced, self._stored_bytes()))
+        self._waiting.append(_LongRead(steps, sink, seq, sliced, self._stored_bytes()))
 
     def abandon(self) -> None:
         """Answer all long reads with an error, because their rows were replaced."""
@@ -136,8 +136,8 @@ class LongReads:
         """Run one of the reads for a time slice. Raises RowStoreFailure."""
         refused = self._refused
         self._refused = []
-        for sink, slot in refused:
-            sink.resolve(slot, [_TOO_MANY])
+        for sink, seq in refused:
+            sink.resolve(seq, [_TOO_MANY])
         read = self._choose()
         if read is None:
             return

@@ -148,7 +148,7 @@ class ReadRunner:
                 self._group.read_after_next_entry(read)
                 return
             if isinstance(reply, Sliced):
-                self._long_reads.begin(reply, sink, read.first_slot + len(replies))
+                self._long_reads.begin(reply, sink, read.first_seq + len(replies))
                 long_count = 1
                 break
             replies.append(reply)
@@ -157,7 +157,7 @@ class ReadRunner:
                 break
         self._unanswered_count -= len(replies) + long_count
         sink.end_read(read, len(replies) + long_count)
-        sink.resolve(read.first_slot, replies)
+        sink.resolve(read.first_seq, replies)
 
     def _shard_refusal(self, read: WaitingRead, spec: CommandSpec, args: list[bytes]) -> Error | None:
         requests = [(spec, args)] if read.function is None else read.task_requests

@@ -40,7 +40,7 @@ class WaitingRead(Struct, eq=False):
     """Consecutive READ requests of one client. A Struct is made four times faster than a dataclass."""
 
     sink: ReplySink
-    first_slot: int
+    first_seq: int
     specs: Specs
     requests: list[list[bytes]]
     #: True if a bulk handler has looked up its keys in vain. It then runs one by one, so no work is repeated.

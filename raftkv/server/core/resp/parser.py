@@ -35,7 +35,7 @@ class MalformedRequest(Exception):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Limits:
+class RequestLimits:
     """Limits for one request. The defaults are Redis's."""
 
     #: Number of arguments, at least 1024.
@@ -111,7 +111,7 @@ class RequestParser:
         "limits",
     )
 
-    def __init__(self, *, limits: Limits) -> None:
+    def __init__(self, *, limits: RequestLimits) -> None:
         #: May be replaced between two chunks.
         self.limits = limits
         self._reader = hiredis.Reader(notEnoughData=_NOT_ENOUGH)
@@ -134,7 +134,7 @@ class RequestParser:
         #: True if the next byte begins a request: nothing is buffered and there was no error.
         self.is_between = True
 
-    def set_limits(self, limits: Limits) -> None:
+    def set_limits(self, limits: RequestLimits) -> None:
         """Apply other limits from now on."""
         self.limits = limits
 

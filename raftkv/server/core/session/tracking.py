@@ -60,9 +60,9 @@ class Tracker:
     prefixes: tuple[bytes, ...] = ()
     #: True after a change of rights. The client may have cached keys that broadcasts now hide from it.
     has_new_rights: bool = False
-    #: True after CLIENT CACHING, up to the request with the reply slot `caching_slot`.
+    #: True after CLIENT CACHING, up to the request with the reply seq `caching_seq`.
     has_caching: bool = False
-    caching_slot: int = 0
+    caching_seq: int = 0
     #: The registered keys.
     keys: set[bytes] = field(default_factory=set)
     #: What its open keys count towards `_ALL_OPEN_BYTES_MAX`.
@@ -74,14 +74,14 @@ class Tracker:
         """True if NOLOOP hides the writes of this client."""
         return writer_id == self.client_id and b"noloop" in self.options
 
-    def advance_caching(self, slot: int, *, is_in_multi: bool, is_of_client: bool) -> None:
+    def advance_caching(self, seq: int, *, is_in_multi: bool, is_of_client: bool) -> None:
         """End the effect of CLIENT CACHING after one command or transaction, not counting CLIENT itself.
 
-        This is called before each batch. `slot` is that of its first reply.
+        This is called before each batch. `seq` is that of its first reply.
         """
-        if slot > self.caching_slot and not is_in_multi:
+        if seq > self.caching_seq and not is_in_multi:
             self.has_caching = False
-        self.caching_slot = slot + is_of_client
+        self.caching_seq = seq + is_of_client
 
     def change_user(self, user: User, *, has_new_rights: bool) -> None:
         self.user = user

@@ -23,9 +23,9 @@ class Sink:
         self.replies: list[Reply] = []
         self.on_told: Callable[[], object] = lambda: None
 
-    def resolve(self, first_slot: int, replies: Sequence[Reply]) -> None:
+    def resolve(self, first_seq: int, replies: Sequence[Reply]) -> None:
         self.on_told()
-        self.told += enumerate(replies, first_slot)
+        self.told += enumerate(replies, first_seq)
         self.replies += replies
 
     def resolve_encoded(self, _read: WaitingRead, data: bytes) -> bool:
@@ -38,13 +38,13 @@ class Sink:
     def reject_read(self, _read: WaitingRead) -> None:
         self.told.append("refused")
 
-    def reject(self, first_slot: int, commands: list[list[bytes]]) -> None:
+    def reject(self, first_seq: int, commands: list[list[bytes]]) -> None:
         self.on_told()
-        self.told += [(slot, "refused", args[0]) for slot, args in enumerate(commands, first_slot)]
+        self.told += [(seq, "refused", args[0]) for seq, args in enumerate(commands, first_seq)]
 
-    def time_out(self, first_slot: int, commands: list[list[bytes]]) -> None:
+    def time_out(self, first_seq: int, commands: list[list[bytes]]) -> None:
         self.on_told()
-        self.told += [(slot, "unknown") for slot in range(first_slot, first_slot + len(commands))]
+        self.told += [(seq, "unknown") for seq in range(first_seq, first_seq + len(commands))]
 
 
 def new_queue() -> WriteQueue:
@@ -52,7 +52,7 @@ def new_queue() -> WriteQueue:
 
 
 def add(
-    queue: WriteQueue, sink: Sink, first_slot: int, *names: bytes, db: int = 0, size_bytes: int = 10
+    queue: WriteQueue, sink: Sink, first_seq: int, *names: bytes, db: int = 0, size_bytes: int = 10
 ) -> PendingBatch:
     commands = [[name] for name in names]
-    return queue.add(sink, first_slot, db, commands, size_bytes)
+    return queue.add(sink, first_seq, db, commands, size_bytes)

@@ -43,8 +43,8 @@ def test_who_sent_in_pieces_is_told_once() -> None:
     add(queue, one, 0, b"a")
     add(queue, one, 1, b"b", b"c", db=1)
     add(queue, other, 7, b"d")
-    batch = add(queue, one, 4, b"e")  # slot 3 belongs to a read
-    assert [(first_slot, count) for _, first_slot, count in batch.waiters] == [(0, 3), (7, 1), (4, 1)]
+    batch = add(queue, one, 4, b"e")  # number 3 belongs to a read
+    assert [(first_seq, count) for _, first_seq, count in batch.waiters] == [(0, 3), (7, 1), (4, 1)]
     batch.resolve([OK, 1, 2, 3, 4])
     assert one.told == [(0, OK), (1, 1), (2, 2), (4, 4)]
     assert other.told == [(7, 3)]

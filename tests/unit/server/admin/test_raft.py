@@ -6,9 +6,9 @@ import pytest
 
 from raftkv.engine.status import (
     LEARNER,
+    NON_MEMBER,
     OUTGOING,
     STAGED,
-    STRANGER,
     VOTER,
     TransferStatus,
     suffrage_of,
@@ -101,7 +101,7 @@ def test_suffrages_follow_the_membership() -> None:
     """Raft §6: the old voters still vote in a joint membership."""
     joint = Membership((1, 2, 4), outgoing=(1, 2, 3), learners=(5, 6), staged=(Staged(6),), newest_id=6)
     suffrages = [suffrage_of(joint, node_id) for node_id in range(1, 8)]
-    assert suffrages == [VOTER, VOTER, OUTGOING, VOTER, LEARNER, STAGED, STRANGER]
+    assert suffrages == [VOTER, VOTER, OUTGOING, VOTER, LEARNER, STAGED, NON_MEMBER]
 
 
 def test_members_are_rows_of_names_and_values() -> None:

@@ -155,8 +155,8 @@ def test_clients_that_are_not_read_from_do_not_hold_up_long_reads(awaits_tick: b
     for _ in range(4):
         client = node.connect_standalone()
         client.connection.client.blocked_reason = ORDER
-        slot = client.connection.replies.reserve()
-        node.server.callbacks.run_sliced(Sliced(endless()), client.connection.client, slot)
+        seq = client.connection.replies.reserve()
+        node.server.callbacks.run_sliced(Sliced(endless()), client.connection.client, seq)
         client.connection.awaits_tick = awaits_tick  # it may have been paused for this reason first
         client.connection.throttle()
         client.connection.data_received(b"PING\r\n" * 250_000)

@@ -46,7 +46,7 @@ def test_a_run_is_filled_in_one_piece_or_in_several(session: Session) -> None:
 
 
 def test_an_empty_run_changes_nothing(session: Session) -> None:
-    """It must not hide the run that really begins at this slot."""
+    """It must not hide the run that really begins at this sequence number."""
     pipeline = ReplyQueue(session, lambda _: None)
     first = pipeline.reserve(2)
     pipeline.fill(first + 1, [])
@@ -56,7 +56,7 @@ def test_an_empty_run_changes_nothing(session: Session) -> None:
     assert pipeline.take() == b"ab"
 
 
-def test_a_slot_gets_one_reply(session: Session) -> None:
+def test_a_sequence_number_gets_one_reply(session: Session) -> None:
     """A second one would shift all later replies."""
     pipeline = ReplyQueue(session, lambda _: None)
     pipeline.reserve(3)
@@ -80,12 +80,12 @@ def test_whatever_order_replies_come_in_they_leave_in_order(
     random.shuffle(runs)
     taken = b""
     for first, size in runs:
-        replies = [b"%d," % slot for slot in range(first, first + size)]
+        replies = [b"%d," % seq for seq in range(first, first + size)]
         pipeline.fill(first, replies)
         if data.draw(st.booleans()):
             taken += pipeline.take() or b""
     taken += pipeline.take() or b""
-    assert taken == b"".join(b"%d," % slot for slot in range(sum(sizes)))
+    assert taken == b"".join(b"%d," % seq for seq in range(sum(sizes)))
     assert pipeline.pending == 0
 
 
@@ -102,8 +102,8 @@ def test_encoded_replies_are_sent_at_once_unless_others_come_first(session: Sess
     """Contract of `resolve_encoded`: the bytes of several replies."""
     replies = ReplyQueue(session, lambda _: None)
     assert replies.resolve_encoded(replies.reserve(2), 2, b"+a\r\n+b\r\n") == b"+a\r\n+b\r\n"
-    slot = replies.reserve()
+    seq = replies.reserve()
     assert replies.resolve_encoded(replies.reserve(2), 2, b"+d\r\n+e\r\n") is None
     replies.answers.append(b"f")
-    assert replies.resolve(slot, [b"c"]) == b"$1\r\nc\r\n+d\r\n+e\r\n$1\r\nf\r\n"
+    assert replies.resolve(seq, [b"c"]) == b"$1\r\nc\r\n+d\r\n+e\r\n$1\r\nf\r\n"
     assert (replies.pending, replies.reserve()) == (0, 6)

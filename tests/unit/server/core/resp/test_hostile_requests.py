@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftkv.server.core.resp.parser import GuardedParser, Limits, RequestParser
+from raftkv.server.core.resp.parser import GuardedParser, RequestLimits, RequestParser
 from tests.robustness.hostile.mutations import good, mutated, noise, with_length
 from tests.support.wire import request_bytes
 
-LIMITS = Limits()
+LIMITS = RequestLimits()
 #: Memory that a parser may use in addition to the received bytes: lists, and the argument that is being
 #: joined.
 _SLACK_BYTES = 64 << 10

@@ -10,11 +10,11 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from raftkv.server.core.resp.parser import GuardedParser, Limits, MalformedRequest, RequestParser
+from raftkv.server.core.resp.parser import GuardedParser, MalformedRequest, RequestLimits, RequestParser
 from tests.support.wire import request_bytes
 
-LIMITS = Limits(multibulk_max=1024, bulk_bytes_max=1 << 20, inline_bytes_max=200)
-UNBOUNDED_LINES = Limits(multibulk_max=1024, bulk_bytes_max=1 << 20)
+LIMITS = RequestLimits(multibulk_max=1024, bulk_bytes_max=1 << 20, inline_bytes_max=200)
+UNBOUNDED_LINES = RequestLimits(multibulk_max=1024, bulk_bytes_max=1 << 20)
 
 
 @dataclass
@@ -25,7 +25,7 @@ class Outcome:
     error: str | None = None
 
 
-def parse(chunks: list[bytes], limits: Limits = LIMITS) -> Outcome:
+def parse(chunks: list[bytes], limits: RequestLimits = LIMITS) -> Outcome:
     """Feed the chunks one by one, as a connection does."""
     parser, outcome = RequestParser(limits=limits), Outcome()
     for chunk in chunks:
@@ -169,7 +169,7 @@ def test_what_asks_for_nothing_is_ignored(header: bytes) -> None:
 @pytest.mark.parametrize("first", [b"POST / HTTP/1.1", b"post /", b"GET / HTTP/1.1\r\nHost: localhost"])
 def test_http_is_refused_before_the_commands_in_its_body(first: bytes) -> None:
     """redis securityWarningCommand: a web page can make a browser send HTTP to any port."""
-    parser = RequestParser(limits=Limits())
+    parser = RequestParser(limits=RequestLimits())
     parser.feed(first + b"\r\n\r\nFLUSHALL\r\n")
     assert [b"FLUSHALL"] not in parser.drain()
     assert "HTTP" in str(parser.error)
@@ -348,7 +348,7 @@ def test_a_map_behind_a_request_is_an_inline_request_as_any_line_is() -> None:
 
 def test_a_stranger_is_held_to_its_limits_in_a_single_chunk_too() -> None:
     """redis processMultibulkBuffer: at most 10 arguments before authentication."""
-    parser = GuardedParser(limits=Limits())
+    parser = GuardedParser(limits=RequestLimits())
     assert parser.read(request(*[b"MGET"] * 10)) == [[b"MGET"] * 10]
     assert parser.read(request(*[b"MGET"] * 11)) == []
     assert str(parser.error) == "ERR Protocol error: unauthenticated multibulk length"
@@ -359,9 +359,9 @@ def test_a_parser_goes_on_where_another_one_stands(rest: bytes) -> None:
     """Contract of `take_over`: at any position, the new parser continues, or finds the same error."""
     data = request(b"AUTH", b"x") + b"*2\r\n$3\r\nGET\r\n" + rest
     for cut in range(len(data) + 1):
-        former, whole = GuardedParser(limits=Limits()), RequestParser(limits=Limits())
+        former, whole = GuardedParser(limits=RequestLimits()), RequestParser(limits=RequestLimits())
         requests = former.read(data[:cut])
-        parser = RequestParser(limits=Limits())
+        parser = RequestParser(limits=RequestLimits())
         parser.take_over(former)
         assert parser.buffered_bytes == former.buffered_bytes
         requests += parser.drain() + parser.read(data[cut:])
