@@ -1,7 +1,10 @@
-"""The Redis server: the protocol, the commands and their data types, on top of `raftkv.engine`.
+"""The Redis server, on top of `raftkv.engine`: a core, and one folder per feature.
 
-A node starts in `main` and `lifecycle`, and `server.Server` connects its components. To follow a request,
-start with `clients`. It parses the request with `resp`, finds it in `command_table`, and passes it to a
-handler in `commands`, directly or through `executor`. Handlers read and change data through `keyspace` and
-`types`. `http` serves health checks, metrics, the API and the console.
+`core` is one replicated Redis. The features are `json`, `scripting`, `sharding`, `rdb`, `monitoring`,
+`check`, `admin` and `sentinel`. `http` serves health checks, metrics, the API and the console.
+
+Start with `server`, which joins the core and the features. A node starts in `main` and `lifecycle`. To follow
+a request, read `core.clients`.
+
+Invariants: the core imports no feature, and `json`, `scripting` and `sharding` do not import each other.
 """

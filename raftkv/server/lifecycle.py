@@ -46,7 +46,7 @@ log = logging.getLogger(__name__)
 
 #: Nanoseconds between two checks whether the watchdog needs other secrets or peers.
 _SETUP_NS: Final = 100_000_000
-#: The same while the node rests.
+#: Replaces `_SETUP_NS` while the node is idle.
 _IDLE_SETUP_NS: Final = 1_000_000_000
 
 _CLIENT_PORT_KEYS: Final = (
@@ -177,7 +177,7 @@ class RunningNode:
         self.server = self.reports = None
 
     async def _listen(self, server: Server, port: int, bound: socket.socket) -> None:
-        """Accept clients on one of their ports."""
+        """Accept clients on the socket `bound`. `port` decides the kind of client, and the use of TLS."""
         config = self._config
         is_standalone = port in (config.standalone_port, config.tls_standalone_port)
         is_tls = port in (config.tls_port, config.tls_standalone_port, config.tls_sentinel_port)
@@ -207,7 +207,7 @@ class RunningNode:
         return True
 
     def _on_failure(self, loop: asyncio.AbstractEventLoop, error: BaseException) -> None:
-        """Handle an exception of the engine, on any thread."""
+        """Handle an engine failure, on any thread: restart the process if the state is damaged, else exit."""
         if not isinstance(error, StateDamaged) or self._stop.is_set():
             _die(error)
         loop.call_soon_threadsafe(start_again, error, self._watchdog)

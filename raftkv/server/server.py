@@ -46,7 +46,10 @@ from raftkv.server.smallest_node import SmallestNodeTracker
 
 
 def build_table() -> CommandTable:
-    """Return the commands of the core and of all features. Those with `Needs` only run in a `Server`."""
+    """Return the table of the commands of the core and of all features.
+
+    Handlers that are declared with `Needs` can run only after a `Server` has bound them to its parts.
+    """
     return join_commands(
         *CORE_COMMANDS,
         *json.COMMANDS,
@@ -83,7 +86,7 @@ def load_commands(config: ServerConfig) -> CommandTable:
 
 
 class Server(CoreServer):
-    """The core with all features."""
+    """A complete Redis node: `CoreServer` plus scripting, sharding, RDB export, monitoring and Sentinel."""
 
     def __init__(
         self,
@@ -123,7 +126,7 @@ class Server(CoreServer):
         self._smallest_node = SmallestNodeTracker(self, self._group, self.shards, writer)
         settings.find_smallest_node = lambda: self._smallest_node.find(self.status())
 
-        #: By the port that each one serves.
+        #: The Sentinel emulations, by the port that each one serves.
         self.sentinels = {
             port: Sentinel(
                 config,
@@ -228,5 +231,5 @@ class Server(CoreServer):
 
     @property
     def statistics(self) -> Statistics:
-        """How fast the node is."""
+        """The node's slow log, latency events, command timings and rates."""
         return self.observer.statistics

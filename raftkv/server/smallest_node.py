@@ -29,7 +29,7 @@ class SmallestNodeTracker:
         self._is_writing = False
 
     def find(self, status: NodeStatus) -> SmallestNode | None:
-        """Return the smallest node as far as this node knows. None if all have the same size."""
+        """Return the node with the least memory, as far as this node knows. None if all have the same."""
         nodes = self._nodes(status)
         known = [each for each in nodes if each.memory >= MEMORY_MIN]
         stored = self._node.settings.smallest_node
@@ -38,7 +38,7 @@ class SmallestNodeTracker:
         return min(known) if len({each.memory for each in known}) > 1 else None
 
     def _nodes(self, status: NodeStatus) -> list[SmallestNode]:
-        """Return the nodes of all shards. The memory of those that are not connected is 0."""
+        """Return the name and the memory of each node of all shards. Unconnected nodes have the memory 0."""
         shards = self._shards
         suffix = f" of shard {shards.number}" if shards.number else ""
         nodes = [SmallestNode(each.memory, f"node {each.node_id}{suffix}") for each in status.members]
@@ -51,7 +51,10 @@ class SmallestNodeTracker:
         return nodes
 
     def on_second(self, status: NodeStatus) -> None:
-        """As the leader, store the smallest node if it has changed. The next call repeats a failed write."""
+        """As the leader, store which node has the least memory, if that has changed.
+
+        If the write fails, the next call repeats it.
+        """
         node = self._node
         ownership = node.keyspace.ownership
         owns_settings = ownership is None or (ownership.is_serving and ownership.is_first_shard)

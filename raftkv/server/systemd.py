@@ -10,7 +10,7 @@ log = logging.getLogger(__name__)
 
 
 class Notifier:
-    """Sends to the socket in NOTIFY_SOCKET. Does nothing without that variable."""
+    """Sends the node's state to systemd's socket in NOTIFY_SOCKET. Does nothing without that variable."""
 
     def __init__(self) -> None:
         address = os.environ.get("NOTIFY_SOCKET", "")

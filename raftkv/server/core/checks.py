@@ -28,22 +28,23 @@ from raftkv.server.core.resp.replies import (
 IMPORTING: Final = Error(
     "ERR clients can only read during an import; the options --finish and --abort of `raftkv import` end it"
 )
-#: The errors that follow those of a shard, in the order of their checks.
+#: The errors of the checks that follow the slot check, in the order of these checks.
 _ERROR_ORDER: Final = (NO_SPACE, IMPORTING, OUT_OF_MEMORY)
 
 _NOT_FIRST_SHARD: Final = try_again("only shard 1 changes users and cluster settings, nothing was done")
 _NOT_SERVED: Final = try_again("nothing was done, because this shard does not serve the slot ").text
 
-#: The client's node appends the number of its port.
+#: The error for a standalone client that uses the sharded database 0. Its node appends the port's number.
 ONLY_CLUSTER_PORT: Final = Error(
     "ERR database 0 is sharded; use the databases 1 to 15 here, or a cluster client with the cluster port"
 )
 ONLY_FIRST_SHARD: Final = Error(
     "ERR this node is not in shard 1; only the nodes of shard 1 serve standalone and Sentinel clients"
 )
-#: The selected database does not matter to these. Their handlers keep standalone clients from database 0.
+#: Commands that ignore the selected database. Their handlers keep standalone clients from database 0.
 _OF_OTHER_DATABASES: Final = (b"flushall", b"swapdb")
-#: The text of `needs_repair`. Clients would retry a CLUSTERDOWN, and then replace its text by their own.
+#: The start and the end of the error of `needs_repair`. It is no CLUSTERDOWN, because clients would retry
+#: that, and then replace its text by their own.
 _REPAIR_START: Final = "ERR this shard "
 _REPAIR_END: Final = "; it serves nothing until you run `raftkv shard repair`"
 #: The remedies for a shard 1 without a slot table. `init` would take the slots of other shards as well.
@@ -57,12 +58,15 @@ NOT_SHARDED: Final = Error(
 NO_TABLE: Final = Error(f"ERR this shard has no slot table yet, and serves nothing; {INIT_OR_REPAIR}")
 #: The slot table is a part of the state. Without it, a node can't even tell whether the cluster has shards.
 TABLE_DAMAGED: Final = loading("this node is damaged, and does not know the slots; ask another node")
-#: Redis's text.
+#: Redis's error for a script that uses a key of another shard.
 NON_LOCAL_KEY: Final = Error("ERR Script attempted to access a non local key in a cluster node")
 
 
 class Checks:
-    """The checks for the commands of one log entry, or of one read-only transaction or script."""
+    """Decides whether commands may run, by their slot, the disk space, a running import and `maxmemory`.
+
+    One instance serves one log entry, or one read-only transaction or script.
+    """
 
     __slots__ = ("_keyspace", "are_needed", "may_add")
 
@@ -111,7 +115,10 @@ class Checks:
         return None
 
     def allows_bulk(self, keys: Iterable[bytes]) -> bool:
-        """True if only `maxmemory` can refuse a write to one of these keys of the selected database."""
+        """True if writes to all `keys` pass the checks of slot, disk space and import, so can run in bulk.
+
+        The keys are in the selected database. The caller still has to check `maxmemory`.
+        """
         keyspace = self._keyspace
         if not self.may_add or keyspace.is_importing:
             return False
@@ -134,7 +141,10 @@ def first_refusal(refusals: Iterable[Error | None]) -> Error | None:
 
 
 def is_refused_in_import(spec: CommandSpec) -> bool:
-    """True for the commands that change keys or functions. Internal commands have no ACL category."""
+    """True if clients can't run the command during an import, because it changes keys or functions.
+
+    Internal commands, which have no ACL category, are exempt.
+    """
     return "write" in spec.flags and bool(spec.acl_categories)
 
 
@@ -159,7 +169,7 @@ def not_served(slot: int) -> Error:
 
 
 def unserved_slot(reply: Reply) -> int | None:
-    """Undo `not_served`. Return None for any other reply."""
+    """Return the slot if `reply` is the error that `not_served` makes for another shard's slot, else None."""
     if type(reply) is not Error or not reply.text.startswith(_NOT_SERVED):
         return None
     digits = reply.text.removeprefix(_NOT_SERVED)
@@ -168,17 +178,20 @@ def unserved_slot(reply: Reply) -> int | None:
 
 
 def needs_repair(reason: str) -> Error:
-    """Return the reply of a shard with this `Ownership.repair_reason`."""
+    """Return the error of a shard that serves nothing until `raftkv shard repair` is run.
+
+    `reason` continues the words "this shard"; see `Ownership.repair_reason`.
+    """
     return Error(_REPAIR_START + reason + _REPAIR_END)
 
 
 def repair_reason_in(text: str) -> str:
-    """Undo `needs_repair`. Return "" for the text of any other error."""
+    """Return the reason in the `text` of an error that `needs_repair` has made, or "" for any other error."""
     return text.removeprefix(_REPAIR_START).removesuffix(_REPAIR_END) if text.endswith(_REPAIR_END) else ""
 
 
 def repair_advice(reason: str) -> str:
-    """Return what a status says about a shard that needs a repair, without a subject."""
+    """Return the status text for a shard that needs a repair: `reason`, followed by the command to run."""
     return f"{reason}; run `raftkv shard repair`"
 
 

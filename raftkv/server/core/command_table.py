@@ -108,7 +108,9 @@ _BYTES_PER_STEP: Final = 1 << 20
 
 @dataclass(slots=True)
 class Sliced:
-    """A reply that takes long. The node runs `work` in slices. Scripts and queued reads run it at once.
+    """The result of a long read, such as KEYS, whose reply is computed in steps between other requests.
+
+    In a script, or behind writes in the write queue, all steps run at once.
 
     `work` yields between small pieces of work, and returns the reply. A generator runs nothing before its
     first step, so a handler must take its view of the rows BEFORE it makes `work`:
@@ -119,11 +121,11 @@ class Sliced:
     """
 
     work: Generator[None, None, Reply]
-    #: Set once `steps` is exhausted.
+    #: The reply. It is set once `steps` is exhausted.
     result: Reply = None
     #: Size of the arguments and long values that `work` holds while it waits for its turn.
     held_bytes: int = 0
-    #: True if `work` also holds the result of a first step.
+    #: True if the first step of `work` has run already, so that `work` holds its results in memory.
     has_begun: bool = False
 
     def hold(self, size_bytes: int) -> None:
@@ -141,9 +143,9 @@ class Sliced:
 
 
 def try_at_once(make: Callable[[], Sliced]) -> Reply | Sliced:
-    """Return the reply of a read that takes only one step, so that it need not wait for a turn.
+    """Run the first step of the long read that `make` creates, and return the reply if the read is done.
 
-    Otherwise make the read again. The one that has begun would hold long rows while it waits.
+    Otherwise return a new read from `make`. The started one would hold long rows in memory while it waits.
     """
     try:
         next(make().work)
@@ -161,9 +163,10 @@ def in_slices(
     count_max: int = sys.maxsize,
     bytes_max: int = sys.maxsize,
 ) -> Sliced:
-    """Return a read of many rows: `reply_of` gets the first `count_max` items that `take` makes of them.
+    """Return a long read that scans `rows` in steps, and builds a reply of them.
 
-    The reply is an error if the items exceed `bytes_max`.
+    `take` turns the rows of each step into items. `reply_of` turns the first `count_max` items into the
+    reply. The reply is an error if the items exceed `bytes_max`.
     """
 
     def work() -> Generator[None, None, Reply]:
@@ -189,7 +192,7 @@ def in_slices(
 
 
 def _next_step(rows: Iterator[Found], count_max: int) -> tuple[list[Found], bool]:
-    """Return the rows for one step, at most `count_max`, and False if they are known to be the last."""
+    """Take the rows for one step of a long read, at most `count_max`. Also return whether more may follow."""
     some: list[Found] = []
     count_max = min(count_max, ROWS_PER_STEP)
     size_bytes = 0
@@ -246,7 +249,7 @@ Handler = Callable[[Any, list[bytes]], HandlerResult]
 DeclaredHandler = Callable[[Any, list[bytes]], HandlerResult | Coroutine[Any, Any, Reply]]
 #: Gets the Keyspace, then the first arguments of many requests, then their second ones, and so on.
 BulkHandler = Callable[..., list[Reply] | None]
-#: Gets the Keyspace and a request.
+#: Gets the Keyspace and a request, and returns the flags of its script; see `CommandSpec.declared_flags`.
 DeclaredFlags = Callable[[Any, list[bytes]], frozenset[str] | None]
 
 _Part = TypeVar("_Part")
@@ -318,7 +321,7 @@ Trait = Literal[
 ]
 #: Position of the name of the command that ONCE wraps.
 WRAPPED_AT: Final = 3
-#: LOCAL commands with one of these are compound.
+#: A LOCAL command with one of these traits is started by `clients.compound`.
 _COMPOUND_TRAITS: Final[frozenset[Trait]] = frozenset(
     {"begins_multi", "watches", "runs_queued", "changes_users", "changes_config"}
 )
@@ -329,7 +332,10 @@ _NO_SUBCOMMANDS: Final[Mapping[bytes, CommandSpec]] = MappingProxyType({})
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class CommandSpec:
-    """One spec of the table. Specs are compared by identity."""
+    """The declaration of a command or subcommand: its name, arity, flags, keys and handler.
+
+    Specs are compared by identity.
+    """
 
     #: In lower case. The name of a subcommand includes its container: `client|id`.
     name: bytes
@@ -347,7 +353,7 @@ class CommandSpec:
     is_local: bool = False
     route: Route = field(init=False)
     keys: KeySpec = NO_KEYS
-    #: Never called for a container without an action of its own.
+    #: Runs the command. It is never called for a container, such as CLIENT, that only has subcommands.
     handler: Handler
     #: Runs many requests at once, each with one key and the minimum number of arguments. Returns their
     #: replies, without errors, or only the first replies if the work takes long. If it returns None, or
@@ -367,7 +373,7 @@ class CommandSpec:
     declared_flags: DeclaredFlags | None = None
     #: True if the arguments may hold a password. The slow log hides them (redis redactClientCommandArgument).
     has_secrets: bool = False
-    #: Without the "@".
+    #: The command's ACL categories, without the "@".
     acl_categories: frozenset[str] = frozenset()
     #: The subcommands of a container, by their second word in lower case.
     subcommands: Mapping[bytes, CommandSpec] = field(default_factory=lambda: _NO_SUBCOMMANDS)
@@ -448,7 +454,7 @@ def decode_text(arg: bytes) -> str:
 
 
 def check_count(args: list[bytes], count_max: int) -> None:
-    """Refuse a subcommand with too many arguments (redis addReplySubcommandSyntaxError)."""
+    """Raise CommandError if a subcommand has over `count_max` words (redis addReplySubcommandSyntaxError)."""
     if len(args) > count_max:
         word = printable(args[1])
         name = printable(args[0]).upper()
@@ -495,7 +501,7 @@ class CommandTable:
             assert spec.name not in self._commands, f"two specs of the command table are called {spec.name!r}"
             self._commands[spec.name] = spec
         self._spellings: dict[bytes, CommandSpec] = {}
-        #: The entries of `_spellings` that are plain.
+        #: The entries of `_spellings` that need no second word: all except containers and ONCE.
         self._plain: dict[bytes, CommandSpec] = {}
         #: The specs of ONCE, by the spec that they wrap.
         self._wrapping: dict[CommandSpec, CommandSpec] = {}
@@ -505,7 +511,7 @@ class CommandTable:
         self.exchange({})
 
     def exchange(self, specs: Mapping[bytes, CommandSpec]) -> None:
-        """Replace the specs with these names."""
+        """Replace commands by the `specs` of the same name, and clear the lookup caches. Ignore new names."""
         self._commands.update({name: spec for name, spec in specs.items() if name in self._commands})
         self._spellings = dict(self._commands)
         self._plain.clear()  # it must stay the same dict, because callers keep `known`
@@ -513,7 +519,10 @@ class CommandTable:
         self._wrapping.clear()
 
     def bind(self, parts: Mapping[type, object]) -> None:
-        """Give each handler the part of the server that it `Needs`. Raises KeyError if one is missing."""
+        """Bind each handler that was declared with `Needs` to the object that `parts` has for its class.
+
+        Raises KeyError if a class is missing in `parts`.
+        """
         self.exchange({spec.name: _bound(spec, parts) for spec in self})
 
     def __iter__(self) -> Iterator[CommandSpec]:
@@ -549,7 +558,10 @@ class CommandTable:
         return self._wrap(spec, args[WRAPPED_AT:]) if "wraps" in spec.traits else spec
 
     def _wrap(self, once: CommandSpec, command: list[bytes]) -> CommandSpec:
-        """Return the spec of ONCE with this command. Raises CommandError."""
+        """Return the spec for a request of ONCE that wraps the request `command`.
+
+        Raises CommandError if `command` is invalid, does not write, or is another ONCE.
+        """
         is_nested = self.lookup(command[0]) is once  # checked first, so that the recursion ends
         wrapped = once if is_nested else self.resolve(command)
         if is_nested or not wrapped.may_write:
@@ -612,7 +624,10 @@ def keys_of(spec: CommandSpec, args: list[bytes]) -> list[bytes]:
 
 
 def key_getter(spec: CommandSpec) -> Callable[[list[bytes]], list[bytes]]:
-    """Return `keys_of` for one command. For keys at fixed positions it is a slice, which is faster."""
+    """Return a function that extracts the keys from a request of `spec`.
+
+    It is faster than `keys_of` if the keys have fixed positions.
+    """
     keys = spec.keys
     if keys.count_at or keys.store_from or not keys.first:
         return partial(keys_of, spec)

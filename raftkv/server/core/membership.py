@@ -29,7 +29,7 @@ WAS_REMOVED = "was removed from the cluster"
 _NO_LEADER = cluster_down("no leader is known, nothing was done")
 _LATE = unknown_outcome("the change was started, but did not complete in time; RAFT MEMBERS shows its result")
 _HOST_BYTES_MAX = 255
-#: Far above any id in a membership.
+#: The highest node id that a command accepts. It is far above any id in a membership.
 _ID_MAX = (1 << 32) - 1
 
 
@@ -41,9 +41,10 @@ async def admit(
     replaces: int = NOBODY,
     is_learner: bool = False,
 ) -> int:
-    """Admit the node at an address: host, port, and optionally its peer port. Return its id.
+    """Add the node at `address` to the cluster, wait for the change, and return the node's id.
 
-    Without a peer port, it is the port + 10000 (redis CLUSTER MEET). Raises CommandError.
+    `address` has the host, the port and optionally the peer port, which defaults to the port + 10000 (redis
+    CLUSTER MEET). Raises CommandError if this node does not lead, or the change is invalid or fails.
     """
     host, port = address[:2]
     number = integer_of(port, Error(f"ERR Invalid base port specified: {printable(port)}"))

@@ -47,15 +47,19 @@ _LISTED_SECONDS: Final = 15
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Features:
-    """What the features give to the core when it is built. The defaults make a core without features."""
+    """The hooks by which scripting, sharding and monitoring plug into `CoreServer`.
+
+    The defaults make a server without these features.
+    """
 
     #: Scripting: returns what runs the commands of the route SCRIPT.
     make_scripting: Callable[[NodeHooks], Scripting] = lambda _hooks: NO_SCRIPTING
-    #: Sharding, for the `Executor`.
+    #: Sharding, for the `Executor`: the shard's stored state, its internal commands, and the callback for a
+    #: newly stored slot table.
     shard_storage: ShardStorage = UNSHARDED
     internal_writes: Iterable[CommandSpec] = ()
     on_table_stored: Callable[[], None] = lambda: None
-    #: Sharding, for the clients. It is called once the engine exists.
+    #: Sharding: returns the object that redirects clients to other shards. Called once the engine exists.
     make_other_shards: Callable[[], OtherShards] = SingleGroup
     #: Monitoring: where the core records durations, and the stopwatch for the engine's disk threads.
     statistics: Statistics = field(
@@ -140,7 +144,7 @@ class CoreServer:
         self.settings.watchers += [self.clients.adopt, self._on_settings_changed]
         self.users.add_listener(self._on_users_changed)
         self._was_current = self._must_flush = False
-        #: True if the copy of the users and settings, for a damaged state, may be outdated.
+        #: True if the spare copy of the users and settings may be outdated; see `_maybe_copy_users`.
         self._must_copy_users = True
         if not resources.disks.data_dir.login_rows:  # after a crash, a copy may be newer than the state
             self._maybe_copy_users()
@@ -158,7 +162,7 @@ class CoreServer:
     # -- ticks ------------------------------------------------------------------------------
 
     def on_tick(self) -> None:
-        """Run what is due. The group's `Ticker` calls it."""
+        """Run the periodic work of the engine, pub/sub, the features and the clients."""
         self._was_current = self.has_caught_up
         self.engine.on_tick()
         self._starvation.on_tick()
@@ -168,16 +172,19 @@ class CoreServer:
         self.clients.on_tick()
 
     def _tick_features(self) -> None:
-        """Give the features their tick, before waiting clients look for results. The core has none."""
+        """Run the periodic work of the features, before waiting clients poll. `Server` overrides this."""
 
     def tick_due_ns(self) -> int:
-        """Return when a component next needs a tick."""
+        """Return the monotonic time at which `on_tick` must next run."""
         if self.pubsub.needs_ticks:
             return NOW_NS
         return min(self.engine.tick_due_ns(), self.clients.tick_due_ns)
 
     def on_second(self) -> None:
-        """Do what is done once a second, before the tick."""
+        """Run the checks of each second: membership, quorum loss, cluster version and unreachable members.
+
+        Changed users and settings are also flushed to disk. Raises StorageFailure.
+        """
         self.engine.admission.on_tick()
         if not (self.engine.admission.is_removed or self._group.core.has_lost_state):
             self.quorum_loss.on_second()
@@ -198,7 +205,10 @@ class CoreServer:
         }
 
     def _maybe_copy_users(self) -> bool:
-        """Update the copy of the users and settings if that is due. Raises StorageFailure."""
+        """Save a spare copy of the users and settings if they may have changed. Return True if it was saved.
+
+        A node with a damaged state checks logins with this copy. Raises StorageFailure.
+        """
         disks = self.engine.disks
         if not self._must_copy_users or disks.space.is_full:
             return False

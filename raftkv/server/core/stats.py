@@ -149,7 +149,10 @@ class Timing:
         self._buckets[_bucket_of(duration_ns)] += count
 
     def percentile_ns(self, percent: float) -> int:
-        """Return the time that this share of the measurements did not exceed, to an eighth, or 0."""
+        """Return the duration that `percent` percent of the measurements did not exceed, or 0 without any.
+
+        The result may be up to an eighth too high.
+        """
         wanted = percent / 100 * self.count
         reached = 0
         for bucket in sorted(self._buckets):
@@ -176,7 +179,7 @@ class Timing:
 
 
 def _bucket_of(duration_ns: int) -> int:
-    """Return the number of the bucket. Buckets are an eighth of an octave wide, in ascending order."""
+    """Return the histogram bucket for a duration. There are eight buckets for each power of two."""
     if duration_ns < _EXACT_NS_MAX:
         return max(0, duration_ns)
     octave = duration_ns.bit_length() - 4
@@ -184,7 +187,7 @@ def _bucket_of(duration_ns: int) -> int:
 
 
 def _end_of(bucket: int) -> int:
-    """Return the first number of nanoseconds after a bucket."""
+    """Return the exclusive upper bound of a histogram bucket, in nanoseconds."""
     if bucket < _EXACT_NS_MAX:
         return bucket + 1
     octave = (bucket >> 3) - 1
@@ -212,6 +215,8 @@ class Histogram:
 
 @dataclass(slots=True)
 class Durations:
+    """The latency histograms of a node, for the metrics page."""
+
     """The histograms of a node."""
 
     #: Time from submission to reply, by command. All commands of a batch get the time of its oldest one.
@@ -219,13 +224,13 @@ class Durations:
     read: Histogram = field(default_factory=Histogram)
     write: Histogram = field(default_factory=Histogram)
     forwarded: Histogram = field(default_factory=Histogram)
-    #: By fsync of the log. The sync thread writes it.
+    #: The duration of each fsync of the log. The sync thread writes this histogram.
     fsync: Histogram = field(default_factory=Histogram)
     #: By entry with clients' commands that this node proposed: the time until a majority had it.
     commit: Histogram = field(default_factory=Histogram)
     #: By turn that applied entries: the time to decode them and store their rows.
     apply: Histogram = field(default_factory=Histogram)
-    #: By tick.
+    #: The delay of each tick of the event loop.
     loop_lag: Histogram = field(default_factory=Histogram)
 
 
@@ -266,7 +271,7 @@ class LoopLag:
 
 @dataclass(slots=True)
 class Totals:
-    """What a node has done since its start."""
+    """The numbers of commands that a node has run, and of bytes that it has received and sent."""
 
     commands_count: int = 0
     input_bytes: int = 0
@@ -282,7 +287,7 @@ class Rates:
     _before: Totals = field(default_factory=Totals)
 
     def sample(self, now_ns: int, totals: Totals) -> None:
-        """Take the current totals. Called about once a second."""
+        """Compute the rates from the growth of `totals` since the last call. Called about once a second."""
         before = self._before
         elapsed_ns = max(1, now_ns - self.sampled_ns)
         self.per_second = Totals(
@@ -300,7 +305,7 @@ class Statistics:
 
     slowlog: SlowLog
     latency: LatencyMonitor
-    #: By full name of the command. Commands without measurements may be missing.
+    #: The execution times, by full name of the command. Commands without measurements may be missing.
     timings: defaultdict[bytes, Timing] = field(default_factory=lambda: defaultdict(Timing))
     loop_lag: LoopLag = field(default_factory=LoopLag)
     rates: Rates = field(default_factory=Rates)
@@ -311,9 +316,9 @@ class CallCounts:
     """Numbers of calls by the full name of the command (redis INFO commandstats)."""
 
     def __init__(self) -> None:
-        #: Those that have run. A Counter would take 0.1 us more per update.
+        #: Calls that have run. A Counter would take 0.1 us more per update.
         self.calls: defaultdict[bytes, int] = defaultdict(int)
-        #: Those of them whose reply was an error.
+        #: Calls that have run, and whose reply was an error.
         self.failed: Counter[bytes] = Counter()
-        #: Those that were refused before they ran.
+        #: Calls that were refused before they ran.
         self.rejected: Counter[bytes] = Counter()

@@ -20,7 +20,10 @@ def shard_name(cluster_id: bytes, group_id: int) -> str:
 
 
 def master_of(status: NodeStatus) -> MemberStatus:
-    """Return the master in all replies to clients. There always is one: clients fail on an empty slot map."""
+    """Return the member that replies to clients name as the master: the last known leader, or else a voter.
+
+    There always is a master, because clients fail on an empty slot map.
+    """
     last = status.find(status.last_leader_id)
     if last is not None:
         return last
@@ -36,7 +39,7 @@ class ClientBuffers:
     output_bytes_max: int = 0
 
     def add(self, input_bytes: int, output_bytes: int) -> None:
-        """Count one more client."""
+        """Add the buffer sizes of one client to the sum and the maxima."""
         self.total_bytes += input_bytes + output_bytes
         self.input_bytes_max = max(self.input_bytes_max, input_bytes)
         self.output_bytes_max = max(self.output_bytes_max, output_bytes)
@@ -50,7 +53,7 @@ class Counters:
     rejected_connections: int = 0
     #: Number of executed commands by full name.
     calls: Counter[bytes] = field(default_factory=Counter)
-    #: Those of them that have failed, and those that were refused before they ran.
+    #: By full name: the calls that ran and failed, and the calls that were refused before they ran.
     failed_calls: Counter[bytes] = field(default_factory=Counter)
     rejected_calls: Counter[bytes] = field(default_factory=Counter)
     input_bytes: int = 0
@@ -60,9 +63,9 @@ class Counters:
     expired_keys: int = 0
     evicted_keys: int = 0
     expired_subkeys: int = 0
-    #: See `Loader.loaded_count`.
+    #: Rows that were read from disk ahead of their commands; see `Loader.loaded_count`.
     prefetched_rows: int = 0
-    #: See `PubSub.dropped_count`.
+    #: Pub/sub messages that were not sent to a peer, or not delivered on this node.
     dropped_messages: int = 0
     #: Number of error replies by prefix (redis INFO errorstats).
     errors: Counter[str] = field(default_factory=Counter)

@@ -1,8 +1,8 @@
 """The commands and options of Redis 8.8, Valkey 9.1 and their modules that raftkv lacks, with the reasons.
 
 They have no specs in the command table. So COMMAND does not list them, and their error begins like that for
-any unknown command: clients use both to find out what a server can do. `commands.admin.unsupported` has
-the refused commands of Redis 7.2.
+any unknown command: clients use both to find out what a server can do. The modules `unsupported` of `admin`
+and `sharding.commands` have the refused commands of Redis 7.2.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ REFUSED_COMMANDS: Final = {
     "commandlog": "raftkv only logs slow commands. Use SLOWLOG",
     "client|import-source": "a client can't suspend expiry by itself. Use `raftkv import`",
 }
-#: The same for options of commands that raftkv has. Their handlers call `refused_option`.
+#: The reason for each unsupported option of a supported command. Handlers call `refused_option`.
 REFUSED_OPTIONS: Final = {
     "bgsave|cancel": "a flush of RocksDB can't be stopped. Let it end: it does not block clients",
     "shutdown|safe shutdown|failover": (
@@ -52,6 +52,6 @@ def refusal_reason(name: bytes) -> str | None:
 
 
 def refused_option(command: bytes, option: bytes) -> Error:
-    """Return the error for one of `REFUSED_OPTIONS`."""
+    """Return the error that explains why `option` of `command` is not supported; see `REFUSED_OPTIONS`."""
     name = b"%b|%b" % (command.lower(), option.lower())
     return Error(f"ERR {name.decode().replace('|', ' ').upper()} is not supported: {_OPTIONS[name]}")

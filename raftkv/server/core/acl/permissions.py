@@ -27,7 +27,8 @@ MAY_BOTH: Final = MAY_READ | MAY_WRITE
 
 #: Reasons for a denial. If selectors give different ones, the client is told the last of these.
 _REASONS: Final = ("command", "key", "channel")
-#: Comparisons of bytes for the names of one request, which take about 50 ms. Names that need more are denied.
+#: Maximum byte comparisons to match the keys or channels of one request, which take about 50 ms. A request
+#: that needs more is denied.
 _WORK_MAX: Final = 32 << 20
 #: Searching a name for the texts after the stars costs at least this much per byte of the name.
 _SEARCH_WORK_MIN: Final = 8
@@ -44,6 +45,8 @@ is_simple: Final = re.compile(rb"[^*?\[\\]*\*?").fullmatch
 
 
 class Denial(NamedTuple):
+    """Why the ACL refuses a request or a login."""
+
     #: One of `_REASONS`, or "auth".
     reason: str
     #: The command, key or channel, and its position among the request's keys or channels.
@@ -60,7 +63,7 @@ class Denial(NamedTuple):
 
 
 class Patterns:
-    """Matches many names with a set of glob patterns."""
+    """The glob patterns of an ACL selector, compiled to match many keys or channel names quickly."""
 
     def __init__(self, patterns: list[bytes], work_max: int) -> None:
         simple = set(filter(is_simple, patterns))
@@ -111,7 +114,10 @@ class Patterns:
 
 @dataclass(slots=True)
 class Shortcut:
-    """A request of one command is allowed if all its names match. Otherwise `User.denial` decides."""
+    """A cached, fast ACL check for one command: a request is allowed if all its keys or channels match.
+
+    If they do not, the full check `User.denial` decides.
+    """
 
     #: Returns the keys or channels of a request.
     names_of: Callable[[list[bytes]], list[bytes]]
@@ -119,9 +125,11 @@ class Shortcut:
 
 
 class Selector(Struct, array_like=True):
+    """One set of ACL rules: the commands that are allowed, and the keys and channels that they may use."""
+
     #: "+@all" or "-@all", then rules such as "+get", "-@admin" and "+select|0". Later ones take precedence.
     commands: list[bytes] = field(default_factory=lambda: [b"-@all"])
-    #: The access by pattern.
+    #: By key pattern: MAY_READ, MAY_WRITE or MAY_BOTH.
     keys: dict[bytes, int] = {}
     channels: list[bytes] = []
     #: True after "~*". No patterns can be added then.
@@ -133,7 +141,7 @@ _KeyUse = tuple[tuple[str, ...], list[bytes]]
 
 
 def _key_uses(spec: CommandSpec, args: list[bytes]) -> list[_KeyUse]:
-    """Return the first key and the other keys, each with their flags."""
+    """Return a request's first key and its other keys, each with the flags that say how they are accessed."""
     if "not_key" in spec.keys.flags or not (keys := keys_of(spec, args)):
         return []
     if spec.wrapped is not None:  # the wrapped command is checked on its own
@@ -143,7 +151,7 @@ def _key_uses(spec: CommandSpec, args: list[bytes]) -> list[_KeyUse]:
 
 
 class Permit:
-    """What one selector allows."""
+    """Checks requests against one ACL selector, and caches the selector's compiled rules."""
 
     def __init__(self, selector: Selector, work_max: int) -> None:
         self.selector = selector
@@ -173,7 +181,7 @@ class Permit:
         return len(args) > 1 and len(args[1]) <= max(map(len, allowed)) and args[1].lower() in allowed
 
     def keys_for(self, flags: tuple[str, ...]) -> Patterns:
-        """Return the patterns that grant what a key spec with these flags needs."""
+        """Return the selector's key patterns that grant the access that a key spec's `flags` need."""
         is_write = "update" in flags or "insert" in flags or "delete" in flags
         needed = MAY_READ * ("access" in flags) | MAY_WRITE * is_write
         if needed not in self._keys:
@@ -184,7 +192,10 @@ class Permit:
         return self._keys[needed]
 
     def denied_channels(self, names: list[bytes], *, are_patterns: bool) -> list[bytes]:
-        """Return the forbidden ones. A client's pattern has to equal one of the selector."""
+        """Return the channels among `names` that the selector forbids.
+
+        With `are_patterns`, as for PSUBSCRIBE, each name must equal one of the selector's patterns.
+        """
         if self.selector.channels == [b"*"]:
             return []
         if are_patterns:
@@ -207,7 +218,7 @@ class Permit:
 
 
 class User(Struct, array_like=True, dict=True):
-    """A user, in the format of its row."""
+    """An ACL user with its passwords and rules. It is stored in this form, as msgpack."""
 
     name: bytes
     selectors: list[Selector] = field(default_factory=lambda: [Selector()])
@@ -217,9 +228,9 @@ class User(Struct, array_like=True, dict=True):
     is_nopass: bool = False
     #: SHA-256 of each password, in hex.
     digests: list[bytes] = []
-    #: Only shown: RESTORE always checks its payload.
+    #: Shown by ACL GETUSER and ACL LIST, but without effect: RESTORE always checks its payload.
     payload_flag: bytes = b"sanitize-payload"
-    #: Identifies the user together with these selectors; see `users`. 0 if the user has no row.
+    #: A unique number that changes whenever the user's rights do; see `users`. 0 if the user is not stored.
     acl_version: int = 0
     #: Tells the user from a deleted one of the same name. Always 0 for the default user.
     first_acl_version: int = 0
@@ -246,7 +257,10 @@ class User(Struct, array_like=True, dict=True):
 
     @cached_property
     def shortcuts(self) -> dict[bytes, Shortcut]:
-        """By command. `denial` adds the shortcut of the selector that has last allowed a request."""
+        """The cached fast checks of keys or channels, by command name.
+
+        `denial` adds them, from the selector that has last allowed a request of the command.
+        """
         return {}
 
     def denial(self, spec: CommandSpec, args: list[bytes]) -> Denial | None:
@@ -265,7 +279,7 @@ class User(Struct, array_like=True, dict=True):
         return max(denials, key=lambda each: (_REASONS.index(each.reason), each.position))
 
     def _remember(self, permit: Permit, spec: CommandSpec) -> None:
-        """Speed up later checks of a command that a selector allows with any first argument."""
+        """Cache that `permit` allows the command `spec`, so that later checks match only keys or channels."""
         if spec.name in _PUBLISHING:
             self.shortcuts[spec.name] = Shortcut(itemgetter(slice(1, 2)), permit.channels)
         elif not (permit.selector.has_all_keys or spec.keys.has_none or "not_key" in spec.keys.flags):
@@ -299,7 +313,7 @@ class User(Struct, array_like=True, dict=True):
         return len([*takewhile(bool, map(self.allows, specs, requests))])
 
     def may_listen(self, names: Iterable[bytes], *, are_patterns: bool) -> bool:
-        """True if a client may keep these subscriptions."""
+        """True if the user may subscribe to all `names`: channels, or patterns if `are_patterns`."""
         left = list(names)
         for permit in self.permits:
             left = permit.denied_channels(left, are_patterns=are_patterns)
@@ -319,5 +333,5 @@ class User(Struct, array_like=True, dict=True):
 
 
 _EVERYTHING: Final = Selector([b"+@all"], {b"*": MAY_BOTH}, [b"*"], has_all_keys=True)
-#: The default user as long as it has no row.
+#: The default user, until ACL SETUSER or CONFIG SET requirepass stores another version.
 DEFAULT_USER: Final = User(b"default", [_EVERYTHING], is_enabled=True, uses_requirepass=True)

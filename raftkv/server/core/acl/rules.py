@@ -23,7 +23,7 @@ CATEGORIES: Final = tuple(
 RULES_MAX: Final = 1024
 _RULES_BYTES_MAX: Final = 64 << 10
 _SELECTORS_MAX: Final = 32
-#: Size of the patterns that have to be compiled.
+#: Maximum total size of a user's patterns that are more than a name or a prefix, and have to be compiled.
 _GLOBS_BYTES_MAX: Final = 4096
 _TOO_MANY: Final = Error(
     f"ERR a user has at most {RULES_MAX} rules of {_RULES_BYTES_MAX} bytes in all, {_SELECTORS_MAX} selectors"
@@ -40,7 +40,7 @@ _KEY_RULE: Final = re.compile(rb"(?:%([RWrw]+))?~([^\s\0]*)")
 _KEY_MARKS: Final = {MAY_READ: b"%R~", MAY_WRITE: b"%W~", MAY_BOTH: b"~"}
 has_spaces: Final = re.compile(rb"[\s\0]").search
 
-#: Redis's texts.
+#: Redis's error texts for invalid rules.
 _UNKNOWN: Final = "Unknown command or category name in ACL"
 _BAD_DIGEST: Final = (
     "The password hash must be exactly 64 characters and contain only lowercase hexadecimal characters"
@@ -65,9 +65,10 @@ def count_rules(words: list[bytes]) -> int:
 
 
 def prepare_rules(words: list[bytes], table: CommandTable) -> list[bytes]:
-    """Return the rules to send to the leader: passwords become digests, and a selector one rule.
+    """Check the arguments of ACL SETUSER, and return the rules to send to the leader.
 
-    Raises CommandError.
+    Passwords are replaced by their digests, and the words of a selector in parentheses are joined into one
+    rule. Raises CommandError if a rule is invalid, or if there are too many.
     """
     if sum(map(len, words)) > _RULES_BYTES_MAX or count_rules(words) > RULES_MAX:
         raise CommandError(_TOO_MANY)
@@ -96,7 +97,11 @@ def _shown(rule: bytes) -> str:
 
 
 def apply_rules(user: User, rules: list[bytes], required: bytes, table: CommandTable | None = None) -> None:
-    """Change a user. `required` is the digest of `requirepass`, or empty. Raises CommandError."""
+    """Apply rules of ACL SETUSER to `user`, in place.
+
+    `required` is the digest of `requirepass`, or empty. Command names are checked only if there is a `table`.
+    Raises CommandError if a rule is invalid, or if the user gets too many rules.
+    """
     for rule in rules:
         if rule.startswith((b"#", b"!")) or rule.lower() in (b"nopass", b"resetpass", b"reset"):
             adopt_requirepass(user, required)
@@ -114,7 +119,10 @@ def apply_rules(user: User, rules: list[bytes], required: bytes, table: CommandT
 
 
 def adopt_requirepass(user: User, required: bytes) -> None:
-    """If a user follows `requirepass`, store that password in the user, which then ignores the setting."""
+    """If `user` follows the setting `requirepass`, give it that password as its own instead.
+
+    `required` is the digest of the password. If it is empty, the user needs no password.
+    """
     if user.uses_requirepass:
         user.uses_requirepass = False
         user.is_nopass = not required

@@ -54,10 +54,10 @@ def _read_summary(keyspace: Keyspace) -> _UsersSummary:
 
 
 def _next_acl_version(keyspace: Keyspace) -> int:
-    """Return an unused ACL version.
+    """Return an unused ACL version, the number that identifies one state of a user's rights.
 
-    A restore of shard 1 takes the summary back, while the other shards and their clients go on with later
-    versions. So in a sharded cluster, versions also rise with the time.
+    Restoring shard 1 from a backup sets the stored counter back, while the other shards and their clients
+    still use later versions. So in a sharded cluster, a version is at least the current time in ms.
     """
     return max(_read_summary(keyspace).last_acl_version + 1, keyspace.now_ms if keyspace.ownership else 0)
 
@@ -85,13 +85,13 @@ class AclLogEntry:
 
 
 class Users:
-    """The users of the stored state, and the requests that this node has denied."""
+    """A node's in-memory copy of the stored ACL users, and its ACL LOG of denied requests."""
 
     def __init__(self) -> None:
         self.by_name: dict[bytes, User] = {}
         self.by_acl_version: dict[int, User] = {}
         self._listeners: list[Callable[[set[bytes]], None]] = []
-        #: The newest first.
+        #: The entries of ACL LOG, newest first.
         self.log_entries: deque[AclLogEntry] = deque(maxlen=_LOG_ENTRIES_MAX)
         self._log_entries_count = 0
         #: Number of denials by reason.
@@ -106,7 +106,7 @@ class Users:
         self.load(keyspace, [*row_keys, *(USERS_FIRST + name for name in self.by_name)])
 
     def load(self, keyspace: Keyspace, row_keys: Iterable[bytes]) -> None:
-        """Read those users again that have one of these rows."""
+        """Reload the users whose rows are among `row_keys`, and tell the listeners of changes."""
         changed = set()
         for name in {each.removeprefix(USERS_FIRST) for each in row_keys if each.startswith(USERS_FIRST)}:
             old = self.by_name.get(name)
@@ -165,6 +165,8 @@ def set_default_password(keyspace: Keyspace, digest: bytes | None) -> None:
     """Replace the default user's passwords (redis CONFIG SET requirepass).
 
     With an empty digest it needs no password. With None it follows each node's `requirepass` again.
+
+    Raises CommandError if the users would exceed their size limit.
     """
     user = _read_user(keyspace, DEFAULT_USER.name) or deepcopy(DEFAULT_USER)
     user.uses_requirepass = digest is None
@@ -178,7 +180,10 @@ def _on_delete(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def _replace(keyspace: Keyspace, name: bytes, new: User | None) -> bool:
-    """Store or delete a user. Return True if it had a row."""
+    """Store `new` as the user `name`, or delete the user if `new` is None. Return True if it existed.
+
+    Changed rights get a new ACL version. Raises CommandError if the users would exceed their size limit.
+    """
     rows = keyspace.rows
     old = _read_user(keyspace, name)
     summary = _read_summary(keyspace)

@@ -16,11 +16,11 @@ from raftkv.server.core.resp.replies import CommandError, Error
 from raftkv.server.core.session.auth import find_user, hears_too_much, is_local, with_passwords
 from raftkv.server.core.session.session import Queued, Session
 
-#: Time to check subscriptions and waiting reads after a change of rights. That can't pause, so the clients
-#: whose turn comes later are disconnected instead.
+#: Time limit for checking subscriptions and waiting reads after an ACL change. The check blocks the event
+#: loop, so the clients that are not checked within the limit are disconnected instead.
 _CHECKS_NS_MAX: Final = 200_000_000
 
-#: Redis's texts.
+#: Redis's error for a command that became forbidden between MULTI and EXEC. `_ACTIONS` has its endings.
 _CHANGED: Final = (
     "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. "
     "This command is no longer allowed for the following reason: no permission to "
@@ -51,7 +51,11 @@ def check_rights(session: Session, spec: CommandSpec, args: list[bytes]) -> None
 
 
 def as_queued(spec: CommandSpec, outcome: object) -> tuple[CommandSpec, list[bytes]]:
-    """Return the request to queue for an outcome, which is an error or a command for the leader."""
+    """Return the spec and the arguments to queue in a transaction, in place of the command `spec`.
+
+    If `outcome` is an error, the result is a command that answers with this error at EXEC. Otherwise
+    `outcome` is the internal write that the handler of ACL SETUSER or DELUSER has made for the leader.
+    """
     if isinstance(outcome, Error):
         return _FAILING, [b"acl", outcome.text.encode("utf-8", "surrogateescape")]
     assert isinstance(outcome, list), f"{spec.name!r} has returned no command"
@@ -59,7 +63,10 @@ def as_queued(spec: CommandSpec, outcome: object) -> tuple[CommandSpec, list[byt
 
 
 def late_refusal(session: Session, queued: Queued, spec: CommandSpec, args: list[bytes]) -> Error | None:
-    """Return the error for a queued command that the user may not run now."""
+    """Check the user's rights again at EXEC, and return the error if a queued command is forbidden.
+
+    The rights may have changed since MULTI. SORT with BY or GET is not checked before EXEC either.
+    """
     user = session.user
     if user.acl_version != queued.acl_version and (denial := user.denial(spec, args)):
         note_denial(session, denial, user.name)
@@ -106,8 +113,9 @@ class UnconfirmedLogins:
         self._group = group
         #: True while a call of `_confirm` is pending.
         self._is_catching_up = False
-        #: Ids of the clients whose logins that call will confirm, and of those that have logged in since.
+        #: Ids of the clients whose logins the pending `_confirm` will confirm.
         self._asked: set[int] = set()
+        #: Ids of the clients that have logged in since that call was requested. They need another catch-up.
         self._newer: set[int] = set()
 
     def __contains__(self, session: Session) -> bool:

@@ -27,7 +27,7 @@ _REDACTED: Final = b"(redacted)"
 
 
 class Audit:
-    """Writes these lines at a limited rate."""
+    """Writes the audit log (failed logins and administrative commands) at a limited rate."""
 
     def __init__(self, clock_ns: Callable[[], int]) -> None:
         self._logins_by_host = RateLimitedLog(log, interval_ms=5000, clock_ns=clock_ns)
@@ -37,7 +37,10 @@ class Audit:
         self._commands = RateLimitedLog(log, interval_ms=60_000, clock_ns=clock_ns, lines_max=100)
 
     def on_failed_login(self, address: str, user: User | None) -> None:
-        """`user` is None if there is no such user. That name is not logged, because it may be a password."""
+        """Log a failed login from `address` ("host:port").
+
+        `user` is None if the user does not exist. An unknown name is not logged: it may be a password.
+        """
         omitted = self._logins_by_host.admit(address.rpartition(":")[0])
         if omitted is None:
             return
@@ -49,7 +52,7 @@ class Audit:
         self._logins.warn("", text, extra=fields)
 
     def on_unread_replies(self, address: str) -> None:
-        """Log that a client was closed before its login."""
+        """Log that an unauthenticated client is being closed because it does not read its replies."""
         self._logins.warn("unread", f"closing client {address}: too many unread replies without a login")
 
     def on_command(self, session: Session, spec: CommandSpec, args: list[bytes]) -> None:

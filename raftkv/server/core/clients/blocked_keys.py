@@ -1,5 +1,7 @@
 """Keeps this node's blocked clients in a queue per key, and wakes them when there is something to pop.
 
+A woken client has a "turn": one attempt to pop, during which its element is offered to no other client.
+
 When this node stores a change of a key, `_on_change` notes it, and `_serve` gives its clients turns.
 
 The queues are not replicated. Each node proposes pops for its own clients, so none is proposed for a client
@@ -21,15 +23,18 @@ from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.keyspace.watch import KEY_BYTES
 from raftkv.server.core.session.session import Session
 
-#: Turns that one queue gives before the next queue is served.
+#: Maximum number of clients that one key's queue wakes before the next queue is served.
 _TURNS_MAX: Final = 256
 
 
 class Wanted(Protocol):
-    """What clients wait for at a key, such as the class `List`. Clients with equal ones share a queue."""
+    """The kind of data that a blocked client waits for at a key, such as the class `List` for BLPOP.
+
+    Clients that wait for equal kinds at the same key share a queue.
+    """
 
     def available(self, keyspace: Keyspace, key: bytes) -> int:
-        """Return how many of these clients could be answered now."""
+        """Return how many of the clients that wait for this kind of data at `key` could be answered now."""
 
 
 #: Database, key, and what the clients wait for.
@@ -38,30 +43,34 @@ _Name = tuple[int, bytes, Wanted]
 
 @dataclass(slots=True, eq=False)
 class _Queue:
-    #: In the order of arrival. A client keeps its place until it is answered.
+    #: The blocked clients, in the order of arrival. A client keeps its place until it is answered.
     clients: OrderedDict[BlockedClient, None] = field(default_factory=OrderedDict)
-    #: Number of clients that have a turn of this queue.
+    #: Number of clients that this queue has woken, and whose attempt to pop has not ended.
     turns_count: int = 0
 
 
 class BlockedClient:
-    """A client in the queues of its keys."""
+    """A client that waits in BLPOP or a similar command, and has a place in the queue of each of its keys."""
 
     __slots__ = ("is_asleep", "names", "size_bytes", "turn", "wake")
 
     def __init__(
         self, db: int, wanted: list[tuple[bytes, Wanted]], rest: list[bytes], wake: Callable[[], None]
     ) -> None:
-        """`rest` are the arguments that the client holds besides its keys."""
+        """`wanted` pairs each key with the kind of data that the client waits for.
+
+        `rest` are the request's other arguments. They only count towards the client's memory.
+        """
         self.names: list[_Name] = [(db, *each) for each in dict.fromkeys(wanted)]
         self.size_bytes = sum([len(key) + KEY_BYTES for key, _ in wanted]) + sum(map(len, rest))
-        #: Called when the client gets a turn, which it does only while it `is_asleep`.
+        #: Called when the client may try to pop. That happens only while the client `is_asleep`.
         self.wake = wake
         self.is_asleep = False
+        #: The queue that has woken the client, until its attempt to pop has ended. None otherwise.
         self.turn: _Queue | None = None
 
     async def sleep(self) -> None:
-        """The step of a task in which the client waits for a turn, or for the end of its wait."""
+        """Suspend the blocking command until the client may try to pop, times out or is unblocked."""
         self.is_asleep = True
         await FOR_UNBLOCK
         self.is_asleep = False
@@ -83,9 +92,10 @@ class BlockedKeys:
         #: Queues that may have something to pop.
         self._to_serve: OrderedDict[_Name, None] = OrderedDict()
         self._is_scheduled = False
-        #: Ids of the blocked clients of the cluster port, which have to leave when another node leads.
+        #: Ids of the blocked clients of the cluster port that must be redirected when another node leads.
         self.redirectable: set[int] = set()
-        #: By id of a blocked client: its session, and the slot of its first key, which may be released.
+        #: By id of a blocked client: its session, and the hash slot of its first key. The client is unblocked
+        #: if the slot moves to another shard.
         self.slots: dict[int, tuple[Session, int]] = {}
         self._listeners.of_databases[self._on_databases] = None
 
@@ -100,7 +110,10 @@ class BlockedKeys:
             self._check(name)
 
     def end_turn(self, client: BlockedClient) -> None:
-        """Look at all keys of a client again: it may have popped from another key than that of its turn."""
+        """End a woken client's attempt to pop, so that other clients can be woken.
+
+        All its keys are checked again, because it may have popped another key than the one that woke it.
+        """
         if client.turn is not None:
             client.turn.turns_count -= 1
             client.turn = None
@@ -142,7 +155,7 @@ class BlockedKeys:
             self._group.when_stored(self._serve)
 
     def _serve(self) -> None:
-        """Wake one client per element, minus the pops in flight."""
+        """Wake blocked clients of the changed keys: one per available element, minus the pops in flight."""
         changed = self._changed
         self._changed = {}
         for db, key in changed:

@@ -31,12 +31,15 @@ from raftkv.server.core.keyspace.slots import slot_of
 from raftkv.server.core.resp.replies import NULL_ARRAY, WRONG_TYPE, Encoded, Error, Reply
 
 NO_ROOM: Final = Error("ERR the clients of this node watch or wait for too many keys, nothing was done")
-#: A blocked client continues to wait after these.
+#: Errors after which a blocked client keeps waiting and tries again, instead of getting the error.
 _TEMPORARY: Final = (errors.NOT_TAKEN, errors.BEHIND, errors.NO_LEADER, RIGHTS_CHANGED)
 
 
 async def pop_or_wait(task: Task, args: list[bytes]) -> Reply:
-    """Run BLPOP or a similar command: wait until a key has an element, then pop it."""
+    """Run BLPOP or a similar command: wait until a key has an element, then pop it.
+
+    Raises CommandError for invalid arguments, a key of the wrong type, a redirect or an unconfirmed read.
+    """
     pop = read_pop(args)
     task.redirect(pop.keys[0], is_write=True)
     context = task.context
@@ -55,7 +58,10 @@ async def pop_or_wait(task: Task, args: list[bytes]) -> Reply:
 
 
 async def read_or_wait(task: Task, spec: CommandSpec, args: list[bytes], read: StreamRead) -> Reply:
-    """Run XREAD or XREADGROUP once, which also creates the consumer. Wait if there was no entry."""
+    """Run XREAD or XREADGROUP with BLOCK: try once, and wait for new entries if there were none.
+
+    The first attempt of XREADGROUP also creates the consumer. Raises CommandError, as for a redirect.
+    """
     task.redirect(read.keys[0], is_write=spec.may_write)
     kinds: list[Wanted] = []
 
@@ -95,9 +101,11 @@ async def _wait(
     is_write: bool = True,
     polls: bool = False,
 ) -> Reply:
-    """Wait in the queues of the keys, and call `attempt` whenever `BlockedKeys` gives the client a turn.
+    """Block the client on the `wanted` keys, and call `attempt` whenever one of them may have data.
 
-    With `polls`, the keys are also checked at each tick, because time alone can make an entry idle.
+    Return the first reply that is not empty, or NULL_ARRAY after `timeout_ms` (0: no limit). `rest` are the
+    request's other arguments, whose memory is counted. With `polls`, the keys are also checked at each tick,
+    because time alone can make a pending stream entry idle enough to be claimed.
     """
     context = task.context
     session = task.session
@@ -164,7 +172,7 @@ def _hang_up(task: Task) -> Reply:
 
 
 def _may_succeed(wanted: list[tuple[bytes, Wanted]], keyspace: Keyspace) -> bool:
-    """True if a key has something for the client."""
+    """True if one of the `wanted` keys has data that the blocked client could pop or read."""
     return any(kind.available(keyspace, key) for key, kind in wanted)
 
 
@@ -177,7 +185,7 @@ async def _try_pop(task: Task, pop: BlockingPop) -> Reply:
 
 
 async def _try_write(task: Task, args: list[bytes]) -> Reply:
-    """Submit a write with a deadline in log time, and return its reply.
+    """Submit a write that the leader runs only before a deadline, and return its reply. Retry if it is late.
 
     Without a deadline, a pop that was stuck in the network could take an element after its client gave up.
     Long work at the leader makes a pop late too, so each further attempt gets twice as much time.
@@ -199,7 +207,7 @@ async def _try_write(task: Task, args: list[bytes]) -> Reply:
 async def _try_read(
     task: Task, spec: CommandSpec, args: list[bytes], prepare: Callable[[Keyspace], None] = lambda _: None
 ) -> Reply:
-    """Run `prepare` and a read on the same state. Return the read's reply."""
+    """Call `prepare`, then run the read command `spec` on the same state. Return the command's reply."""
 
     def read(keyspace: Keyspace) -> Reply:
         prepare(keyspace)

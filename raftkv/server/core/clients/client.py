@@ -71,7 +71,8 @@ from raftkv.server.core.resp.replies import CommandError, Encoded, Error, Reply
 from raftkv.server.core.session.auth import log_out
 from raftkv.server.core.session.session import Session
 
-#: Requests in a slice, which run before their replies are sent. This bounds the memory for those replies.
+#: Maximum number of requests in a slice, which is the part of a pipeline that runs before replies are sent.
+#: This bounds the memory for the replies.
 _SLICE_COUNT: Final = 64
 #: A slice ends after this time, so that `_run_backlog` can check whether the tick is overdue.
 _SLICE_NS: Final = 10_000_000
@@ -81,12 +82,18 @@ _PUBLISHED_BYTES_MAX: Final = 1 << 20
 
 
 class Client:
-    """The requests and replies of one client. It is the `ReplySink` of its reads and writes."""
+    """Runs one client's requests in order, and produces their replies.
+
+    It implements `ReplySink`, through which the Raft group delivers the results of reads and writes.
+    """
 
     def __init__(
         self, context: ServerContext, session: Session, write: Callable[[bytes | None], None]
     ) -> None:
-        """`write` gets encoded replies, or None if something else changed: see `Connection.write`."""
+        """`write` is `Connection.write`, and sends encoded replies.
+
+        It is called with None if there is nothing to send, but the connection may have to pause or close.
+        """
         self._context = context
         self.session = session
         self.client_id = session.client_id
@@ -122,7 +129,7 @@ class Client:
         self.was_read_cut = False
         self._is_running = False
         self._ignores_pause = False
-        #: MONITOR has shown the requests before this sequence number.
+        #: The requests with a sequence number below this one have been shown by MONITOR.
         self._shown_end = 0
         self._published_bytes = 0
 
@@ -148,7 +155,7 @@ class Client:
         return Encoded(b"")  # there is no request to answer
 
     def receive(self, data: bytes) -> None:
-        """Parse a chunk and run its requests. A blocked client keeps the chunk unparsed."""
+        """Parse a chunk from the socket, and run its requests. A blocked client keeps the chunk unparsed."""
         if self.session.is_closing:
             return
         queue = self.request_queue
@@ -168,7 +175,7 @@ class Client:
             self._run_backlog()
 
     def on_output_changed(self) -> None:
-        """Start no more requests while the client does not take its replies, and resume when it does."""
+        """Block the client when its output buffer has become full, and resume it when the buffer has room."""
         self.is_confirmed = False
         if not self._connection.is_output_full:
             if self.blocked_reason is ORDER and not self.replies.pending:
@@ -197,13 +204,16 @@ class Client:
         self._write = lambda _data: None
 
     def adopt_user(self) -> None:
-        """Act on a login, a logout, or a change of the user."""
+        """Update the allowed commands and the parser's limits after a login, a logout or an ACL change."""
         self._lookup.update()
         if self._lookup.take_lock_change():
             self.request_queue.change_parser(is_locked=self._lookup.is_locked)
 
     def set_ignores_pause(self, ignores_pause: bool) -> None:
-        """Exempt the client from CLIENT PAUSE, or end that. HTTP must log in for metrics and status."""
+        """Exempt the client from CLIENT PAUSE, or end the exemption.
+
+        HTTP requests for the metrics and the status have to log in, also during a pause.
+        """
         self._ignores_pause = ignores_pause
 
     @property
@@ -213,7 +223,7 @@ class Client:
 
     @property
     def request_bytes(self) -> int:
-        """Upper bound of the memory of the requests that wait outside of the log."""
+        """Upper bound of the memory of the client's buffered requests. Submitted writes do not count."""
         return self.request_queue.memory_bytes(is_blocked=self.blocked_reason is not None)
 
     @property
@@ -228,7 +238,10 @@ class Client:
 
     @property
     def predates_users(self) -> bool:
-        """True if it may have logged in to a new shard before that knew its users."""
+        """True if the client has connected to a new shard before the shard had copied the cluster's users.
+
+        Its login may then be invalid. The first request after the copy clears this flag.
+        """
         return self._lookup.predates_users
 
     @property
@@ -258,7 +271,7 @@ class Client:
             self._context.watch(self.session.client_id, wait.until, self.resume)
 
     def _defer(self) -> None:
-        """Block until after the next tick."""
+        """Block the client until after the node's next tick, so that timers and other clients can run."""
         self.blocked_reason = NODE
         self._context.defer(self.session.client_id, self.resume)
         self._write(None)
@@ -280,7 +293,10 @@ class Client:
     # -- the loop ---------------------------------------------------------------------------
 
     def _run_backlog(self) -> None:
-        """Pass the backlog to `_process` slice by slice. Yield to the tick if it is overdue."""
+        """Run the queued requests, a few at a time, until none is left or the client is blocked.
+
+        If the node's periodic tick is overdue, the remaining requests wait until after the tick.
+        """
         queue = self.request_queue
         backlog = queue.backlog
         self._is_running = True
@@ -342,9 +358,11 @@ class Client:
             self._send()
 
     def _next_batch(self, requests: list[list[bytes]]) -> tuple[Specs, list[list[bytes]]]:
-        """Return the commands and the requests of the first batch. That is `requests` itself if none follow.
+        """Split the first batch off `requests`. Return the specs of its commands, and its requests.
 
-        If the first request is invalid, or is queued behind MULTI, answer it and return no commands.
+        A single spec stands for all requests of the batch. If the batch has all requests, the list `requests`
+        itself is returned. If the first request is invalid, or is queued behind MULTI, it is answered here,
+        and both results are empty.
         """
         queued = self.session.queued
         if queued and self._multi.maybe_queue(queued, requests[0]):
@@ -362,7 +380,10 @@ class Client:
         return (first,) if is_uniform else specs, batch
 
     def _commands_of_batch(self, requests: list[list[bytes]]) -> Specs:
-        """Return the command of each request of the batch that comes first. Raises CommandError."""
+        """Return a spec for each of the leading `requests` that can start together, as one batch.
+
+        Raises CommandError if the first request is invalid or forbidden.
+        """
         first = self._lookup.resolve(requests[0])
         is_standalone = self.session.is_standalone
         if first.route is LOCAL and not first.is_compound:
@@ -483,7 +504,10 @@ class Client:
     # -- replies from the group: see `ReplySink` --------------------------------------------
 
     def resolve(self, first_seq: int, replies: Sequence[Reply], has_run: bool = True) -> None:
-        """Send these replies in their turn, and resume if the client has waited for them."""
+        """Take the replies to the requests from sequence number `first_seq` on, and send them in order.
+
+        Resume the client if it has waited for them. `has_run` is False for refusals and timeouts.
+        """
         if self._connection.is_lost:
             return
         if first_seq <= self._router.message_seq and self._context.pubsub.maybe_await_counts(
@@ -497,7 +521,7 @@ class Client:
             ) is None:
                 return
             replies = redirected
-        if has_run and first_seq <= self._router.queued_seq:  # only the queue of writes concerns WAIT
+        if has_run and first_seq <= self._router.queued_seq:  # only the write queue concerns WAIT
             self.session.last_write_index = self._context.group.core.last_applied
         data = self.replies.resolve(first_seq, replies)
         has_waited = self.blocked_reason is ORDER and not self.replies.pending
@@ -570,7 +594,10 @@ class Client:
     # -- local commands ---------------------------------------------------------------------
 
     def _run_local(self, spec: CommandSpec, args: list[bytes]) -> Started:
-        """Run a LOCAL command, unless it has to wait."""
+        """Run a command that needs only this node (route LOCAL), unless it has to wait first.
+
+        Return the number of started requests, 0 or 1, and what the client has to wait for, if anything.
+        """
         session = self.session
         replies = self.replies
         pubsub = self._context.pubsub
@@ -615,7 +642,10 @@ class Client:
         return 1, None
 
     def _count_published(self, args: list[bytes]) -> Wait | None:
-        """Count a message whose reply is pending. Return a wait after each `_PUBLISHED_BYTES_MAX`."""
+        """Count the bytes of a PUBLISH whose reply is pending, in order to slow down fast publishers.
+
+        After each `_PUBLISHED_BYTES_MAX`, return a `Wait` for the pending replies. Otherwise return None.
+        """
         self._published_bytes += memory_of(args)
         if self._published_bytes > _PUBLISHED_BYTES_MAX and self.replies.pending:
             self._published_bytes = 0
@@ -633,13 +663,19 @@ class Client:
         return not must_wait or self._timer.has_waited(self._context.config.leader_wait_ms)
 
     def _can_catch_up(self) -> bool:
-        """True if this node follows a leader closely, and the client has not waited for it already."""
+        """True if a request can afford to wait until this follower has applied the leader's committed log.
+
+        The follower must not lag far behind, and the client must not be waiting for the cluster already.
+        """
         context = self._context
         is_following = context.group.proposals.keeps_up and context.other_leader() is not None
         return is_following and self._timer.since_ns is None
 
     def _depends_on_users(self, spec: CommandSpec, args: list[bytes]) -> bool:
-        """True if a recent change of users may affect this request, whose command reads users."""
+        """True if a follower should catch up before this request, because the ACL users may have changed.
+
+        False for HELLO without AUTH, and for a login of the default user while no users are stored.
+        """
         if "optional_auth" in spec.traits and b"auth" not in map(bytes.lower, args):
             return False
         is_default_login = "no_auth" in spec.flags and (len(args) == 2 or b"default" in args)
@@ -659,7 +695,7 @@ class Client:
         return reply
 
     def adopt_session(self) -> None:
-        """Act on changes of the session."""
+        """Update the allowed commands and the CLIENT REPLY mode after the session has changed."""
         self._lookup.update()
         if (mode := self.session.take_reply_change()) is not None:
             self.replies.change_mode(mode)
@@ -669,7 +705,7 @@ class Client:
         self.replies.answer(reply)
 
     async def _finish_handler(self, spec: CommandSpec, args: list[bytes], handler: Suspended) -> Reply:
-        """The task of a LOCAL command whose handler has to wait."""
+        """Run the rest of an `async` command handler that has begun to wait, and return its reply."""
         reply = await self._task.finish(handler)
         if "waits" in spec.traits:
             self._context.note_unblocked(self.session, args)

@@ -1,4 +1,4 @@
-"""Starts the compound commands: those for which the route in the command table does not say enough.
+"""Starts the compound commands, which can't be routed as a read or a write by their name alone.
 
 Their arguments or the client's state decide whether they are a read, a write, or a `Task` of several steps.
 They are scripts, blocking commands, commands with the option STORE, MULTI, WATCH and EXEC, and the
@@ -33,7 +33,10 @@ from raftkv.server.core.resp.replies import (
 
 
 class CompoundCommands:
-    """Starts the compound commands of one client. Like the `Router`, it returns what to wait for."""
+    """Starts one client's scripts, blocking commands, transactions and other compound commands.
+
+    It never blocks the client itself, but returns what the client has to wait for.
+    """
 
     def __init__(self, task: Task, multi: Multi, lookup: Lookup, replies: ReplyQueue, router: Router) -> None:
         self._context = task.context
@@ -45,7 +48,10 @@ class CompoundCommands:
         self._router = router
 
     def start(self, spec: CommandSpec, requests: list[list[bytes]]) -> Started:
-        """Start the first request, whose command `is_compound`, and maybe more of the same command."""
+        """Start the first of `requests`, whose command is `spec`. Scripts of one shape start together.
+
+        Return how many requests have started, and what the client has to wait for, if anything.
+        """
         args = requests[0]
         queued = self._session.queued
         if spec.route is SCRIPT:
@@ -112,7 +118,7 @@ class CompoundCommands:
         """Start a command such as SORT, which is a read unless it has the option STORE."""
         may_read_here = self._session.is_standalone or self._context.group.is_leader  # else it is redirected
         if len(keys_of(spec, args)) == 1 and may_read_here:  # STORE would add a second key
-            if self._replies.pending:  # in the queue of writes it would count as one
+            if self._replies.pending:  # in the write queue it would count as one
                 return 0, FOR_REPLIES
             return self._router.read((read_form,), [args])
         return self._router.write((spec,), [args], size_of([args]))
@@ -120,7 +126,7 @@ class CompoundCommands:
     # -- scripts ----------------------------------------------------------------------------
 
     def _submit_scripts(self, spec: CommandSpec, requests: list[list[bytes]]) -> Started:
-        """Submit the first script, and the following ones of the same shape, as one batch of writes."""
+        """Submit the leading script calls with the same command and argument count as one batch of writes."""
         name = requests[0][0]
         args_count = len(requests[0])
         commands = []
@@ -136,7 +142,10 @@ class CompoundCommands:
         return self._router.write((spec,), commands, size_of(commands))
 
     async def _run_script(self, spec: CommandSpec, args: list[bytes]) -> Reply:
-        """Run a read-only script, SCRIPT or FUNCTION. Followers forward what clients send to all nodes."""
+        """Run a read-only script, or a subcommand of SCRIPT or FUNCTION. Return its reply.
+
+        A follower forwards writes such as SCRIPT LOAD, because cluster clients send them to all nodes.
+        """
         if keys := keys_of(spec, args):
             self._task.redirect(keys[0], is_write=False)
         if not spec.may_write:

@@ -35,7 +35,7 @@ _REQUESTS_MAX: Final = 20_000
 #: Unparsed bytes to buffer for a client that does not take its replies. Many clients send all their requests
 #: before they read the first reply.
 _UNPARSED_BYTES_MAX: Final = 32 << 20
-#: The same for a client whose requests wait for any other reason.
+#: Unparsed bytes to buffer for a client that reads its replies, but whose requests have to wait.
 _READ_AHEAD_BYTES: Final = 1 << 20
 #: Minimum number of received bytes between two checks of the input buffers.
 _CHECK_BYTES: Final = 64 << 10
@@ -73,9 +73,11 @@ class Connection(asyncio.Protocol):
         on_buffered: Callable[[int], None],
         on_overdue: Callable[[], None],
     ) -> None:
-        """`on_made` returns False if there are too many connections. `on_buffered` gets a buffer's growth.
+        """The callbacks report to the listener, which enforces the limits for all clients together.
 
-        `on_overdue` is called when input arrives while the tick is overdue.
+        `on_made` registers the connection, and returns False if there are too many. `on_lost` unregisters it.
+        `on_buffered` gets the number of bytes by which a buffer has grown. `on_overdue` is called when input
+        arrives while the node's tick is overdue.
         """
         self.client_id = client_id
         self.state = ConnectionState()
@@ -99,7 +101,8 @@ class Connection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self.is_reading_paused = False
         self.is_slow = False
-        #: True until the first reply after a login. It stays False after RESET, for the replies before.
+        #: True while the output limit for unauthenticated clients applies: until the first reply after a
+        #: login. RESET does not set it again, because earlier replies may still be unsent.
         self._is_anonymous = True
         #: True if reading is paused until the next tick, whatever the buffers hold.
         self.awaits_tick = False
@@ -174,12 +177,12 @@ class Connection(asyncio.Protocol):
             self._on_overdue()
 
     def end_loading(self) -> None:
-        """Serve a client that has connected while the node was unavailable."""
+        """Stop answering -LOADING to a client that has connected while the node was unavailable."""
         self.state.is_loading = False
         self.client.adopt_session()
 
     def adopt_limits(self) -> None:
-        """Apply changed limits."""
+        """Apply changed settings for request sizes and buffer limits to this connection."""
         self.request_queue.adopt_limits()
         self._next_check_bytes = 0
         self._update_flow()
@@ -209,7 +212,7 @@ class Connection(asyncio.Protocol):
         self.client.on_output_changed()
 
     def _slow_bytes(self) -> int:
-        """Return the size of unsent replies above which the client is slow."""
+        """Return the size of unsent replies above which the client counts as slow, and its requests wait."""
         hard, soft, _ = self._output_limits()
         limits = [limit for limit in (hard, soft) if limit]
         usual_bytes = min([_SLOW_BYTES, *limits])
@@ -250,7 +253,7 @@ class Connection(asyncio.Protocol):
             self._is_resuming = False
 
     def _resume_requests(self) -> None:
-        """Start the client's requests again, unless it is still slow."""
+        """Start the client's requests again, unless too many of its replies are still unsent."""
         was_slow = self.is_slow
         self.is_slow = False
         try:
@@ -270,7 +273,7 @@ class Connection(asyncio.Protocol):
         self._close_transport()
 
     def hang_up(self) -> None:
-        """Like `close`, and run and answer no more requests."""
+        """Close the connection after sending what was written so far. Run and answer no more requests."""
         self.replies.cut_at(0)
         self._end_input()  # closing can take time, in which no pop may take an element
         self.close()
@@ -286,7 +289,11 @@ class Connection(asyncio.Protocol):
             self._transport.close()
 
     def check(self, now_ns: int) -> None:
-        """Close a client that is too slow or idle for too long. Run a long pipeline that is stuck."""
+        """Close the connection if the client reads its replies too slowly, or has been idle for too long.
+
+        A client that sends a long pipeline before it reads any reply would be stuck at the usual buffer
+        limits. Such a client first gets a larger output buffer.
+        """
         transport = self._transport
         if transport is None:
             return
@@ -324,7 +331,10 @@ class Connection(asyncio.Protocol):
     # -- flow -------------------------------------------------------------------------------
 
     def write(self, data: bytes | None) -> None:
-        """Write encoded replies. With None, only check if the connection has to read on, or to close."""
+        """Write encoded replies to the socket, and close the connection after its last reply.
+
+        If `data` is None, only enforce the buffer limits, and pause, resume or close the connection.
+        """
         transport = self._transport
         if transport is None:
             return
@@ -350,7 +360,10 @@ class Connection(asyncio.Protocol):
             self.throttle()
 
     def _maybe_close_anonymous(self, transport: asyncio.Transport) -> bool:
-        """Close a client without a login that does not read (redis checkClientOutputBufferLimits)."""
+        """Close an unauthenticated client with too many unread replies. Return True if it is closed.
+
+        Redis does the same in checkClientOutputBufferLimits.
+        """
         if self.session.is_authenticated:
             self._is_anonymous = False
             return False
@@ -441,7 +454,7 @@ class Connection(asyncio.Protocol):
         return input_bytes + reply_bytes + self._transport.get_write_buffer_size()
 
     def updated_session(self) -> Session:
-        """Return the session after updating the activity and the buffers in its `connection`."""
+        """Return the session for CLIENT LIST, after updating its idle time, blocked flag and buffer sizes."""
         state = self.state
         clock = self._context.clock
         state.active_ms = clock.wall_ms() - (clock.now_ns() - self.active_ns) // 1_000_000

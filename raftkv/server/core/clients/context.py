@@ -50,9 +50,9 @@ log = logging.getLogger(__name__)
 _ERROR_KIND: Final = re.compile(r"[A-Z][A-Z0-9_]{0,31}")
 _ERROR_KINDS_MAX: Final = 128
 
-#: Requests yield to the tick, which also sends heartbeats, when the last one was this long ago.
+#: Time since the last tick after which requests pause, so that the next tick can send heartbeats.
 _TURN_NS: Final = 20_000_000
-#: Clients in MONITOR. Each one costs a write for every batch of requests.
+#: Maximum number of clients in MONITOR. Each one costs a write for every batch of requests.
 _MONITORS_MAX: Final = 16
 
 
@@ -66,7 +66,10 @@ def run_for_script(
 
 
 class ServerContext:
-    """The node as its clients see it."""
+    """The state that all clients of a node share: settings, the Raft group, pub/sub and counters.
+
+    It also decides redirects, and resumes waiting clients at each tick of the node.
+    """
 
     # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
     __slots__ = (
@@ -122,7 +125,7 @@ class ServerContext:
         other_shards: OtherShards,
         client_ports: Mapping[int, ClientPorts],
     ) -> None:
-        """`client_ports` has the nodes' current optional ports for clients, by node id."""
+        """`client_ports` has each node's standalone, Sentinel and TLS ports, by node id."""
         self.adopt(config)
         self.table = table
         self.group = group
@@ -154,11 +157,12 @@ class ServerContext:
         self.output_bytes = 0
         #: Time of the last tick. Connections use it for idle times, which saves reading the clock per chunk.
         self.tick_ns = self.clock.now_ns()
-        #: End of the last second or more in which this node read from no client. None was idle before that.
+        #: When the last stall ended: a gap of over a second between two ticks. Idle times count from here at
+        #: the earliest, because the node could not read during the stall.
         self.stall_end_ns = 0
         #: True once this node has been unable to serve for `leader_wait_ms`, until it serves again.
         self.is_unavailable = False
-        #: When it last could serve, by `DeadlineClock`.
+        #: When this node was last able to serve, by the group's `DeadlineClock`.
         self._served_ns = 0
         #: Running total of the memory of EXEC replies and parsed arguments, except those of short chunks.
         self.allocated_bytes = 0
@@ -166,9 +170,9 @@ class ServerContext:
         self.errors: Counter[str] = Counter()
         self.counts = executor.counts
         self.calls = executor.counts.calls
-        #: By client: the arguments of `watch`. Ticks check them in this order.
+        #: By client id: the condition that ends its wait, and the function that resumes it; see `watch`.
         self._watched: dict[int, tuple[Callable[[], bool], Callable[[], None]]] = {}
-        #: By client: what continues its requests after the next tick, in this order.
+        #: By client id: the function that resumes it after the next tick. The oldest is called first.
         self._deferred: dict[int, Callable[[], None]] = {}
         #: Time from which the tick is overdue. It is in the far future until the first tick.
         self._turn_end_ns = NEVER_NS
@@ -191,7 +195,10 @@ class ServerContext:
         counts[kind if has_counter else "ERR"] += 1
 
     def run_local(self, spec: CommandSpec, session: Session, args: list[bytes]) -> HandlerResult:
-        """Call and count the handler of a LOCAL command."""
+        """Run the handler of a command that needs only this node, and count the call for INFO.
+
+        Return the handler's result. Its exceptions become error replies.
+        """
         if session.is_standalone and spec.is_of_cluster:
             return NO_CLUSTER
         if "changes_users" not in spec.traits and is_too_early(session, spec):
@@ -244,7 +251,7 @@ class ServerContext:
         return None if leader_id == self.config.node_id else self._address_book.member(leader_id)
 
     def redirect(self, session: Session, slot: int | None) -> Error | None:
-        """Return the MOVED that sends a client to the node that serves a slot. None if it stays here.
+        """Return the MOVED that sends a client to the node that serves `slot`. None if there is no redirect.
 
         A request without keys has no slot, and goes to this shard's leader. A client that uses TLS gets that
         node's port for TLS.
@@ -262,7 +269,10 @@ class ServerContext:
         return moved(slot, leader.host, tls_port or leader.port)
 
     def slot_refusal(self, session: Session, slot: int) -> Error | None:
-        """Return the error if the stored state keeps a client from a slot of its database, else None."""
+        """Return the error if this shard does not serve `slot` to this client, else None.
+
+        The slot may belong to another shard, or the client may lack the cluster port for database 0.
+        """
         ownership = self.executor.keyspace.ownership
         if ownership is None:
             return None
@@ -280,7 +290,7 @@ class ServerContext:
         self.pubsub.end_shard_channels(lambda channel: not self.executor.keyspace.serves(0, channel))
 
     def with_standalone_hint(self, session: Session, refusal: Error) -> Error:
-        """Add this node's standalone port, if it has one, to the refusal of a request that only it accepts.
+        """Add a hint at the standalone port, if there is one, to a cluster-only error such as CROSSSLOT.
 
         Clients recognize these errors by their beginning. MOVED and the refusal of SELECT get no hint,
         because clients parse all of the first, and FreeRedis compares the whole text of the second.
@@ -292,12 +302,15 @@ class ServerContext:
         return Error(f"{refusal.text}; the standalone port {port} has no such limit")
 
     def takes_writes(self, *, forwards: bool) -> bool:
-        """True if this node can propose writes, or forward them to the leader if the client wants that."""
+        """True if this node can propose writes as the leader, or, with `forwards`, forward them to it."""
         group = self.group
         return group.is_serving or (forwards and group.proposals.keeps_up and self.other_leader() is not None)
 
     def maybe_change_availability(self) -> bool:
-        """Update `is_unavailable`. Return True if it has changed."""
+        """Check whether the node has been unable to serve for `leader_wait_ms`, and set `is_unavailable`.
+
+        Return True if the flag has changed.
+        """
         group = self.group
         was_unavailable = self.is_unavailable
         now_ns = group.deadline_clock.now_ns
@@ -317,7 +330,7 @@ class ServerContext:
     # -- scheduling -------------------------------------------------------------------------
 
     def is_overdue(self) -> bool:
-        """True if requests must yield because the tick is overdue."""
+        """True if the node's periodic tick is overdue. Requests must then pause, so that the tick can run."""
         return self.clock.now_ns() > self._turn_end_ns
 
     def defer(self, client_id: int, resume: Callable[[], None]) -> None:
@@ -345,13 +358,16 @@ class ServerContext:
 
     @property
     def tick_due_ns(self) -> int:
-        """When a waiting client next needs a tick."""
+        """The monotonic time at which the node's tick must next run, to check or resume a waiting client."""
         if self._watched or self._deferred:
             return NOW_NS
         return min(self.blocking.tick_due_ns, self.pause.end_ns or NEVER_NS)
 
     def on_tick(self) -> None:
-        """Check the waiting clients, then continue with the deferred ones. Each can disconnect others."""
+        """Resume the clients whose wait is over, and then the clients that have yielded to this tick.
+
+        A resumed client can disconnect others, so the loops check that each client is still there.
+        """
         now_ns = self.clock.now_ns()
         if now_ns - self.tick_ns > 1_000_000_000:
             self.stall_end_ns = now_ns

@@ -46,20 +46,20 @@ class Clients:
     def __init__(self, context: ServerContext) -> None:
         self.context = context
         self._checked_ns = -_CHECK_NS
-        #: The sizes at the last check.
+        #: The sizes of all clients' buffers at the last check, for INFO.
         self.buffers = ClientBuffers()
         self._grown_bytes = 0
         #: Sum of the context's byte counters at the last tick.
         self._last_total_bytes = 0
         self._ids = itertools.count(1)
         self._connections: dict[int, Connection] = {}
-        #: A client can reach several of this node's ports from the same address.
+        #: Client ids by "host:port". A client can reach several of this node's ports from one address.
         self._ids_by_address: dict[str, list[int]] = {}
         self._listeners: list[Acceptor] = []
         self._is_closing = False
         #: Connections that are paused until the next tick.
         self._paused: list[Connection] = []
-        #: Time at which they are paused. None until a chunk arrives while the tick is overdue.
+        #: Time at which reading from all clients pauses. None until input arrives while the tick is overdue.
         self._reading_end_ns: int | None = None
         #: Set when the last connection is gone while closing.
         self._emptied = asyncio.Event()
@@ -195,7 +195,7 @@ class Clients:
                 connection.cut_off("the buffers of all clients exceed clients_bytes_max")
 
     def _limit_reading(self) -> None:
-        """Stop reading from all clients until the tick, if that is long overdue.
+        """Stop reading from all clients until the node's next tick, if the tick is long overdue.
 
         The event loop reads from every socket that is ready before it runs a timer. With thousands of clients
         that takes seconds, in which no waiting client resumes, and closed connections keep their memory.
@@ -247,7 +247,7 @@ class Clients:
 
     @property
     def tick_due_ns(self) -> int:
-        """When a client next needs a tick."""
+        """The monotonic time at which the node's tick must next run, to check or resume a waiting client."""
         return NOW_NS if self._paused else self.context.tick_due_ns
 
     def on_tick(self) -> None:

@@ -17,7 +17,7 @@ from raftkv.server.core.session.session import Session
 
 
 class Lookup:
-    """Finds the commands of one session's requests."""
+    """Finds the command spec for each request of one client, and refuses what the client may not run now."""
 
     __slots__ = (
         "_other_shards",
@@ -40,7 +40,7 @@ class Lookup:
         #: Like `CommandTable.resolve` and `CommandTable.known`, with the restrictions of the session.
         self.resolve: Callable[[list[bytes]], CommandSpec]
         self.known: Callable[[bytes], CommandSpec | None]
-        #: Like `common_command`.
+        #: Returns the spec that all requests share, or None: `common_command`, plus the user's ACL check.
         self.common: Callable[..., CommandSpec | None]
         #: True if the client must authenticate first. Always True on the Sentinel port, so that its
         #: clients keep the limits for unauthenticated clients.
@@ -49,14 +49,18 @@ class Lookup:
         self.has_lock_changed = False
         #: True once a request was answered with -LOADING.
         self.has_refused_data = False
-        #: True if the client has connected to a new shard, and has sent nothing since that knows its users.
+        #: True if the client has connected to a new shard before the shard had copied the cluster's users.
+        #: The first request after the copy clears it.
         self.predates_users = other_shards.awaits_first_copy
         #: The fields of the session that `resolve` and `known` were chosen for.
         self._state: tuple[object, ...] | None = None
         self.update()
 
     def update(self) -> None:
-        """Apply changes of the session by AUTH, RESET, MULTI, EXEC or DISCARD."""
+        """Choose the lookup functions that fit the session's state, such as unauthenticated or subscribed.
+
+        Call this after commands that change the state, such as AUTH, RESET, MULTI and EXEC.
+        """
         session = self._session
         state = (
             session.is_authenticated,
@@ -105,13 +109,16 @@ class Lookup:
             self.known = self._table.known
 
     def take_lock_change(self) -> bool:
-        """Return True if `is_locked` has changed since the last call."""
+        """Return True if the client has logged in or out since the last call."""
         has_changed = self.has_lock_changed
         self.has_lock_changed = False
         return has_changed
 
     def end(self) -> None:
-        """Break reference cycles: old ones are never collected, see `_GC_THRESHOLDS` in `server.main`."""
+        """Break reference cycles when the connection is closed.
+
+        The garbage collector never frees old cycles; see `_GC_THRESHOLDS` in `server.main`.
+        """
         self.resolve = self._table.resolve
         self.known = self._table.known
 
@@ -123,13 +130,13 @@ class Lookup:
         return spec
 
     def _resolve_subscribed(self, args: list[bytes]) -> CommandSpec:
-        """Resolve a request of a subscriber that uses RESP2."""
+        """Return the spec of a RESP2 subscriber's request. Raises CommandError if it is forbidden."""
         spec = self._resolve_allowed(args)
         _check_while_subscribed(spec)
         return spec
 
     def _resolve_sentinel(self, args: list[bytes]) -> CommandSpec:
-        """Resolve a request on the Sentinel port. Rights concern the data, so every user may run it."""
+        """Return the spec of a request on the Sentinel port. The login is checked, but no ACL rules apply."""
         spec = self._table.resolve(args)
         if "no_auth" not in spec.flags and must_authenticate(self._session):
             raise CommandError(errors.NOT_AUTHENTICATED)
@@ -138,7 +145,7 @@ class Lookup:
         return spec
 
     def _resolve_loading(self, args: list[bytes]) -> CommandSpec:
-        """Resolve a request to the standalone port of a node that can't serve."""
+        """Return the spec of a request while the node can't serve. Commands on data raise -LOADING."""
         return self._unless_loading(self._resolve_allowed(args))
 
     def _unless_loading(self, spec: CommandSpec) -> CommandSpec:
@@ -150,7 +157,10 @@ class Lookup:
         return spec
 
     def _resolve_early(self, args: list[bytes]) -> CommandSpec:
-        """Resolve a request of a client whose login was checked without the users of shard 1."""
+        """Return the spec of a request in a new shard, which may not have copied the users of shard 1 yet.
+
+        Until it has, only logins and a few commands for probes and tools pass. Others raise -LOADING.
+        """
         if not self._other_shards.awaits_first_copy:  # `Clients.adopt_users` has let it stay
             self.predates_users = False
             self.update()
@@ -164,7 +174,7 @@ class Lookup:
         return spec
 
     def _resolve_locked(self, args: list[bytes]) -> CommandSpec:
-        """Resolve a request of a client that has not authenticated (redis processCommand, authRequired)."""
+        """Return the spec of an unauthenticated client's request, or raise -NOAUTH (redis authRequired)."""
         spec = self._table.resolve(args)
         if not must_authenticate(self._session):  # there is no password any more
             self._session.admit()
@@ -185,10 +195,10 @@ def _check_while_subscribed(spec: CommandSpec) -> None:
 
 
 def _common_allowed(user: User) -> Callable[..., CommandSpec | None]:
-    """Return a `common_command` that also checks the user's rights, for all keys at once.
+    """Return a function that finds the command that all requests share, and checks the rights of `user`.
 
-    After None, the caller checks each request. It has its own loop, because calling `common_command` and
-    then collecting the keys costs 3 % of a GET.
+    If the function returns None, the caller has to check each request alone. It repeats the loop of
+    `common_command`, because calling that and then collecting the keys costs 3 % of a GET.
     """
     open_commands = user.open_commands
     shortcuts = user.shortcuts
@@ -226,4 +236,4 @@ def _common_allowed(user: User) -> Callable[..., CommandSpec | None]:
 
 
 def _knows_none(_name: bytes) -> None:
-    """Return None, so that callers use `resolve`."""
+    """Replace the fast lookup by name, and find nothing. So each request gets the checks of `resolve`."""

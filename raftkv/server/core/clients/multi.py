@@ -52,7 +52,7 @@ from raftkv.server.core.resp.replies import (
 )
 from raftkv.server.core.session.session import Queued
 
-#: Submissions of one transaction. After the last, EXEC answers null, as if its watch were broken.
+#: Maximum number of submissions of one transaction. Then EXEC answers null, as if a watched key had changed.
 _ATTEMPTS_MAX: Final = 8
 
 _QUEUED: Final = Encoded(b"+QUEUED\r\n")
@@ -75,7 +75,10 @@ class Multi:
         self.unfinished_bytes = 0
 
     async def watch(self, keys: list[bytes]) -> Reply:
-        """The task of WATCH."""
+        """Run WATCH: record the state of `keys` in a linearizable read.
+
+        Raises CommandError for a redirect, for too many watched keys, or if the read is not confirmed.
+        """
         self._task.redirect(keys[0], is_write=False)
         watch = self._session.begin_watch(self._context.executor.listeners)
 
@@ -132,7 +135,7 @@ class Multi:
         return is_sure and executor.is_out_of_memory and is_denied_oom(spec, args, executor.keyspace)
 
     def _needs_its_shard(self, spec: CommandSpec) -> bool:
-        """True if a LOCAL command names shard channels, and other shards may own them."""
+        """True for pub/sub commands in a sharded cluster, where shard channels need a slot check."""
         return "pubsub" in spec.flags and self._context.executor.keyspace.ownership is not None
 
     def _check_slot(self, queued: Queued, spec: CommandSpec, args: list[bytes]) -> None:
@@ -147,14 +150,17 @@ class Multi:
         self._lookup.update()
 
     def can_pipeline(self, queued: Queued) -> bool:
-        """True if EXEC is a single write, which `submit` can start. Otherwise it needs the task `exec`."""
+        """True if EXEC can be pipelined as a single write, by `submit`. Otherwise `exec` runs it in steps."""
         if self._session.watch or not queued.may_write or len(queued.slots) > 1 or self._needs_check(queued):
             return False
         # Later requests must wait for a change of users, because it may concern this client.
         return not any(spec.route is LOCAL or "changes_users" in spec.traits for spec, _ in queued.requests)
 
     def submit(self, spec: CommandSpec, queued: Queued) -> Started:
-        """Start EXEC like any other write."""
+        """Submit the queued transaction as one write, without waiting for earlier replies.
+
+        Return 1 if EXEC has started, else 0, and what the client has to wait for, if anything.
+        """
         command = self._transaction_of(queued).command(queued.key)
         count, wait = self._router.write((spec,), [command], size_of([command]))
         if count:
@@ -163,7 +169,7 @@ class Multi:
         return count, wait
 
     def _needs_check(self, queued: Queued) -> bool:
-        """True if a queued command may be forbidden; see `late_refusal`."""
+        """True if EXEC must check rights again: they have changed since MULTI, or a SORT is queued."""
         user = self._session.user
         return user.is_restricted and (
             user.acl_version != queued.acl_version
@@ -171,7 +177,11 @@ class Multi:
         )
 
     async def exec(self, queued: Queued) -> Reply:
-        """The task of EXEC: check rights and watched keys, run the commands on data, then the rest."""
+        """Run EXEC in several steps, and return its reply.
+
+        First check the rights and the watched keys. Then run the commands on data atomically, and at last the
+        LOCAL commands. Raises CommandError for a redirect, a lost right or an outage.
+        """
         if self._needs_check(queued):
             for position in range(len(queued.requests)):
                 check_queued(self._session, queued, position)

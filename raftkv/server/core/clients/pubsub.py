@@ -46,14 +46,16 @@ from raftkv.server.core.session.subscriptions import (
 
 #: Time after which pub/sub yields to the rest of the node.
 _SLICE_NS: Final = 5_000_000
-#: Cost of the deliveries after which all push buffers are flushed: 1 per subscriber and per 256 bytes.
+#: Work limit for one round of deliveries, after which all push buffers are flushed. A message costs 1 per
+#: subscriber, and 1 per 256 bytes.
 _ROUND_COST: Final = 20_000
 #: Size of the queued deliveries, and of the peers' queued requests. Further messages are dropped.
 _QUEUE_BYTES_MAX: Final = 64 << 20
 #: Size of one client's messages that wait for the reply of its EXEC. Further messages are dropped.
 _HELD_BYTES_MAX: Final = 32 << 20
-#: Size at which a broadcast is sent before the end of the turn, and what a request adds to its arguments.
+#: Size at which a broadcast to the peers is sent at once, instead of collecting more requests.
 _BROADCAST_BYTES: Final = 128 << 10
+#: Memory that each queued request counts, besides its arguments.
 _REQUEST_BYTES: Final = 256
 #: Ticks without a receipt after which replies stop waiting for a peer. Unlike time, ticks do not pass while
 #: this node itself stalls.
@@ -65,21 +67,24 @@ _OVERTAKE_TICKS: Final = 100
 _PEER, _CLIENT, _EVENT = range(3)
 #: Longer messages are written alone. Joined with others, they would be copied for each subscriber.
 _SHARED_BYTES: Final = 16 << 10
-#: The start of a message after its first byte, by kind.
+#: By `TopicKind`: the encoded start of a message, without the first byte, which differs in RESP2 and RESP3.
 _HEADERS: Final = (b"3\r\n$7\r\nmessage\r\n", b"4\r\n$8\r\npmessage\r\n", b"3\r\n$8\r\nsmessage\r\n")
 
 _Request = tuple[Verb, TopicKind, Annotated[list[bytes], msgspec.Meta(max_length=COUNTED_CHANNELS_MAX)]]
 
 
 class Broadcast(msgspec.Struct, array_like=True, tag=1):
-    """Requests that a node sends to all its peers. `seq` is 0 if it needs no receipts."""
+    """Published messages and PUBSUB queries that a node sends to all its peers.
+
+    Each peer answers with a `PeerReceipt` of the same `seq`, unless `seq` is 0.
+    """
 
     seq: int
     requests: Annotated[list[_Request], msgspec.Meta(max_length=_BROADCAST_BYTES // _REQUEST_BYTES)]
 
 
 class PeerReceipt(msgspec.Struct, array_like=True, tag=2):
-    """A peer's answer to a broadcast: one tally per request."""
+    """A peer's answer to the `Broadcast` with this `seq`: its counts or channel names for each request."""
 
     seq: int
     tallies: list[Tally]
@@ -90,7 +95,7 @@ _DECODER: Final = msgspec.msgpack.Decoder(Broadcast | PeerReceipt | UsedKeysRepo
 
 @dataclass(slots=True)
 class _PendingBroadcast:
-    """The replies that wait for the receipts of one broadcast."""
+    """The replies to PUBLISH and PUBSUB that wait until the peers have answered one broadcast."""
 
     #: By position of the request: the sum so far, the function that makes a reply of it, and its receiver.
     replies: dict[int, tuple[Tally, Callable[[Tally], Reply], LateReply]] = field(default_factory=dict)
@@ -100,10 +105,10 @@ class _PendingBroadcast:
 
 @dataclass(slots=True)
 class _AwaitedReceipts:
-    """The receipts that are awaited from one peer."""
+    """The broadcasts that one peer has not answered yet."""
 
     broadcasts: deque[_PendingBroadcast] = field(default_factory=deque)
-    #: Ticks since its last receipt.
+    #: Number of ticks since the peer's last receipt.
     ticks: int = 0
 
 
@@ -124,7 +129,7 @@ class _Delivery:
     topics: list[Topic]
     #: The encoded channel and message.
     body: bytes
-    #: `Subscriptions.seq` when it was published.
+    #: `Subscriptions.seq` when the message was published. Later subscribers do not get the message.
     seq: int
     cost: int
     size_bytes: int
@@ -133,7 +138,10 @@ class _Delivery:
 
 @dataclass(slots=True, eq=False)
 class PushBuffer:
-    """Collects the messages and late replies of one client, so that one write sends many."""
+    """Collects pub/sub output for one client, so that one socket write sends much of it.
+
+    It holds messages, and the "late" replies to PUBLISH and PUBSUB, which have waited for other nodes.
+    """
 
     session: Session
     replies: ReplyQueue
@@ -142,29 +150,39 @@ class PushBuffer:
     write: Callable[[bytes | None], None]
     adopt_session: Callable[[], None]
     pushes: list[bytes] = field(default_factory=list)
-    #: The slots reserved for late replies, and the replies received so far.
+    #: The sequence numbers that are reserved for late replies, and the replies received so far.
     seqs: range = range(0)
     results: list[Reply] = field(default_factory=list)
-    #: See `PubSub.holding`.
+    #: True while messages are held back until the reply to EXEC is sent; see `PubSub.holding`.
     is_held: bool = False
     held_bytes: int = 0
     #: Size of the invalidations and lines of MONITOR since the client stopped reading.
     unread_bytes: int = 0
-    #: While it waits to publish: the counts that `PubSub.maybe_admit` waits for, and the first tick.
+    #: The client's place in line while it waits to publish: the counts of delivered and of resumed messages
+    #: that must be reached, and the tick at which it first asked. See `PubSub.maybe_admit`.
     ticket: tuple[int, int, int] | None = None
 
     @property
     def has_all_pending(self) -> bool:
-        """True if only late replies are pending. The next PUBLISH need not wait for them."""
+        """True if all of the client's pending replies only wait for the pub/sub counts of other nodes.
+
+        The next PUBLISH can then start at once.
+        """
         return len(self.seqs) == self.replies.pending + len(self.replies.answers)
 
     def count_unread(self, size_bytes: int) -> int:
-        """Count an invalidation or lines of MONITOR. Return `unread_bytes`."""
+        """Count the bytes of an invalidation or of MONITOR lines.
+
+        Return their total since the client's output buffer became full, or 0 if it is not full.
+        """
         self.unread_bytes = self.unread_bytes + size_bytes if self.session.connection.is_output_full else 0
         return self.unread_bytes
 
     def release_pushes(self) -> None:
-        """Put the messages behind the replies that are ready. They take no slots, so they are never muted."""
+        """Move the collected messages into the reply queue, behind the replies that are ready.
+
+        Messages have no sequence numbers, so CLIENT REPLY never suppresses them.
+        """
         if self.pushes:
             self.replies.add_pushes(self.pushes)
             self.pushes = []
@@ -252,7 +270,7 @@ class PubSub:
         self._loop = loop
         self._clock = clock
         self.subscriptions = Subscriptions(subscribed_bytes_max)
-        #: By client id. See `add`.
+        #: The push buffer of each connected client, by client id.
         self.push_buffers = push_buffers
         #: Messages that were not sent to a peer, or not delivered here, as far as this node knows.
         self.dropped_count = 0
@@ -268,14 +286,14 @@ class PubSub:
         self._postponed_bytes = 0
         self._events_bytes = 0
         self._ticks = 0
-        #: The time used for both in this turn.
+        #: Time spent on `_postponed` and `_events` since the start of the last `_turn`.
         self._used_ns = 0
         #: Number of messages that have left `_deliveries`, and `_postponed`.
         self._delivered_count = 0
         self._resumed_count = 0
         #: Cost of the queued deliveries, by source. With one sum, one source could starve the others.
         self._costs = [0, 0, 0]
-        #: Cost that is left in this round.
+        #: What is left of `_ROUND_COST` until the push buffers must be flushed.
         self._room = _ROUND_COST
         #: The peers' broadcasts: sender, requests, the receipt so far, size.
         self._incoming: deque[tuple[int, list[_Request], PeerReceipt, int]] = deque()
@@ -286,16 +304,20 @@ class PubSub:
         #: The replies that wait for `_outgoing`, and for the broadcasts that were sent.
         self._next_broadcast = _PendingBroadcast()
         self._pending: deque[_PendingBroadcast] = deque()
-        #: Starts with the time, so that receipts from before a restart match no broadcast.
+        #: Number of the last broadcast. It starts with the time, so receipts from before a restart match
+        #: none.
         self._seq = clock.wall_us()
         self._awaited: defaultdict[int, _AwaitedReceipts] = defaultdict(_AwaitedReceipts)
 
     def add_publish_listener(self, listener: Callable[[Iterable[list[bytes]]], None]) -> None:
-        """Have a function called with the channels and texts of the messages that other shards need too."""
+        """Register a function that gets each batch of published [channel, message] pairs for other shards."""
         self._publish_listeners.append(listener)
 
     def add_used_keys_listener(self, listener: Callable[[UsedKeysReport], None]) -> None:
-        """Have a function called with each `UsedKeysReport` of a peer. They travel with pub/sub's frames."""
+        """Register a function that gets the peers' reports of recently used keys, which guide eviction.
+
+        The reports arrive here because they travel in pub/sub frames.
+        """
         self._used_keys_listeners.append(listener)
 
     # -- clients ----------------------------------------------------------------------------
@@ -325,7 +347,7 @@ class PubSub:
         return True
 
     def _must_follow_events(self, tick: int) -> bool:
-        """True if a message from this tick has to wait for queued notifications."""
+        """True if a message that was queued at `tick` must wait for earlier keyspace notifications."""
         return bool(self._events) and self._ticks - _OVERTAKE_TICKS < self._events[0][0] <= tick
 
     def publish(
@@ -337,9 +359,10 @@ class PubSub:
         later: LateReply | None = None,
         of_all: bool = False,
     ) -> None:
-        """Send a message of a log entry to the subscribers of all nodes. One entry can have very many.
+        """Queue a message that a committed log entry has published, for the subscribers of all nodes.
 
-        `later` gets the number of receivers: those of this node, or with `of_all` those of its group.
+        It may be sent later, because a script can publish very many. `later` gets the number of receivers on
+        this node, or with `of_all` in the whole Raft group.
         """
         if self._postponed_bytes > _QUEUE_BYTES_MAX:
             self.dropped_count += 1
@@ -353,7 +376,10 @@ class PubSub:
             self._publish_postponed()
 
     def _pass_on(self, count: Reply | LateReply, later: LateReply) -> None:
-        """Give a count to `later`, but not at once: the client may not have called `later.send_to` yet."""
+        """Complete the PUBLISH reply `later` with the number of receivers, once `count` is known.
+
+        This never happens at once, because the client may not have called `later.send_to` yet.
+        """
 
         def give(reply: Reply) -> None:
             later.on_reply(reply)
@@ -366,7 +392,10 @@ class PubSub:
     def maybe_await_counts(
         self, replies: Sequence[Reply | LateReply], deliver: Callable[[list[Reply]], None]
     ) -> bool:
-        """Return True if some replies are late. `deliver` then gets all of them, once they are complete."""
+        """Return True if some of `replies` are a `LateReply`, which still lacks its number of receivers.
+
+        In that case `deliver` is called with all replies, once the last number is known.
+        """
         late = {position: reply for position, reply in enumerate(replies) if isinstance(reply, LateReply)}
         complete = [None if isinstance(reply, LateReply) else reply for reply in replies]
 
@@ -415,7 +444,10 @@ class PubSub:
             self._used_ns += self._clock.now_ns() - begin_ns
 
     def _maybe_publish_event(self, tick: int) -> bool:
-        """Publish the oldest notification, unless it is newer than `tick` or too many await delivery."""
+        """Publish the oldest queued keyspace notification, and return True.
+
+        Return False if there is none, if it was queued after `tick`, or if too many await delivery.
+        """
         if not self._events or self._events[0][0] > tick or self._costs[_EVENT] > _ROUND_COST:
             return False
         _, args = self._events.popleft()
@@ -442,7 +474,7 @@ class PubSub:
 
     @contextmanager
     def holding(self, client_id: int) -> Iterator[None]:
-        """Context manager for the commands of EXEC. If they subscribe, messages follow EXEC's reply."""
+        """Hold back a client's messages during EXEC, so that those of new subscriptions follow its reply."""
         push_buffer = self.push_buffers[client_id]
         push_buffer.release_pushes()
         push_buffer.is_held = not push_buffer.session.is_subscribed
@@ -453,7 +485,10 @@ class PubSub:
             self._loop.call_soon(push_buffer.flush)
 
     def reserve(self, push_buffer: PushBuffer, later: LateReply) -> None:
-        """Give a reply the client's next seq. No other kind of reply may be pending."""
+        """Reserve the client's next sequence number for `later`, a reply that waits for other nodes.
+
+        All pending replies of the client must be of this kind.
+        """
 
         def on_reply(reply: Reply) -> None:
             if not (push_buffer.pushes or push_buffer.results):
@@ -471,7 +506,10 @@ class PubSub:
             push_buffer.session.subscriptions.remove_all(client_id)
 
     def end_shard_channels(self, has_left: Callable[[bytes], bool]) -> None:
-        """Unsubscribe all clients from the shard channels that have left with their slots, and tell them."""
+        """Unsubscribe all clients from the shard channels whose slots have moved away, and tell the clients.
+
+        `has_left` returns True for the name of such a channel.
+        """
         for topic in [topic for name, topic in self.subscriptions.topics[SHARD].items() if has_left(name)]:
             for client_id in list(topic.subscribers):
                 push_buffer = self.push_buffers[client_id]
@@ -508,7 +546,7 @@ class PubSub:
         return Tally([count])
 
     def _deliver(self) -> None:
-        """Put queued messages into push buffers, as far as this round has room."""
+        """Copy queued messages into their subscribers' buffers, until this round's work limit is reached."""
         while self._deliveries and self._room > 0:
             delivery = self._deliveries[0]
             topic = delivery.topics.pop()
@@ -539,7 +577,10 @@ class PubSub:
             self._loop.call_soon(self._turn)
 
     def _turn(self) -> None:
-        """Do queued work. Each loop ends after its time slice."""
+        """Do the queued pub/sub work: publish, exchange broadcasts with peers, and write to subscribers.
+
+        Each stage has a time limit. If work is left, another call is scheduled.
+        """
         self._is_scheduled = False
         now_ns = self._clock.now_ns
         self._used_ns = 0
@@ -594,7 +635,7 @@ class PubSub:
             listener(args for verb, kind, args in requests if verb is Verb.PUBLISH and kind is CHANNEL)
 
     def _is_oldest_complete(self) -> bool:
-        """True if the oldest pending broadcast waits for no peer. They end in order."""
+        """True if the oldest pending broadcast waits for no more receipts, so its replies can be sent."""
         return bool(self._pending) and not self._pending[0].missing_count
 
     def on_frame(self, sender: int, body: bytes) -> None:
@@ -666,7 +707,7 @@ class PubSub:
 
     @property
     def needs_ticks(self) -> bool:
-        """True while ticks are counted, for a peer's receipt or for queued notifications."""
+        """True while `on_tick` must run regularly, to time out silent peers or age queued notifications."""
         return bool(self._awaited or self._events)
 
     def on_tick(self) -> None:

@@ -15,7 +15,7 @@ log = logging.getLogger(__name__)
 
 Requests = list[tuple[CommandSpec, list[bytes]]]
 
-#: A client with more unread notices is disconnected, because none may be dropped silently.
+#: A client with more unread invalidations and MONITOR lines is disconnected, because none may be dropped.
 _UNREAD_BYTES_MAX: Final = 8 << 20
 #: Size of the arguments that MONITOR shows of one batch or transaction. Each counts `_ARG_BYTES` more.
 _SHOWN_BYTES_MAX: Final = 512 << 10
@@ -28,7 +28,10 @@ _ESCAPES: Final = tuple(
 
 
 def _push(push_buffer: PushBuffer, data: bytes) -> None:
-    """Write a notice now: after the replies that are ready, and before those that are pending."""
+    """Write an invalidation or MONITOR lines to a client now, or close it if too many are unread.
+
+    `data` follows the replies that are ready, and precedes the pending ones.
+    """
     session = push_buffer.session
     replies = push_buffer.replies
     if session.is_closing:
@@ -46,7 +49,10 @@ def _push(push_buffer: PushBuffer, data: bytes) -> None:
 
 
 def send_invalidation(push_buffers: dict[int, PushBuffer], tracker: Tracker, keys: Encoded | None) -> None:
-    """Tell a client to drop these keys from its cache, or all. In RESP2 only subscribers can be told."""
+    """Tell a tracking client, or its REDIRECT target, to drop `keys` from its cache. None means all keys.
+
+    In RESP2, only a REDIRECT target that has subscribed can be told.
+    """
     if (own := push_buffers[tracker.client_id]).session.connection.is_lost:  # its login may be revoked
         return
     target = push_buffers.get(tracker.redirect_id or tracker.client_id)

@@ -1,14 +1,14 @@
 """Encodes one client's replies and puts them into the order of its requests.
 
-Each request gets a seq when it starts. Replies may become known in any order. They are sent together, up to
-the first seq that is still open:
+Each request gets a sequence number (seq) when it starts. Replies may become known in any order. They are sent
+together, up to the first request that has no reply yet:
 
-    slots     0   1   2   3   4   5   6   7
+    seq       0   1   2   3   4   5   6   7
               sent    |ready| ?  |waiting| ?
                       ^          ^
                  take() returns  kept until seq 4 is filled
 
-Invariants: every seq is sent once, in order. `ReplyQueue._waiting` never contains the seq `_open`.
+Invariants: every reply is sent once, in order. `ReplyQueue._waiting` never contains the seq `_open`.
 
 Clients of the standalone port take every error for "not done", and recover only from a lost connection. So
 an error with `is_outage` ends their stream: the earlier replies are sent, and the connection is closed.
@@ -23,14 +23,18 @@ from raftkv.server.core.acl.users import RIGHTS_CHANGED
 from raftkv.server.core.resp.replies import OK, Error, Reply, encode, encode_many
 from raftkv.server.core.session.session import ReplyMode, Session
 
-#: A seq number that no connection reaches.
+#: A sequence number that no connection reaches.
 _NEVER: Final = 1 << 62
-#: Later writes of the connection may be done although this one is not, so closing it would hide a gap.
+#: Replaces RIGHTS_CHANGED on the standalone port, whose clients don't know TRYAGAIN. Closing the connection
+#: instead would hide that this write has failed, while later ones may have succeeded.
 _PLAIN_RIGHTS_CHANGED: Final = Error(RIGHTS_CHANGED.text.replace("TRYAGAIN", "ERR"))
 
 
 class ReplyQueue:
-    """The replies of one connection. It makes no object per request: a batch of 16 replies costs 1 us."""
+    """Encodes the replies of one connection, and releases them in the order of their requests.
+
+    It makes no object per request: a batch of 16 replies costs 1 us.
+    """
 
     def __init__(self, session: Session, count_error: Callable[[Error], None]) -> None:
         """`session` has the client's protocol version. `count_error` is called with every error reply."""
@@ -39,35 +43,35 @@ class ReplyQueue:
         self._reply_bytes_max = int(session.node.settings.config.reply_bytes_max)
         #: Replies of the newest requests, which are not encoded yet. Callers may append to it.
         self.answers: list[Reply] = []
-        #: Slots whose replies are not sent (redis CLIENT REPLY), or None.
+        #: The sequence numbers whose replies are suppressed (redis CLIENT REPLY), or None.
         self.silent: range | None = None
-        #: The first seq without a reply.
+        #: The first sequence number without a reply.
         self._open = 0
-        #: The first seq that is not reserved.
+        #: The first sequence number that is not reserved.
         self._reserved = 0
-        #: No reply is sent from this seq on; see `cut_at`.
+        #: No reply is sent from this sequence number on; see `cut_at`.
         self._end = _NEVER
         #: True while the replies that were just encoded have an error that this client must not see.
         self._must_hide = False
-        #: Replies before `_open` that were not taken yet.
+        #: Encoded replies that can be sent now, until `take` returns them.
         self.ready: list[bytes] = []
-        #: Replies behind an open seq: lists of consecutive ones, by their first seq.
+        #: Replies that wait for an earlier one: lists of consecutive replies, by their first sequence number.
         self._waiting: dict[int, list[bytes]] = {}
         #: Total size of the replies in `_waiting`.
         self.waiting_bytes = 0
 
     @property
     def pending(self) -> int:
-        """Number of reserved slots from the first open one on. Some of them may be filled."""
+        """Number of started requests whose reply is missing, or waits behind a missing one."""
         return self._reserved - self._open
 
     def is_pending(self, seq: int) -> bool:
-        """True if this reserved seq, or an earlier one, has no reply yet."""
+        """True if the request with the sequence number `seq`, or an earlier request, has no reply yet."""
         return seq >= self._open
 
     @property
     def buffered_bytes(self) -> int:
-        """Bytes of all replies that were not taken yet."""
+        """Size of the encoded replies that have not been passed to the connection yet."""
         return self.waiting_bytes + sum(map(len, self.ready))
 
     def record_errors(self) -> list[Error]:
@@ -83,7 +87,7 @@ class ReplyQueue:
         return recorded
 
     def reserve(self, count: int = 1) -> int:
-        """Reserve slots for the next `count` requests, whose replies come later. Return the first seq."""
+        """Reserve sequence numbers for `count` requests whose replies come later. Return the first number."""
         if self.answers:
             self.encode_answers()
         first = self._reserved
@@ -91,12 +95,12 @@ class ReplyQueue:
         return first
 
     def release(self, count: int) -> None:
-        """Give up the newest `count` slots, whose requests will start again."""
+        """Give back the newest `count` sequence numbers, because their requests will start again."""
         self._reserved -= count
 
     @property
     def next_seq(self) -> int:
-        """The seq of the next request. A request that starts again gets the same one."""
+        """The sequence number of the next request. A request that starts again gets the same number."""
         return self._reserved + len(self.answers)
 
     @property
@@ -105,18 +109,25 @@ class ReplyQueue:
         return self.silent is not None and self.next_seq + 1 == self.silent.stop
 
     def answer(self, reply: Reply) -> None:
-        """Append a reply to `answers`. Use this if it may be an outage: no later request must start then."""
+        """Queue the reply to the next request, which is known at once.
+
+        On the standalone port, an error with `is_outage` closes the session, so no later request starts. Only
+        replies that can't be such an error may be appended to `answers` directly.
+        """
         if type(reply) is Error and reply.is_outage and self._session.hides_outages:
             self.cut_at(self.next_seq)
         self.answers.append(reply)
 
     def cut_at(self, seq: int) -> None:
-        """Start no more requests, and drop the replies from this seq on that are not sent yet."""
+        """Start no more requests, and drop the replies from sequence number `seq` on that are not ready."""
         self._end = min(self._end, seq)
         self._session.close()
 
     def resolve_encoded(self, first_seq: int, count: int, data: bytes) -> bytes | None:
-        """Like `resolve`, for the bytes of the newest `count` replies."""
+        """Store `data`, the encoded replies to the newest `count` requests, which begin at `first_seq`.
+
+        Return the bytes that can be sent now, or None.
+        """
         if first_seq == self._open and self.silent is None and not self.ready and first_seq < self._end:
             self._open = self._reserved
             return data
@@ -124,7 +135,10 @@ class ReplyQueue:
         return self.take()
 
     def resolve(self, first_seq: int, replies: Sequence[Reply]) -> bytes | None:
-        """Fill reserved slots from `first_seq` on. Return all replies that can be sent now, or None."""
+        """Encode and store the replies to the requests from sequence number `first_seq` on.
+
+        Return the bytes that can be sent now, or None.
+        """
         count = len(replies)
         is_all = first_seq == self._open and first_seq + count == self._reserved
         is_alone = is_all and count and self.silent is None and not (self.answers or self.ready)
@@ -147,7 +161,11 @@ class ReplyQueue:
             self._must_hide = True
 
     def _hide_errors(self, first_seq: int, replies: Sequence[Reply], datas: list[bytes]) -> None:
-        """Cut the stream at the first outage, and replace the other errors that Redis never sends."""
+        """Keep the errors that a single Redis never sends from a client of the standalone port.
+
+        The connection ends before the first error with `is_outage`. RIGHTS_CHANGED becomes a plain ERR in
+        `datas`, which are the encoded `replies`.
+        """
         self._must_hide = False
         for position, reply in enumerate(replies):
             if reply is RIGHTS_CHANGED:
@@ -156,7 +174,10 @@ class ReplyQueue:
                 self.cut_at(first_seq + position)
 
     def fill(self, first: int, datas: list[bytes]) -> None:
-        """Fill the slots from `first` on, each of them once. The queue keeps the list `datas`."""
+        """Store encoded replies under the reserved sequence numbers from `first` on.
+
+        Each number may be filled only once. The queue takes ownership of the list `datas`.
+        """
         assert first + len(datas) <= self._reserved, "a reply for a sequence number that was not reserved"
         if (silent := self.silent) is not None:
             datas = [b"" if seq in silent else data for seq, data in enumerate(datas, first)]
@@ -182,18 +203,21 @@ class ReplyQueue:
             self.ready = datas
 
     def end(self) -> None:
-        """Free the replies that wait behind an open seq, because the connection is closed."""
+        """Free the replies that wait for an earlier reply, because the connection is closed."""
         self._waiting = {}
         self.waiting_bytes = 0
 
     def change_mode(self, mode: ReplyMode) -> None:
-        """Apply CLIENT REPLY, whose own reply gets the next seq. All earlier requests are answered."""
+        """Apply CLIENT REPLY ON, OFF or SKIP, beginning with the reply to that command itself.
+
+        All earlier requests must have been answered.
+        """
         own = self._reserved
         ends = {ReplyMode.ON: own, ReplyMode.SKIP: own + 2, ReplyMode.OFF: _NEVER}
         self.silent = range(own, ends[mode]) or None
 
     def encode_answers(self) -> None:
-        """Encode the replies so far in the current protocol. HELLO changes it for later ones."""
+        """Encode the replies in `answers` now, before HELLO can change the client's protocol version."""
         if self.answers:
             answers = self.answers
             self.answers = []
@@ -208,7 +232,7 @@ class ReplyQueue:
         self.ready += pushes
 
     def take(self) -> bytes | None:
-        """Return all replies that can be sent now joined, or None."""
+        """Remove all replies that can be sent now, and return their bytes. None if there are none."""
         self.encode_answers()
         if not self.ready:
             return None

@@ -22,7 +22,10 @@ _MEMORY_PER_INLINE_BYTE: Final = 57
 
 
 class RequestQueue:
-    """While the client is blocked, its requests stay in the backlog, and later bytes are not parsed."""
+    """Holds one client's input until its requests start.
+
+    While the client is blocked, parsed requests stay in `backlog`, and later bytes in `unparsed`.
+    """
 
     def __init__(self, context: ServerContext, *, is_locked: bool) -> None:
         """`is_locked` is True if the client must authenticate."""
@@ -31,7 +34,7 @@ class RequestQueue:
         #: Chunks that are not parsed yet.
         self.unparsed: deque[bytes] = deque()
         self.unparsed_bytes = 0
-        #: Parsed requests.
+        #: Parsed requests that have not started.
         self.backlog: deque[list[bytes]] = deque()
         #: Upper bound of the memory of the backlog and of the running read or `Task`. These come from the
         #: last parsed chunk, because nothing is parsed while the client is blocked. Only EXEC holds more.
@@ -48,7 +51,10 @@ class RequestQueue:
         return self._buffered_bytes + size_of(self.backlog)
 
     def memory_bytes(self, *, is_blocked: bool) -> int:
-        """Upper bound of the memory of the requests that wait outside of the log."""
+        """Return an upper bound of the memory of the buffered requests. Submitted writes do not count.
+
+        If the client `is_blocked`, the request that it waits for counts too.
+        """
         parsed_bytes = self._parsed_memory_bytes if is_blocked or self.backlog else 0
         return self._buffered_bytes + ARG_MEMORY_BYTES * self.parser.args_count + parsed_bytes
 
@@ -58,7 +64,7 @@ class RequestQueue:
         self.unparsed.clear()
 
     def postpone(self, data: bytes) -> None:
-        """Keep a chunk for `parse_next`."""
+        """Buffer received bytes without parsing them. `parse_next` parses them later."""
         for first in range(0, len(data), PARSE_BYTES_MAX):
             self.unparsed.append(data[first : first + PARSE_BYTES_MAX])
         self.unparsed_bytes += len(data)
@@ -99,16 +105,19 @@ class RequestQueue:
         self.backlog.extend(self._parse_and_count(data))
 
     def recount(self, running_bytes: int) -> None:
-        """If the backlog is empty, count only the running request instead of the last parsed chunk."""
+        """Correct the memory estimate of the parsed requests to `running_bytes`, if the backlog is empty.
+
+        `running_bytes` is the memory of the request that still runs. The rest of its chunk has been freed.
+        """
         if not self.backlog:
             self._parsed_memory_bytes = running_bytes
 
     def count_also(self, size_bytes: int) -> None:
-        """Count more memory for the running request."""
+        """Add `size_bytes` to the memory estimate of the running request, as for the commands of an EXEC."""
         self._parsed_memory_bytes += size_bytes
 
     def put_back(self, requests: list[list[bytes]]) -> None:
-        """Make these requests the next ones."""
+        """Put requests that could not start back at the front of the backlog, in their order."""
         self.backlog.extendleft(reversed(requests))
 
     def adopt_limits(self) -> None:

@@ -1,7 +1,7 @@
-"""Submits one client's reads and writes to the group, or finds that this node can't serve them.
+"""Submits one client's reads and writes to the Raft group, or finds that this node can't serve them.
 
-Both travel in the same way: a batch of requests reserves its reply numbers, and the group fills them later
-through the `Client`. Requests that this node can't serve are redirected, or wait for a leader.
+A batch of requests reserves sequence numbers for its replies, and the group later delivers the replies to the
+`Client`. Requests that this node can't serve are redirected, or wait for a leader.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from raftkv.server.core.command_table import CommandSpec
 from raftkv.server.core.executor.waiting_read import ReplySink, Specs, WaitingRead
 from raftkv.server.core.resp.replies import NO_SPACE, Error, Reply
 
-#: Reads of one client in the queue of writes. This bounds the replies in the log, and those that a slow
-#: client has not taken. Its next read waits for all replies, and then runs at its own node.
+#: Maximum number of one client's reads in the write queue. This bounds the replies in the log, and those that
+#: a slow client has not taken. The client's next read waits for all replies, and then runs at its own node.
 QUEUED_READS_MAX: Final = 64
 #: The replies to so many reads fit the default output limit, even if each is the longest string.
 _FEW_READS: Final = 3
@@ -35,11 +35,11 @@ class ClusterTimer:
 
     def __init__(self, context: ServerContext) -> None:
         self._context = context
-        #: By `DeadlineClock`. None if the last request did not have to wait.
+        #: When the wait began, by the group's `DeadlineClock`. None if the last request did not have to wait.
         self.since_ns: int | None = None
 
     def start(self) -> None:
-        """Begin to measure, unless an earlier request has."""
+        """Start the timer, unless it already runs for an earlier request."""
         if self.since_ns is None:
             self.since_ns = self._context.group.deadline_clock.now_ns
 
@@ -47,29 +47,32 @@ class ClusterTimer:
         self.since_ns = None
 
     def expire(self) -> None:
-        """Have later requests refused without waiting again, because one has waited in vain."""
+        """Mark the time limit as exceeded, so that the requests behind a failed one do not wait again."""
         self.since_ns = -(1 << 62)
 
     def has_waited(self, limit_ms: int) -> bool:
-        """True if the client has waited for longer than this. Requests that must wait are then refused."""
+        """True if the client has waited for the cluster for longer than `limit_ms`."""
         now_ns = self._context.group.deadline_clock.now_ns
         return self.since_ns is not None and now_ns - self.since_ns > limit_ms * 1_000_000
 
     def must_wait_for_queue(self) -> bool:
-        """True if the node's queue of writes is full, and the client has not waited for too long."""
+        """True if the node's write queue is full, and the client's time limit for waiting has not passed."""
         is_full = not self._context.group.proposals.maybe_make_room()
         return is_full and not self.has_waited(2 * self._context.config.busy_ms_max)
 
 
 class RoutedClient(ReplySink, Protocol):
-    """The `Client`, as its router sees it. The fields are described there."""
+    """The part of `Client` that its `Router` uses. `Client` documents the fields."""
 
     is_confirmed: bool
     was_read_cut: bool
 
 
 class Router:
-    """Routes the batches of one client. It never blocks the client, but returns what to wait for."""
+    """Submits one client's reads and writes to the Raft group, or redirects or refuses them.
+
+    It never blocks the client. Its methods return how many requests have started, and what to wait for.
+    """
 
     def __init__(
         self, context: ServerContext, client: RoutedClient, replies: ReplyQueue, timer: ClusterTimer
@@ -82,11 +85,11 @@ class Router:
         self._timer = timer
         self._replies = replies
         self._proposals = context.group.proposals
-        #: The seq of the newest request that went into the queue of writes.
+        #: The sequence number of the client's newest request in the write queue, or -1.
         self.queued_seq = -1
-        #: The seq of the newest PUBLISH among them.
+        #: The sequence number of the client's newest PUBLISH in the write queue, or -1.
         self.message_seq = -1
-        #: Reads that went there since the last one that ran at this node.
+        #: Number of reads that went into the write queue since the last read that ran at this node.
         self._queued_reads_count = 0
 
     def end(self) -> None:
@@ -224,7 +227,11 @@ class Router:
         return count, None
 
     def _maybe_make_pipeline_room(self) -> bool:
-        """Return False if the client must leave the rest of the queue to clients without pending replies."""
+        """Return True if the client may add to a write queue that is nearly full.
+
+        The last part of the queue is reserved for clients without pending replies, so that pipelines can't
+        starve them.
+        """
         return not self._replies.pending or self._proposals.maybe_make_room(for_pipeline=True)
 
     # -- requests that this node can't serve ------------------------------------------------
@@ -250,7 +257,7 @@ class Router:
         return is_elsewhere or self._timer.has_waited(self._context.config.leader_wait_ms)
 
     def refusal_of(self, args: list[bytes]) -> Error:
-        """Return the definite error that applies now: a redirect to the leader, or the reason."""
+        """Return the error for a request that this node has not run: MOVED if possible, else the reason."""
         context = self._context
         spec = context.executor.commands.find(args)  # it also knows the command that stands for EXEC
         return (

@@ -49,7 +49,7 @@ from raftkv.server.core.session.session import Session
 #: The coroutine of a task. Each `Wait` that it awaits returns the argument of the next `Task.resume`.
 Work = Coroutine[Wait, Any, Reply]
 
-#: The command of `Task.read`. It has no keys, so every node confirms it.
+#: The placeholder spec for the reads of `Task.read`. It has no keys, so followers do not redirect it.
 _READ: Final = (CommandSpec(name=b"read", arity=1, flags=frozenset({"readonly"}), handler=lambda *_: None),)
 
 _Result = TypeVar("_Result")
@@ -94,7 +94,11 @@ async def wait_for_callback(begin: Callable[[Callable[[_Result], None]], None], 
 
 
 class Task:
-    """Runs the tasks of one client, one at a time, and is their `ReplySink`."""
+    """Drives the coroutine of a request with several steps, such as BLPOP, and offers it reads and writes.
+
+    Each client has one `Task`, which runs one coroutine at a time. As a `ReplySink`, it resumes the coroutine
+    with the result of each read or write.
+    """
 
     def __init__(
         self,
@@ -106,7 +110,10 @@ class Task:
         answer: Callable[[Reply], None],
         on_step: Callable[[Wait | None], None],
     ) -> None:
-        """`on_step` gets what a resumed task waits for next, or None after `answer` got its reply."""
+        """`answer` is called with the reply when a task ends.
+
+        `on_step` is called after each `resume`: with the task's next `Wait`, or with None if it has ended.
+        """
         self.context = context
         self.session = session
         self.client_id = session.client_id
@@ -128,7 +135,10 @@ class Task:
     def start(
         self, work: Work, requests: Sequence[tuple[CommandSpec, list[bytes]]], *, is_popping: bool = False
     ) -> Wait | None:
-        """Run a task up to its first wait, and return that. None if the task has ended already."""
+        """Run the coroutine `work` up to its first `Wait`, and return the wait. None if `work` has ended.
+
+        `requests` are the requests that it serves. They are checked again if the user's rights change.
+        """
         self.requests = requests
         self.is_popping = is_popping
         self._acl_version = self.session.user.acl_version
@@ -138,7 +148,7 @@ class Task:
         return self._advance(work, None)
 
     async def _redirected(self, work: Work) -> Reply:
-        """Run a task in a shard. If its slot is not served here, end it with MOVED."""
+        """Await `work`, and return its reply. A refusal for another shard's slot is turned into MOVED."""
         try:
             reply = await work
         except CommandError as refused:
@@ -149,7 +159,7 @@ class Task:
         return await FOR_TASK if replies is None else replies[0]
 
     def resume(self, value: object = None) -> None:
-        """Run the task up to its next wait, and tell the client."""
+        """Send `value` to the task's coroutine, and tell the `Client` whether it has ended or waits again."""
         if self._work is not None and not self.session.connection.is_lost:
             self._on_step(self._advance(self._work, value))
 
@@ -166,7 +176,7 @@ class Task:
         return None
 
     def narrow_to(self, spec: CommandSpec, args: list[bytes]) -> None:
-        """Check only the rights for this request from now on, because the earlier ones are done."""
+        """Limit later checks of the user's rights to this request. EXEC calls it for each LOCAL command."""
         self.requests = [(spec, args)]
 
     def end(self) -> None:
@@ -196,9 +206,10 @@ class Task:
             raise CommandError(moved)
 
     async def read(self, read: Callable[[Keyspace], Reply]) -> Any:
-        """Return the result of `read` on a state that includes all that is committed by now.
+        """Call `read` on a state that includes every write committed so far, and return its result.
 
-        Raises CommandError if the result is an error.
+        Raises CommandError if the result is an error, if no such state is confirmed in time, or if the user
+        has lost a right that the task needs.
         """
         if self._timer.has_waited(self.context.config.leader_wait_ms):
             raise CommandError(errors.NOT_CONFIRMED)
@@ -210,7 +221,10 @@ class Task:
         return result
 
     async def write(self, command: list[bytes]) -> Reply:
-        """Wait for a leader if necessary, then `submit` a write."""
+        """Wait for a leader if necessary, then submit a write and return its reply.
+
+        Raises CommandError if the user has lost a right that the task needs.
+        """
         await self.wait_for_leader()
         return await self.submit(command)
 
@@ -226,6 +240,8 @@ class Task:
         """Propose or forward a write, and return its reply.
 
         The outcome is awaited for `request_timeout_ms`, or for `wait_ms_min` if that is longer.
+
+        Raises CommandError if the user has lost a right that the task needs.
         """
         context = self.context
         size_bytes = size_of([command])
@@ -265,9 +281,10 @@ class Task:
         return lag or outcome
 
     async def write_elsewhere(self, send: Callable[[Callable[[_Result], None]], None]) -> _Result:
-        """Have `send` pass a write to another shard, and return the argument of the callback that it gets.
+        """Send a write to another shard, and wait for its result.
 
-        Unlike with `wait_for_callback`, nothing ends the wait early. So `send` needs its own deadline.
+        `send` starts the write, and must call the callback that it is given with the result. Nothing ends the
+        wait early, so `send` needs its own deadline.
         """
         send(lambda result: self.context.watch(self.client_id, lambda: True, partial(self.resume, result)))
         self.is_writing = True
@@ -276,14 +293,14 @@ class Task:
         return cast(_Result, result)
 
     async def wait_for_outcome(self, is_known: Callable[[], bool]) -> None:
-        """Wait until the outcome of a write in another shard `is_known`, which is called at each tick."""
+        """Wait for the outcome of a write in another shard: until `is_known` is True at a tick."""
         self.is_writing = True
         while not is_known():
             await self.wait_for_tick()
         self.is_writing = False
 
     async def retry(self, attempt: Callable[[], Awaitable[_Result | str]]) -> _Result | str:
-        """Repeat an attempt while it returns a text, which is the reason why it has done nothing.
+        """Call `attempt` once per tick while it returns a string, which says why it has done nothing.
 
         Return the first other result, or the last reason after `leader_wait_ms`. Raises CommandError if the
         user loses a right meanwhile.
@@ -315,7 +332,10 @@ class Task:
     async def block_until(
         self, poll: Callable[[], _Result | None], timeout_ms: int, trigger: Trigger
     ) -> _Result:
-        """Return the first result of `poll`. Raises TimeoutError and CommandError; see `wait_until`."""
+        """Block the client until `poll` returns a result other than None, and return the result.
+
+        Raises TimeoutError and CommandError. `wait_until` describes the arguments and the exceptions.
+        """
         if not self._may_block:
             raise TimeoutError
         if (result := poll()) is not None:

@@ -34,7 +34,7 @@ BLOCKED: Final = BlockedReason.BLOCKED
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Wait:
-    """Tells a `Client` to block."""
+    """Tells a `Client` to start no more requests for now: why, and until when. A task can await it."""
 
     reason: BlockedReason
     #: The client resumes at the first tick at which this returns True. None if an event resumes it.
@@ -75,7 +75,7 @@ Trigger = Literal["tick", "demand"] | Replicated
 @dataclass(slots=True)
 class _Waiting:
     trigger: Trigger
-    #: By the node's clock.
+    #: When the command times out, by the monotonic clock. NEVER_NS if it has no timeout.
     deadline_ns: int
     on_check: Callable[[], None]
     on_end: Callable[[Error | None], None]
@@ -158,13 +158,13 @@ class BlockingCommands:
 
     @property
     def tick_due_ns(self) -> int:
-        """When a client next has to be checked."""
+        """The monotonic time at which `on_tick` must next run, to poll a client or to end its wait."""
         if self._polled:
             return NOW_NS
         return self._deadlines[0][0] if self._waiting and self._deadlines else NEVER_NS
 
     def on_tick(self, now_ns: int) -> None:
-        """Check the triggered clients, and end the waits that have timed out. Each can end other waits."""
+        """Let the clients check their conditions if these may now hold, and end the waits that timed out."""
         if not self._waiting:
             self._reached = sorted(self._match_indexes(), reverse=True)
             return
@@ -207,7 +207,7 @@ class Pause:
     __slots__ = ("_client_ids", "_is_of_all", "end_ns")
 
     def __init__(self) -> None:
-        #: By the node's clock. 0 if there is no pause.
+        #: When the pause ends, by the monotonic clock. 0 if there is no pause.
         self.end_ns = 0
         self._is_of_all = False
         self._client_ids: set[int] = set()
@@ -241,7 +241,7 @@ class Pause:
             self._client_ids.clear()  # this tick resumes them
 
     def blocks(self, requests: Iterable[tuple[CommandSpec, list[bytes]]], keyspace: Keyspace) -> bool:
-        """True if one of the requests has to wait (redis processCommand, getCommandFlags)."""
+        """True if the pause holds up at least one of `requests` (redis processCommand, getCommandFlags)."""
         if not self.end_ns or self._is_of_all:
             return self.end_ns > 0
         return any(_counts_as_write(spec, args, keyspace) for spec, args in requests)

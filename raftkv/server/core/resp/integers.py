@@ -8,7 +8,7 @@ INT64_MIN: Final = -(1 << 63)
 INT64_MAX: Final = (1 << 63) - 1
 #: Length of the longest integer, -9223372036854775808.
 _LENGTH_MAX: Final = 20
-#: So many digits always fit.
+#: A number with at most this many digits always fits into 64 bits.
 _SAFE_LENGTH_MAX: Final = 18
 
 

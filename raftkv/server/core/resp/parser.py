@@ -77,15 +77,15 @@ _FAST_BYTES_MAX: Final = 1 << 20
 _SAMPLE_BYTES: Final = 4096
 _SAMPLE_LINES_MIN: Final = 16
 
-#: `read` splits chunks shorter than this.
+#: Chunks shorter than this take the fast path of `read`, which splits one request at its line breaks.
 _SMALL_BYTES: Final = 1024
-#: The exact reader reads the rest of a request if fewer arguments are missing.
+#: hiredis reads the rest of an unfinished request only if at least this many arguments are missing.
 _MANY_ARGS: Final = 64
 _SMALL_HEADERS: Final = tuple(b"$%d" % length for length in range(_SMALL_BYTES))
 #: Number of pieces that result from splitting a small request at its line breaks, by its header.
 _LINES_COUNTS: Final = {b"*%d" % count: 2 * count + 2 for count in range(1, 32)}
 
-#: hiredis returns [] for it between two values, and something else within a value.
+#: A probe for leftover bytes: hiredis parses it as [] only if it is not in the middle of a value.
 _EMPTY_REQUEST: Final = b"*0\r\n"
 #: hiredis returns it when it needs more bytes.
 _NOT_ENOUGH: Final = object()
@@ -112,7 +112,7 @@ class RequestParser:
     )
 
     def __init__(self, *, limits: RequestLimits) -> None:
-        #: May be replaced between two chunks.
+        #: The size limits for requests. They may be replaced between two chunks.
         self.limits = limits
         self._reader = hiredis.Reader(notEnoughData=_NOT_ENOUGH)
         #: Complete requests, not yet drained.
@@ -177,7 +177,10 @@ class RequestParser:
         return requests
 
     def take_over(self, other: RequestParser) -> None:
-        """Continue where another parser stopped. Drain that one before, and do not use it afterwards."""
+        """Continue with the unfinished request of the parser `other`, after a login or a logout.
+
+        Call `other.drain` first, and do not use `other` afterwards.
+        """
         self._args = other._args
         self._args_bytes = other._args_bytes
         self._args_missing = other._args_missing
@@ -246,7 +249,7 @@ class RequestParser:
     # -- the exact reader -------------------------------------------------------------------
 
     def _read_exactly(self, data: bytes) -> None:
-        """Read any chunk with the exact reader."""
+        """Parse a chunk in Python, without hiredis. Buffer an incomplete rest, and set `error` if invalid."""
         self._pieces.append(data)
         self._note_held(self._pieces_bytes + len(data))
         if self._pieces_bytes < self._wanted_bytes:
@@ -271,7 +274,10 @@ class RequestParser:
         self.is_between = not (pieces_bytes or self._args_missing or self.error is not None)
 
     def _read_buffer(self, buffer: bytes) -> int:
-        """Read all complete parts, and return the position after them. Raises MalformedRequest."""
+        """Parse all complete headers, arguments and inline requests in `buffer`. Return where they end.
+
+        Raises MalformedRequest.
+        """
         position = self._read_many_bulks(buffer, 0)
         while position < len(buffer):
             if self._args_missing:
@@ -298,9 +304,9 @@ class RequestParser:
         return line_end + 2
 
     def _read_many_bulks(self, buffer: bytes, position: int) -> int:
-        """Read arguments with hiredis if many are missing. Return the position after those that it has read.
+        """Parse arguments from `position` on with hiredis, if the unfinished request lacks many.
 
-        It may read none. The exact reader continues from there.
+        Return the position after them, where the Python parser continues. This may be `position` itself.
         """
         if self._args_missing < _MANY_ARGS or buffer[position : position + 1] != b"$":
             return position
@@ -368,7 +374,7 @@ class RequestParser:
 
 
 def _needs_exact_reader(data: bytes) -> bool:
-    """True if hiredis must not read a chunk, or would be slower than the exact reader."""
+    """True if a chunk must be parsed in Python, because hiredis would be unsafe or slower for it."""
     is_huge_or_has_long_values = len(data) >= _LARGE_BYTES and (
         len(data) > _FAST_BYTES_MAX or data.count(b"\n", 0, _SAMPLE_BYTES) < _SAMPLE_LINES_MIN
     )
@@ -390,7 +396,10 @@ def _needs_exact_reader(data: bytes) -> bool:
 
 
 def _only_request(lines: list[bytes]) -> list[bytes] | None:
-    """Return the request in these lines, or None if they are not exactly one without line breaks."""
+    """Return the arguments if `lines`, a chunk split at CRLF, are exactly one request.
+
+    Return None otherwise, and also if an argument contains CRLF.
+    """
     if _LINES_COUNTS.get(lines[0]) != len(lines) or lines[-1]:
         return None
     args = lines[2::2]

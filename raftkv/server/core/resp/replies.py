@@ -168,7 +168,7 @@ Reply = (
 
 
 class CommandError(Exception):
-    """The client gets the error `reply` instead of what it requested."""
+    """Refuses a command. The client gets `reply`, an `Error`, as the command's answer."""
 
     def __init__(self, reply: Error) -> None:
         super().__init__(reply.text)
@@ -220,7 +220,10 @@ def unknown_outcome(reason: str) -> Error:
 
 
 def outage(error: Error) -> Error:
-    """Return the error with `is_outage` set."""
+    """Return a copy of `error` that is marked as an outage: the node can't serve the request now.
+
+    The standalone port closes the connection instead of sending such an error.
+    """
     return Error(error.text, is_outage=True)
 
 
@@ -234,7 +237,7 @@ def printable(data: bytes, length_max: int = 128) -> str:
 
 
 def printable_at_end(data: bytes) -> str:
-    """Like `printable`, for the end of an error text, where Redis removes line breaks."""
+    """Return client bytes as text for the end of an error message. Like Redis, drop trailing line breaks."""
     return printable(data.partition(b"\0")[0].rstrip(b"\r\n"))
 
 
@@ -454,7 +457,7 @@ def _append_reply(pieces: list[bytes], reply: Reply, protocol: int) -> None:
 
 
 def _header_and_items(reply: Any, protocol: int) -> tuple[bytes, Iterable[Reply]]:
-    """Return the first line of one of the `SEQUENCES`, and the replies that follow it."""
+    """Return the RESP header of an array, set or map reply, and the items that follow the header."""
     kind = type(reply)
     if kind is PairedMap:
         return _header_and_items(reply.for_protocol(protocol), protocol)
@@ -471,7 +474,7 @@ def _header_and_items(reply: Any, protocol: int) -> tuple[bytes, Iterable[Reply]
 
 
 def _join_strings(items: list[Any]) -> bytes | None:
-    """Encode short strings in a fifth of the time that a call for each takes. None if there are others."""
+    """Encode `items` as bulk strings, five times faster than one by one. None unless all are short bytes."""
     lines = [b""] * (2 * len(items) + 1)
     try:
         lines[:-1:2] = [_SMALL_BULK_HEADERS[len(item)] for item in items]

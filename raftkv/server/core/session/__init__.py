@@ -1,6 +1,8 @@
-"""What the handlers of LOCAL commands know of a client, without sockets or the group.
+"""The state of a client as command handlers see it: its login, subscriptions and tracked keys.
 
 Start with `session`, which has the state that commands change, such as the database, the user and the queued
 transaction. `auth` checks passwords, `subscriptions` finds the receivers of a message, and `tracking` records
 the keys that clients cache. The package `clients` acts on all of these.
+
+Invariant: nothing here uses a socket or the Raft group, and none of this state is replicated.
 """

@@ -42,7 +42,7 @@ def is_local(session: Session) -> bool:
 
 
 def accepts(session: Session, user: User, password: bytes | None) -> bool:
-    """True if the client may log in.
+    """True if the client may log in as `user` with `password`, which is None if it has given none.
 
     Protected mode limits users with the rule `nopass` to this machine and to clients with a certificate.
     With `tls_auth_clients_user`, a TLS client needs a password, except as the user of its certificate.
@@ -78,7 +78,10 @@ def hears_too_much(session: Session) -> bool:
 
 
 def log_out(session: Session) -> None:
-    """Switch to the certificate's user, or else to `default`. Authenticate it if it needs no password."""
+    """Reset the session to the user of its TLS certificate, or else to the user `default`.
+
+    The session stays authenticated only if that user needs no password.
+    """
     certified = (
         find_user(session.node, session.connection.certified_name)
         if session.connection.certified_name

@@ -22,7 +22,7 @@ from raftkv.server.core.keyspace.watch import KeyListeners, Watch
 from raftkv.server.core.session.subscriptions import PubSubView, Subscriptions
 from raftkv.server.core.session.tracking import TrackedKeys, Tracker
 
-#: `Session.context` is the database plus these.
+#: Flags and multipliers with which `Session.context` packs its fields above the database number.
 _STANDALONE: Final = 16
 _PROTOCOL_UNIT: Final = 32
 _CAN_REDIRECT: Final = 128
@@ -30,9 +30,9 @@ _ACL_VERSION_UNIT: Final = 256
 
 
 def split_context(context: int, *, is_sharded: bool = False) -> tuple[int, bool, int, int]:
-    """Return the database, `is_standalone`, the protocol and the ACL version in a `Session.context`.
+    """Unpack a `Session.context` into the database, `is_standalone`, the RESP version and the ACL version.
 
-    In a shard, the second value is `uses_standalone_rules` instead.
+    With `is_sharded`, an HTTP client of database 0 does not count as standalone, since it can be redirected.
     """
     acl_version, rest = divmod(context, _ACL_VERSION_UNIT)
     is_standalone = bool(rest & _STANDALONE) and not (is_sharded and rest & _CAN_REDIRECT)
@@ -51,11 +51,11 @@ class NodeView(Protocol):
 
     @property
     def pubsub(self) -> PubSubView:
-        """Pub/sub."""
+        """The node's subscriptions, and the means to publish messages."""
 
     @property
     def tracked(self) -> TrackedKeys:
-        """Client-side caching."""
+        """The keys and prefixes that the node's clients track for client-side caching."""
 
     @property
     def keyspace(self) -> Keyspace:
@@ -84,7 +84,7 @@ class NodeView(Protocol):
         """Return bytes that nobody can predict."""
 
     def status(self) -> NodeStatus:
-        """Return a new status object. This is cheap, because it only reads memory."""
+        """Return the node's current view of Raft and of the members. This is cheap: it only reads memory."""
 
     def now_us(self) -> int:
         """Return microseconds of the Unix epoch by this node's clock."""
@@ -124,17 +124,17 @@ class NamedMaster:
 
 
 class SentinelView(Protocol):
-    """A Sentinel port, as the handlers of its commands see it. `clients.sentinel` implements it."""
+    """A Sentinel port, as the handlers of its commands see it. `sentinel.sentinel.Sentinel` implements it."""
 
     commands: CommandTable
-    #: Those of the port's clients. They are separate from the subscriptions on the data ports.
+    #: The subscriptions of this port's clients. They are separate from those on the data ports.
     subscriptions: Subscriptions
-    #: The newest master that was named. Before the first one, it is this node.
+    #: The master that this port has announced last. Before the first announcement, it is this node.
     last_master: NamedMaster
 
     @property
     def master(self) -> NamedMaster | None:
-        """None while this node knows no leader."""
+        """The master to announce to Sentinel clients. None while this node knows no leader."""
 
 
 class ReplyMode(Enum):
@@ -180,7 +180,7 @@ class Queued:
 
 @dataclass(slots=True)
 class ConnectionState:
-    """What others may know about a client's socket. Only its `Connection` changes it."""
+    """The addresses, flags and buffer sizes of a client's socket. Only its `Connection` changes them."""
 
     #: "host:port" of the client, and of the server's side of the connection.
     address: str = ""
@@ -217,7 +217,7 @@ class ConnectionState:
 
     @property
     def may_have_left(self) -> bool:
-        """True if the node could not tell if the client had disconnected."""
+        """True if the client may be gone unnoticed: it has closed its sending side, or is not being read."""
         return self.has_ended or self.is_unread
 
 
@@ -247,9 +247,9 @@ class Session:
     is_standalone: bool = False
     #: True for the client of an HTTP request, which also `is_standalone`.
     is_http: bool = False
-    #: None unless it is connected to a Sentinel port.
+    #: The Sentinel port to which the client is connected. None on all other ports.
     sentinel: SentinelView | None = None
-    #: True on that listener, but not for HTTP: an error with `is_outage` closes the connection instead.
+    #: True on the standalone port: an error with `is_outage` is not sent, but closes the connection.
     hides_outages: bool = False
     #: True if a follower may answer its reads (redis READONLY).
     is_readonly: bool = False
@@ -265,8 +265,9 @@ class Session:
     tracker: Tracker | None = None
     #: True after MONITOR.
     is_monitor: bool = False
-    #: What SYNC sends; see `export.child`. "" if the client may be a replica, which SYNC refuses. REPLCONF
-    #: sets it. So does CLUSTER NODES, the only thing that `redis-cli --cluster backup` sends before its SYNC.
+    #: The kind of RDB file that SYNC sends; see `rdb.sync`. "" if the client may be a replica, which SYNC
+    #: refuses. REPLCONF sets it. So does CLUSTER NODES, the only command that `redis-cli --cluster backup`
+    #: sends before its SYNC.
     rdb_form: str = ""
     #: True if no replies are sent (redis CLIENT REPLY OFF).
     is_silent: bool = False
@@ -283,7 +284,7 @@ class Session:
 
     @property
     def subscriptions(self) -> Subscriptions:
-        """The subscriptions of all clients that get the same messages as this one."""
+        """The subscription registry for this client: that of its Sentinel port, or else that of the node."""
         return (self.sentinel or self.node.pubsub).subscriptions
 
     @property
@@ -292,7 +293,7 @@ class Session:
 
     @property
     def is_only_subscriber(self) -> bool:
-        """True if most commands are refused, because in RESP2 their replies could be taken for messages."""
+        """True if the client has subscribed in RESP2, where it may run only a few commands."""
         return self.protocol == 2 and any(self.subscription_counts)
 
     def cluster_status(self) -> NodeStatus:
@@ -311,18 +312,24 @@ class Session:
 
     @property
     def is_at_wrong_shard(self) -> bool:
-        """True for a client of a standalone or Sentinel port of another shard than shard 1."""
+        """True if the client uses a standalone or Sentinel port of another shard than shard 1."""
         has_such_port = self.sentinel is not None or (self.is_standalone and not self.is_http)
         return has_such_port and self.node.keyspace.shard_number > FIRST_SHARD
 
     @property
     def uses_standalone_rules(self) -> bool:
-        """True if a shard keeps it from database 0. HTTP may use that, because it can redirect."""
+        """True if the client can't follow redirects, so that a sharded cluster refuses it database 0.
+
+        This holds for all standalone clients except HTTP requests for database 0.
+        """
         return self.is_standalone and not (self.is_http and self.db == 0)
 
     @property
     def context(self) -> int:
-        """What the leader needs to know to run this client's commands, as one number."""
+        """The client's database, kind of port, RESP version and ACL version, packed into one number.
+
+        The number travels with each write, so the leader can run it. `split_context` unpacks it.
+        """
         flags = _STANDALONE * self.is_standalone + _PROTOCOL_UNIT * self.protocol
         if self.is_http and self.db == 0:
             flags += _CAN_REDIRECT
@@ -353,7 +360,7 @@ class Session:
         return mode
 
     def begin_watch(self, listeners: KeyListeners) -> Watch:
-        """Return the client's watched keys, which may be none yet."""
+        """Return the `Watch` that holds the client's watched keys. Create an empty one if there is none."""
         self.watch = self.watch or Watch(listeners)
         return self.watch
 

@@ -16,11 +16,11 @@ from raftkv.server.core.command_table import LateReply
 from raftkv.server.core.keyspace.glob import GLOB_BYTES_MAX, compile_glob
 from raftkv.server.core.resp.replies import CommandError, Error, Reply
 
-#: Size of a message with its channel, and of the names in one command or list.
+#: Maximum size of a message with its channel, and of the channel names in one command or reply.
 MESSAGE_BYTES_MAX: Final = 16 << 20
-#: Channels in one PUBSUB NUMSUB, which peers have to queue.
+#: Maximum number of channels in one PUBSUB NUMSUB, because peers have to queue the request.
 COUNTED_CHANNELS_MAX: Final = 16_384
-#: Comparisons of bytes for one message or one PUBSUB CHANNELS. They take about 50 ms.
+#: Maximum byte comparisons to match patterns for one message or one PUBSUB CHANNELS. They take about 50 ms.
 _WORK_MAX: Final = 32 << 20
 #: The literal start of a pattern. A message needs one lookup for each length that occurs.
 _PREFIX: Final = re.compile(rb"([^*?\[\\]{0,128})")
@@ -38,7 +38,7 @@ CHANNEL, PATTERN, SHARD = TopicKind
 
 
 class Verb(IntEnum):
-    """What each node does for a command. The numbers are part of the peer protocol."""
+    """The operation that each node runs for PUBLISH or PUBSUB. The numbers are part of the peer protocol."""
 
     #: Arguments: channel and message.
     PUBLISH = 0
@@ -49,7 +49,7 @@ class Verb(IntEnum):
 
 
 class Tally(msgspec.Struct, array_like=True):
-    """The result of a `Verb` on one node, or the sum for several nodes."""
+    """The subscriber counts or channel names for a PUBLISH or PUBSUB: of one node, or summed over several."""
 
     counts: list[int] = []
     names: list[bytes] = []
@@ -64,7 +64,11 @@ class PubSubView(Protocol):
     def run(
         self, verb: Verb, kind: TopicKind, args: list[bytes], shape: Callable[[Tally], Reply], *, of_all: bool
     ) -> Reply | LateReply:
-        """Return the reply that `shape` makes of this node's tally, or of the sum `of_all` nodes."""
+        """Publish a message, count subscribers or list channels, as `verb` says.
+
+        `shape` turns the resulting `Tally` into the reply. With `of_all`, the tallies of the peers are added
+        first, so the result is a `LateReply` if there are peers.
+        """
 
 
 @dataclass(slots=True)
@@ -83,7 +87,7 @@ class Subscriptions:
     def __init__(self, bytes_max: int) -> None:
         #: The limit of `size_bytes`.
         self._bytes_max = bytes_max
-        #: By kind, then by name.
+        #: The channels and patterns that have subscribers: by `TopicKind`, then by name.
         self.topics: list[dict[bytes, Topic]] = [{} for _ in TopicKind]
         #: By kind, then by client id: the names, oldest first.
         self.names: list[dict[int, dict[bytes, None]]] = [{} for _ in TopicKind]
@@ -157,7 +161,10 @@ class Subscriptions:
                 self.remove(client_id, kind, name)
 
     def find(self, kind: TopicKind, channel: bytes) -> tuple[list[Topic], bool]:
-        """Return the topics that get a channel's messages, and False if costly patterns were left out."""
+        """Return the subscribed channel and patterns that match `channel`, and whether the list is complete.
+
+        It is incomplete if some patterns were skipped, because matching them would take too long.
+        """
         topic = self.topics[kind].get(channel)
         found = [] if topic is None else [topic]
         work = 0
@@ -174,7 +181,10 @@ class Subscriptions:
         return found, work <= _WORK_MAX
 
     def tally(self, verb: Verb, kind: TopicKind, args: list[bytes]) -> Tally:
-        """Count subscribers, or list names."""
+        """Answer a PUBSUB query for this node: count the subscribers of `args`, or list subscribed names.
+
+        For a list, `args` may hold a pattern. The tally `is_refused` if the list is too long or too costly.
+        """
         topics = self.topics[kind]
         if verb is Verb.COUNT:
             return Tally([len(topics[name].subscribers) if name in topics else 0 for name in args])
@@ -198,7 +208,10 @@ def _split(pattern: bytes) -> tuple[bytes, bytes]:
 
 
 def _work_per_byte(pattern: bytes) -> int:
-    """Estimate the comparisons for each byte of a name. The part after a star is tried at every position."""
+    """Estimate the comparisons that matching `pattern` takes for each byte of a channel name.
+
+    The part after the first star is tried at every position of the name.
+    """
     length = len(pattern.rstrip(b"*").partition(b"*")[2])
     return length and length + 16
 

@@ -26,11 +26,11 @@ from raftkv.server.core.resp.replies import RESP2, CommandError, Encoded, Error,
 
 #: Memory for one key of one client, besides the key's bytes.
 _ITEM_BYTES: Final = 400
-#: Length of one batch's keys. Making room for more would invalidate too many other keys at once.
+#: Maximum total length of the keys that one batch tracks. More would evict too many other keys at once.
 _OPEN_BYTES_MAX: Final = 4 << 20
-#: Memory for the open keys of all clients, because each commit may look at all of them.
+#: Memory limit for the keys of all clients' unanswered reads, because each commit may look at all of them.
 _ALL_OPEN_BYTES_MAX: Final = 64 << 20
-#: A client may open this much even beyond that limit.
+#: Memory that a client may use for the keys of its unanswered reads even beyond `_ALL_OPEN_BYTES_MAX`.
 _GRANTED_BYTES: Final = 8 << 10
 #: Prefixes of all clients together. Each commit looks at all of them.
 _PREFIXES_MAX: Final = 16_384
@@ -60,24 +60,24 @@ class Tracker:
     prefixes: tuple[bytes, ...] = ()
     #: True after a change of rights. The client may have cached keys that broadcasts now hide from it.
     has_new_rights: bool = False
-    #: True after CLIENT CACHING, up to the request with the reply seq `caching_seq`.
+    #: True while CLIENT CACHING applies: up to the request with the sequence number `caching_seq`.
     has_caching: bool = False
     caching_seq: int = 0
-    #: The registered keys.
+    #: The keys that the client may have cached. It gets an invalidation when one of them changes.
     keys: set[bytes] = field(default_factory=set)
-    #: What its open keys count towards `_ALL_OPEN_BYTES_MAX`.
+    #: Memory of the keys of the client's unanswered reads. It counts towards `_ALL_OPEN_BYTES_MAX`.
     open_bytes: int = 0
-    #: The open keys that have changed. None stands for all keys.
+    #: The keys of the client's unanswered reads that have changed meanwhile. None stands for all keys.
     stale: set[bytes] | None = field(default_factory=set)
 
     def ignores(self, writer_id: int) -> bool:
-        """True if NOLOOP hides the writes of this client."""
+        """True if `writer_id` is the tracking client itself, and NOLOOP suppresses its own invalidations."""
         return writer_id == self.client_id and b"noloop" in self.options
 
     def advance_caching(self, seq: int, *, is_in_multi: bool, is_of_client: bool) -> None:
         """End the effect of CLIENT CACHING after one command or transaction, not counting CLIENT itself.
 
-        This is called before each batch. `seq` is that of its first reply.
+        This is called before each batch. `seq` is the sequence number of the batch's first request.
         """
         if seq > self.caching_seq and not is_in_multi:
             self.has_caching = False
@@ -91,7 +91,7 @@ class Tracker:
         self.is_redirect_broken = True
 
     def on_read(self) -> None:
-        """Forget the changes of the open keys so far. The read runs after them, so it shows them."""
+        """Note that the client's read runs now. It sees all earlier changes, so they need no invalidation."""
         self.stale = set()
 
 
@@ -106,19 +106,23 @@ class TrackedKeys:
         *,
         bytes_max: int,
     ) -> None:
-        """`send` delivers an array of keys, or None for all. See also `ServerCallbacks.take_sole_writer`."""
+        """`send` delivers an invalidation to a client: an encoded array of keys, or None for all keys.
+
+        `take_sole_writer` serves NOLOOP. It returns the id of the client that has caused all changes since
+        its last call, or 0 if in doubt.
+        """
         self._listeners = listeners
         self._send = send
         #: Memory for the keys of all clients. Beyond it, the oldest keys are invalidated.
         self._bytes_max = bytes_max
         self._take_sole_writer = take_sole_writer
         self.trackers: set[Tracker] = set()
-        #: The registered keys, oldest first.
+        #: The clients that may have cached each key. The oldest key comes first.
         self.by_key: OrderedDict[bytes, set[Tracker]] = OrderedDict()
         #: Number of pairs of a registered key and a client.
         self.items_count = 0
         self.by_prefix: dict[bytes, set[Tracker]] = {}
-        #: The open keys of each client. None if they are unknown or too many.
+        #: The keys of each client's unanswered reads. None if they are unknown or too many.
         self._open: dict[Tracker, set[bytes] | None] = {}
         self._size_bytes = 0
         self._open_bytes = 0
@@ -156,7 +160,10 @@ class TrackedKeys:
     # -- one batch of requests --------------------------------------------------------------
 
     def open(self, tracker: Tracker, keys: list[bytes] | None) -> None:
-        """Begin to read keys. If they are unknown, too many or too long, `close` invalidates everything."""
+        """Start to note changes of `keys`, which a client is about to read. Call `close` after the replies.
+
+        If `keys` is None, or takes too much memory, `close` invalidates the client's whole cache.
+        """
         self._take_open(tracker)
         self._open[tracker] = None
         tracker.stale = set()
@@ -174,7 +181,10 @@ class TrackedKeys:
         return self._open.pop(tracker, None)
 
     def close(self, tracker: Tracker) -> None:
-        """Register or invalidate the open keys, if there are any. All replies must be ready."""
+        """End the reads that `open` has announced, if any. All their replies must be ready.
+
+        Keys that have changed during the reads are invalidated now. The others are tracked from now on.
+        """
         if tracker not in self._open:
             return
         keys = self._take_open(tracker)
@@ -221,7 +231,7 @@ class TrackedKeys:
             self._broadcast(sorted(keys), writer_id)
 
     def _on_moved(self, moved: MovedSlots) -> None:
-        """Invalidate the keys of slots that have left or arrived."""
+        """Invalidate the tracked keys of hash slots that have moved to or from this shard."""
         for tracker, open_keys in self._open.items():
             if open_keys and tracker.stale is not None:
                 tracker.stale.update(moved.select(open_keys))
@@ -254,7 +264,11 @@ class TrackedKeys:
                 self._send(tracker, _array_of(own))
 
     def _broadcast(self, keys: list[bytes], writer_id: int) -> None:
-        """Send one message per prefix, with the keys that the client may read. `keys` are sorted."""
+        """Send BCAST invalidations for the sorted `keys`: one message per prefix and client.
+
+        A client is told only of keys that its user may read. Once the work exceeds `_BROADCAST_BYTES_MAX`,
+        the remaining clients are told to empty their caches instead.
+        """
         room_bytes = _BROADCAST_BYTES_MAX
         for prefix, trackers in self.by_prefix.items():
             first = bisect_left(keys, prefix)
@@ -283,7 +297,10 @@ class TrackedKeys:
 
 
 def _compile_patterns(user: User) -> int:
-    """Compile and cache `User.readable`. Return the cost in bytes: 0 if it was cached or has no patterns."""
+    """Compile the patterns of the keys that `user` may read, and return what that has cost.
+
+    The cost counts towards `_BROADCAST_BYTES_MAX`. It is 0 if there was nothing to compile.
+    """
     if "readable" in vars(user) or user.readable is None:
         return 0
     sizes = [min(sum(map(len, selector.keys)), _COMPILED_BYTES_MAX) for selector in user.selectors]
@@ -291,7 +308,10 @@ def _compile_patterns(user: User) -> int:
 
 
 def _readable_array(user: User, keys: list[bytes], room_bytes: int) -> tuple[Encoded | None, int]:
-    """Return the keys that a user may read, and the room left. None if there is no key, or no room."""
+    """Return an encoded array of the `keys` that `user` may read, and the rest of the budget `room_bytes`.
+
+    The array is None if the user may read none of the keys, or if the budget is used up.
+    """
     room_bytes -= _size_of(keys)
     if user.readable:
         hidden = keys
