@@ -37,7 +37,7 @@ from raftkv.server.core.config.runtime import ServerSettings
 from raftkv.server.core.config.secrets import ServerSecrets
 from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.monitoring.logs import LogOutput
-from raftkv.server.monitoring.reporter import Reports
+from raftkv.server.monitoring.reporter import Reporter
 from raftkv.server.server import Server
 from raftkv.server.sharding.links import PeerLinks
 from raftkv.server.systemd import Notifier
@@ -73,7 +73,7 @@ class RunningNode:
         self._stop = asyncio.Event()
         #: None before the node takes part in its cluster, and once it is being closed.
         self.server: Server | None = None
-        self.reports: Reports | None = None
+        self.reports: Reporter | None = None
         self._watchdog = watchdog
         self._allocator = Allocator(config.memory)
         self._notifier = Notifier()
@@ -168,7 +168,7 @@ class RunningNode:
         for port, bound in sockets.items():
             await self._listen(server, port, bound)
         self.server = server
-        self.reports = Reports(server.probe)
+        self.reports = Reporter(server.probe)
         self._notifier.ready(server.summary)
         await self._stop.wait()
         self._notifier.stopping()

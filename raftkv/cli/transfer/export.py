@@ -41,7 +41,7 @@ from raftkv.engine.transport.sockets import failure_text
 from raftkv.server.core.keyspace.ownership import FIRST_SHARD, SlotRanges
 from raftkv.server.rdb.encoding import Opcode, checksum_of
 from raftkv.server.rdb.file_reader import Limits, RdbReader
-from raftkv.server.rdb.file_writer import ExportRefused, Loader, Progress, Share, write_rdb
+from raftkv.server.rdb.file_writer import ExportProgress, ExportRefused, Loader, Share, write_rdb
 from raftkv.server.sharding.state.table import is_partition
 
 _READ_BYTES: Final = 1 << 20
@@ -64,7 +64,7 @@ class _SlotsMoved(Exception):
 class _ShardFile:
     file: BinaryIO
     share: Share | None = None
-    progress: Progress = field(default_factory=Progress)
+    progress: ExportProgress = field(default_factory=ExportProgress)
 
 
 class _Output:
@@ -100,15 +100,15 @@ class _Output:
         if lacks_databases or not is_partition(each.slots for each in shares):
             raise _SlotsMoved
 
-    def on_part(self, own: _ShardFile, part: bytes, progress: Progress) -> None:
+    def on_part(self, own: _ShardFile, part: bytes, progress: ExportProgress) -> None:
         own.file.write(part)
         own.progress = progress
         total = self.progress
         self._on_progress("exporting keys", total.written_count, total.total_count)
 
     @property
-    def progress(self) -> Progress:
-        return Progress(*map(sum, zip(*(astuple(each.progress) for each in self.files), strict=True)))
+    def progress(self) -> ExportProgress:
+        return ExportProgress(*map(sum, zip(*(astuple(each.progress) for each in self.files), strict=True)))
 
     def _join(self, others: Sequence[BinaryIO]) -> None:
         """Append the keys of the other files. A database may be selected again, but no library repeated."""
@@ -219,7 +219,7 @@ async def _receive(node: Address, reader: asyncio.StreamReader, output: _Output,
             if own.share is None:
                 output.on_share(own, Share(reply[0], tuple(map(tuple, reply[1]))))
             else:
-                output.on_part(own, reply[0], Progress(*reply[1:]))
+                output.on_part(own, reply[0], ExportProgress(*reply[1:]))
 
 
 def export_backup(path: Path, target: Path, loader: Loader) -> None:

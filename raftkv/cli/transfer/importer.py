@@ -42,9 +42,9 @@ from raftkv.cli.transfer.spool import Receiver, Spool
 from raftkv.cli.transfer.target import (
     ForeignImport,
     ImportEnded,
-    Position,
+    ImportPosition,
+    ImportRefused,
     PositionMoved,
-    Refused,
     RunningImport,
     Target,
     earliest,
@@ -185,11 +185,11 @@ class _Part:
         self.verified_bytes = 0
 
     @property
-    def position(self) -> Position | None:
+    def position(self) -> ImportPosition | None:
         return earliest(self._positions.values())
 
     @property
-    def _known_positions(self) -> set[Position]:
+    def _known_positions(self) -> set[ImportPosition]:
         return set(filter(None, self._positions.values()))
 
     @property
@@ -312,12 +312,12 @@ class _Part:
         history = self.spool.replication_id if self.spool else snapshot
         if reader is not None and last.offset == reader.size_bytes:  # the stream comes next
             offset = self.spool.snapshot_offset if self.spool else 0
-            after = Position("", history, reader.stream_db, offset, 0, last.keys_count)
+            after = ImportPosition("", history, reader.stream_db, offset, 0, last.keys_count)
         else:
-            after = Position(snapshot, history, last.db, last.offset, last.done_count, last.keys_count)
+            after = ImportPosition(snapshot, history, last.db, last.offset, last.done_count, last.keys_count)
         try:
             await self._apply_shares(self._router.shares_of(batch), after, is_stream=reader is None)
-        except (Refused, Unroutable) as refusal:
+        except (ImportRefused, Unroutable) as refusal:
             if len(batch) == 1:
                 command = command_text(last.command or [b"RAFT"])
                 place = (
@@ -328,7 +328,9 @@ class _Part:
             await self._apply(batch[: len(batch) // 2], reader)
             await self._apply(batch[len(batch) // 2 :], reader)
 
-    async def _apply_shares(self, shares: dict[int, list[Step]], after: Position, *, is_stream: bool) -> None:
+    async def _apply_shares(
+        self, shares: dict[int, list[Step]], after: ImportPosition, *, is_stream: bool
+    ) -> None:
         """Bring each shard to `after`, unless it has come that far. They all work at the same time."""
 
         async def apply(number: int, steps: list[Step]) -> None:

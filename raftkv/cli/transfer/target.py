@@ -53,7 +53,7 @@ _RETRY_SECONDS: Final = 0.2
 _RETRIED_ERRORS: Final = ("CLUSTERDOWN", "TRYAGAIN", "LOADING", "UNKNOWN")
 
 
-class Position(msgspec.Struct, frozen=True):
+class ImportPosition(msgspec.Struct, frozen=True):
     """How far the data of one master or file has been imported. The cluster stores it as JSON."""
 
     #: The fingerprint of the snapshot while that is being imported, then "".
@@ -72,7 +72,7 @@ class Position(msgspec.Struct, frozen=True):
         return not self.snapshot, self.offset, self.done_count
 
 
-def earliest(positions: Collection[Position | None]) -> Position | None:
+def earliest(positions: Collection[ImportPosition | None]) -> ImportPosition | None:
     """Return the position up to which all shards have a part. None if one of them has nothing."""
     known = [position for position in positions if position is not None]
     return min(known, key=lambda position: position.place) if known and len(known) == len(positions) else None
@@ -86,7 +86,7 @@ class RunningImport:
     follows: bool
     #: By the number of each shard that has this id, and then by the name of the part. A part is missing until
     #: its first batch is applied.
-    positions: dict[int, dict[str, Position]]
+    positions: dict[int, dict[str, ImportPosition]]
     #: The ids of the shards that have missed a reset.
     stale_ids: dict[int, bytes] = field(default_factory=dict)
     #: True if it has ended on some shards. Clients may have written there since.
@@ -97,7 +97,7 @@ class RunningImport:
         """The parts of which some shard has a batch."""
         return set().union(*self.positions.values())
 
-    def positions_of(self, part: str) -> dict[int, Position | None]:
+    def positions_of(self, part: str) -> dict[int, ImportPosition | None]:
         return {number: positions.get(part) for number, positions in self.positions.items()}
 
 
@@ -117,7 +117,7 @@ class ForeignImport(CliFailure):
         )
 
 
-class Refused(CliFailure):
+class ImportRefused(CliFailure):
     """The cluster has answered with an error, which is the text."""
 
 
@@ -155,7 +155,7 @@ class ShardClient:
         given = self._given
         try:
             rows = await self.call("RAFT", "MEMBERS")
-        except Refused as refusal:
+        except ImportRefused as refusal:
             raise NodeUnavailable(str(given), f"is not a data port of a raftkv node: {refusal}") from None
         members = map(as_map, rows)
         self._addresses += [Address(each[b"host"].decode(), each[b"port"], given.tls) for each in members]
@@ -164,7 +164,7 @@ class ShardClient:
         self._client.close()
 
     async def call(self, *words: str | bytes | int) -> Any:
-        """Send a request until it is answered. Raises CliFailure, such as Refused, and PositionMoved."""
+        """Send a request until it is answered. Raises ImportRefused, another CliFailure, PositionMoved."""
         request = encode_request(*words)
         while True:
             try:
@@ -189,13 +189,13 @@ class ShardClient:
             raise ImportEnded
         if str(reply) == OTHER_POSITION.text:
             raise PositionMoved
-        raise Refused(str(reply))
+        raise ImportRefused(str(reply))
 
     async def shards(self) -> list[Shard]:
         """Return all shards, as the current node knows them."""
         try:
             reply = await self.call(*ASK_SHARDS)
-        except Refused as refusal:
+        except ImportRefused as refusal:
             reply = refusal
         return shards_in(reply, self._addresses[0])
 
@@ -203,8 +203,8 @@ class ShardClient:
         self,
         import_id: bytes,
         part: str,
-        before: Position | None,
-        after: Position,
+        before: ImportPosition | None,
+        after: ImportPosition,
         arguments: list[bytes | int],
     ) -> None:
         positions = (b"" if before is None else msgspec.json.encode(before), msgspec.json.encode(after))
@@ -298,7 +298,7 @@ class Target:
                 stale_ids[number] = reply[0]
             elif reply is not None:
                 positions[number] = {
-                    part.decode(): msgspec.json.decode(position, type=Position)
+                    part.decode(): msgspec.json.decode(position, type=ImportPosition)
                     for part, position in zip(reply[4][::2], reply[4][1::2], strict=True)
                 }
         lacks_owner = any(shard.slots and replies[shard.number] is None for shard in self._shards)
@@ -318,7 +318,7 @@ class Target:
                 words = ["MERGE"] * running.is_merge + ["FOLLOW"] * running.follows
                 try:
                     await client.call("RAFT", "IMPORT", "BEGIN", running.id, running.source, *words)
-                except Refused as refusal:
+                except ImportRefused as refusal:
                     if str(refusal) != HAS_DATA.text:
                         raise
                     owner = f"shard {number}" if len(self.clients) > 1 else "the cluster"

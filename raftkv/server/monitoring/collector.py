@@ -19,7 +19,7 @@ from raftkv.raft.types import ProtocolError
 from raftkv.server.monitoring.overview import judge_shard, overview_of, sharded_status, without_table
 from raftkv.server.monitoring.probe import NodeProbe
 from raftkv.server.monitoring.report import NodeReport
-from raftkv.server.monitoring.reporter import ACTIVITY, Activity, Reports, node_report
+from raftkv.server.monitoring.reporter import ACTIVITY, Activity, Reporter, node_report
 from raftkv.server.monitoring.verdict import GroupStatus, judge
 from raftkv.server.sharding.commands.shard import ClusterView, cluster_view
 
@@ -101,7 +101,7 @@ class StatusCollector(logging.Handler):
         answers = {view.own_number: view} if view.is_leader else {}
         return sharded_status(own, overview_of(view, {**others, view.own_number: own}, answers))
 
-    async def activities(self, reports: Reports) -> list[Activity]:
+    async def activities(self, reports: Reporter) -> list[Activity]:
         """Return the activity of this node, and of the members that answer."""
 
         async def fetch() -> list[Activity]:

@@ -28,8 +28,8 @@ from raftkv.server.core.stats import LatencySample, Statistics
 _BAD_COUNT: Final = Error("ERR count should be greater than or equal to -1")
 
 _COLUMNS: Final = 80
-_ROWS: Final = 4
-#: From the bottom of a row to its top (redis sparkline.c).
+_LINES: Final = 4
+#: From the bottom of a line to its top (redis sparkline.c).
 _FILLS: Final = "_o#"
 _UNITS: Final = ((86400, "d"), (3600, "h"), (60, "m"), (1, "s"))
 
@@ -77,18 +77,18 @@ def on_graph(statistics: Statistics, session: Session, args: list[bytes]) -> Rep
 
 
 def _columns(latencies: Sequence[int]) -> list[str]:
-    """Return `_ROWS` lines from top to bottom, and an empty one (redis sparklineRenderRange)."""
+    """Return `_LINES` lines from top to bottom, and an empty one (redis sparklineRenderRange)."""
     low = min(latencies)
     high = max(latencies)
-    steps = len(_FILLS) * _ROWS
+    steps = len(_FILLS) * _LINES
     heights = [min(steps - 1, (latency - low) * steps // ((high - low) or 1)) for latency in latencies]
     return [
-        "".join(_fill(height - row * len(_FILLS)) for height in heights) for row in reversed(range(_ROWS))
+        "".join(_fill(height - line * len(_FILLS)) for height in heights) for line in reversed(range(_LINES))
     ] + [" " * len(latencies)]
 
 
 def _fill(height: int) -> str:
-    """Return the character of a column in one row. `height` counts from the bottom of the row."""
+    """Return the character of a column in one line. `height` counts from the bottom of the line."""
     return " " if height < 0 else "|" if height >= len(_FILLS) else _FILLS[height]
 
 
@@ -100,24 +100,24 @@ def _age(seconds: int) -> str:
 
 def on_doctor(statistics: Statistics, _session: Session, _args: list[bytes]) -> Reply:
     """Return a report about the observed events, with advice."""
-    monitor = statistics.latency
-    if not monitor.threshold_ms:
+    latency = statistics.latency
+    if not latency.threshold_ms:
         return Verbatim(
             b"Latency monitoring is off on this node. Turn it on with CONFIG SET latency-monitor-threshold "
             b"<milliseconds>, and repeat this command after something was slow.\n"
         )
-    if not monitor.events:
+    if not latency.events:
         return Verbatim(
             b"No event on this node took %d ms (latency-monitor-threshold) or longer since the last reset.\n"
-            % monitor.threshold_ms
+            % latency.threshold_ms
         )
     lines = ["Slow events on this node:", ""]
-    for position, (name, event) in enumerate(sorted(monitor.events.items()), 1):
+    for position, (name, event) in enumerate(sorted(latency.events.items()), 1):
         lines.append(
             f"{position}. {name}: {_spikes(list(event.samples))}. Worst all time event {event.max_ms}ms."
         )
     lines += ["", "Advice:", ""]
-    lines += [f"- {name}: {_ADVICE[name]}" for name in sorted(monitor.events) if name in _ADVICE]
+    lines += [f"- {name}: {_ADVICE[name]}" for name in sorted(latency.events) if name in _ADVICE]
     return Verbatim(("\n".join(lines) + "\n").encode())
 
 

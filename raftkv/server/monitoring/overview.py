@@ -86,7 +86,7 @@ def overview_of(
     problems = []
     notes = []
     moves = []
-    rows = []
+    summaries = []
     for seen, shard in zip(view.shards, states, strict=True):
         group = groups[shard.number]
         is_own = shard.number == view.own_number
@@ -105,7 +105,7 @@ def overview_of(
         problems += _in_shard(shard.number, group.problems)
         notes += _in_shard(shard.number, group.notes)
         moves += [f"shard {shard.number} {text}" for text in sending]
-        rows.append(_summary_of(shard, group, faults, sending, is_up=not failure))
+        summaries.append(_summary_of(shard, group, faults, sending, is_up=not failure))
 
     if view.own is None:
         problems.append(f"shard {view.own_number} was removed; stop its nodes")
@@ -113,10 +113,10 @@ def overview_of(
     unlisted_count = SLOT_COUNT - sum(count_slots(each.slots) for each in view.shards)
     if unlisted_count:
         problems.append(f"{unlisted_count} slots belong to no shard that this node knows")
-    down = [row for row in rows if row.leader is None]
-    failed = [row for row in rows if row.health == "failed"]
-    up_count = len(rows) - len(down)
-    count = f"{up_count} of {len(rows)} {'shard' if len(rows) == 1 else 'shards'}"
+    down = [each for each in summaries if each.leader is None]
+    failed = [each for each in summaries if each.health == "failed"]
+    up_count = len(summaries) - len(down)
+    count = f"{up_count} of {len(summaries)} {'shard' if len(summaries) == 1 else 'shards'}"
     count += " is up" if up_count == 1 else " are up"
     if unlisted_count:
         verdict = (
@@ -136,9 +136,9 @@ def overview_of(
         health="failed" if not is_serving else "degraded" if problems else "ok",
         is_serving=is_serving,
         serves_reads=not (down or unlisted_count),
-        survivable_failures=min(row.survivable_failures for row in rows) if is_serving else 0,
+        survivable_failures=min(each.survivable_failures for each in summaries) if is_serving else 0,
         moves=moves,
-        shards=rows,
+        shards=summaries,
     )
 
 
@@ -158,8 +158,10 @@ def _in_shard(number: int, sentences: list[str]) -> list[str]:
     return [f"in shard {number}, {text}" for text in sentences]
 
 
-def _name_shards(rows: list[ShardSummary]) -> str:
-    return f"{'shard' if len(rows) == 1 else 'shards'} {', '.join(str(row.shard) for row in rows)}"
+def _name_shards(summaries: list[ShardSummary]) -> str:
+    return (
+        f"{'shard' if len(summaries) == 1 else 'shards'} {', '.join(str(each.shard) for each in summaries)}"
+    )
 
 
 def _newest_state(shard: ShardState, answers: Mapping[int, ClusterView]) -> ShardState:

@@ -135,7 +135,7 @@ class Activity(msgspec.Struct):
     slow: list[SlowRequest]
 
 
-class Reports:
+class Reporter:
     """Keeps the node's recent samples, and answers the other nodes' questions for its report."""
 
     def __init__(self, probe: NodeProbe) -> None:

@@ -24,7 +24,7 @@ from typing import BinaryIO, cast
 
 from raftkv.engine.storage.errors import StorageFailure
 from raftkv.server.core.resp.replies import OK, Error, encode
-from raftkv.server.rdb.file_writer import ExportRefused, Loader, Progress, Share, write_rdb
+from raftkv.server.rdb.file_writer import ExportProgress, ExportRefused, Loader, Share, write_rdb
 
 
 def write_answer(checkpoint: Path, form: str, out: BinaryIO) -> None:
@@ -38,7 +38,7 @@ def write_answer(checkpoint: Path, form: str, out: BinaryIO) -> None:
             out.write(encode([share.shard, [list(slots) for slots in share.slots]], 2))
             out.flush()
 
-    def on_part(part: bytes, progress: Progress) -> None:
+    def on_part(part: bytes, progress: ExportProgress) -> None:
         nonlocal has_begun
         if is_marked and not has_begun:
             out.write(b"$EOF:%b\r\n" % mark)

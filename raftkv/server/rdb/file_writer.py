@@ -46,7 +46,7 @@ class ExportRefused(Exception):
 
 
 @dataclass(slots=True)
-class Progress:
+class ExportProgress:
     """Numbers of keys."""
 
     written_count: int = 0
@@ -64,7 +64,7 @@ class Share(NamedTuple):
 
 
 #: Gets the next bytes of the file. It may raise OSError.
-OnPart = Callable[[bytes, Progress], None]
+OnPart = Callable[[bytes, ExportProgress], None]
 
 
 def write_rdb(
@@ -134,7 +134,7 @@ class _FileWriter(PayloadWriter):
         self._slots = slots
         self._version = version
         self._on_part = on_part
-        self._progress = Progress()
+        self._progress = ExportProgress()
         self._checksum = bytes(8)
         #: The key whose value is written next.
         self._key = b""

@@ -36,7 +36,7 @@ _ITEM_WORK: Final = 256
 _COUNTING_WORK: Final = 512
 
 
-class _Report:
+class _StreamReport:
     """Opens a stream, and builds the parts of a reply about it within the limits of `ReplyBuilder`."""
 
     def __init__(self, keyspace: Keyspace, key: bytes, *, must_exist: bool = True) -> None:
@@ -77,7 +77,7 @@ def on_xpending(keyspace: Keyspace, args: list[bytes]) -> Steps:
     count = integer_of(words[2])
     low = read_bound(words[0])
     high = read_bound(words[1], is_end=True)
-    report = _Report(keyspace, args[1], must_exist=False)
+    report = _StreamReport(keyspace, args[1], must_exist=False)
     stream = report.stream
     group = find_group(report.stream, args[1], args[2])
     found: list[Any] = []
@@ -96,7 +96,7 @@ def on_xpending(keyspace: Keyspace, args: list[bytes]) -> Steps:
 
 
 def _summarize_pending(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    report = _Report(keyspace, args[1], must_exist=False)
+    report = _StreamReport(keyspace, args[1], must_exist=False)
     owners = []
     stream = report.stream
     group = find_group(report.stream, args[1], args[2])
@@ -113,7 +113,7 @@ def _summarize_pending(keyspace: Keyspace, args: list[bytes]) -> Steps:
 
 
 def on_consumers(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    report = _Report(keyspace, args[2])
+    report = _StreamReport(keyspace, args[2])
     now_ms = keyspace.clock_ms
     found = []
     for consumer in report.stream.consumers(find_group(report.stream, args[2], args[3], NO_GROUP)):
@@ -126,7 +126,7 @@ def on_consumers(keyspace: Keyspace, args: list[bytes]) -> Steps:
 
 
 def on_groups(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    report = _Report(keyspace, args[2])
+    report = _StreamReport(keyspace, args[2])
     found = []
     for group in report.stream.groups():
         consumers = report.stream.names.tagged(group.tag)
@@ -140,7 +140,7 @@ def on_groups(keyspace: Keyspace, args: list[bytes]) -> Steps:
 
 def on_stream(keyspace: Keyspace, args: list[bytes]) -> Steps:
     """redis XINFO STREAM. There is no radix tree, so the radix-tree fields estimate the number of pages."""
-    report = _Report(keyspace, args[2])
+    report = _StreamReport(keyspace, args[2])
     replies = EntryReplies(keyspace)
     stream = report.stream
     counters = report.stream.counters
@@ -180,7 +180,7 @@ def on_stream(keyspace: Keyspace, args: list[bytes]) -> Steps:
     return common | report.map(entries=entries, groups=groups)
 
 
-def _describe_producers(keyspace: Keyspace, report: _Report) -> Generator[None, None, dict[bytes, Any]]:
+def _describe_producers(keyspace: Keyspace, report: _StreamReport) -> Generator[None, None, dict[bytes, Any]]:
     counters = report.stream.counters
     usual = StreamCounters()
     has_usual_limits = (
@@ -206,7 +206,7 @@ def _describe_producers(keyspace: Keyspace, report: _Report) -> Generator[None, 
 
 
 def _list_pending(
-    report: _Report, group: ConsumerGroup, owner: ConsumerGroup | Consumer, count: int
+    report: _StreamReport, group: ConsumerGroup, owner: ConsumerGroup | Consumer, count: int
 ) -> Generator[None, None, dict[str, Any]]:
     stream = report.stream
     found = []
