@@ -1,6 +1,6 @@
 """`raftkv backup` and `raftkv restore`: download a backup from a running node, verify it, and restore it.
 
-`raftkv.engine.offline.backups` defines the format of backups, and `backup_set` that of a sharded cluster's.
+`raftkv.engine.offline.backups` defines the format of backups, and `sharded` that of a sharded cluster's.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """`raftkv recover`: turns one surviving node into a new cluster, after a warning and a confirmation.
 
-`offline.force_new_cluster` does the work.
+`engine.offline.force_new_cluster` does the work.
 """
 
 from __future__ import annotations

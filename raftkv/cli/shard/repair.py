@@ -1,4 +1,6 @@
-"""Does the work of `raftkv shard repair`: finds all shards, and sends them the steps of `slots.repair`.
+"""Does the work of `raftkv shard repair`: finds all shards, and sends them the repair steps.
+
+`server.sharding.state.repair` decides on these steps.
 
 It keeps no state, so it can be interrupted and run again.
 """

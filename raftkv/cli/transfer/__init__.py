@@ -1,6 +1,6 @@
 """Moves data between raftkv and Redis or Valkey, and compares the two.
 
 `source` connects to the other server. `compare` reads both servers, and `differences` compares one key.
-`export` stores an RDB file. `importer` copies data in: `spool` receives it, `rdb_reader` and `steps` turn it
-into commands, and `target` sends these.
+`export` stores an RDB file. `importer` copies data in: `spool` receives it, `server.rdb.file_reader` and
+`batches` turn it into commands, and `target` sends these.
 """

@@ -1,4 +1,7 @@
-"""The routes below /v1. Each one runs Redis commands for the request's user; see docs/start/clients.md."""
+"""The routes below /v1. Each one runs Redis commands for the request's user; see docs/start/clients.md.
+
+The route handlers raise HttpRefusal, which `server` turns into an error response.
+"""
 
 from __future__ import annotations
 
@@ -26,10 +29,12 @@ from raftkv.server.http.caller import Caller, HttpRefusal
 from raftkv.server.http.connections import HttpConnection
 
 JSON_BYTES_MAX: Final = 1 << 20
-#: Bounds the memory of short arguments. It is enough for an MSET with the maximum number of keys.
+#: Maximum number of arguments of a command, to bound the memory of many short ones. It is enough for an MSET
+#: with the maximum number of keys.
 ARGS_MAX: Final = 40_000
-#: One step makes and writes this many bytes of a response, or pieces of it, or decodes this many arguments.
+#: A request lets other work run after it has written this many bytes of its response.
 _STEP_BYTES: Final = 32 << 10
+#: A request also lets other work run after this many response fragments or decoded arguments.
 _STEP_COUNT: Final = 1000
 _KEYS_PATH: Final = "/v1/keys/"
 #: How long a request with an Idempotency-Key can be repeated.
@@ -38,7 +43,7 @@ IDEMPOTENCY_SECONDS: Final = 24 * 3600
 _IDEMPOTENCY_KEY: Final = re.compile(r'("?)([ !#-~]{1,255})\1')
 _ETAG: Final = re.compile(r'\s*"([0-9a-f]{16})"\s*')
 
-#: Of every response.
+#: The headers that every response has.
 HEADERS: Final = {
     "Server": "raftkv",
     "Cache-Control": "no-store",
@@ -47,7 +52,8 @@ HEADERS: Final = {
     "X-Content-Type-Options": "nosniff",
 }
 
-#: These change the state of a connection, which ends with the request, or they wait for other clients.
+#: Commands that the API refuses. They change the state of a connection, which ends with the request, or they
+#: wait for other clients.
 _NEED_CONNECTION: Final = frozenset(
     b"auth hello select quit reset monitor multi exec discard watch unwatch wait waitaof"
     b" subscribe psubscribe ssubscribe unsubscribe punsubscribe sunsubscribe raft|backup replconf sync"
@@ -63,7 +69,7 @@ class _Binary(msgspec.Struct, forbid_unknown_fields=True):
     base64: bytes
 
 
-#: The arguments are decoded one by one, so that numbers keep their digits.
+#: A command as a JSON array. The arguments are decoded one by one, so that numbers keep their digits.
 _Command = Annotated[list[msgspec.Raw], msgspec.Meta(min_length=1, max_length=ARGS_MAX)]
 
 
@@ -74,7 +80,7 @@ class _NewMember(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class _NewLeader(msgspec.Struct, forbid_unknown_fields=True):
-    #: NOBODY stands for the most up-to-date voter.
+    #: The id of the new leader. NOBODY stands for the most up-to-date voter.
     to: int = NOBODY
 
 
@@ -152,12 +158,16 @@ def _key_of(request: web.BaseRequest) -> bytes:
 
 
 def _etag_of(value: bytes) -> str:
-    """Return what DIGEST answers for this value, in quotes."""
+    """Return the ETag of a string value: the hash that the command DIGEST returns, in quotes."""
     return f'"{xxh3_64_hexdigest(value)}"'
 
 
 async def _expected_digest(request: web.BaseRequest, caller: Caller, key: bytes, etags: str) -> bytes:
-    """Return the digest that the key must have when it is written, given the header If-Match."""
+    """Return the digest for the option IFDEQ that enforces `etags`, the value of the header If-Match.
+
+    IFDEQ takes one digest. If the header lists several, the key's current digest is chosen. Raises
+    HttpRefusal if that digest is not listed.
+    """
     digests = [found[1].encode() for found in map(_ETAG.fullmatch, etags.split(",")) if found]
     if len(digests) == 1:
         return digests[0]
@@ -170,7 +180,10 @@ async def _expected_digest(request: web.BaseRequest, caller: Caller, key: bytes,
 
 
 def _once(request: web.BaseRequest, caller: Caller, command: list[bytes]) -> list[bytes]:
-    """Return the request's write, wrapped in ONCE if it has an Idempotency-Key."""
+    """Wrap a write `command` in ONCE if the request has an Idempotency-Key. Else return it unchanged.
+
+    ONCE stores the reply, so that a repeated request does not write again. Raises HttpRefusal.
+    """
     if "Idempotency-Key" not in request.headers:
         return command
     found = _IDEMPOTENCY_KEY.fullmatch(request.headers["Idempotency-Key"])
@@ -189,7 +202,11 @@ def _once(request: web.BaseRequest, caller: Caller, command: list[bytes]) -> lis
 
 
 def _record_in_slot(caller: Caller, prefix: bytes, name: bytes, slot: int | None) -> bytes:
-    """Return the key of a record of ONCE in a shard. It has the slot of its write, and so moves with that."""
+    """Return the key under which a shard stores the reply for the Idempotency-Key `name`.
+
+    A hash tag puts the key into `slot`, the slot of the write, so that both move to another shard together.
+    Raises HttpRefusal if there is no slot, or if `name` was used before the cluster had shards.
+    """
     if slot is None:
         raise HttpRefusal("ERR with shards, an Idempotency-Key needs a valid command with a key")
     # A node that has a slot table has stored all that was written before `raftkv shard init`.
@@ -233,7 +250,7 @@ async def run_command(request: web.BaseRequest, caller: Caller) -> web.StreamRes
 
 
 def _argument_of(word: bytes) -> bytes:
-    """Return the bytes that a value in JSON stands for. Raises HttpRefusal."""
+    """Convert a JSON number, string or base64 object into a command argument. Raises HttpRefusal."""
     if word[0] in b"-0123456789":
         return word
     return _decode(word, str).encode() if word.startswith(b'"') else _decode(word, _Binary).base64
@@ -281,7 +298,7 @@ async def change_leader(request: web.BaseRequest, caller: Caller) -> web.StreamR
 
 
 async def _members(caller: Caller) -> list[dict[str, Any]]:
-    """Return RAFT MEMBERS, with underscores in the names."""
+    """Run RAFT MEMBERS, and return a dict per member. Hyphens in field names become underscores."""
     return [
         {
             name.decode().replace("-", "_"): value.decode() if isinstance(value, bytes) else value
@@ -293,7 +310,7 @@ async def _members(caller: Caller) -> list[dict[str, Any]]:
 
 ApiHandler = Callable[[web.BaseRequest, Caller], Awaitable[web.StreamResponse]]
 
-#: Each has a method, a regular expression for the path, and a handler.
+#: Each route is an HTTP method, a regular expression for the path, and a handler.
 ROUTES: Final[tuple[tuple[str, str, ApiHandler], ...]] = (
     ("GET", "/v1/keys", list_keys),
     ("GET", _KEYS_PATH + ".+", get_key),
@@ -312,7 +329,7 @@ ROUTES: Final[tuple[tuple[str, str, ApiHandler], ...]] = (
 
 
 async def _read_query(request: web.BaseRequest, caller: Caller, *names: str) -> dict[str, bytes]:
-    """Return the parameters with these names, and select the database `db`.
+    """Return the URL's query parameters `names`, and select the database that its parameter `db` gives.
 
     Other names are refused: a key whose `ttl` is misspelt must not stay forever.
     """
@@ -368,7 +385,10 @@ def json_response(value: object, *, status: int = 200) -> web.Response:
 async def _stream_json(
     request: web.BaseRequest, caller: Caller, fields: dict[str, object], name: str, reply: Any
 ) -> web.StreamResponse:
-    """Send an object whose last field is a reply, which may have millions of items. It names the shard."""
+    """Stream a JSON object that has `fields`, and then the Redis `reply` under the key `name`.
+
+    The reply may have millions of items. In a sharded cluster, the object also has the shard's number.
+    """
     shard = {"shard": caller.shard} if caller.shard else {}
     opening = msgspec.json.encode({**shard, **fields, name: None}).removesuffix(b"null}")
     pieces = chain([opening], _json_pieces(reply), [b"}\n"])
@@ -378,7 +398,10 @@ async def _stream_json(
 async def _stream(
     request: web.BaseRequest, http: HttpConnection, headers: dict[str, str], pieces: Iterable[bytes]
 ) -> web.StreamResponse:
-    """Send a response in steps. A `web.Response` would keep its body until the next request."""
+    """Send `pieces` as the body of a response, and let other work run in between.
+
+    A plain `web.Response` would keep its whole body in memory until the connection's next request.
+    """
     response = web.StreamResponse(headers=HEADERS | headers)
     if request.version < HttpVersion11 and response.content_length is None:
         response.force_close()  # without chunks, only that ends the body

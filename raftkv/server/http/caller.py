@@ -53,10 +53,10 @@ _NOT_RUN: Final = (
 
 
 class HttpRefusal(Exception):
-    """The request is answered with an error. The text begins with its kind, as Redis's errors do."""
+    """Ends an HTTP request with an error response. The text has a Redis error prefix, such as ERR."""
 
     def __init__(self, text: str, status: int = 0) -> None:
-        """Without a `status`, it follows from the text."""
+        """If no HTTP `status` is given, derive it from the beginning of the error `text`."""
         super().__init__(text)
         known = [code for start, code in _ERR_STATUSES.items() if text.startswith(start)]
         self.status = status or _STATUSES.get(text.partition(" ")[0], known[0] if known else 400)
@@ -66,7 +66,7 @@ class Elsewhere(HttpRefusal):
     """The request has to be sent to another shard."""
 
     def __init__(self, text: str, url: str) -> None:
-        """`url` is that of one of its nodes, without a path."""
+        """`url` is the base URL of a node of the other shard, without a path."""
         super().__init__(text, 307)
         self.url = url
 
@@ -90,7 +90,10 @@ class Caller(asyncio.Transport):
         self.session = self._connection.session
 
     async def log_in(self, credentials: tuple[bytes, bytes] | None) -> None:
-        """Log in with a name and a password, or without any. Raises HttpRefusal."""
+        """Log in with `credentials`, a user name and a password, or without a password if they are None.
+
+        Raises HttpRefusal if the login fails, or if the node has too many HTTP requests.
+        """
         # Every user may run HELLO. It is answered once the node knows whether a password is needed.
         self._connection.client.set_ignores_pause(True)
         try:
@@ -112,12 +115,18 @@ class Caller(asyncio.Transport):
             raise HttpRefusal(refused.reply.text) from None
 
     def may(self, *args: bytes) -> bool:
-        """True if the user may run this command, and this node knows its users well enough to tell."""
+        """True if the user's ACL rules allow the command `args`. Raises CommandError if it is invalid.
+
+        Also False if the command has to wait until this node has caught up, and so knows the current users.
+        """
         spec = self.server.commands.resolve([*args])
         return self.session.user.allows(spec, [*args]) and not is_too_early(self.session, spec)
 
     def hold(self, size_bytes: int) -> None:
-        """Count bytes that the request holds until it ends. Raises HttpRefusal."""
+        """Charge `size_bytes` to the memory limit of all HTTP requests, until this request ends.
+
+        Raises HttpRefusal if the requests would be too large or too many.
+        """
         if not self.http.maybe_hold(size_bytes):
             raise HttpRefusal(_OVERLOADED)
 
@@ -127,7 +136,11 @@ class Caller(asyncio.Transport):
         return reply
 
     async def call_script(self, *args: bytes) -> Any:
-        """Like `call`, for a script that may write. Its own errors have the status 422, whatever they say."""
+        """Run a script that may write, and return its reply. Raises HttpRefusal if that is an error.
+
+        Errors of the script itself get the HTTP status 422, even if they look like errors of the node.
+        Otherwise a client might retry a script that has already written.
+        """
         self.check(*args)
         self._check_slot(args)  # its refusals keep their status
         raised = self._connection.replies.record_errors()
@@ -181,7 +194,10 @@ class Caller(asyncio.Transport):
             raise self.redirect(self.server.shards.map.owner_of(slot), f"the slot {slot}")
 
     def redirect(self, number: int, what: str) -> HttpRefusal:
-        """Return the response that sends the request to the shard which has `what`."""
+        """Return the exception that redirects the request to shard `number`, or says why it can't.
+
+        `what` names the requested data in the error text, such as "the slot 7".
+        """
         if number == self.shard or self.server.shards.map.report_for(number) is None:
             return HttpRefusal(f"CLUSTERDOWN this node does not know yet which nodes have {what}")
         if url := self.url_of(number):
@@ -190,7 +206,10 @@ class Caller(asyncio.Transport):
         return HttpRefusal(f"ERR {what} is in shard {number}, which has no node with {port}", 421)
 
     def url_of(self, number: int) -> str | None:
-        """Return the URL of a node of another shard. A password that came with TLS must not go on without."""
+        """Return the URL of a node of shard `number`, preferably a reachable one. None if none is known.
+
+        If this node serves HTTPS, only HTTPS URLs count, so that a redirect does not expose a password.
+        """
         report = self.server.shards.map.report_for(number)
         members = () if report is None else (report.master, *report.replicas)
         scheme = "https" if self.server.settings.config.http_tls else "http"
@@ -242,11 +261,11 @@ class Caller(asyncio.Transport):
         return self._end is not None
 
     def get_write_buffer_size(self) -> int:
-        """Return 0: `write` limits the replies."""
+        """Report an empty write buffer. No flow control is needed, since `write` limits reply memory."""
         return 0
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Do nothing: `write` limits the replies."""
+        """Ignore the limits for flow control, because `write` itself limits the memory of replies."""
 
     def pause_reading(self) -> None:
         """Do nothing: the request is in memory already."""

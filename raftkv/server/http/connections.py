@@ -20,27 +20,31 @@ from raftkv.engine.group.clock import Clock
 from raftkv.engine.transport.sockets import ANONYMOUS_UNREAD_BYTES_MAX, unsent_bytes_of
 from raftkv.engine.transport.timeouts import PeerTimer
 
-#: Fewer with a low limit of open files.
+#: Maximum number of open HTTP connections. A process with a low limit of open files allows fewer.
 HTTP_CONNECTIONS_MAX: Final = 128
-#: Running requests with a login. The remaining connections are for health checks and logins.
+#: Maximum number of running requests that have logged in. The remaining connections are kept for health
+#: checks and logins.
 BUSY_MAX: Final = HTTP_CONNECTIONS_MAX - 16
-#: A body or reply counts this often: as received, in a parser's buffer, and as a value.
+#: A body or reply is charged this many times its size, because it is in memory as received, in a parser's
+#: buffer, and as a value.
 COPIES: Final = 3
-#: A whole header, with its first line.
+#: Maximum size of a request's whole header, including the request line.
 HEADER_BYTES_MAX: Final = 32 << 10
 #: Time for the header of a connection's first request.
 FIRST_HEADER_SECONDS: Final = 5
 #: Time from a request's header to the end of its response, and from there to the next header.
 REQUEST_SECONDS: Final = 60
-#: Time for the rest of a body after its response. A client may not read before it has sent everything.
+#: Time for receiving and discarding the rest of a request body after the response was sent. Some clients do
+#: not read before they have sent everything.
 DISCARD_SECONDS: Final = 10
 
-#: No further step begins in a turn of the event loop this long after its first one.
+#: Time budget for HTTP work in one turn of the event loop. Later steps wait for the next turn.
 _TURN_NS: Final = 5_000_000
-#: Bytes of a header or of chunks that one step parses, and bytes of a body whose length is known.
+#: Bytes of a header or of a chunked body that aiohttp gets in one step.
 _PARSED_BYTES: Final = 4 << 10
+#: Bytes of a body with a Content-Length that aiohttp gets in one step.
 _PLAIN_BYTES: Final = 64 << 10
-#: Ends a header, and a body in chunks.
+#: Marks the end of a header, and of a chunked body.
 _EMPTY_LINE: Final = b"\r\n\r\n"
 _TOO_LARGE: Final = b"HTTP/1.1 431 Request Header Fields Too Large\r\nConnection: close\r\n\r\n"
 
@@ -49,21 +53,25 @@ class HttpConnections:
     """The open HTTP connections of a node."""
 
     def __init__(self, bytes_max: int, open_max: int = HTTP_CONNECTIONS_MAX) -> None:
-        #: Bodies and replies that all requests together hold in memory.
+        #: Limit for the bodies and replies that all requests together hold in memory.
         self._bytes_max = bytes_max
         self._open_max = open_max
         self._busy_max = open_max * BUSY_MAX // HTTP_CONNECTIONS_MAX
-        #: In the order in which they were last used.
+        #: The open connections, the least recently used one first.
         self.open: dict[HttpConnection, None] = {}
         #: By connection: the bytes that its running request holds. Only requests with a login are here.
         self.busy: dict[HttpConnection, int] = {}
-        #: None until the first step of this turn of the event loop.
+        #: When the time budget for HTTP ends in this turn of the event loop. None before the turn's first
+        #: step.
         self._turn_end_ns: int | None = None
         #: One event for each step that waits for a turn, the oldest first.
         self._waiting: dict[asyncio.Event, None] = {}
 
     async def take_turn(self) -> None:
-        """Wait until a step may run. A step keeps its place in the queue until then."""
+        """Wait until the caller may do its next short step of HTTP work.
+
+        All connections share a time budget in each turn of the event loop. Callers are served in order.
+        """
         if not self._waiting and self._maybe_begin_step():
             return
         next_turn = asyncio.Event()
@@ -88,7 +96,10 @@ class HttpConnections:
             next_turn.set()
 
     def maybe_hold(self, connection: HttpConnection, size_bytes: int) -> bool:
-        """Mark a request as busy, and add to its held bytes. Return False instead if that exceeds a limit."""
+        """Count the request of `connection` as running, and charge `size_bytes` of memory to it.
+
+        Return False and change nothing if the running requests would be too many or too large.
+        """
         is_too_many = connection not in self.busy and len(self.busy) >= self._busy_max
         if is_too_many or sum(self.busy.values()) + size_bytes > self._bytes_max:
             return False
@@ -114,27 +125,29 @@ class HttpConnection(asyncio.Protocol):
         self._connections = connections
         self._protocol = make_protocol()
         self._deadline: PeerTimer | None = None
-        #: Received bytes that aiohttp does not have yet, and the last four of those that it has.
+        #: Received bytes that were not passed to aiohttp yet.
         self._unfed = bytearray()
+        #: The last four bytes that were passed to aiohttp, to detect the end of a header.
         self._last_fed = b""
         self._has_input = asyncio.Event()
         self._feeding_header: asyncio.Task[None] | None = None
-        #: Bytes of the running request's body that aiohttp has.
+        #: Bytes of the running request's body that were passed to aiohttp.
         self._body_bytes = 0
         self._is_malformed = False
         self._has_logged_in = False
-        #: True while it receives the rest of a body after the response. It is the first to make room then.
+        #: True while the rest of a request body is discarded after the response. Such a connection is closed
+        #: first when there are too many.
         self.is_discarding = False
         self.take_turn = connections.take_turn
 
     def maybe_hold(self, size_bytes: int) -> bool:
-        """Count a body or a reply until the request ends. Return False if there is no room."""
+        """Reserve memory for a body or reply until the request ends. Return False if there is no room."""
         return self._connections.maybe_hold(self, COPIES * size_bytes)
 
     # -- input ------------------------------------------------------------------------------
 
     def next_request(self) -> None:
-        """End the running request, if there is one, and pass on the next header."""
+        """Free the memory quota of the finished request, if any, and let aiohttp read the next header."""
         if self._connections.busy.pop(self, None) is not None:
             self._has_logged_in = True
         if self in self._connections.open and not self._is_malformed:  # else aiohttp closes the connection
@@ -176,7 +189,10 @@ class HttpConnection(asyncio.Protocol):
                 yield data
 
     async def _feed(self, bytes_max: int, *, stops_at_empty_line: bool = False) -> bytes:
-        """Wait for input and for a turn. Pass some bytes to aiohttp, and return them."""
+        """Pass up to `bytes_max` received bytes to aiohttp's parser, and return them.
+
+        Waits until there is input, and until the event loop has time for HTTP work.
+        """
         await self._has_input.wait()
         await self.take_turn()
         data = bytes(self._unfed[:bytes_max])
@@ -200,7 +216,7 @@ class HttpConnection(asyncio.Protocol):
     # -- the socket -------------------------------------------------------------------------
 
     def allow(self, seconds: float) -> None:
-        """Set a new deadline, unless the connection is closed."""
+        """Abort the connection in `seconds` from now, replacing any earlier deadline."""
         if self in self._connections.open:
             self._forget()
             self._connections.open[self] = None
@@ -237,7 +253,7 @@ class HttpConnection(asyncio.Protocol):
         self._throttle()
 
     def _throttle(self) -> None:
-        """Read only while little is buffered."""
+        """Pause reading from the socket while too much unparsed input is buffered, and else resume it."""
         if self._unfed:
             self._has_input.set()
         else:

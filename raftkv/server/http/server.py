@@ -108,7 +108,7 @@ async def serve_http(node: RunningNode) -> AsyncIterator[None]:
 
 
 class _Site:
-    """The routes, and the handling of deadlines and errors."""
+    """Routes each HTTP request to its handler, sets its deadline, and turns errors into responses."""
 
     def __init__(self, node: RunningNode, collector: StatusCollector) -> None:
         self._node = node
@@ -125,7 +125,8 @@ class _Site:
             send = partial(_send_file, file.read_bytes(), _CONTENT_TYPES[file.name.rpartition(".")[2]])
             pages[re.escape("/" + file.name.removesuffix("index.html"))] = send
         routes += [(method, path, send) for path, send in pages.items() for method in ("GET", "HEAD")]
-        #: By path and method. aiohttp's router makes reference cycles for every path that it does not know.
+        #: The handlers by path pattern and method. aiohttp's own router would make a reference cycle for
+        #: every unknown path.
         self._routes: dict[re.Pattern[str], dict[str, _Handler]] = {}
         for method, path, route in routes:
             self._routes.setdefault(re.compile(path, re.DOTALL), {})[method] = route
@@ -185,7 +186,10 @@ class _Site:
     # -- health and metrics -----------------------------------------------------------------
 
     async def _health(self, request: web.BaseRequest) -> web.Response:
-        """Answer 200 or 503, with a short reason. It needs no login, so it reveals no data."""
+        """Answer a health check with 200, or with 503 and a short reason.
+
+        Health checks need no login, so the response must reveal no data.
+        """
         server = self._node.server
         path = request.path
         if path == "/livez":
@@ -262,7 +266,10 @@ class _Site:
 
 
 def _make_request(message: RawRequestMessage, *others: Any) -> web.BaseRequest:
-    """Return a request without the parts that aiohttp accepts, but is slow or fails to decode."""
+    """Build aiohttp's request object, after removing two oddities that it decodes slowly or not at all.
+
+    These are the host of an absolute URL, and leading zeros in Content-Length.
+    """
     if message.url.absolute:  # the host in `http://host/path`
         message = message._replace(url=message.url.relative())
     if (length := message.headers.get("Content-Length", "")).startswith("00"):  # `int` takes 4300 digits
@@ -305,7 +312,10 @@ def _check_origin(request: web.BaseRequest, server: Server) -> None:
 
 
 def _check_host(request: web.BaseRequest, server: Server) -> None:
-    """Refuse a host name that an attacker may have pointed at this node."""
+    """Raise HttpRefusal unless the header Host is an IP address or a name that this node knows.
+
+    An attacker may have pointed any other name at this node (DNS rebinding).
+    """
     host = request.headers.get("Host", "localhost").lower()
     name = host[1:].partition("]")[0] if host.startswith("[") else host.partition(":")[0]
     known = {"localhost", *server.settings.config.http_host_names}

@@ -25,7 +25,8 @@ from raftkv.server.sharding.commands.shard import ClusterView, cluster_view
 
 #: Longest wait for an answer, and the time for which the answers are cached.
 _ASK_SECONDS: Final = 0.9
-#: So many other shards are asked at a time, and per `_ASK_SECONDS`. Each question needs a connection.
+#: Maximum number of shards that are asked for reports at a time, and per `_ASK_SECONDS`. Each request needs a
+#: connection.
 _ASKED_SHARDS_MAX: Final = 16
 _EVENTS_MAX: Final = 50
 _EVENT_CHARS_MAX: Final = 400
@@ -35,7 +36,7 @@ _Answer = TypeVar("_Answer", NodeReport, Activity)
 
 
 class _Shared(Generic[_Result]):
-    """Lets all requests within some time use the result of one task."""
+    """Caches the result of an asynchronous fetch briefly, so that concurrent requests share one fetch."""
 
     def __init__(self) -> None:
         self._task: asyncio.Task[_Result] | None = None
@@ -56,7 +57,10 @@ class _Shared(Generic[_Result]):
 
 
 class StatusCollector(logging.Handler):
-    """Collects the reports of the nodes. As a handler of logging, it keeps this node's newest lines."""
+    """Fetches the status reports of all nodes for the HTTP port.
+
+    It is also a logging handler, which keeps this node's newest log lines for the console.
+    """
 
     def __init__(self) -> None:
         super().__init__(logging.INFO)
@@ -81,7 +85,7 @@ class StatusCollector(logging.Handler):
         return list(self._events)
 
     async def group_status(self, probe: NodeProbe) -> GroupStatus:
-        """Return the verdict on this node's own group."""
+        """Ask the members of this node's Raft group for their reports, and return the group's health."""
 
         async def fetch() -> GroupStatus:
             others = await _ask_all(probe, _peers_of(probe), b"", NodeReport)
@@ -90,7 +94,7 @@ class StatusCollector(logging.Handler):
         return await self._group.get(fetch)
 
     async def status(self, probe: NodeProbe) -> dict[str, Any]:
-        """Return the object of /v1/status."""
+        """Return the JSON object for GET /v1/status: the health of the cluster, with all its shards."""
         own = await self.group_status(probe)
         if not own.shard:
             return asdict(own)
@@ -102,7 +106,7 @@ class StatusCollector(logging.Handler):
         return sharded_status(own, overview_of(view, {**others, view.own_number: own}, answers))
 
     async def activities(self, reports: Reporter) -> list[Activity]:
-        """Return the activity of this node, and of the members that answer."""
+        """Return the recent request statistics of this node, and of the other members that answer."""
 
         async def fetch() -> list[Activity]:
             own = reports.activity()
@@ -135,7 +139,10 @@ async def _ask_shards(probe: NodeProbe) -> tuple[ClusterView, dict[int, GroupSta
 async def _ask_all(
     probe: NodeProbe, addresses: Iterable[Address], question: bytes, kind: type[_Answer]
 ) -> list[_Answer]:
-    """Return the answers of the nodes that give one. The links log why the others don't."""
+    """Send `question` to all peer `addresses` at once, and return the answers, decoded as `kind`.
+
+    Nodes that fail or answer too late are left out. The transport logs connection failures.
+    """
 
     async def ask(address: Address) -> _Answer | None:
         with suppress(OSError, Refused, ProtocolError):

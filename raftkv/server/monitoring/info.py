@@ -35,7 +35,7 @@ _ON_REQUEST: Final = frozenset({"commandstats", "latencystats"})
 
 
 class InfoReport:
-    """The data for INFO."""
+    """The sources from which the sections of one INFO reply read their values."""
 
     def __init__(self, probe: NodeProbe, session: Session) -> None:
         self.probe = probe
@@ -48,7 +48,7 @@ class InfoReport:
 
     @cached_property
     def process(self) -> ProcessStatus:
-        """Expensive, so it is read only if a section needs it, and only once."""
+        """The memory, CPU and disk use of the process. Reading them is expensive, so it is done lazily."""
         return self.probe.process()
 
     @cached_property
@@ -140,7 +140,9 @@ def _memory(report: InfoReport) -> Fields:
 
 
 def _persistence(report: InfoReport) -> Fields:
-    """Redis's saves are flushes of `state/` here, and its append-only file is the Raft log.
+    """Yield the fields of INFO persistence.
+
+    The `rdb_` fields describe flushes of the key-value state to disk, and the `aof_` fields the Raft log.
 
     The status is always ok, because a node stops when its disk fails.
     """
@@ -264,7 +266,10 @@ def _modules(_report: InfoReport) -> Fields:
 
 
 def _commandstats(report: InfoReport) -> Fields:
-    """All calls are counted, but not all are timed. Their total time is estimated from those that are."""
+    """Yield the fields of INFO commandstats.
+
+    All calls are counted, but only a sample is timed. The total time is extrapolated from that sample.
+    """
     counters = report.counters
     for name in sorted(counters.calls + counters.rejected_calls):
         calls = counters.calls[name]
@@ -301,7 +306,7 @@ def _keyspace(report: InfoReport) -> Fields:
 
 
 def _raft(report: InfoReport) -> Fields:
-    """The names up to `raft_last_applied_index` are those of RedisRaft."""
+    """Yield the fields of INFO raft. Fields that RedisRaft also has keep its names."""
     status = report.status
     health = report.probe.engine.health.status()
     raft = status.raft
@@ -373,7 +378,7 @@ def _raft_node(status: NodeStatus, member: MemberStatus) -> str:
     return ",".join(f"{name}={value}" for name, value in fields.items())
 
 
-#: In the order of the report.
+#: The function for each section of INFO, in the order of the reply.
 SECTIONS: Final[Mapping[str, Callable[[InfoReport], Fields]]] = MappingProxyType(
     {
         "server": _server,
@@ -395,7 +400,7 @@ SECTIONS: Final[Mapping[str, Callable[[InfoReport], Fields]]] = MappingProxyType
 
 
 def sections_of(names: list[str]) -> list[str]:
-    """Return the requested sections in the order of the report, each once. Unknown names are ignored."""
+    """Return the INFO sections that `names` request, in reply order. Unknown names are ignored."""
     wanted = set(names)
     if not wanted or "default" in wanted:
         wanted |= SECTIONS.keys() - _ON_REQUEST
@@ -415,7 +420,7 @@ def section_text(title: str, fields: Fields) -> str:
 
 
 def on_info(probe: NodeProbe, session: Session, args: list[bytes]) -> Reply:
-    """Return the requested sections, or the default ones."""
+    """Answer INFO with the requested sections, or with the default ones."""
     names = [arg[:32].lower().decode("latin-1") for arg in args[1:]]  # no section has such a long name
     return Verbatim(text_of(InfoReport(probe, session), sections_of(names)).encode())
 

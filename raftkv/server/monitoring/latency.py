@@ -29,7 +29,7 @@ _BAD_COUNT: Final = Error("ERR count should be greater than or equal to -1")
 
 _COLUMNS: Final = 80
 _LINES: Final = 4
-#: From the bottom of a line to its top (redis sparkline.c).
+#: The characters for the tip of a bar in LATENCY GRAPH, from lowest to highest (redis sparkline.c).
 _FILLS: Final = "_o#"
 _UNITS: Final = ((86400, "d"), (3600, "h"), (60, "m"), (1, "s"))
 
@@ -77,7 +77,10 @@ def on_graph(statistics: Statistics, session: Session, args: list[bytes]) -> Rep
 
 
 def _columns(latencies: Sequence[int]) -> list[str]:
-    """Return `_LINES` lines from top to bottom, and an empty one (redis sparklineRenderRange)."""
+    """Draw `latencies` as a bar chart (redis sparklineRenderRange).
+
+    Return the chart's text lines from top to bottom, followed by a blank line.
+    """
     low = min(latencies)
     high = max(latencies)
     steps = len(_FILLS) * _LINES
@@ -88,7 +91,7 @@ def _columns(latencies: Sequence[int]) -> list[str]:
 
 
 def _fill(height: int) -> str:
-    """Return the character of a column in one line. `height` counts from the bottom of the line."""
+    """Return the character for one cell of a bar whose tip is `height` steps above the cell's bottom."""
     return " " if height < 0 else "|" if height >= len(_FILLS) else _FILLS[height]
 
 
@@ -99,7 +102,7 @@ def _age(seconds: int) -> str:
 
 
 def on_doctor(statistics: Statistics, _session: Session, _args: list[bytes]) -> Reply:
-    """Return a report about the observed events, with advice."""
+    """Answer LATENCY DOCTOR with a summary of the recorded latency spikes, and advice."""
     latency = statistics.latency
     if not latency.threshold_ms:
         return Verbatim(
@@ -134,7 +137,7 @@ def _spikes(samples: Sequence[LatencySample]) -> str:
 
 
 def on_latest(statistics: Statistics, _session: Session, _args: list[bytes]) -> Reply:
-    """Return each event's name, the time and latency of its newest sample, and its maximum ever."""
+    """Answer LATENCY LATEST: each event's name, its newest sample's time and latency, and its maximum."""
     events = statistics.latency.events
     return [
         [name.encode(), event.samples[-1].time_s, event.samples[-1].latency_ms, event.max_ms]
@@ -143,18 +146,18 @@ def on_latest(statistics: Statistics, _session: Session, _args: list[bytes]) -> 
 
 
 def on_history(statistics: Statistics, _session: Session, args: list[bytes]) -> Reply:
-    """Return an event's samples, oldest first. An unknown event has none."""
+    """Answer LATENCY HISTORY with an event's samples, oldest first. An unknown event has none."""
     event = statistics.latency.events.get(decode_text(args[2]))
     return [] if event is None else [[sample.time_s, sample.latency_ms] for sample in event.samples]
 
 
 def on_reset(statistics: Statistics, _session: Session, args: list[bytes]) -> Reply:
-    """Delete the records of some events, or of all. Return how many events had records."""
+    """Answer LATENCY RESET: forget the named events, or all. Return how many of them had samples."""
     return statistics.latency.reset([decode_text(arg) for arg in args[2:]])
 
 
 def on_histogram(statistics: Statistics, session: Session, args: list[bytes]) -> Reply:
-    """Return for each command how many measurements took less than a number of microseconds.
+    """Answer LATENCY HISTOGRAM with a cumulative histogram of each command's times, in microseconds.
 
     `calls` is the number of measurements. Commands without any are left out, and so are unknown ones.
     """
@@ -168,7 +171,7 @@ def on_histogram(statistics: Statistics, session: Session, args: list[bytes]) ->
 
 
 def _names(table: CommandTable, words: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the full names of the given commands. A container includes all its subcommands."""
+    """Yield the full names of the commands in `words`, each followed by those of its subcommands."""
     for word in words:
         spec = table.find(word.lower().split(b"|", 1))
         if spec is not None:
@@ -177,7 +180,10 @@ def _names(table: CommandTable, words: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def on_slowlog_get(statistics: Statistics, _session: Session, args: list[bytes]) -> Reply:
-    """Return the newest slow commands: ten by default, all with -1."""
+    """Return the newest slow commands: ten by default, all with -1.
+
+    Raises CommandError if the arguments are invalid.
+    """
     check_count(args, 3)
     count = 10 if len(args) == 2 else integer_of(args[2], _BAD_COUNT, least=-1)
     return [

@@ -17,7 +17,7 @@ from typing import Final
 from raftkv.engine.config.values import levels_in
 from raftkv.server.core.config.settings import ServerConfig
 
-#: The attributes of every record. All others come from `extra`.
+#: The attributes that every log record has. All others come from the logging call's `extra`.
 _STANDARD: Final = frozenset([*vars(logging.makeLogRecord({})), "message", "asctime"])
 
 
@@ -29,7 +29,8 @@ class LogFormatter(logging.Formatter):
         self.is_json = False
         #: None until a joining node knows its id.
         self.node_id: int | None = None
-        #: 0 without shards. The nodes of different shards can have the same ids.
+        #: The number of this node's shard, or 0 without shards. Log lines show it because node ids repeat
+        #: across shards.
         self.shard = 0
 
     def format(self, record: logging.LogRecord) -> str:
@@ -72,11 +73,14 @@ class LogOutput:
         self.adopt(config)
 
     def set_shard(self, number: int) -> None:
-        """Name this shard in each line. A running cluster can become shard 1 without the setting."""
+        """Show the shard `number` in each log line from now on.
+
+        The settings do not always tell the number: a running cluster can become shard 1.
+        """
         self.formatter.shard = number
 
     def adopt(self, config: ServerConfig) -> None:
-        """Apply the format and the levels."""
+        """Apply the log format and the log levels of `config`."""
         self.formatter.is_json = config.log_format == "json"
         logging.getLogger().setLevel(config.log_level.upper())
         former = self._levels

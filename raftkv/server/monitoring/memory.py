@@ -15,9 +15,10 @@ from raftkv.server.monitoring.probe import NodeProbe
 
 #: MEMORY DOCTOR does not examine a process that uses less memory.
 _LITTLE_BYTES = 128 << 20
-#: Maximum share of the machine's memory. The rest is the file cache, which speeds up reads from disk.
+#: MEMORY DOCTOR warns if the process uses a larger share of the machine's memory. The rest is the file cache,
+#: which speeds up reads from disk.
 _SHARE_MAX = 0.75
-#: Limits relative to the memory of the process.
+#: MEMORY DOCTOR warns if the client buffers or the peak exceed these multiples of the process's memory.
 _CLIENTS_SHARE_MAX = 0.25
 _PEAK_FACTOR_MAX = 1.5
 
@@ -31,7 +32,7 @@ def on_stats(probe: NodeProbe, session: Session, _args: list[bytes]) -> Reply:
 
 
 def memory_stats(process: ProcessStatus, *, pending_bytes: int, keys_count: int) -> dict[bytes, Reply]:
-    """Return the figures that Redis also has, by its names. The clients' buffers hold `pending_bytes`."""
+    """Return the fields of MEMORY STATS. `pending_bytes` is the size of all client buffers."""
     overhead_bytes = process.memory_startup_bytes + pending_bytes
     grown_bytes = max(0, process.memory_bytes - process.memory_startup_bytes)
     return {
@@ -95,9 +96,10 @@ def on_purge(_session: Session, _args: list[bytes]) -> Reply:
 
 
 def on_usage(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """Return the size of the key's rows before compression: the same on every node (redis MEMORY USAGE).
+    """Answer MEMORY USAGE with the uncompressed size of the key's RocksDB rows.
 
-    The memory that they use depends on the cache. SAMPLES has no effect, because the sizes are known.
+    This size is the same on every node, while the real memory use depends on the cache. SAMPLES has no
+    effect, because the size is known. Raises CommandError if its count is not an integer.
     """
     for position in range(3, len(args), 2):
         if args[position].lower() != b"samples" or position + 1 == len(args):

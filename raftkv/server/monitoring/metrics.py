@@ -25,7 +25,7 @@ from raftkv.server.scripting.stored_scripts import scripts_info
 from raftkv.server.sharding.state.table import count_slots, shared_version
 
 _BOUNDS: Final = (*(f"{bound_ns / 1e9:g}" for bound_ns in BOUNDS_NS), "+Inf")
-#: Series whose text is cached. A node has fewer than 1000.
+#: Maximum number of time series whose formatted names are cached. A node has fewer than 1000.
 _SERIES_COUNT_MAX: Final = 2048
 #: The errors with which the cluster fails a correct request.
 _FAILURES: Final = ("UNKNOWN", "TRYAGAIN", "CLUSTERDOWN", "LOADING", "MISCONF")
@@ -41,7 +41,7 @@ class Scrape:
         self.raft = self.status.raft
         self.others = [member for member in self.status.members if member.node_id != self.status.node_id]
         self.heard = self.status.heard_others(probe.node.settings.config.election_timeout_ms)
-        #: Empty unless this node leads.
+        #: The other members if this node leads, and else empty.
         self.followers = self.others if self.status.is_leader else []
         self.health = probe.engine.health.status()
         self.clients = probe.clients
@@ -59,7 +59,7 @@ Found = float | Histogram | dict[Any, Any] | None
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """One row of the table."""
+    """The declaration of one Prometheus metric, with the function that reads its value."""
 
     name: str
     kind: Literal["counter", "gauge", "histogram"]
@@ -100,7 +100,7 @@ def _shared_version(scrape: Scrape) -> int | None:
 #: A cluster without shards lacks the metrics under this heading.
 _SHARDS: Final = "Shards"
 
-#: By the heading in the documentation.
+#: All metrics, grouped by their heading in the documentation.
 METRICS: Final = {
     "Verdict": (
         Metric(
@@ -408,7 +408,10 @@ METRICS: Final = {
 
 
 def render_metrics(probe: NodeProbe, verdict: GroupStatus | None = None) -> bytes:
-    """Return the page, in version 0.0.4 of the format. Only a leader passes the `verdict` on its group."""
+    """Return the body of /metrics, in version 0.0.4 of Prometheus's text format.
+
+    `verdict` is the health of the node's Raft group. Only a leader passes it.
+    """
     scrape = Scrape(probe, verdict)
     lines: list[str] = []
     shard = probe.shards.number
@@ -420,7 +423,10 @@ def render_metrics(probe: NodeProbe, verdict: GroupStatus | None = None) -> byte
 
 
 def metric_lines(metric: Metric, found: Found, shard: int = 0) -> list[str]:
-    """Return the lines of a metric with the result of its `read`. A `shard` other than 0 becomes a label."""
+    """Return the Prometheus text lines of `metric`, whose current value or values are `found`.
+
+    A `shard` number other than 0 is added as a label.
+    """
     name = metric.name
     labels = metric.labels
     lines = [f"# HELP {name} {metric.help}\n# TYPE {name} {metric.kind}\n"]
@@ -441,7 +447,10 @@ def metric_lines(metric: Metric, found: Found, shard: int = 0) -> list[str]:
 
 @lru_cache(_SERIES_COUNT_MAX)
 def _series(name: str, labels: tuple[str, ...], key: object, shard: int) -> str:
-    """Return a name with its labels. `key` is the value of the only label, or a tuple of all values."""
+    """Format the name of a time series, such as `redis_db_keys{db="db0"}`.
+
+    `key` is the value of the only label, or a tuple with the values of all `labels`.
+    """
     pairs = [f'shard="{shard}"'] if shard else []
     for label, value in zip(labels, key if isinstance(key, tuple) else (key,), strict=True):
         text = value.decode() if isinstance(value, bytes) else str(value)
@@ -452,7 +461,7 @@ def _series(name: str, labels: tuple[str, ...], key: object, shard: int) -> str:
 
 @lru_cache(_SERIES_COUNT_MAX)
 def _histogram_format(name: str, labels: tuple[str, ...], key: object, shard: int) -> str:
-    """Return the lines of a histogram, with places for its buckets, its sum and its count."""
+    """Return a template for a histogram's text lines, with `%s` for each bucket, the sum and the count."""
     values = key if isinstance(key, tuple) else (key,)
     series = [_series(f"{name}_bucket", (*labels, "le"), (*values, bound), shard) for bound in _BOUNDS]
     series += [_series(f"{name}_{part}", labels, values, shard) for part in ("sum", "count")]

@@ -31,7 +31,7 @@ class Observer:
         self._second = Interval(clock, 1)
 
     def attach(self, *tables: CommandTable) -> None:
-        """Measure the commands of these tables. Ticks start soon after this call."""
+        """Begin to time the commands of `tables`, and expect the node's first timer tick soon."""
         for table in tables:
             self.stopwatch.attach(table)
         self.await_tick(self._clock.now_ns() + TICK_NS)
@@ -41,7 +41,7 @@ class Observer:
         self.stopwatch.adopt(config)
 
     def on_tick(self) -> bool:
-        """Record a tick. Return True about once a second."""
+        """Record how late the node's periodic timer tick is. Return True about once a second."""
         late_ns = self.statistics.loop_lag.on_tick(self._clock.now_ns())
         self.statistics.durations.loop_lag.observe(late_ns)
         self.note("event-loop", late_ns)
@@ -49,7 +49,7 @@ class Observer:
         return self._second.maybe_advance()
 
     def await_tick(self, due_ns: int) -> None:
-        """Record when the next tick is due."""
+        """Record when the next timer tick is due, so that `on_tick` can measure the event loop's lag."""
         self.statistics.loop_lag.due_ns = due_ns
 
     def note(self, event: str, took_ns: int) -> None:
@@ -59,7 +59,7 @@ class Observer:
             latency.note(event, took_ns // 1_000_000, time_s=self._clock.wall_ms() // 1000)
 
     def timed(self, event: str, work: Callable[[], None]) -> Callable[[], None]:
-        """Return `work` with a stopwatch, for another thread."""
+        """Wrap `work` so that LATENCY records its duration as `event`. Any thread may call the result."""
 
         def timed() -> None:
             began_ns = self._clock.now_ns()

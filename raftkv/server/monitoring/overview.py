@@ -18,12 +18,12 @@ from raftkv.server.sharding.state.table import SharedVersion, count_slots, slots
 
 @dataclass(frozen=True, slots=True)
 class ShardSummary:
-    """One row of the table of shards. The fields are the keys of its JSON object."""
+    """The status of one shard, as `raftkv status` lists it. The fields are the keys of its JSON object."""
 
     shard: int
     health: Health
     survivable_failures: int
-    #: "ok", or else its problems and its part in moves.
+    #: "ok", or else the shard's problems and the slot moves that it takes part in.
     state: str
     #: The first and the last slot of each range.
     slots: list[tuple[int, int]]
@@ -34,7 +34,7 @@ class ShardSummary:
     #: The URL of a node's console. None if its nodes have no HTTP port.
     console: str | None
     voters_count: int
-    #: These three are None if it is down.
+    #: Number of voters that answer. Like `keys` and `bytes`, it is None if the shard is down.
     answering_count: int | None
     keys: int | None
     bytes: int | None
@@ -42,7 +42,10 @@ class ShardSummary:
 
 @dataclass(frozen=True, slots=True)
 class Overview:
-    """The verdict on all shards. Its fields replace those of `GroupStatus` in the JSON object."""
+    """The health of a whole sharded cluster.
+
+    In the JSON status, these fields override the fields of `GroupStatus` that have the same names.
+    """
 
     verdict: str
     #: Sentences such as "shard 2 lacks the newest users and settings".
@@ -52,21 +55,26 @@ class Overview:
     #: These two are True if they are True for every shard, and each slot belongs to a shard.
     is_serving: bool = False
     serves_reads: bool = False
-    #: That of the weakest shard, because all failures may hit that one.
+    #: How many more nodes may fail. It is the minimum over all shards, because all failures may hit one
+    #: shard.
     survivable_failures: int = 0
     moves: list[str] = field(default_factory=list)
     shards: list[ShardSummary] = field(default_factory=list)
 
 
 def sharded_status(own: GroupStatus, overview: Overview) -> dict[str, Any]:
-    """Return the JSON object of a sharded cluster, with the nodes of the shard that was asked."""
+    """Return the JSON status of a sharded cluster: `overview`, merged into the asked shard's status."""
     return asdict(own) | {"shard_verdict": own.verdict} | asdict(overview)
 
 
 def judge_shard(
     shard: ShardState, reports: Sequence[NodeReport], refusals: Mapping[str, Refusal]
 ) -> GroupStatus:
-    """Judge a shard by the reports from its addresses. Ignore other groups that now have these addresses."""
+    """Return the health of `shard`, given the `reports` of the nodes at its addresses.
+
+    Reports of an unrelated Raft group that now has these addresses are ignored. `refusals` has the nodes that
+    run but gave no report, by address.
+    """
     listed = [each for each in reports if each.cluster_id == shard.cluster_id]
     restored = [each for each in reports if each.shard == shard.number and each.repair_advice]
     if reports and not (listed or restored):
@@ -77,9 +85,10 @@ def judge_shard(
 def overview_of(
     view: ClusterView, groups: Mapping[int, GroupStatus], answers: Mapping[int, ClusterView]
 ) -> Overview:
-    """Judge the shards in one node's `view`. `groups` has the verdict on each of them, by number.
+    """Combine the health of all shards in one node's `view` into the health of the cluster.
 
-    `answers` has the views of some leaders, which know the progress of their moves.
+    `groups` has the health of each shard, by number. `answers` has the views of some shard leaders, by
+    number, because only a leader knows the progress of its slot move.
     """
     states = [_newest_state(each, answers) for each in view.shards]
     newest = next((each.shared for each in states if each.number == FIRST_SHARD), None)
@@ -143,7 +152,11 @@ def overview_of(
 
 
 def without_table(own: GroupStatus, *, repair_reason: str) -> Overview:
-    """Return the overview of a node that has no slot table yet, or whose shard waits for its repair."""
+    """Return the "failed" overview for a node that can't list the shards, with the reason.
+
+    Either its shard has no slot table yet, or waits for `raftkv shard repair`, or has a damaged state. `own`
+    is the health of the node's Raft group.
+    """
     number = own.shard
     advice = INIT_OR_REPAIR if number == FIRST_SHARD else "its leader will make one"
     verdict = f"does not serve: shard {number} has no slot table yet; {advice}"
@@ -177,7 +190,10 @@ def _faults_of(shard: ShardState, group: GroupStatus, newest: SharedVersion | No
 
 
 def _sending(shard: ShardState, answer: ClusterView | None) -> list[str]:
-    """Describe a shard's outgoing move, if it has one. Only its leader knows the progress."""
+    """Return a list with one phrase about the slots that `shard` is sending away, or an empty list.
+
+    `answer` is the view of the shard's leader, if known, which adds the progress.
+    """
     if shard.outgoing is None:
         return []
     move = shard.outgoing.move

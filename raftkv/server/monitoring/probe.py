@@ -69,7 +69,7 @@ class NodeProbe:
         return Counters(**{name: getattr(counted, name) - getattr(at_reset, name) for name in names})
 
     def _counted(self) -> Counters:
-        """Return the counters since the start."""
+        """Return the counters of INFO since the node started, regardless of CONFIG RESETSTAT."""
         clients = self.clients
         executor = self.executor
         missed_count = executor.lookups.missed_count
@@ -95,7 +95,7 @@ class NodeProbe:
         )
 
     def reset_statistics(self) -> None:
-        """Reset all counters and measurements."""
+        """Reset the counters of INFO, the command timings and the loop lag, for CONFIG RESETSTAT."""
         self._counters_at_reset = replace(self._counted(), blocked_clients=0)
         self.statistics.loop_lag.reset()
         for timing in self.statistics.timings.values():

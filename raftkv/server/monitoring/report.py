@@ -15,15 +15,15 @@ class MemberReport(Struct, array_like=True):
     node_id: int
     host: str
     port: int
-    #: Its ports for applications in the order of `ADDRESS_KINDS`. 0 for a port that it does not have.
+    #: The member's client ports, in the order of `ADDRESS_KINDS`. 0 for a port that it does not have.
     ports: tuple[int, ...]
     suffrage: str
 
     # Only the leader knows the rest.
 
-    #: True if it has answered within an election timeout.
+    #: True if the member has answered the leader within an election timeout.
     is_heard: bool
-    #: True if it has asked for a snapshot to replace its damaged state.
+    #: True if the member has asked for a snapshot to replace its damaged state.
     is_damaged: bool
     has_other_data: bool
     snapshot_percent: int | None
@@ -41,10 +41,12 @@ ADDRESS_KINDS = {
 
 
 class NodeReport(Struct):
+    """One node's account of its own state and of its Raft group: the reply to RAFT INFO JSON."""
+
     node_id: int
-    #: In hex digits.
+    #: The id of the node's Raft group, in hex digits.
     cluster_id: str
-    #: 0 in a cluster without shards.
+    #: The number of the node's shard. 0 in a cluster without shards.
     shard: int
     release: str
     pid: int
@@ -53,33 +55,34 @@ class NodeReport(Struct):
     role: str
     term: int
     leader_id: int | None
-    #: True if it serves as the leader, or has caught up with its leader.
+    #: True if the node serves as the leader, or has caught up with its leader.
     is_current: bool
     commit_index: int
     applied_index: int
     last_index: int
 
-    #: These include the node itself, also if it was removed.
+    #: The members of the group. They include the reporting node, even if it was removed.
     members: list[MemberReport]
     #: The voters, and in a joint membership also the old voters. Each list needs a majority.
     quorums: list[tuple[int, ...]]
     is_removed: bool
-    #: See `NodeStatus`.
+    #: This field and the next two are copied from `NodeStatus`, which explains them.
     cluster_version: int
     cluster_version_held_back_by: str
     time_lead_ms: int
 
-    #: True if it has lost entries or votes, and therefore does not vote.
+    #: True if the node has lost log entries or votes, and therefore does not vote.
     has_lost_state: bool
-    #: See `HealthStatus`.
+    #: Why the node's state is damaged, or "". This field and the next four come from `HealthStatus`.
     damage: str
     disk: str
     disk_free_bytes: int
     is_refusing_writes: bool
     is_commit_stalled: bool
-    #: Why its shard waits for a repair, and the remedy, to follow the word "it". Otherwise "".
+    #: Why the node's shard waits for `raftkv shard repair`, and what to do, as a sentence without its
+    #: subject. "" if no repair is needed.
     repair_advice: str
-    #: What `raftkv import` reads. None without an import.
+    #: The file or server from which `raftkv import` is reading. None without an import.
     import_source: str | None
 
     #: Number of keys in all databases.
@@ -95,7 +98,7 @@ class NodeReport(Struct):
     #: The settings of Raft's timing, by name.
     timing: dict[str, int]
     sentinel_name: str
-    #: True if it has a cluster_secret, but also accepts nodes without it.
+    #: True if the node has a cluster_secret, but also accepts peers without that secret.
     is_open: bool
     #: Number of its connections to and from other nodes that have no TLS. None if `tls_cluster` is off.
     plain_links: int | None

@@ -1,7 +1,7 @@
-"""Builds this node's report and records its recent activity, for RAFT INFO JSON and for the other nodes.
+"""Builds this node's status report and records its recent activity, for RAFT INFO JSON and for peers.
 
-So any HTTP port can show the whole cluster.
-Each travels as the answer to a QUESTION of the peer protocol, so it can have at most 16 KB.
+Peers fetch both so that any HTTP port can show the whole cluster. The report and the activity each travel as
+the answer to a QUESTION of the peer protocol, which has room for 16 KB.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from raftkv.server.monitoring.report import ADDRESS_KINDS, MemberReport, NodeRep
 from raftkv.server.rdb.imports import import_state
 from raftkv.server.sharding.commands.cluster import role_name
 
-#: The question for the `Activity`. An empty question asks for the `NodeReport`.
+#: The payload with which a peer asks for the `Activity`. An empty payload asks for the `NodeReport`.
 ACTIVITY: Final = b"activity"
-#: Five minutes.
+#: Number of samples that are kept: one per second for five minutes.
 _SAMPLES_MAX: Final = 300
 _SLOW_COUNT_MAX: Final = 10
 _SLOW_BYTES_MAX: Final = 120
@@ -35,7 +35,7 @@ _TEXT_CHARS_MAX: Final = 300
 
 
 def node_report(probe: NodeProbe, asking: Session | None = None) -> NodeReport:
-    """Return the report for the client that is `asking`, or else for another node."""
+    """Return this node's status report. `asking` is the client that wants it, or None for a node."""
     node = probe.node
     status = node.status() if asking is None else asking.cluster_status()
     raft = status.raft
@@ -108,7 +108,7 @@ def _shortened(text: str) -> str:
 class Sample(msgspec.Struct, array_like=True, gc=False):
     """The requests of this node's clients during about one second."""
 
-    #: Its end, in milliseconds of the Unix epoch.
+    #: The end of the sampled interval, as Unix time.
     time_ms: int
     term: int
     reads_per_second: int
@@ -136,13 +136,13 @@ class Activity(msgspec.Struct):
 
 
 class Reporter:
-    """Keeps the node's recent samples, and answers the other nodes' questions for its report."""
+    """Samples the node's request rates and latencies, and answers peers that ask for its status."""
 
     def __init__(self, probe: NodeProbe) -> None:
         self.probe = probe
         self._samples: deque[Sample] = deque(maxlen=_SAMPLES_MAX)
         self._sampled_ns = probe.clock.now_ns()
-        #: The histograms of reads and writes at that time; see `Histogram.cumulated`.
+        #: The cumulative latency histograms of reads and writes at the last sample.
         self._reads = self._writes = [0] * (len(BOUNDS_NS) + 1)
         probe.engine.links.answer_questions(REPORT, self._on_question)
 
@@ -150,7 +150,7 @@ class Reporter:
         return msgspec.msgpack.encode(self.activity() if question == ACTIVITY else node_report(self.probe))
 
     def on_second(self) -> None:
-        """Take a sample."""
+        """Record the rates and latencies of the client requests since the last call."""
         durations = self.probe.statistics.durations
         clock = self.probe.clock
         reads = durations.read.cumulated()

@@ -1,4 +1,4 @@
-"""Measures how long commands take, by replacing specs of the command tables with specs that have a stopwatch.
+"""Measures how long commands take, by wrapping the handlers in the command tables with timers.
 
 Calling a wrapper and reading the clock twice takes as long as a GET, and adding to a histogram as long again.
 So not every command is measured all the time:
@@ -12,7 +12,8 @@ So not every command is measured all the time:
   the reply instead, which `raftkv.server.core.executor.write_times` measures.
 
 So with the default settings a slow call of a fast command is in the slow log only by chance. It is still
-visible as loop lag, and as LATENCY's event `event-loop`. Commands that raise an exception are not measured.
+visible as loop lag, and as LATENCY's event `event-loop`. Commands that raise an exception other than
+CommandError are not measured.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from raftkv.server.core.stats import Statistics
 
 #: If the slow log's threshold is lower than this, all commands are measured.
 _THOROUGH_BELOW_US: Final = 1000
-#: Ticks per sample.
+#: All commands are timed during one of this many timer ticks.
 _TICKS_PER_SAMPLE: Final = 100
 _NEVER_NS: Final = 1 << 63
 _REDACTED: Final = b"(redacted)"
@@ -40,14 +41,15 @@ _SECRET_ENDINGS: Final = (b"pass", b"secret", b"auth")
 
 
 class Stopwatch:
-    """The stopwatches of all commands of one node."""
+    """Times the command handlers of one node, for SLOWLOG, LATENCY and INFO."""
 
     def __init__(self, statistics: Statistics, clock: Clock, config: ServerConfig) -> None:
         self._statistics = statistics
         self._clock = clock
         self._tables: list[CommandTable] = []
-        #: name -> spec that is used most of the time, and name -> spec during a sample.
+        #: By command name: the specs that are used most of the time, in which cheap commands are not timed.
         self._usual_specs: dict[bytes, CommandSpec] = {}
+        #: By command name: the specs that are used during a sample, in which all commands are timed.
         self._sampled_specs: dict[bytes, CommandSpec] = {}
         self._is_sampling = False
         self._ticks_count = 0
@@ -76,12 +78,12 @@ class Stopwatch:
         self._sample(self._is_thorough)
 
     def on_tick(self) -> None:
-        """Start or end a sample when it is time."""
+        """Count a timer tick, and turn the timing of all commands on for one tick in a hundred."""
         self._ticks_count += 1
         self._sample(self._is_thorough or self._ticks_count % _TICKS_PER_SAMPLE == 0)
 
     def _sample(self, is_wanted: bool) -> None:
-        """Begin or end a sample, in which all commands are measured."""
+        """Switch between timing all commands, if `is_wanted`, and timing only those that may be slow."""
         if is_wanted is not self._is_sampling:
             self._is_sampling = is_wanted
             for table in self._tables:
@@ -90,7 +92,7 @@ class Stopwatch:
     # -- one spec ----------------------------------------------------------------------------
 
     def _measured(self, spec: CommandSpec) -> CommandSpec:
-        """Return the spec with a stopwatch."""
+        """Return a copy of the command `spec` in which its handler and all subcommand handlers are timed."""
         handler = spec.handler
         now_ns = self._clock.now_ns
         timing = self._statistics.timings[spec.name]
@@ -121,7 +123,10 @@ class Stopwatch:
     def _timed_work(
         self, work: Generator[None, None, Reply], duration_ns: int, note: Callable[[int, Reply], None]
     ) -> Generator[None, None, Reply]:
-        """Yield the same slices. Call `note` with their total duration plus `duration_ns`, and the reply."""
+        """Wrap the generator `work` of a long command, and add up the time that it runs between yields.
+
+        At the end, call `note` with that time plus `duration_ns`, and with the command's reply.
+        """
         now_ns = self._clock.now_ns
         while True:
             began_ns = now_ns()

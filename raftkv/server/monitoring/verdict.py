@@ -1,7 +1,7 @@
 """Judges one Raft group by the reports of its nodes: does it serve, and how many failures does it survive?
 
 `raftkv status`, `raftkv up`, /v1/status, the console and the metrics all call `judge`. They only differ in
-how they fetch the reports. `shards.overview` combines the verdicts on several groups.
+how they fetch the reports. `overview` combines the verdicts on several groups.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ DISK_TEXTS: Final[Mapping[str | None, str]] = {
 REFUSAL_MARKS: Final = {"maxclients": "at maxclients", "password": "password refused", "loading": "loading"}
 #: A node that has not applied this many committed entries is a problem.
 _LAG_MAX: Final = 1000
-#: The fields of a node's report that its summary repeats.
+#: The fields that are copied from a `NodeReport` into its `NodeSummary`.
 _REPEATED: Final = (
     *("role", "term", "commit_index", "applied_index", "last_index", "pid", "release", "is_open"),
     *("plain_links", "disk", "disk_free_bytes", "keys_count", "data_bytes", "memory_bytes", "clients_count"),
@@ -41,22 +41,25 @@ _REPEATED: Final = (
 
 @dataclass(frozen=True, slots=True)
 class NodeSummary:
-    """One row of the table of nodes. The fields are the keys of its JSON object. Unknown ones are None."""
+    """The status of one node, as `raftkv status` lists it.
+
+    The fields are the keys of its JSON object. Unknown values are None.
+    """
 
     id: int
     address: str
-    #: Its role and its faults in a few words.
+    #: The node's role and faults in a few words.
     state: str = "unreachable"
-    #: True if it answers, also with a refusal.
+    #: True if the node answers, even if only to refuse the connection or the login.
     reachable: bool = False
     refusal: Refusal | None = None
     #: "voter", "learner", "staged" (a learner that will vote), "outgoing" or "removed".
     suffrage: str | None = None
     #: Number of entries that the leader has committed, and this node has not applied.
     lag: int | None = None
-    #: True if it answers, but it and the leader do not hear each other.
+    #: True if the node answers the status request, but has no contact with the leader.
     is_cut_off: bool = False
-    #: Why its state is damaged.
+    #: Why the node's state is damaged. None if it is not.
     damage: str | None = None
 
     # See `MemberReport`.
@@ -86,18 +89,18 @@ class NodeSummary:
 
 @dataclass(frozen=True, slots=True)
 class GroupStatus:
-    """The verdict on a group. The fields are the keys of its JSON object.
+    """The health of one Raft group and its nodes. The fields are the keys of its JSON object.
 
     The defaults describe a group of which no node has given a report.
     """
 
     verdict: str = "does not serve: none of its nodes answers"
     health: Health = "failed"
-    #: False if the health is "failed".
+    #: True unless the health is "failed".
     is_serving: bool = False
-    #: Also True while full disks stop the writes.
+    #: True if the group serves reads, even while full disks stop the writes.
     serves_reads: bool = False
-    #: See `_survivable_failures`.
+    #: How many more nodes may fail, whichever they are, without stopping reads or writes.
     survivable_failures: int = 0
     #: Sentences such as "node 2 does not answer". Notes are harmless, and don't change the health.
     problems: list[str] = field(default_factory=list)
@@ -123,7 +126,9 @@ class GroupStatus:
 
 
 def judge(answers: Sequence[NodeReport], refusals: Mapping[str, Refusal]) -> GroupStatus:
-    """Return the status of the group that the first of the `answers` is from. Other groups are ignored.
+    """Return the health of a Raft group, given the reports of its nodes in `answers`.
+
+    The first report decides which group is meant. Reports with another cluster id are ignored.
 
     `refusals` has the nodes that run but gave no report, by their HOST:PORT for clients.
     """
@@ -185,7 +190,10 @@ def judge(answers: Sequence[NodeReport], refusals: Mapping[str, Refusal]) -> Gro
 
 
 def _authority(report: NodeReport) -> tuple[int, ...]:
-    """Rank a report. The best one speaks for the group: if possible, that of the newest term's leader."""
+    """Return a sort key that is highest for the report that knows the group's state best.
+
+    If possible, that is the report of the newest term's leader.
+    """
     return (
         not (report.has_lost_state or (report.is_removed and report.role != "leader")),
         report.term,
@@ -215,7 +223,10 @@ def _obstacle(newest: NodeReport, nodes: list[NodeSummary]) -> str:
 
 
 def _spare_votes(newest: NodeReport, present: Set[int]) -> int:
-    """Return how many of these nodes can be lost with a majority left. Negative if they are no majority."""
+    """Return how many of the nodes `present` may fail while a majority of the voters remains.
+
+    The voters are those in the report `newest`. The result is negative if there is no majority now.
+    """
     spares = (len(present & set(quorum)) - len(quorum) // 2 - 1 for quorum in newest.quorums)
     return min(spares, default=-1)
 
@@ -279,7 +290,7 @@ def _summary_of(
 
 
 def _faults_of(node: NodeSummary) -> list[tuple[str, str]]:
-    """Return each fault of a node as a mark for its row, and as a sentence without the subject."""
+    """Return each fault of `node` as a short label and a phrase: ("unreachable", "does not answer")."""
     if node.suffrage == "removed":
         return [("removed", "is not a member")]
     if not node.reachable:

@@ -1,5 +1,11 @@
-"""Writes all data as an RDB file, which Redis and Valkey load.
+"""Reads and writes Redis's RDB format, for DUMP, RESTORE, SYNC and imports.
 
-`rdb_file` has the format. For SYNC, `exports` makes a checkpoint and starts `child`, a process that writes
-the file into a pipe. The handler of SYNC passes these bytes on to the client.
+Start with `encoding`, which has the parts of the format. `commands` has DUMP and RESTORE, with `json_values`
+for JSON, and `functions` has FUNCTION DUMP and FUNCTION RESTORE.
+
+`file_writer` writes a whole file. For SYNC, `exports` makes a checkpoint and starts `export_process`, which
+writes the file into a pipe, and `sync` passes the bytes on to the client. In the other direction,
+`file_reader` turns a file into commands, which `raftkv import` sends to `imports`.
+
+All input may be hostile: no length is trusted, and values are built by the same code as in other commands.
 """

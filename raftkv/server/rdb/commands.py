@@ -1,4 +1,4 @@
-"""DUMP and RESTORE, in Redis's format: a type byte and the value. `rdb` has the parts of that format.
+"""DUMP and RESTORE, in Redis's format: a type byte and the value. `encoding` has the format's parts.
 
 RESTORE builds the value with the same methods as other commands, and replaces the key only at the end. So no
 payload can cause invalid rows, and a refused one changes nothing.
@@ -62,7 +62,7 @@ from raftkv.server.rdb.encoding import (
     require,
 )
 
-#: What the types that raftkv lacks hold, for the error message.
+#: Descriptions of the RDB types that raftkv does not support, for the error message.
 _LACKING_OF_BOTH: Final[dict[int, str]] = {RdbType.MODULE_VALUE_BETA: "the value of a module"}
 _LACKING_OF_REDIS: Final = _LACKING_OF_BOTH | {RdbType.ARRAY: "an array"}
 #: The class of a collection, by the type byte of its key.
@@ -83,14 +83,15 @@ _DUMPED: Final = {
 #: Flags of a stream's entry.
 _DELETED = 1
 _HAS_COMMON_FIELDS = 2
-#: About as many as one XADD can have. It bounds the memory for an entry.
+#: Maximum number of fields in a restored stream entry, to bound its memory. One XADD can have about as many.
 _ENTRY_FIELDS_MAX: Final = 500_000
 _UINT64_MAX: Final = (1 << 64) - 1
-#: In the year 10889. Valkey has later times, and Redis refuses a whole file that has one.
+#: The latest expiry time of a hash field that Redis accepts, in the year 10889. Valkey allows later times,
+#: and Redis refuses a whole file that has one.
 _REDIS_FIELD_EXPIRES_MS_MAX: Final = (1 << 48) - 1
 #: Redis reads only this many bytes of a score that is stored as text.
 _SCORE_TEXT_MAX: Final = 127
-#: Work of finding the pending entries of a group or consumer.
+#: The cost that is added to `Keyspace.work` for finding the pending entries of a group or consumer.
 _OWNER_WORK: Final = 1024
 #: A string in chunks is written in pieces of this size.
 _PIECE_BYTES: Final = 256 << 10
@@ -98,7 +99,10 @@ _TIME: Final = struct.Struct("<q")
 
 
 def on_dump(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    """redis DUMP. The payload has a low version, so that older releases of Redis accept it."""
+    """Answer DUMP. The payload has a low RDB version, so that older releases of Redis accept it.
+
+    Raises CommandError if the payload exceeds the limit for replies.
+    """
     out = PayloadWriter(keyspace)
     if (record := keyspace.find(args[1])) is None:
         return None
@@ -109,10 +113,11 @@ def on_dump(keyspace: Keyspace, args: list[bytes]) -> Steps:
 def dump_value(
     keyspace: Keyspace, out: PayloadWriter, key: bytes, kind: int, value: bytes
 ) -> Generator[None, None, int | None]:
-    """Write the type and content of an existing key, for a payload or an RDB file.
+    """Write the RDB type and value of an existing `key` to `out`, and yield from time to time.
 
-    `kind` and `value` are those of its record. Return the lowest RDB version that has this format, or None
-    if nothing was written because all fields of a hash are due.
+    `kind` and `value` are the key's stored type byte and stored value. Return the lowest RDB version that has
+    the format, or None if nothing was written because all fields of a hash have expired. Raises CommandError
+    if a DUMP payload becomes too long.
     """
     if kind == layout.STRING:
         out.begin_value(RdbType.STRING)
@@ -150,7 +155,10 @@ def dump_value(
 
 
 def _dump_expiring_hash(out: PayloadWriter, fields: Hash) -> Iterator[None]:
-    """Write a hash whose fields expire. Each time counts from 1 at the earliest one, and 0 means never."""
+    """Write a hash with expiring fields in the format of Redis 7.4.
+
+    The earliest expiry time comes first. Each field has its distance from that time plus 1, or 0 for never.
+    """
     first_ms = min(fields.first_expiry_ms, _REDIS_FIELD_EXPIRES_MS_MAX)
     out.begin_value(RdbType.EXPIRING_HASH)
     out.put(_TIME.pack(first_ms))
@@ -176,10 +184,10 @@ def _dump_valkey_hash(out: PayloadWriter, fields: Hash) -> Iterator[None]:
 
 
 def _dump_stream(keyspace: Keyspace, out: PayloadWriter, stream: Stream) -> Generator[None, None, int]:
-    """Write a stream, and return its RDB version. The formats of 7.0 and 7.2 differ only in consumers.
+    """Write a stream in the format of Redis 7.0, or of 7.2 if it has consumers. Return the RDB version.
 
-    They have no place for the messages of producers, and each pending entry needs a consumer. So released
-    entries belong to a consumer without a name, and were delivered at the time 0.
+    These formats have no place for the deduplication state of XADD IDMP, and each pending entry needs a
+    consumer. So entries that XNACK has released get a consumer without a name, and the delivery time 0.
     """
     groups_count = len(stream.names.tagged(GROUPS_TAG))
     counters = stream.counters
@@ -242,6 +250,11 @@ def _items_of(entries: list[bytes]) -> Iterator[bytes | int]:
 
 
 def on_restore(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    """Answer RESTORE.
+
+    Raises CommandError if an option or the payload is invalid, and StringTooLong, TooLarge or TooSlow if the
+    value exceeds a limit.
+    """
     key = args[1]
     options = _read_options(args[4:])
     reader = PayloadReader(keyspace, args[3])
@@ -311,7 +324,7 @@ def _read_options(words: list[bytes]) -> dict[bytes, int]:
 
 
 def _read_type(reader: PayloadReader) -> int:
-    """Read the type byte. Refuse by name a type that is valid in Redis or Valkey, and that raftkv lacks."""
+    """Read and return a payload's RDB type. Raises CommandError, naming the type, if raftkv lacks it."""
     code = reader.integer(1)
     is_valkey = reader.version >= VALKEY_9
     if lacking := (_LACKING_OF_BOTH if is_valkey else _LACKING_OF_REDIS).get(code):
@@ -339,7 +352,10 @@ def _read_collection(reader: PayloadReader, code: int, keyspace: Keyspace, key: 
 
 
 def _fill_table(target: NamedElements[Any], items: list[Any]) -> None:
-    """Fill a set with names, or a hash or sorted set with names and values in turn. Refuse duplicates."""
+    """Add `items` to a set, hash or sorted set. Raises CommandError for duplicate or invalid items.
+
+    For a hash, `items` alternate between field and value, and for a sorted set between member and score.
+    """
     names, values = (items, [True] * len(items)) if isinstance(target, Set) else (items[::2], items[1::2])
     for position in by_page(names):
         name = names[position]
@@ -387,7 +403,7 @@ def _read_stream(reader: PayloadReader, code: int, stream: Stream) -> None:
 
 
 def _read_producers(reader: PayloadReader, stream: Stream) -> None:
-    """Read what the stream remembers for the option IDMP of XADD."""
+    """Read into `stream` the producers and message ids with which XADD IDMP detects duplicates."""
     counters = stream.counters
     counters.message_duration_s = reader.length()
     counters.messages_max = reader.length()
@@ -418,7 +434,11 @@ def _read_entries(reader: PayloadReader, base_id: bytes, stream: Stream) -> None
 
 
 def entries_in(items: Iterator[bytes], base_id: bytes) -> Iterator[tuple[bytes, list[bytes]]]:
-    """Yield the id, and the fields and values, of each entry in a listpack of a stream; see `_items_of`."""
+    """Yield (id, [field, value, ...]) for each live stream entry in the `items` of a listpack.
+
+    The stored ids are relative to `base_id`; `_items_of` shows the layout. Raises CommandError if the items
+    are malformed.
+    """
 
     def number(least: int = 0) -> int:
         return integer_of(next(items, b""), BAD_FORMAT, least=least)
@@ -444,7 +464,10 @@ def entries_in(items: Iterator[bytes], base_id: bytes) -> Iterator[tuple[bytes, 
 
 
 def _read_group(reader: PayloadReader, code: int, stream: Stream) -> None:
-    """Add a group. Each of its pending entries must belong to exactly one consumer, or be released."""
+    """Read a consumer group with its consumers and pending entries, and add it to `stream`.
+
+    Raises CommandError unless each pending entry has exactly one consumer, or was released by XNACK.
+    """
     group = ConsumerGroup(reader.string(), stream.new_tag(), _read_id(reader), None)
     require(len(group.name) <= NAME_BYTES_MAX and stream.group(group.name) is None)
     if code == RdbType.STREAM_6:
@@ -483,7 +506,11 @@ def _read_group(reader: PayloadReader, code: int, stream: Stream) -> None:
 def _read_released(
     reader: PayloadReader, stream: Stream, group: ConsumerGroup, unowned: dict[bytes, tuple[int, int]]
 ) -> None:
-    """Read the ids of the entries that XNACK has released, and take them out of `unowned`."""
+    """Read the ids of the pending entries that XNACK has released, and add these entries to `group`.
+
+    `unowned` has the delivery time and count of the entries that are not assigned yet. Each id that is read
+    is removed from it.
+    """
     for _ in range(reader.length()):
         require((entry_id := reader.take(ID_BYTES)) in unowned)
         reader.count_item()

@@ -34,7 +34,7 @@ REDIS_6: Final = 9
 REDIS_7_0: Final = 10
 REDIS_7_2: Final = 11
 REDIS_7_4: Final = 12
-#: Valkey counts from here on. Its types from 22 on differ from those of Redis with the same number.
+#: The first of Valkey's own RDB versions. In these, the types from 22 on differ from those of Redis.
 VALKEY_9: Final = 80
 
 
@@ -67,7 +67,7 @@ class RdbType(IntEnum):
 
 
 class Opcode(IntEnum):
-    """The first byte of a record in a file that is not a key."""
+    """The first byte of those records of an RDB file that do not hold a key."""
 
     #: The next key's metadata in Redis, and a running migration of slots in Valkey.
     METADATA = 243
@@ -104,24 +104,24 @@ _COMPRESSED: Final = 0xC3
 SCORE: Final = struct.Struct("<d")
 
 _CRC_64: Final = anycrc.Model("CRC64-REDIS")
-#: LZF's longest instruction has 3 bytes, and gives 264.
+#: The highest possible compression ratio: at best, an LZF instruction of 3 bytes expands to 264.
 _LZF_RATIO: Final = 88
 
 
 def require(condition: object) -> None:
-    """Refuse the payload unless the condition holds."""
+    """Raise CommandError with Redis's "Bad data format" unless `condition` is true."""
     if not condition:
         raise CommandError(BAD_FORMAT)
 
 
 def checksum_of(data: bytes | bytearray | memoryview, before: bytes = bytes(8)) -> bytes:
-    """Return the checksum of some bytes. If others precede them, `before` is the checksum of those."""
+    """Return Redis's CRC-64 of `data`. To continue a checksum, pass the previous result as `before`."""
     crc: int = _CRC_64.calc(data, int.from_bytes(before, "little"))
     return crc.to_bytes(8, "little")
 
 
 class RdbBytes:
-    """Bytes that are read from first to last. Reading beyond the end raises CommandError."""
+    """A cursor that reads RDB encodings from bytes. Truncated or invalid input raises CommandError."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
@@ -153,7 +153,7 @@ class RdbBytes:
         return int.from_bytes(self.take(4 if mark == 0x80 else 8))
 
     def listpack(self) -> Iterator[bytes]:
-        """Yield the items, with integers as text. So do `ziplist` and `intset`."""
+        """Decode the bytes as a listpack, and yield its items. Integers are yielded as decimal text."""
         require(self.integer(4) == self._end)
         stated_count = self.integer(2)
         count = 0
@@ -202,7 +202,10 @@ class RdbBytes:
         require(not self.has_more)
 
     def score_text(self) -> bytes:
-        """Read a score of the oldest sorted sets. The highest lengths stand for special values."""
+        """Read a score that is stored as text, as in the oldest format of sorted sets.
+
+        The length bytes 253, 254 and 255 stand for nan, inf and -inf.
+        """
         size_bytes = self.integer(1)
         return self.take(size_bytes) if size_bytes < 253 else (b"nan", b"inf", b"-inf")[size_bytes - 253]
 
@@ -217,9 +220,9 @@ class RdbBytes:
         yield self._data
 
 
-#: The way in which a string holds items, such as `RdbBytes.listpack`.
+#: A function that decodes the items which are packed into one string, such as `RdbBytes.listpack`.
 Packing = Callable[[RdbBytes], Iterator[bytes]]
-#: The RDB types that are one packed list, each with the type byte of its key and its packing.
+#: The RDB types whose whole value is packed into one string, each with raftkv's type byte and its decoder.
 _PACKED_TYPES: Final[dict[int, tuple[int, Packing]]] = {
     9: (layout.HASH, RdbBytes.zipmap),
     10: (layout.LIST, RdbBytes.ziplist),
@@ -276,11 +279,15 @@ class RdbDecoder(RdbBytes, ABC):
 
     @abstractmethod
     def _admit_string(self, stored_bytes: int, expanded_bytes: int) -> bool:
-        """Return True if a string of these sizes may be decoded. Else raise, or skip it and return False."""
+        """Check the next string against the memory limits, and return True if it may be decoded.
+
+        `expanded_bytes` is its size after decompression, or 0. If the string is too large, an implementation
+        either raises, or skips the string and returns False.
+        """
 
     @abstractmethod
     def items(self, packing: Packing) -> Iterator[bytes]:
-        """Read a string, and return the items that are packed in it."""
+        """Read a string that holds a listpack or the like, and return its items as decoded by `packing`."""
 
     def elements(self, code: int) -> Iterator[tuple[Any, ...]]:
         """Return the elements of a collection whose type is in `COLLECTION_KINDS`. They are read lazily.
@@ -340,7 +347,7 @@ def _grouped(items: Iterator[bytes], width: int) -> Iterator[tuple[bytes, ...]]:
 
 
 class PayloadReader(RdbDecoder):
-    """Reads a payload with limited work and memory. Call `verify` first."""
+    """Decodes a DUMP payload within a command's limits of time and memory. Call `verify` first."""
 
     def __init__(self, keyspace: Keyspace, payload: bytes) -> None:
         super().__init__(payload)
@@ -350,13 +357,19 @@ class PayloadReader(RdbDecoder):
         self.version = int.from_bytes(payload[-10:-8], "little")
 
     def verify(self) -> None:
-        """Check the checksum. Any version is valid, because a new format always gets a new type."""
+        """Raise CommandError if the payload's checksum is wrong.
+
+        Any RDB version is accepted, because a new format always gets a new type byte.
+        """
         data = self._data
         if self._end < 0 or checksum_of(memoryview(data)[:-8]) != data[-8:]:
             raise CommandError(Error("ERR DUMP payload version or checksum are wrong"))
 
     def count_item(self, size_bytes: int = 0) -> None:
-        """Count an item before it is decoded or copied. Raises TooLarge, TooSlow."""
+        """Charge one decoded item of `size_bytes` to the command's memory limit, and check its deadline.
+
+        Raises TooLarge or TooSlow if a limit is exceeded.
+        """
         self._size_bytes += size_bytes + HELD_ITEM_BYTES
         self._keyspace.rows.check_room(self._size_bytes)
         self._keyspace.check_time()
@@ -395,7 +408,7 @@ def decompress(data: bytes, size_bytes: int) -> bytes:
 
 
 class PayloadWriter:
-    """Builds a payload, without compression."""
+    """Builds a DUMP payload, without compression. Appending raises CommandError beyond the reply limit."""
 
     def __init__(self, keyspace: Keyspace, *, is_for_valkey: bool = False) -> None:
         self._keyspace = keyspace
@@ -425,7 +438,7 @@ class PayloadWriter:
         self.put(text)
 
     def listpack(self, items: Iterable[bytes | int]) -> Iterator[None]:
-        """Append a string that holds the items. Integers wrap around at 64 bits."""
+        """Append `items` as a listpack, and yield after each item. Integers wrap around at 64 bits."""
         packed = bytearray(6)
         count = 0
         for item in items:

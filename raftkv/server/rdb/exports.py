@@ -21,14 +21,17 @@ from raftkv.server.core.resp.replies import Error, encode
 
 log = logging.getLogger(__name__)
 
-#: The node empties the pipe once per tick, so this allows 100 MB per second.
+#: Capacity of the pipe from the export process. The node empties it once per tick, which allows 100 MB/s.
 PIPE_BYTES: Final = 1 << 20
 #: Longest wait for the exit code of the child, before it is killed.
 _EXIT_SECONDS: Final = 1.0
 
 
 class Exports:
-    """The exports of one node. One runs at a time, because each has a process and keeps old files alive."""
+    """Runs the RDB exports of one node for SYNC.
+
+    Only one runs at a time, because each needs a process, and its checkpoint keeps old files on the disk.
+    """
 
     def __init__(self, disks: Disks, worker: Worker) -> None:
         """`worker` is the thread that makes snapshots."""
@@ -46,7 +49,9 @@ class Exports:
 
     @contextlib.contextmanager
     def running(self, form: str) -> Iterator[int]:
-        """Export the state as it is now or a little later. `child` describes `form`. Raises OSError.
+        """Run an export process for the current state while the block runs. Raises OSError.
+
+        `form` selects the content and framing of the answer; see `export_process`.
 
         Yields a non-blocking pipe with the answer to SYNC, which may be an error or incomplete.
         """

@@ -48,7 +48,7 @@ from raftkv.server.rdb.encoding import (
 )
 
 Command = list[bytes]
-#: The arguments for one element. That of a hash is its field and its value.
+#: The command arguments that add one element to a collection, such as a hash's field and value.
 Element = tuple[bytes, ...]
 
 #: A command has about this many elements or bytes at most.
@@ -67,7 +67,7 @@ _ADDING: Final = {
     layout.SET: b"SADD",
     layout.SORTED_SET: b"ZADD",
 }
-#: The notes that consist of so many lengths.
+#: By opcode: how many length-encoded numbers follow it. The import skips these records.
 _LENGTHS_OF_NOTES: Final[dict[int, int]] = {Opcode.IDLE_TIME: 1, Opcode.DB_SIZES: 2, Opcode.SLOT_SIZES: 3}
 #: The beginning of a stream without entries: no listpacks, and eight counters of 0.
 _EMPTY_STREAM: Final = bytes(9)
@@ -85,25 +85,32 @@ class Limits(NamedTuple):
 
 
 class Record(NamedTuple):
-    """A key or a library of functions."""
+    """One key or function library of an RDB file, with the commands that recreate it."""
 
     offset: int
     db: int
-    #: None for a library.
+    #: The name of the key. None for a function library.
     key: bytes | None
-    #: They replace the key. The file is read while they are taken, so take all before the next record.
+    #: The commands that recreate the key or library. Iterating over them reads the file, so consume all of
+    #: them before the next record.
     commands: Iterable[Command]
 
 
 class DamagedFile(Exception):
-    """The file can't be read any further. The text has the offset and the key."""
+    """An RDB file is truncated or invalid. The message has the offset and the nearest key."""
 
 
 class RdbReader(RdbDecoder):
-    """An RDB file. Its methods and the commands of its records raise DamagedFile."""
+    """Reads an RDB file as a series of records, each with the commands that recreate one key.
+
+    Its methods raise DamagedFile, and so does iterating over a record's commands.
+    """
 
     def __init__(self, file: BinaryIO, name: str, limits: Limits) -> None:
-        """`name` is for messages. A key that exceeds the limits can't be imported."""
+        """Read the header of `file`, which error messages call `name`. Raises DamagedFile.
+
+        `limits` are those of the target cluster. A key that exceeds them can't be imported.
+        """
         super().__init__(b"")
         self._file = file
         self._name = name
@@ -144,9 +151,9 @@ class RdbReader(RdbDecoder):
     # -- the whole file ---------------------------------------------------------------------
 
     def verify(self) -> Iterator[int]:
-        """Check that the file is complete and undamaged, and yield the offset from time to time.
+        """Check that the file is complete and undamaged, and yield the current offset as progress.
 
-        Then `fingerprint` identifies the content.
+        Afterwards the attribute `fingerprint` identifies the file's content. Raises DamagedFile.
         """
         self._seek(0)
         crc = bytes(8)
@@ -167,7 +174,10 @@ class RdbReader(RdbDecoder):
             raise self._damage("the checksum is wrong, so some value before it is damaged")
 
     def records(self, offset: int = 0, db: int = 0) -> Iterator[Record]:
-        """Yield all records, or those from a record's `offset` and `db` on."""
+        """Yield the file's keys and function libraries. Raises DamagedFile.
+
+        To resume at a record, pass the `offset` and `db` of that record.
+        """
         self._seek(offset := offset or _HEADER_BYTES)
         expires_ms = None
         try:
@@ -239,7 +249,10 @@ class RdbReader(RdbDecoder):
         return [self.length() for _ in range(count)]
 
     def _admit_string(self, stored_bytes: int, expanded_bytes: int) -> bool:
-        """Skip a string that exceeds the limit, and note it as the obstacle of its record."""
+        """Return True if the next string fits proto-max-bulk-len.
+
+        Otherwise skip the string, set `obstacle` to say why the key can't be imported, and return False.
+        """
         size_bytes = max(stored_bytes, expanded_bytes)
         if size_bytes <= self._limits.string_bytes_max:
             return True
@@ -275,7 +288,7 @@ class RdbReader(RdbDecoder):
             raise self._damage() from None
 
     def _value(self, code: int, key: bytes) -> Iterable[Command]:
-        """Return the commands for any value but a string."""
+        """Return the commands that recreate `key` from a value of the RDB type `code`, except a string."""
         if self._is_valkey and code == RdbType.VALKEY_EXPIRING_HASH:
             return _expiring_hash(key, self.expiring_fields(code))
         if code <= RdbType.STREAM_7_2 or not self._is_valkey:
@@ -340,7 +353,11 @@ class RdbReader(RdbDecoder):
         return "".join(_MODULE_LETTERS[module_id >> shift & 63] for shift in range(58, 9, -6))
 
     def _skip_module_value(self) -> None:
-        """Skip items up to the mark 0. Each begins with its kind: two of integers, float, double, string."""
+        """Skip the serialized value of a Redis module.
+
+        Each item begins with its kind: 1 or 2 for an integer, 3 for a float, 4 for a double, and 5 for a
+        string. The kind 0 ends the value.
+        """
         while kind := self.length():
             require(kind <= 5)
             if kind <= 2:
@@ -351,7 +368,10 @@ class RdbReader(RdbDecoder):
                 self.take(4 if kind == 3 else 8)
 
     def _restore(self, key: bytes, code: int, value: bytes) -> Command:
-        """Return a RESTORE of the value. It is an obstacle if a node would refuse it."""
+        """Return the RESTORE command that gives `key` the encoded `value` of the RDB type `code`.
+
+        If a node would refuse the command, `obstacle` is set to the reason.
+        """
         payload = b"%c%b%b" % (code, value, self.version.to_bytes(2, "little"))
         command = [b"RESTORE", key, b"0", payload + checksum_of(payload), b"REPLACE"]
         self.obstacle = self.obstacle or _refusal_of(command, self._limits)
@@ -406,7 +426,10 @@ class RdbReader(RdbDecoder):
                 yield from entries_in(items, base_id)
 
     def _bare_groups(self, code: int) -> Iterator[bytes]:
-        """Read the rest of a stream after its counters. Yield it in pieces, without the pending entries."""
+        """Read a stream's consumer groups and producers, and yield their RDB bytes in fragments.
+
+        Each list of pending entries is replaced by an empty one.
+        """
         first = self._pos
         groups_count = self.length()
         yield self._piece(first)
@@ -444,7 +467,10 @@ class RdbReader(RdbDecoder):
             yield self._piece(first)
 
     def _piece(self, first: int) -> bytes:
-        """Like `_copy`, but return no more than is needed to exceed the limit of groups."""
+        """Return the file's bytes from the offset `first` to the current position, with a bounded size.
+
+        A span beyond `_GROUPS_BYTES_MAX` is cut to one byte more, so that the caller still sees the excess.
+        """
         return self._copy(max(first, self._pos - _GROUPS_BYTES_MAX - 1))
 
     def _skip_ids(self) -> None:
@@ -452,10 +478,10 @@ class RdbReader(RdbDecoder):
         self._seek(self._pos + count * ID_BYTES)
 
     def _pending(self, code: int, key: bytes) -> Iterator[Command]:
-        """Yield the commands that add the pending entries to a stream which has no entries, and keep it so.
+        """Yield the commands that recreate the pending entries of all consumer groups of the stream `key`.
 
-        XCLAIM ignores an id whose entry is missing, but deleted entries may be pending. So each id gets a
-        placeholder first.
+        The stream has no entries before and after these commands. XCLAIM ignores an id whose entry is
+        missing, but deleted entries may be pending. So each id gets a placeholder entry first.
         """
         empty = ([b"XTRIM", key, b"MAXLEN", b"0"], [b"XSETID", key, b"0-0"])
         last_id = b""
@@ -494,7 +520,10 @@ class RdbReader(RdbDecoder):
         yield from empty
 
     def _owners(self, code: int) -> Iterator[tuple[bytes | None, bytes]]:
-        """Yield the pending ids of a group with their consumers, which are None after XNACK."""
+        """Read a group's consumers, and yield (consumer name, entry id) for each pending entry.
+
+        The name is None for an entry that XNACK has released.
+        """
         for _ in range(self.length()):
             consumer = self.string()
             self.take(16 if code >= RdbType.STREAM_7_2 else 8)
@@ -504,7 +533,10 @@ class RdbReader(RdbDecoder):
             yield None, self.take(ID_BYTES)
 
     def _delivery(self, offsets: array[int], entry_id: bytes) -> tuple[int, int]:
-        """Return the time and the number of deliveries of a pending entry."""
+        """Return the last delivery time and the delivery count of the pending entry `entry_id`.
+
+        `offsets` are the file offsets of the group's pending entries, sorted by id.
+        """
 
         def id_at(offset: int) -> bytes:
             self._seek(offset)
@@ -519,7 +551,7 @@ class RdbReader(RdbDecoder):
 
 
 class _NoRows:
-    """The `RowReader` of an empty state."""
+    """A `RowReader` without any rows, for trying out RESTORE without a database."""
 
     def get(self, _row_key: bytes) -> None:
         return None
@@ -552,7 +584,7 @@ def _refusal_of(restore: Command, limits: Limits) -> str:
 
 
 def _chunks(elements: Iterable[Element]) -> Iterator[list[Element]]:
-    """Yield the elements for one command at a time."""
+    """Split a collection's `elements` into lists that are each small enough for one command."""
     some = []
     size_bytes = 0
     for element in elements:

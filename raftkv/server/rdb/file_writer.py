@@ -1,4 +1,4 @@
-"""Writes a state that no node has open as an RDB file, in parts of bounded size.
+"""Writes the data of a checkpoint or backup as an RDB file, in parts of bounded size.
 
     file       "REDIS0011" | (f5 | code of a library) ... | database ... | ff | CRC-64 of all that 8
     database   fe | number | fb | keys | keys with an expiry | key ...
@@ -7,8 +7,8 @@
 Types and values are those of DUMP. Version 11 is the newest that Redis and Valkey have in common. It has no
 hashes whose fields expire. With those, the file begins with "REDIS0012" or "VALKEY080".
 
-The keyspace is opened at the time 0. So keys and fields that are due are written too, and the server that
-loads the file drops them. A shard writes only the keys of the slots that it serves.
+The keyspace is opened at the time 0. So keys and fields that have expired are written too, and the server
+that loads the file drops them. A shard writes only the keys of the slots that it serves.
 """
 
 from __future__ import annotations
@@ -47,23 +47,23 @@ class ExportRefused(Exception):
 
 @dataclass(slots=True)
 class ExportProgress:
-    """Numbers of keys."""
+    """How many keys an export has written so far, and how many there are in total."""
 
     written_count: int = 0
     total_count: int = 0
-    #: Those of the written keys that hold JSON.
+    #: Number of written keys that hold JSON.
     json_count: int = 0
 
 
 class Share(NamedTuple):
-    """Which keys of database 0 a file has."""
+    """The part of a cluster that an exported file covers: a shard, and its slots of database 0."""
 
     #: The number of the shard. 0 in a cluster that is not sharded.
     shard: int
     slots: SlotRanges
 
 
-#: Gets the next bytes of the file. It may raise OSError.
+#: A callback that gets the next bytes of the RDB file, and the progress. It may raise OSError.
 OnPart = Callable[[bytes, ExportProgress], None]
 
 
@@ -76,11 +76,14 @@ def write_rdb(
     has_keys: bool = True,
     slots: SlotRanges | None = None,
 ) -> None:
-    """Write the libraries of a state, and its keys. Makes a temporary directory inside of `state_path`.
+    """Encode the RocksDB state at `state_path` as an RDB file, and pass it to `on_part` in parts.
 
-    `slots` replace those that the shard serves, because a backup can count for released slots too.
-    Calls `on_share` before the first part. Raises ExportRefused before both, StorageFailure, and the OSErrors
-    of the callbacks.
+    `loader` is the kind of server that will load the file. The file has the function libraries, and with
+    `has_keys` also the keys. `slots` overrides the slots that the shard serves, because a backup may also
+    have to supply slots that were being handed over. Makes a temporary directory inside `state_path`.
+
+    `on_share` gets the shard and its slots before the first part. Raises ExportRefused before any callback,
+    StorageFailure, and the OSErrors of the callbacks.
     """
     with opened_to_read(
         state_path, state_options(_CACHE_BYTES), what="the state", scratch=state_path
@@ -110,7 +113,7 @@ def write_rdb(
 
 
 class _ClosedRows:
-    """The `RowReader` of a database that does not change."""
+    """A `RowReader` for a read-only RocksDB database, such as a checkpoint."""
 
     def __init__(self, database: Rdict) -> None:
         self._database = database
@@ -127,7 +130,7 @@ class _ClosedRows:
 
 
 class _FileWriter(PayloadWriter):
-    """Passes the bytes on in parts, instead of building a payload."""
+    """Encodes a whole RDB file, and passes it to a callback in parts instead of keeping it in memory."""
 
     def __init__(self, keyspace: Keyspace, slots: SlotRanges, version: int, on_part: OnPart) -> None:
         super().__init__(keyspace, is_for_valkey=version == VALKEY_9)

@@ -35,14 +35,17 @@ def on_dump(host: FunctionHost, _args: list[bytes]) -> Reply:
 
 
 def dump_libraries(keyspace: Keyspace, out: PayloadWriter) -> None:
-    """Write all libraries, for a payload or an RDB file."""
+    """Write the code of all function libraries to `out`, for FUNCTION DUMP or an RDB file.
+
+    Raises CommandError if a payload exceeds the limit for replies.
+    """
     for library in all_libraries(keyspace.rows):
         out.put(_LIBRARY_MARK)
         out.string(library.code)
 
 
 def _unpack_libraries(host: FunctionHost, payload: bytes) -> list[Library]:
-    """Decode a payload of FUNCTION DUMP and run its libraries."""
+    """Return the libraries in a payload of FUNCTION DUMP. Their code is run to find their functions."""
     reader = PayloadReader(host.keyspace, payload)
     libraries = []
     functions_count = 0

@@ -47,18 +47,19 @@ HAS_DATA: Final = Error("ERR the cluster has keys or functions")
 NO_SUCH_IMPORT: Final = Error("ERR this import has ended")
 OTHER_POSITION: Final = Error("ERR the import is at another position")
 _OTHER_IMPORT: Final = Error("ERR another import is in progress")
-#: Each APPLY rewrites the row. This suffices for the 1,000 masters that a Redis Cluster can have.
+#: Maximum size of the stored `ImportState`, which each APPLY rewrites. It suffices for the 1,000 masters that
+#: a Redis Cluster can have.
 _ROW_BYTES_MAX: Final = 1 << 20
 
 
 class ImportState(Struct, array_like=True):
-    #: Chosen by the tool.
+    #: Identifies the import. `raftkv import` chooses it.
     id: bytes
     #: The name of the file or the address of the server.
     source: bytes
     #: True if the cluster may have data that are not from the source.
     is_merge: bool
-    #: True if the tool must not end the import after the snapshot.
+    #: True if `raftkv import` must go on copying the source's writes after its snapshot.
     follows: bool
     positions: dict[bytes, bytes] = {}
 
@@ -128,7 +129,7 @@ def _apply(host: ScriptRunner, state: ImportState, args: list[bytes]) -> None:
 
 
 def _run_all(host: ScriptRunner, requests: Iterable[list[bytes]]) -> None:
-    """Run SELECT and writes, beginning in database 0.
+    """Run the imported `requests`, which may be SELECT and write commands, beginning in database 0.
 
     Raises ScriptAborted if one of them fails, so that the whole RAFT IMPORT is undone.
     """
@@ -163,7 +164,7 @@ def _run_one(host: ScriptRunner, args: list[bytes]) -> Reply:
 
 
 def _requests_in(args: list[bytes], first: int) -> Iterator[list[bytes]]:
-    """Yield the requests from `first` on. Each is preceded by its number of arguments."""
+    """Yield the commands that are packed into `args[first:]`, each preceded by its argument count."""
     while first < len(args):
         end = first + 1 + integer_of(args[first], SYNTAX_ERROR, least=1)
         if end > len(args):
@@ -173,7 +174,10 @@ def _requests_in(args: list[bytes], first: int) -> Iterator[list[bytes]]:
 
 
 def _reset(keyspace: Keyspace, state: ImportState, new_id: bytes) -> None:
-    """Forget the positions. Delete what was imported, unless it is mixed with other data."""
+    """Restart the import from its beginning under `new_id`, for RAFT IMPORT RESET.
+
+    The imported keys and functions are deleted, unless the import merges them with other data.
+    """
     encoded = _encode(ImportState(new_id, state.source, state.is_merge, state.follows))
     # Without a position, any keys are from a move that ended before its source could begin the import.
     if state.positions and not state.is_merge:
@@ -184,7 +188,8 @@ def _reset(keyspace: Keyspace, state: ImportState, new_id: bytes) -> None:
     keyspace.set_import(encoded)
 
 
-#: It has the route SCRIPT because it runs other commands, and so that any port of any node accepts it.
+#: RAFT IMPORT is routed like a script, because it runs other commands, and so that any port of any node
+#: accepts it.
 IMPORT_COMMAND: Final = replace(
     command("raft|import", -3, on_import, "admin noscript no_multi"), runs_scripts=True
 )

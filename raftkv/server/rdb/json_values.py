@@ -22,10 +22,10 @@ from raftkv.server.json.documents import DEPTH_MAX, Value, encode
 from raftkv.server.rdb.encoding import BAD_FORMAT, PayloadReader, PayloadWriter, RdbBytes, RdbType, require
 
 _VERSION_BITS: Final = 10
-#: Redis's letters are those of base64. Three more letters make whole bytes.
+#: The module type's name as a number. Redis uses the alphabet of base64, and "AAA" pads it to whole bytes.
 _TYPE_ID: Final = int.from_bytes(urlsafe_b64decode("AAAReJSON-RL"))
 _WITH_INDEX, _TEXT, _CBOR = 2, 3, 4
-#: Kinds of items.
+#: The opcodes that precede the items of a module's value.
 _END, _UNSIGNED, _STRING = 0, 2, 5
 
 #: CBOR's major types.
@@ -45,7 +45,7 @@ def is_document(type_id: int) -> bool:
 
 
 def write_text(out: PayloadWriter, text: bytes) -> None:
-    """Write a document, with its type byte."""
+    """Write the JSON `text` as an RDB value of RedisJSON's module type, including the type byte."""
     out.begin_value(RdbType.MODULE_VALUE)
     out.lengths(_TYPE_ID << _VERSION_BITS | _TEXT, _STRING)
     out.string(text)
@@ -53,7 +53,10 @@ def write_text(out: PayloadWriter, text: bytes) -> None:
 
 
 def read_text(reader: PayloadReader) -> bytes:
-    """Read the value of a module after its type byte, and return its text. That may still be invalid JSON."""
+    """Read a RedisJSON value after its type byte, and return its JSON text, which is not validated.
+
+    Raises CommandError if the value is malformed or of another module, and the limit errors of `reader`.
+    """
     type_id = reader.length()
     if not is_document(type_id):
         reason = "ERR raftkv can't restore the value of a module; copy its content with other commands"
@@ -80,7 +83,9 @@ def _read_string(reader: PayloadReader) -> bytes:
 
 
 def _read_cbor(reader: PayloadReader, cbor: RdbBytes, depth_left: int) -> Value:
-    """Read the part of CBOR that RedisJSON writes. `reader` counts the time and memory.
+    """Decode one value from `cbor`, in the subset of CBOR that RedisJSON writes.
+
+    The value may nest `depth_left` levels deep. `reader` enforces the limits of time and memory.
 
     A library would also follow tags for shared references, patterns and the like, and could not count.
     """
@@ -116,7 +121,7 @@ def _read_cbor(reader: PayloadReader, cbor: RdbBytes, depth_left: int) -> Value:
 
 
 def _read_number(cbor: RdbBytes, minor: int) -> int:
-    """Read the integer, length or tag that a first byte with these low five bits begins."""
+    """Read the integer, length or tag of a CBOR item. `minor` is the low five bits of its first byte."""
     require(minor < 28)
     return minor if minor < 24 else int.from_bytes(cbor.take(1 << minor - 24))
 
@@ -147,7 +152,7 @@ def _shortest(number: float, precision: str) -> float:
 
 
 def _rounded(number: float, precision: str) -> float:
-    """Return the nearest float of the precision "e", "f" or "bfloat16"."""
+    """Round `number` to the float format `precision`: "e" (16 bits), "f" (32 bits) or "bfloat16"."""
     if precision == "bfloat16":
         bits = int.from_bytes(struct.pack(">f", number))
         return _from_bfloat16(bits + 0x7FFF + (bits >> 16 & 1) >> 16)  # ties go to the even one

@@ -85,7 +85,7 @@ async def on_sync(exports: Exports, session: Session, _args: list[bytes]) -> Rep
 
 
 async def _pass_on(task: Task, pipe: int) -> None:
-    """Copy the pipe to the client until one of them ends."""
+    """Copy an export from `pipe` to the client, until the pipe ends or the client leaves or stalls."""
     context = task.context
     session = task.session
     push_buffer = context.pubsub.push_buffers[session.client_id]

@@ -5,6 +5,8 @@ own, so no request can reach the data or the application's channels. Clients may
 every command here takes little time, and reveals only the nodes' addresses.
 
 The replies have the fields of Redis Sentinel 7.2. Fields about its pings and failovers are constant.
+
+Handlers that check the master name raise CommandError if it is not the setting `sentinel_name`.
 """
 
 from __future__ import annotations
@@ -77,7 +79,7 @@ def _check_name(session: Session, name: bytes) -> None:
 
 
 def _sentinel_port(session: Session, member: MemberStatus) -> int:
-    """Return a member's Sentinel port of the kind that the client uses, or 0."""
+    """Return the Sentinel port of `member`: its TLS port if the client uses TLS. 0 if there is none."""
     return member.ports.tls_sentinel if session.connection.is_tls else member.ports.sentinel
 
 
@@ -150,7 +152,10 @@ def _describe_master(session: Session) -> Reply:
 
 
 def on_replicas(session: Session, args: list[bytes]) -> Reply:
-    """List no replicas. Standalone ports have the role master, which some clients refuse for a replica."""
+    """Answer SENTINEL REPLICAS with an empty list.
+
+    Every node's standalone port reports the role master, and some clients refuse such a replica.
+    """
     _check_name(session, args[2])
     return []
 
@@ -196,7 +201,10 @@ def on_role(session: Session, _args: list[bytes]) -> Reply:
 
 
 def on_info(session: Session, args: list[bytes]) -> Reply:
-    """Return the sections Server and Sentinel. Unauthenticated clients must not see the other sections."""
+    """Answer INFO on the Sentinel port, with only the sections Server and Sentinel.
+
+    The other sections would tell unauthenticated clients about the use of the data ports.
+    """
     wanted = {arg.lower() for arg in args[1:]}
     wants_all = not wanted or bool(wanted & {b"default", b"all", b"everything"})
     status = session.node.status()
@@ -257,7 +265,7 @@ def _answer(reply: Reply, _session: Session, _args: list[bytes]) -> Reply:
 
 
 def build_sentinel_table() -> CommandTable:
-    """Return the commands of the Sentinel port. All are LOCAL."""
+    """Return the command table of the Sentinel port. The node answers all these commands without Raft."""
     sentinel = container(
         "sentinel",
         command("sentinel|get-master-addr-by-name", 3, on_get_master_addr, traits=["needs_master"]),
@@ -308,5 +316,5 @@ def on_sentinel(session: Session, _args: list[bytes]) -> Reply:
     return Error(f"ERR SENTINEL is not supported on this port: {advice}")
 
 
-#: For the data ports.
+#: The command SENTINEL of the data ports, which only refers clients to the Sentinel port.
 COMMANDS: tuple[CommandSpec, ...] = (command("sentinel", -1, on_sentinel, "noscript loading stale"),)

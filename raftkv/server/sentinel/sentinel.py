@@ -31,7 +31,7 @@ class Sentinel:
         links: Transport,
         pubsub: PubSub,
     ) -> None:
-        """`pubsub` must be this port's own. It never exchanges messages with other nodes."""
+        """`pubsub` carries this port's events. It must not be shared with other ports or other nodes."""
         self.commands = build_sentinel_table()
         self.subscriptions = pubsub.subscriptions
         self._name = config.sentinel_name
@@ -79,5 +79,8 @@ class Sentinel:
         return NamedMaster(leader_id, leader.host, port) if port else self._itself
 
     def _standalone_port(self, ports: ClientPorts) -> int:
-        """Return the port to name, or 0. A client with TLS is never sent to a port without it."""
+        """Choose among a node's `ports` the standalone port to which clients are sent. 0 if none fits.
+
+        A client that uses TLS is never sent to a port without TLS.
+        """
         return ports.tls_standalone if self._is_tls else ports.standalone or ports.tls_standalone

@@ -1,7 +1,8 @@
-"""Compares the tables of other shards with this node's, and has the leader examine those that contradict it.
+"""Detects that this node's shard is outdated or replaced, from the slot tables of other shards.
 
-A contradiction may just mean that this node lags, so the node decides nothing. The step `Examine` repeats the
-comparison in the newest state, and stops the shard if `slots.proofs` says so.
+A table that contradicts this node's may just mean that the node lags, so the node decides nothing. It submits
+the step `Examine`, with which the leader repeats the comparison in the newest state, and stops the shard if
+`state.proofs` says so.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ class Examiner:
         self._shard = shard
         self._writer = writer
         self._random_bytes = random_bytes
-        #: By the number of the witness: the steps that wait for a leader.
+        #: The steps that wait for a leader, by the number of the shard whose table contradicts this shard's.
         self._pending: dict[int, Examine] = {}
         #: No step is submitted before this time. NEVER_NS while one is under way.
         self._resume_ns = 0
@@ -57,7 +58,10 @@ class Examiner:
         return step.proof_in(self._executor.keyspace, table, self._group.now_ms()) is not None
 
     def advance(self) -> None:
-        """Submit the next pending step. Drop the steps whose witness no longer contradicts the table."""
+        """Ask the leader to examine the next slot table of another shard that contradicts this shard's.
+
+        Queued tables that no longer contradict it are dropped.
+        """
         group = self._group
         while self._pending and group.is_current and group.clock.now_ns() >= self._resume_ns:
             _, step = self._pending.popitem()

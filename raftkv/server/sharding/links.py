@@ -36,7 +36,7 @@ from raftkv.server.sharding.messages import (
 
 
 class _Connection(asyncio.Protocol, ABC):
-    """Either end of a link. It sends and receives one message at a time."""
+    """Either end of a connection between two shards. It sends and receives one message at a time."""
 
     def __init__(self) -> None:
         self.transport: asyncio.Transport | None = None
@@ -114,12 +114,12 @@ class _Incoming(_Connection):
 
 
 class PeerLinks:
-    """Implements `Links`, which documents the methods."""
+    """Carries requests to and from other shards over the peer port. `Links` documents the methods."""
 
     def __init__(self, transport: Transport, loop: Loop) -> None:
         self._transport = transport
         self._loop = loop
-        #: By name: the open links that wait for no answer.
+        #: The open connections without a pending request, by link name.
         self._idle: dict[str, _Outgoing] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 

@@ -14,20 +14,26 @@ from raftkv.server.sharding.state.pieces import Piece
 from raftkv.server.sharding.state.shared import ChangeOutcome, SharedCopy
 from raftkv.server.sharding.state.table import ListedShard, SharedVersion, SlotTable
 
-#: Term, leader, revision of the table, and version of the shared rows. A report is news if one has changed.
+#: The version of a shard's report: its term, leader id, slot table revision, and version of the users and
+#: settings. When any of these changes, the report is sent at once.
 Stamp = tuple[int, int, int, SharedVersion | None]
 
 
 class AskReport(Struct, array_like=True, tag=True):
-    """Answered with `Reports`, once the node's stamp differs from `seen`, or after a second."""
+    """A long poll for another shard's members and slot table.
 
-    #: None in the first request to a node. It then also passes on its reports of all other shards.
+    Answered with `Reports` once the version of that shard's report differs from `seen`, or after a second.
+    """
+
+    #: The version of the last report received. None in the first request to a node, which then also passes on
+    #: its reports of all other shards.
     seen: Stamp | None
-    #: In a request to shard 1: its id in the sender's list, if that has one.
+    #: In a request to shard 1: the cluster id that the sender has listed for shard 1, if any.
     first_id: bytes = b""
     #: The report of shard 1, if its leader asks a shard that has an outdated list.
     first: ShardReport | None = None
-    #: The sender's table, in its first request and after a change. The addressee may not know the sender.
+    #: The sender's slot table, in its first request and after a change. It lets the addressee notice that it
+    #: is outdated, even if it does not know the sender.
     witness: SlotTable | None = None
     #: In a request to shard 1: True if none of its nodes has answered for some seconds.
     has_lost_first: bool = False
@@ -47,8 +53,9 @@ class Change(Struct, array_like=True, tag=True):
     Answered with `ChangeOutcome`, or with `RequestRefused` if nothing was done.
     """
 
-    #: The sender's number, and the id of shard 1.
+    #: The number of the sender's shard.
     shard: int
+    #: The cluster id that the sender expects shard 1 to have.
     cluster_id: bytes
     #: The client's `Session.context`, and its user as the sender has stored it.
     context: int
@@ -58,69 +65,78 @@ class Change(Struct, array_like=True, tag=True):
 
 
 class AskCopy(Struct, array_like=True, tag=True):
-    """Asks shard 1 for the shared rows. Answered with `SharedCopy`."""
+    """Asks shard 1 for a copy of the users and cluster settings. Answered with `SharedCopy`."""
 
     shard: int
     is_first: bool
 
 
 class Transfer(Struct, array_like=True, tag=True):
-    """Answered with `Taken`."""
+    """Carries one batch of rows of a slot move to the target shard. Answered with `Taken`."""
 
     source_cluster_id: bytes
     target_cluster_id: bytes
     cluster_version: int
-    #: True if the source has released the slots. The target must not refuse the piece then.
+    #: True if the source has stopped serving the slots. The target must not refuse the piece then.
     is_released: bool
     piece: Piece
-    #: The source's version of the shared rows. The target must not lag behind it.
+    #: The source's version of the users and cluster settings. The target must not lag behind it.
     shared: SharedVersion | None
 
 
 class Published(Struct, array_like=True, tag=True):
     """Messages of PUBLISH for the subscribers of one node. Answered with `Accepted`."""
 
-    #: Both are the id of a Raft group, and a node's id in it.
+    #: The sending and the receiving node, each as the id of its Raft group and its node id.
     source: tuple[bytes, int]
     target: tuple[bytes, int]
-    #: The first is new at each start of the source, and the second rises with each of its requests.
+    #: Random bytes that are new at each start of the sending node.
     run_id: bytes
+    #: Rises with each request of the sending node.
     seq: int
     #: Each is a channel and a text.
     messages: list[tuple[bytes, bytes]]
 
 
 class Reports(Struct, array_like=True, tag=True):
-    #: Both are None if the node has no leader.
+    """The answer to `AskReport`: the state of the answering node's shard, and perhaps of other shards."""
+
+    #: The version of the report `own`. Both are None if the answering node has no leader or no slot table.
     stamp: Stamp | None
     own: ShardReport | None
     others: list[ShardReport]
-    #: The node's table with the ids in its list, if the request had a witness or the stamp has changed.
+    #: The answering node's slot table, so that the asking shard can notice that it is outdated. Only sent if
+    #: the request had a table too, or `stamp` has changed.
     witness: SlotTable | None = None
 
 
 class Registered(Struct, array_like=True, tag=True):
-    """The list has the shard."""
+    """The answer to `AskRegistration`: shard 1 has stored the shard in the list of shards."""
 
 
 class Taken(Struct, array_like=True, tag=True):
+    """The answer to `Transfer`: tells the source how far the target's copy of the slots has come."""
+
     receipt: Receipt
-    #: The target's log time.
+    #: The target shard's current time, with which the source detects clocks that differ.
     time_ms: int
 
 
 class Accepted(Struct, array_like=True, tag=True):
-    """The node has queued the messages, or counted them as dropped."""
+    """The answer to `Published`: the node has queued the messages, or counted them as dropped."""
 
 
 class RequestRefused(Struct, array_like=True, tag=True):
-    """Repeating the request would not help."""
+    """The answer of a shard that has rejected a request, and would reject an immediate retry too."""
 
     reason: str
 
 
 class RequestFailed(Struct, array_like=True, tag=True):
-    """The request may succeed later, or at another node. This also stands for a missing answer."""
+    """The answer to a request that has failed, but may succeed later or at another node.
+
+    It also stands for a missing answer, so the request may have had an effect.
+    """
 
     reason: str
 
@@ -151,7 +167,10 @@ class Links(Protocol):
     def ask(
         self, name: str, address: Address, request: Request, timeout_ms: int, on_answer: OnAnswer
     ) -> None:
-        """Send a request over the link with this name, which must not wait for another answer."""
+        """Send `request` to the peer `address`, and call `on_answer` with the answer or `RequestFailed`.
+
+        `name` selects a reusable connection, which must have no other request pending.
+        """
 
     def drop(self, name: str) -> None:
-        """Close the link with this name, if there is one. It must not wait for an answer."""
+        """Close the connection called `name`, if there is one. It must have no request pending."""

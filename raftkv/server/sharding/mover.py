@@ -1,7 +1,9 @@
-"""Drives a shard's outgoing move at its leader: sends the pieces, and decides when to release or to cancel.
+"""Drives a slot move at the leader of the source shard.
 
-It keeps nothing that a new leader would need. That one finds the move in the table, and learns the position
-from the target. The decisions here only concern speed and availability: `slots.handover` is safe with any.
+The mover sends the rows in batches, the pieces, and decides when to stop serving the slots or to cancel. It
+keeps nothing that a new leader would need: a new leader finds the move in the slot table, and learns from the
+target how far the copy has come. The decisions here only affect speed and availability, because
+`state.handover` is safe with any of them.
 """
 
 from __future__ import annotations
@@ -27,24 +29,27 @@ from raftkv.server.sharding.writer import StepWriter
 
 log = logging.getLogger(__name__)
 
-#: After the scan, the slots are released after this many pieces full of changes, even if more remain.
+#: Once all rows are copied, the source sends this many full pieces of later changes. Then it stops serving
+#: the slots, even if more changes remain.
 _CATCH_UP_PIECES_MAX: Final = 10
-#: A move that is not released is cancelled after more restarts, or if the target takes no piece for so long.
+#: While the source still serves the slots, it cancels a move whose copy restarts more often than this, or
+#: whose target accepts nothing for `_SILENCE_NS_MAX`.
 _RESTARTS_MAX: Final = 3
 _SILENCE_NS_MAX: Final = 15_000_000_000
-#: The log times of the two shards must be closer than this.
+#: A move is cancelled if the clocks of its two shards differ by more than this.
 _CLOCK_ERROR_MS_MAX: Final = 2000
-#: A piece may have taken long because the target had an election, which is no reason to spare it.
+#: The longest pause between two pieces. The pause grows with the time that the last piece took, but that time
+#: may be due to an election at the target rather than to load.
 _PAUSE_NS_MAX: Final = 2_000_000_000
 _RETRY_NS: Final = 50_000_000
-#: Time for the target to commit a piece. It grows by a millisecond for every so many bytes.
+#: Time for the target to commit a piece, plus a millisecond for every `_BYTES_PER_MS` bytes.
 _ANSWER_MS: Final = 3000
 _BYTES_PER_MS: Final = 1000
 
 
 @dataclass(slots=True)
 class MoveProgress:
-    """What this leader knows of the outgoing move."""
+    """The progress of an outgoing slot move, as the source's leader tracks it in memory."""
 
     move: Move
     #: When the target last answered with a receipt, by `DeadlineClock`.
@@ -57,25 +62,26 @@ class MoveProgress:
     obstacle: str = ""
     restarts_count: int = 0
     catch_up_count: int = 0
-    #: Failures since the target last answered. Each one selects its next node.
+    #: Failed requests since the target's last receipt. The count selects which of its nodes is tried next.
     failures_count: int = 0
     #: The node that has answered last. It is probably still the leader.
     address: Address | None = None
-    #: Nothing is sent before this time, unless the log grows fast. It might be trimmed past the position.
+    #: Nothing is sent before this time, unless the log grows fast: compaction might then remove entries whose
+    #: changes the target still needs.
     resume_ns: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class _Sent:
-    """A piece that is under way."""
+    """A batch of rows that was sent to the target shard, with what is needed to judge the answer."""
 
     piece: Piece
     outgoing: Outgoing
     address: Address
     target_cluster_id: bytes
-    #: True if the piece has left no row and no change to send.
+    #: True if no row and no change remains to be sent after this piece.
     is_complete: bool
-    #: True if it has left changes.
+    #: True if the log has applied entries that this piece does not cover.
     is_behind: bool
     began_ns: int
     began_ms: int
@@ -100,7 +106,7 @@ class Mover:
         self._map = slot_map
         self._links = links
         self._writer = writer
-        #: None unless this node leads a shard with an outgoing move.
+        #: The state of the outgoing move. None unless this node leads a shard that has one.
         self.progress: MoveProgress | None = None
         #: Rows that targets have taken from this node since it started.
         self.sent_rows_count = 0
@@ -108,7 +114,7 @@ class Mover:
         self._is_waiting = False
 
     def advance(self) -> None:
-        """Send the next piece, if one is due."""
+        """If this node leads a shard that is moving slots away, send the next batch of rows when due."""
         group = self._group
         table = self._map.own_table
         if table is None or table.outgoing is None or table.is_removed or not group.is_serving:
@@ -185,7 +191,11 @@ class Mover:
     def _on_taken(
         self, progress: MoveProgress, sent: _Sent, answer: Taken
     ) -> Release | Cancel | Finish | None:
-        """Note the target's position, and return the step that is due."""
+        """Update `progress` from the target's `answer` to the batch of rows `sent`.
+
+        Return the step that the source must commit next: to stop serving the slots, to cancel the move, or to
+        finish it. Return None if the copying goes on.
+        """
         move = progress.move
         receipt = answer.receipt
         now_ns = self._group.clock.now_ns()
@@ -254,7 +264,11 @@ class Mover:
 
 
 def _address_in(target: ShardReport, progress: MoveProgress) -> Address:
-    """Return the peer address to try. The map may be outdated, so every other attempt goes to any member."""
+    """Return the peer address of the node of the `target` shard that gets the next batch of rows.
+
+    That is the node that answered last. After failures, attempts alternate between the known leader, which
+    may be outdated, and each member in turn.
+    """
     if progress.address is not None:
         return progress.address
     turn, is_guess = divmod(progress.failures_count, 2)

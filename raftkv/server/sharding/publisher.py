@@ -31,7 +31,7 @@ _REQUEST_BYTES: Final = 2 << 20
 _SENT_BYTES_MAX: Final = 64 << 20
 #: The memory of a message besides its channel and text.
 _MESSAGE_BYTES: Final = 256
-#: A node that runs a long command answers late, and should not lose messages for that.
+#: Timeout of a request. It is long, so that a node which is busy with a slow command loses no messages.
 _ANSWER_MS: Final = 10_000
 #: After a failure, the messages for that node are dropped for so long.
 _RETRY_NS: Final = 100_000_000
@@ -41,13 +41,13 @@ _NodeName = tuple[bytes, int]
 
 
 class Subscribers(Protocol):
-    """This node's subscribers. `clients.pubsub` implements it."""
+    """This node's pub/sub subscribers, as sharding sees them. `core.clients.pubsub` implements it."""
 
     def deliver_from_shard(self, messages: list[tuple[bytes, bytes]]) -> None:
-        """Queue messages of another shard, each with its channel, for this node only."""
+        """Queue (channel, text) `messages` from another shard for the subscribers of this node only."""
 
     def count_dropped(self, count: int) -> None:
-        """Count messages that a node has missed."""
+        """Add `count` to the statistics of pub/sub messages that could not be delivered to a node."""
 
 
 @dataclass(slots=True)
@@ -58,7 +58,7 @@ class _Batch:
 
 @dataclass(slots=True)
 class _Queue:
-    """The messages for one node."""
+    """The pub/sub messages that wait to be sent to one node of another shard."""
 
     address: Address
     batches: deque[_Batch] = field(default_factory=deque)
@@ -74,7 +74,7 @@ class _Queue:
 
 
 class Publisher:
-    """Exchanges one node's messages with the other shards."""
+    """Sends this node's PUBLISH messages to the nodes of all other shards, and receives theirs."""
 
     def __init__(
         self, node: NodeView, engine: Engine, slot_map: SlotMap, links: Links, subscribers: Subscribers
@@ -159,9 +159,10 @@ class Publisher:
             self._maybe_send(name, queue)
 
     def on_published(self, request: Published) -> Answer:
-        """Pass another shard's messages to this node's subscribers.
+        """Pass another shard's pub/sub messages to this node's subscribers, unless they are out of order.
 
-        A request that its sender has given up can arrive after the next one, which has a new connection.
+        A request that has timed out at its sender can arrive after the next one, which uses a new connection.
+        Such a request is ignored.
         """
         if request.target != self._name:
             return RequestRefused("another node has its address")

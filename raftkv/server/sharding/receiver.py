@@ -1,4 +1,4 @@
-"""Takes the pieces of other shards at the target's leader, and drops a copy that its source has given up."""
+"""Receives the rows of a slot move at the target shard's leader, and drops abandoned partial copies."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftkv.server.sharding.state.storage import StoredShard
 from raftkv.server.sharding.state.table import Move
 from raftkv.server.sharding.writer import StepWriter
 
-#: A copy is dropped after this time without a piece.
+#: The partial copy of an incoming move is dropped if its source sends nothing for this long.
 _IDLE_NS_MAX: Final = 60_000_000_000
 
 
@@ -37,7 +37,7 @@ class Receiver:
         self._shard = shard
         self._map = slot_map
         self._writer = writer
-        #: When the last piece of the incoming move arrived, or this node had no such move to watch.
+        #: When the source last sent a piece. It follows the clock while this node leads no incoming move.
         self._active_ns = 0
         self._is_dropping = False
 
@@ -89,7 +89,10 @@ class Receiver:
         return None
 
     def advance(self) -> None:
-        """Drop the copy of an abandoned move. It would keep all other moves from this shard."""
+        """Drop the partial copy of an incoming slot move if its source has cancelled or gone silent.
+
+        A shard receives one move at a time, so the abandoned move would block all others.
+        """
         table = self._shard.table
         now_ns = self._group.deadline_clock.now_ns
         if table is None or table.incoming is None or not self._group.is_serving:

@@ -31,13 +31,13 @@ class _Held:
     session: Session
     replies: Sequence[Reply]
     slots: set[int]
-    #: By `DeadlineClock`.
+    #: When the replies are delivered even without a new owner, as a time of `DeadlineClock`.
     deadline_ns: int
     deliver: Callable[[list[Reply]], None]
 
 
 class Redirects:
-    """The redirects between shards of one node's clients."""
+    """Makes the MOVED replies for slots of other shards, and delays them while a slot is handed over."""
 
     def __init__(self, node: NodeView, group: Group, executor: Executor, slot_map: SlotMap) -> None:
         self._node = node
@@ -51,7 +51,10 @@ class Redirects:
         return bool(self._held)
 
     def is_elsewhere(self, slot: int) -> bool:
-        """True if this node neither serves a slot, nor is handing it over. A damaged node can't tell."""
+        """True if this shard neither serves `slot` nor is handing it over.
+
+        False on a node with a damaged state, which can't tell.
+        """
         return not (self.is_served(slot) or self.is_in_transit(slot) or self._node.is_damaged)
 
     def is_served(self, slot: int) -> bool:
@@ -59,7 +62,10 @@ class Redirects:
         return ownership is None or ownership.has_slot(slot)
 
     def is_in_transit(self, slot: int) -> bool:
-        """True if the map names this shard, but its stored state does not serve the slot."""
+        """True if this shard does not serve `slot`, but the slot map still names it as the owner.
+
+        That is the case at the end of a move, until the target is known to serve the slot.
+        """
         return not self.is_served(slot) and self._map.owner_of(slot) == self._map.own_number != 0
 
     def to_owner(self, session: Session, slot: int) -> Error:
@@ -79,7 +85,11 @@ class Redirects:
     def resolve(
         self, session: Session, replies: Sequence[Reply], deliver: Callable[[list[Reply]], None]
     ) -> Sequence[Reply] | None:
-        """Return replies with MOVED for the slots that are not served. None if `deliver` gets them later."""
+        """Return `replies`, in which each refusal of a slot that is not served here has become MOVED.
+
+        If such a slot is being handed over, return None instead. `deliver` then gets the replies once the new
+        owner is known, or after `leader_wait_ms`.
+        """
         slots = {slot for slot in map(unserved_slot, replies) if slot is not None}
         if not any(map(self.is_in_transit, slots)):
             return self._redirected(session, replies)
@@ -90,7 +100,7 @@ class Redirects:
         return None
 
     def deliver_held(self) -> None:
-        """Deliver the replies whose slots have an owner again, or whose time is over."""
+        """Deliver the delayed redirects whose slots have reached their new owner, or that have timed out."""
         now_ns = self._group.deadline_clock.now_ns
         waiting = self._held
         self._held = []

@@ -1,13 +1,14 @@
-"""Keeps a node's map current, by asking one node of every other shard for its report.
+"""Keeps a node's slot map current, by long polling one node of every other shard for its report.
 
-That node holds the request until its leader, table or users change, or for a second. So news arrives at once,
-and a silent node is noticed. The next request then goes to another member.
+The asked node holds the request until its leader, slot table or users change, or for a second. So changes
+arrive at once, and a silent node is noticed. The next request then goes to another member.
 
-A shard may have new addresses on all nodes. It registers them, so the others find them in the list. If it is
-shard 1, they can't ask for that list. Its leader notices their old one, and brings them its report.
+All nodes of a shard may get new addresses. The shard registers them, and the other shards find them in the
+shard list. If shard 1 itself has moved, the others can't fetch that list. So the leader of shard 1 sends its
+own report to any shard whose list is old.
 
-Both sides also show each other their tables, at first and after each change, whichever groups they are.
-That is how an outdated or replaced shard finds out; see `slots.proofs`.
+Both sides also exchange their slot tables, at first and after each change, even if they do not know each
+other. That is how a shard learns that it is outdated or replaced; see `state.proofs`.
 """
 
 from __future__ import annotations
@@ -37,15 +38,15 @@ _HOLD_NS: Final = 1_000_000_000
 _ANSWER_MS: Final = 3000
 #: The pause after a failure. It grows with each further one, up to `_HOLD_NS`.
 _RETRY_NS: Final = 50_000_000
-#: So many failures in a row are logged. They take longer than an election.
+#: A warning is logged after this many consecutive failures, which take longer than an election.
 _LOGGED_FAILURES: Final = 12
 
 
 @dataclass(slots=True)
 class _Subscription:
-    """This node's requests to one other shard."""
+    """The state of this node's polling for the reports of one other shard."""
 
-    #: The node that has sent the last report, and its stamp. None after a failure.
+    #: The node that has sent the last report, and that report's version. Both are None after a failure.
     address: Address | None = None
     seen: Stamp | None = None
     #: The table that this node had at its last request.
@@ -53,7 +54,7 @@ class _Subscription:
     is_waiting: bool = False
     resume_ns: int = 0
     failures_count: int = 0
-    #: The failures since a node of that shard has last answered, even without a leader.
+    #: Failed polls since any node of the shard last answered. An answer without a leader resets it too.
     absences_count: int = 0
     #: The reason for the last failure. "" after a report.
     failure: str = "it has not answered yet"
@@ -87,13 +88,14 @@ class ReportExchange:
         self._own_report = own_report
         self._on_news = on_news
         self._subscriptions: dict[int, _Subscription] = {}
-        #: The held requests of other nodes, each with its deadline. Every link has at most one.
+        #: The unanswered long polls of other nodes, each with its deadline. Every connection has at most one.
         self._held: list[tuple[AskReport, OnAnswer, int]] = []
-        #: The id that another shard has last expected when it asked this node as shard 1. Empty if none has.
+        #: The cluster id of shard 1 according to the last node that polled this node as a member of shard 1.
+        #: Empty if no node has done so.
         self.expected_first_id = b""
 
     def failure_of(self, number: int) -> str:
-        """Return why another shard does not report, or "" if it does."""
+        """Return why this node gets no status reports from shard `number`, or "" if it gets them."""
         return self._subscriptions.get(number, _Subscription()).failure
 
     def silent_nodes(self, number: int) -> set[Address]:
@@ -101,11 +103,18 @@ class ReportExchange:
         return self._subscriptions.get(number, _Subscription()).silent
 
     def address_of(self, number: int) -> Address | None:
-        """Return the peer address of a node of another shard that has a leader, or None."""
+        """Return the peer address of the node that reports for shard `number`.
+
+        None if the last poll has failed, or found the shard without a leader.
+        """
         return self._subscriptions.get(number, _Subscription()).address
 
     def advance(self) -> None:
-        """Answer the held requests that are due, and ask the shards that are not being asked."""
+        """Exchange reports with the other shards.
+
+        Answer their long polls if this shard has changed or the wait is over. Then poll each shard to which
+        no request is pending.
+        """
         now_ns = self._group.clock.now_ns()
         stamp = self._stamp()
         held = self._held
@@ -161,7 +170,10 @@ class ReportExchange:
         self._links.ask(f"report {number}", address, request, _ANSWER_MS, on_answer)
 
     def _leader_with_old_list(self, number: int) -> Address | None:
-        """As the leader of shard 1, return the address of another shard's leader if its list is old."""
+        """Return the peer address of the leader of shard `number` if its copy of the shard list is old.
+
+        None if the copy is current, or if this node is not the leader of shard 1.
+        """
         report = self._map.reports.get(number)
         if self._map.own_number != FIRST_SHARD or not self._group.is_serving or not (report and report.table):
             return None

@@ -1,4 +1,4 @@
-"""Keeps the users and cluster settings equal on all shards. `slots.shared` has the rules.
+"""Keeps the users and cluster settings equal on all shards. `state.shared` has the rules.
 
     a client's node      passes a change to any node of shard 1, which submits it like a client's write
     shard 1              reports the new version
@@ -58,7 +58,11 @@ _LOG_INTERVAL_MS: Final = 10_000
 
 
 class SettingsSync:
-    """A node's three parts in a change: as the client's node, in shard 1, and as another shard's leader."""
+    """Spreads changes of users and cluster settings to all shards.
+
+    A node has up to three roles. It forwards its clients' changes to shard 1. In shard 1, it commits
+    forwarded changes. As the leader of another shard, it copies the result from shard 1.
+    """
 
     def __init__(
         self,
@@ -88,7 +92,11 @@ class SettingsSync:
     # -- the client's node ------------------------------------------------------------------
 
     async def change(self, task: WritingTask, command: list[bytes]) -> tuple[Reply, Error | None]:
-        """Run a client's change on all shards. Raises CommandError; see `OtherShards.change_shared`."""
+        """Commit `command`, a change of users or settings, in shard 1, and wait for all shards to copy it.
+
+        Return the command's reply, and an error if some shards still lag after the timeout. Raises
+        CommandError; see `OtherShards.change_shared`.
+        """
         ownership = self._executor.keyspace.ownership
         if ownership is None:
             return await task.write(command), None
@@ -111,7 +119,10 @@ class SettingsSync:
         return outcome.reply, _shards_lag(lagging) if lagging else None
 
     async def _pass_to_first_shard(self, task: WritingTask, command: list[bytes]) -> ChangeOutcome | str:
-        """Send a change to shard 1 once. Return the reason as a text if nothing was done."""
+        """Forward `command`, a change of users or settings, to shard 1, and return the outcome.
+
+        If the command has certainly not run, return the reason as a string, so that the caller can retry.
+        """
         address = self._reports.address_of(FIRST_SHARD)
         first = self._map.shard_list.find(FIRST_SHARD)
         if address is None or first is None:
@@ -144,14 +155,17 @@ class SettingsSync:
         return self._executor.keyspace.rows.get(USERS_FIRST + user_name)
 
     def _outcome_of(self, reply: Reply) -> ChangeOutcome:
-        """In shard 1, return the outcome of a change that has just got this reply."""
+        """In shard 1, describe a change of users or settings that has just run and got `reply`.
+
+        After a success, the result also has the new version, and the shards that must copy it.
+        """
         if isinstance(reply, Error):
             return ChangeOutcome.of_error(reply)
         numbers = tuple(shard.number for shard in self._map.shard_list.shards)
         return ChangeOutcome(reply if isinstance(reply, int) else None, self._shard.shared_version, numbers)
 
     def _lagging(self, outcome: ChangeOutcome) -> list[int]:
-        """Return the numbers of the shards that are not known to have a change."""
+        """Return the numbers of the shards not yet known to have the users and settings of `outcome`."""
         versions = {number: report.shared for number, report in self._map.reports.items()}
         versions[FIRST_SHARD] = outcome.version
         versions[self._map.own_number] = self._shard.shared_version
@@ -161,7 +175,9 @@ class SettingsSync:
     # -- shard 1 ----------------------------------------------------------------------------
 
     def on_change(self, change: Change, answer: OnAnswer) -> None:
-        """Submit a change, unless its client was checked with an outdated user.
+        """In shard 1, commit a change of users or settings that another shard has forwarded.
+
+        The change is refused if that shard has checked its client against an outdated copy of the ACL user.
 
         A shard without a leader can't log copies, so its nodes accept old passwords for any time. Comparing
         the user's row keeps their clients out. The leader then checks the ACL version, as for any write.
@@ -185,9 +201,10 @@ class SettingsSync:
             answer(RequestRefused("it does not know this kind of change"))
 
     def on_ask_copy(self, request: AskCopy, answer: OnAnswer) -> None:
-        """Answer from the stored state, but only if that lists the shard.
+        """In shard 1, send the users and cluster settings to another shard that has asked for them.
 
-        So even a follower that lags gives a new shard every change whose reply did not wait for that shard.
+        The request fails until this node's stored shard list has the asking shard. So even a lagging follower
+        gives a new shard every change that was made before its registration.
         """
         version = self._shard.shared_version
         is_first_shard = self._map.own_number == FIRST_SHARD
@@ -197,9 +214,11 @@ class SettingsSync:
             answer(make_copy(self._executor.keyspace, version, is_first=request.is_first))
 
     def fits_password(self, digest: bytes) -> bool:
-        """True if a new shard may join with this digest of its `requirepass`, which no copy replaces.
+        """True if a new shard may register, given the `digest` of its setting `requirepass`.
 
-        A stored password overrides it, but only until RAFT CONFIG RESET.
+        That setting is not copied between shards, so it must equal this node's. If a stored password
+        overrides it, the new shard only needs some `requirepass` if this node has one, because RAFT CONFIG
+        RESET makes the setting count again.
         """
         own = required_digest(self._node)
         if default_user(self._node).uses_requirepass:
@@ -209,7 +228,7 @@ class SettingsSync:
     # -- the other leaders ------------------------------------------------------------------
 
     def advance(self) -> None:
-        """Ask for a copy if shard 1 has reported a version that this shard lacks."""
+        """As a shard's leader, fetch the users and cluster settings if shard 1 reports a newer version."""
         table = self._map.own_table
         first = self._map.reports.get(FIRST_SHARD)
         address = self._reports.address_of(FIRST_SHARD)
@@ -252,6 +271,9 @@ def _no_first_shard(reason: str) -> Error:
 
 
 def _shards_lag(numbers: list[int]) -> Error:
-    """Return the reply to a change that shard 1 has stored. Only UNKNOWN says that it may have an effect."""
+    """Return the error for a change that shard 1 has stored, but the shards `numbers` have not copied.
+
+    The prefix is UNKNOWN, because any other error would tell the client that nothing was done.
+    """
     names = ", ".join(f"shard {number}" for number in numbers)
     return unknown_outcome(f"the change is stored and will reach all shards, but these still lag: {names}")

@@ -73,18 +73,19 @@ _NUMBER_IS_TAKEN: Final = (
 
 
 class MoveStats:
-    """Follows the stored slot table, to count and time the outgoing moves for the metrics."""
+    """Counts and times the shard's outgoing slot moves for the metrics, by watching its slot table."""
 
     def __init__(self, clock_ns: Callable[[], int]) -> None:
         self._clock_ns = clock_ns
         #: The moves that have ended since the node started, by outcome.
         self.ended_counts = {"moved": 0, "cancelled": 0}
-        #: When the node stored the release of the outgoing move, or started with it. None without a release.
+        #: When this node learned that the shard has stopped serving the slots of its outgoing move. None if
+        #: there is no such move.
         self._released_ns: int | None = None
 
     @property
     def release_age_ns(self) -> int:
-        """0 unless the outgoing move is released."""
+        """Time since the shard stopped serving the slots of its unfinished move. 0 without such slots."""
         return 0 if self._released_ns is None else self._clock_ns() - self._released_ns
 
     def on_table(self, old: SlotTable | None, new: SlotTable | None) -> None:
@@ -114,7 +115,7 @@ class Shards:
         *,
         subscribers: Subscribers,
     ) -> None:
-        """Raises DataDirRefused if the state is of another shard."""
+        """Raises DataDirRefused if the stored data belongs to another shard than the setting `shard`."""
         settings = node.settings
         self._node = node
         self.engine = engine
@@ -123,7 +124,7 @@ class Shards:
         self.stored = stored
         self._links = links
         self._loop = loop
-        #: Empty unless the cluster is sharded.
+        #: This node's view of all shards and their slots. Empty unless the cluster is sharded.
         self.map = SlotMap()
         self._writer = StepWriter(group, loop, Session(0, node, last_command=b"raft|shard"))
         self._mover = Mover(settings, group, executor, stored, self.map, links, writer=self._writer)
@@ -153,28 +154,32 @@ class Shards:
         self._limited_log = RateLimitedLog(log, interval_ms=_LOG_INTERVAL_MS, clock_ns=group.clock.now_ns)
         self._cache: dict[str, tuple[object, bytes]] = {}
         self._is_serving_links = False
-        #: True until the stored relocation is complete, and while one of its steps is under way.
+        #: True while renamed collections may have pages in the wrong slot; see `state.relocation`.
         self._has_strays = False
+        #: True while a `Relocate` step awaits its reply.
         self._is_relocating = False
-        #: When the list is checked next. NEVER_NS while a change of it is under way.
+        #: When this shard's item in the shard list is checked next. NEVER_NS while the list is being changed.
         self._listing_ns = 0
         self.move_stats = MoveStats(group.clock.now_ns)
-        #: Why the last attempt to get into the list has failed.
+        #: Why the last attempt to register this shard with shard 1 has failed.
         self._unregistered_reason = "it has not asked shard 1 yet"
         #: The number of the shard when the settings were last checked.
         self._checked_number = 0
         self._adopt_table()
 
     def add_listener(self, listener: Callable[[], None]) -> None:
-        """Call `listener` whenever the map may have changed."""
+        """Call `listener` whenever this node's view of the shards and their slots may have changed."""
         self._listeners.append(listener)
 
     def add_release_listener(self, listener: Callable[[], None]) -> None:
-        """Call `listener` for the first slot table, and whenever the shard has stopped serving some slots."""
+        """Call `listener` whenever the shard stops serving some slots, and once it first has a slot table."""
         self._release_listeners.append(listener)
 
     def on_table_stored(self) -> None:
-        """Handle a change of the slot table, or of the shared rows. Raises DataDirRefused."""
+        """Update the slot map after the stored slot table, users or cluster settings have changed.
+
+        Raises DataDirRefused if the table belongs to another shard than the setting `shard`.
+        """
         self._adopt_table()
         self._loop.call_soon(self._advance)
 
@@ -191,10 +196,11 @@ class Shards:
             log.warning(text, extra={"event": "shard_removed"})
 
     def _check_settings(self) -> None:
-        """Warn once about settings that do not fit the shard. Raises DataDirRefused.
+        """Warn once about settings that do not fit this node's shard.
 
-        A node that joins may vote before it has the table, so it must not stop because of that table. An
-        initial member with another number was given the wrong directory.
+        Raises DataDirRefused if the setting `shard` of an initial member differs from its stored slot table,
+        because that node was given the wrong directory. A node that has joined only warns: it may be a voter
+        by the time it receives the table, so it must not stop.
         """
         config = self._node.settings.config
         number = self.number
@@ -216,18 +222,21 @@ class Shards:
 
     @property
     def is_restored(self) -> bool:
-        """True while this node's shard waits for its repair. The map is empty meanwhile."""
+        """True while this shard serves nothing until `raftkv shard repair`. The slot map is empty then."""
         return bool(self.repair_reason)
 
     @property
     def repair_reason(self) -> str:
-        """Why the shard waits for its repair, to follow the words "this shard". "" if it does not."""
+        """Why this shard needs `raftkv shard repair`, such as "was restored or recovered". Else ""."""
         ownership = self._executor.keyspace.ownership
         return "" if ownership is None else ownership.repair_reason
 
     @property
     def replaces_first_shard(self) -> bool:
-        """True if this node has no slot table, and other shards have asked it for another group's report."""
+        """True if this node's group seems to be the replacement of a lost shard 1.
+
+        The node has no slot table, yet other shards contact it as shard 1, and expect another cluster id.
+        """
         expected_id = self._reports.expected_first_id
         return self.stored.table is None and expected_id not in (b"", self._node.status().cluster_id)
 
@@ -238,12 +247,19 @@ class Shards:
 
     @property
     def tick_due_ns(self) -> int:
-        """Only a move, a relocation and held replies need more ticks than a resting node has."""
+        """When `on_tick` is needed next: NOW_NS while there is work, and else NEVER_NS.
+
+        Work is an outgoing slot move, a relocation of pages, or a delayed redirect. For everything else, the
+        rare ticks of an idle node suffice.
+        """
         is_busy = self._mover.progress is not None or self._has_strays or self.redirects.has_held
         return NOW_NS if is_busy else NEVER_NS
 
     def _relocate(self) -> None:
-        """As the leader of a new shard 1, take a step of `slots.relocation`. One per tick spares clients."""
+        """As the leader of a new shard 1, go on moving renamed collections' pages into their keys' slots.
+
+        Only one step of `state.relocation` is submitted per tick, to leave time for clients.
+        """
 
         def on_reply(_reply: Reply) -> None:
             self._is_relocating = False
@@ -315,14 +331,18 @@ class Shards:
     # -- the list of shards -----------------------------------------------------------------
 
     def listed_as(self, number: int) -> ListedShard:
-        """Return this node's group as an item of the list of shards."""
+        """Describe this node's Raft group, with its id and members, as shard `number` of the shard list."""
         report = report_of(self._node.status())
         table = self.stored.table
         cluster_id = report.cluster_id if table is None else table.id_in(report.cluster_id)
         return ListedShard(number, cluster_id, tuple(each.node for each in report.members))
 
     def _keep_listed(self) -> None:
-        """As the leader, take the next step towards a stored list that has this shard's current members."""
+        """As the leader, make the next change that brings the stored shard list up to date.
+
+        That is one of: create the slot table, register this shard's current members with shard 1, copy a
+        newer list from shard 1, or finish the removal of a shard.
+        """
         table = self.stored.table
         number = self.number
         own = self.listed_as(number)
@@ -355,7 +375,7 @@ class Shards:
             self._warn_unregistered(f"shard 1 can't be asked: {failure}")
 
     def removals(self) -> dict[int, FinishRemoval | str]:
-        """Return for each leaving shard the step that removes it, or why that has to wait."""
+        """Return by number, for each shard being removed, the final step or the reason why it must wait."""
         table = self.stored.table
         if table is None or table.shard != FIRST_SHARD:
             return dict.fromkeys(self.map.shard_list.leaving, "shard 1 has not removed it yet")
@@ -400,15 +420,18 @@ class Shards:
     # -- for commands -----------------------------------------------------------------------
 
     def submit(self, step: Step, on_reply: Callable[[Reply], None]) -> None:
-        """Take a step through the log. `on_reply` is called in a later turn."""
+        """Commit `step`, a change of the slot table, through the Raft log.
+
+        `on_reply` gets the reply in a later turn of the event loop.
+        """
         self._writer.submit(step, on_reply)
 
     def submit_repair(self, step: RepairStep, on_reply: Callable[[Reply], None]) -> None:
-        """Like `submit`, for a step of `slots.repair`."""
+        """Run a `step` of `raftkv shard repair` through the Raft log, and pass its reply to `on_reply`."""
         self._writer.submit_command(repair_command(self.listed_as(self.number), step), 0, on_reply)
 
     def own_report(self) -> ShardReport:
-        """Return what this node tells the other shards about its own."""
+        """Return this shard's members, slot table and size, as this node reports them to other shards."""
         table = self.stored.table
         if table is not None and table.shard != FIRST_SHARD:
             # Only the list of shard 1 is news.
@@ -432,13 +455,17 @@ class Shards:
         return self._mover.sent_rows_count
 
     def cached(self, name: str, inputs: object, build: Callable[[], bytes]) -> bytes:
-        """Return the result of `build`. It is only called if `inputs` differ from the last ones of `name`."""
+        """Return the result of `build`, cached under `name`. It is built again whenever `inputs` change."""
         if name not in self._cache or self._cache[name][0] != inputs:
             self._cache[name] = inputs, build()
         return self._cache[name][1]
 
     def failure_of(self, number: int) -> str:
-        """Return why a shard does not report to this node, or why its own is not registered. Else ""."""
+        """Return what is wrong with shard `number` from this node's point of view, or "" if nothing is.
+
+        For another shard, that is why it sends no reports. For this node's shard, it is why the shard is not
+        registered with shard 1.
+        """
         if number != self.map.own_number:
             return self._reports.failure_of(number)
         listed = self.map.shard_list.find(number)
@@ -447,7 +474,10 @@ class Shards:
         return "" if listed.cluster_id == self.listed_as(number).cluster_id else _NUMBER_IS_TAKEN
 
     def other_reports(self) -> dict[int, ShardReport]:
-        """Return the other shards by number. Nodes that have failed since the report are unreachable."""
+        """Return the latest report of each other shard, by number.
+
+        Members that have failed to answer this node since that report are marked as unreachable.
+        """
         reports = self.map.others()
         for number, report in reports.items():
             if self._reports.failure_of(number):

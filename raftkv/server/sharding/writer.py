@@ -1,4 +1,4 @@
-"""Submits the steps of `slots.handover` to this node's own shard, like the writes of a client."""
+"""Submits changes of the slot table (`state.handover`) to this node's shard, like a client's writes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _UNKNOWN: Final = unknown_outcome("the step was proposed, but its outcome could 
 
 @dataclass(slots=True)
 class _Sink:
-    """The `WriteSink` of one step."""
+    """Receives the outcome of one internal write, and passes it to `on_reply`. Implements `WriteSink`."""
 
     session: Session
     on_reply: Callable[[Reply], None]
@@ -46,11 +46,17 @@ class StepWriter:
         self._session = session
 
     def submit(self, step: Step, on_reply: Callable[[Reply], None]) -> None:
-        """Call `on_reply` in a later turn: with an error, or once the step is stored."""
+        """Propose `step`, a change of the slot table, to this shard's Raft group.
+
+        `on_reply` is called in a later turn of the event loop: with an error, or once the step is stored.
+        """
         self.submit_command(command_of(step), self._session.context, on_reply)
 
     def submit_command(self, command: list[bytes], context: int, on_reply: Callable[[Reply], None]) -> None:
-        """Like `submit`, for another internal write. `context` is a `Session.context`."""
+        """Propose any internal write `command`, and pass its reply to `on_reply` in a later turn.
+
+        `context` is the `Session.context` with which the command runs.
+        """
 
         def reply_soon(reply: Reply) -> None:
             self._loop.call_soon(partial(on_reply, reply))

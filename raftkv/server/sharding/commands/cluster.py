@@ -64,14 +64,20 @@ _FORMER_IDS_MAX = 4096
 
 
 async def on_meet(engine: Engine, session: Session, args: list[bytes]) -> Reply:
-    """Admit the node that waits at an address, as a voter. Unlike Redis, reply once it is a member."""
+    """Answer CLUSTER MEET: add the node that waits to join at the given address, as a voter.
+
+    Unlike Redis, reply only once the node is a member. Raises CommandError if it can't be added.
+    """
     check_count(args, 5)
     await admit(engine, session, args[2:])
     return OK
 
 
 async def on_forget(shards: Shards, session: Session, args: list[bytes]) -> Reply:
-    """Remove a member. Reply OK if it was removed already (redis CLUSTER FORGET)."""
+    """Remove a member. Reply OK if it was removed already (redis CLUSTER FORGET).
+
+    Raises CommandError if the name is unknown, this node does not lead, or the removal fails.
+    """
     status = session.node.status()
     membership = status.membership
     name = args[2].lower()
@@ -130,12 +136,12 @@ _NOT_A_MASTER = Error("ERR The specified node is not a master")
 
 
 def role_name(role: Role) -> str:
-    """Return the role's name in replies. A pre-candidate is a candidate there."""
+    """Return the name of a Raft `role` for replies. A pre-candidate is shown as "candidate"."""
     return "leader" if role is LEADER else "follower" if role is FOLLOWER else "candidate"
 
 
 def on_slots(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
-    """Return which nodes serve which slots, the master first."""
+    """Answer CLUSTER SLOTS: each slot range with its nodes, the master first. Raises CommandError."""
     is_tls = session.connection.is_tls
     serving = []
     for shard in known_shards(shards, session):
@@ -167,7 +173,7 @@ def on_slots(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
 
 
 def on_shards(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
-    """Return the shards with their slots and nodes."""
+    """Answer CLUSTER SHARDS: each shard with its slots and nodes. Raises CommandError."""
     return [
         {
             b"slots": [slot for first, end in shard.slots for slot in (first, end - 1)],
@@ -197,7 +203,7 @@ def _node_of_shard(session: Session, shard: KnownShard, member: NodeState) -> Re
 
 
 def on_nodes(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
-    """Describe all nodes, one per line (redis CLUSTER NODES)."""
+    """Answer CLUSTER NODES with one line for each node of every shard. Raises CommandError."""
     if session.node.keyspace.ownership is not None and shards.map.is_removed:
         return Error(f"ERR {removed_text(shards.map.own_number)}")
     status = session.node.status()
@@ -214,7 +220,10 @@ def on_nodes(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
 def _node_lines(
     session: Session, status: NodeStatus, shard: KnownShard, members: Iterable[NodeState]
 ) -> Iterator[str]:
-    """Yield `id host:port@peer_port flags master ping-sent pong-received epoch link-state slots`."""
+    """Yield the line of CLUSTER NODES for each of the `members` of `shard`.
+
+    A line is `id host:port@peer_port flags master ping-sent pong-received epoch link-state slots`.
+    """
     report = shard.report
     for member in members:
         node = member.node
@@ -241,7 +250,10 @@ def _node_lines(
 
 
 def on_info(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
-    """Return the state of the cluster and of Raft. The `cluster_raft_` names are those planned for Valkey."""
+    """Answer CLUSTER INFO with the state of the cluster and of Raft. Raises CommandError.
+
+    The fields that begin with `cluster_raft_` have the names that are planned for Valkey.
+    """
     status = session.node.status()
     raft = status.raft
     known = known_shards(shards, session)
@@ -309,7 +321,10 @@ def on_getkeysinslot(session: Session, args: list[bytes]) -> Reply | Sliced:
 
 
 def on_slot_stats(session: Session, args: list[bytes]) -> Reply | Sliced:
-    """Count the keys of some slots, or of the fullest or emptiest ones. This reads all keys of the slots."""
+    """Answer CLUSTER SLOT-STATS with the key counts of a slot range, or of the fullest or emptiest slots.
+
+    This reads all keys of the slots. Raises CommandError if the arguments are invalid.
+    """
     if args[2].lower() == b"slotsrange" and len(args) == 5:
         first, last = map(read_slot, args[3:])
         if first > last:
@@ -362,7 +377,7 @@ def _keys_in(session: Session, slots: range) -> Iterator[Found]:
 
 
 def on_replicas(shards: Shards, session: Session, args: list[bytes]) -> Reply:
-    """Describe the replicas of a master, one per line."""
+    """Answer CLUSTER REPLICAS with one line per replica. Raises CommandError if the node is unknown."""
     shard, member = member_named(shards, session, args[2])
     if member is not shard.report.master:
         return _NOT_A_MASTER
@@ -372,7 +387,7 @@ def on_replicas(shards: Shards, session: Session, args: list[bytes]) -> Reply:
 
 
 def on_links(session: Session, _args: list[bytes]) -> Reply:
-    """Describe the links to the connected nodes, one for each direction."""
+    """Answer CLUSTER LINKS with two links, one per direction, for each connected member of this group."""
     status = session.node.status()
     now_ms = session.node.now_us() // 1000
     return [
@@ -390,7 +405,10 @@ def on_links(session: Session, _args: list[bytes]) -> Reply:
 
 
 def on_count_failure_reports(shards: Shards, session: Session, args: list[bytes]) -> Reply:
-    """Return 0 for any member. Nodes hold elections instead of reporting failures of others."""
+    """Answer CLUSTER COUNT-FAILURE-REPORTS with 0: Raft nodes hold elections instead of reporting.
+
+    Raises CommandError if the named node is unknown.
+    """
     member_named(shards, session, args[2])
     return 0
 

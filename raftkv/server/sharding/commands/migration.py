@@ -72,7 +72,7 @@ async def on_setslot(shards: Shards, session: Session, args: list[bytes]) -> Rep
 
 
 async def _wait_for_owner(shards: Shards, session: Session, slot: int, number: int) -> Reply:
-    """Reply once this node's map names the shard `number` as the owner of a slot."""
+    """Return OK once this node knows shard `number` as the owner of `slot`, or an error on a timeout."""
 
     def poll() -> Reply:
         return OK if shards.map.owner_of(slot) == number else None
@@ -87,7 +87,7 @@ async def _wait_for_owner(shards: Shards, session: Session, slot: int, number: i
 
 
 async def _move_and_wait(shards: Shards, session: Session, step: Start) -> Reply:
-    """Begin a move, and reply when it has ended. An election does not end the wait."""
+    """Begin the slot move that `step` describes, and reply when it has ended, even after an election."""
 
     def reply_if_ended(epoch: Reply) -> Reply:
         for ended in _table_of(shards).ended:
@@ -106,7 +106,10 @@ async def _move_and_wait(shards: Shards, session: Session, step: Start) -> Reply
 
 
 async def on_migrateslots(shards: Shards, session: Session, args: list[bytes]) -> Reply:
-    """Begin a move: `SLOTSRANGE first last [first last ...] NODE name`."""
+    """Begin a slot move: `CLUSTER MIGRATESLOTS SLOTSRANGE first last [first last ...] NODE name`.
+
+    Raises CommandError if the arguments are invalid, or this node does not lead a shard.
+    """
     _table_of(shards)
     words = [word.lower().rstrip(b"\0") for word in args[2:]]  # valkey-cli 9.1 ends SLOTSRANGE with a NUL
     if words.count(b"node") > 1:
@@ -130,7 +133,10 @@ async def on_cancelslotmigrations(shards: Shards, session: Session, _args: list[
 
 
 def on_getslotmigrations(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
-    """Describe the outgoing moves, newest first, and the incoming one."""
+    """Answer CLUSTER GETSLOTMIGRATIONS with this shard's slot moves. Raises CommandError.
+
+    The current and recent outgoing moves come first, from newest to oldest, and then the incoming move.
+    """
     table = shards.map.own_table
     if table is None:
         return []

@@ -6,7 +6,7 @@
     RAFT SHARD MOVE target [IGNORECLOCKS] first last ...    ->  the move's epoch, once it has begun
     RAFT SHARD CANCEL                                       ->  OK
     RAFT SHARD REMOVE number                                ->  OK, once the removal has begun
-    RAFT SHARD SURVEY                                       ->  a `Survey` as JSON; see `slots.repair`
+    RAFT SHARD SURVEY                                       ->  a `Survey` as JSON; see `state.repair`
     RAFT SHARD SHARED                                       ->  a `SharedCopy` as JSON
     RAFT SHARD REPAIR json                                  ->  1, or 0 if the `Fence` or `Settle` is outdated
 
@@ -52,18 +52,20 @@ NO_LEADER: Final = "it has no leader"
 
 
 class ShardState(Struct):
+    """One shard in the reply to RAFT SHARDS."""
+
     number: int
     slots: SlotRanges
     #: Hosts and ports for clients. The master comes first.
     nodes: list[tuple[str, int]]
     keys_count: int
     size_bytes: int
-    #: Why it does not serve, or does not report to the node that was asked. "" if it does both.
+    #: Why the shard does not serve, or does not report to the node that was asked. "" if all is well.
     failure: str
     outgoing: Outgoing | None
     incoming: Move | None
     ended: tuple[Ended, ...]
-    #: Of its Raft group, in hex digits.
+    #: The id of the shard's Raft group, in hex digits.
     cluster_id: str
     shared: SharedVersion | None
     #: The URL of one node, if possible the master. "" if none has an HTTP port.
@@ -73,11 +75,12 @@ class ShardState(Struct):
 class ClusterView(Struct):
     """All shards, as one node sees them."""
 
-    #: The number of that node's shard.
+    #: The number of the answering node's shard.
     own_number: int
     is_leader: bool
     shards: list[ShardState]
-    #: Only the leader knows these two about its outgoing move.
+    #: The rows sent so far in the shard's outgoing move. Only the leader knows this, and the move's
+    #: `obstacle`.
     sent_rows_count: int
     obstacle: str
     #: By number: what the removal of a shard waits for. Only shard 1 knows that exactly.
@@ -86,21 +89,24 @@ class ClusterView(Struct):
 
     @property
     def own(self) -> ShardState | None:
-        """None if that node's shard was removed."""
+        """The state of the answering node's own shard. None if that shard was removed."""
         return next((shard for shard in self.shards if shard.number == self.own_number), None)
 
 
 class InitState(Struct):
-    """What `raftkv shard init` asks each node, to explain its effects and show progress."""
+    """A node's reply to RAFT SHARD INITSTATE.
 
-    #: By its slot table or its settings. 0 if neither names a shard.
+    `raftkv shard init` uses it to explain what sharding will change for clients, and to show its progress.
+    """
+
+    #: The number of the node's shard, from its slot table or its settings. 0 if neither names a shard.
     shard: int
     has_table: bool
     replaces_first_shard: bool
     is_importing: bool
     is_short_of_space: bool
     keys_by_db: dict[int, int]
-    #: The connections to its standalone ports that have selected database 0, by the client's host.
+    #: By client host: the number of connections to the node's standalone ports that use database 0.
     clients_by_host: dict[str, int]
     relocation: Relocation | None
 
@@ -193,7 +199,10 @@ async def _on_repair(shards: Shards, session: Session, word: bytes, text: bytes)
 
 
 async def submit_step(shards: Shards, session: Session, step: Step) -> Reply:
-    """Take a step through the log, and return its reply. Raises CommandError unless this node leads."""
+    """Commit `step`, a change of the shard's slot table, through the Raft log, and return its reply.
+
+    The reply is an UNKNOWN error after a timeout. Raises CommandError unless this node leads.
+    """
     return await _submit(session, partial(shards.submit, step))
 
 
@@ -206,7 +215,10 @@ async def _submit(session: Session, submit: Callable[[Callable[[Reply], None]], 
 
 
 def on_shards(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
-    """Answer RAFT SHARDS. It is a command of its own, so that a user may read this and change nothing."""
+    """Answer RAFT SHARDS with this node's view of all shards, as JSON.
+
+    It is separate from RAFT SHARD, so that ACL rules can allow reading without allowing changes.
+    """
     if session.node.is_damaged:
         return TABLE_DAMAGED
     if shards.map.own_table is None:
@@ -215,7 +227,10 @@ def on_shards(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
 
 
 def cluster_view(shards: Shards, node: NodeView, *, is_tls: bool) -> ClusterView:
-    """Return the view of a node that has a slot table. `is_tls` selects the ports for clients."""
+    """Return the state of all shards as this node knows it. The node must have a slot table.
+
+    With `is_tls`, the client addresses have the TLS ports.
+    """
     status = node.status()
     own_number = shards.map.own_number
     slots = shards.map.slots_by_owner()

@@ -20,14 +20,14 @@ from raftkv.server.sharding.state.map import NodeState, ShardReport, report_of
 
 @dataclass(slots=True)
 class KnownShard:
-    #: 0 if the cluster is not sharded.
+    #: The shard's number. 0 if the cluster is not sharded.
     number: int
     report: ShardReport
     slots: SlotRanges
 
     @property
     def epoch(self) -> int:
-        """Its config epoch. As in Redis, it rises with each election, and no two masters have the same."""
+        """The shard's config epoch. As in Redis, it rises with each election, and is unique per master."""
         term = self.report.term
         return term * (SHARD_NUMBER_MAX + 1) + self.number if self.number else term
 
@@ -36,7 +36,10 @@ class KnownShard:
 
 
 def known_shards(shards: Shards, session: Session) -> list[KnownShard]:
-    """Return all shards, by number. A cluster that is not sharded counts as one. Raises CommandError."""
+    """Return all shards, sorted by number. A cluster that is not sharded counts as one shard.
+
+    Raises CommandError if this node's state is damaged.
+    """
     if session.node.is_damaged:
         raise CommandError(TABLE_DAMAGED)
     own = report_of(session.node.status())
@@ -51,7 +54,7 @@ def known_shards(shards: Shards, session: Session) -> list[KnownShard]:
 
 
 def member_named(shards: Shards, session: Session, name: bytes) -> tuple[KnownShard, NodeState]:
-    """Return the member with this name, and its shard. Raises CommandError if no member has it."""
+    """Return the shard and the member whose Redis node id is `name`. Raises CommandError if unknown."""
     for shard in known_shards(shards, session):
         for member in shard.report.members:
             if shard.name_of(member) == name.lower():

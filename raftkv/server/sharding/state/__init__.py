@@ -1,10 +1,12 @@
 """Decides which shard owns a slot, and hands slots over. It does no I/O; `server.sharding` drives it.
 
 Start with `table`, which is what a shard stores. `handover` has the steps that change it, and `pieces` copies
-the rows. `purge` deletes the rows of slots that have left. `rules` says which requests a shard refuses, and
-`map` combines the tables of all shards for clients.
+the rows. `purge` deletes the rows of slots that have left. `map` combines the tables of all shards for
+clients. Requests for slots that a shard does not serve are refused by `core.checks`.
 
 `removal` decides when a shard may be removed. `proofs` stops an outdated or replaced shard, and `repair`
 lets a stopped or restored shard serve again. `relocation` prepares the renamed collections of a new shard 1
 for moves. `shared` has the users and cluster settings. `storage` connects all of this to the executor.
+
+At most one shard serves a slot, even if steps are repeated or arrive late.
 """

@@ -70,23 +70,26 @@ INIT_IN_IMPORT: Final = Error(
 
 
 class Create(Struct, array_like=True, tag=True):
-    """Makes a cluster a shard. Shard 1 begins with all slots and keeps its keys. The others begin empty."""
+    """The step that makes a Raft group a shard, by creating its slot table.
+
+    Shard 1 begins with all slots and keeps its keys. The other shards begin empty.
+    """
 
     shard: ListedShard
 
 
 class Relocate(Struct, array_like=True, tag=True):
-    """At a new shard 1: the next step of `slots.relocation`."""
+    """At a new shard 1: moves more pages of renamed collections into their keys' slots (`relocation`)."""
 
 
 class Register(Struct, array_like=True, tag=True):
-    """At shard 1: adds a shard to the list, or updates its nodes."""
+    """At shard 1: adds a shard to the list of all shards, or updates the addresses of its nodes."""
 
     shard: ListedShard
 
 
 class CopyList(Struct, array_like=True, tag=True):
-    """At the other shards: stores a newer list of shard 1."""
+    """At any shard but shard 1: stores a newer version of the shard list, which shard 1 maintains."""
 
     shard_list: ShardList
 
@@ -98,18 +101,24 @@ class BeginRemoval(Struct, array_like=True, tag=True):
 
 
 class FinishRemoval(Struct, array_like=True, tag=True):
-    """At shard 1: takes the shard off the list, with the result of `removal.claims_without`."""
+    """At shard 1: takes shard `number`, which owns no slots any more, off the shard list.
+
+    `claims` name the owners of all slots, as `removal.claims_without` has found them.
+    """
 
     number: int
     claims: tuple[Claim, ...]
 
 
 class Examine(Struct, array_like=True, tag=True):
-    """Stops the shard if another table proves that it must; see `slots.proofs`."""
+    """Stops this shard if `witness`, another shard's slot table, proves it outdated or replaced.
+
+    `proofs` has the rules.
+    """
 
     witness: SlotTable
     has_lost_first: bool
-    #: Random bytes for the shard's next id.
+    #: Random bytes for the new id that the shard takes if it stops.
     id_suffix: bytes = b""
 
     def proof_in(self, keyspace: Keyspace, table: SlotTable, now_ms: int) -> Proof | None:
@@ -118,12 +127,16 @@ class Examine(Struct, array_like=True, tag=True):
 
 
 class Start(Struct, array_like=True, tag=True):
+    """At the source: begins to move `slots` to the shard `target`."""
+
     slots: SlotRanges
     target: int
     ignores_clocks: bool = False
 
 
 class Release(Struct, array_like=True, tag=True):
+    """At the source: stops serving the slots of `move`, so that the target can take over. It is final."""
+
     move: Move
 
 
@@ -133,17 +146,22 @@ class Cancel(Struct, array_like=True, tag=True):
 
 
 class Finish(Struct, array_like=True, tag=True):
-    """The target has answered "done" for this move."""
+    """At the source: ends a slot move, after the target has confirmed that it owns the slots."""
 
     move: Move
 
 
 class Drop(Struct, array_like=True, tag=True):
+    """At the target: gives up the partial copy of an incoming slot move."""
+
     move: Move
 
 
 class Relayed(Struct, array_like=True, tag=True):
-    """A step that a message of another shard causes. It is refused if a repair has replaced the sender."""
+    """Wraps a step of a slot move with the identity of the other shard, whose message has caused it.
+
+    The step is refused if `raftkv shard repair` has meanwhile replaced that shard's Raft group.
+    """
 
     sender: int
     cluster_id: bytes
@@ -169,9 +187,13 @@ Step = (
 
 
 class Receipt(Struct, array_like=True):
-    """The target's answer to a piece. Like any reply to a write, it leaves only after its entry is stored."""
+    """The target shard's answer to a batch of moved rows: how far its copy has come.
 
-    #: "busy": it receives another move, or is still sending or purging the slots.
+    Like any reply to a write, it is sent only after its log entry is committed.
+    """
+
+    #: "done" if the slots have arrived. "busy" if the target receives another move, or is still sending or
+    #: purging these slots.
     state: Literal["copying", "busy", "done"]
     position: CopyPosition | None = None
 
@@ -181,7 +203,10 @@ decode_receipt: Final = msgpack.Decoder(Receipt).decode
 
 
 def command_of(step: Step) -> list[bytes]:
-    """Return the write that takes a step. Its reply is an error, OK, an epoch, or an encoded `Receipt`."""
+    """Encode `step` as an internal write command.
+
+    The command's reply is an error, OK, the move's epoch for `Start`, or an encoded `Receipt` for a `Piece`.
+    """
     return [STEP_COMMAND.name, msgpack.encode(step)]
 
 
@@ -227,7 +252,7 @@ def _on_step(keyspace: Keyspace, args: list[bytes]) -> Reply:
     return OK
 
 
-#: Only the node submits it: the table of clients lacks it.
+#: The internal write command that runs a `Step`. Clients can't send it.
 STEP_COMMAND: Final = CommandSpec(name=b"\x00shard", arity=2, flags=frozenset({"write"}), handler=_on_step)
 
 
@@ -280,15 +305,19 @@ def _register(keyspace: Keyspace, table: SlotTable, shard: ListedShard) -> Reply
 
 
 def is_successor(new: ShardList, old: ShardList) -> bool:
-    """True if a list is newer, and from the same shard 1. Only a repair may replace that."""
+    """True if the shard list `new` is a later revision than `old`, and names the same group as shard 1.
+
+    Only `raftkv shard repair` may replace the Raft group of shard 1.
+    """
     first_ids = {first.cluster_id for each in (new, old) if (first := each.find(FIRST_SHARD))}
     return new.revision > old.revision and len(first_ids) == 1
 
 
 def with_list(table: SlotTable, shard_list: ShardList) -> SlotTable:
-    """Return a table with this list, and without an incoming move from a group that the list replaces.
+    """Return a copy of the slot `table` that has `shard_list`.
 
-    The new group may begin an equal move, but the position of the copy is one in the old group's log.
+    An incoming move is dropped if the list replaces the Raft group of its source. The new group may begin an
+    equal move, but the position of the partial copy refers to the old group's log.
     """
     if table.incoming is not None:
         sources = table.shard_list.find(table.incoming.source), shard_list.find(table.incoming.source)
@@ -308,7 +337,10 @@ def _change_list(keyspace: Keyspace, table: SlotTable, shard_list: ShardList) ->
 
 
 def start(keyspace: Keyspace, table: SlotTable, step: Start) -> Reply:
-    """Begin a move, and return its epoch. If the same move is under way, only return its epoch."""
+    """At the source shard, begin a slot move. Return the slots' new epoch, or an error.
+
+    If the same move is already under way, only return its epoch.
+    """
     if table.outgoing is not None:
         move = table.outgoing.move
         if (move.slots, move.target) == (step.slots, step.target):
@@ -343,7 +375,10 @@ def release(keyspace: Keyspace, table: SlotTable, move: Move) -> None:
 
 
 def cancel(keyspace: Keyspace, table: SlotTable, move: Move, reason: str) -> Reply:
-    """End a move. The slots keep its epoch, so that no later move accepts one of its pieces or receipts."""
+    """At the source shard, cancel `move`. Return an error if the shard has stopped serving its slots.
+
+    The slots keep the move's epoch, so that no later move accepts a delayed message of this one.
+    """
     if table.outgoing is not None and table.outgoing.move == move:
         if table.outgoing.is_released:  # the target may serve the slots already
             return Error("ERR the slots are released, so the move can't be cancelled any more")
@@ -364,7 +399,11 @@ def _ended(table: SlotTable, ended: Ended) -> SlotTable:
 
 
 def take_piece(keyspace: Keyspace, table: SlotTable, piece: Piece) -> Receipt:
-    """Store a piece if it is the next one. The last piece also needs an entry with at least its time."""
+    """At the target shard, store a batch of moved rows if it continues the copy. Return the progress.
+
+    With the last piece, the shard begins to serve the slots. That piece is only accepted once this shard's
+    time has reached the source's, so that no expired key comes back.
+    """
     move = piece.move
     if is_done(table, move):
         return Receipt("done")
@@ -395,13 +434,17 @@ def take_piece(keyspace: Keyspace, table: SlotTable, piece: Piece) -> Receipt:
 
 
 def is_done(table: SlotTable, move: Move) -> bool:
-    """True if the target has received this move or a later one. It may have passed the slots on since."""
+    """True if the target's slot `table` shows that it has received `move`, or a later move of the slots.
+
+    The target may have passed the slots on since.
+    """
     return table.epoch_of(move.slots) >= move.epoch
 
 
 def _is_busy(keyspace: Keyspace, table: SlotTable, move: Move) -> bool:
-    """True if the copy of a move can't begin yet.
+    """True if the target can't begin to receive `move` yet.
 
+    That is so while it receives another move, has old rows of the slots, or is itself still sending them.
     Slots may be on their way back before this shard has heard that they arrived. `finish` would then lower
     their epoch, and the shard would take the pieces of their return a second time.
     """
@@ -418,14 +461,20 @@ def has_rows(keyspace: Keyspace, slots: SlotRanges) -> bool:
 
 
 def examine(keyspace: Keyspace, table: SlotTable, step: Examine) -> None:
-    """Stop serving if there is a proof. The shard keeps all its rows, and waiting clients see a release."""
+    """Stop this shard if the other shard's table in `step` proves that it is outdated or replaced.
+
+    The shard keeps all its rows. Blocked clients and subscribers are treated as if their slots had left.
+    """
     if (proof := step.proof_in(keyspace, table, keyspace.now_ms)) is not None:
         stop = Stop(proof, group_id_of(table.cluster_id) + step.id_suffix)
         write_table(keyspace, replace(table, stop=stop, releases_count=table.releases_count + 1))
 
 
 def flush_shard(keyspace: Keyspace) -> None:
-    """Delete all keys of a shard, and its copy of an incoming move. Raises CommandError."""
+    """Delete all keys of the selected database, and drop the partial copy of an incoming slot move.
+
+    Raises CommandError if the shard has no slot table, or is in the final phase of an outgoing move.
+    """
     table = read_table(keyspace)
     if table is None:  # these keys were stored before the setting `shard` was given
         raise CommandError(NOT_SHARDED)

@@ -37,28 +37,28 @@ class NodeState(Struct, frozen=True, array_like=True):
     is_reachable: bool
     is_voter: bool = True
     is_ready: bool = True
-    #: Its progress as a log index. 0 if that is unknown.
+    #: The member's replication progress as a log index. 0 if that is unknown.
     offset: int = 0
-    #: See `MemberStatus`.
+    #: This field and `memory` are copied from `MemberStatus`, which explains them.
     has_failed: bool = False
     memory: int = 0
 
 
 class ShardReport(Struct, frozen=True, array_like=True):
-    """A shard, as one of its nodes sees it."""
+    """A shard's members, leader, slot table and size, as one of its nodes reports them."""
 
-    #: The id of its Raft group. The table has the id that counts in the list of shards.
+    #: The id of the shard's Raft group. The shard list uses `listed_id`, which may have a suffix.
     cluster_id: bytes
     term: int
     applied_index: int
-    #: The leader, or else the last one.
+    #: The node id of the leader, or of the last leader if there is none.
     master_id: int
     members: tuple[NodeState, ...]
     table: SlotTable | None = None
-    #: Both include the keys that arrive, and those that have left and are not purged yet.
+    #: The count and size include keys that are being moved here, and moved keys that are not purged yet.
     keys_count: int = 0
     size_bytes: int = 0
-    #: It lags unless this includes the version of shard 1. None until it has copied the shared rows.
+    #: The version of the shard's users and cluster settings. None until it has copied them from shard 1.
     shared: SharedVersion | None = None
 
     @property
@@ -116,7 +116,7 @@ def _http_url_of(member: MemberStatus) -> str:
 
 
 def _silent_report(shard: ListedShard) -> ShardReport:
-    """Return what stands for a shard that has not reported since this node started."""
+    """Return a placeholder report, with all nodes unreachable, for a shard that has not reported yet."""
     members = tuple(NodeState(node, is_reachable=False) for node in shard.nodes)
     return ShardReport(group_id_of(shard.cluster_id), 0, 0, 0, members)
 
@@ -134,12 +134,12 @@ class SlotMap:
 
     @property
     def own_number(self) -> int:
-        """0 until this node has a table."""
+        """The number of this node's shard. 0 while the map lacks this node's slot table."""
         return 0 if self.own_table is None else self.own_table.shard
 
     @property
     def shard_list(self) -> ShardList:
-        """The newest list that this node knows."""
+        """The newest known list of all shards: the stored one, or the one that shard 1 has reported."""
         first = self._reports.get(FIRST_SHARD)
         tables = (self.own_table, first and first.table)
         lists = [table.shard_list for table in tables if table]
@@ -175,7 +175,11 @@ class SlotMap:
                 del self._reports[shard.number]
 
     def add(self, reports: list[ShardReport]) -> None:
-        """Keep reports of other shards, unless they are outdated, or of a group that is not that shard."""
+        """Update the map with `reports` of other shards.
+
+        A report is ignored if a newer one is known, or if the shard list has another Raft group for its
+        shard.
+        """
         by_number = {report.table.shard: report for report in reports if report.table}
         for number in sorted(by_number.keys() - {self.own_number}):  # the list of shard 1 decides on the rest
             self._add(number, by_number[number])
@@ -218,7 +222,7 @@ class SlotMap:
         return {owner: tuple(ranges) for owner, ranges in found.items() if owner}
 
     def claims(self) -> tuple[Claim, ...]:
-        """Return the newest claim that this node knows for each slot, in order."""
+        """Return the newest known owner and epoch of all slots, as ranges in slot order."""
         if self._claims is None:
             tables = (self.own_table, *(report.table for report in self._reports.values()))
             self._claims = newest_claims([*self.shard_list.claims, *claims_in(filter(None, tables))])

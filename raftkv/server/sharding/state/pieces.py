@@ -1,4 +1,4 @@
-"""Makes the pieces in which a source sends the rows of slots, and their later changes, to the target.
+"""Makes the pieces of a slot move: batches with the rows of the slots, and with their later changes.
 
 A piece depends only on committed state, and on the target's position. So a deposed leader may go on sending,
 and a new one continues where the target is. Rows travel without the byte of their database, because SWAPDB
@@ -23,13 +23,14 @@ from raftkv.server.sharding.state.table import CopyPosition, Move, Outgoing
 
 #: A piece takes no further row once it has this size.
 PIECE_BYTES: Final = 256 << 10
-#: What a row counts besides its bytes. This bounds the target's work for a piece of short rows.
+#: Overhead that is added to the size of each row. It bounds the target's work for a piece of short rows.
 _ROW_BYTES: Final = 64
-#: While the log does not grow, one piece covers entries of about this size, however few rows it needs.
+#: Size of the log entries that are searched for changed rows per piece. The mover adds to it while the log
+#: grows.
 LOG_BYTES: Final = 2 << 20
 #: The tables whose rows belong to a slot. The rows of expiry times follow from those of the keys.
 _TABLES: Final = (layout.KEYS, layout.ELEMENTS, layout.LAZY_FREE)
-#: The cursor after the last row.
+#: The value of `CopyPosition.cursor` once the scan has passed the last row of the slots.
 SCANNED: Final = b"\xff"
 
 #: Returns applied entries from an index on: at least one, and up to a size. Raises Compacted.
@@ -37,12 +38,14 @@ ReadLog = Callable[[int, int], list[Entry]]
 
 
 class Piece(Struct, array_like=True, tag=True):
+    """One batch of rows that the source of a slot move sends to the target."""
+
     move: Move
-    #: The target takes the piece only at this position. None if it has no copy yet.
+    #: The target accepts the piece only if its copy is at this position. None for the first piece.
     start: CopyPosition | None
-    #: None tells the target to drop its copy.
+    #: The position of the copy after this piece. None tells the target to drop its copy.
     end: CopyPosition | None
-    #: By row key without the database. None deletes a row.
+    #: The row values, by row key without the database byte. None deletes a row.
     rows: dict[bytes, bytes | None] = {}
     #: True if the target owns the slots after this piece.
     is_last: bool = False
@@ -52,17 +55,20 @@ class Piece(Struct, array_like=True, tag=True):
 
 
 class _Flushed(Exception):
-    """An entry has deleted rows without naming them."""
+    """A log entry, such as that of FLUSHALL, has deleted a range of rows, so a slot copy must restart."""
 
 
 def row_ranges(physical_db: int, slots: SlotRanges) -> list[Range]:
-    """Return the ranges of the rows of these slots, in order. The keys come before their pages."""
+    """Return the sorted RocksDB key ranges that hold the data of `slots` in the database `physical_db`.
+
+    The rows of the Redis keys come before the pages with their elements.
+    """
     prefixes = [bytes((table, physical_db)) for table in _TABLES]
     return [(each + first.to_bytes(2), each + end.to_bytes(2)) for each in prefixes for first, end in slots]
 
 
 def with_db(short_key: bytes, physical_db: int) -> bytes:
-    """Return the row key for one that lacks the database."""
+    """Return the full row key for `short_key`, by inserting the database byte that a move leaves out."""
     return short_key[:1] + bytes((physical_db,)) + short_key[1:]
 
 
@@ -77,9 +83,11 @@ def make_piece(
     read_log: ReadLog,
     log_bytes_max: int = LOG_BYTES,
 ) -> Piece | None:
-    """Return the piece for the target's position. None if this node has not applied the log that far.
+    """Return the next batch of rows of the move `outgoing`, for a target whose copy is at `start`.
 
-    The piece covers no further entry once those that it covers have the size `log_bytes_max`.
+    The batch has the copied rows that have changed since, and then rows that were not copied yet. About
+    `log_bytes_max` bytes of the log are searched for changes. If the changes can't be found any more, the
+    batch tells the target to start over. Return None if this node has not applied the log up to `start`.
     """
     move = outgoing.move
     position = start or CopyPosition(b"", stored.index)
@@ -122,22 +130,28 @@ def make_piece(
 
 
 def is_complete(position: CopyPosition, stored: Keyspace, outgoing: Outgoing) -> bool:
-    """True if a copy at this position equals the stored rows."""
+    """True if a target whose copy is at `position` has all rows of the moving slots, with all changes."""
     return position.cursor == SCANNED and position.index >= _last_index(stored, outgoing)
 
 
 def _last_index(stored: Keyspace, outgoing: Outgoing) -> int:
-    """Return the last entry that may have changed the slots. So no load can keep a released move open."""
+    """Return the index of the last log entry that may have changed the moving slots.
+
+    It is fixed once the source stops serving them, so writes to other slots can't delay the end of the move.
+    """
     return outgoing.release_index or stored.index
 
 
 def is_full(piece: Piece) -> bool:
-    """True if a piece has no room for another row."""
+    """True if the rows in `piece` have reached the size limit for one batch of a slot move."""
     return sum(len(key) + len(row or b"") + _ROW_BYTES for key, row in piece.rows.items()) >= PIECE_BYTES
 
 
 def growth_bytes(stored: Keyspace, piece: Piece) -> int:
-    """Return what a piece adds to the target's size. The row of a key counts with all its pages."""
+    """Return by how much a batch of moved rows would raise the target's data size, for `maxmemory`.
+
+    A collection counts in full with the row of its key, even if its elements arrive later.
+    """
     physical_db = stored.database_map.of(0)
     grown_bytes = 0
     for short_key, row in piece.rows.items():
@@ -157,9 +171,10 @@ def _size_of(row_key: bytes, row: bytes | None) -> int:
 def _changed_keys(
     stored: Keyspace, outgoing: Outgoing, position: CopyPosition, read_log: ReadLog, room_bytes: int
 ) -> Iterator[bytes | None]:
-    """Yield the keys of the copied rows that entries change after a position, and None after each entry.
+    """Yield the keys of the already copied rows that the log has changed after `position`.
 
-    Raises Compacted, _Flushed.
+    The keys lack the database byte, and None marks the end of each log entry. About `room_bytes` of the log
+    are read. Raises Compacted if an entry is gone, and _Flushed if an entry has cleared the database.
     """
     physical_db = stored.database_map.of(0)
     table_starts = [bytes((table, physical_db)) for table in _TABLES]

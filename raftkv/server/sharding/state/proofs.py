@@ -10,7 +10,7 @@ The other table is the *witness*. It is committed, but may be of any age, and of
 only on facts that a sound shard logs before any other shard can know them, and on ids, which are unique.
 The shard's own table must be the newest: that of a lagging follower looks outdated too.
 
-A shard that stops takes a new id. From then on it is like a restored one, and `slots.repair` handles it.
+A shard that stops takes a new id. From then on it is like a restored one, and `repair` handles it.
 """
 
 from __future__ import annotations
@@ -23,12 +23,15 @@ from msgspec.structs import replace
 from raftkv.server.core.keyspace.ownership import FIRST_SHARD, SlotRanges, mask_of
 from raftkv.server.sharding.state.table import Claim, Proof, SlotTable
 
-#: A shard 1 that stays alone counts as new for so long after `init`.
+#: For this long after `raftkv shard init`, a shard 1 without other shards can be stopped as a duplicate.
 NEW_MS: Final = 24 * 3_600_000
 
 
 def as_witness(table: SlotTable) -> SlotTable:
-    """Return a table without the large parts that no proof needs."""
+    """Return a small copy of a slot `table`, from which another shard can tell whether it is outdated.
+
+    The copy lacks the node addresses, the ended moves and the claims of the shard list.
+    """
     shards = tuple(replace(shard, nodes=()) for shard in table.shard_list.shards)
     return replace(table, shard_list=replace(table.shard_list, shards=shards, claims=()), ended=())
 
@@ -36,9 +39,11 @@ def as_witness(table: SlotTable) -> SlotTable:
 def find_proof(
     own: SlotTable, owned: SlotRanges, witness: SlotTable, *, has_lost_first: bool, now_ms: int
 ) -> Proof | None:
-    """Return why the shard with the table `own` and the slots `owned` must stop, or None.
+    """Return why a shard must stop serving, given `witness`, the slot table of another shard. Else None.
 
-    `has_lost_first` is True if the witness has asked this node in place of its shard 1, which is silent.
+    `own` is the shard's own slot table, and `owned` are the slots that it serves. `has_lost_first` is True if
+    the other shard gets no answer from its shard 1, and has reached this node at one of that shard's
+    addresses.
     """
     # The ids that each list has for the other shard's number.
     id_there = witness.shard_list.id_of(own.shard)
@@ -81,7 +86,10 @@ def find_proof(
 
 
 def _first_outdated_slot(own: SlotTable, owned: SlotRanges, witness: SlotTable) -> int | None:
-    """Return a slot that the shard serves although it has left, or lacks although it has arrived."""
+    """Return a slot for which another shard's table `witness` proves the table `own` outdated, or None.
+
+    Either the slot is among the `owned` ones although it has moved away, or `own` has forgotten its arrival.
+    """
     served = mask_of(owned)
     for ours, theirs in _overlapping(own.claims, witness.claims):
         first = max(ours.first, theirs.first)

@@ -21,16 +21,19 @@ def abandoned_slots(table: SlotTable, owned: SlotRanges) -> SlotRanges:
 
 
 class Purge:
-    """Purges the newest state row by row. Range deletes would slow all later reads."""
+    """Deletes the leftover rows of slots that have moved away, or whose incoming move was dropped.
+
+    It deletes row by row, because range deletes would slow all later reads.
+    """
 
     def __init__(self) -> None:
-        #: `_ranges` was made for this object. Each keyspace has its own, and a new one for each table.
+        #: The slot ownership for which `_ranges` was computed. A change of the slot table makes a new object.
         self._ownership: Ownership | None = None
         #: The ranges that may still have rows. The next one is last.
         self._ranges: list[Range] = []
 
     def find_work(self, keyspace: Keyspace) -> bool:
-        """Skip the ranges that are empty. Return True if rows are left."""
+        """Return True if rows of abandoned slots remain to be deleted. Forget the ranges that are empty."""
         if keyspace.ownership is not self._ownership:
             self._ownership = keyspace.ownership
             table = read_table(keyspace)
@@ -41,7 +44,7 @@ class Purge:
         return bool(self._ranges)
 
     def run(self, keyspace: Keyspace, count_max: int) -> None:
-        """Delete up to `count_max` rows."""
+        """Delete up to `count_max` rows of slots that the shard neither serves, sends nor receives."""
         read_bytes = 0
         while self.find_work(keyspace):
             keyspace.db = 0

@@ -31,23 +31,24 @@ from raftkv.server.core.keyspace.pages import CHUNK_BYTES, Head, head_of, pack, 
 
 #: A step takes no further row once it has done the work of writing this many bytes.
 STEP_BYTES: Final = 256 << 10
-#: What a row counts besides its bytes. A byte that is only read counts for a fraction.
+#: The fixed cost of a row, which is charged to `STEP_BYTES` in addition to its size.
 _ROW_BYTES: Final = 128
+#: Reading this many bytes costs as much as writing one.
 _READ_BYTES_PER_BYTE: Final = 16
 
 
 class Relocation(Struct, array_like=True):
-    """How far the work has come."""
+    """The stored progress of moving the pages of renamed collections into the slots of their keys."""
 
     #: The scan continues with this row key, which lacks the table and the database. None after its end.
     cursor: bytes | None = b""
     checked_keys_count: int = 0
     copied_pages_count: int = 0
-    #: The pages [next_number, end_number) of the current stray are left. Later ones reach the copy by the
-    #: mirror alone, so a client that appends can't outrun it.
+    #: The pages [next_number, end_number) of the current collection remain to be copied. Later pages reach
+    #: the copy through `Keyspace.mirror`, so a client that appends can't outrun the copying.
     next_number: int = 0
     end_number: int = 0
-    #: If that stray is gone: the pages of its copy are deleted up to this number.
+    #: If the collection was deleted meanwhile: the pages of its copy are deleted up to this number.
     deleted_number: int = 0
 
 
@@ -65,13 +66,19 @@ def begin_relocation(keyspace: Keyspace) -> None:
 
 
 def stray_prefix(row_key: bytes, kind: int, value: bytes) -> bytes | None:
-    """Return the prefix of a key's pages if that has another slot than the key, else None."""
+    """Return the row key prefix of a collection's pages if they are in another slot than its key.
+
+    A RENAME before sharding causes that. Return None for all other keys.
+    """
     head = head_of(kind, value)
     return None if head is None or head.prefix[:2] == row_key[2:4] else head.prefix
 
 
 def note_renamed(keyspace: Keyspace, key: bytes) -> None:
-    """Keep track of a stray that has just got this name. The scan may have passed that already."""
+    """After a RENAME to `key`, record the new name if the key's pages are stored in another slot.
+
+    The scan that looks for such keys may already have passed the new name.
+    """
     if keyspace.ownership is not None and keyspace.db == 0:
         record = keyspace.record_of(key)
         if prefix := stray_prefix(record.row_key, record.kind, record.value):
@@ -79,7 +86,10 @@ def note_renamed(keyspace: Keyspace, key: bytes) -> None:
 
 
 def relocate(keyspace: Keyspace) -> None:
-    """Take the next step, if there is one. Database 0 must be selected."""
+    """Do a bounded part of moving renamed collections' pages into their keys' slots, if work remains.
+
+    Database 0 must be selected.
+    """
     if (state := read_relocation(keyspace)) is None:
         return
     rows = keyspace.rows
@@ -109,7 +119,7 @@ class _Step:
         self.room_bytes = STEP_BYTES
 
     def scan(self, cursor: bytes) -> None:
-        """Look for the next stray, and begin with it."""
+        """Scan the keys from `cursor` for one whose pages are in another slot, and begin to relocate it."""
         state = self._state
         first, end = layout.db_range(layout.KEYS, self._physical_db)
         for row_key, row in self._rows.scan(first + cursor, end):
@@ -152,7 +162,10 @@ class _Step:
         keyspace.set_mirror(None)
 
     def _copy_pages(self, old_prefix: bytes, new_prefix: bytes) -> bool:
-        """Copy as many pages as the step has room for. Return True if none are left."""
+        """Copy a collection's pages from `old_prefix` to `new_prefix`, within this step's work budget.
+
+        Return True if all pages are copied.
+        """
         state = self._state
         old = self._elements_first + old_prefix
         new = self._elements_first + new_prefix
@@ -168,7 +181,7 @@ class _Step:
         return True
 
     def _delete_pages(self, prefix: bytes) -> bool:
-        """Like `_copy_pages`, to delete a copy."""
+        """Delete the pages under `prefix`, within this step's work budget. Return True if none are left."""
         state = self._state
         first = self._elements_first + prefix
         for row_key, row in self._rows.scan(page_row(first, state.deleted_number), layout.next_prefix(first)):
@@ -181,6 +194,6 @@ class _Step:
 
 
 def _head_with(prefix: bytes, record: Record) -> Head | None:
-    """Return a key's head, or None unless its pages have this prefix."""
+    """Return the header of the collection in `record` if its pages are under `prefix`, else None."""
     head = head_of(record.kind, record.value)
     return head if head is not None and head.prefix == prefix else None

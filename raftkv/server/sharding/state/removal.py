@@ -22,7 +22,10 @@ from raftkv.server.sharding.state.table import Claim, ShardList, SlotTable, newe
 
 
 def with_leaving(shard_list: ShardList, number: int) -> ShardList:
-    """Return the list after step 1. Raises CommandError."""
+    """Return `shard_list` with shard `number` marked as leaving, so that no more slots move to it.
+
+    Raises CommandError for shard 1 and for an unknown shard.
+    """
     if number == FIRST_SHARD:
         raise CommandError(Error("ERR shard 1 can't be removed, because it keeps the list of shards"))
     if number in shard_list.leaving or number in shard_list.removed:
@@ -57,7 +60,10 @@ def claims_without(number: int, first: SlotTable, reported: list[SlotTable]) -> 
 
 
 def without(shard_list: ShardList, number: int, claims: tuple[Claim, ...]) -> ShardList:
-    """Return the list after step 3."""
+    """Return `shard_list` with the leaving shard `number` removed, and the slot owners `claims` recorded.
+
+    The list is unchanged unless the shard is marked as leaving.
+    """
     if number not in shard_list.leaving:
         return shard_list
     return replace(

@@ -2,7 +2,7 @@
 
 Such a shard is *restored*: its Raft group has a new id, and its table still has the old one. The table may be
 outdated in any way, so the shard serves nothing and talks to no other shard. An empty group that replaces a
-lost shard is treated alike, and so is a shard that has stopped (`slots.proofs`). All other shards are
+lost shard is treated alike, and so is a shard that has stopped (`proofs`). All other shards are
 *running*. They go on serving and moving slots meanwhile.
 
     Survey    every shard shows its table
@@ -53,17 +53,17 @@ _NO_GROUP: Final = b""
 
 
 class RepairRefused(Exception):
-    """The surveys do not describe one cluster. The text says what to do."""
+    """The shards that were found do not form one repairable cluster. The message says what to do."""
 
 
 class Survey(Struct, frozen=True):
-    """A shard, as its leader has seen it in log order."""
+    """The state of one shard, from which a repair is planned. Its leader reads it in Raft log order."""
 
     group: ListedShard
     table: SlotTable
-    #: The slots that it serves, or has served before its restore.
+    #: The slots that the shard serves, or has served before its restore.
     owned: SlotRanges
-    #: The numbers of the other shards that answer it.
+    #: The numbers of the other shards whose reports reach this shard's leader.
     answering: tuple[int, ...] = ()
     shared: SharedVersion | None = None
     is_importing: bool = False
@@ -74,12 +74,16 @@ class Survey(Struct, frozen=True):
 
 
 class Fence(Struct, tag=True):
+    """The repair step that stores a new shard list, so that messages of replaced groups are refused."""
+
     shard_list: ShardList
     #: True if the addressee must count as restored, even if it is an empty group.
     is_restored: bool
 
 
 class Settle(Struct, tag=True):
+    """The last repair step: tells a restored shard the owners of all slots, and lets it serve again."""
+
     #: By number: the ids of the groups that were surveyed.
     cluster_ids: dict[int, bytes]
     claims: tuple[Claim, ...]
@@ -92,7 +96,7 @@ class AskSurvey(Struct, tag=True):
 
 
 class AskShared(Struct, tag=True):
-    """Answered with a `SharedCopy`."""
+    """Asks a shard for its users and cluster settings during a repair. Answered with a `SharedCopy`."""
 
 
 RepairStep = AskSurvey | AskShared | Fence | Settle
@@ -102,7 +106,10 @@ RepairStep = AskSurvey | AskShared | Fence | Settle
 
 
 def classified(surveys: Sequence[Survey]) -> list[Survey]:
-    """Return the surveys by number. An empty group that no list has counts as restored."""
+    """Return `surveys` sorted by shard number, with the replacements of lost shards marked as restored.
+
+    A replacement is a new Raft group that has no shard list, and is in no other shard's list.
+    """
     listed = {shard.cluster_id for each in surveys for shard in each.table.shard_list.shards}
     return [
         each
@@ -113,10 +120,10 @@ def classified(surveys: Sequence[Survey]) -> list[Survey]:
 
 
 def next_steps(surveys: Sequence[Survey]) -> list[tuple[int, Fence | Settle]]:
-    """Return the steps to take in this order, each with the number of its shard. Empty if all shards run.
+    """Plan the next steps of a repair, as (shard number, step) in order. Empty if no shard needs repair.
 
-    `surveys` are `classified`, one for each shard. After a step that was not taken, and after the last one,
-    new surveys are needed. Raises RepairRefused.
+    `surveys` has the state of every shard, as `classified` returns it. After a step that was not taken, and
+    after the last one, the caller must survey the shards again. Raises RepairRefused.
     """
     shard_list = new_list(surveys)
     cluster_ids = _ids_in(shard_list)
@@ -133,7 +140,10 @@ def next_steps(surveys: Sequence[Survey]) -> list[tuple[int, Fence | Settle]]:
 
 
 def known_shards(surveys: Sequence[Survey]) -> ShardList:
-    """Return what the lists of these shards say together. A running shard knows better than a backup."""
+    """Merge the shard lists of all surveyed shards into one.
+
+    The list of a running shard overrides that of a restored one. A running shard 1 decides alone.
+    """
     running = [each.table for each in surveys if not each.is_restored]
     if running and running[0].shard == FIRST_SHARD:
         return running[0].shard_list
@@ -151,7 +161,10 @@ def known_shards(surveys: Sequence[Survey]) -> ShardList:
 
 
 def new_list(surveys: Sequence[Survey]) -> ShardList:
-    """Return a list of the surveyed groups that is newer than all of theirs. Raises RepairRefused."""
+    """Return a shard list that names the surveyed Raft groups, with a higher revision than any has.
+
+    Raises RepairRefused if a shard is missing, was removed, or is still served by another group.
+    """
     known = known_shards(surveys)
     by_number = {each.group.number: each for each in surveys}
     if removed := by_number.keys() & known.removed:
@@ -182,9 +195,10 @@ def new_list(surveys: Sequence[Survey]) -> ShardList:
 
 
 def _replacements(surveys: Sequence[Survey], revision: int) -> tuple[Replacement, ...]:
-    """Return the earlier replacements, and those of a list with this revision.
+    """Return the Raft groups that earlier repairs have replaced, and those that this repair replaces.
 
-    Only the lists of running shards count. The groups in a backup's list may be the original of a copy.
+    `revision` is that of the new shard list. Only the lists of running shards count: a backup may have been
+    restored as a second cluster, and the groups in its list then still serve the original.
     """
     lists = [each.table.shard_list for each in surveys if not each.is_restored]
     ids = {each.group.number: each.group.cluster_id for each in surveys}
@@ -196,7 +210,9 @@ def _replacements(surveys: Sequence[Survey], revision: int) -> tuple[Replacement
 
 
 def new_claims(surveys: Sequence[Survey]) -> tuple[Claim, ...]:
-    """Return the claims for the restored shards, of which there must be one.
+    """Decide the owner and epoch of every slot, for the restored shards to store.
+
+    At least one of the `surveys` must be of a restored shard. The rules are:
 
     1. A slot stays where it is if the running shards say that one of them has it. A backup can't change that:
        it may be from before an earlier restore, and so have epochs that no longer count.
@@ -233,10 +249,11 @@ def new_claims(surveys: Sequence[Survey]) -> tuple[Claim, ...]:
 def _open_moves(
     running: list[SlotTable], restored: Container[int], all_claims: list[Claim]
 ) -> tuple[list[Claim], dict[tuple[int, int], int]]:
-    """Divide the outgoing moves of the running shards into those that had reached a restored one, and others.
+    """Find out which unfinished moves of the `running` shards had reached a target that is now restored.
 
-    Return the targets' claims for the former, and the epochs of the latter by slot and source. One slot
-    proves the arrival of all: the old group may have passed on only some of them.
+    Return the targets' claims for the moves that had arrived, and the epochs of all other moves by (slot,
+    source). One slot proves the arrival of the whole move, because the target's old group may have passed on
+    only some of the slots.
     """
     newest = _by_slot(all_claims)
     arrived = []
@@ -253,7 +270,7 @@ def _open_moves(
 
 
 def shared_source(surveys: Sequence[Survey]) -> int | None:
-    """Return the shard whose users and settings the restored ones take. None if no shard has any.
+    """Return the number of the shard whose users and settings the restored shards copy, or None.
 
     A running shard comes first, so that a restore does not bring back a deleted user or an old password. A
     backup from before `shard init` comes last, because any other shard has copied its users since. So does
@@ -278,12 +295,15 @@ def slots_of(claims: Iterable[Claim], owner: int) -> SlotRanges:
 
 
 def complete_slots(table: SlotTable, owned: SlotRanges) -> SlotRanges:
-    """Return the slots of which a shard has all rows. A source keeps them until its move has ended."""
+    """Return the slots whose data a shard has in full: the `owned` ones, and those of its outgoing move."""
     return union(owned, table.outgoing.move.slots if table.outgoing else ())
 
 
 def slots_by_newest_owner(tables: Sequence[SlotTable]) -> dict[int, SlotRanges]:
-    """Return the slots that the highest epochs give to each shard, even to one whose table is missing."""
+    """Return the slots of each shard by number. A slot's highest epoch in `tables` decides its owner.
+
+    The result can include shards whose own slot table is not among `tables`.
+    """
     claims = newest_claims(claim for table in tables for claim in (*table.claims, *table.shard_list.claims))
     numbers = {table.shard for table in tables} | {claim.owner for claim in claims}
     return {number: slots_of(claims, number) for number in sorted(numbers)}
@@ -303,7 +323,10 @@ _decode_request: Final = msgpack.Decoder(tuple[ListedShard, RepairStep]).decode
 
 
 def read_step(text: bytes) -> Fence | Settle:
-    """Decode the JSON of a client. Raises CommandError if no shard could work with the result."""
+    """Decode the JSON argument of RAFT SHARD REPAIR.
+
+    Raises CommandError if it is malformed, has invalid slot ranges, or lists a shard without nodes.
+    """
     try:
         step: Fence | Settle = json.decode(text, type=Fence | Settle)
         msgpack.encode(step)
@@ -321,9 +344,10 @@ def read_step(text: bytes) -> Fence | Settle:
 
 
 def repair_command(group: ListedShard, step: RepairStep) -> list[bytes]:
-    """Return the write that takes a step in this group.
+    """Encode a repair `step` as an internal write command for the shard `group`.
 
-    The reply to a question is JSON. That to `Fence` and `Settle` is 1, or 0 if the step is outdated.
+    `AskSurvey` and `AskShared` reply with JSON. `Fence` and `Settle` reply with 1, or with 0 if the step is
+    outdated.
     """
     return [REPAIR_COMMAND.name, msgpack.encode((group, step))]
 
@@ -357,14 +381,18 @@ def _on_repair(keyspace: Keyspace, args: list[bytes]) -> Reply:
     return Error("ERR the step is for another group of nodes; run the repair again")
 
 
-#: Only the node submits it: the table of clients lacks it.
+#: The internal write command that runs a `RepairStep`. Clients can't send it.
 REPAIR_COMMAND: Final = CommandSpec(
     name=b"\x00repair", arity=2, flags=frozenset({"write"}), handler=_on_repair
 )
 
 
 def fence(keyspace: Keyspace, table: SlotTable, owned: SlotRanges, step: Fence) -> bool:
-    """Store a list unless the shard's own is as new. Return True if the shard has that list now."""
+    """Store the shard list of a repair, so that this shard refuses messages of replaced Raft groups.
+
+    Nothing changes if the stored list is at least as new. Return True if the shard now has the list of
+    `step`.
+    """
     if step.shard_list.revision <= table.shard_list.revision:
         return step.shard_list == table.shard_list
     if read_table(keyspace) is None:
@@ -378,7 +406,11 @@ def fence(keyspace: Keyspace, table: SlotTable, owned: SlotRanges, step: Fence) 
 
 
 def settle(keyspace: Keyspace, table: SlotTable, step: Settle) -> Reply:
-    """Make a restored shard a running one. The purge then deletes the slots that it has given away."""
+    """End the repair of a restored shard: store the slot owners of `step`, and serve its slots again.
+
+    Return 1, or 0 if the step is outdated, or TRYAGAIN while the shard is cleaning up. The rows of slots that
+    now belong to other shards are purged later.
+    """
     if step.cluster_ids != _ids_in(table.shard_list):  # another shard was restored since the surveys
         return 0
     if read_relocation(keyspace) is not None:  # the purge would delete the pages of renamed collections

@@ -29,14 +29,16 @@ _FUNCTION_ROWS: Final = (bytes((layout.FUNCTIONS,)), bytes((layout.FUNCTIONS + 1
 
 
 class SharedCopy(Struct, array_like=True, tag=True):
+    """A copy of all users and cluster settings, as one shard sends it to another."""
+
     version: SharedVersion
     rows: dict[bytes, bytes]
-    #: Empty unless the shard has asked for its first copy.
+    #: The rows of the function libraries. Only sent for a shard's first copy, and in a repair.
     function_rows: dict[bytes, bytes]
 
 
 class ChangeOutcome(Struct, array_like=True, tag=True):
-    """What became of a change of the shared rows."""
+    """The result of a command that changes users or cluster settings in shard 1."""
 
     #: The text of an error, the count of ACL DELUSER, or None for OK.
     result: bytes | int | None
@@ -59,7 +61,10 @@ decode_copy: Final = msgpack.Decoder(SharedCopy).decode
 
 
 def includes(own: SharedVersion | None, wanted: SharedVersion | None) -> bool:
-    """Like `SharedVersion.includes`. None stands for a shard without a copy."""
+    """True if the version `own` of the users and settings is the version `wanted`, or a later one.
+
+    None stands for a shard that has no copy yet, and is older than any version.
+    """
     return wanted is None or (own is not None and own.includes(wanted))
 
 
@@ -69,10 +74,11 @@ def make_copy(stored: Keyspace, version: SharedVersion, *, is_first: bool) -> Sh
 
 
 def take_copy(keyspace: Keyspace, copy: SharedCopy) -> Reply:
-    """Replace the shared rows, unless they are at least as new.
+    """Replace this shard's users and cluster settings by `copy`, unless they are at least as new.
 
-    A restore takes the numbers of shard 1 back, and gives it another cluster id. The list of shards decides
-    which id is the right one. Any copy with that id is newer than one with a former id.
+    A restore of shard 1 takes its version numbers back, and gives it another cluster id. The shard list
+    decides which id is current. Any copy with that id is newer than one with a former id, and a copy with
+    another id gets TRYAGAIN.
     """
     table = read_table(keyspace)
     first = table and table.shard_list.find(FIRST_SHARD)
@@ -104,7 +110,10 @@ def has_functions(keyspace: Keyspace) -> bool:
 
 
 def has_own_rows(keyspace: Keyspace) -> bool:
-    """True if a group has users, cluster settings or functions, which its first copy would replace."""
+    """True if a Raft group has users, cluster settings or functions.
+
+    As a new shard, the group would get those of shard 1 instead.
+    """
     ranges = (
         (layout.USERS_FIRST, layout.ACL_VERSIONS_FIRST),
         (layout.SETTINGS_FIRST, layout.SETTINGS_END),

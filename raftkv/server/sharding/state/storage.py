@@ -18,7 +18,10 @@ from raftkv.server.sharding.state.table import SharedVersion, SlotTable, read_ta
 
 
 class StoredShard:
-    """Implements `ShardStorage`, which documents the methods, and keeps the stored slot table in memory."""
+    """Gives the executor access to the shard's stored state, and caches the slot table in memory.
+
+    Implements `ShardStorage`, which documents the methods.
+    """
 
     def __init__(self, settings: ServerSettings, group_id: bytes) -> None:
         """`group_id` is the cluster id of this node's Raft group."""

@@ -32,7 +32,7 @@ from raftkv.server.core.keyspace.layout import (
 from raftkv.server.core.keyspace.ownership import ALL_SLOTS, FIRST_SHARD, SlotRanges, decode_ranges, union
 from raftkv.server.core.keyspace.slots import SLOT_COUNT
 
-#: The `repair_reason` of a table in another Raft group than its own.
+#: Why a shard needs a repair if its slot table was written by another Raft group.
 RESTORED: Final = "was restored or recovered"
 
 ProofKind = Literal["outdated", "replaced", "duplicate"]
@@ -48,10 +48,10 @@ class Move(Struct, frozen=True, array_like=True):
 
 
 class Outgoing(Struct, frozen=True, array_like=True):
-    """A move, as its source sees it."""
+    """The state of a slot move, as its source shard stores it."""
 
     move: Move
-    #: True if it goes on although the clocks of the two shards differ.
+    #: True if the move goes on even if the clocks of the two shards differ.
     ignores_clocks: bool = False
     #: The entry with which the source has stopped serving the slots. 0 until then. This is never undone.
     #: Earlier writes of that entry may change the slots' rows. No later entry does, until the move ends.
@@ -63,18 +63,18 @@ class Outgoing(Struct, frozen=True, array_like=True):
 
 
 class Ended(Struct, frozen=True, array_like=True):
-    """A move that its source has finished or cancelled."""
+    """A slot move that its source shard has finished or cancelled."""
 
     move: Move
-    #: Why it was cancelled. "" if the target owns the slots.
+    #: Why the move was cancelled. "" if it has succeeded.
     failure: str
 
 
 class CopyPosition(Struct, frozen=True, array_like=True):
-    """How far the target's copy has come.
+    """How far the target of a slot move has come: in the scan of the rows, and in the source's log.
 
-    Invariant: its copy of a row before `cursor` differs from the source's row only if the source's log
-    changes that row after the place that `index` and `logged_key` name.
+    Invariant: the target's copy of a row before `cursor` differs from the source's row only if the source's
+    log changes that row after the place that `index` and `logged_key` name.
     """
 
     #: The scan continues with this row key. Like `logged_key`, it lacks the byte of the database.
@@ -85,7 +85,7 @@ class CopyPosition(Struct, frozen=True, array_like=True):
 
 
 class Claim(Struct, frozen=True, array_like=True):
-    """What a shard last knew about the slots [first, end)."""
+    """The owner of the slots [first, end), as one shard last knew it. Each move raises their `epoch`."""
 
     first: int
     end: int
@@ -96,7 +96,10 @@ class Claim(Struct, frozen=True, array_like=True):
 
     @property
     def rank(self) -> tuple[int, bool]:
-        """Higher for a later claim. Both ends of a move have the same epoch, and the target is right."""
+        """A sort key that is higher for the newer of two claims about a slot.
+
+        The source and the target of a move have the same epoch. The claim that the slot has arrived is newer.
+        """
         return self.epoch, self.has_arrived
 
 
@@ -108,40 +111,41 @@ class ShardNode(Struct, frozen=True, array_like=True):
     port: int
     peer_host: str
     peer_port: int
-    #: 0 if it has none.
+    #: The node's cluster port with TLS. 0 if it has none.
     tls_port: int = 0
     #: Such as "https://10.0.0.1:8001". "" if it has no HTTP port.
     http_url: str = ""
 
     def port_for(self, *, is_tls: bool) -> int:
-        """Return the port to which a client is sent."""
+        """Return the node's TLS port if the client uses TLS and there is one, else its plain port."""
         return self.tls_port if is_tls and self.tls_port else self.port
 
 
 class ListedShard(Struct, frozen=True, array_like=True):
     number: int
-    #: The id of its Raft group, with a suffix if it has ever stopped. Only a repair changes it.
+    #: The id of the shard's Raft group, with a random suffix if `proofs` has ever stopped the shard. Only a
+    #: repair changes the listed id.
     cluster_id: bytes
     nodes: tuple[ShardNode, ...]
 
 
 def group_id_of(cluster_id: bytes) -> bytes:
-    """Return the id of a shard's Raft group, given the shard's id in a list or table."""
+    """Return the id of a shard's Raft group: its `cluster_id` without any suffix from a repair."""
     return cluster_id[:CLUSTER_ID_BYTES]
 
 
 class Replacement(Struct, frozen=True, array_like=True):
-    """A repair has taken an id off the list, in this revision of the list."""
+    """Records that a repair has replaced the group `cluster_id`, in this `revision` of the shard list."""
 
     cluster_id: bytes
     revision: int
 
 
 class Proof(Struct, frozen=True, array_like=True):
-    """Why a shard must stop. `slots.proofs` explains the kinds."""
+    """Why a shard must stop serving: it is outdated, replaced or a duplicate. See `proofs`."""
 
     kind: ProofKind
-    #: Continues the words "this shard".
+    #: The reason for operators, as a sentence without its subject, such as "is outdated: ...".
     text: str
 
 
@@ -159,7 +163,7 @@ class ShardList(Struct, frozen=True, array_like=True):
     #: The numbers of the listed shards that get no more slots, and of the former shards. See `removal`.
     leaving: tuple[int, ...] = ()
     removed: tuple[int, ...] = ()
-    #: What the remaining shards knew at the last removal. They never name a removed shard.
+    #: The owners of all slots at the time of the last shard removal. No removed shard is among them.
     claims: tuple[Claim, ...] = ()
     replaced: tuple[Replacement, ...] = ()
 
@@ -172,7 +176,7 @@ class ShardList(Struct, frozen=True, array_like=True):
 
 
 class SharedVersion(Struct, frozen=True, array_like=True):
-    """Names one state of the shared rows: the users and cluster settings, which only shard 1 changes."""
+    """A version of the users and cluster settings, which shard 1 changes and the other shards copy."""
 
     #: The id of shard 1. A restore changes it, and only numbers with the same id can be compared.
     cluster_id: bytes
@@ -180,28 +184,32 @@ class SharedVersion(Struct, frozen=True, array_like=True):
     number: int
 
     def includes(self, other: SharedVersion) -> bool:
-        """True if this is the same state, or a later one."""
+        """True if this version equals `other` or is later. False if their cluster ids differ."""
         return self.cluster_id == other.cluster_id and self.number >= other.number
 
 
 class SlotTable(Struct, frozen=True, array_like=True):
+    """A shard's replicated record of the owners of all slots, the other shards, and its own slot moves."""
+
     shard: int
     #: The id under which the shard has last served. A restored or stopped shard has another one: `id_in`.
     cluster_id: bytes
-    #: They cover all slots, in order.
+    #: The owner and epoch of all slots, as ranges in slot order.
     claims: tuple[Claim, ...]
     shard_list: ShardList = ShardList()
     outgoing: Outgoing | None = None
     incoming: Move | None = None
     #: The newest outgoing moves that have ended, oldest first.
     ended: tuple[Ended, ...] = ()
-    #: Rises with each release and each stop. Nodes then check the slots of blocked clients and subscribers.
+    #: Rises whenever the shard stops serving slots. Nodes then check the slots of blocked clients and
+    #: subscribers.
     releases_count: int = 0
-    #: Rises with each change.
+    #: Rises with each change of this table.
     revision: int = 0
-    #: The version of this shard's copy of the shared rows. None in shard 1, and before the first copy.
+    #: The version of the users and settings that were copied from shard 1. None in shard 1, and before the
+    #: first copy.
     copied: SharedVersion | None = None
-    #: Set from the entry in which the shard has stopped until its repair.
+    #: Why the shard has stopped itself as outdated, replaced or a duplicate. A repair resets it to None.
     stop: Stop | None = None
     #: The log time until which shard 1 may turn out to be a duplicate. 0 once it has listed another shard.
     new_until_ms: int = 0
@@ -220,7 +228,10 @@ class SlotTable(Struct, frozen=True, array_like=True):
         return own_id if group_id_of(own_id) == group_id else group_id
 
     def repair_reason(self, group_id: bytes) -> str:
-        """Return why this Raft group must not serve with the table, or "" if it may."""
+        """Return why the shard needs `raftkv shard repair` before it may serve, or "" if it does not.
+
+        `group_id` is the id of the Raft group that stores this table. A restore changes that id.
+        """
         if self.stop is not None:
             return self.stop.proof.text
         return "" if self.id_in(group_id) == self.cluster_id else RESTORED
@@ -235,7 +246,7 @@ class SlotTable(Struct, frozen=True, array_like=True):
         return max(max(epochs[first:end]) for first, end in slots)
 
     def with_claim(self, move: Move, owner: int) -> SlotTable:
-        """Return a table in which the slots of a move have its epoch, and this owner."""
+        """Return a copy of this table in which the slots of `move` have its epoch, and belong to `owner`."""
         by_slot: list[tuple[int, int, bool]] = []
         for claim in self.claims:
             by_slot += [(claim.epoch, claim.owner, claim.has_arrived)] * (claim.end - claim.first)
@@ -245,7 +256,7 @@ class SlotTable(Struct, frozen=True, array_like=True):
 
 
 def claims_in(tables: Iterable[SlotTable]) -> list[Claim]:
-    """Return the claims of these tables.
+    """Return what the slot `tables` say about the owners of slots, as one list without duplicates.
 
     Claims in which a shard names itself come last, so that they win a tie in `newest_claims`. Only the moves
     of an outdated shard can cause a tie.
@@ -282,14 +293,17 @@ def read_table(keyspace: Keyspace) -> SlotTable | None:
 
 
 def shared_version(keyspace: Keyspace, table: SlotTable | None) -> SharedVersion | None:
-    """Return the version of the shared rows in a state with this table. None if it has no copy yet."""
+    """Return the version of the users and cluster settings in `keyspace`, whose slot table is `table`.
+
+    None without a table, or if the shard has not yet copied them from shard 1.
+    """
     if table is None or table.shard != FIRST_SHARD:
         return None if table is None else table.copied
     return SharedVersion(table.cluster_id, int.from_bytes(keyspace.rows.get(CONFIG_VERSION_ROW) or b""))
 
 
 def write_table(keyspace: Keyspace, table: SlotTable, owned: SlotRanges | None = None) -> None:
-    """Store the table. With `owned`, the shard serves these slots from now on."""
+    """Store the slot `table` with its next revision. If given, `owned` become the slots that are served."""
     keyspace.rows.put(SLOT_TABLE_ROW, msgpack.encode(replace(table, revision=table.revision + 1)))
     if table.incoming is None:
         keyspace.rows.put(POSITION_ROW, None)
@@ -314,7 +328,7 @@ def count_slots(slots: SlotRanges) -> int:
 
 
 def is_partition(shares: Iterable[SlotRanges]) -> bool:
-    """True if each slot is in exactly one of the shares."""
+    """True if the slot ranges in `shares` together cover each of the 16384 slots exactly once."""
     ranges = tuple(each for share in shares for each in share)
     return count_slots(ranges) == SLOT_COUNT and union(ranges) == ALL_SLOTS
 
