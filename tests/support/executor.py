@@ -140,7 +140,7 @@ def transaction(*commands: list[bytes]) -> list[bytes]:
 def check_cache(replica: Replica) -> None:
     """Assert that each cached record equals its stored row. All entries must be stored."""
     for physical_db, db_cache in replica.executor.keyspace.cache._db_caches.items():
-        for key, record in chain.from_iterable(shard.items() for shard in db_cache.shards):
+        for key, record in chain.from_iterable(bucket.items() for bucket in db_cache.buckets):
             if isinstance(key, str):  # the pages of deleted collections stay until they are evicted
                 page = replica.store.get(elements_first(physical_db) + key.encode("latin-1"))
                 assert page in (record.value, None)

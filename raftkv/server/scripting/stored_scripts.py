@@ -2,15 +2,15 @@
 
     06 | "t" | digest   ->  text
     06 | "u" | digest   ->  1 if the script was used in this round of the ring, else 0
-    06 | "s" | slot 2   ->  digest
+    06 | "s" | cell 2   ->  digest
     06 | "i"            ->  ScriptsInfo
 
-Only evictable scripts have a "u" row, and each is in one slot of a ring. A new one takes the next slot whose
+Only evictable scripts have a "u" row, and each is in one cell of a ring. A new one takes the next cell whose
 script was not used since the last round (the CLOCK algorithm). Redis evicts the least recently used script,
 but that order would need a write for every call. Here a script needs at most one per round, and none while
 no new scripts arrive.
 
-Invariant: `ScriptsInfo` counts the "t" rows. A slot whose script has no "u" row is free.
+Invariant: `ScriptsInfo` counts the "t" rows. A cell whose script has no "u" row is free.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ EVICTABLE_SCRIPTS_MAX: Final = 500
 
 _TEXT_PREFIX: Final = b"%ct" % SCRIPTS
 _USE_PREFIX: Final = b"%cu" % SCRIPTS
-_SLOT_PREFIX: Final = b"%cs" % SCRIPTS
+_CELL_PREFIX: Final = b"%cs" % SCRIPTS
 _INFO_ROW: Final = b"%ci" % SCRIPTS
 _UNUSED: Final = b"\0"
 _USED: Final = b"\1"
@@ -39,7 +39,7 @@ class ScriptsInfo(Struct, array_like=True, gc=False):
     text_bytes: int = 0
     #: Since the last SCRIPT FLUSH.
     evicted_count: int = 0
-    #: The slot that the next evictable script tries first.
+    #: The cell that the next evictable script tries first.
     hand: int = 0
 
 
@@ -78,7 +78,7 @@ def store_script(rows: WriteBatch, sha: bytes, text: bytes, *, may_evict: bool) 
         return
     info = scripts_info(rows)
     if may_evict:
-        rows.put(_free_slot(rows, info), sha)
+        rows.put(_free_cell(rows, info), sha)
         rows.put(_USE_PREFIX + sha, _UNUSED)
     rows.put(_TEXT_PREFIX + sha, text)
     info.count += 1
@@ -86,21 +86,21 @@ def store_script(rows: WriteBatch, sha: bytes, text: bytes, *, may_evict: bool) 
     rows.put(_INFO_ROW, msgpack.encode(info))
 
 
-def _free_slot(rows: WriteBatch, info: ScriptsInfo) -> bytes:
-    """Advance the hand to a slot that is free or unused, evict its script, and return the slot's row key."""
+def _free_cell(rows: WriteBatch, info: ScriptsInfo) -> bytes:
+    """Advance the hand to a cell that is free or unused, evict its script, and return the cell's row key."""
     while True:
-        slot_row = _SLOT_PREFIX + info.hand.to_bytes(2)
+        cell_row = _CELL_PREFIX + info.hand.to_bytes(2)
         info.hand = (info.hand + 1) % EVICTABLE_SCRIPTS_MAX
-        sha = rows.get(slot_row)
+        sha = rows.get(cell_row)
         if sha is None or not is_evictable(rows, sha):
-            return slot_row
+            return cell_row
         if is_unused(rows, sha):
             info.count -= 1
             info.text_bytes -= len(script_text(rows, sha) or b"")
             info.evicted_count += 1
             rows.put(_TEXT_PREFIX + sha, None)
             rows.put(_USE_PREFIX + sha, None)
-            return slot_row
+            return cell_row
         rows.put(_USE_PREFIX + sha, _UNUSED)
 
 
@@ -117,4 +117,4 @@ def script_fault(row_key: bytes, row: bytes) -> str:
         except DecodeError:
             return "the counters of scripts are damaged"
         return ""
-    return "" if row_key.startswith(_SLOT_PREFIX) else "its kind is unknown"
+    return "" if row_key.startswith(_CELL_PREFIX) else "its kind is unknown"

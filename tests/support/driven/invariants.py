@@ -32,7 +32,7 @@ def check_cache(node: Node) -> None:
     if node.group.applier.is_stalled:  # nothing runs
         return
     for physical_db, db_cache in executor._cache._db_caches.items():
-        for key, record in (item for shard in db_cache.shards for item in shard.items()):
+        for key, record in (item for bucket in db_cache.buckets for item in bucket.items()):
             states = [executor._overlay.pending, node.rows][: 1 + (record.index <= executor.keyspace.index)]
             if isinstance(key, str):  # the pages of a deleted collection may stay
                 row_key = layout.elements_first(physical_db) + key.encode("latin-1")

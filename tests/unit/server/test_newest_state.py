@@ -164,8 +164,8 @@ def reads_see_no_uncommitted_write(write: str, read: str, _: MonkeyPatch) -> Non
 
 def forget_the_indexes_of_records(monkeypatch: MonkeyPatch) -> None:
     def forget(self: Executor, _: object) -> None:
-        for shard in self.keyspace.db_cache.shards:
-            for record in shard.values():
+        for bucket in self.keyspace.db_cache.buckets:
+            for record in bucket.values():
                 record.index = 0
 
     after(monkeypatch, Executor, "end_entry", forget)

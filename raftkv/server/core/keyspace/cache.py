@@ -8,7 +8,7 @@ walking over the slots of removed ones. Many, because a dict that outgrows its t
 to a larger one: 130 ms with 700,000 records.
 
 Invariants: `size_bytes` is the sum of `cost_bytes` over all cached records. The hash of a key determines its
-record's shard.
+record's bucket.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from raftkv.server.core.keyspace.layout import ABSENT, ELEMENTS, KEY_OFFSET, KEY
 #: Approximate memory of a cached record besides its key, which is held twice, and its value.
 _OVERHEAD_BYTES: Final = 300
 
-#: The bits of a key's hash that select its shard.
-SHARD_MASK: Final = 63
+#: The bits of a key's hash that select its bucket.
+BUCKET_MASK: Final = 63
 
 #: Second chances that one eviction gives at most. Without a limit it would visit every record if all were in
 #: use, and block the node.
@@ -71,20 +71,20 @@ for _name in ("__setattr__", "__delattr__"):
 class DatabaseCache:
     """The cached records of one database."""
 
-    __slots__ = ("_cache", "count", "hand", "shards")
+    __slots__ = ("_cache", "buckets", "count", "hand")
 
     def __init__(self, cache: RecordCache) -> None:
         self._cache = cache
-        #: Open to fast look-ups: a cached record is in `shards[hash(key) & SHARD_MASK]`. Callers only read
+        #: Open to fast look-ups: a cached record is in `buckets[hash(key) & BUCKET_MASK]`. Callers only read
         #: them, and set `used_ms` on a hit.
-        self.shards: list[OrderedDict[CacheKey, Record]] = [OrderedDict() for _ in range(SHARD_MASK + 1)]
-        #: Number of records in all shards.
+        self.buckets: list[OrderedDict[CacheKey, Record]] = [OrderedDict() for _ in range(BUCKET_MASK + 1)]
+        #: Number of records in all buckets.
         self.count = 0
-        #: The shard that eviction visited last.
+        #: The bucket that eviction visited last.
         self.hand = 0
 
     def get(self, key: CacheKey) -> Record | None:
-        return self.shards[hash(key) & SHARD_MASK].get(key)
+        return self.buckets[hash(key) & BUCKET_MASK].get(key)
 
     @contextmanager
     def untouched(self, keys: Iterable[bytes]) -> Iterator[None]:
@@ -100,7 +100,7 @@ class DatabaseCache:
     def add(self, key: CacheKey, record: Record) -> None:
         """Add a record that is not cached yet. This may evict others."""
         cache = self._cache
-        self.shards[hash(key) & SHARD_MASK][key] = record
+        self.buckets[hash(key) & BUCKET_MASK][key] = record
         self.count += 1
         cache.size_bytes += 2 * len(key) + len(record.value) + _OVERHEAD_BYTES  # `cost_bytes` without a call
         if cache.size_bytes > cache.bytes_max:
@@ -108,7 +108,7 @@ class DatabaseCache:
 
     def resize(self, key: CacheKey, grown_bytes: int) -> None:
         """Account for a value that has grown by `grown_bytes`. Does nothing if the key is not cached."""
-        if key in self.shards[hash(key) & SHARD_MASK]:
+        if key in self.buckets[hash(key) & BUCKET_MASK]:
             cache = self._cache
             cache.size_bytes += grown_bytes
             if cache.size_bytes > cache.bytes_max:
@@ -116,7 +116,7 @@ class DatabaseCache:
 
     def on_deleted(self, key: CacheKey, freed_bytes: int) -> None:
         """Subtract the size of a deleted key's value. Evict its record first, unless it is used again."""
-        records = self.shards[hash(key) & SHARD_MASK]
+        records = self.buckets[hash(key) & BUCKET_MASK]
         if (record := records.get(key)) is not None:
             self._cache.size_bytes -= freed_bytes
             record.spared_ms = record.used_ms
@@ -124,7 +124,7 @@ class DatabaseCache:
 
     def drop(self, key: CacheKey) -> None:
         """Remove a record, if it is cached."""
-        record = self.shards[hash(key) & SHARD_MASK].pop(key, None)
+        record = self.buckets[hash(key) & BUCKET_MASK].pop(key, None)
         if record is not None:
             self.count -= 1
             self._cache.size_bytes -= cost_bytes(key, record)
@@ -138,7 +138,7 @@ class RecordCache:
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
         self.size_bytes = 0
-        #: Shards that `clear` removed and `free_some` has not freed yet, each with its estimated size.
+        #: Buckets that `clear` removed and `free_some` has not freed yet, each with its estimated size.
         self._cleared: deque[tuple[OrderedDict[CacheKey, Record], int]] = deque()
         self._cleared_bytes = 0
         self._db_caches: dict[int, DatabaseCache] = {}
@@ -169,19 +169,19 @@ class RecordCache:
     def clear(self) -> None:
         """Remove all records. `free_some` frees their memory: freeing 700,000 at once took half a second."""
         db_caches = [db_cache for db_cache in self._db_caches.values() if db_cache.count]
-        shards = [shard for db_cache in db_caches for shard in db_cache.shards if shard]
-        for shard in shards:
-            self._cleared.append((shard, share_bytes := self.size_bytes // len(shards)))
+        buckets = [bucket for db_cache in db_caches for bucket in db_cache.buckets if bucket]
+        for bucket in buckets:
+            self._cleared.append((bucket, share_bytes := self.size_bytes // len(buckets)))
             self._cleared_bytes += share_bytes
         self.size_bytes = 0
         for db_cache in db_caches:
-            db_cache.shards[:] = [OrderedDict() for _ in db_cache.shards]
+            db_cache.buckets[:] = [OrderedDict() for _ in db_cache.buckets]
             db_cache.count = 0
         while self._cleared_bytes > 2 * self.bytes_max:  # flushes come faster than entries free them
             self.free_some()
 
     def free_some(self) -> None:
-        """Free the memory of the oldest cleared shard."""
+        """Free the memory of the oldest cleared bucket."""
         if self._cleared:
             self._cleared_bytes -= self._cleared.popleft()[1]
 
@@ -197,8 +197,8 @@ class RecordCache:
             db_cache = max(self._db_caches.values(), key=others_count)
             if not others_count(db_cache):
                 return
-            db_cache.hand = hand = (db_cache.hand + 1) & SHARD_MASK
-            records = db_cache.shards[hand]
+            db_cache.hand = hand = (db_cache.hand + 1) & BUCKET_MASK
+            records = db_cache.buckets[hand]
             if not records:
                 continue
             key, record = records.popitem(last=False)

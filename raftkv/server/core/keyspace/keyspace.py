@@ -24,7 +24,7 @@ from msgspec import Struct
 
 from raftkv.engine.storage.overlay import Undo, WriteBatch
 from raftkv.server.core.keyspace import layout
-from raftkv.server.core.keyspace.cache import SHARD_MASK, Record, RecordCache
+from raftkv.server.core.keyspace.cache import BUCKET_MASK, Record, RecordCache
 from raftkv.server.core.keyspace.databases import DATABASE_COUNT, DatabaseMap
 from raftkv.server.core.keyspace.errors import ReadsDueKey, StringTooLong, TooSlow, WrongType
 from raftkv.server.core.keyspace.events import Event, Events
@@ -189,6 +189,7 @@ class Keyspace:
 
     # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
     __slots__ = (
+        "_buckets",
         "_counts",
         "_db",
         "_elements_first",
@@ -197,7 +198,6 @@ class Keyspace:
         "_is_outdated",
         "_lasting_string",
         "_physical_db",
-        "_shards",
         "_version_offset",
         "cache",
         "clock_ms",
@@ -299,7 +299,7 @@ class Keyspace:
         self._elements_first = layout.elements_first(self._physical_db)
         #: Its cached records.
         self.db_cache = self.cache.of(self._physical_db)
-        self._shards = self.db_cache.shards
+        self._buckets = self.db_cache.buckets
 
     @contextmanager
     def selecting(self, db: int) -> Iterator[None]:
@@ -401,7 +401,7 @@ class Keyspace:
 
     def find(self, key: bytes) -> Record | None:
         """Return a key's record, or None if it is missing or has expired. Raises ReadsDueKey."""
-        record = self._shards[hash(key) & SHARD_MASK].get(key)  # `record_of` without a call
+        record = self._buckets[hash(key) & BUCKET_MASK].get(key)  # `record_of` without a call
         if record is None or record.index > self.index:
             record = self._load(key)
         record.used_ms = self.clock_ms
@@ -451,14 +451,14 @@ class Keyspace:
 
         Return None if too much has to be loaded. Use `get_string` then.
         """
-        shards = self._shards
+        buckets = self._buckets
         clock_ms = self.clock_ms
         index = self.index
         work_end = self.work + _WORK_AT_ONCE_MAX
         strings: list[bytes | None] = []
         for key in keys:
             try:
-                record = shards[hash(key) & SHARD_MASK][key]  # faster than `get` of an OrderedDict
+                record = buckets[hash(key) & BUCKET_MASK][key]  # faster than `get` of an OrderedDict
             except KeyError:
                 if self.work > work_end:
                     return None
@@ -479,7 +479,7 @@ class Keyspace:
 
         `is_edit` says that most of the old value is kept.
         """
-        record = self._shards[hash(key) & SHARD_MASK].get(key) or self._load(key)
+        record = self._buckets[hash(key) & BUCKET_MASK].get(key) or self._load(key)
         record.used_ms = self.clock_ms
         if record.kind > STRING:
             self._drop_pages(record)
@@ -489,7 +489,7 @@ class Keyspace:
 
     def set_strings(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
         """Set each key to the value at the same position, for at most half the cost of `set_string`."""
-        shards = self._shards
+        buckets = self._buckets
         put = self.rows.put
         head = self._lasting_string
         index = self.index
@@ -498,7 +498,7 @@ class Keyspace:
         sizes = self.sizes
         new_count = 0
         for key, value in zip(keys, values, strict=True):
-            record = shards[hash(key) & SHARD_MASK].get(key) or self._load(key)
+            record = buckets[hash(key) & BUCKET_MASK].get(key) or self._load(key)
             if record.kind > STRING or record.expires_ms or self.events:
                 self.set_string(key, value)
                 continue
@@ -606,7 +606,7 @@ class Keyspace:
             row = self.page_view(page_key)
         else:
             name = page_key.decode("latin-1")
-            record = self._shards[hash(name) & SHARD_MASK].get(name)
+            record = self._buckets[hash(name) & BUCKET_MASK].get(name)
             if record is not None and record.index <= self.index:
                 record.used_ms = self.clock_ms
                 row = record.value
@@ -635,7 +635,7 @@ class Keyspace:
         name = page_key.decode("latin-1")
         if row is None:
             self.db_cache.drop(name)
-        elif (record := self._shards[hash(name) & SHARD_MASK].get(name)) is not None:
+        elif (record := self._buckets[hash(name) & BUCKET_MASK].get(name)) is not None:
             grown_bytes = len(row) - len(record.value)
             record.value = row
             record.index = self.index
@@ -791,7 +791,7 @@ class Keyspace:
 
     def record_of(self, key: bytes) -> Record:
         """Return a key's record, even if it has expired. Its kind is ABSENT if there is no such key."""
-        record = self._shards[hash(key) & SHARD_MASK].get(key)
+        record = self._buckets[hash(key) & BUCKET_MASK].get(key)
         if record is None or record.index > self.index:
             record = self._load(key)
         record.used_ms = self.clock_ms
@@ -810,7 +810,7 @@ class Keyspace:
             record = Record(
                 row_key, kind, expires_ms, version, row[VALUE_OFFSET:], self.index, used_ms, used_ms
             )
-        if key not in self._shards[hash(key) & SHARD_MASK] and self._may_cache(row_key):
+        if key not in self._buckets[hash(key) & BUCKET_MASK] and self._may_cache(row_key):
             self.db_cache.add(key, record)
         return record
 

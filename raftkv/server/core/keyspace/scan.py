@@ -8,7 +8,7 @@ from itertools import chain
 
 from raftkv.engine.storage.overlay import WriteBatch
 from raftkv.server.core.keyspace import layout
-from raftkv.server.core.keyspace.cache import SHARD_MASK, DatabaseCache
+from raftkv.server.core.keyspace.cache import BUCKET_MASK, DatabaseCache
 from raftkv.server.core.keyspace.layout import ABSENT, Found, key_of, slot_and_hash_of, unpack_value
 from raftkv.server.core.keyspace.ownership import Ownership
 from raftkv.server.core.keyspace.pages import chunks_of
@@ -27,11 +27,11 @@ class KeyScans:
     def view(self, db_cache: DatabaseCache, index: int, *, joins: bool) -> Callable[[bytes], Found]:
         """Return a function that looks up keys as of this call, after the entry `index`; see `find_many`."""
         find = self.pending.view()
-        shards = db_cache.shards
+        buckets = db_cache.buckets
         elements_first = layout.elements_first(self.physical_db)
 
         def look_up(key: bytes) -> Found:
-            record = shards[hash(key) & SHARD_MASK].get(key)
+            record = buckets[hash(key) & BUCKET_MASK].get(key)
             if record is not None and record.kind != ABSENT and record.index <= index:
                 kind = record.kind
                 expires_ms = record.expires_ms

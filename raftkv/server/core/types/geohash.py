@@ -11,7 +11,7 @@ from math import asin, cos, pi, sin, sqrt
 from typing import Final
 
 #: Longitude and latitude in degrees.
-Position = tuple[float, float]
+Coordinates = tuple[float, float]
 
 # The figures of Redis.
 LONGITUDE_MAX: Final = 180.0
@@ -23,7 +23,7 @@ _DEPTH_MAX: Final = 26
 _DEGREE: Final = pi / 180
 
 
-def meters_between(first: Position, second: Position) -> float:
+def meters_between(first: Coordinates, second: Coordinates) -> float:
     """Return the distance by the haversine formula."""
     start = first[1] * _DEGREE
     end = second[1] * _DEGREE
@@ -53,13 +53,13 @@ def _cell(column: int, row: int) -> int:
     return int(f"{column:b}", 4) << 1 | int(f"{row:b}", 4)  # reading bits in base 4 spreads them out
 
 
-def score_at(position: Position, latitude_max: float = LATITUDE_MAX) -> int:
+def score_at(position: Coordinates, latitude_max: float = LATITUDE_MAX) -> int:
     return _cell(
         _index(position[0], LONGITUDE_MAX, _DEPTH_MAX), _index(position[1], latitude_max, _DEPTH_MAX)
     )
 
 
-def position_of(score: float) -> Position:
+def position_of(score: float) -> Coordinates:
     """Return the middle of a score's cell. This accepts any score, because ZADD may have set it."""
     bits = f"{int(score) % (1 << 64) if abs(score) < 1 << 64 else 0:064b}"
     return _middle(int(bits[::2], 2), LONGITUDE_MAX), _middle(int(bits[1::2], 2), LATITUDE_MAX)
@@ -73,13 +73,13 @@ _NEIGHBORS: Final = ((0, 0), (0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), 
 class Area:
     """A box or a circle."""
 
-    center: Position = (0.0, 0.0)
+    center: Coordinates = (0.0, 0.0)
     #: The distances from the center to the border. In a circle, both are the radius.
     east_m: float = 0.0
     north_m: float = 0.0
     is_box: bool = False
 
-    def meters_to(self, position: Position) -> float | None:
+    def meters_to(self, position: Coordinates) -> float | None:
         """Return the distance of a position from the center. None if it is outside."""
         center = self.center
         corner = center[0], position[1]

@@ -2,7 +2,7 @@
 
 1. If a function with `...` gets fewer arguments than it has named parameters, Lua 5.1.5 may write beyond its
    stack (CVE-2014-5461). So such a function is refused if it has more parameters than the stack has spare
-   slots. Functions that never use their `...` get the old `arg` table, and with it enough room.
+   cells. Functions that never use their `...` get the old `arg` table, and with it enough room.
 2. Tail calls at the top level become plain calls. Our `redis.call` is a Lua function, so an error in
    `return redis.call(...)` would otherwise have no line number.
 
@@ -17,7 +17,7 @@ from array import array
 from typing import Final
 
 _HEADER_BYTES: Final = 12
-_SPARE_SLOTS: Final = 3
+_SPARE_STACK_CELLS: Final = 3
 _NEEDS_ARG: Final = 4
 
 _CALL: Final = 28
@@ -51,7 +51,7 @@ def patch_bytecode(bytecode: bytes) -> tuple[bytes, bytes]:
         skip(take(_SIZE_BYTES) + 9)  # source, first and last line, number of upvalues
         parameters = take(1)
         vararg_flags = take(1)
-        if vararg_flags and not vararg_flags & _NEEDS_ARG and parameters > _SPARE_SLOTS:
+        if vararg_flags and not vararg_flags & _NEEDS_ARG and parameters > _SPARE_STACK_CELLS:
             return b"", b"a function that uses '...' may have at most 3 named parameters"
         skip(1)  # number of registers
         code_bytes = 4 * take()

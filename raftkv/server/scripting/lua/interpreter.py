@@ -56,7 +56,7 @@ class ScriptTimedOut(ScriptAborted):
     """The script has exceeded a time limit."""
 
 
-class Limits(Protocol):
+class ScriptLimits(Protocol):
     """The settings that limit a script; see `ServerConfig`."""
 
     @property
@@ -87,7 +87,7 @@ class Script:
 class LuaEngine:
     """Runs one script at a time."""
 
-    def __init__(self, limits: Callable[[], Limits]) -> None:
+    def __init__(self, limits: Callable[[], ScriptLimits]) -> None:
         """`limits` returns the current settings. They apply to compiling too."""
         self._limits = limits
         self._listeners: list[Callable[[bytes], None]] = []

@@ -44,7 +44,7 @@ function globals.pairs(target)
   return pairs(target)
 end
 
--- A C function has 8000 slots for its arguments and its results together, so pass no needless argument.
+-- A C function has room for 8000 arguments and results together, so pass no needless argument.
 function globals.unpack(list, first, last)
   if #check("table", list, 1, "unpack") <= 8000 and last == nil then
     if first == nil then return unpack(list) end

@@ -33,7 +33,7 @@ from raftkv.server.core.types.geohash import (
     LATITUDE_MAX,
     LONGITUDE_MAX,
     Area,
-    Position,
+    Coordinates,
     meters_between,
     position_of,
     score_at,
@@ -48,7 +48,7 @@ _SORTED_AT_ONCE: Final = 8192
 _MEMBER_WORK: Final = 1024
 
 
-def _read_position(words: list[bytes]) -> Position:
+def _read_position(words: list[bytes]) -> Coordinates:
     longitude, latitude = map(read_score, words)
     if abs(longitude) > LONGITUDE_MAX or abs(latitude) > LATITUDE_MAX:
         raise refusal(f"invalid longitude,latitude pair {longitude:f},{latitude:f}")
