@@ -15,7 +15,7 @@ def record() -> Record:
 
 def held(cache: RecordCache) -> list[Record]:
     """Return all cached records of the first database."""
-    return [each for records in cache.of(0).shards for each in records.values()]
+    return [each for records in cache.of(0).buckets for each in records.values()]
 
 
 def filled(count: int) -> RecordCache:
@@ -48,7 +48,7 @@ def test_a_database_gets_its_room_from_the_largest() -> None:
 def test_what_was_cleared_is_freed_in_parts() -> None:
     """FLUSHALL freed 700,000 records at once, which blocked the node for half a second."""
     cache = filled(1000)
-    references = [weakref.ref(shard) for shard in cache.of(0).shards]
+    references = [weakref.ref(bucket) for bucket in cache.of(0).buckets]
     cache.clear()
     assert (cache.of(0).count, cache.size_bytes, held(cache)) == (0, 0, [])
     assert all(reference() is not None for reference in references)
@@ -60,11 +60,11 @@ def test_what_was_cleared_is_freed_in_parts() -> None:
 
 
 def test_frequent_clearing_keeps_a_limited_amount() -> None:
-    """A loop of MSET and FLUSHDB cleared 64 shards for each one that was freed, until the node crashed."""
+    """A loop of MSET and FLUSHDB cleared 64 buckets for each one that was freed, until the node crashed."""
     cache, references = RecordCache(10 * cost_bytes(b"key", record())), []
     for _ in range(100):
         cache.of(0).add(b"key", record())
-        references += [weakref.ref(shard) for shard in cache.of(0).shards if shard]
+        references += [weakref.ref(bucket) for bucket in cache.of(0).buckets if bucket]
         cache.clear()
     assert sum(reference() is not None for reference in references) == 20
 

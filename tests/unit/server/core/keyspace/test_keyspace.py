@@ -27,7 +27,7 @@ def check_size(cache: RecordCache) -> None:
     held = [
         each
         for db_cache in cache._db_caches.values()
-        for records in db_cache.shards
+        for records in db_cache.buckets
         for each in records.items()
     ]
     assert cache.size_bytes == sum(cost_bytes(key, record) for key, record in held)
