@@ -36,7 +36,10 @@ _TAG_BYTES = {0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9}
 
 
 class TreeCheck:
-    """Follows collections from their keys. Methods return what is wrong, or "" if nothing is."""
+    """Verifies the B+ trees of stored collections, and counts the rows that they refer to.
+
+    The public methods return a description of the damage, or "" if there is none.
+    """
 
     def __init__(self, get: Callable[[bytes], bytes | None]) -> None:
         self._get = get
@@ -47,7 +50,11 @@ class TreeCheck:
         self._first = b""
 
     def check_value(self, row_key: bytes, row: bytes) -> str:
-        """Check the counts, order and size of a key's collection, and that its two trees agree."""
+        """Check the value of a key that is not a plain string. Describe its damage, or return "" if intact.
+
+        For a collection this covers the element counts, the order, the size, and the index by score or
+        expiry.
+        """
         kind = row[0]
         value = row[layout.VALUE_OFFSET :]
         if kind == layout.JSON:
@@ -111,7 +118,10 @@ class TreeCheck:
         _require(self._size_bytes == head.size_bytes, "its size is wrong")
 
     def check_lazy_free(self, row_key: bytes, row: bytes) -> str:
-        """Count the rows of a deleted collection."""
+        """Walk a deleted collection that waits for lazy free, and add its rows to `reached_count`.
+
+        Return a description of its damage, or "" if it is intact.
+        """
         try:
             prefix = pages_of_lazy_free(row_key)
             children = unpack(row)

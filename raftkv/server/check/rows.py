@@ -1,4 +1,4 @@
-"""Reads every row of a closed state, without changing it, and reports damaged and contradictory rows.
+"""Reads every row in the RocksDB of a stopped node, and reports damaged and contradictory rows.
 
 Checks the layout that `keyspace.layout` defines, and the trees of collections. RocksDB verifies the checksum
 of each block that is read.
@@ -50,7 +50,10 @@ _decode_mirror: Final = msgpack.Decoder(tuple[bytes, bytes]).decode
 
 
 def check_rows(path: Path, findings: Findings, on_progress: OnProgress) -> dict[int, int]:
-    """Read every row of the state at `path`. Return the number of keys by physical database."""
+    """Check every row of the RocksDB at `path`, and add each problem to `findings`.
+
+    Return the number of keys by physical database, or {} if the rows can't be read to the end.
+    """
     try:
         with closed_state(path) as database:
             check = _StateCheck(database, findings)
@@ -63,7 +66,10 @@ def check_rows(path: Path, findings: Findings, on_progress: OnProgress) -> dict[
 
 
 def shard_notes(path: Path) -> list[str]:
-    """Describe the shard whose intact state is at `path`. The list is empty if it has no slot table."""
+    """Return report lines on the shard stored at `path`: its number, its slots, and moves in progress.
+
+    The list is empty without sharding. The data must have passed `check_rows`. Raises StorageFailure.
+    """
     with closed_state(path) as database:
         table_row = database.get(layout.SLOT_TABLE_ROW)
         owned_row = database.get(layout.OWNED_SLOTS_ROW)
@@ -78,7 +84,7 @@ def shard_notes(path: Path) -> list[str]:
 
 
 class _StateCheck:
-    """One pass over a state in key order. All keys come before the expiries and the counts."""
+    """Checks all rows of a stopped node in one pass, and compares keys with expiry indexes and counters."""
 
     def __init__(self, database: Rdict, findings: Findings) -> None:
         self._database = database
@@ -98,7 +104,8 @@ class _StateCheck:
         self._expected: list[tuple[bytes, Callable[[bytes | None], str]]] = []
         self._trees = TreeCheck(database.get)
         self._elements_count = 0
-        #: The rows that it hides may be an incomplete copy, so their trees are not checked.
+        #: The served slots, or None without sharding. Rows of other slots may be an incomplete copy, so their
+        #: trees are not checked.
         self._ownership: Ownership | None = None
         if (owned := database.get(layout.OWNED_SLOTS_ROW)) is not None:
             with suppress(DecodeError):  # `_check_slots` reports it
@@ -180,7 +187,11 @@ class _StateCheck:
         return ""
 
     def _is_forgotten_stray(self, row_key: bytes, row: bytes) -> bool:
-        """True if a sharded key has its pages in another slot, and the relocation will not find it."""
+        """True if a renamed collection has its pages under another hash slot, and no fix is scheduled.
+
+        A background task normally moves such pages to the key's slot. Without that, migrating the slot would
+        separate the key from its elements.
+        """
         if self._ownership is None or self._ownership.physical_db != row_key[1]:
             return False
         prefix = stray_prefix(row_key, row[0], row[layout.VALUE_OFFSET :])
@@ -248,7 +259,7 @@ class _StateCheck:
         return ""
 
     def _look_up(self) -> None:
-        """Look up the rows that must belong to those read since the last call."""
+        """Run the queued cross-checks between keys and their expiry index rows, with one batched read."""
         expected = self._expected
         self._expected = []
         if not expected:
@@ -280,7 +291,10 @@ class _StateCheck:
 
 
 def _expiry_in(table: int, row: bytes) -> int:
-    """Return the time at which a `keys` row must be listed in the table `expires` or `fields`, or 0."""
+    """Return the time under which the expiry index `table` must list the key stored as `row`, or 0.
+
+    That is the key's own expiry for EXPIRES, and the earliest expiry of its hash fields for FIELDS.
+    """
     kind, expires_ms, _ = layout.unpack_value(row)
     value = row[layout.VALUE_OFFSET : layout.VALUE_OFFSET + 9]
     if table == layout.EXPIRES:

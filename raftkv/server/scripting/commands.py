@@ -1,4 +1,4 @@
-"""EVAL and SCRIPT. The texts of scripts are part of the replicated state; `executor.scripts` runs them."""
+"""EVAL and SCRIPT. The texts of scripts are part of the replicated state; `runner` runs them."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ MAY_WRITE: Final = Error("ERR Can not execute a script with write flag using *_r
 
 
 class ScriptHost(Protocol):
-    """The stored scripts and the Lua engine, as handlers of the route SCRIPT see them."""
+    """The operations on stored Lua scripts that the handlers of EVAL and SCRIPT need."""
 
     def has(self, sha: bytes) -> bool:
         """True if a script with this digest, in lower case, is stored."""
@@ -38,17 +38,23 @@ class ScriptHost(Protocol):
         """Return the stored script with this digest, in lower case, or None."""
 
     def load(self, text: bytes, *, may_evict: bool) -> bytes:
-        """Compile and store a script. Return its digest. `may_evict` is True for the text of an EVAL."""
+        """Compile and store a script, and return its SHA-1 digest. Raises InvalidScript, CommandError.
+
+        With `may_evict`, as for EVAL, newer scripts may displace it. Otherwise it stays until SCRIPT FLUSH.
+        """
 
     def flush(self) -> None:
         """Delete all scripts."""
 
     def evaluate(self, sha: bytes, keys: list[bytes], argv: list[bytes], is_readonly: bool) -> Reply:
-        """Run a stored script."""
+        """Run the stored script with the digest `sha`, and return its reply, or -NOSCRIPT.
+
+        Raises ScriptAborted or LimitExceeded at a limit, and CommandError if the script has just timed out.
+        """
 
 
 def on_eval(is_text: bool, is_readonly: bool, host: ScriptHost, args: list[bytes]) -> Reply:
-    """redis EVAL, EVALSHA, EVAL_RO, EVALSHA_RO"""
+    """Handle EVAL, EVALSHA, EVAL_RO and EVALSHA_RO. `is_text` is False if `args[1]` is a digest."""
     if not is_text and len(args[1]) != _DIGEST_BYTES:
         return NO_SCRIPT
     end = 4 if args[2] == b"1" else 3 + integer_of(args[2])
@@ -74,7 +80,7 @@ def on_exists(host: ScriptHost, args: list[bytes]) -> Reply:
 
 
 def on_show(host: ScriptHost, args: list[bytes]) -> Reply:
-    """valkey SCRIPT SHOW"""
+    """Handle Valkey's SCRIPT SHOW: return the text of the script with the given digest."""
     text = host.text_of(args[2].lower())
     return Error("NOSCRIPT No matching script.") if text is None else text
 
@@ -96,7 +102,11 @@ def script_command(
     traits: Iterable[Trait] = (),
     declared_flags: DeclaredFlags | None = None,
 ) -> CommandSpec:
-    """Return the spec of a command with the route SCRIPT."""
+    """Declare a command whose handler needs the Lua engine or the stored scripts, such as EVAL.
+
+    `flags` are its Redis command flags, separated by spaces. `declared_flags` is a function that returns the
+    flags of the called script, such as no-writes.
+    """
     words = frozenset({"noscript", *flags.split()})
     categories = words & {"write"} | {"slow", "scripting"}
     spec = CommandSpec(name=name.encode(), arity=arity, handler=handler, flags=words, keys=keys)
@@ -112,7 +122,7 @@ def script_command(
 EVAL_FLAGS: Final = "stale skip_monitor no_mandatory_keys movablekeys"
 WRITTEN_KEYS: Final = KeySpec(flags=("RW", "access", "update"), count_at=2)
 READ_KEYS: Final = KeySpec(flags=("RO", "access"), count_at=2)
-#: No other request is read while a script runs.
+#: The only reply of SCRIPT KILL and FUNCTION KILL, because no other request is read while a script runs.
 NOT_BUSY: Final = Error("NOTBUSY No scripts in execution right now.")
 _NO_DEBUGGER: Final = Error("ERR SCRIPT DEBUG is not supported: a paused script would block all writes")
 

@@ -37,21 +37,24 @@ _NAME_BYTES_MAX: Final = 128
 
 
 class FunctionHost(Protocol):
-    """The state and the Lua engine, as the handlers of this module see them."""
+    """The access to the keyspace and the Lua engine that the handlers of FUNCTION and FCALL need."""
 
     @property
     def keyspace(self) -> Keyspace:
         """The state that the command runs on."""
 
     def register(self, name: bytes, code: bytes) -> Library:
-        """Run the code of a library, without storing it."""
+        """Run a library's `code`, and return the library with the functions that it registers.
+
+        Nothing is stored. Raises InvalidScript, ScriptAborted, CommandError.
+        """
 
     def call_function(self, function: LuaFunction, keys: list[bytes], argv: list[bytes]) -> Reply:
         """Run a stored function."""
 
 
 def find_function(keyspace: Keyspace, name: bytes) -> LuaFunction | None:
-    """Return the stored function with this name in any case, or None."""
+    """Return the stored Lua function called `name`, ignoring case. None if there is no such function."""
     found = keyspace.rows.get(FUNCTION_PREFIX + name[: _NAME_BYTES_MAX + 1].lower())
     return None if found is None else decode_function(found)
 
@@ -117,7 +120,9 @@ def library_name_in(code: bytes) -> bytes:
 def change_libraries(
     host: FunctionHost, before: list[Library], removed: list[Library], added: list[Library]
 ) -> Reply:
-    """Remove and add libraries, and return OK. `before` are the stored ones.
+    """Delete the Lua libraries `removed`, store the libraries `added`, and return OK.
+
+    `before` are the libraries that are stored now.
 
     Raises CommandError, before any change, if the result would repeat a name or be too large.
     """

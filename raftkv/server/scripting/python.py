@@ -1,6 +1,6 @@
 """Turns an operator's Python functions into commands. Their modules import the names in `__all__`.
 
-The commands have the route SCRIPT, so the log holds their writes and never a call; see `executor.scripts`.
+The commands run like Lua scripts, so the log holds their writes and never a call; see `runner`.
 """
 
 from __future__ import annotations
@@ -54,7 +54,10 @@ class ResponseError(Exception):
 
 
 class _Ended(BaseException):
-    """Unwinds a function that must not go on. `except Exception` does not catch it."""
+    """Unwinds an operator's Python command after a fatal failure, such as an exceeded limit.
+
+    This is a BaseException, so that `except Exception` in the command does not catch it.
+    """
 
 
 def command(*, name: str = "", readonly: bool = False) -> Callable[[_Function], _Function]:
@@ -138,7 +141,7 @@ def _value_of(reply: Reply) -> Any:
 
 
 def _reply_of(result: object) -> Reply:
-    """Return a copy of a function's result that can be encoded. Raises TypeError."""
+    """Convert the return value of a Python command to a reply. Raises TypeError for unsupported values."""
     match result:
         case _ if result is None or result is OK or type(result) is bool:
             return result
@@ -156,7 +159,11 @@ def _reply_of(result: object) -> Reply:
 
 
 def _run(work: Callable[[Redis], object], on_bug: Callable[[], Error], call: Callable[..., Reply]) -> Reply:
-    """Return the function's reply or an error. Raises only what `call` has raised."""
+    """Run `work`, the body of a Python command, and return its result as a reply.
+
+    `call` runs the Redis commands that the body calls. Exceptions of `call` are raised again. A ResponseError
+    becomes an error reply, and for any other exception `on_bug` supplies the reply.
+    """
     redis = Redis(call)
     try:
         try:
@@ -173,10 +180,13 @@ def _run(work: Callable[[Redis], object], on_bug: Callable[[], Error], call: Cal
 
 
 class PythonHost(Protocol):
-    """What the handlers of these commands get."""
+    """The part of the script runner that executes an operator's Python commands."""
 
     def call_python(self, name: bytes, run: Callable[..., Reply], is_readonly: bool) -> Reply:
-        """Call `run` with a function that runs commands. Undo these if the reply is an error."""
+        """Run the Python command `name`: call its body `run` with a function that runs Redis commands.
+
+        Return the reply. If that is an error, raise ScriptAborted instead, so that the writes are undone.
+        """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -187,7 +197,11 @@ class PythonSpec(CommandSpec):
 
 
 def spec_of(function: Any, on_bug: Callable[[str], Error]) -> PythonSpec:
-    """Return the spec of a marked function. Raises TypeError. `on_bug` is called in an `except` block."""
+    """Build the command spec for a `function` decorated with `@command`, from its signature.
+
+    If the command later raises unexpectedly, `on_bug` is called with its name inside the `except` block, and
+    returns the error reply. Raises TypeError if the name or the signature is invalid.
+    """
     name, is_readonly = function.raftkv_command
     hints = get_type_hints(function)
     parameters = list(inspect.signature(function).parameters.values())

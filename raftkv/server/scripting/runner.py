@@ -1,7 +1,7 @@
 """Runs Lua scripts, functions and commands in Python on a keyspace.
 
-One that may write runs at the leader, like any other write. So it need not be deterministic, and it can be
-undone at a limit. A read-only one runs on the stored state of its client's node.
+A script that may write runs at the leader, like any other write. So it need not be deterministic, and it can
+be undone at a limit. A read-only script runs on the committed data of its client's node.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ _ABOUT_THE_NODE: Final = (b"info", b"command", b"lastsave", b"memory", b"slowlog
 _JUST_TIMED_OUT: Final = Error(
     "ERR the script was not run, because a script ahead of it in the queue has exceeded its time limit"
 )
-#: Timeouts are forgotten this long after the last one, even if the queue of writes is never empty.
+#: Timeouts are forgotten this long after the last one, even if the write queue is never empty.
 _TIMED_OUT_NS: Final = 5_000_000_000
 #: After so many different scripts have timed out, all queued scripts are refused.
 _TIMED_OUT_COUNT: Final = 3
@@ -61,7 +61,7 @@ class _NeedsEntry(Exception):
 
 
 class TimedOutScripts:
-    """The scripts that have exceeded a time limit since the queue of writes was last empty.
+    """The scripts that have exceeded a time limit since the write queue was last empty.
 
     Their queued calls are refused. Otherwise a pipeline of endless ones would hold all writes for hours.
     """
@@ -78,7 +78,7 @@ class TimedOutScripts:
         self.names.clear()
 
     def check(self, name: bytes, now_ns: int) -> None:
-        """Raise CommandError if a script must not run now."""
+        """Raise CommandError if the script `name`, or too many different scripts, have recently timed out."""
         if now_ns - self._last_ns >= _TIMED_OUT_NS:
             self.clear()
         elif name in self.names or len(self.names) >= _TIMED_OUT_COUNT:
@@ -104,9 +104,10 @@ class Scripts:
 
 
 class ScriptRunner:
-    """Runs the commands of the route SCRIPT on one state, as the host that their handlers expect.
+    """Runs EVAL, FCALL and the other script commands on one keyspace, and serves their `redis.call`.
 
-    Implements `RunsScripts`, which documents `run` and `read`.
+    It implements `RunsScripts` for the executor. For the command handlers it implements `ScriptHost`,
+    `FunctionHost` and `PythonHost`. These protocols document the methods.
     """
 
     def __init__(self, scripts: Scripts, environment: ScriptEnvironment) -> None:
@@ -214,7 +215,10 @@ class ScriptRunner:
             raise TooSlow
 
     def _begin(self, name: bytes) -> None:
-        """Note which script runs now. Raises CommandError if it must not; see `TimedOutScripts`."""
+        """Note that the script with the digest or name `name` starts.
+
+        Raises CommandError if the script is refused because of recent timeouts; see `TimedOutScripts`.
+        """
         self._name = name
         if self._scripts.timed_out.names and self._may_store:
             self._scripts.timed_out.check(name, self.keyspace.timer_ns())
@@ -279,7 +283,10 @@ class ScriptRunner:
         return reply
 
     def _refusal(self, spec: CommandSpec, args: list[bytes]) -> Error | None:
-        """Return the error if the script may not call this. Raises ScriptAborted."""
+        """Return the error if the running script may not call the command `args`, or None if it may.
+
+        Raises ScriptAborted if the disk is full and the script has earlier effects, which must be undone.
+        """
         if "noscript" in spec.flags:
             return NOT_FROM_SCRIPT
         user = self.context.user
@@ -308,7 +315,10 @@ class ScriptRunner:
         return refusal
 
     def _check(self, args: list[bytes]) -> Reply:
-        """redis.acl_check_cmd"""
+        """Implement `redis.acl_check_cmd`: return 1 if the user may run the command `args`, else 0.
+
+        Return an error if the command is unknown, or has the wrong number of arguments.
+        """
         if (spec := self.commands.find(args)) is None or not spec.acl_categories:
             return Error("ERR Invalid command passed to redis.acl_check_cmd()")
         if not spec.accepts(len(args)):
@@ -316,7 +326,10 @@ class ScriptRunner:
         return int(self.context.user.denial(spec, args) is None)
 
     def _call_local(self, spec: CommandSpec, args: list[bytes]) -> Reply:
-        """Run one of the few LOCAL commands that make sense without a connection."""
+        """Run a command that uses no keys, such as PING, SELECT or PUBLISH, for a script.
+
+        Commands that need a client connection get an error.
+        """
         match spec.name:
             case b"ping" if len(args) > 2:
                 return wrong_arity(args)

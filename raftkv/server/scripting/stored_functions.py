@@ -48,7 +48,10 @@ def all_libraries(rows: WriteBatch) -> list[Library]:
 
 
 def library_fault(get: Callable[[bytes], bytes | None], row_key: bytes, row: bytes) -> str:
-    """Return what is wrong with a row of this table, or "" if nothing is."""
+    """Check a stored Lua library or function. Return a description of its damage, or "" if it is intact.
+
+    `get` reads other rows, to verify that a library and its functions agree.
+    """
     try:
         if row_key.startswith(FUNCTION_PREFIX):
             function = decode_function(row)

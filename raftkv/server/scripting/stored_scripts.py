@@ -61,7 +61,7 @@ def is_evictable(rows: WriteBatch, sha: bytes) -> bool:
 
 
 def is_unused(rows: WriteBatch, sha: bytes) -> bool:
-    """True if the script is evicted in this round, unless `mark_used` is called."""
+    """True if the script `sha` is evictable, and was not used since eviction last considered it."""
     return rows.get(_USE_PREFIX + sha) == _UNUSED
 
 
@@ -87,7 +87,11 @@ def store_script(rows: WriteBatch, sha: bytes, text: bytes, *, may_evict: bool) 
 
 
 def _free_cell(rows: WriteBatch, info: ScriptsInfo) -> bytes:
-    """Advance the hand to a cell that is free or unused, evict its script, and return the cell's row key."""
+    """Find a place for a new script in the ring of evictable scripts, and return that cell's row key.
+
+    This is the CLOCK algorithm: recently used scripts get a second chance, and the first unused one is
+    evicted unless a free cell comes first. `info` is updated, but not stored.
+    """
     while True:
         cell_row = _CELL_PREFIX + info.hand.to_bytes(2)
         info.hand = (info.hand + 1) % EVICTABLE_SCRIPTS_MAX
@@ -105,7 +109,7 @@ def _free_cell(rows: WriteBatch, info: ScriptsInfo) -> bytes:
 
 
 def script_fault(row_key: bytes, row: bytes) -> str:
-    """Return what is wrong with a row of this table, or "" if nothing is."""
+    """Check a row of the stored scripts. Return a description of its damage, or "" if it is intact."""
     if row_key.startswith(_TEXT_PREFIX):
         sha = sha1(row, usedforsecurity=False).hexdigest().encode()
         return "" if row_key == _TEXT_PREFIX + sha else "the script has another digest"

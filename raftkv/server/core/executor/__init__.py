@@ -10,4 +10,8 @@ and `used_keys` tells it what the other nodes read.
 The group reaches the clients through `callbacks`. It sends the replies to writes, which `write_times`
 measures, and passes each confirmed `waiting_read` to `reads`, or in slices to `long_reads`. While the disk is
 slow, `prefetch` finds the rows that waiting commands will need.
+
+Invariants: only the leader runs write handlers, and followers store the resulting rows. The leader writes to
+its *newest state*, which includes entries that are not committed yet. Reads use the *stored state*, which has
+only committed entries. No result of a write reaches a client before its log entry is stored.
 """

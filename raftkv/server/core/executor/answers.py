@@ -1,4 +1,6 @@
-"""Brings the replies to forwarded commands into the form in which they are logged, and back.
+"""Encodes the replies to forwarded commands for the Raft log, and decodes them.
+
+The log entry carries each reply from the leader to the client's node, as MessagePack:
 
 bytes, int, None     as they are
 OK                   True
@@ -21,7 +23,8 @@ from raftkv.server.core.resp.replies import NULL_ARRAY, OK, WRONG_TYPE, Encoded,
 #: The leader's reply to a queued PUBLISH. The client's node replaces it by the number of receivers.
 UNCOUNTED: Final = Encoded(b":0\r\n")
 
-#: Compared by identity, because a script can return any text. Only add at the end.
+#: Constant replies that are logged as their position in this tuple, so only add at the end. They are compared
+#: by identity, because a script can return any text.
 _KNOWN: Final = (NULL_ARRAY, WRONG_TYPE, RIGHTS_CHANGED, TOO_LATE, MAY_HAVE_CHANGED, UNCOUNTED)
 _KNOWN_CODES: Final = {id(reply): code for code, reply in enumerate(_KNOWN)}
 _RESP_CODE: Final = 127
@@ -29,7 +32,10 @@ _INT_END: Final = 1 << 63
 
 
 def pack_replies(replies: list[Reply], protocol: int, *, is_nested: bool = False) -> list[Any]:
-    """Return the logged form of replies for a client that speaks this version of RESP."""
+    """Convert replies to the MessagePack values that a log entry carries to the client's node.
+
+    `protocol` is the client's RESP version. `is_nested` is True for the items of an array reply.
+    """
     packed: list[Any] = []
     for reply in replies:
         if reply is OK:

@@ -1,4 +1,4 @@
-"""Does a group's work for Redis clients: sends the replies to their writes, and starts their reads."""
+"""Connects the Raft group to Redis clients: sends the replies to their writes, and starts their reads."""
 
 from __future__ import annotations
 
@@ -32,7 +32,10 @@ _MAY_HAVE_FAILED: Final = frozenset({Error, list})
 
 
 class ServerCallbacks(GroupCallbacks):
-    """The callbacks of the Redis server. `GroupCallbacks` documents those that the group calls."""
+    """The hooks through which the Raft group answers the writes and runs the reads of Redis clients.
+
+    `GroupCallbacks` documents the inherited methods.
+    """
 
     long_reads: LongReads
 
@@ -70,7 +73,10 @@ class ServerCallbacks(GroupCallbacks):
         return any(spec is not None and spec.adds_data for spec in self._specs_in(command))
 
     def _specs_in(self, command: list[bytes]) -> list[CommandSpec | None]:
-        """Return the row of a submitted command, or those of the commands in a transaction."""
+        """Return the spec of `command`, or for a transaction the spec of each command in it.
+
+        An unknown command yields None.
+        """
         calls = (
             [call.args for call in decode_transaction(command[1]).calls] if command[0] == EXEC else [command]
         )
@@ -88,7 +94,10 @@ class ServerCallbacks(GroupCallbacks):
             self._write_times.deliver(result, now_ns)
 
     def _publish(self, result: BatchResult) -> None:
-        """Send the messages of a batch in order. The reply to each queued PUBLISH becomes a `LateReply`."""
+        """Send the pub/sub messages that a stored batch of writes has published, in order.
+
+        The reply to each PUBLISH in the batch becomes a `LateReply`, a placeholder for the receiver count.
+        """
         publish = self._executor.on_publication
         replies = result.replies or []
         positions = (position for position, reply in enumerate(replies) if reply is UNCOUNTED)
@@ -113,7 +122,8 @@ class ServerCallbacks(GroupCallbacks):
     def take_sole_writer(self) -> int:
         """Return the id of the client that has caused all changes since the last call, or 0 if in doubt.
 
-        NOLOOP calls this during each `Executor.store`. A call at another time only starts the count.
+        CLIENT TRACKING NOLOOP uses this to skip the invalidations for a client's own writes. The result is
+        valid only during `Executor.store`. A call at another time just sets the starting point.
         """
         applier = self._group.applier
         if applier.is_stalled:  # the next store includes earlier changes
@@ -154,7 +164,10 @@ class ServerCallbacks(GroupCallbacks):
                 return
 
     def run_sliced(self, sliced: Sliced, sink: ReplySink, seq: int) -> None:
-        """Run a long read in slices, one per turn. `sink` gets the reply under the number `seq`."""
+        """Queue a long read, which runs in short time slices between the group's other work.
+
+        The client's connection `sink` gets the reply under the sequence number `seq`.
+        """
         self.long_reads.begin(sliced, sink, seq)
         self._group.wake()
 
@@ -177,7 +190,10 @@ class ServerCallbacks(GroupCallbacks):
         return self._loader.maybe_prefetch(self._prefetcher.for_entries(payloads), on_done)
 
     def _maybe_prefetch_read(self, read: WaitingRead) -> bool:
-        """Hold a read back until its rows are loaded. Return False if it can run now."""
+        """Delay `read` while the rows that it needs are loaded from disk in the background.
+
+        Return True if the read was delayed, and False if it can run now. No read is delayed twice.
+        """
         if read.has_begun_prefetch:
             return False
         read.has_begun_prefetch = True

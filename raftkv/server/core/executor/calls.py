@@ -15,15 +15,19 @@ from raftkv.server.core.resp.replies import STRING_TOO_LONG, WRONG_TYPE, Command
 
 log = logging.getLogger(__name__)
 
-#: Open collections hold what their commands have read and added. They are closed after this much
-#: `Keyspace.work`, which bounds their memory, and the changes that the limit of a write has not seen yet.
+#: A script keeps collections decoded in memory between its commands. They are written back after this much
+#: `Keyspace.work`. That bounds their memory, and the changes that `command_bytes_max` has not counted yet.
 OPEN_WORK_MAX: Final = 1 << 20
 #: Memory of an argument in an open collection, besides its bytes.
 _ARGUMENT_WORK: Final = 64
 
 
 def run_call(keyspace: Keyspace, spec: CommandSpec, args: list[bytes]) -> Reply:
-    """Run a command in the selected database. If a write fails, undo it. Raises like `error_of`."""
+    """Run a command in the selected database, and return its reply. A write that raises is undone.
+
+    Most exceptions become error replies. Raises LimitExceeded, ScriptAborted, ReadsDueKey, MemoryError and
+    RowStoreFailure.
+    """
     reply: Any
     if spec.route is READ:
         keyspace.is_writing = False
@@ -53,7 +57,12 @@ def run_call(keyspace: Keyspace, spec: CommandSpec, args: list[bytes]) -> Reply:
 
 
 def run_in_script(keyspace: Keyspace, spec: CommandSpec, args: list[bytes]) -> Reply:
-    """Like `run_call`, but collections may stay open. The script has to close them, or be undone."""
+    """Run a command that a script has called, and return its reply.
+
+    Changed collections may stay in memory for the script's next command. So the caller must finally write
+    them with `keyspace.opened.close_all`, or undo the script. CommandError and WrongType become error
+    replies. Any other exception of the handler may be raised.
+    """
     opened = keyspace.opened
     if "keeps_open" not in spec.traits or keyspace.events:  # events need the rows of each command
         # Close them before the command begins. Otherwise its undo would include their changes.
@@ -86,7 +95,11 @@ def run_in_script(keyspace: Keyspace, spec: CommandSpec, args: list[bytes]) -> R
 
 
 def error_of(failure: Exception, args: list[bytes]) -> Error:
-    """Return the reply to a command whose handler has raised. Raise failures that concern more than it."""
+    """Return the error reply for the exception `failure`, raised by the handler of the command `args`.
+
+    Unexpected exceptions are logged as bugs. Exceptions that affect the whole request or the node are raised
+    again: LimitExceeded, ScriptAborted, ReadsDueKey, MemoryError and RowStoreFailure.
+    """
     if isinstance(failure, CommandError):
         return failure.reply
     if isinstance(failure, LimitExceeded | ScriptAborted | ReadsDueKey | MemoryError | RowStoreFailure):

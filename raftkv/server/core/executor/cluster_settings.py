@@ -19,19 +19,28 @@ from raftkv.server.core.resp.replies import OK, Error, Reply, printable
 
 
 def load_settings(settings: ServerSettings, stored: Keyspace, row_keys: Iterable[bytes] = ()) -> None:
-    """Make this node adopt the settings of the stored state. `row_keys` were just stored."""
+    """Load the cluster-wide settings from the keyspace `stored` into this node's `settings`.
+
+    `row_keys` are the rows that were just written. They tell which settings were set or reset just now.
+    """
     written = [_name_of(row_key) for row_key in row_keys if row_key.startswith(SETTINGS_FIRST)]
     settings.load(_read_all(stored), written)
 
 
 def load_events(settings: ServerSettings, newest: Keyspace) -> None:
-    """Make the newest state follow `notify-keyspace-events`."""
+    """Apply `notify-keyspace-events` to `newest`, the keyspace on which the leader runs writes.
+
+    A CONFIG SET counts here even if it is not committed yet.
+    """
     flags = settings.config_with(_read_all(newest)).notify_keyspace_events.encode()
     newest.set_event_flags(flags)
 
 
 def setting_writes(settings: ServerSettings) -> list[CommandSpec]:
-    """Return the commands of CONFIG SET and RAFT CONFIG RESET. They are in no transaction."""
+    """Return the specs of the internal write commands behind CONFIG SET and RAFT CONFIG RESET.
+
+    These commands never run inside a transaction.
+    """
     handlers = {STORE_SETTINGS: _on_store, RESET_SETTINGS: _on_reset}
     return [
         CommandSpec(
@@ -58,9 +67,11 @@ def _on_reset(settings: ServerSettings, keyspace: Keyspace, args: list[bytes]) -
 
 
 def _change(settings: ServerSettings, keyspace: Keyspace, texts: Mapping[bytes, bytes | None]) -> Reply:
-    """Store texts by name, or delete them if they are None. The text of `requirepass` is its digest.
+    """Store cluster-wide settings. Return OK, or an error if the resulting settings are invalid.
 
-    The client's node has checked them, but only the leader knows of all earlier changes.
+    `texts` maps each name to its new value, or to None for a reset. The value of `requirepass` is the
+    password's digest. The client's node has checked the values, but only the leader knows all earlier
+    changes.
     """
     rows = {SETTINGS_FIRST + name: text for name, text in texts.items() if name != b"requirepass"}
     before = _read_all(keyspace)

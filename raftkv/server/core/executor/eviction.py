@@ -41,7 +41,7 @@ _Rank = tuple[int, ...]
 
 
 class Eviction:
-    """Evicts keys from the newest state. It lives as long as that state."""
+    """Evicts keys at the leader according to `maxmemory-policy`. Each leader term gets a new instance."""
 
     def __init__(self, keyspace: Keyspace, settings: ServerSettings) -> None:
         self._keyspace = keyspace
@@ -50,7 +50,8 @@ class Eviction:
         #: The policy and the limit at the last `refresh`.
         self._policy = ""
         self._maxmemory = 0
-        #: Writes evict down to this size. It is above the limit only until the data has first shrunk to that.
+        #: Writes evict keys until the data has this size. It equals `maxmemory`, except while the data is
+        #: still shrinking towards a lowered limit.
         self._target_bytes = NO_LIMIT
         #: The served slots at the last `refresh`.
         self._ownership = keyspace.ownership
@@ -67,9 +68,10 @@ class Eviction:
 
     @property
     def _is_exhausted(self) -> bool:
-        """True if a whole round of scans has not made room, and no candidate is left.
+        """True if all keys were scanned without making enough room, and no eviction candidate is left.
 
-        Evicting something is not enough: each ONCE adds a key that may go, and a record that may not.
+        Evicting some key does not count as progress: each ONCE command can add one evictable key, and also
+        its saved reply, which must not be evicted.
         """
         return not self._pool and self._rows_count is not None and self._fruitless_count >= self._rows_count
 
@@ -88,7 +90,10 @@ class Eviction:
         return is_over and self._policy != "noeviction" and not self._is_exhausted
 
     def refresh(self) -> None:
-        """Adopt changed settings, and the progress towards the limit. Call it before each entry."""
+        """Pick up changed `maxmemory` settings, and update the size down to which writes evict keys.
+
+        Call this before building each log entry.
+        """
         config = self._settings.config
         total_bytes = self._sizes.total_bytes
         limit_bytes = self.limit_bytes
@@ -108,7 +113,9 @@ class Eviction:
         self._rows_count = None
 
     def make_room(self) -> bool:
-        """Between commands, evict keys until the data fits. Return False if it does not, and none can go.
+        """Evict a bounded number of keys if the data exceeds `maxmemory`. Call this between commands.
+
+        Return False if the data is too large and no more keys can be evicted.
 
         As in Redis, commands get no -OOM while there are keys to evict, even if the data exceeds the limit.
         """
@@ -121,12 +128,15 @@ class Eviction:
         return not self._is_exhausted
 
     def catch_up(self, count_max: int) -> None:
-        """In an entry without commands, evict up to `count_max` keys that exceed the limit."""
+        """Evict up to `count_max` keys as background work, if the data exceeds `maxmemory`."""
         if self.has_work:
             self._evict(self.limit_bytes, count_max)
 
     def _evict(self, target_bytes: int, tries_count: int) -> None:
-        """Evict keys until the data has this size. None of the limits of commands applies."""
+        """Evict keys until the data has shrunk to `target_bytes`, trying at most `tries_count` candidates.
+
+        The time and size limits of commands do not apply, but this stops once it has filled a log entry.
+        """
         keyspace = self._keyspace
         rows = keyspace.rows
         db = keyspace.db
@@ -178,7 +188,10 @@ class Eviction:
         return 0 if record is None else record.used_ms
 
     def _rank(self, kind: int, expires_ms: int, version: int, value: bytes, used_ms: int) -> _Rank | None:
-        """Return the rank of a key, or None if the policy spares it. `value` may be only its beginning."""
+        """Return a key's eviction rank, or None if the key must not be evicted. Lower ranks go first.
+
+        `value` needs to hold only the first bytes of the key's value.
+        """
         policy = self._policy
         if kind == ABSENT or (not expires_ms and policy.startswith("volatile")):
             return None
@@ -189,7 +202,7 @@ class Eviction:
         return (expires_ms,) if policy.endswith("ttl") else ()
 
     def _sample(self) -> None:
-        """Scan the next rows, and keep the best candidates among them and those of the pool."""
+        """Sample the next keys in storage order, and keep the best eviction candidates in the pool."""
         keyspace = self._keyspace
         rows = keyspace.rows
         counts = keyspace.counts_by_db().values()
@@ -230,7 +243,7 @@ class Eviction:
         self._rows_count = rows_count
 
     def _key_row_of(self, expires_row_key: bytes) -> tuple[bytes, bytes]:
-        """Return the row key and the value of the `keys` row that an `expires` row belongs to."""
+        """Return the row key and content of a key's main row, given the key's row in the expiry index."""
         _, physical_db, key = layout.expiry_of(expires_row_key)
         row_key = layout.key_row(physical_db, key)
         row = self._keyspace.rows.get(row_key)

@@ -4,6 +4,8 @@
     every node   `apply`, `store`                         store the changes of committed entries
     every node   `read`                                   runs reads on the stored state
 
+The stored state has the committed entries. The newest state also has the leader's uncommitted ones.
+
 Applying runs no handler. So no command can stop a follower or a restart, and all replicas that have applied
 the same entries hold the same bytes.
 
@@ -71,7 +73,7 @@ from raftkv.server.core.types.collections import Hash
 
 log = logging.getLogger(__name__)
 
-#: The row of a submitted transaction. Its handler is never called: see `Runner._run_transaction`.
+#: The spec of a submitted transaction. Its handler is never called: see `Runner._run_transaction`.
 _EXEC: Final = CommandSpec(
     name=EXEC, arity=3, flags=frozenset({"write"}), keys=KeySpec(2, 2, 1), handler=lambda *_: None
 )
@@ -80,7 +82,8 @@ _EXEC: Final = CommandSpec(
 class Executor:
     """The state machine of one Raft group. `StateMachine` documents the methods that the group calls."""
 
-    #: The keys with their values. The users must stay, because a node checks logins without the leader.
+    #: The range of rows that a node may discard and get back from a snapshot: the keys with their values. The
+    #: users must stay, because a node checks logins without the leader.
     droppable_rows = (layout.DATA_FIRST, layout.DB_MAP_FIRST)
 
     def __init__(
@@ -97,10 +100,11 @@ class Executor:
         shard_storage: ShardStorage = UNSHARDED,
         internal_writes: Iterable[CommandSpec] = (),
     ) -> None:
-        """Continue from the state in the store. With the default `timer_ns`, no time passes.
+        """Open the state machine on the data in `store`.
 
-        Commands and splices read the stored rows through `reader`. By default, that is the store itself.
-        `internal_writes` are the commands that features submit, and that clients can't send.
+        `timer_ns` is the clock for time limits. The default always returns 0. Stored rows are read through
+        `reader`, by default the store itself. `internal_writes` are the commands that features submit, and
+        that clients can't send.
         """
         self._store = store
         self._reader = reader or store
@@ -134,17 +138,19 @@ class Executor:
         self.cluster_version = decode_cluster_version(store.get(CLUSTER_VERSION_ROW))
         self._cache = RecordCache(int(self._settings.config.cache_bytes_max))
         self._overlay = Overlay(store, self._reader)
-        #: The stored state.
+        #: The stored state: the result of all committed entries that are written to the store. Reads use it.
         self.keyspace = self._make_keyspace(WriteBatch(self._reader), self._overlay.covers)
-        #: The newest state. None unless this node has made entries since it applied one of another term.
+        #: The leader's state including its uncommitted entries. Writes run on it. It is created on demand,
+        #: and reset to None when an entry of another leader or term is applied.
         self._newest: Keyspace | None = None
-        #: It belongs to the last newest state.
+        #: Evicts keys from `_newest`. It is replaced whenever `_newest` is created.
         self._eviction = Eviction(self.keyspace, self._settings)
         self._shard_storage.load(self.keyspace)
         self._runner: Runner | None = None
         #: The entries that are applied and not stored yet.
         self._unstored: list[tuple[Layer, Changes]] = []
-        #: True if one of them was not made on this node's newest state. Storing it drops its cached records.
+        #: True if an unstored entry was not made on `_newest`, so the record cache lacks its changes. `store`
+        #: then drops the affected records.
         self._is_cache_stale = False
         self.digest_to_compare: PendingDigest | None = None
         self.users.load_all(self.keyspace)
@@ -177,7 +183,10 @@ class Executor:
 
     @property
     def log_time_ms(self) -> int:
-        """The log time in milliseconds of the Unix epoch. It falls only at a reset; see `LogClock`."""
+        """The timestamp of the last applied entry, in Unix milliseconds. Keys expire by this time.
+
+        It goes backwards only when the log's clock is reset; see `LogClock`.
+        """
         return self.applied.log_time_ms
 
     @property
@@ -191,14 +200,17 @@ class Executor:
 
     @property
     def is_out_of_memory(self) -> bool:
-        """True if this leader's stored and newest state exceed `maxmemory`, and no key can be evicted."""
+        """True if this leader's data exceeds `maxmemory`, and the policy allows no key to be evicted.
+
+        The data must exceed the limit both with and without the uncommitted writes.
+        """
         limit_bytes = self._eviction.limit_bytes
         if self._newest is None or self._newest.sizes.total_bytes <= limit_bytes:
             return False
         return not self._may_evict and self._data_bytes > limit_bytes
 
     def has_room_for(self, size_bytes: int) -> bool:
-        """True if this leader can add so much data within `maxmemory`, if need be by evicting keys."""
+        """True if this leader can add `size_bytes` of data within `maxmemory`, evicting keys if needed."""
         newest = self._open_newest()
         limit_bytes = self._eviction.limit_bytes
         is_stuck = newest.sizes.total_bytes > limit_bytes and not self._eviction.has_work
@@ -267,7 +279,11 @@ class Executor:
         )
 
     def remove_due(self, count_max: int) -> None:
-        """Remove up to `count_max` expired keys, and about as many expired fields and unused rows."""
+        """Do one round of background cleanup in the log entry that is being built.
+
+        This removes expired keys and hash fields, evicts keys above `maxmemory`, and deletes the rows of
+        deleted collections and of slots that have left. Each step handles about `count_max` items at most.
+        """
         keyspace = self._open_newest()
         keyspace.is_writing = True
         keyspace.enter(UNLIMITED)
@@ -319,7 +335,10 @@ class Executor:
         return answer.replies if answer.origin is None else unpack_replies(answer.replies)
 
     def apply_empty(self, entry_id: EntryId) -> None:
-        """Apply an entry without commands, and set `digest_to_compare`."""
+        """Apply an entry without commands, such as the no-op of a new leader.
+
+        This also sets `digest_to_compare`, a checksum of the data at this entry, to detect diverged replicas.
+        """
         self._advance(entry_id, self.log_time_ms, self.applied.membership)
         self.digest_to_compare = _digest_of(self._overlay.unstored, entry_id.index)
 
@@ -341,7 +360,7 @@ class Executor:
         self.applied = AppliedState(entry_id.index, entry_id.term, time_ms, membership)
 
     def _drop_newest(self) -> None:
-        """Forget the newest state, because the next entry is of another leader or term."""
+        """Discard this node's uncommitted writes, because the next entry is of another leader or term."""
         self._is_cache_stale = True
         if self._newest is not None:
             self._newest = None
@@ -409,7 +428,10 @@ class Executor:
     # -- reads ------------------------------------------------------------------------------
 
     def begin_read(self, db: int, clock_ms: int = 0) -> Keyspace:
-        """Return the stored state, prepared for reads."""
+        """Return the keyspace of committed data, with the database `db` selected.
+
+        `clock_ms` is the reader's current time, which is used to notice keys that have just expired.
+        """
         keyspace = self.keyspace
         if keyspace.db != db:
             keyspace.db = db
@@ -419,7 +441,10 @@ class Executor:
     def read_refusal(
         self, requests: Iterable[tuple[CommandSpec, list[bytes]]], session: Session
     ) -> Error | None:
-        """Return the error if this shard must not run these requests on its stored state, else None."""
+        """Return the error for the first of `requests` that this shard must refuse, or None.
+
+        The usual reason is a key in a slot that the shard does not serve.
+        """
         if (ownership := self.keyspace.ownership) is None:
             return None
         db = session.db
@@ -438,9 +463,12 @@ class Executor:
     def read(
         self, spec: CommandSpec, args: list[bytes], *, db: int, clock_ms: int, touches: bool = True
     ) -> Reply | Sliced:
-        """Run a READ request on the stored state. Raises ReadsDueKey if a key is due only by `clock_ms`.
+        """Run a read command on the committed data. Return its reply, or `Sliced` if it needs more time.
 
         Without `touches`, only TOUCH counts as a use of its keys (redis CLIENT NO-TOUCH).
+
+        Raises ReadsDueKey if a key has expired by the reader's time `clock_ms`, but not yet by the time of
+        the last log entry. Raises RowStoreFailure if the disk fails.
         """
         assert spec.route is READ, f"{spec.name!r} is not a read"
         keyspace = self.begin_read(db, clock_ms)
@@ -454,12 +482,16 @@ class Executor:
         if type(reply) is Sliced:
             reply.hold(memory_of(args))
         self.lookups.count += 1 if spec.has_one_key else len(keys_of(spec, args))
-        return reply  # type: ignore[return-value]  # reads never return an Awaited
+        return reply  # type: ignore[return-value]  # reads never return a `Suspended`
 
     def read_again(
         self, spec: CommandSpec, args: list[bytes], *, db: int, clock_ms: int, touches: bool
     ) -> Reply | Sliced:
-        """Repeat a `read` that turned out to be long, with the shortest possible first step."""
+        """Restart a `read` that turned out to be long, and make it pause as early as possible.
+
+        The read then holds almost no partial result while it is queued. Its keys are not counted again in the
+        statistics. Raises ReadsDueKey and RowStoreFailure.
+        """
         lookups_count = self.lookups.count
         missed_count = self.lookups.missed_count
         self.keyspace.pauses_early = True
@@ -473,7 +505,11 @@ class Executor:
     def read_keys(
         self, spec: CommandSpec, keys: list[bytes], *, db: int, clock_ms: int
     ) -> list[Reply] | None:
-        """Run a READ command's bulk handler on keys. None if they must be read one by one, with `read`."""
+        """Run a single-key read command, such as GET, for all `keys` at once. Return one reply per key.
+
+        Return None if the keys must be read one by one with `read`, for example because one has the wrong
+        type. Raises RowStoreFailure.
+        """
         assert spec.bulk_handler is not None, f"{spec.name!r} has no bulk handler"
         if (ownership := self.keyspace.ownership) is not None and not ownership.serves(db, keys):
             return None
@@ -490,9 +526,10 @@ class Executor:
         return replies
 
     def read_with(self, read: Callable[[Keyspace], Reply], *, db: int, clock_ms: int) -> Reply:
-        """Like `read`, for a function instead of a request.
+        """Call the function `read` with the keyspace of committed data, and return its reply.
 
-        The function may call `read_transaction` and `read_script`.
+        The function may call `read_transaction` and `read_script`. Most of its exceptions become error
+        replies. Raises ReadsDueKey and RowStoreFailure.
         """
         keyspace = self.begin_read(db, clock_ms)
         try:
@@ -507,11 +544,18 @@ class Executor:
             keyspace.rows.size_bytes_max = sys.maxsize
 
     def read_transaction(self, transaction: Transaction) -> Reply:
-        """Within `read_with`, run a transaction of READ commands."""
+        """Run a read-only transaction, and return its reply.
+
+        Only a function passed to `read_with` may call this. Raises ReadsDueKey and LimitExceeded.
+        """
         return self._make_reader().read_transaction(transaction)
 
     def read_script(self, session: Session, spec: CommandSpec, args: list[bytes]) -> Reply:
-        """Within `read_with`, run a command such as EVAL_RO. Return [reply], or None if it needs an entry."""
+        """Run a read-only script command such as EVAL_RO, and return its reply in a one-item list.
+
+        Return None if the script is new, and must be stored through the log. Only a function passed to
+        `read_with` may call this. Raises ReadsDueKey and LimitExceeded.
+        """
         return self._make_reader().read_script(session, spec, args)
 
     def _make_reader(self) -> Runner:
@@ -527,12 +571,18 @@ class Executor:
         )
 
     def digest(self) -> Sliced:
-        """Return a read of [hex digest of all stored rows, their index]."""
+        """Return a long read that computes a checksum of all stored data, for RAFT DIGEST.
+
+        Its reply is the checksum in hex, and the log index of the state that it covers.
+        """
         return Sliced(_reply_with(_digest_of(self.keyspace.rows, self.keyspace.index)))
 
 
 def _remove_due_fields(keyspace: Keyspace, count: int) -> None:
-    """Remove about `count` due fields. A small hash counts as one, and so does a hash that is deleted."""
+    """Remove about `count` expired hash fields, across all databases.
+
+    Cleaning a small hash, or deleting a fully expired hash, counts as one field.
+    """
     for db, keys in keyspace.due_hashes(keyspace.now_ms, count).items():
         keyspace.db = db
         for key in keys:
@@ -554,7 +604,10 @@ def _reply_with(digest: PendingDigest) -> Generator[None, None, Reply]:
 
 
 def _moved_slots(served: SlotRanges, entries: list[tuple[Layer, Changes]]) -> SlotRanges:
-    """Return the slots that entries take from `served` or add to it, even if a later one undoes that."""
+    """Return the slots that this shard gains or loses in `entries`, even if only temporarily.
+
+    `served` are the slots that the shard served before these entries.
+    """
     moved: SlotRanges = ()
     for layer, _ in entries:
         if row := layer.puts.get(layout.OWNED_SLOTS_ROW):

@@ -1,6 +1,6 @@
 """Describes the running request, and the parts of the server that the executor calls but does not import.
 
-`NodeHooks` leads to the node's clients. `Scripting` runs the commands of the route SCRIPT.
+`NodeHooks` leads to the node's clients. `Scripting` runs the script commands, such as EVAL and FCALL.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class CallContext(CallRules, frozen=True):
     The `Runner` passes it to the keyspace before the batch runs, and to each script.
     """
 
-    #: Its rights apply to the commands that a script calls.
+    #: The client's ACL user, whose permissions apply to the commands that a script calls.
     user: User = field(default_factory=lambda: DEFAULT_USER)
     #: The client's version of RESP.
     protocol: int = RESP2
@@ -39,7 +39,11 @@ NO_CLIENT: Final = CallContext()
 
 
 class Publication(NamedTuple):
-    """A message of a script or of a queued PUBLISH. It is a side effect of its `Answer`, logged as a list."""
+    """A pub/sub message that is sent only after its log entry is stored.
+
+    It comes from a script, or from a PUBLISH that was queued behind writes. The log entry carries it to the
+    client's node, together with the replies.
+    """
 
     channel: bytes
     message: bytes
@@ -50,7 +54,7 @@ class Publication(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class NodeHooks:
-    """What commands need of the node around the executor. The defaults suit an executor without a node."""
+    """Callbacks from the executor to the rest of the server, such as pub/sub. The defaults do nothing."""
 
     #: Sends keyspace notifications: `PubSub.publish_events`.
     on_events: Callable[[list[list[bytes]]], None] = lambda _messages: None
@@ -68,7 +72,10 @@ NO_HOOKS: Final = NodeHooks()
 
 
 class ScriptAborted(Exception):
-    """A command of the route SCRIPT has exceeded a limit, or failed as a whole. Its writes must be undone."""
+    """A script has exceeded a limit, or failed as a whole. Its writes must be undone.
+
+    `reply` is the error for the client.
+    """
 
     def __init__(self, reply: Error) -> None:
         super().__init__(reply.text)
@@ -83,25 +90,26 @@ class ScriptEnvironment(Struct, frozen=True):
     checks: Checks
     users: Users
     counts: CallCounts
-    #: Scripts append their messages. These are sent once the entry is stored.
+    #: The pub/sub messages that the scripts have published. They are sent once the log entry is stored.
     publications: list[Publication]
 
 
 class RunsScripts(Protocol):
-    """Runs commands of the route SCRIPT in one `ScriptEnvironment`."""
+    """Runs script commands, such as EVAL and FCALL, for one log entry or one read."""
 
     def run(
         self, spec: CommandSpec, args: list[bytes], context: CallContext, *, is_out_of_memory: bool
     ) -> Reply:
-        """Run a command in the selected database, and undo it if it is aborted.
+        """Run a script command in the selected database. Undo its writes if the script is aborted.
 
         Raises LimitExceeded, ReadsDueKey and RowStoreFailure.
         """
 
     def read(self, spec: CommandSpec, args: list[bytes], context: CallContext) -> list[Reply] | None:
-        """Run a read-only command on the stored state, and return [reply]. Raises the same as `run`.
+        """Run a read-only script command on the committed data. Return its reply in a one-item list.
 
-        Return None if the script is new, and has to be stored through the log.
+        Return None if the script is new, and has to be stored through the log. Raises LimitExceeded,
+        ReadsDueKey and RowStoreFailure.
         """
 
 
@@ -109,18 +117,21 @@ class Scripting(Protocol):
     """The scripting feature, as the executor sees it."""
 
     def make_runner(self, environment: ScriptEnvironment, /) -> RunsScripts:
-        """Return a runner. It remembers which scripts are stored, so drop it after undoing a request."""
+        """Return an object that runs script commands on the keyspace of `environment`.
+
+        The runner caches which scripts are stored, so discard it after undoing a request.
+        """
 
     @property
     def check_time(self) -> Callable[[], None]:
         """A function that raises ScriptAborted if a script is running, and has used up its time."""
 
     def on_queue_empty(self) -> None:
-        """Note that the leader has run all queued writes."""
+        """Note that the leader's write queue is empty, so scripts that timed out may run again."""
 
 
 class _NoScripting:
-    """The `Scripting` of a server that has no command of the route SCRIPT."""
+    """The stand-in for the scripting feature in a server that has no script commands."""
 
     def make_runner(self, _environment: ScriptEnvironment) -> NoReturn:
         raise AssertionError("the table has a command of the route SCRIPT, but nothing runs scripts")

@@ -36,7 +36,8 @@ _WAITING_MAX: Final = 1024
 _FIRST_STEP_BYTES: Final = 1 << 20
 #: A read ends once it has run this long for a client that `may_have_left`, because a read may take hours.
 _UNATTENDED_MS_MAX: Final = 30_000
-#: The same while the reads of other clients wait, and the node has only stopped reading from this one.
+#: A shorter limit for such a read, which applies while the reads of other clients wait. A client that has
+#: closed its side of the connection gets no such grace period.
 _CONTENDED_MS_MAX: Final = 1000
 
 _INTERNAL_ERROR: Final = Error("ERR internal error")
@@ -53,9 +54,9 @@ class _LongRead:
     sink: ReplySink
     seq: int
     sliced: Sliced
-    #: The result of `stored_bytes` when it was queued.
+    #: Total bytes that had been written to the store when the read was queued.
     stored_bytes: int
-    #: The slices that it has had while its client `may_have_left`.
+    #: Time that the read has run while its client may have been disconnected.
     unattended_ms: int = 0
 
     def done(self, reply: Reply) -> None:
@@ -63,10 +64,16 @@ class _LongRead:
 
 
 class LongReads:
-    """The long reads of one group. Only a few run at a time, because each one holds its partial result."""
+    """Schedules reads that take many time slices, such as KEYS.
+
+    Only a few run at a time, because each one holds its partial result. The others wait in a queue.
+    """
 
     def __init__(self, clock: Clock, stored_bytes: Callable[[], int], reply_bytes_max: int) -> None:
-        """`stored_bytes` returns the size of all rows that were written so far."""
+        """Create an empty queue. `reply_bytes_max` limits each reply, and the memory of waiting reads.
+
+        `stored_bytes` returns the total number of bytes that were written to the store so far.
+        """
         self._clock = clock
         self._stored_bytes = stored_bytes
         self._reply_bytes_max = reply_bytes_max
@@ -84,11 +91,17 @@ class LongReads:
 
     @property
     def is_crowded(self) -> bool:
-        """True if further reads must be queued without the result of a whole first step."""
+        """True if so many long reads are queued that their partial results may reach the memory limit.
+
+        A new read must then be queued before it has collected anything; see `Executor.read_again`.
+        """
         return len(self._waiting) * _FIRST_STEP_BYTES >= self._held_bytes_max
 
     def begin(self, sliced: Sliced, sink: ReplySink, seq: int) -> None:
-        """Queue a long read. `sink` gets the reply under the number `seq`, unless its connection is lost."""
+        """Queue the long read `sliced`. If the queue is full, the next `run` answers it with -TRYAGAIN.
+
+        `sink` gets the reply under the sequence number `seq`, unless its connection is lost.
+        """
         if len(self._waiting) >= _WAITING_MAX or (
             sliced.held_bytes > LONG_BYTES
             and sum(read.sliced.held_bytes for read in self._waiting) > self._held_bytes_max
@@ -100,7 +113,7 @@ class LongReads:
         self._waiting.append(_LongRead(steps, sink, seq, sliced, self._stored_bytes()))
 
     def abandon(self) -> None:
-        """Answer all long reads with an error, because their rows were replaced."""
+        """Answer all long reads with -TRYAGAIN, because a snapshot has replaced the data."""
         abandoned = [*self._reads, *self._waiting]
         self._reads.clear()
         self._waiting.clear()
@@ -108,9 +121,10 @@ class LongReads:
             read.done(_ABANDONED)  # the connection may begin its next long read at once
 
     def _choose(self) -> _LongRead | None:
-        """Drop reads of lost connections, then take out the read that has waited longest for a slice.
+        """Remove and return the long read that gets the next time slice. None if there is no read.
 
-        Reads of clients that may have left start last, and end early if other clients wait.
+        Reads of lost connections are dropped, and queued reads fail if too much was written meanwhile. Reads
+        of clients that may have disconnected start last, and fail early if other clients wait.
         """
         reads = self._reads = deque(read for read in self._reads if not read.sink.session.connection.is_lost)
         waiting = self._waiting = deque(

@@ -1,8 +1,8 @@
 """Finds the rows that waiting commands and entries will read, so that the `Loader` can load them first.
 
 The command table names the keys of a command. Only its handler knows which pages of a large collection it
-needs. So the handler is rehearsed on a scratch keyspace, which stops it at the first row that is not in
-memory. That row is loaded, and the rehearsal is repeated, one level deeper in the tree each time.
+needs. So the handler is rehearsed: it gets a dry run on a scratch keyspace, which stops at the first row that
+is not in memory. That row is loaded, and the rehearsal is repeated, one level deeper in the tree each time.
 
 All of this is a guess that only decides what is in the block cache. A rehearsal has its own changes, cache
 and statistics, and nothing that it computes is kept. It sees the stored state, so it may miss a row that
@@ -34,9 +34,10 @@ from raftkv.server.core.keyspace.keyspace import CallRules, Keyspace, Lookups
 from raftkv.server.core.keyspace.pages import has_pages
 from raftkv.server.core.session.session import split_context
 
-#: Rehearsals of one command. Moving a member of a large sorted set takes three paths through its trees.
+#: Maximum number of dry runs of one command. Moving a member of a large sorted set takes three paths through
+#: its trees.
 _REHEARSALS_MAX: Final = 16
-#: A command is rehearsed if one of its first keys has pages.
+#: A command gets a dry run if a large collection is among this many of its first keys.
 _REHEARSED_KEYS_MAX: Final = 4
 #: A rehearsal ends after this time, or when its changes and its reply have this size.
 _REHEARSAL_NS: Final = 5_000_000
@@ -44,7 +45,7 @@ _REHEARSAL_BYTES_MAX: Final = 1 << 20
 
 
 class _NotInMemory(LimitExceeded):
-    """Ends a rehearsal that would have to wait for this row."""
+    """Ends the dry run of a command, because the row `row_key` would have to be read from disk."""
 
     def __init__(self, row_key: bytes) -> None:
         super().__init__()
@@ -52,7 +53,10 @@ class _NotInMemory(LimitExceeded):
 
 
 class _NoRandom(Random):
-    """Ends the rehearsal of a command such as SPOP, which would choose other pages when it runs."""
+    """A random generator that raises LimitExceeded, to end the dry run of a command such as SPOP.
+
+    Prefetching is useless for such a command, because its real run would pick other elements.
+    """
 
     def random(self) -> float:
         raise LimitExceeded
@@ -67,7 +71,8 @@ class _RowsInMemory:
     def __init__(self, store: RowStore, stored: Keyspace) -> None:
         self._store = store
         self.stored = stored
-        #: False for a write: a splice reads its old row from RocksDB, even if the record is cached.
+        #: True if the record cache may supply a row. False for a write: logging its change as a difference
+        #: reads the old row from RocksDB, even if the record is cached.
         self.accepts_cached = True
 
     def get(self, row_key: bytes) -> bytes | None:
@@ -86,12 +91,18 @@ class _RowsInMemory:
 
 
 class Prefetcher:
-    """Makes the searches for `Loader.maybe_prefetch`."""
+    """Predicts which rows commands will read from disk, so that the `Loader` can load them in advance.
+
+    Each prediction is a `Search`: an iterator of row keys, which continues once the last row is loaded.
+    """
 
     def __init__(
         self, store: RowStore, executor: Executor, loader: Loader, now_ns: Callable[[], int]
     ) -> None:
-        """Call this before the executor's commands get their stopwatches, which would count rehearsals."""
+        """Copy the executor's command table, for dry runs of its handlers.
+
+        Call this before the handlers are wrapped for timing, or the statistics would count the dry runs.
+        """
         self.loader = loader
         self._store = store
         self._executor = executor
@@ -102,7 +113,7 @@ class Prefetcher:
         self._scratch: Keyspace | None = None
 
     def for_writes(self, sub_batches: list[SubBatch]) -> Iterator[Search]:
-        """Return the searches for queued commands."""
+        """For each key of the queued writes in `sub_batches`, yield an iterator of the rows to prefetch."""
         for sub_batch in sub_batches:
             db = split_context(sub_batch.context)[0]
             for args in sub_batch.commands:
@@ -116,13 +127,16 @@ class Prefetcher:
                     yield from self._for_command(call.db, call.args)
 
     def for_read(self, read: WaitingRead) -> Iterator[Search]:
-        """Return the searches for a confirmed read."""
+        """For each key that `read` names, yield an iterator of the rows to prefetch."""
         requests = read.requests if read.function is None else (args for _, args in read.task_requests)
         for args in requests:
             yield from self._for_command(read.sink.session.db, args)
 
     def for_entries(self, payloads: Iterable[bytes]) -> Iterator[Search]:
-        """Return the searches for the rows that the splices of committed entries change."""
+        """Yield a one-item iterator for each row to prefetch before committed entries are applied.
+
+        Only a change that is logged as a difference (a splice) needs the old row.
+        """
         for payload in payloads:
             for splice in decode_payload(payload).changes.splices:
                 if not self._store.is_in_memory(splice.row_key):
@@ -145,7 +159,11 @@ class Prefetcher:
     def _search(
         self, db: int, key: bytes, is_write: bool, rehearse: Callable[[], bytes | None] | None
     ) -> Search:
-        """Yield the row of a key, and then the pages that `rehearse` finds, as far as they are missing."""
+        """Yield the row keys that must be loaded from disk before a command uses `key`.
+
+        The key's own row comes first, then the pages of a large collection. `rehearse` does a dry run of the
+        command, and returns the first row that is not in memory.
+        """
         stored = self._executor.keyspace
         if not stored.serves(db, key):  # it may be incomplete
             return
@@ -168,7 +186,10 @@ class Prefetcher:
                 yield missing
 
     def _rehearse(self, db: int, spec: CommandSpec, args: list[bytes]) -> bytes | None:
-        """Run a command on the scratch keyspace. Return the row that has stopped it, or None."""
+        """Do a dry run of a command. Return the key of the first needed row that is not in memory.
+
+        Return None if the command finishes, or reaches a limit, without meeting such a row.
+        """
         try:
             scratch = self._open_scratch()
             self._rows.accepts_cached = spec.route is READ
@@ -188,7 +209,10 @@ class Prefetcher:
         return None
 
     def _open_scratch(self) -> Keyspace:
-        """Return a keyspace of the stored state whose changes go nowhere. Raises _NotInMemory."""
+        """Return a keyspace for dry runs: it shows the committed data, and its changes are never stored.
+
+        Raises _NotInMemory if opening it needs a row from disk.
+        """
         stored = self._executor.keyspace
         if self._scratch is None or self._scratch.index != stored.index or self._rows.stored is not stored:
             self._scratch = None

@@ -1,4 +1,4 @@
-"""Runs confirmed reads on the stored state, and sends their replies.
+"""Runs clients' reads on the committed data once Raft allows them, and sends their replies.
 
 Many clients usually send the same read at the same time, such as GET. `ReadRunner` then looks up the keys of
 all of them in one loop, and encodes their replies in another.
@@ -35,7 +35,8 @@ from raftkv.server.core.stats import Statistics
 _READERS_MAX: Final = 256
 #: Size of the replies after which a batch is cut, so that few long ones are in memory at a time.
 _RUN_BYTES_MAX: Final = 256 << 10
-#: Shorter replies are not shared. This excludes those for missing keys, which INFO counts.
+#: Shortest reply that is reused for identical requests of other clients. This excludes the replies for
+#: missing keys, because INFO must count each miss.
 _SHARED_BYTES_MIN: Final = 16
 
 #: What the reads for one call of a bulk handler have in common: command, database and protocol.
@@ -43,7 +44,7 @@ _Bulk = tuple[CommandSpec, int, int]
 
 
 class ReadRunner:
-    """Runs confirmed reads on the state machine, and passes on their replies."""
+    """Runs the reads that Raft has confirmed as safe to serve, and sends their replies."""
 
     def __init__(
         self, group: Group, executor: Executor, long_reads: LongReads, statistics: Statistics
@@ -60,7 +61,11 @@ class ReadRunner:
         self._unanswered_count = 0
 
     def run(self, reads: list[WaitingRead], clock_ms: int, end_ns: int) -> list[WaitingRead]:
-        """Run up to `_READERS_MAX` reads until `end_ns`, and return the rest. Keys expire by `clock_ms`."""
+        """Run and answer up to `_READERS_MAX` of `reads`, stopping at the deadline `end_ns`.
+
+        Return the reads that have not run. `clock_ms` is the current time, for key expiry. Raises
+        RowStoreFailure.
+        """
         self._unanswered_count = 0
         try:
             left = self._run(reads, clock_ms, end_ns)
@@ -106,7 +111,11 @@ class ReadRunner:
         return reads[_READERS_MAX:]
 
     def _run_in_bulk(self, bulk: _Bulk, alike: list[WaitingRead], clock_ms: int) -> Iterable[bytes | None]:
-        """Return the bytes of each read's replies. None if it has to run one by one, as long ones have."""
+        """Look up the keys of the reads `alike` in one call. They share command, database and protocol.
+
+        Return the encoded replies of each read. An item is None if that read's requests must run one by one
+        instead, for example because the replies are long.
+        """
         spec, db, protocol = bulk
         keys = [request[1] for read in alike for request in read.requests]
         replies = self._executor.read_keys(spec, keys, db=db, clock_ms=clock_ms)
@@ -118,7 +127,10 @@ class ReadRunner:
         return (encode_run(replies[first:end], protocol) for first, end in pairwise(ends))
 
     def _run_one_by_one(self, read: WaitingRead, clock_ms: int, end_ns: int) -> None:
-        """Run requests until time or memory is used up. The rest goes back to the request queue."""
+        """Run and answer the requests of `read`, until the deadline `end_ns` or a size limit for replies.
+
+        Requests that have not run go back to the client's request queue.
+        """
         sink = read.sink
         session = read.sink.session
         now_ns = self._clock.now_ns
@@ -166,7 +178,10 @@ class ReadRunner:
     def _reply_to(
         self, session: Session, spec: CommandSpec, args: list[bytes], clock_ms: int
     ) -> Reply | Sliced:
-        """Run a request. Encode its reply if that is a container, to learn its size. Raises ReadsDueKey."""
+        """Run one read request and return its reply, or reuse the reply to an identical request.
+
+        Arrays and maps are returned encoded, so that the caller knows their size. Raises ReadsDueKey.
+        """
         is_shared = "shares_replies" in spec.traits and session.is_touching
         request = (session.db, session.protocol, clock_ms, *args) if is_shared else ()
         if request and (shared := self._shared.get(request)) is not None:

@@ -61,7 +61,7 @@ _EXEC_OUT_OF_MEMORY: Final = Error(f"EXECABORT Transaction discarded because of:
 
 
 class Runner:
-    """Runs the commands of one entry, or one read-only transaction or script."""
+    """Runs the commands of one log entry, or one read-only transaction or script, within their limits."""
 
     def __init__(
         self,
@@ -74,7 +74,10 @@ class Runner:
         *,
         may_add: bool,
     ) -> None:
-        """Without `may_add`, commands that add data are refused for lack of disk space."""
+        """Prepare to run commands on `keyspace`. The time limit starts now.
+
+        `may_add` is False if the disk is nearly full. Commands that add data are then refused.
+        """
         self._keyspace = keyspace
         self._commands = commands
         self._scripting = scripting
@@ -96,12 +99,16 @@ class Runner:
 
     @property
     def is_full(self) -> bool:
-        """True if the entry takes no more commands."""
+        """True if the log entry being built has reached its size or time limit."""
         keyspace = self._keyspace
         return keyspace.rows.size_bytes >= FULL_ENTRY_BYTES or keyspace.timer_ns() > self._full_ns
 
     def run(self, sub_batch: SubBatch, eviction: Eviction) -> list[Reply]:
-        """Run the first commands until the entry is full, at least one. Return the replies."""
+        """Run the commands of one client's `sub_batch` in order, until the log entry is full.
+
+        Return one reply for each command that ran, which is at least one. `eviction` makes room between
+        commands. Raises RowStoreFailure.
+        """
         keyspace = self._keyspace
         commands = sub_batch.commands
         publications = self.publications
@@ -174,7 +181,9 @@ class Runner:
         return self._run_transaction(transaction)
 
     def read_script(self, session: Session, spec: CommandSpec, args: list[bytes]) -> list[Reply] | None:
-        """Run a command such as EVAL_RO. Return [reply], or None if it needs a log entry.
+        """Run a read-only script command such as EVAL_RO, and return its reply in a one-item list.
+
+        Return None if the script is new, and must be stored through the log.
 
         Raises ReadsDueKey, LimitExceeded.
         """
@@ -184,7 +193,7 @@ class Runner:
         return self._make_script_runner().read(spec, args, self._context)
 
     def _enter(self, user: User, is_standalone: bool, protocol: int) -> None:
-        """Run the following commands for this client."""
+        """Set the ACL user, the standalone mode and the RESP version for the commands that follow."""
         self._context = CallContext(
             self._deadline_ns,
             self._string_bytes_max,
@@ -230,7 +239,7 @@ class Runner:
         return reply
 
     def _run_once(self, spec: CommandSpec, args: list[bytes]) -> Reply:
-        """Run ONCE, whose handler may call back to run the wrapped command."""
+        """Run ONCE, which executes the command that it wraps, or repeats the saved reply for a retry."""
         keyspace = self._keyspace
         db = keyspace.db
 
@@ -254,10 +263,13 @@ class Runner:
             return refused.reply
         if type(reply) is Encoded:
             keyspace.rows.hold(len(reply.data))
-        return reply  # type: ignore[no-any-return]  # it is no `Awaited`
+        return reply  # type: ignore[no-any-return]  # it is no `Suspended`
 
     def _run_transaction(self, transaction: Transaction) -> Reply:
-        """Raises CommandError, before anything has run, if this release lacks one of the commands."""
+        """Run the commands of a transaction and return its reply, unless a check or WATCH refuses it.
+
+        Raises CommandError, before anything has run, if this release does not know one of the commands.
+        """
         keyspace = self._keyspace
         specs = [self._commands.resolve(call.args) for call in transaction.calls]
         if (error := self._transaction_refusal(transaction, specs)) is not None:
@@ -283,7 +295,11 @@ class Runner:
         return _EXEC_OUT_OF_MEMORY if error is OUT_OF_MEMORY and transaction.is_array else error
 
     def _run_in_bulk(self, commands: list[list[bytes]]) -> list[Reply]:
-        """Run the first of many calls of one command with its bulk handler. [] if that is not possible."""
+        """Run a pipeline of one write command, such as SET, with a single call of its bulk handler.
+
+        Return the replies to the leading `commands` that ran. Return [] if nothing was done, and the commands
+        must run one by one.
+        """
         keyspace = self._keyspace
         first = commands[0]
         spec = self._commands.known(first[0])
@@ -324,5 +340,5 @@ class Runner:
 
 
 def error_at_limit(exceeded: LimitExceeded) -> Error:
-    """Return the reply to a command that was undone at this limit."""
+    """Return the error reply for a command that was undone because it was too large or too slow."""
     return TOO_LARGE if isinstance(exceeded, TooLarge) else TOO_SLOW

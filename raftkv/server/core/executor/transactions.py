@@ -14,7 +14,8 @@ from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.keyspace.watch import Guard, guard_of, may_have_changed
 from raftkv.server.core.resp.replies import NULL_ARRAY, Reply, try_again
 
-#: Its arguments are the encoded `Transaction`, and one of its keys, which gives the slot for MOVED.
+#: The internal command that carries a transaction. Its arguments are the encoded `Transaction`, and one of
+#: the transaction's keys, which gives the slot for MOVED.
 EXEC: Final = b"\x00exec"
 
 TOO_LATE: Final = try_again("the command reached the leader too late, nothing was done")
@@ -45,7 +46,11 @@ class Transaction(Struct, array_like=True):
         return [EXEC, msgpack.encode(self), key]
 
     def refusal(self, keyspace: Keyspace) -> Reply:
-        """Return the reply if the transaction must not run, else None. Raises ReadsDueKey."""
+        """Return the reply that aborts the transaction, or None if the transaction may run.
+
+        It is aborted if its deadline has passed, or a watched key has or may have changed. Raises
+        ReadsDueKey.
+        """
         if 0 < self.deadline_ms < keyspace.now_ms:
             return TOO_LATE
         keyspace.is_writing = False

@@ -30,13 +30,16 @@ _Database = Annotated[int, msgspec.Meta(ge=0, lt=DATABASE_COUNT)]
 
 
 class UsedKeysReport(msgspec.Struct, array_like=True, tag=3):
-    """A frame on the channel PUBSUB: keys with their databases."""
+    """A message to the other nodes: the keys recently read at this node, each with its database.
+
+    It travels on the peer channel PUBSUB.
+    """
 
     keys: Annotated[set[tuple[_Database, bytes]], msgspec.Meta(max_length=_KEYS_MAX)]
 
 
 class UsedKeys:
-    """Sends the reports of this node, and takes those of its peers."""
+    """Exchanges samples of recently read keys with the other nodes, so that LRU eviction spares them."""
 
     def __init__(self, settings: ServerSettings, executor: Executor, group: Group) -> None:
         self._settings = settings
@@ -48,7 +51,7 @@ class UsedKeys:
         self._due_ns = 0
 
     def note(self, reads: list[WaitingRead]) -> None:
-        """Add the keys of reads to the next report."""
+        """Add the keys of `reads` to the sample of used keys that is sent to the other nodes next."""
         for read in reads:
             session = read.sink.session
             if not session.is_touching:
@@ -64,7 +67,10 @@ class UsedKeys:
                         self._keys.append((session.db, key))
 
     def on_tick(self, links: Transport) -> None:
-        """Send the report if it is due, and begin the next one."""
+        """Send the sampled keys to all peers if the interval has passed, and begin a new sample.
+
+        Keys are sampled only while `maxmemory` is set and the policy is LRU.
+        """
         config = self._settings.config
         if not (config.maxmemory and config.maxmemory_policy.endswith("lru")):
             self.is_collecting = False
@@ -78,7 +84,7 @@ class UsedKeys:
                 self._due_ns = now_ns + _INTERVAL_NS
 
     def on_report(self, report: UsedKeysReport) -> None:
-        """Count the keys as used now."""
+        """Mark the keys that a peer has read as recently used, so that LRU eviction spares them."""
         clock_ms = self._group.now_ms()
         for db, key in report.keys:
             self._executor.begin_read(db, clock_ms).record_of(key)

@@ -1,4 +1,4 @@
-"""A client's reads on their way through the group, and the interface that receives their replies."""
+"""A client's reads that wait until Raft allows them, and the interface that receives their replies."""
 
 from __future__ import annotations
 
@@ -17,19 +17,25 @@ from raftkv.server.core.session.session import Session
 class ReplySink(WriteSink, Protocol):
     """Receives all replies for the connection of a Redis client. Calls after it has closed do nothing."""
 
-    #: Its database and protocol do not change while replies are pending.
+    #: The client's session. Its database and protocol do not change while replies are pending.
     session: Session
 
     # A `WaitingRead` ends with one of these three calls, unless its client is lost.
 
     def resolve_encoded(self, read: WaitingRead, data: bytes, /) -> bool:
-        """Take the bytes of all its replies. Return True if later requests ran, which takes time."""
+        """Send `data`, the encoded replies to all requests of `read`.
+
+        Return True if the client's next requests ran as a result, so the caller should check its deadline.
+        """
 
     def end_read(self, read: WaitingRead, run_count: int, /) -> None:
-        """Take back its requests except the first `run_count`, whose replies come through `resolve`."""
+        """Finish `read`, of which only the first `run_count` requests have run.
+
+        Their replies come through `resolve`. The other requests go back to the client's request queue.
+        """
 
     def reject_read(self, read: WaitingRead, /) -> None:
-        """Answer that the state could not be confirmed, or redirect the client to the leader."""
+        """Answer `read` with an error or a redirect, because this node can't serve it consistently."""
 
 
 #: The commands of a batch of requests: one for each request, or a single one for all.
@@ -37,21 +43,26 @@ Specs = tuple[CommandSpec, ...]
 
 
 class WaitingRead(Struct, eq=False):
-    """Consecutive READ requests of one client. A Struct is made four times faster than a dataclass."""
+    """Consecutive read requests of one client, which wait together until Raft allows them to run.
+
+    This is a Struct, because one is constructed four times faster than a dataclass.
+    """
 
     sink: ReplySink
     first_seq: int
     specs: Specs
     requests: list[list[bytes]]
-    #: True if a bulk handler has looked up its keys in vain. It then runs one by one, so no work is repeated.
+    #: True if the time slice ended after the keys were looked up in bulk. The requests then run one by one,
+    #: so that the look-ups are not wasted again.
     avoids_bulk: bool = False
-    #: Time at which it first met a due key, or 0. Retries use it, so keys that expire later can't delay them.
+    #: When the read first met a key whose expiry the log had not reached, or 0. Retries use this time, so
+    #: keys that expire later can't delay them.
     due_ms: int = 0
-    #: Runs instead of the only request; see `Executor.read_with`.
+    #: If set, this function runs instead of the only request, as for a read-only transaction or script.
     function: Callable[[Keyspace], Reply] | None = None
     #: The client's requests for which `function` runs. Their rows are prefetched, and their slots checked.
     task_requests: Sequence[tuple[CommandSpec, list[bytes]]] = ()
-    #: True once it has had its chance to wait for the `Loader`.
+    #: True once prefetching its rows from disk was tried. That happens at most once per read.
     has_begun_prefetch: bool = False
 
     # The group uses only these; see `Read`.
@@ -62,7 +73,10 @@ class WaitingRead(Struct, eq=False):
         return self.sink.session.connection.is_lost
 
     def may_run_at_follower(self) -> bool:
-        """Like `Session.may_read_at_follower`, which is inlined because followers ask for every read."""
+        """True if a follower may answer this read, instead of redirecting the client to the leader.
+
+        This repeats `Session.may_read_at_follower`, to save a call for every read.
+        """
         session = self.sink.session
         return session.is_standalone or session.is_readonly or self.specs[0].keys.has_none
 

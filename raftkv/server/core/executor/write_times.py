@@ -27,7 +27,7 @@ OldestWrite = tuple[Session, bytes, list[bytes]]
 
 
 class WriteTimes:
-    """The times of the writes that this node has proposed or forwarded."""
+    """Measures the latency of the writes that this node has proposed, or forwarded to the leader."""
 
     def __init__(self, settings: ServerSettings, statistics: Statistics, clock: Clock) -> None:
         self._settings = settings
@@ -36,7 +36,7 @@ class WriteTimes:
         self._limited_log = RateLimitedLog(log, interval_ms=_LINE_INTERVAL_MS, clock_ns=clock.now_ns)
 
     def deliver(self, result: BatchResult, now_ns: int) -> None:
-        """Answer the clients of a batch whose rows are stored. Record its times."""
+        """Send the replies to a stored batch of writes. Record its latency, and log it if it was slow."""
         batch = result.batch
         was_answered = batch.is_answered
         oldest: OldestWrite | None = batch.oldest
@@ -78,7 +78,10 @@ class WriteTimes:
 
 
 def _slow_line(batch: PendingBatch, took_ns: int, now_ns: int) -> str:
-    """Return the log line. The own disk and the majority work at the same time, so their times overlap."""
+    """Return the log message for a slow batch of writes, with the time spent in each phase.
+
+    The local fsync and the replication to a majority run in parallel, so their times overlap.
+    """
     assert batch.entry_id is not None, "an applied batch has no entry"
     proposed_ns = batch.proposed_ns
     phases = {"waiting": took_ns - (now_ns - proposed_ns)}

@@ -1,9 +1,12 @@
 """The keyspace: keys with typed values and expiry times, stored as rows of the engine's ordered row store.
 
-Start with `keyspace`, the class through which command handlers get, set and delete keys. A key expires in
-`Keyspace.find`, and `expiry` finds the due keys that nobody reads. `layout` draws the rows, and `pages` the
-stored form of collections, with the lazy free queue that removes deleted ones. `cache` keeps keys in memory,
-`scan` iterates over them, and `databases` maps database numbers for SWAPDB. `watch` and `events` report
-changes, for WATCH and for keyspace notifications. `scripts` and `functions` store Lua code.
-`sizes` measures the data for `maxmemory`.
+Start with `Keyspace` in `keyspace`, through which command handlers get, set and delete keys. A key expires in
+`Keyspace.find`, and `expiry` finds the expired keys that nobody reads. `layout` draws the rows, and `pages`
+the stored form of collections. `cache` keeps keys in memory, and `opened` the collections that a script uses.
+`scan` iterates over keys, `glob` matches their names, and `databases` maps database numbers for SWAPDB.
+`watch` and `events` report changes, for WATCH and for keyspace notifications. `sizes` measures the data for
+`maxmemory`. `slots` computes hash slots, and `ownership` tells which of them a shard serves.
+
+Invariants: a key's row, its expiry rows and the counters change in the same log entry. Keys expire by the
+*log time*, the timestamp of the last entry, so all nodes agree on which keys exist.
 """

@@ -3,9 +3,9 @@
 Evicted records are read from the rows again. Old records are evicted first, except for those used since
 eviction last considered them (second chance). So a hit costs one assignment. Exact LRU order costs a move.
 
-Each database has many small OrderedDicts. OrderedDicts, because finding the first key of a plain dict means
-walking over the slots of removed ones. Many, because a dict that outgrows its table moves all its records
-to a larger one: 130 ms with 700,000 records.
+Each database has many small buckets, because a dict that outgrows its table moves all its records to a larger
+one: 130 ms with 700,000 records. A bucket is an OrderedDict, because finding the first key of a plain dict
+means walking over the gaps that removed keys have left.
 
 Invariants: `size_bytes` is the sum of `cost_bytes` over all cached records. The hash of a key determines its
 record's bucket.
@@ -37,7 +37,10 @@ CacheKey = bytes | str
 
 
 class Record(Struct, gc=False):
-    """The content of a key's row, its absence, or a page. Only the keyspace changes records."""
+    """A cache item: a key's value and metadata, the fact that a key is missing, or a collection's page.
+
+    Only the keyspace changes the content of records.
+    """
 
     row_key: bytes
     #: The type byte of the row. `layout.ABSENT` if there is no row; the value is empty then, the rest unused.
@@ -115,7 +118,10 @@ class DatabaseCache:
                 cache.trim(self, key)
 
     def on_deleted(self, key: CacheKey, freed_bytes: int) -> None:
-        """Subtract the size of a deleted key's value. Evict its record first, unless it is used again."""
+        """Account for a deleted key, whose value had `freed_bytes`.
+
+        Its record stays cached as "missing". It is the first to be evicted, unless the key is used again.
+        """
         records = self.buckets[hash(key) & BUCKET_MASK]
         if (record := records.get(key)) is not None:
             self._cache.size_bytes -= freed_bytes
@@ -144,7 +150,7 @@ class RecordCache:
         self._db_caches: dict[int, DatabaseCache] = {}
 
     def of(self, physical_db: int) -> DatabaseCache:
-        """Return the records of a physical database."""
+        """Return the cache of the database whose rows carry the number `physical_db`. Create it if needed."""
         db_cache = self._db_caches.get(physical_db)
         if db_cache is None:
             db_cache = self._db_caches[physical_db] = DatabaseCache(self)
@@ -181,12 +187,15 @@ class RecordCache:
             self.free_some()
 
     def free_some(self) -> None:
-        """Free the memory of the oldest cleared bucket."""
+        """Free one of the buckets of records that `clear` has set aside, if any is left."""
         if self._cleared:
             self._cleared_bytes -= self._cleared.popleft()[1]
 
     def trim(self, newest_db_cache: DatabaseCache, newest: CacheKey) -> None:
-        """Evict records until the rest fits. The record of `newest` stays, however large it is."""
+        """Evict records until the cache is within `bytes_max`.
+
+        The key `newest` of `newest_db_cache` was just added or changed. It stays, however large it is.
+        """
 
         def others_count(db_cache: DatabaseCache) -> int:
             return db_cache.count - (db_cache is newest_db_cache)

@@ -18,7 +18,7 @@ DATABASE_COUNT: Final = 16
 
 
 class DatabaseMap:
-    """The physical database of each database of one group."""
+    """Maps the database numbers that clients select to the physical numbers in row keys, for SWAPDB."""
 
     __slots__ = ("_moved", "_rows")
 
@@ -32,7 +32,7 @@ class DatabaseMap:
         return self._moved.get(database, database)
 
     def database_at(self, physical_db: int) -> int:
-        """Return the database that a physical database holds."""
+        """Return the number by which clients select the database that is stored as `physical_db`."""
         for database, moved_to in self._moved.items():
             if moved_to == physical_db:
                 return database
@@ -45,7 +45,7 @@ class DatabaseMap:
         self._put(second, physical_of_first)
 
     def reload(self) -> None:
-        """Read the `db map` rows again, after something other than `swap` changed them."""
+        """Read the mapping from storage again, after something other than `swap` has changed it."""
         first = bytes((layout.DB_MAP,))
         end = bytes((layout.DB_MAP + 1,))
         self._moved = {row_key[1]: row[0] for row_key, row in self._rows.scan(first, end)}

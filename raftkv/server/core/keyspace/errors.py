@@ -1,4 +1,4 @@
-"""What the keyspace raises. `executor.calls` turns most of it into replies."""
+"""The exceptions of the keyspace. `executor.calls` turns most of them into error replies."""
 
 from __future__ import annotations
 
@@ -6,7 +6,10 @@ from raftkv.engine.storage.overlay import LimitExceeded
 
 
 class ReadsDueKey(Exception):
-    """The reply depends on whether a key has expired, which the log has not decided yet."""
+    """A read has met a key that has expired by this node's clock, but not by the last log entry's time.
+
+    The read is repeated after the next entry. Otherwise a later write could find the key alive again.
+    """
 
 
 class WrongType(Exception):
@@ -18,4 +21,4 @@ class StringTooLong(Exception):
 
 
 class TooSlow(LimitExceeded):
-    """It has run for so long that it would cost the leader its role."""
+    """A command has passed its deadline. Blocking the node any longer could cost it the leadership."""

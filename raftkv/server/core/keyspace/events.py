@@ -42,10 +42,13 @@ def messages_of(event: Event) -> list[list[bytes]]:
 
 
 class Events:
-    """Exists while `notify-keyspace-events` is on."""
+    """Collects the keyspace notifications of write commands, while `notify-keyspace-events` is on."""
 
     def __init__(self, rows: WriteBatch, flags: bytes, added: list[Event]) -> None:
-        """`flags` is the value of that setting. New events are appended to `added`."""
+        """Collect the events that `flags`, the value of `notify-keyspace-events`, enables.
+
+        `rows` holds the changes of the running command. New events are appended to the list `added`.
+        """
         self._rows = rows
         self._classes = flags.replace(b"A", b"g$lshzxetd")
         self._channels = bytes([letter for letter in b"KE" if letter in flags])
@@ -61,13 +64,14 @@ class Events:
         self._notified.clear()
 
     def notify(self, event: bytes, db: int, key: bytes) -> None:
-        """Note an event of the running command, for `end_command`."""
+        """Remember a keyspace event that the running command reports. `end_command` emits it."""
         self._notified.append((event, db, key))
 
     def end_command(self, declared: bytes | None, databases: DatabaseMap) -> None:
-        """Add the events of the innermost write, in Redis's order. Raises TooLarge.
+        """Emit the keyspace events of the write command that has just run, in Redis's order.
 
-        `declared` is the event of the command's spec. It counts only if the handler has notified nothing.
+        If the handler has not called `notify`, each changed key reports `declared`, the event of the
+        command's spec. `new` and `del` are added for created and emptied keys. Raises TooLarge.
         """
         if declared is None and not self._notified:
             return
@@ -103,7 +107,10 @@ class Events:
                 self.add(DEL, db, key)
 
     def on_change(self, db: int, record: Record, now_ms: int) -> None:
-        """Note the old state of a key whose row has just changed. Raises TooLarge."""
+        """Note whether a changed key existed before, and emit `expired` if its old value had expired.
+
+        `record` must still hold the key's old state. Raises TooLarge.
+        """
         has_expired = 0 < record.expires_ms <= now_ms
         self._existed.setdefault(record.row_key, record.kind != ABSENT and not has_expired)
         if has_expired:

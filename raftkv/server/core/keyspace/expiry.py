@@ -1,4 +1,7 @@
-"""Keeps the `expires` and `fields` rows, which list keys by a time, and finds the keys that are due."""
+"""Maintains the two indexes that sort keys by expiry time, and finds the expired keys in them.
+
+The table `expires` lists the keys that have a TTL. The table `fields` lists the hashes with expiring fields.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,10 @@ _NEVER: Final = b"\xff" * 8
 
 
 class Expiries:
-    """The rows of all databases in one of the two tables."""
+    """An index of the keys of all databases, sorted by expiry time.
+
+    `table` selects the index: EXPIRES for keys with a TTL, or FIELDS for hashes with expiring fields.
+    """
 
     def __init__(self, pending: WriteBatch, table: int, ownership: Ownership | None = None) -> None:
         self._rows = pending
@@ -33,7 +39,10 @@ class Expiries:
         self._first = b""
 
     def move(self, row_key: bytes, before_ms: int, expires_ms: int) -> None:
-        """Move the row that belongs to a `keys` row from one time to another, where 0 means never."""
+        """Update the index for the key at `row_key`, whose expiry changes from `before_ms` to `expires_ms`.
+
+        A time of 0 means that the key does not expire.
+        """
         if before_ms:
             self._rows.put(layout.expires_row(before_ms, row_key, self._table), None)
         if expires_ms:
@@ -43,12 +52,10 @@ class Expiries:
                 self._first = order
 
     def due(self, physical_dbs: Iterable[int], time_ms: int, count_max: int) -> dict[int, list[bytes]]:
-        """Return up to `count_max` keys that are due, by physical database.
+        """Return up to `count_max` keys that have expired by `time_ms`, grouped by physical database.
 
-        `physical_dbs` are all that have rows in this table.
-
-        Rows are only read once `_first` is due, and only from there on: before it lie the tombstones of
-        removed rows, which RocksDB visits one by one.
+        `physical_dbs` must name all databases that have rows in this index. The scan begins at the earliest
+        known expiry, because RocksDB would visit the tombstones before it one by one.
         """
         due: dict[int, list[bytes]] = {}
         if time_ms.to_bytes(8, "big") < self._first[:8]:

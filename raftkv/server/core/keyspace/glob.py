@@ -22,7 +22,10 @@ _WORK_MAX: Final = 128 << 20
 
 
 def matching_work(pattern: bytes) -> Callable[[bytes], int]:
-    """Return a function that estimates the comparisons for matching a name. It refuses too many."""
+    """Return a function that estimates how many byte comparisons matching a name against `pattern` takes.
+
+    That function raises CommandError if the match would block the node for too long.
+    """
     per_byte = len(pattern.rstrip(b"*").partition(b"*")[2])
 
     def work_of(name: bytes) -> int:
@@ -34,7 +37,10 @@ def matching_work(pattern: bytes) -> Callable[[bytes], int]:
 
 
 def compile_glob(pattern: bytes) -> re.Pattern[bytes]:
-    """Return an expression whose `fullmatch` matches like the pattern (redis stringmatchlen)."""
+    """Return an expression whose `fullmatch` matches like the pattern (redis stringmatchlen).
+
+    Raises CommandError if the pattern is too long.
+    """
     return re.compile(glob_expression(pattern), re.DOTALL)
 
 
@@ -42,6 +48,8 @@ def glob_expression(pattern: bytes, stop: bytes = b"") -> bytes:
     """Return a pattern as the text of a regular expression.
 
     To compile it without DOTALL, pass a line break as `stop`. Then no star matches a line break.
+
+    Raises CommandError if the pattern is too long.
     """
     if len(pattern) > GLOB_BYTES_MAX:
         raise CommandError(Error(f"ERR the pattern is longer than {GLOB_BYTES_MAX} bytes"))
@@ -85,7 +93,10 @@ def _pieces_of(pattern: bytes) -> list[list[bytes]]:
 
 
 def _class_at(pattern: bytes, position: int) -> tuple[bytes, int]:
-    """Return the class that begins at `position`, and the position after it. Its last ] may be missing."""
+    """Translate the character class, such as [a-c], whose content begins at `position` of `pattern`.
+
+    Return its regular expression, and the position after the class. The closing ] may be missing.
+    """
     is_negated = pattern[position : position + 1] == b"^"
     position += is_negated
     listed = b""

@@ -67,8 +67,8 @@ _WORK_AT_ONCE_MAX: Final = 8 << 20
 #: Argument of `set_string` that keeps the key's expiry.
 KEEP_EXPIRY: Final = -1
 
-#: What `Keyspace.begin` returns: the undo of the outer write. Then the number of events, and the fields of
-#: `DataSizes`, before the inner one.
+#: What is needed to undo a nested write: the undo log of the enclosing write, the number of keyspace events,
+#: and the two fields of `DataSizes`, all as of `Keyspace.begin`.
 Savepoint = tuple[Undo, int, int, Split]
 
 _Result = TypeVar("_Result")
@@ -83,12 +83,12 @@ class Lookups:
 
 
 class CallRules(Struct, frozen=True):
-    """The rules that a keyspace applies to the running commands.
+    """The deadline, the string size limit and the client's mode that apply to the running commands.
 
     For a client's request they are a part of the executor's `CallContext`.
     """
 
-    #: By `Keyspace.timer_ns`. After this time, reading a row raises TooSlow.
+    #: The deadline, on the clock `Keyspace.timer_ns`. After this time, reading a row raises TooSlow.
     deadline_ns: int = sys.maxsize
     #: Longest string that a command may build from others.
     string_bytes_max: int = sys.maxsize
@@ -103,10 +103,14 @@ UNLIMITED: Final = CallRules()
 
 
 class History:
-    """Effects of writes on the newest state that its rows do not show."""
+    """What the leader's writes have done that can't be seen in the resulting rows.
+
+    WATCH needs the past deletions and flushes. The current log entry needs its keyspace events, and the
+    numbers of expired and evicted keys.
+    """
 
     def __init__(self, first_version: int) -> None:
-        #: For WATCH. Changes up to this version are unknown.
+        #: The key version at which this history begins. WATCH can't learn of earlier changes from it.
         self.first_version = first_version
         #: Part of a key's hash -> version of the last removal.
         self.removals: dict[int, int] = {}
@@ -114,7 +118,7 @@ class History:
         self.flushes: dict[int, int] = {}
         # The rest is about the current entry.
         self.events: list[Event] = []
-        #: The rows of keys that it has set, and then deleted or flushed.
+        #: The row keys of the keys that the entry has set, and then deleted or flushed.
         self.set_and_removed: set[bytes] = set()
         self.expired_count = 0
         self.expired_fields_count = 0
@@ -131,25 +135,40 @@ class History:
 
 
 class ShardStorage(Protocol):
-    """What keyspaces and their executor leave to the sharding feature, which alone knows the slot table."""
+    """The storage operations that depend on which slots a shard owns. The sharding feature provides them.
+
+    `stored` is the keyspace of committed data. `newest` is the keyspace on which the leader runs writes.
+    """
 
     def identify(self, keyspace: Keyspace) -> tuple[int, str]:
-        """Return `Ownership.shard` and `Ownership.repair_reason` of a state. (0, "") without shards."""
+        """Return the shard's number, and the reason why it waits for a repair ("" if it does not).
+
+        Without sharding, return (0, "").
+        """
 
     def load(self, stored: Keyspace) -> bool:
-        """Adopt the stored slot table. Return True if the shard was just stopped or repaired."""
+        """Load the table of slot owners from the keyspace `stored`.
+
+        Return True if the shard has just stopped serving to wait for a repair, or has just been repaired.
+        """
 
     def flush(self, newest: Keyspace) -> None:
-        """Delete all keys of database 0, which is selected. Raises CommandError if a move needs them."""
+        """Delete all keys of database 0, which must be selected.
+
+        Raises CommandError if a slot migration in progress needs the keys.
+        """
 
     def note_renamed(self, newest: Keyspace, key: bytes) -> None:
-        """Handle a key that has just got this name. Its pages are still in the slot of its first name."""
+        """Note that a key was just renamed to `key`, so that its data can follow it to the new hash slot.
+
+        The pages of a large collection are still stored under the slot of the old name.
+        """
 
     def find_abandoned_rows(self, newest: Keyspace) -> bool:
         """Look for rows of slots that the shard neither serves nor moves. Return True if there are any."""
 
     def purge(self, newest: Keyspace, count_max: int) -> None:
-        """Delete up to `count_max` abandoned rows."""
+        """Delete up to `count_max` leftover rows of slots that the shard neither serves nor moves."""
 
 
 class _Unsharded:
@@ -165,13 +184,13 @@ class _Unsharded:
         newest.flush_db()
 
     def note_renamed(self, _newest: Keyspace, _key: bytes) -> None:
-        """Do nothing, because no move can separate a key from its pages."""
+        """Do nothing: without sharding, it does not matter under which slot a key's data is stored."""
 
     def find_abandoned_rows(self, _newest: Keyspace) -> bool:
         return False
 
     def purge(self, _newest: Keyspace, _count_max: int) -> None:
-        """Do nothing, because no slot ever leaves."""
+        """Do nothing: without sharding, no slot moves away and leaves rows behind."""
 
 
 UNSHARDED: Final[ShardStorage] = _Unsharded()
@@ -240,9 +259,10 @@ class Keyspace:
         shard_storage: ShardStorage = UNSHARDED,
         reply_bytes_max: int = sys.maxsize,
     ) -> None:
-        """Open the state after the log entry `index`.
+        """Open the data as of the log entry `index`. Rows are read and written through `pending`.
 
-        The stored state needs `is_outdated`, which tells if a row may differ in the newest state.
+        A keyspace for reads needs `is_outdated`, which tells if a write that is not stored yet may have
+        changed a row. Such a row must not enter `cache`, which is shared with the keyspace for writes.
         """
         self.rows = pending
         self.cache = cache
@@ -265,7 +285,8 @@ class Keyspace:
         self.work = 0
         #: Cached content of the `counts` rows, by physical database.
         self._counts: dict[int, KeyCount] = {}
-        #: Only the newest state keeps it up to date. For the stored state, see `counts_by_db`.
+        #: The data size of each database. Only the keyspace that runs writes keeps it up to date. For the
+        #: committed data, use `counts_by_db`.
         self.sizes = DataSizes({each: count.size_bytes for each, count in self._counts_by_physical_db()})
         self.db = 0
         #: During a step of a long read: looks up pages as they were when the read began.
@@ -278,7 +299,7 @@ class Keyspace:
         self.events: Events | None = None
 
     def enter(self, rules: CallRules) -> None:
-        """Apply these rules to all commands until the next call."""
+        """Apply the deadline and limits in `rules` to all commands, until this method is called again."""
         self.rules = rules
 
     def set_event_flags(self, flags: bytes) -> None:
@@ -297,7 +318,7 @@ class Keyspace:
         self._physical_db = self.database_map.of(db)
         self.sizes.select(self._physical_db)
         self._elements_first = layout.elements_first(self._physical_db)
-        #: Its cached records.
+        #: The cached records of the selected database.
         self.db_cache = self.cache.of(self._physical_db)
         self._buckets = self.db_cache.buckets
 
@@ -312,7 +333,10 @@ class Keyspace:
             self.db = selected
 
     def advance(self, index: int, time_ms: int) -> None:
-        """Continue with the state after this log entry. In the newest state, that entry is being made."""
+        """Set the current log index and time, which give written keys their version and decide expiry.
+
+        For reads, pass the last stored entry. For the leader's writes, pass the entry that is being built.
+        """
         self.index = index
         #: The version of keys that this entry sets.
         self.version = index + self._version_offset
@@ -321,17 +345,21 @@ class Keyspace:
         self._lasting_string = layout.pack_value(STRING, 0, self.version, b"")
 
     def reload_database_map(self) -> None:
-        """Read the `db map` rows again, after something other than `swap` has changed them."""
+        """Reload the SWAPDB mapping of database numbers, after something other than `swap` changed it."""
         self.database_map.reload()
         self.db = self._db
         if self.ownership is not None and self.ownership.physical_db != self.database_map.of(0):
             self.reload_slots()  # `flush_all` has undone a SWAPDB from before `raftkv shard init`
 
     def reload_slots(self) -> None:
-        """Read the served slots and the version offset again. Expiry and lazy free scan from their starts."""
+        """Read from storage again which slots this shard serves, and the offset of key versions.
+
+        The background scans for expired keys and deleted collections restart, to cover newly gained slots.
+        """
         rows = self.rows
         owned = rows.get(layout.OWNED_SLOTS_ROW)
-        #: None unless the cluster is sharded. Callers must not use keys of database 0 that it lacks.
+        #: The slots that this shard serves, or None without sharding. Callers must not use keys of database 0
+        #: in other slots.
         self.ownership: Ownership | None = None
         shard, repair_reason = self.shard_storage.identify(self)
         if owned is not None or shard:
@@ -344,7 +372,8 @@ class Keyspace:
                 repair_reason=repair_reason,
             )
         mirror = owned and rows.get(layout.MIRROR_ROW)
-        #: Two prefixes of page keys. Changes of pages with the first are repeated with the second.
+        #: The old and the new page key prefix of a collection whose pages are being copied to another slot,
+        #: or None. Each page write under the old prefix is repeated under the new one.
         self.mirror: tuple[bytes, bytes] | None = tuple(unpack(mirror)) if mirror else None
         self._expiries = Expiries(rows, layout.EXPIRES, self.ownership)
         self._field_expiries = Expiries(rows, layout.FIELDS, self.ownership)
@@ -371,7 +400,10 @@ class Keyspace:
         self.mirror = mirror
 
     def continue_after(self, version: int) -> None:
-        """Make later versions and ids exceed those of another shard, whose keys this one takes over."""
+        """Make all future key versions and collection ids exceed `version`.
+
+        Call this when taking over slots from another shard, with the highest version of that shard.
+        """
         if version >= self.version:
             self.rows.put(layout.VERSION_OFFSET_ROW, (version + 1 - self.index).to_bytes(8))
             self.reload_slots()
@@ -382,7 +414,7 @@ class Keyspace:
         self.is_importing = self.rows.get(layout.IMPORT_ROW) is not None
 
     def set_import(self, row: bytes | None) -> None:
-        """Store the state of an import, or None at its end."""
+        """Store `row`, the encoded progress of a running RDB import. None ends the import."""
         self.rows.put(layout.IMPORT_ROW, row)
         self.is_importing = row is not None
 
@@ -392,7 +424,7 @@ class Keyspace:
         return 0 if self.is_importing else self.now_ms
 
     def check_time(self) -> None:
-        """Raise TooSlow if the deadline has passed, and ScriptAborted if that of the calling script has."""
+        """Raise TooSlow if the request's deadline has passed, or ScriptAborted if a script has timed out."""
         if self.timer_ns() > self.rules.deadline_ns:
             raise TooSlow
         self.rules.check_script_time()
@@ -422,7 +454,10 @@ class Keyspace:
         return record
 
     def peek(self, key: bytes) -> Record | None:
-        """Like `find`, but the key does not count as used (redis LOOKUP_NOTOUCH)."""
+        """Return a key's record or None, without counting it as used (redis LOOKUP_NOTOUCH).
+
+        Raises ReadsDueKey.
+        """
         held = self.db_cache.get(key)
         used_ms = self.clock_ms if held is None else held.used_ms
         record = self.find(key)
@@ -447,9 +482,11 @@ class Keyspace:
         return head.join(self.get_page)
 
     def get_strings(self, keys: Iterable[bytes]) -> list[bytes | None] | None:
-        """Return the string at each key. Cached strings without expiry cost a third of `get_string`.
+        """Return the string at each of `keys`, with None for a missing key. Raises ReadsDueKey.
 
-        Return None if too much has to be loaded. Use `get_string` then.
+        For cached strings without expiry, this takes a third of the time of `get_string`. Return None instead
+        of a list if too much has to be loaded, or if a key holds another type or a chunked string. Use
+        `get_string` then.
         """
         buckets = self._buckets
         clock_ms = self.clock_ms
@@ -477,7 +514,7 @@ class Keyspace:
     def set_string(self, key: bytes, value: bytes, expires_ms: int = 0, *, is_edit: bool = False) -> None:
         """Set `key` to a string, whatever its type was. `expires_ms` 0 means never, or pass KEEP_EXPIRY.
 
-        `is_edit` says that most of the old value is kept.
+        `is_edit` says that most of the old value is kept, so the log may carry only the difference.
         """
         record = self._buckets[hash(key) & BUCKET_MASK].get(key) or self._load(key)
         record.used_ms = self.clock_ms
@@ -568,17 +605,24 @@ class Keyspace:
     # -- collections ------------------------------------------------------------------------
 
     def set_collection(self, key: bytes, kind: int, value: bytes, expires_ms: int) -> None:
-        """Set the value of a key that is missing or holds the same collection. See `set_string`."""
+        """Store `value`, an encoded collection of the type `kind`, at `key`.
+
+        The key must be missing or hold an earlier state of the same collection, because no old pages are
+        deleted. `expires_ms` is a time, 0 for never, or KEEP_EXPIRY.
+        """
         record = self.record_of(key)
         self.put(key, record, kind, record.expires_ms if expires_ms == KEEP_EXPIRY else expires_ms, value)
 
     def make_way(self, key: bytes, size_bytes: int) -> None:
-        """Delete a key that a new collection of this size replaces."""
+        """Delete `key` before a new collection of `size_bytes` replaces it.
+
+        For a large collection, this also frees about as much data from the lazy free queue.
+        """
         self.delete(key)
         self.lazy_free.make_room(size_bytes)
 
     def note_expired_fields(self, key: bytes, count: int) -> None:
-        """Count and report due fields that were removed from a hash. Raises TooLarge."""
+        """Count the expired fields removed from the hash `key`, and emit `hexpired`. Raises TooLarge."""
         self.history.expired_fields_count += count
         self.notify_removal(b"h:hexpired", key)
 
@@ -597,11 +641,17 @@ class Keyspace:
             self.events.add(event, self._db, key)
 
     def new_prefix(self, key: bytes) -> bytes:
-        """Return the beginning of the page keys for a collection that has become large."""
+        """Allocate a unique key prefix for the pages of the collection at `key`, which has outgrown one row.
+
+        The prefix consists of the key's hash slot and a new id.
+        """
         return layout.pages_prefix(key, new_id(self.rows, self.version))
 
     def get_page(self, page_key: bytes) -> bytes:
-        """Return an `elements` row of the selected database, which must exist. Raises TooSlow."""
+        """Return an encoded page or tree node of a large collection in the selected database.
+
+        The page `page_key` must exist. Raises TooSlow.
+        """
         if self.page_view is not None:
             row = self.page_view(page_key)
         else:
@@ -622,13 +672,19 @@ class Keyspace:
         return row
 
     def view_pages(self) -> Callable[[bytes], bytes | None]:
-        """Return a `page_view` of the selected database as it is now."""
+        """Return a function that reads collection pages from a snapshot of the selected database.
+
+        A long read assigns the function to `page_view`, so that it does not see later writes.
+        """
         find = self.rows.view()
         first = self._elements_first
         return lambda page_key: find(first + page_key)
 
     def put_page(self, page_key: bytes, row: bytes | None) -> None:
-        """Set an `elements` row of the selected database, or delete it."""
+        """Store a page or tree node of a large collection in the selected database.
+
+        If `row` is None, delete the page. Raises TooLarge.
+        """
         self.rows.edit(self._elements_first + page_key, row, is_page=True)
         if self.mirror is not None and page_key.startswith(self.mirror[0]):
             self.rows.put(self._elements_first + self.mirror[1] + page_key[-8:], row)
@@ -643,11 +699,17 @@ class Keyspace:
                 self.db_cache.resize(name, grown_bytes)
 
     def drop_pages_of(self, key: bytes) -> None:
-        """Have a key's pages deleted. The caller must then set a value that refers to none of them."""
+        """Delete the pages of the large collection at `key`, at once or by lazy free. The key itself stays.
+
+        The caller must then give the key a value that refers to none of these pages.
+        """
         self._drop_pages(self.record_of(key))
 
     def _drop_pages(self, record: Record) -> None:
-        """Have the pages of a value deleted, if it has any. Cached ones are evicted in time."""
+        """If `record` holds a large collection or chunked string, delete its pages, at once or lazily.
+
+        Cached copies of the pages stay until the cache evicts them.
+        """
         if record.kind > STRING and (head := head_of(record.kind, record.value)):
             self.lazy_free.add(self._physical_db, head)
 
@@ -669,7 +731,11 @@ class Keyspace:
             yield row_key[1], KeyCount(*layout.unpack_counts(row))
 
     def find_few(self, keys: Sequence[bytes], *, touches: bool) -> list[Record | None] | None:
-        """Return what `find` or `peek` returns for each key. None if that takes long: use `find_many`."""
+        """Return the record of each of `keys`, with None for a missing key. Raises ReadsDueKey.
+
+        Return None instead of a list if the look-ups would take long: use `find_many` then. With `touches`,
+        the keys count as recently used.
+        """
         if len(keys) > _KEYS_AT_ONCE_MAX:
             return None
         find = self.find if touches else self.peek
@@ -678,9 +744,10 @@ class Keyspace:
         return records if len(records) == len(keys) else None
 
     def find_many(self, keys: Iterable[bytes], *, joins: bool = True) -> Iterator[Found]:
-        """Return each key's value and type as of this call, ABSENT if missing. This does not use the keys.
+        """Return an iterator of (value, type, size) for `keys`, read from a snapshot taken now.
 
-        With `joins`, a string in chunks is returned as a STRING.
+        A missing key has the type ABSENT. The keys do not count as recently used. With `joins`, a string that
+        is stored in chunks is assembled, and returned as a STRING.
         """
         look_up = self.scans().view(self.db_cache, self.index, joins=joins)
 
@@ -692,11 +759,11 @@ class Keyspace:
         return map(counted, keys)
 
     def scans(self) -> KeyScans:
-        """Return the ways to iterate over the keys of this database."""
+        """Return an object that iterates over the keys of the selected database, as for SCAN or KEYS."""
         return KeyScans(self.rows, self._physical_db, self.due_ms, self.ownership)
 
     def due_keys(self, time_ms: int, count_max: int) -> dict[int, list[bytes]]:
-        """Return up to `count_max` keys that are due at `time_ms`, by database, the earliest expiry first."""
+        """Return up to `count_max` keys that have expired by `time_ms`, by database, earliest first."""
         if self.is_importing:
             return {}
         physical_dbs = (physical_db for physical_db, count in self._counts_by_physical_db() if count.expiring)
@@ -704,7 +771,7 @@ class Keyspace:
         return {self.database_map.database_at(physical_db): keys for physical_db, keys in due.items()}
 
     def due_hashes(self, time_ms: int, count_max: int) -> dict[int, list[bytes]]:
-        """Like `due_keys`, for the keys of hashes with a field that is due."""
+        """Return up to `count_max` keys of hashes with a field that has expired by `time_ms`, by database."""
         if self.is_importing:
             return {}
         physical_dbs = (
@@ -734,7 +801,10 @@ class Keyspace:
         self.reload_database_map()
 
     def _flush(self, ranges: Sequence[tuple[bytes, bytes]]) -> None:
-        """Delete ranges of rows, of which the first has the keys."""
+        """Delete the row `ranges` of a FLUSHDB or FLUSHALL, and clear the cache.
+
+        `ranges[0]` must be the range that contains the main rows of the keys.
+        """
         self.cache.clear()  # also the records of other databases, which are loaded from the rows again
         self._counts.clear()
         self.history.has_flush = True
@@ -755,7 +825,10 @@ class Keyspace:
         return self.rows.begin(), len(self.history.events), sizes.total_bytes, sizes.split
 
     def begin_outermost(self) -> Savepoint:
-        """Like `begin`, for a client's request. It needs no `end`, and makes the earlier writes final."""
+        """Begin a client's request, and return the savepoint with which `rollback` can undo it.
+
+        Earlier writes can no longer be undone. Unlike `begin`, this needs no call of `end`.
+        """
         self.rows.undo.clear()
         sizes = self.sizes
         return self.rows.undo, len(self.history.events), sizes.total_bytes, sizes.split
@@ -798,7 +871,7 @@ class Keyspace:
         return record
 
     def _load(self, key: bytes) -> Record:
-        """Read a key's row, and cache it if it is the newest one."""
+        """Read a key's record from storage, and cache it unless a pending write has changed the key."""
         row_key = layout.key_row(self._physical_db, key)
         used_ms = self.clock_ms
         self.work += ROW_WORK + len(key)
@@ -815,7 +888,11 @@ class Keyspace:
         return record
 
     def _may_cache(self, row_key: bytes) -> bool:
-        """False if the newest state has another row. The next write would start from the old value."""
+        """True if a row that was just read may be cached, because no pending write has changed it.
+
+        Reads and writes share the cache. An outdated record would make the next write start from the old
+        value.
+        """
         return self._is_outdated is None or not self._is_outdated(row_key)
 
     def _read_row(self, row_key: bytes) -> bytes | None:
@@ -829,9 +906,10 @@ class Keyspace:
     def put(
         self, key: bytes, record: Record, kind: int, expires_ms: int, value: bytes, is_edit: bool = True
     ) -> None:
-        """Set the content of a key whose record was just found. This does not delete the old pages.
+        """Give `key` a new type, expiry and value. `record` is its current record, which was just looked up.
 
-        This and `_remove` keep the expiries, the counts, the sizes and the cache in line with the key's row.
+        This updates the expiry indexes, the counters, the sizes and the cache, but does not delete the pages
+        of an old collection. With `is_edit`, the log may carry only the difference. Raises TooLarge.
         """
         row = layout.pack_head(kind, expires_ms, self.version) + value
         if is_edit:
@@ -867,10 +945,11 @@ class Keyspace:
             self.db_cache.resize(key, grown_bytes)
 
     def put_row(self, row_key: bytes, row: bytes | None) -> None:
-        """Store or delete a finished `keys`, `elements` or `lazy free` row of the selected database.
+        """Store an already encoded row of the selected database, or delete it if `row` is None.
 
-        This keeps the expiries, the counts, the sizes and the cache in line with it. It reports no event,
-        and leaves the pages of a key alone.
+        Slot migration uses this for rows of the tables `keys`, `elements` and `lazy free`. It updates the
+        expiry indexes, the counters, the sizes and the cache. It reports no event, and leaves a key's pages
+        alone.
         """
         assert row_key[1] == self._physical_db, "the row is of another database"
         if row_key[0] == layout.KEYS:
@@ -880,7 +959,10 @@ class Keyspace:
         self.cache.drop_rows((row_key,))
 
     def _account_for(self, row_key: bytes, row: bytes | None, sign: int) -> None:
-        """Add (1) or remove (-1) all that follows from a `keys` row."""
+        """Add a key's row to the expiry indexes, key counts and data size, or remove it from them.
+
+        `sign` is 1 to add, and -1 to remove. Nothing is done if `row` is None.
+        """
         if row is None:
             return
         kind, expires_ms, _ = layout.unpack_value(row)
@@ -892,7 +974,10 @@ class Keyspace:
         self.sizes.total_bytes += sign * size_of(row_key, kind, expires_ms, value)
 
     def _change_other_rows(self, record: Record, kind: int, value: bytes) -> None:
-        """Account for the pages and the `fields` row of a key that gets a new value."""
+        """Update the data size and the index of expiring hash fields, before `record` gets a new `value`.
+
+        Only the size of the collection's separate pages is handled here, not that of the key's own row.
+        """
         before = record.value
         grown_bytes = paged_bytes_of(kind, value) - paged_bytes_of(record.kind, before)
         self.sizes.total_bytes += grown_bytes
@@ -923,7 +1008,10 @@ class Keyspace:
         self.db_cache.on_deleted(key, size_bytes)
 
     def _move_first_expiry(self, record: Record, after_ms: int) -> None:
-        """Move a key's `fields` row to the earliest expiry in its new value, where 0 means none."""
+        """List the hash `record` under the time `after_ms` in the index of expiring fields.
+
+        `after_ms` is the earliest field expiry in the hash's new value. 0 removes the hash from the index.
+        """
         before_ms = first_expiry_of(record.kind, record.value)
         if after_ms != before_ms:
             self._field_expiries.move(record.row_key, before_ms, after_ms)
@@ -948,7 +1036,7 @@ class Keyspace:
         self.rows.put(layout.counts_row(physical_db), row if counts.keys else None)
 
     def save_sizes(self) -> None:
-        """Write the sizes that the entry has changed to the `counts` rows."""
+        """Store the data size of each database whose size the current log entry has changed."""
         for physical_db, size_bytes in self.sizes.by_physical_db().items():
             if size_bytes and (counts := self._cached_counts(physical_db)).size_bytes != size_bytes:
                 counts.size_bytes = size_bytes
@@ -963,7 +1051,10 @@ class Keyspace:
 
 
 def finish(keyspace: Keyspace, steps: Generator[None, None, _Result]) -> _Result:
-    """Run work that can pause to its end, and return its result. Raises TooSlow."""
+    """Run the generator `steps` to its end without pausing, and return its result.
+
+    The deadline is checked after each step. Raises TooSlow, or ScriptAborted within a script.
+    """
     try:
         while True:
             next(steps)

@@ -7,21 +7,21 @@ All numbers are big-endian, so rows are ordered by their fields:
     expires   03 | db 1 | expires_ms 8 | slot 2 | crc32 4 | key  ->  (empty)
     counts    04 | db 1                                       ->  a `KeyCount`, as an array in MessagePack
     db map    05 | database 1                                 ->  db 1
-    scripts   06 | kind 1 | digest or slot                    ->  Lua scripts; see `scripts`
-    functions 07 | kind 1 | name                              ->  Lua library or function; see `functions`
+    scripts   06 | kind 1 | digest or cell                    ->  Lua scripts; see `stored_scripts`
+    functions 07 | kind 1 | name                              ->  Lua libraries; see `stored_functions`
     fields    08 | db 1 | expires_ms 8 | slot 2 | crc32 4 | key  ->  (empty)
-    slots     09 | kind 1                                     ->  the slots of a shard; see `slots.table`
+    slots     09 | kind 1                                     ->  a shard's slots; see `sharding.state`
     users     0a | 00 | name                                  ->  a user; see `acl.users`
               0a | 01 | ACL version 8                         ->  the name of its user
               0a | 02                                         ->  summary of the users
     settings  0a | 03 | name                                  ->  text of a setting of the whole cluster
               0a | 04                                         ->  version 8 of the last change of table 0a
-    import    0a | 05                                         ->  the running import; see `admin.imports`
+    import    0a | 05                                         ->  the running import; see `rdb.imports`
     lazy free 0b | db 1 | slot 2 | id 12                      ->  rows of a deleted collection; see `pages`
     last id   0c                                              ->  id 12
 
 A renamed collection keeps its `elements` rows, with the slot of its first key. In a sharded database 0,
-`slots.relocation` moves them to the slot of its current key.
+`sharding.state.relocation` moves them to the slot of its current key.
 
 `db` is the physical database, which equals the client's database unless that has a `db map` row. So SWAPDB
 moves no keys. No value names a physical database, so rows can be copied to another one. Table 00 belongs to
@@ -133,17 +133,20 @@ pack_head: Final = _KEY_VALUE.pack
 
 
 def key_row(db: int, key: bytes) -> bytes:
-    """Return the row key of a key's `keys` row."""
+    """Return the RocksDB key under which the Redis key `key` of the physical database `db` is stored."""
     return _KEY_PREFIX.pack(KEYS, db, slot_of(key), crc32(key)) + key
 
 
 def elements_first(db: int) -> bytes:
-    """Return the beginning of the row keys of a database's `elements` rows. The rest is the page key."""
+    """Return the row key prefix of all collection pages in the physical database `db`.
+
+    The rest of such a row key is called the page key.
+    """
     return bytes((ELEMENTS, db))
 
 
 def pages_prefix(key: bytes, collection_id: bytes) -> bytes:
-    """Return the beginning of the page keys of a collection."""
+    """Return the prefix that all page keys of one collection share: the slot of `key`, and the id."""
     return slot_of(key).to_bytes(2) + collection_id
 
 
@@ -152,18 +155,18 @@ def key_of(row_key: bytes) -> bytes:
 
 
 def slot_and_hash_of(row_key: bytes) -> tuple[int, int]:
-    """Return the slot and the crc32 in the row key of a `keys` row."""
+    """Return a Redis key's hash slot and crc32, taken from its RocksDB key `row_key`."""
     _, _, slot, key_hash = _KEY_PREFIX.unpack_from(row_key)
     return slot, key_hash
 
 
 def keys_from(db: int, slot: int, key_hash: int) -> bytes:
-    """Return the lowest possible row key of a `keys` row with this slot and crc32."""
+    """Return the row key at which a scan of `db` starts, for the cursor (`slot`, crc32 `key_hash`)."""
     return _KEY_PREFIX.pack(KEYS, db, slot, key_hash)
 
 
 def slot_range(db: int, slot: int) -> tuple[bytes, bytes]:
-    """Return the range [first, end) of a slot's `keys` rows."""
+    """Return the row key range [first, end) that holds the keys of `slot` in the physical database `db`."""
     first = _SLOT_PREFIX.pack(KEYS, db, slot)
     return first, next_prefix(first)
 
@@ -181,28 +184,37 @@ def next_prefix(prefix: bytes) -> bytes:
 
 
 def expires_row(expires_ms: int, row_key: bytes, table: int = EXPIRES) -> bytes:
-    """Return the row key of the `expires` or `fields` row that belongs to a `keys` row."""
+    """Return the row key under which an expiry index lists the key at `row_key`, for the time `expires_ms`.
+
+    `table` is EXPIRES for the key's own expiry, or FIELDS for the earliest expiry of its hash fields.
+    """
     return _EXPIRES_PREFIX.pack(table, row_key[1], expires_ms) + row_key[2:]
 
 
 def expiry_of(expires_row_key: bytes) -> tuple[int, int, bytes]:
-    """Return the expiry time, physical database and key in the row key of an `expires` or `fields` row."""
+    """Split a row key of an expiry index into the expiry time, the physical database and the Redis key."""
     _, db, expires_ms = _EXPIRES_PREFIX.unpack_from(expires_row_key)
     return expires_ms, db, expires_row_key[_EXPIRES_KEY_OFFSET:]
 
 
 def pack_value(kind: int, expires_ms: int, version: int, value: bytes) -> bytes:
-    """Return the value of a `keys` row. `expires_ms` 0 means that the key never expires."""
+    """Encode a key's type, expiry, version and value as the content of its row.
+
+    `expires_ms` 0 means that the key never expires.
+    """
     return _KEY_VALUE.pack(kind, expires_ms, version) + value
 
 
 def unpack_value(row: bytes) -> tuple[int, int, int]:
-    """Return type, expiry and version from the value of a `keys` row. The value begins at VALUE_OFFSET."""
+    """Decode the type, expiry and version at the start of a key's row. Its value follows at VALUE_OFFSET."""
     return _KEY_VALUE.unpack_from(row)
 
 
 def hash_part_of(row_key: bytes) -> int:
-    """Return 16 bits of the hash in the row key of a `keys` row. They differ for a key in two databases."""
+    """Return a 16-bit hash of the key at `row_key`, under which its deletion is remembered for WATCH.
+
+    The same key name has different hashes in different databases.
+    """
     return (row_key[4] << 8 | row_key[5]) ^ row_key[1]
 
 
@@ -215,12 +227,15 @@ def pack_counts(keys: int, expiring: int, expiring_hashes: int, size_bytes: int)
 
 
 def unpack_counts(row: bytes | None) -> tuple[int, int, int, int]:
-    """Return the fields of a `KeyCount`. Raises DecodeError."""
+    """Decode a database's counters: keys, expiring keys, hashes with expiring fields, and size in bytes.
+
+    All are 0 if `row` is None. Raises DecodeError.
+    """
     return (0, 0, 0, 0) if row is None else _decode_counts(row)
 
 
 def unpack_version_offset(row: bytes | None) -> int:
-    """Return the version offset from its row, which is None if it is missing."""
+    """Decode the offset that is added to a log index to get a key's version. 0 if `row` is None."""
     return 0 if row is None else int.from_bytes(row, "big")
 
 

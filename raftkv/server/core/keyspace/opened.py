@@ -18,14 +18,14 @@ from typing import Protocol
 
 
 class Closable(Protocol):
-    """A `types.collections.Collection`."""
+    """A collection whose changes are held in memory until `close`; see `types.collections.Collection`."""
 
     def close(self) -> None:
-        """Write the changes that have been saved while it was open. Raises TooLarge, TooSlow."""
+        """Write the changes that were held in memory to the keyspace. Raises TooLarge, TooSlow."""
 
 
 class OpenCollections:
-    """The collections that the running script has open."""
+    """The collections that stay decoded in memory between the commands of the running script."""
 
     __slots__ = ("by_key", "may_open", "work_end")
 
@@ -37,7 +37,10 @@ class OpenCollections:
         self.work_end = 0
 
     def close(self, key: bytes) -> None:
-        """Bring a key's rows up to date, if its collection is open."""
+        """If the script holds the collection at `key` in memory, write its changes and forget it.
+
+        Raises TooLarge, TooSlow.
+        """
         if (collection := self.by_key.pop(key, None)) is not None:
             collection.close()
 

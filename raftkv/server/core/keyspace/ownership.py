@@ -1,6 +1,6 @@
 """The slots that a shard serves. It may store rows of other slots too, while they arrive or after they left.
 
-Such rows are hidden: they can be incomplete or outdated. Only `slots.handover` and `slots.purge` touch them.
+Such rows are hidden: they can be incomplete or outdated. Only `sharding.state` touches them.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def common(ranges: SlotRanges, others: SlotRanges) -> SlotRanges:
 
 
 class Ownership:
-    """The slots of database 0 that a shard serves in one state. It never changes."""
+    """An immutable view of which slots of database 0 a shard serves. It is replaced when slots move."""
 
     __slots__ = (
         "_mask",
@@ -80,12 +80,13 @@ class Ownership:
         self.has_table = has_table
         #: Why the shard waits for a repair, such as "was restored or recovered". "" if it does not.
         self.repair_reason = repair_reason
-        #: True from a restore or a stop until the repair. It serves nothing meanwhile; see `slots.repair`.
+        #: True while the shard serves nothing because it waits for a repair, as after a restore from a
+        #: backup; see `sharding.state.repair`.
         self.is_restored = bool(repair_reason)
         #: False if the shard serves nothing, in any database.
         self.is_serving = has_table and not repair_reason
         self.ranges = ranges if self.is_serving else ()
-        #: Holds database 0. The other databases are not sharded.
+        #: The number that the row keys of database 0 carry. The other databases are not sharded.
         self.physical_db = physical_db
         self._mask = mask_of(self.ranges)
 
@@ -97,14 +98,17 @@ class Ownership:
         return all(map(self._mask.__getitem__, map(slot_of, keys)))
 
     def serves(self, db: int, keys: Iterable[bytes]) -> bool:
-        """Like `has_keys`, in any database."""
+        """True if the shard serves all `keys` of the database `db`. Slots matter only in database 0."""
         return self.has_keys(keys) if db == 0 else self.is_serving
 
     def visible(self, rows: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
-        """Return the rows that are not hidden."""
+        """Filter `rows`, leaving out the rows of slots that this shard does not serve."""
         return (each for each in rows if not self.hides(each[0]))
 
     def hides(self, row_key: bytes, slot_offset: int = 2) -> bool:
-        """True if a row belongs to a slot that is not served. The slot is at this offset in its key."""
+        """True if a row belongs to a slot of database 0 that this shard does not serve.
+
+        `slot_offset` is the position of the slot number in `row_key`.
+        """
         slot = row_key[slot_offset] << 8 | row_key[slot_offset + 1]
         return not self._mask[slot] and row_key[1] == self.physical_db

@@ -73,7 +73,10 @@ class Node(msgspec.Struct, array_like=True, gc=False):
 
 
 class Head(msgspec.Struct, array_like=True, gc=False):
-    """The part of a large collection that is in the row of its key."""
+    """The metadata and tree roots of a large collection, stored as the value of its key.
+
+    The elements are in pages, which are separate rows.
+    """
 
     #: The slot and id with which the keys of its pages and nodes begin. Empty until the collection is saved.
     prefix: bytes = b""
@@ -87,12 +90,12 @@ class Head(msgspec.Struct, array_like=True, gc=False):
     roots: list[Node | bytes] = msgspec.field(default_factory=list)
 
     def children(self) -> list[tuple[int, int]]:
-        """Return the height and number of each row that the head refers to."""
+        """Return (height, number) for each node or page directly below the roots. Pages have height 0."""
         return children_of(*self.roots)
 
 
 class ChunksHead(Head):
-    """The head of a long string, whose length is `size_bytes`. It has no tree.
+    """The metadata of a long string that is stored in chunks. `size_bytes` is the string's length.
 
     Page n holds exactly `CHUNK_BYTES` of the string, from n * `CHUNK_BYTES` on. Chunks that have never held
     anything but zeros have no row.
@@ -120,14 +123,17 @@ class ChunksHead(Head):
         return row
 
     def join(self, get: Callable[[bytes], bytes | None]) -> bytes:
-        """Return the whole string."""
+        """Assemble the whole string from its chunks. `get` reads a chunk by its page key."""
         last, rest_bytes = divmod(self.size_bytes, CHUNK_BYTES)
         chunks = [self.chunk(number, get) for number in range(last)]
         return b"".join([*chunks, self.chunk(last, get)[:rest_bytes]])
 
 
 class _HeadStart(msgspec.Struct, array_like=True, gc=False):
-    """The first fields of a `Head`. Skipping the roots takes a third of the time of decoding them."""
+    """The first fields of a large collection's `Head`, for callers that need only the size.
+
+    Skipping the tree roots takes a third of the time of decoding them.
+    """
 
     prefix: bytes
     last_number: int
@@ -143,29 +149,35 @@ _unpack_chunks: Final = msgspec.msgpack.Decoder(ChunksHead).decode
 
 
 def chunks_of(value: bytes) -> ChunksHead:
-    """Return the head in the value of a long string's key."""
+    """Decode the metadata of a chunked string from `value`, the stored value of its key."""
     return _unpack_chunks(value[1:])
 
 
 def head_of(kind: int, value: bytes) -> Head | None:
-    """Return the head in a key's value, or None if that is not a large collection or a long string."""
+    """Decode the metadata of a large collection or chunked string from the stored `value` of its key.
+
+    `kind` is the key's type. Return None if the value has no separate pages.
+    """
     if not has_pages(kind, value):
         return None
     return chunks_of(value) if kind == layout.LONG_STRING else _unpack_head(body_of(value))
 
 
 def paged_bytes_of(kind: int, value: bytes) -> int:
-    """Return `Head.size_bytes` of a key's value, or 0 if it has no head."""
+    """Return the size of the data that a key keeps in separate pages. 0 if all of it is in `value`."""
     return _unpack_head_start(body_of(value)).size_bytes if has_pages(kind, value) else 0
 
 
 def body_of(value: bytes) -> bytes:
-    """Return the encoded page or head in the value of a collection."""
+    """Strip the flags and the earliest field expiry from a collection's stored `value`.
+
+    The rest is the encoded elements of a small collection, or the encoded `Head` of a large one.
+    """
     return value[9:] if value[0] & EXPIRING else value[1:]
 
 
 def with_head(value: bytes, head: Head) -> bytes:
-    """Return the value of a key that has a head, with this one instead."""
+    """Return the stored `value` of a large collection, with its metadata replaced by `head`."""
     return value.removesuffix(body_of(value)) + pack(head)
 
 
@@ -175,22 +187,31 @@ def first_expiry_of(kind: int, value: bytes) -> int:
 
 
 def has_pages(kind: int, value: bytes) -> bool:
-    """True if a key's value has a head; see `head_of`."""
+    """True if a key of the type `kind` with this stored `value` keeps its data in separate rows.
+
+    Large collections, streams and chunked strings do.
+    """
     return kind == layout.LONG_STRING or (kind > layout.STRING and bool(value[0] & LARGE))
 
 
 def page_row(prefix: bytes, number: int) -> bytes:
-    """Return the page key of a page or node. After `layout.elements_first`, that is its row key."""
+    """Return the key of the page or tree node `number`, in the collection whose keys begin with `prefix`.
+
+    The full row key also has the database's prefix, `layout.elements_first`, in front.
+    """
     return prefix + number.to_bytes(8)
 
 
 def children_of(*nodes: Node | bytes) -> list[tuple[int, int]]:
-    """Return the height and number of each child. Pages have height 0, and no children."""
+    """Return (height, number) for each child of the tree `nodes`. Pages have height 0, and no children."""
     return [(node.height - 1, number) for node in nodes if type(node) is Node for number in node.numbers]
 
 
 def new_id(pending: WriteBatch, version: int) -> bytes:
-    """Return an id above all that are in use: the version of the current entry, and a serial number."""
+    """Allocate an id for a large collection, above all ids in use, and record it in `pending`.
+
+    The id consists of `version`, the key version of the current log entry, and a serial number.
+    """
     last = int.from_bytes(pending.get(layout.LAST_ID_ROW) or b"")
     made = max(last + 1, version << 32).to_bytes(12)
     pending.put(layout.LAST_ID_ROW, made)
@@ -198,7 +219,7 @@ def new_id(pending: WriteBatch, version: int) -> bytes:
 
 
 def pages_of_lazy_free(row_key: bytes) -> bytes:
-    """Return the beginning of the row keys of the pages that a `lazy free` row stands for."""
+    """Return the row key prefix of a deleted collection's pages, given its row in the lazy free queue."""
     return bytes((layout.ELEMENTS,)) + row_key[1:]
 
 
@@ -216,7 +237,10 @@ class LazyFreeQueue:
         self._first = layout.LAZY_FREE_FIRST
 
     def add(self, physical_db: int, head: Head) -> None:
-        """Queue a value's pages. Those of trees of height 1, and a few chunks, are deleted at once."""
+        """Queue the pages of the deleted value `head` for removal in the background.
+
+        If the value has only a few pages or chunks, delete them at once.
+        """
         children = head.children()
         has_many_chunks = type(head) is ChunksHead and len(children) * CHUNK_BYTES > _LOW_TREE_BYTES
         if has_many_chunks or any(height for height, _ in children):
@@ -228,7 +252,7 @@ class LazyFreeQueue:
                 self._rows.put(page_row(layout.elements_first(physical_db) + head.prefix, number), None)
 
     def rewind(self, row_key: bytes) -> None:
-        """Note that there may be rows from `row_key` on."""
+        """Make the next scan of the queue start no later than `row_key`, where a row may have appeared."""
         self._first = min(self._first, row_key)
 
     def has_any(self) -> bool:
@@ -242,7 +266,10 @@ class LazyFreeQueue:
         return rows if self._ownership is None else self._ownership.visible(rows)
 
     def make_room(self, size_bytes: int) -> None:
-        """Clear as much as a new collection takes. Otherwise repeated COPYs would outrun the removal."""
+        """Delete about `size_bytes` of queued pages, before a new collection of that size is written.
+
+        Otherwise repeated COPYs would queue pages faster than they are removed. Small sizes are ignored.
+        """
         if size_bytes > _LOW_TREE_BYTES:
             self.clear(size_bytes // _PAGE_BYTES)
 

@@ -17,7 +17,7 @@ from raftkv.server.core.keyspace.slots import SLOT_COUNT
 
 @dataclass(slots=True)
 class KeyScans:
-    """The keys of a physical database, at the log time `now_ms`."""
+    """Iterates over the keys of one database. Keys that have expired by `now_ms` get the type ABSENT."""
 
     pending: WriteBatch
     physical_db: int
@@ -25,7 +25,11 @@ class KeyScans:
     ownership: Ownership | None = None
 
     def view(self, db_cache: DatabaseCache, index: int, *, joins: bool) -> Callable[[bytes], Found]:
-        """Return a function that looks up keys as of this call, after the entry `index`; see `find_many`."""
+        """Return a function that looks up a key's (value, type, size) in a snapshot taken now.
+
+        The function uses the records of `db_cache` that are not newer than the log entry `index`. With
+        `joins`, it assembles strings that are stored in chunks.
+        """
         find = self.pending.view()
         buckets = db_cache.buckets
         elements_first = layout.elements_first(self.physical_db)
@@ -58,7 +62,7 @@ class KeyScans:
         return self._keys_in(self.pending.scan(*layout.db_range(layout.KEYS, self.physical_db)))
 
     def first_hidden_slot(self, first: int) -> int:
-        """Return the first slot from this one on that the shard does not serve, or SLOT_COUNT."""
+        """Return the lowest slot from `first` on that the shard does not serve, or SLOT_COUNT if none."""
         ownership = self.ownership
         if ownership is None or ownership.physical_db != self.physical_db or first >= SLOT_COUNT:
             return SLOT_COUNT
@@ -86,8 +90,8 @@ class KeyScans:
     def keys_from_anywhere(self, drawn: int) -> Iterator[Found]:
         """Return all keys of this database and their types, beginning at a random key, as of this call.
 
-        It draws a random slot, then a random hash within the next slot that has keys. So the probability of a
-        slot or key is proportional to the gap in front of it.
+        The random number `drawn` selects a slot, and a hash within the next slot that has keys. So the
+        probability of a slot or key is proportional to the gap in front of it.
         """
         first, end = layout.db_range(layout.KEYS, self.physical_db)
         slot = drawn % SLOT_COUNT
@@ -109,7 +113,10 @@ class KeyScans:
         return self._keys_in(self.pending.scan(first, end))
 
     def _keys_in(self, stored: Iterator[tuple[bytes, bytes]]) -> Iterator[Found]:
-        """Yield the keys of `keys` rows with their types. That of an expired or hidden key is ABSENT."""
+        """Yield (key, type, row size) for each of the key rows `stored`.
+
+        The type is ABSENT if the key has expired, or is in a slot that this shard does not serve.
+        """
         now_ms = self.now_ms
         ownership = self.ownership
         for row_key, value in stored:
@@ -132,10 +139,11 @@ class ScanCursor:
 def page_of(
     stored: Iterator[tuple[bytes, bytes]], count: int, has_room: Callable[[int], bool], position: ScanCursor
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Yield up to `count` rows that have room, and all further rows with the last one's slot and hash.
+    """Yield the rows for one SCAN reply from `stored`, then set `position` to the next cursor.
 
-    Then set the cursor to the slot and hash of the next row. They are never both 0, because a row with slot 0
-    and hash 0 is always in the first page.
+    The reply ends after `count` rows, or when `has_room` refuses the size of a key. Rows with the same slot
+    and hash stay together, because these two form the cursor. The cursor of a next row is never 0, because a
+    row with slot 0 and hash 0 is always in the first reply.
     """
     last = (-1, -1)
     for taken, (row_key, value) in enumerate(stored):

@@ -28,16 +28,17 @@ def size_of(row_key: bytes, kind: int, expires_ms: int, value: bytes) -> int:
 
 
 class DataSizes:
-    """The sizes of the databases in the newest state. They reach the `counts` rows at the end of each entry.
+    """The data size of each database at the leader. The sizes are stored at the end of each log entry.
 
-    A write only adds to `total_bytes`. What the others don't account for belongs to the selected database.
-    Both fields hold immutable values, so a write is undone by restoring them.
+    A write changes only `total_bytes`. The size of the selected database is that total minus the sizes of the
+    other databases, which are in `split`. Both fields hold immutable values, so a write is undone by
+    restoring them.
     """
 
     __slots__ = ("split", "total_bytes")
 
     def __init__(self, sizes: Mapping[int, int]) -> None:
-        """`sizes` are by physical database. Database 0 is selected."""
+        """Start from `sizes`, the bytes of each physical database, with database 0 selected."""
         self.total_bytes = sum(sizes.values())
         self.split = _split(sizes, 0)
 

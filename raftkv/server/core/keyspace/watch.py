@@ -37,9 +37,10 @@ _MOVED_BYTES_MAX: Final = 4 << 20
 
 
 class MovedSlots:
-    """The slots that have left a shard in one commit, or have arrived.
+    """The slots that a shard has gained or lost in the entries that were just stored.
 
-    This node does not see the writes of their other owner. So all their keys count as changed.
+    This node does not see the other shard's writes to these slots. So all their keys count as changed, for
+    WATCH, blocked clients and client-side caching.
     """
 
     def __init__(self, slots: SlotRanges, stored: Keyspace, changes: Layer) -> None:
@@ -53,7 +54,10 @@ class MovedSlots:
         return [key for key in keys if self._mask[slot_of(key)]]
 
     def read_keys(self) -> set[bytes] | None:
-        """Return the slots' keys, except those that `changed_keys` has. None if they are too many."""
+        """Return the keys in the moved slots, to invalidate them in clients' caches. None if too many.
+
+        Keys that `KeyListeners.changed_keys` reports for the same entries are left out.
+        """
         prefix = bytes((layout.KEYS, self._stored.database_map.of(0)))
         keys = set()
         size_bytes = 0
@@ -72,14 +76,18 @@ class MovedSlots:
 
 
 class KeyListeners:
-    """The listeners of all keys. A listener must not read the keyspace while it is called."""
+    """The callbacks that are told of changed keys, for WATCH, blocked clients and client-side caching.
+
+    A listener must not read the keyspace while it is called.
+    """
 
     def __init__(self, bytes_max: int) -> None:
         #: The limit of `size_bytes`.
         self._bytes_max = bytes_max
         #: By key: the listeners, each with its database.
         self.by_key: dict[bytes, dict[tuple[int, KeyListener], None]] = {}
-        #: Called once if whole databases change. They get, by database, False if it was only emptied.
+        #: Listeners for FLUSHDB, FLUSHALL and SWAPDB. Each gets a dict of the changed databases, with False
+        #: for a database that was only emptied.
         self.of_databases: dict[Callable[[dict[int, bool]], None], None] = {}
         #: Gets the results of `changed_keys` at each commit.
         self.of_all_keys: Callable[[set[bytes] | None, bool], None] | None = None
@@ -90,7 +98,10 @@ class KeyListeners:
         self._first_due_field_ms = 0
 
     def has_room(self, keys: list[bytes], own_bytes: int = 0) -> bool:
-        """True if a client whose keys take `own_bytes` may add these."""
+        """True if the memory limit lets a client watch or block on `keys`.
+
+        `own_bytes` is the memory of the keys that this client has registered already.
+        """
         new_bytes = sum(map(len, keys)) + KEY_BYTES * len(keys)
         return own_bytes + new_bytes <= _GRANTED_BYTES or self.size_bytes + new_bytes <= self._bytes_max
 
@@ -144,7 +155,7 @@ class KeyListeners:
             self._of_moved_slots(moved)
 
     def count_memory(self, size_bytes: int) -> None:
-        """Add to `size_bytes`. A negative size frees memory."""
+        """Add `size_bytes` to the memory counted for watched and awaited keys. Negative values release it."""
         self.size_bytes += size_bytes
 
     def notify_all(self) -> None:
@@ -159,10 +170,11 @@ class KeyListeners:
     def changed_keys(
         self, keyspace: Keyspace, changes: Layer, before_ms: int
     ) -> tuple[set[bytes] | None, bool]:
-        """Return the keys that a commit has changed, given the log time before it. None stands for all.
+        """Return the keys that the just stored `changes` invalidate, and whether expiry is among the causes.
 
-        That includes keys that have expired, and hashes with due fields. Reads miss them already, although a
-        later entry removes them. The second result is True if there are such keys.
+        None instead of a set means all keys. The set includes the keys that have expired since `before_ms`,
+        the log time before the changes, and hashes with expired fields. Reads miss these already, although a
+        later entry removes them.
         """
         keys = set()
         now_ms = keyspace.due_ms
@@ -191,7 +203,10 @@ class KeyListeners:
 def _due_within(
     keyspace: Keyspace, table: int, first_ms: int, count_max: int
 ) -> list[tuple[int, bytes]] | None:
-    """Return the time and key of each due row of `expires` or `fields`, from a time on. None if too many."""
+    """Return (expiry time, key) for each key in the expiry index `table` that expired since `first_ms`.
+
+    Return None if there are `count_max` or more such keys, or if their names are too long in total.
+    """
     found = []
     size_bytes = 0
     ownership = keyspace.ownership
@@ -211,7 +226,7 @@ def _due_within(
 
 
 class Guard(Struct, array_like=True):
-    """The state of a watched key."""
+    """The state of a key at the time of WATCH. EXEC compares it with the key's current state."""
 
     db: int
     physical_db: int
@@ -223,7 +238,10 @@ class Guard(Struct, array_like=True):
 
 
 def guard_of(keyspace: Keyspace, key: bytes) -> Guard:
-    """Return the current state of a key of the selected database. Raises ReadsDueKey."""
+    """Return the state of `key` in the selected database, as WATCH and EXEC compare it.
+
+    Raises ReadsDueKey.
+    """
     guard = Guard(keyspace.db, keyspace.database_map.of(keyspace.db), key, 0)
     if record := keyspace.peek(key):
         guard.version = record.version
@@ -233,7 +251,11 @@ def guard_of(keyspace: Keyspace, key: bytes) -> Guard:
 
 
 def may_have_changed(keyspace: Keyspace, guard: Guard, since_version: int) -> bool:
-    """True if a key that equals its guard in the newest state may have differed after `since_version`."""
+    """True if a watched key that looks unchanged may have been changed and restored after `since_version`.
+
+    For example, a missing key may have been created and deleted again. `guard` is the key's state at WATCH.
+    False positives are possible.
+    """
     history = keyspace.history
     if since_version < history.first_version or history.flushes.get(guard.db, 0) > since_version:
         return True
@@ -284,7 +306,7 @@ class Watch:
         )
 
     def end(self) -> None:
-        """Stop listening. The watch counts as broken from now on."""
+        """Unwatch all keys. From now on, this watch counts as if one of its keys had changed."""
         for db, key in self.guards:
             self._listeners.remove(db, key, self._on_change)
         self._listeners.of_databases.pop(self._on_databases, None)

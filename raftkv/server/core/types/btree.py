@@ -26,13 +26,13 @@ from raftkv.engine.storage.overlay import ROW_BYTES
 from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.keyspace.pages import Head, Node, pack, page_row, unpack, unpack_node
 
-#: Limits of a page in the key's row.
+#: Limits of a small collection, whose only page is stored in the key's row.
 SMALL_BYTES_MAX: Final = 4096
 SMALL_COUNT_MAX: Final = 128
 #: Limits of other pages. A longer element gets a page of its own.
 PAGE_BYTES_MAX: Final = 1024
 PAGE_COUNT_MAX: Final = 64
-#: Children of a node, and of the root, which every change writes.
+#: Maximum number of children of a node, and of the root. The root is smaller, because every change writes it.
 NODE_COUNT_MAX: Final = 64
 ROOT_COUNT_MAX: Final = 16
 #: A node is also cut if its separators exceed this size times its limit of children.
@@ -52,7 +52,7 @@ Edit = Callable[[bytes, int, Any], tuple[bytes, int, Any]]
 
 
 class Order(Enum):
-    """The order of a tree's pages."""
+    """How a tree sorts its elements: by the hash of their names, by their bytes, or by list position."""
 
     BY_HASH = "hash"
     BY_BYTES = "bytes"
@@ -65,15 +65,16 @@ _read_number: Final[Callable[[bytes], tuple[int]]] = struct.Struct(">Q").unpack_
 
 
 def hash_of(element: bytes) -> int:
-    """Return an element's order. It serves as a cursor, so it has 52 bits: some clients use doubles.
+    """Return the hash by which a field or member is sorted into the pages of a tree.
 
-    With crc32, a client could make any number of elements with the same hash, whose page can't be cut.
+    The hash serves as a scan cursor, so it has 52 bits: some clients use doubles. It is BLAKE2b, because with
+    crc32 a client could make any number of elements with the same hash, whose page can't be split.
     """
     return _read_number(blake2b(element).digest())[0] >> 12
 
 
 def order_of_digest(digest: bytes) -> int:
-    """Return `hash_of` an element, given the beginning of its BLAKE2b digest."""
+    """Return an element's sort hash, as `hash_of` does, from the first bytes of its BLAKE2b `digest`."""
     return _read_number(digest)[0] >> 12
 
 
@@ -127,7 +128,7 @@ class TreeRows:
         self._keyspace.check_time()
 
     def save(self, key: bytes) -> None:
-        """Write the changed rows."""
+        """Write the changed pages and nodes of the collection at `key` to the keyspace. Raises TooLarge."""
         keyspace = self._keyspace
         head = self.head
         prefix = head.prefix = head.prefix or keyspace.new_prefix(key)
@@ -136,10 +137,11 @@ class TreeRows:
 
 
 class Tree:
-    """The elements of a collection in one order.
+    """A B+ tree of a collection's elements, with a cursor on one leaf: the current page.
 
-    `seek` and `at` make a page the current one. The caller may change it in place, and then calls `changed`.
-    The page is encoded, cut or joined only when another one is needed, so many changes in order are cheap.
+    `seek` and `at` make a page the current one. The caller may change that page in place, and then calls
+    `changed`. The page is encoded, split or merged only when another one is needed, so many changes in sorted
+    order are cheap.
     """
 
     __slots__ = (
@@ -160,7 +162,10 @@ class Tree:
     _number: int
 
     def __init__(self, keyspace: Keyspace, order: Order, root: Node | bytes, rows: TreeRows | None) -> None:
-        """`root` is the only page's row if the tree is small. `rows` may be None then."""
+        """Open a tree from its `root` node. `rows` gives access to its other nodes and its pages.
+
+        For a tree with a single page, `root` is that encoded page, and `rows` may be None.
+        """
         self._keyspace = keyspace
         self._order = order
         self.rows = rows
@@ -182,7 +187,10 @@ class Tree:
     # -- finding ----------------------------------------------------------------------------
 
     def seek(self, order: int | bytes) -> Page:
-        """Return the page where an element of this order belongs."""
+        """Return the page where the sort key `order` belongs, and make it the current page.
+
+        `order` is an element's hash in a tree sorted by hash, and otherwise the element's bytes.
+        """
         if self._is_changed and self.root is not None:  # try the parent's separators before a descent
             _, parent, current = self._path[-1]
             if bisect_right(parent.separators, order) != current:
@@ -213,7 +221,10 @@ class Tree:
         return self.page
 
     def at(self, rank: int) -> tuple[Page, int]:
-        """Return the page of an element, and its position there. Rank `count` is the end of the last page."""
+        """Return the page that holds the element at `rank`, and the element's position in that page.
+
+        The page becomes the current one. A rank equal to `count` gives the end of the last page.
+        """
         if self._is_changed:
             self.flush()
         node = self.root
@@ -248,7 +259,7 @@ class Tree:
         return sum([sum(node.counts[:position]) for _, node, position in self._path]) if self.root else 0
 
     def next_separator(self) -> Any:
-        """Return the order at which the page after the current one begins, or None if there is none."""
+        """Return the sort key at which the page after the current one begins. None on the last page."""
         for _, node, position in reversed(self._path if self.root else ()):
             if position < len(node.separators):
                 return node.separators[position]
@@ -269,7 +280,10 @@ class Tree:
             yield page[::-1] if backwards else page
 
     def _walk(self, node: Node, first: int, end: int, backwards: bool) -> Iterator[tuple[Page, int, int]]:
-        """Yield the pages below a node that overlap [first, end), each with that range relative to it."""
+        """Yield each page below `node` that holds elements of the ranks [first, end).
+
+        Each page comes with `first` and `end` counted from its own first element.
+        """
         assert self.rows is not None, "a small tree has no nodes"
         ends = [0, *accumulate(node.counts)]
         positions = range(bisect_right(ends, first, 1) - 1, bisect_right(ends, end - 1, 0, len(ends) - 1))
@@ -284,20 +298,27 @@ class Tree:
     # -- changing ---------------------------------------------------------------------------
 
     def changed(self, grown_count: int) -> None:
-        """Note a change of the current page. The caller must not use that page any longer."""
+        """Note that the caller has edited the current page, and added `grown_count` elements to it.
+
+        The count is negative for removals. The page may be split now, so the caller must look it up again.
+        """
         self._is_changed = True
         self.count += grown_count
         if len(self.page) > _GROWN_COUNT_MAX:
             self.flush()
 
     def room(self) -> tuple[int, int]:
-        """Return how many more bytes and elements the current page takes without being cut."""
+        """Return how many more bytes and elements fit into the current page before it must be split."""
         if self.root is None:
             return SMALL_BYTES_MAX - len(self.row), SMALL_COUNT_MAX - len(self.page)
         return PAGE_BYTES_MAX - len(self.row), PAGE_COUNT_MAX - len(self.page)
 
     def remove_some(self, first: int, end: int, *, backwards: bool = False) -> list[bytes]:
-        """Remove and return those elements of [first, end) that are in the first (or last) one's page."""
+        """Remove and return elements of the ranks [first, end), but only from one page.
+
+        That is the page of the rank `first`. With `backwards` it is the page of `end - 1`, and the elements
+        are returned in reverse order.
+        """
         page, position = self.at(end - 1 if backwards else first)
         if backwards:
             part = slice(max(0, position + 1 - (end - first)), position + 1)
@@ -309,11 +330,13 @@ class Tree:
         return removed[::-1] if backwards else removed
 
     def patch(self, edit: Edit, changes: Iterable[tuple[Any, Any]], *, by_rank: bool = False) -> list[Any]:
-        """Change single elements all over a large tree, which must stay large. Return the results of `edit`.
+        """Apply the function `edit` to scattered elements, mostly without decoding their pages.
 
-        Each change is an order and an argument for `edit`. With `by_rank` it has a rank instead, and `edit`
-        gets the position in the page. Ascending orders and descending ranks need only one descent per parent
-        node. Most pages are not decoded, and are written at once.
+        Each of `changes` is an element's sort key, and the argument for `edit`. With `by_rank` it has a rank
+        instead, and `edit` gets the element's position in its page. Return the result of each call.
+
+        The tree must have several pages, before and afterwards. Ascending sort keys and descending ranks need
+        only one descent per parent node. Most pages are written at once. Raises TooLarge, TooSlow.
         """
         self.flush()
         rows = self.rows
@@ -371,7 +394,11 @@ class Tree:
         return results
 
     def _find_parent(self, rows: TreeRows, order: Any, by_rank: bool) -> tuple[_Path, int, Node, Any, Any]:
-        """Return the path to the parent of an element's page, its number, the node, and a range in it."""
+        """Descend to the node just above the page for `order`, a sort key or, with `by_rank`, a rank.
+
+        Return the path to that node, its number, the node, and a range [low, high) of sort keys or ranks that
+        lead to the same node. `high` is None if no bound is known.
+        """
         node = self.root
         number = 0
         path = []
@@ -389,7 +416,10 @@ class Tree:
         return path, number, node, order - rank if by_rank else order, high
 
     def flush(self) -> None:
-        """Encode the current page if it has changed. Cut it if it is too large, join it if it is tiny."""
+        """Encode the current page if it has changed. Split it if it is too large, or merge it if it is tiny.
+
+        Raises TooLarge, TooSlow.
+        """
         if not self._is_changed:
             return
         self._is_changed = False
@@ -423,7 +453,10 @@ class Tree:
             rows.put_page(self._number, row)
 
     def _edge(self) -> int:
-        """Return 1 if the current page is the last, -1 if it is the first, else 0. Always 0 BY_HASH."""
+        """Return 1 if the current page is the tree's last, -1 if it is the first, and otherwise 0.
+
+        A tree sorted by hash always gives 0, because it does not grow at its ends.
+        """
         if self._order is BY_HASH:
             return 0
         if all(position == len(node.separators) for _, node, position in self._path):
@@ -431,9 +464,10 @@ class Tree:
         return 0 if any(position for _, _, position in self._path) else -1
 
     def _maybe_join(self, rows: TreeRows, row: bytes) -> bool:
-        """Join the current page with a neighbour if both fill at most three quarters of a page.
+        """Merge the current page with a neighbour, if together they fill at most three quarters of a page.
 
-        The ends of a queue are never joined: they are about to become empty.
+        Return True if they were merged. `row` is the encoded current page. The end pages of a list or sorted
+        tree are left alone: in a queue, they are about to become empty.
         """
         _, parent, position = self._path[-1]
         if self._edge() or not parent.separators:
@@ -451,7 +485,10 @@ class Tree:
         return True
 
     def _replace(self, rows: TreeRows, first: int, end: int, pages: list[Page], between: list[Any]) -> None:
-        """Replace children of the current page's parent by `pages`. Then repair the nodes up to the root."""
+        """Replace the children [first, end) of the current page's parent by `pages`, and rebalance the tree.
+
+        `between` are the separator keys between the new pages.
+        """
         self._number = 0
         children: list[Any] = pages
         for depth in reversed(range(len(self._path))):
@@ -488,7 +525,10 @@ class Tree:
 
 
 def fits_page(row: bytes, count: int, grown_count: int) -> bool:
-    """True if a changed page has to be neither cut nor joined."""
+    """True if an edited page is neither so large that it must be split, nor has shrunk enough to be merged.
+
+    `row` is the encoded page. It has `count` elements, which is `grown_count` more than before the edit.
+    """
     if count > PAGE_COUNT_MAX or len(row) > PAGE_BYTES_MAX:
         return False
     return grown_count >= 0 or 4 * count > PAGE_COUNT_MAX or 4 * len(row) > PAGE_BYTES_MAX
@@ -556,10 +596,10 @@ def _cut_page(page: Page, order: Order, edge: int) -> tuple[list[Page], list[Any
 
 
 def _cuts(sizes: list[int], edge: int) -> list[int]:
-    """Return the positions at which new pages begin, given the sizes of the elements.
+    """Return the positions at which to split an overfull page, given the `sizes` of its elements.
 
-    In the middle of a tree the pages get equal shares. At an `edge` they are filled, and the outermost one
-    gets the rest, because queues and time series grow there.
+    In the middle of a tree (`edge` is 0), the new pages get equal shares. At its start (-1) or end (1) they
+    are filled, and the outermost page gets the rest, because queues and time series grow there.
     """
     if edge < 0:
         return [len(sizes) - cut for cut in reversed(_cuts(sizes[::-1], 1))]

@@ -70,7 +70,7 @@ class StringValue:
         self._keyspace.rows.check_room(len(self.changed) * CHUNK_BYTES)
 
     def save(self) -> None:
-        """Store the changes. The key keeps its expiry."""
+        """Write the changed string to the keyspace. The key keeps its expiry. Raises TooLarge."""
         keyspace = self._keyspace
         head = self._head
         if head is None:

@@ -81,7 +81,7 @@ _Changes = list[tuple[int, tuple[bytes, Any, bool]]]
 
 
 class Collection:
-    """The value of one key, opened for one command or script."""
+    """Base class of hashes, sets, sorted sets and lists: one key's value, decoded for a command or script."""
 
     __slots__ = ("_encoding", "_is_unwritten", "_key", "_keyspace", "_value", "tree")
 
@@ -91,13 +91,14 @@ class Collection:
     _EMPTY: ClassVar[bytes] = bytes((LISTPACK,)) + pack({})
 
     def __init__(self, keyspace: Keyspace, key: bytes, *, value: bytes | None = None) -> None:
-        """Open a key. Raises WrongType, ReadsDueKey.
+        """Load the collection at `key`. A missing key gives an empty one. Raises WrongType, ReadsDueKey.
 
         A given `value` is used instead of the stored one. b"" stands for an empty collection.
         """
         self._keyspace = keyspace
         self._key = key
-        #: True if it has been saved while a script keeps it open.
+        #: True if `save` was called, but the write is deferred because a script keeps the collection in
+        #: memory.
         self._is_unwritten = False
         if value is None and key in keyspace.opened.by_key:
             keyspace.opened.close(key)
@@ -116,10 +117,11 @@ class Collection:
 
     @classmethod
     def open(cls, keyspace: Keyspace, key: bytes, *, flushes: bool = True) -> Self:
-        """Open a key, or return the collection that the running script has open. Raises like the constructor.
+        """Load the collection at `key`, or reuse the one that the running script holds in memory.
 
-        A caller that has changed it must call `save`. An open collection is flushed first. Pass
-        `flushes=False` if the caller only counts the elements, accesses them by name, or calls `List.push`.
+        A caller that changes the collection must call `save`. A reused collection first applies its buffered
+        changes to its pages. Pass `flushes=False` to skip that, if the caller only counts the elements,
+        accesses them by name, or calls `List.push`. Raises WrongType, ReadsDueKey.
         """
         opened = keyspace.opened
         collection = opened.by_key.get(key)
@@ -143,11 +145,15 @@ class Collection:
             return 0
 
     def flush(self) -> None:
-        """Bring the pages into the form that they have at the end of a command."""
+        """Apply all buffered changes to the pages in memory, so that ranks and sizes are up to date."""
         self.tree.flush()
 
     def save(self) -> None:
-        """Write all changes, or leave that to `close`. Open it again for more changes. Raises TooLarge."""
+        """Write the collection to the keyspace, or delete its key if it is empty. Raises TooLarge.
+
+        If a script holds the collection in memory, the write is deferred until `close`. To make more changes
+        after this call, open the key again.
+        """
         by_key = self._keyspace.opened.by_key
         if by_key.get(self._key) is self and self.tree.count:
             self._is_unwritten = True
@@ -175,7 +181,7 @@ class Collection:
             keyspace.delete(self._key)
 
     def _header(self, flags: int) -> bytes:
-        """Return the part of the value that precedes the page or head."""
+        """Return the first bytes of the key's stored value: the encoding, combined with the bits `flags`."""
         return b"%c" % (self._encoding | flags)
 
     def _roots(self, root: Node) -> list[Node | bytes]:
@@ -234,9 +240,10 @@ class NamedElements(Collection, Generic[_V]):
         return value
 
     def suits_patch(self, count: int) -> bool:
-        """True if that many elements are best changed by `Tree.patch`, which reads a page for each.
+        """True if changing `count` elements should use `Tree.patch`, which edits pages without decoding.
 
-        They must be a small part of the table, which must stay large and keep its encoding.
+        That reads a page per element, so the elements must be a small part of the collection. The collection
+        must also keep several pages, and its encoding.
         """
         tree = self.tree
         return (
@@ -247,7 +254,10 @@ class NamedElements(Collection, Generic[_V]):
         )
 
     def put_all(self, names: Sequence[bytes], values: Sequence[_V | None]) -> list[_V | None]:
-        """Set elements, and return their old values. The value None removes one."""
+        """Set each of `names` to the matching item of `values`, or remove the element if that item is None.
+
+        Return the old values, with None for each element that did not exist.
+        """
         found: list[_V | None] = [None] * len(names)
         if self.suits_patch(len(names)):
             positions = _by_hash(names, range(len(names)))
@@ -268,7 +278,10 @@ class NamedElements(Collection, Generic[_V]):
         return found
 
     def patch(self, changes: _Changes) -> list[_V | None]:
-        """Set or remove elements, if `suits_patch`. Return their old values."""
+        """Set or remove elements directly in their encoded pages, and return their old values.
+
+        Call this only if `suits_patch` is True for the number of `changes`.
+        """
         return self.tree.patch(put_element, changes)
 
     def pages(self) -> Iterator[dict[bytes, _V]]:
@@ -293,9 +306,9 @@ class NamedElements(Collection, Generic[_V]):
 
 
 def by_page(names: Sequence[bytes]) -> Iterable[int]:
-    """Return the positions of `names` in an order that visits each page of a table only a few times.
+    """Return the indexes of `names`, sorted so that elements of the same page are visited together.
 
-    Equal names keep their order. Few names are not sorted, because small tables keep the order of insertion.
+    Equal names keep their order. A short list is not sorted, because small collections keep insertion order.
     """
     positions = range(len(names))
     if len(names) <= SMALL_COUNT_MAX:
@@ -304,12 +317,18 @@ def by_page(names: Sequence[bytes]) -> Iterable[int]:
 
 
 def _by_hash(names: Sequence[bytes], arguments: Iterable[_V]) -> list[tuple[int, _V]]:
-    """Return the hash of each name with its argument, sorted. Equal names keep their order."""
+    """Pair the hash of each name with the matching item of `arguments`, and sort the pairs by hash.
+
+    Equal names keep their order.
+    """
     return sorted(zip([hash_of(name) for name in names], arguments, strict=True), key=itemgetter(0))
 
 
 def _toggle(entries: Tree, toggled: list[bytes]) -> None:
-    """Remove each of these sorted entries from a second tree if it is there, and add it otherwise."""
+    """Remove each item of the sorted list `toggled` from the tree `entries`, or add it if it is missing.
+
+    `entries` is the score index of a sorted set, or the expiry index of a hash.
+    """
     for entry in toggled:
         page = entries.seek(entry)
         position = bisect_left(page, entry)
@@ -323,17 +342,17 @@ def _toggle(entries: Tree, toggled: list[bytes]) -> None:
 
 
 def _delete_pages(entries: Tree | None) -> None:
-    """Delete the rows of the second tree of a collection that has become small."""
+    """Delete the pages of `entries`, the score or expiry index of a collection that now fits in one row."""
     while entries is not None and entries.root is not None:
         entries.remove_some(0, entries.count)
         entries.flush()
 
 
 def expiry_entry(expires_ms: int, name: bytes) -> bytes:
-    """Return a field's entry in the second tree of a hash.
+    """Return the entry for the field `name` in a hash's expiry index: the time, then a digest of the name.
 
-    It has a digest instead of the name, which may be very long. That begins with the bits of `hash_of`, so it
-    leads to the field's page, and fields that expire at once are removed page by page.
+    The name itself may be very long. The digest begins with the bits of `hash_of`, so it leads to the field's
+    page, and fields that expire at the same time are removed page by page.
     """
     return expires_ms.to_bytes(8) + blake2b(name).digest()[:16]
 
@@ -344,7 +363,7 @@ def field_expiries(page: dict[bytes, Any]) -> dict[bytes, int]:
 
 
 class Hash(NamedElements[bytes]):
-    """Fields with values, which may expire; see `keyspace.pages` for their stored form.
+    """A Redis hash: fields with values, which may expire. `keyspace.pages` has their stored form.
 
     A field is due if it had expired when the hash was opened. It stays in its page until `remove_due` or a
     write to it, but all methods except `at` treat it as missing. So no command has to wait for the removal,
@@ -365,7 +384,11 @@ class Hash(NamedElements[bytes]):
     def __init__(
         self, keyspace: Keyspace, key: bytes, *, value: bytes | None = None, now_ms: int | None = None
     ) -> None:
-        """A long read passes the log time at which it began as `now_ms`. That never raises ReadsDueKey."""
+        """Load the hash at `key`, and count its expired fields. Raises WrongType, ReadsDueKey.
+
+        A read that spans several time slices passes the log time of its start as `now_ms`. Fields then expire
+        by that time, and cause no ReadsDueKey.
+        """
         Collection.__init__(self, keyspace, key, value=value)
         #: No field expires earlier, and 0 means that none expires. It is exact after `flush`.
         self.first_expiry_ms = 0
@@ -375,7 +398,8 @@ class Hash(NamedElements[bytes]):
         self._expired_count = 0
         #: True if all fields were due when it was opened.
         self._has_ended = False
-        #: The second tree, and the changes that it gets in `flush`, as in a `SortedSet`.
+        #: The index of a large hash's fields by expiry time, and the entries that `flush` adds to it or
+        #: removes.
         self._entries: Tree | None = None
         self._toggled: list[bytes] = []
         if not self._value[0] & EXPIRING:
@@ -404,7 +428,10 @@ class Hash(NamedElements[bytes]):
         return type(stored) is list and stored[1] <= self._now_ms
 
     def _stored(self, name: bytes) -> Any:
-        """Make a field's page the current one. Return what it has for the field, or None."""
+        """Return the field `name` as it is stored: a value, [value, expires_ms], or None if it is missing.
+
+        The field may have expired. Its page becomes the tree's current page.
+        """
         return NamedElements.get(self, name)
 
     def get(self, name: bytes) -> bytes | None:
@@ -422,7 +449,10 @@ class Hash(NamedElements[bytes]):
         return (None, 0) if self._is_due(stored) else (stored[0], stored[1])
 
     def replace(self, name: bytes, before: bytes | None, value: bytes) -> None:
-        """Like HSET, this removes the field's expiry."""
+        """Set a field to `value`, right after `get` has returned `before` for it.
+
+        Like HSET, this removes the field's expiry.
+        """
         if self.first_expiry_ms:
             self.set_with_expiry(name, value, 0)
         else:
@@ -444,7 +474,10 @@ class Hash(NamedElements[bytes]):
         self._put(name, value, [value, expires_ms] if expires_ms else value, before is None)
 
     def _put(self, name: bytes, value: bytes, stored: Any, is_new: bool) -> None:
-        """Put the stored form of a field into the current page."""
+        """Put the field `name` into the page that was just looked up, and update the hash's encoding.
+
+        `stored` is `value` itself, or [value, expires_ms] if the field expires.
+        """
         self.tree.page[name] = stored
         self.tree.changed(is_new)
         is_long = len(name) > LISTPACK_ELEMENT_BYTES_MAX or len(value) > LISTPACK_ELEMENT_BYTES_MAX
@@ -457,13 +490,16 @@ class Hash(NamedElements[bytes]):
         return value
 
     def _remove_from_page(self, names: list[bytes]) -> None:
-        """Remove fields of the current page."""
+        """Remove the fields `names`, which must all be in the page that was just looked up."""
         for name in names:
             self._forget_expiry(name, self.tree.page.pop(name))
         self.tree.changed(-len(names))
 
     def _forget_expiry(self, name: bytes, stored: Any) -> None:
-        """Account for what a page had for a field that is overwritten or removed."""
+        """Update the expiry index and the counts of expired fields, when a field is overwritten or removed.
+
+        `stored` is the field's old content: None, a value, or [value, expires_ms].
+        """
         if type(stored) is list and self._entries is not None:
             self._toggled.append(expiry_entry(stored[1], name))
         if self._is_due(stored):
@@ -471,7 +507,11 @@ class Hash(NamedElements[bytes]):
             self._expired_count += 1
 
     def remove_due(self, count_max: int) -> int:
-        """Remove about `count_max` due fields and save the hash. Return how many that counts as."""
+        """Remove about `count_max` expired fields, and save the hash.
+
+        Return the work done: the number of removed fields, or 1 if the hash is small or is deleted as a
+        whole.
+        """
         if not self.due_count:  # the key itself has expired
             return 1
         if not self:
@@ -512,7 +552,7 @@ class Hash(NamedElements[bytes]):
         return map(self._values_of, super().pages()) if self.first_expiry_ms else super().pages()
 
     def pages_with_expiries(self) -> Iterator[list[tuple[bytes, bytes, int]]]:
-        """Like `pages`, but yield each field's name, value and expiry, where 0 means never."""
+        """Yield the live fields page by page, as (name, value, expiry time). An expiry of 0 means never."""
         for page in super().pages():
             expiries = field_expiries(page)
             yield [(name, value, expiries.get(name, 0)) for name, value in self._values_of(page).items()]
@@ -522,7 +562,10 @@ class Hash(NamedElements[bytes]):
         return self._values_of(page) if self.first_expiry_ms else page, cursor
 
     def at(self, rank: int) -> tuple[bytes, Any]:
-        """Ranks count the due fields too. Their value is None."""
+        """Return the name and value of the field at position `rank`, in storage order.
+
+        Expired fields that are not removed yet have a position too. Their value is returned as None.
+        """
         name, stored = super().at(rank)
         return name, self._values_of({name: stored}).get(name)
 
@@ -580,7 +623,7 @@ class Hash(NamedElements[bytes]):
 
 
 class Set(NamedElements[bool]):
-    """Members. The value of each is True, which is also its score of 1 in ZUNION."""
+    """A Redis set. Each member maps to the value True, which also serves as its score of 1 in ZUNION."""
 
     __slots__ = ()
     KIND = layout.SET
@@ -593,7 +636,7 @@ class Set(NamedElements[bool]):
         return is_new
 
     def pop_at(self, ranks: list[int]) -> list[bytes]:
-        """Remove and return the members of these different ranks."""
+        """Remove and return the members at the positions `ranks` in storage order. No rank may repeat."""
         ranks = sorted(ranks, reverse=True)
         if self.suits_patch(len(ranks)):
             return self.tree.patch(pop_member, zip(ranks, repeat(None)), by_rank=True)
@@ -636,7 +679,10 @@ _ENTRY_BYTES: Final = 100
 
 
 def entry_of(score: float, member: bytes = b"") -> bytes:
-    """Return bytes that sort like (score, member): set the sign bit, or invert all bits if it is set."""
+    """Encode a score and a member as bytes that sort like the tuple (score, member).
+
+    To make doubles sort as bytes, a non-negative score gets its sign bit set. A negative one is inverted.
+    """
     return (_DOUBLE.pack(-abs(score)) if score >= 0 else _DOUBLE.pack(score).translate(_INVERTED)) + member
 
 
@@ -647,9 +693,9 @@ def score_of(entry: bytes) -> float:
 
 
 class SortedSet(NamedElements[float]):
-    """Members with scores. A large one has a second tree with its entries in order; see `entry_of`.
+    """A Redis sorted set. A large one has a second tree, an index sorted by score; see `entry_of`.
 
-    Changes reach the second tree in `flush`, sorted. Call it before reading by rank again.
+    Changes reach that index only in `flush`. So call `flush` between a change and a read by rank.
     """
 
     __slots__ = ("_entries", "_toggled")
@@ -700,7 +746,10 @@ class SortedSet(NamedElements[float]):
         return copy
 
     def _collect(self, *ranges: tuple[int, int]) -> list[bytes]:
-        """Return the entries of these ranges of ranks. Raises TooLarge."""
+        """Return the encoded (score, member) entries in the rank `ranges`, each given as [first, end).
+
+        Raises TooLarge if they exceed the command's memory limit.
+        """
         entries: list[bytes] = []
         size_bytes = 0
         for first, end in ranges:
@@ -756,7 +805,7 @@ class SortedSet(NamedElements[float]):
         return super().pages()
 
     def entries(self, first: int, end: int, *, backwards: bool = False) -> Iterable[list[bytes]]:
-        """Return the entries of the ranks [first, end), page by page."""
+        """Return the encoded (score, member) entries of the ranks [first, end), as one list per page."""
         if self._entries is not None:
             return self._entries.slices(first, end, backwards=backwards)
         found = [entry_of(*pair) for pair in self._sorted_pairs()[first : max(first, end)]]
@@ -774,7 +823,7 @@ class SortedSet(NamedElements[float]):
 
 
 class List(Collection):
-    """Items by position. Handlers work on the pages of `tree`."""
+    """A Redis list. For access by index, command handlers work directly on the pages of `tree`."""
 
     __slots__ = ("_pushed", "_pushes_left")
     KIND = layout.LIST
@@ -791,7 +840,10 @@ class List(Collection):
         return self.tree.count + len(self._pushed)
 
     def push(self, items: Sequence[bytes], is_left: bool) -> int:
-        """Like `push_all`, but the items reach the tree in `flush`. Return the new length."""
+        """Push `items` at the left or right end, and return the list's new length.
+
+        The items are buffered until `flush`, so that a script's repeated pushes are applied together.
+        """
         if not self._pushed or is_left != self._pushes_left:
             self.flush()
             self._pushes_left = is_left
@@ -799,7 +851,7 @@ class List(Collection):
         return self.tree.count + len(self._pushed)
 
     def push_all(self, items: Sequence[bytes], *, is_left: bool = False) -> None:
-        """Push items, one after the other."""
+        """Push `items` in order at the right end like RPUSH, or with `is_left` like LPUSH."""
         position = 0
         while position < len(items):
             position = self._push_some(items, position, is_left)
@@ -824,7 +876,10 @@ class List(Collection):
         return end
 
     def pop(self, count: int, *, is_left: bool) -> list[bytes]:
-        """Pop up to `count` items, from the outermost page only."""
+        """Pop and return up to `count` items from the left or right end.
+
+        This stops at a page boundary, so it may return fewer items although the list has more.
+        """
         tree = self.tree
         if is_left:
             return tree.remove_some(0, count)
@@ -863,7 +918,10 @@ class List(Collection):
 
 
 def copy_pages(keyspace: Keyspace, source: Record, new_key: bytes, *, to_db: int) -> None:
-    """Copy a large collection with its expiry. Raises TooLarge."""
+    """Copy the large collection `source`, with its pages and expiry, to `new_key` in the database `to_db`.
+
+    An existing `new_key` is replaced. Raises TooLarge, TooSlow.
+    """
     kind = source.kind
     expires_ms = source.expires_ms
     value = source.value

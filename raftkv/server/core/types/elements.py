@@ -43,9 +43,10 @@ def find_collection(kind: type[Collection], keyspace: Keyspace, key: bytes) -> R
 
 
 def _should_open(keyspace: Keyspace, key: bytes) -> bool:
-    """True if a script comes back to a key: it has the key open, or has given it the current version.
+    """True if the running script should keep the collection at `key` decoded in memory.
 
-    For a single change, opening takes a third longer.
+    That pays off if the key is used repeatedly: it is held already, or the current log entry has written it.
+    For a single change, it takes a third longer.
     """
     if key in keyspace.opened.by_key:
         return True
@@ -54,7 +55,10 @@ def _should_open(keyspace: Keyspace, key: bytes) -> bool:
 
 
 def small_page(kind: type[Collection], keyspace: Keyspace, key: bytes) -> btree.Page | None:
-    """Return the only page of a small collection. None if it is large or missing, or has expiries."""
+    """Return the decoded elements of the collection at `key`, if they are all stored in the key's row.
+
+    Return None if the collection is larger or missing, or has expiring fields. Raises WrongType, ReadsDueKey.
+    """
     record = find_collection(kind, keyspace, key)
     if record is None:
         keyspace.lookups.missed_count -= not keyspace.is_writing  # the caller looks it up again
@@ -63,7 +67,10 @@ def small_page(kind: type[Collection], keyspace: Keyspace, key: bytes) -> btree.
 
 
 def get_element(kind: type[NamedElements[Any]], keyspace: Keyspace, key: bytes, name: bytes) -> Any:
-    """Return the value of a field or member, or None if it does not exist."""
+    """Return the value of a field or member, or None if it does not exist.
+
+    `kind` is the class of the collection at `key`. Raises WrongType, ReadsDueKey.
+    """
     if key in keyspace.opened.by_key:
         return kind.open(keyspace, key, flushes=False).get(name)
     if (record := find_collection(kind, keyspace, key)) is None:
@@ -81,7 +88,11 @@ def set_element(
     value: Any,
     keeps_expiry: bool = False,
 ) -> Any:
-    """Set the value of a field or member. Return its old value, or None if it is new."""
+    """Set the value of a field or member. Return its old value, or None if it is new.
+
+    `kind` is the class of the collection at `key`. With `keeps_expiry`, a hash field keeps its expiry time.
+    Raises WrongType, TooLarge.
+    """
     if keyspace.opened.may_open and _should_open(keyspace, key):
         if keeps_expiry:
             return _update_field(Hash.open(keyspace, key, flushes=False), name, value)
@@ -133,7 +144,11 @@ def set_elements(
     names: Sequence[bytes],
     values: Sequence[Any],
 ) -> list[Any]:
-    """Run many HSETs, SADDs or ZADDs of one element. Return 1 for each new element, else 0."""
+    """Run many HSETs, SADDs or ZADDs of one element. Return 1 for each new element, else 0.
+
+    Command i sets `names[i]` of `keys[i]` to `values[i]`. The result is shorter than `keys` if the work limit
+    ends the run early. Raises WrongType, TooLarge.
+    """
     found: list[Any] = []
     work_end = keyspace.work + _WORK_MAX
     while (first := len(found)) < len(keys) and keyspace.work < work_end:
@@ -146,7 +161,10 @@ def set_elements(
 
 
 def _set_all(table: NamedElements[Any], names: Sequence[bytes], values: Sequence[Any]) -> list[Any]:
-    """Set elements, and save the collection if Redis would signal a change. Return their old values."""
+    """Set the elements `names` of `table` to `values`, save it, and return their old values.
+
+    An unchanged set or sorted set is not saved, because Redis does not count that as a write for WATCH.
+    """
     found = table.put_all(names, values)
     if type(table) not in (Set, SortedSet) or found != list(values):
         table.save()
@@ -154,7 +172,10 @@ def _set_all(table: NamedElements[Any], names: Sequence[bytes], values: Sequence
 
 
 def push_items(is_left: bool, keyspace: Keyspace, key: bytes, items: Sequence[bytes]) -> int:
-    """Push items, and return the new length of the list."""
+    """Push `items` at the left or right end of the list at `key`, and return its new length.
+
+    Raises WrongType, TooLarge.
+    """
     if keyspace.opened.may_open and _should_open(keyspace, key):
         opened = List.open(keyspace, key, flushes=False)
         length = opened.push(items, is_left)
@@ -173,7 +194,11 @@ def push_items(is_left: bool, keyspace: Keyspace, key: bytes, items: Sequence[by
 
 
 def push_each(is_left: bool, keyspace: Keyspace, keys: Sequence[bytes], items: Sequence[bytes]) -> list[Any]:
-    """Run many LPUSHes or RPUSHes of one item. Return each new length."""
+    """Run many LPUSHes or RPUSHes of one item. Return each new length.
+
+    Command i pushes `items[i]` to `keys[i]`. The result is shorter than `keys` if the work limit ends the run
+    early. Raises WrongType, TooLarge.
+    """
     lengths: list[int] = []
     work_end = keyspace.work + _WORK_MAX
     while (first := len(lengths)) < len(keys) and keyspace.work < work_end:
@@ -184,7 +209,10 @@ def push_each(is_left: bool, keyspace: Keyspace, keys: Sequence[bytes], items: S
 
 
 def pop_each(is_left: bool, keyspace: Keyspace, keys: Sequence[bytes]) -> list[Any]:
-    """Run LPOPs or RPOPs without a count. Return each item, or None."""
+    """Run one LPOP or RPOP for each of `keys`. Return the popped items, with None for a missing list.
+
+    The result is shorter than `keys` if the work limit ends the run early. Raises WrongType, TooLarge.
+    """
     popped: list[bytes | None] = []
     work_end = keyspace.work + _WORK_MAX
     while (first := len(popped)) < len(keys) and keyspace.work < work_end:
@@ -206,7 +234,10 @@ def pop_each(is_left: bool, keyspace: Keyspace, keys: Sequence[bytes]) -> list[A
 
 
 def _maybe_put_page(keyspace: Keyspace, key: bytes, record: Record, page: btree.Page) -> bool:
-    """Store the page of a small collection, or of a new list. Return False if it is no longer small."""
+    """Store the elements `page` as the whole value of `key`. A missing key becomes a list.
+
+    Return False, and store nothing, if the elements no longer fit into the key's row.
+    """
     row = pack(page)
     if len(row) > btree.SMALL_BYTES_MAX or len(page) > btree.SMALL_COUNT_MAX:
         return False
@@ -215,7 +246,7 @@ def _maybe_put_page(keyspace: Keyspace, key: bytes, record: Record, page: btree.
 
 
 def _end_of_run(keys: Sequence[bytes], first: int) -> int:
-    """Return the position behind the keys that equal `keys[first]`."""
+    """Return the index just after the run of consecutive equal keys that starts at `keys[first]`."""
     end = first + 1
     while end < len(keys) and keys[end] == keys[first]:
         end += 1

@@ -36,12 +36,12 @@ def meters_between(first: Coordinates, second: Coordinates) -> float:
 
 
 def _index(degrees: float, limit: float, depth: int) -> int:
-    """Return the column or row of a coordinate between -limit and limit."""
+    """Return the grid column or row of the coordinate `degrees`, with 2**depth cells from -limit to limit."""
     return int((degrees + limit) / (2 * limit) * (1 << depth))
 
 
 def _edge(index: int, limit: float, depth: int) -> float:
-    """Return the coordinate at which a column or row begins."""
+    """Return the coordinate in degrees at which the geohash grid's column or row `index` begins."""
     return index / (1 << depth) * (2 * limit) - limit
 
 
@@ -60,7 +60,10 @@ def score_at(position: Coordinates, latitude_max: float = LATITUDE_MAX) -> int:
 
 
 def position_of(score: float) -> Coordinates:
-    """Return the middle of a score's cell. This accepts any score, because ZADD may have set it."""
+    """Decode a geohash `score` to the longitude and latitude at the middle of its grid cell.
+
+    Any score is accepted, because ZADD may have set it.
+    """
     bits = f"{int(score) % (1 << 64) if abs(score) < 1 << 64 else 0:064b}"
     return _middle(int(bits[::2], 2), LONGITUDE_MAX), _middle(int(bits[1::2], 2), LATITUDE_MAX)
 
@@ -71,7 +74,7 @@ _NEIGHBORS: Final = ((0, 0), (0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), 
 
 @dataclass(slots=True)
 class Area:
-    """A box or a circle."""
+    """The search area of GEOSEARCH or GEORADIUS: a box or a circle."""
 
     center: Coordinates = (0.0, 0.0)
     #: The distances from the center to the border. In a circle, both are the radius.
@@ -118,7 +121,10 @@ class Area:
 
 @dataclass(slots=True)
 class _Axis:
-    """The longitudes or latitudes of an area, in degrees. The grid wraps around at `limit`."""
+    """The extent of a search area in longitude or latitude: `reach` degrees to each side of `center`.
+
+    The geohash grid wraps around at `limit` degrees.
+    """
 
     center: float
     reach: float
@@ -132,7 +138,10 @@ class _Axis:
         return self.center - self.reach < low or self.center + self.reach > high
 
     def indexes(self, depth: int) -> dict[int, int]:
-        """Return the columns or rows that the area touches, by their offset from that of the center."""
+        """Return the geohash grid columns or rows that the search area touches along this axis.
+
+        The dict maps the offset from the center's cell (-1, 0 or 1) to the index in a grid of 2**depth cells.
+        """
         own = _index(self.center, self.limit, depth)
         count = 1 << depth
         found = {0: own}

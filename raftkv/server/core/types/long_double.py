@@ -120,7 +120,10 @@ def _read_exponent(text: bytes) -> int:
 
 
 def _read_decimal(digits: bytes, exponent: int, fraction_count: int) -> LongDouble:
-    """`digits` has no leading zeros. Its last `fraction_count` digits are after the point."""
+    """Return the long double nearest to the decimal `digits` times 10**exponent, or INFINITE.
+
+    `digits` has no leading zeros. Its last `fraction_count` digits are after the point.
+    """
     exponent -= fraction_count
     if len(digits) + exponent > _TEN_EXPONENT_MAX:
         return INFINITE

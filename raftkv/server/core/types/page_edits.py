@@ -32,12 +32,19 @@ _HEADERS: Final = tuple(b"%c" % (0x80 + count) if count < 16 else b"\xde\0%c" % 
 
 
 def _is_plain(row: bytes, strings_count: int) -> bool:
-    """True if all strings begin with C4, and that byte occurs nowhere else."""
+    """True if the encoded page `row` can be edited by searching its bytes, without decoding it.
+
+    All its `strings_count` strings must begin with MessagePack's marker C4, and C4 must occur nowhere else.
+    """
     return len(row) < _ROW_BYTES_MAX and _LONG not in row and row.count(_SHORT) == strings_count
 
 
 def put_element(row: bytes, count: int, element: tuple[bytes, Any, bool]) -> tuple[bytes, int, Any]:
-    """Set a name's value, or remove the name if the value is None. The result is its old value, or None."""
+    """Set or remove one field or member in the encoded page `row`, which has `count` elements.
+
+    `element` is (name, value, is_hash), where the value None removes the name. Return the new page, its
+    element count, and the old value or None.
+    """
     name, value, is_hash = element
     left, packed, right = row.partition(wanted := pack(name))
     if not packed:
@@ -60,7 +67,10 @@ def put_element(row: bytes, count: int, element: tuple[bytes, Any, bool]) -> tup
 
 
 def remove_scored(row: bytes, count: int, name: bytes) -> tuple[bytes, int, Any]:
-    """Remove a member of a sorted set. It must be in this page, so a single match needs no check."""
+    """Remove the member `name` from an encoded page of a sorted set. The member must be in the page.
+
+    Return the new page, its element count, and a result that callers ignore.
+    """
     left, packed, right = row.partition(pack(name))
     if row.rfind(packed) != len(left):
         return put_element(row, count, (name, None, False))
@@ -69,7 +79,10 @@ def remove_scored(row: bytes, count: int, name: bytes) -> tuple[bytes, int, Any]
 
 
 def pop_member(row: bytes, count: int, position: int) -> tuple[bytes, int, bytes]:
-    """Remove the member at a position in the page of a set. The result is that member."""
+    """Remove the member at `position` from the encoded page `row` of a set.
+
+    Return the new page, its element count, and the member.
+    """
     if not _is_plain(row, count):
         page = unpack(row)
         name = next(islice(page, position, None))
@@ -82,7 +95,10 @@ def pop_member(row: bytes, count: int, position: int) -> tuple[bytes, int, bytes
 
 
 def toggle_entry(row: bytes, count: int, entry: bytes) -> tuple[bytes, int, None]:
-    """Remove an entry from a page of a sorted set's second tree, or add it if it is missing."""
+    """Remove `entry` from an encoded page of a sorted set's score index, or add it if it is missing.
+
+    Return the new page, its element count, and None.
+    """
     page = unpack(row)
     position = bisect_left(page, entry)
     if position < count and page[position] == entry:

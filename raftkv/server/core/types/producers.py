@@ -26,7 +26,10 @@ _REMOVED_MAX: Final = 4
 
 
 class Producers:
-    """The messages of one stream, as of the time `now_ms`. The caller saves the stream."""
+    """The message ids that one stream remembers for each producer, so that XADD IDMP can detect a retry.
+
+    Messages expire by the time `now_ms`. After a change, the caller saves the stream.
+    """
 
     def __init__(self, stream: Stream, now_ms: int) -> None:
         self._stream = stream
@@ -35,12 +38,18 @@ class Producers:
         self._first_id = ID.pack(max(0, now_ms + 1 - 1000 * stream.counters.message_duration_s), 0)
 
     def entry_of(self, producer: bytes, message: bytes) -> bytes | None:
-        """Return the id of the entry that a message has become. None if the message is not remembered."""
+        """Return the id of the stream entry that `producer` has added under the idempotency id `message`.
+
+        Return None if that message is unknown or has expired.
+        """
         found = self._map.get(_message_key(producer, message))
         return entry_id if found and (entry_id := unpack(found)[0]) >= self._first_id else None
 
     def add(self, producer: bytes, message: bytes, entry_id: bytes) -> None:
-        """Remember a message as the producer's newest. If it has too many then, forget its oldest."""
+        """Remember that `producer` has added the entry `entry_id` under the idempotency id `message`.
+
+        If the producer then has too many remembered messages, its oldest one is forgotten.
+        """
         for element in list(self._map.elements(self._expired()[:_REMOVED_MAX])):
             self._forget(*unpack(element[1 + ID_BYTES + _SERIAL_BYTES :]))
         self._forget(producer, message)

@@ -82,7 +82,7 @@ class ConsumerGroup(Struct, array_like=True, gc=False):
 
     @property
     def nobody(self) -> Consumer:
-        """The owner of the released entries. It is not among the group's consumers."""
+        """The placeholder consumer that owns the entries released by XNACK. The group does not list it."""
         return Consumer(b"", self.tag + pack(0), 0)
 
 
@@ -116,7 +116,7 @@ class Delivery(Struct, array_like=True, gc=False):
 
 
 class OrderedMap:
-    """A tree whose elements each consist of a key and an array."""
+    """A sorted map on top of a B+ tree. Each element is a key followed by its value, a MessagePack array."""
 
     def __init__(self, tree: Tree) -> None:
         self.tree = tree
@@ -178,7 +178,10 @@ class OrderedMap:
 
 
 def name_key(tag: bytes, name: bytes) -> bytes:
-    """Return a key that sorts like the name. Two zero bytes end it, so those in the name are escaped."""
+    """Return a tree key that begins with the prefix `tag`, and sorts like `name`.
+
+    Two zero bytes end the key, so zero bytes in the name are escaped.
+    """
     return b"%b%b\0\0" % (tag, name.replace(b"\0", b"\0\1"))
 
 
@@ -229,7 +232,10 @@ class Stream(List):
         return self._open(5)
 
     def new_bytes(self) -> int:
-        """Return the size of a stream that this command has built. `size_bytes` may omit the groups."""
+        """Return the total size of a stream that the running command has built from scratch.
+
+        Unlike `size_bytes`, this always includes the consumer groups.
+        """
         trees = self._trees.values()
         for tree in trees:
             tree.flush()
@@ -279,14 +285,17 @@ class Stream(List):
         return self.names, self.pending, self.owned, self.by_time, self.messages
 
     def behind(self, entry_id: bytes) -> range:
-        """Return the ranks of the entries with a higher id."""
+        """Return the positions of the stream entries whose ids are greater than `entry_id`."""
         if entry_id >= self.counters.last_id:  # readers that have caught up need no page
             return range(0)
         return range(self.entries.rank_of(entry_id + BEHIND), len(self))
 
     @cached_property
     def first_id(self) -> bytes:
-        """The id of the first entry, or ZERO_ID. Only for commands that change no entries."""
+        """The id of the first entry, or ZERO_ID if the stream is empty.
+
+        The value is cached, so commands that add or delete entries must not use it.
+        """
         return self.entries.at(0)[:ID_BYTES] if self else ZERO_ID
 
     # -- groups and consumers ---------------------------------------------------------------
@@ -354,7 +363,10 @@ class Stream(List):
         *,
         backwards: bool = False,
     ) -> Iterator[bytes]:
-        """Yield ids from `low` to `high`. Don't change the owner's tree meanwhile."""
+        """Yield the ids of the pending entries of a group or consumer, from `low` to `high` inclusive.
+
+        Don't change the pending entries of `owner` during the iteration.
+        """
         source = self._pending_of(owner)
         tag = owner.tag
         for element in source.elements(source.between(tag + low, tag + high), backwards=backwards):
@@ -365,11 +377,14 @@ class Stream(List):
         return Delivery(*unpack(found)) if found else None
 
     def deliveries(self, group: ConsumerGroup, ids: Iterator[bytes]) -> Iterator[tuple[bytes, Delivery]]:
-        """Return those of the ids that are pending, each with its state."""
+        """Return (id, delivery state) for each of `ids` that is pending in `group`."""
         return ((entry_id, found) for entry_id in ids if (found := self.delivery(group, entry_id)))
 
     def deliver(self, group: ConsumerGroup, entry_id: bytes, delivery: Delivery) -> None:
-        """Make an entry pending. It may have belonged to another consumer."""
+        """Record `entry_id` as pending in `group`, for the consumer that `delivery` names.
+
+        If the entry was pending for another consumer, that consumer loses it.
+        """
         before = self.delivery(group, entry_id)
         delivery.serial = self.new_serial()
         self.pending.put(group.tag + entry_id, delivery)
@@ -387,13 +402,16 @@ class Stream(List):
         self.deliver(group, entry_id, Delivery(b"", group.nobody.tag, RELEASED, count))
 
     def acknowledge(self, group: ConsumerGroup, entry_id: bytes) -> bool:
-        """Forget a delivery. Return True if there was one."""
+        """Remove `entry_id` from the pending entries of `group`, like XACK. Return True if it was pending."""
         if delivery := self._remove_pending(group, entry_id):
             self.owned.remove(delivery.consumer_tag + entry_id)
         return delivery is not None
 
     def _remove_pending(self, group: ConsumerGroup, entry_id: bytes) -> Delivery | None:
-        """Remove a delivery from the trees of its group, and return it."""
+        """Remove a pending entry from `group`, and return its delivery state. None if it is not pending.
+
+        The caller must remove the entry from its consumer's list, `owned`.
+        """
         if (found := self.pending.remove(group.tag + entry_id)) is None:
             return None
         delivery = Delivery(*unpack(found))
@@ -402,23 +420,30 @@ class Stream(List):
         return delivery
 
     def sort_by_time(self, group: ConsumerGroup) -> None:
-        """Fill `by_time` for a group, unless that was done before. The caller stores the group."""
+        """Index the pending entries of `group` by delivery time, unless that was done before.
+
+        XREADGROUP CLAIM needs this index. The caller must then store the group with `put_group`.
+        """
         if not group.is_sorted_by_time:
             group.is_sorted_by_time = True
             for entry_id, delivery in self.deliveries(group, self.pending_ids(group)):
                 self.by_time.put(group.tag + delivery.time_key(entry_id))
 
     def delivered_until(self, group: ConsumerGroup, time_ms: int) -> range:
-        """Return the ranks in `by_time` of the released entries, and of those delivered up to a time."""
+        """Find the pending entries of `group` that were delivered by `time_ms`, or released by XNACK.
+
+        Return their positions in `by_time`, the index by delivery time.
+        """
         if time_ms < 0:
             return range(0)
         end = group.tag + _TIME_KEY.pack(time_ms + 1 - RELEASED, 0)
         return range(self.by_time.rank_of(group.tag), self.by_time.rank_of(end))
 
     def idle_ids(self, group: ConsumerGroup, time_ms: int, count: int) -> list[bytes]:
-        """Return the first `count` ids of `delivered_until` whose entries still exist.
+        """Return up to `count` ids of pending entries that were delivered by `time_ms`, oldest first.
 
-        Deleted entries stay pending, as in Redis. But they leave `by_time`, so they are skipped only once.
+        Entries that XNACK has released are included. Entries that were deleted from the stream are skipped.
+        They stay pending, as in Redis, but leave the index by delivery time, so they are skipped only once.
         """
         ranks = self.delivered_until(group, time_ms)
         ids: list[bytes] = []
@@ -468,7 +493,7 @@ class Stream(List):
     # The tree could always give the exact lag. But clients expect Redis's figures, including its nulls.
 
     def advance(self, group: ConsumerGroup, entry_id: bytes) -> None:
-        """Move a group to its next entry."""
+        """Make `entry_id`, the next unread entry, the last delivered id of `group`, and count it as read."""
         if group.read_count is None or group.last_id < self.first_id or self._has_gap_from(group.last_id):
             group.read_count = self._added_up_to(entry_id)
         else:
@@ -491,9 +516,10 @@ class Stream(List):
         return entry_id <= deleted_id and ZERO_ID < self.first_id <= deleted_id
 
     def _added_up_to(self, entry_id: bytes) -> int | None:
-        """Return how many entries were ever added up to an id, or None if the counters do not tell.
+        """Return how many entries were ever added to the stream up to `entry_id`, or None if unknown.
 
-        They tell it for the last id. Without gaps, they also tell it for ids up to the first entry.
+        The number is known for the stream's last id. If XDEL has left no gaps, it is also known for ids up to
+        that of the first entry.
         """
         added_count = self.counters.added_count
         last_id = self.counters.last_id

@@ -31,7 +31,11 @@ _SIZE_BYTES: Final = struct.calcsize("N")
 
 
 def patch_bytecode(bytecode: bytes) -> tuple[bytes, bytes]:
-    """Patch the output of `string.dump`. Return (bytecode, b""), or (b"", the reason for refusing it)."""
+    """Check a compiled Lua script for unsafe vararg functions, and remove its top-level tail calls.
+
+    `bytecode` is the output of `string.dump`. Return (patched bytecode, b""), or (b"", the reason for
+    refusing the script).
+    """
     data = bytearray(bytecode)
     pos = _HEADER_BYTES
 

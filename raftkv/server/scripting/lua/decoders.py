@@ -28,7 +28,10 @@ _skip_msgpack: Final = msgspec.msgpack.Decoder(msgspec.Raw).decode
 
 
 def decode_json(text: bytes, null: object) -> Any:
-    """Return the content of a Lua table, as a list or dict. None if Lua has to decode the text."""
+    """Decode a JSON array or object for `cjson.decode`, as a list or dict that can become a Lua table.
+
+    `null` stands in for JSON's null. Return None if the slower decoder in Lua has to handle the text.
+    """
     if len(text) > JSON_BYTES_MAX or _NEGATIVE_ZERO.search(text):
         return None
     try:
@@ -38,7 +41,10 @@ def decode_json(text: bytes, null: object) -> Any:
 
 
 def decode_msgpack(data: bytes) -> Any:
-    """Like `decode_json`, for a single value in MessagePack."""
+    """Decode one MessagePack array or map for `cmsgpack`, as a list or dict that can become a Lua table.
+
+    Return None if the slower decoder in Lua has to handle the data.
+    """
     if len(data) > MSGPACK_BYTES_MAX:
         return None
     try:
@@ -51,7 +57,9 @@ def decode_msgpack(data: bytes) -> Any:
 
 
 def _table_of(value: Any, null: object, depth_left: int) -> Any:
-    """Return a list or dict with bytes for strings, and `null` for None. Raises ValueError, TypeError.
+    """Copy the decoded list or dict `value` for Lua: strings become bytes, and None becomes `null`.
+
+    Raises ValueError or TypeError for an unsupported type, or for nesting deeper than `depth_left`.
 
     Only the types that are named here may reach Lua. lupa would give a script any other as a Python object.
     """

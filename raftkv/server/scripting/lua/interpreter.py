@@ -45,7 +45,7 @@ _TOO_LONG: Final = Error("ERR Error compiling script (new function): the script 
 
 
 class InvalidScript(Exception):
-    """The text cannot be compiled."""
+    """A script or library can't be compiled or loaded. `reply` is the error for the client."""
 
     def __init__(self, reply: Error) -> None:
         super().__init__(reply.text)
@@ -85,10 +85,13 @@ class Script:
 
 
 class LuaEngine:
-    """Runs one script at a time."""
+    """Compiles, caches and runs Lua scripts in a sandbox, one at a time, within time and memory limits."""
 
     def __init__(self, limits: Callable[[], ScriptLimits]) -> None:
-        """`limits` returns the current settings. They apply to compiling too."""
+        """Create an engine. Its Lua runtime starts with the first script.
+
+        `limits` returns the current time and memory limits. They apply to compiling too.
+        """
         self._limits = limits
         self._listeners: list[Callable[[bytes], None]] = []
         #: Scripts by text and libraries by digest, oldest first.
@@ -119,16 +122,22 @@ class LuaEngine:
         self._listeners.append(listener)
 
     def compile(self, text: bytes) -> Script:
-        """Return the script with this text. Raises InvalidScript."""
+        """Compile the Lua source `text`, or return the cached result. Raises InvalidScript."""
         return self._scripts.get(text) or self._compile(text, text)
 
     def function(self, sha: bytes, name: bytes, get_code: Callable[[], bytes]) -> Script:
-        """Return a script that calls a function of the library with this digest. Raises InvalidScript."""
+        """Return a runnable script that calls the function `name` of the library with the digest `sha`.
+
+        `get_code` supplies the library's source if it is not cached. Raises InvalidScript.
+        """
         library = self._scripts.get(sha.decode()) or self._compile(sha.decode(), get_code())
         return Script(b"%b:%b" % (sha, name), library.flags, library.bytecode)
 
     def register(self, code: bytes) -> list[list[Any]]:
-        """Run a library. Return each function's digest, name, description and flags."""
+        """Run the `code` of a Lua library, and return the functions that it registers.
+
+        Each is [library digest, name, description, flags]. Raises InvalidScript, ScriptAborted.
+        """
         sha = _sha_of(code)
         listed = self.run(self.function(sha, b"*", lambda: code), [], [], lambda _: None)
         if not isinstance(listed, list) or not listed:
@@ -166,7 +175,10 @@ class LuaEngine:
         call: Callable[[list[bytes]], Reply],
         check_deadline: Callable[[], None] | None = None,
     ) -> Reply:
-        """Return the script's result or error. Raises ScriptAborted, and any exception of the two callbacks.
+        """Run `script` with its KEYS and ARGV, and return its result or error as a reply.
+
+        `call` runs the commands of `redis.call`. Raises ScriptAborted at a limit, and any exception of `call`
+        or `check_deadline`.
 
         `check_deadline` raises once the time of the whole request is over. In a transaction, earlier commands
         have used a part of that time.
@@ -207,7 +219,12 @@ class LuaEngine:
         call: Callable[[list[bytes]], Reply],
         check_deadline: Callable[[], None],
     ) -> Reply:
-        """Return `run(call)`. Python can't be interrupted, so the time is checked only before each call."""
+        """Run the Python command `name` under the time limits of scripts, and return its reply.
+
+        `run` is the command's body. It gets a wrapper of `call`, with which it runs Redis commands. Python
+        can't be interrupted, so the time is checked only before each such command. Raises ScriptAborted, and
+        any exception of the callbacks.
+        """
 
         def checked(args: list[bytes]) -> Reply:
             self.check_time()
@@ -236,7 +253,10 @@ class LuaEngine:
         self._next_check_ns = now_ns + _CHECK_NS
 
     def on_write(self) -> None:
-        """Note that the running script calls a write command. Redis can't kill such a script either."""
+        """Note that the running script calls a write command, which exempts it from `lua-time-limit`.
+
+        Redis can't kill a script that has written either. The deadline of the request still applies.
+        """
         self.has_written = True
 
     def check_time(self) -> None:
@@ -307,7 +327,11 @@ class LuaEngine:
         return shared[b"enter"]
 
     def _guarded(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap a function for Lua. The wrapper returns None if, and only if, the script must end."""
+        """Wrap `function` so that Lua can call it: check the time first, and let no exception reach Lua.
+
+        After an exception, the wrapper saves it for `run` to raise, and returns None, which ends the script.
+        So an ordinary result of None is passed on as True.
+        """
 
         def guarded(*args: Any) -> Any:
             try:
@@ -326,7 +350,11 @@ class LuaEngine:
         return self._failure is None
 
     def _on_call(self, protocol: int, *request: bytes) -> Piece | bool | None:
-        """Run a command. Return the first piece of its reply, or True for OK. `_guarded` is inlined."""
+        """Run the command `request` for a script's `redis.call`, and convert its reply for Lua.
+
+        Return True for OK, or else the first piece of the reply. Lua fetches the rest with `_next_piece`.
+        After an exception, save it and return None, which ends the script.
+        """
         try:
             if monotonic_ns() >= self._next_check_ns:
                 self.check_time()
@@ -355,15 +383,15 @@ class LuaEngine:
         return piece
 
     def _emit(self, offset: int, *tokens: Any) -> None:
-        """Receive a part of a long request or result."""
+        """Receive `tokens` from Lua: the part from `offset` on of a long command or script result."""
         self._tokens[offset:] = tokens
 
     def _make_table(self, content: Any) -> Any:
-        """Return a Lua table, or False for None."""
+        """Convert the list or dict `content` to a Lua table. Return False if `content` is None."""
         return content is not None and self._runtime.table_from(content, recursive=True)
 
     def _retire(self) -> None:
-        """Free the runtime after this run."""
+        """Discard the Lua runtime once the running script ends. The next script gets a new runtime."""
         self._runtime = self._enter = None
 
     def _log(self, level: int, message: bytes) -> None:
@@ -389,7 +417,10 @@ def _sha_of(text: bytes) -> bytes:
 
 
 def split_shebang(text: bytes) -> tuple[frozenset[str], bytes]:
-    """Return the flags and the Lua code. The code keeps its line numbers. Raises InvalidScript."""
+    """Split a script into the flags of its optional `#!lua` line, and its Lua code.
+
+    The code keeps its line numbers. Raises InvalidScript.
+    """
     if not text.startswith(b"#!"):
         return frozenset(), text
     end = text.find(b"\n", 0, 4096)

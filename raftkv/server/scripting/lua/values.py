@@ -31,7 +31,11 @@ LINE_BYTES_MAX: Final = 64 << 10
 
 
 def pieces_of(reply: Any, protocol: int) -> Iterator[Piece]:
-    """Yield the pieces from which `build` in redis.lua makes a Lua value."""
+    """Convert a command's reply for a script that uses the RESP version `protocol`.
+
+    Yield small tuples of a kind and plain values, from which `build` in redis.lua assembles the Lua value.
+    The script's limits are checked between these pieces.
+    """
     kind = type(reply)
     is_resp3 = protocol == RESP3
     if reply is None or reply is NULL_ARRAY:
@@ -77,7 +81,10 @@ def pieces_of(reply: Any, protocol: int) -> Iterator[Piece]:
 
 
 def _short_strings(items: list[Any], is_resp3: bool) -> list[Any] | None:
-    """Return the items for one piece, if they are short strings or the nulls of RESP2. Otherwise None."""
+    """Return the array `items` in a form that can be passed to Lua in one call, or None if there is none.
+
+    The items must be strings of a small total size. In RESP2 they may also be nulls, which become False.
+    """
     size_bytes = 0
     for item in items:
         if type(item) is bytes:
@@ -88,7 +95,7 @@ def _short_strings(items: list[Any], is_resp3: bool) -> list[Any] | None:
 
 
 def reply_from(tokens: Iterator[Any]) -> Reply:
-    """Return the next reply in the output of `flatten` in redis.lua.
+    """Build a reply from `tokens`, the flat form of a script's result that redis.lua produces.
 
     A string, an integer or None is a whole reply. Other replies begin with three tokens: True, a kind, and
     a value or the number of items. So `{7, {ok = "a"}}` is `True, b"array", 2, 7, True, b"ok", b"a"`.
