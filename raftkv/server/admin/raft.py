@@ -194,11 +194,11 @@ def on_members(session: Session, _args: list[bytes]) -> Reply:
     """Describe every member in a map, sorted by id. This node is included even if it was removed."""
     status = session.cluster_status()
     shard = session.node.keyspace.shard_number
-    rows = []
+    members = []
     for member in status.members:
         snapshot = member.snapshot
         described = _described(status, member).items()
-        rows.append(
+        members.append(
             {
                 b"id": member.node_id,
                 b"name": member_name(status.cluster_id, member.node_id).encode(),
@@ -208,7 +208,7 @@ def on_members(session: Session, _args: list[bytes]) -> Reply:
                 **({b"shard": shard} if shard else {}),
             }
         )
-    return rows
+    return members
 
 
 def _described(status: NodeStatus, member: MemberStatus) -> dict[bytes, str | int | None]:

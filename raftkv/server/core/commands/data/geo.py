@@ -118,7 +118,7 @@ _CENTERS: Final = frozenset({b"frommember", b"fromlonlat"})
 _SHAPES: Final = frozenset({b"byradius", b"bybox"})
 
 #: The distance in meters, the member and its score.
-_Match = tuple[float, bytes, float]
+_GeoMatch = tuple[float, bytes, float]
 
 
 @dataclass(slots=True)
@@ -200,7 +200,7 @@ class _GeoSearch:
             yield
         return replies
 
-    def _find(self, keyspace: Keyspace) -> Generator[None, None, list[_Match]]:
+    def _find(self, keyspace: Keyspace) -> Generator[None, None, list[_GeoMatch]]:
         if b"any" in self.words and not self.count:
             raise refusal("the ANY argument requires COUNT argument")
         # With COUNT, the matches beyond it are dropped again.
@@ -211,7 +211,7 @@ class _GeoSearch:
             for low, end in self.area.score_ranges()
             for page in members.entries(members.rank_of(float(low)), members.rank_of(float(end)))
         )
-        matches: list[_Match] = []
+        matches: list[_GeoMatch] = []
         for entry in chain.from_iterable(pages):
             yield
             score = score_of(entry)
@@ -227,7 +227,7 @@ class _GeoSearch:
         self._keep_best(matches)
         return matches
 
-    def _keep_best(self, matches: list[_Match]) -> None:
+    def _keep_best(self, matches: list[_GeoMatch]) -> None:
         """Sort the matches if the options need that, and drop those beyond COUNT."""
         if self.words & {b"asc", b"desc"} or (self.count and b"any" not in self.words):
             matches.sort(key=itemgetter(0), reverse=b"desc" in self.words)

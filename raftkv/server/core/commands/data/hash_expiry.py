@@ -161,7 +161,7 @@ def on_httl(unit: ExpiryUnit, keyspace: Keyspace, args: list[bytes]) -> Reply | 
 
 
 @dataclass(slots=True)
-class _Options:
+class _FieldOptions:
     """The arguments of HGETEX or HSETEX. Words are in lower case, and empty if they are missing."""
 
     #: The names. In HSETEX, each is followed by its value.
@@ -174,8 +174,8 @@ class _Options:
     fields_condition: bytes = b""
 
 
-def _read_options(args: list[bytes], keyspace: Keyspace, *, is_set: bool) -> _Options:
-    options = _Options()
+def _read_options(args: list[bytes], keyspace: Keyspace, *, is_set: bool) -> _FieldOptions:
+    options = _FieldOptions()
     timeless = b"keepttl" if is_set else b"persist"
     position = 2
     while position < len(args):

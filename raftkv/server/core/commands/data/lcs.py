@@ -73,7 +73,7 @@ def _read_options(args: list[bytes]) -> _LcsOptions:
 
 
 @dataclass(slots=True)
-class _Match:
+class _CommonPart:
     """A common part of both strings, and its position in each."""
 
     first: int
@@ -92,7 +92,7 @@ def _answer(table: _Table, options: _LcsOptions) -> Generator[None, None, Reply]
     return {b"matches": shown, b"len": table.length}
 
 
-def _ranges(match: _Match, options: _LcsOptions) -> list[Reply]:
+def _ranges(match: _CommonPart, options: _LcsOptions) -> list[Reply]:
     ranges: list[Reply] = [
         [match.first, match.first + match.length - 1],
         [match.second, match.second + match.length - 1],
@@ -170,9 +170,9 @@ class _Table:
             yield
         return found
 
-    def walk_back(self) -> Generator[None, None, list[_Match]]:
+    def walk_back(self) -> Generator[None, None, list[_CommonPart]]:
         """Return the common parts of both strings, last part first. `fill` must be done."""
-        matches: list[_Match] = []
+        matches: list[_CommonPart] = []
         column = len(self._columns)
         for index in range(len(self._rows) - 1, -1, -1):
             column = yield from self._stop(index, column)
@@ -185,9 +185,9 @@ class _Table:
             first, second = (index, column) if self._has_rows_of_first else (column, index)
             last = matches[-1] if matches else None
             if last is not None and (last.first, last.second) == (first + 1, second + 1):
-                matches[-1] = _Match(first, second, last.length + 1)
+                matches[-1] = _CommonPart(first, second, last.length + 1)
             else:
-                matches.append(_Match(first, second, 1))
+                matches.append(_CommonPart(first, second, 1))
         return matches
 
     def _stop(self, row: int, column: int) -> Generator[None, None, int]:

@@ -74,17 +74,17 @@ def _as_found(record: Record | None) -> Found:
 
 #: Members of a result with their values in one source, and that source's position. A member comes once for
 #: each source that contributes to its score. Empty dicts only allow a pause.
-Server = Iterator[tuple[int, dict[bytes, Any]]]
-Combination = Callable[[list[Source]], Server]
+ResultParts = Iterator[tuple[int, dict[bytes, Any]]]
+Combination = Callable[[list[Source]], ResultParts]
 
 
-def union(sources: list[Source]) -> Server:
+def union(sources: list[Source]) -> ResultParts:
     for position in _smallest_first(sources):
         for page in sources[position].open().pages():
             yield position, page
 
 
-def intersection(sources: list[Source]) -> Server:
+def intersection(sources: list[Source]) -> ResultParts:
     smallest, *others = _smallest_first(sources)
     for page, hashes in _filter(sources[smallest], [sources[each] for each in others], True):
         yield smallest, page
@@ -96,7 +96,7 @@ def intersection(sources: list[Source]) -> Server:
                     yield position, {name: score}
 
 
-def difference(sources: list[Source]) -> Server:
+def difference(sources: list[Source]) -> ResultParts:
     for page, _ in _filter(sources[0], sources[1:], False):
         yield 0, page
 

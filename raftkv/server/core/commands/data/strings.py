@@ -119,7 +119,7 @@ def _notify_set_with_expiry(keyspace: Keyspace, key: bytes) -> None:
 
 
 @dataclass(slots=True)
-class _Options:
+class _StringOptions:
     #: Options other than an expiry, in lower case.
     words: set[bytes]
     #: Unit of the expiry. None if no expiry was given.
@@ -132,9 +132,9 @@ class _Options:
 
 def _read_options(
     args: list[bytes], *, first: int, conflicts: Mapping[bytes, bytes], compares: bool = False
-) -> _Options:
+) -> _StringOptions:
     """Read the options from `first` on. `conflicts` maps each valid word to the one that it excludes."""
-    options = _Options(set())
+    options = _StringOptions(set())
     words = options.words
     position = first
     while position < len(args):
