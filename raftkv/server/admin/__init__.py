@@ -4,6 +4,7 @@ Most modules are named after their command, and end with its specs. Start with `
 members and the leader. `server` has ROLE, WAIT, SAVE and SHUTDOWN. `unsupported` refuses the commands that
 would conflict with Raft.
 
-The handlers keep no state: each declares the part of the server that it `Needs`. Only the leader begins a
-change of the members, and no error says that nothing was done once a change has begun.
+The handlers keep no state. A spec names with `Needs` the part of the server that its handler gets as the
+first argument. Only the leader begins a membership change. Once a change has begun, no error reply claims
+that nothing was done.
 """

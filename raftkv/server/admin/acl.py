@@ -1,6 +1,7 @@
 """ACL: changes and describes users.
 
-The handlers of SETUSER and DELUSER return a command for the leader, which `clients.multi` submits.
+Users are replicated. So the handlers of SETUSER and DELUSER only check the request, and return an internal
+write command instead of a reply. Their caller submits that write to the leader.
 """
 
 from __future__ import annotations

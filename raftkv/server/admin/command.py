@@ -20,11 +20,11 @@ from raftkv.server.core.resp.replies import (
 from raftkv.server.core.session.session import Session
 from raftkv.server.scripting.python import PythonSpec
 
-#: Redis's texts.
+#: These replies have the same wording as in Redis.
 _NO_SUCH_COMMAND = Error("ERR Invalid command specified")
 _NO_KEYS = Error("ERR The command has no key arguments")
 _WRONG_ARITY = Error("ERR Invalid number of arguments specified for command")
-#: Commands and subcommands that one COMMAND INFO describes. This bounds the memory of repeated names.
+#: Most commands and subcommands that one COMMAND INFO describes. Repeated names could make the reply huge.
 _NAMES_MAX = 1024
 
 
@@ -108,7 +108,7 @@ def on_list(session: Session, args: list[bytes]) -> Reply:
 
 
 def describe(spec: CommandSpec) -> Reply:
-    """Return a spec in the format of COMMAND INFO."""
+    """Return the entry for one command in the reply of COMMAND INFO."""
     return [
         spec.name,
         spec.arity,
@@ -164,7 +164,7 @@ def _key_spec(keys: KeySpec, keyword: bytes = b"") -> Reply:
 
 
 def explain(spec: CommandSpec) -> dict[bytes, Reply]:
-    """Return a spec in the format of COMMAND DOCS."""
+    """Return the entry for one command in the reply of COMMAND DOCS."""
     docs = spec.docs if isinstance(spec, PythonSpec) else docs_of(spec.name)
     reply: dict[bytes, Reply] = {
         b"summary": docs.summary.encode(),

@@ -1,7 +1,7 @@
 """RAFT: changes the members and the leader, and shows the state of Raft on this node.
 
-ADD, REMOVE, PROMOTE, REPLACE, TRANSFER and CLOCK need the leader; see `membership`. SNAPSHOT and COMPACT act
-on the node that receives them.
+ADD, REMOVE, PROMOTE, REPLACE, TRANSFER and CLOCK need the leader; see `core.membership`. SNAPSHOT and COMPACT
+act on the node that receives them.
 """
 
 from __future__ import annotations
@@ -48,9 +48,9 @@ def on_digest(executor: Executor, _session: Session, _args: list[bytes]) -> Slic
 
 
 async def on_add(engine: Engine, session: Session, args: list[bytes]) -> Reply:
-    """Admit the node that waits at an address. Return its id once it is a member.
+    """RAFT ADD: add the node that is waiting to join at the given address. Return its new node id.
 
-    It becomes a voter once it has caught up. With LEARNER, it never does.
+    The new member becomes a voter once it has caught up with the log. With LEARNER, it stays a learner.
     """
     is_learner = args[2].lower() == b"learner"
     address = _address_in(args[3:] if is_learner else args[2:])
@@ -58,13 +58,13 @@ async def on_add(engine: Engine, session: Session, args: list[bytes]) -> Reply:
 
 
 async def on_replace(engine: Engine, session: Session, args: list[bytes]) -> Reply:
-    """Like ADD, but the new node replaces a voter once it has caught up."""
+    """RAFT REPLACE: add a new node, which takes the place of the given voter once it has caught up."""
     replaces = node_id_of(args[2])
     return await admit(engine, session, _address_in(args[3:]), replaces=replaces)
 
 
 def _address_in(words: list[bytes]) -> list[bytes]:
-    """Return host, port and, if it is given after PEERPORT, the peer port."""
+    """Return `[host, port]` or `[host, port, peer port]` for the words `host port [PEERPORT port]`."""
     if len(words) == 4 and words[2].lower() == b"peerport":
         return [*words[:2], words[3]]
     if len(words) != 2:
@@ -78,7 +78,7 @@ async def on_remove(engine: Engine, session: Session, args: list[bytes]) -> Repl
 
 
 async def on_promote(engine: Engine, session: Session, args: list[bytes]) -> Reply:
-    """Make a learner that has caught up a voter. Reply once that is committed."""
+    """RAFT PROMOTE: turn a caught-up learner into a voter. Reply once the change is committed."""
     return await _change_member(session, args[2], engine.promote_member)
 
 
@@ -104,7 +104,11 @@ async def on_transfer(engine: Engine, session: Session, args: list[bytes]) -> Re
 
 
 async def on_clock(engine: Engine, session: Session, args: list[bytes]) -> Reply:
-    """RAFT CLOCK RESET: set the cluster's time back to the clocks of a majority. Return by how many ms."""
+    """RAFT CLOCK RESET: set the cluster's time back to what the clocks of a majority show.
+
+    Otherwise the time in the log never goes back, even after a leader's clock was far ahead. The reply is the
+    size of the correction in milliseconds.
+    """
     if args[2].lower() != b"reset":
         return SYNTAX_ERROR
     check_leader(session)
@@ -112,12 +116,15 @@ async def on_clock(engine: Engine, session: Session, args: list[bytes]) -> Reply
 
 
 async def on_snapshot(engine: Engine, session: Session, _args: list[bytes]) -> Reply:
-    """Flush this node's state. Return the log index up to which it is durable."""
+    """RAFT SNAPSHOT: flush this node's data to disk. Return the last log index that the flush covers."""
     return await complete(session, engine.flush(), late=_FLUSHING, timeout_ms=0)
 
 
 async def on_compact(engine: Engine, session: Session, args: list[bytes]) -> Reply:
-    """Flush, then drop log entries that this node no longer needs. Return the first index that is left."""
+    """RAFT COMPACT: flush this node's data to disk, then drop the log entries that it no longer needs.
+
+    The reply is the index of the first remaining entry.
+    """
     if len(args) > 2 and (len(args) != 4 or args[2].lower() != b"keep"):
         return SYNTAX_ERROR
     keep_count = integer_of(args[3]) if len(args) > 2 else 0
@@ -191,7 +198,7 @@ def _ids(node_ids: Iterable[int]) -> str:
 
 
 def on_members(session: Session, _args: list[bytes]) -> Reply:
-    """Describe every member in a map, sorted by id. This node is included even if it was removed."""
+    """RAFT MEMBERS: return one map per member, sorted by id. This node is listed even after its removal."""
     status = session.cluster_status()
     shard = session.node.keyspace.shard_number
     members = []
@@ -212,7 +219,10 @@ def on_members(session: Session, _args: list[bytes]) -> Reply:
 
 
 def _described(status: NodeStatus, member: MemberStatus) -> dict[bytes, str | int | None]:
-    """Describe a member. Only the leader knows the progress of the others: on other nodes it is None."""
+    """Return a member's role, address and replication progress, by their names in RAFT MEMBERS.
+
+    Only the leader knows the match index and lag of other members. On other nodes both are None.
+    """
     match_index = member.match_index if status.is_leader else None
     state = member.replication or (None if status.is_leader else "connected")
     heard_ms_ago = member.heard_ms_ago

@@ -25,7 +25,7 @@ from raftkv.server.core.session.session import Session
 from raftkv.server.core.status import master_of
 from raftkv.server.core.unsupported import refused_option
 
-#: Redis's texts.
+#: These replies have the same wording as in Redis.
 _LOCAL_OUT_OF_RANGE = Error("ERR value is out of range, value must between 0 and 1")
 _NOT_POSITIVE = Error("ERR value is out of range, must be positive")
 _WAIT_AT_REPLICA = Error(
@@ -72,9 +72,9 @@ def on_role(session: Session, _args: list[bytes]) -> Reply:
 
 
 async def on_wait(engine: Engine, session: Session, args: list[bytes]) -> Reply:
-    """Wait until this many replicas have the connection's last write.
+    """WAIT: block until the requested number of replicas have the connection's last write.
 
-    Acknowledged writes are on a majority's disks already, so this is only useful for more replicas than that.
+    A write is acknowledged only when a majority has synced it, so WAIT is only useful to wait for more nodes.
     """
     if not (session.is_standalone or session.node.status().is_leader):
         return _WAIT_AT_REPLICA
@@ -105,10 +105,10 @@ def _replicas_with(engine: Engine, session: Session, index: int, least: int) -> 
 
 
 async def on_waitaof(engine: Engine, session: Session, args: list[bytes]) -> Reply:
-    """Wait until this node and this many replicas have the connection's last write on their disks.
+    """WAITAOF: block until the connection's last write is on the requested number of disks.
 
-    Acknowledged writes are already on the disks of this node and of a majority, so this is only useful for
-    more replicas than that.
+    A write is acknowledged only when a majority has synced it, so WAITAOF is only useful to wait for more
+    nodes.
     """
     local_count = integer_of(args[1])
     if not 0 <= local_count <= 1:
@@ -146,7 +146,7 @@ _MODULUS = 1 << 32
 
 
 def on_lolwut(_session: Session, args: list[bytes]) -> Reply:
-    """Draw the logs of five nodes, and mark the leader's. Arguments other than VERSION are ignored."""
+    """LOLWUT: draw a picture of five made-up Raft logs. The number after VERSION seeds their lengths."""
     number = _VERSION
     if len(args) > 2 and args[1].lower() == b"version":
         number = integer_of(args[2])
@@ -164,7 +164,7 @@ def on_lolwut(_session: Session, args: list[bytes]) -> Reply:
     return Verbatim(f"{picture}\nraftkv {__version__}, Redis ver. {REDIS_VERSION}\n".encode())
 
 
-#: Redis's texts.
+#: These replies have the same wording as in Redis.
 _SAVE_UNDER_WAY = Error("ERR Background save already in progress")
 _SAVING_STARTED = Simple("Background saving started")
 _SAVING_SCHEDULED = Simple("Background saving scheduled")
@@ -194,7 +194,10 @@ async def on_save(engine: Engine, _session: Session, _args: list[bytes]) -> Repl
 
 
 def on_bgsave(engine: Engine, _session: Session, args: list[bytes]) -> Reply:
-    """Start a flush. With SCHEDULE, it may follow the one in progress."""
+    """BGSAVE: start flushing this node's data to disk.
+
+    If a flush is already running, the reply is an error. With SCHEDULE, another flush is queued instead.
+    """
     is_scheduled = len(args) == 2 and args[1].lower() == b"schedule"
     if len(args) > 1 and not is_scheduled:
         return refused_option(args[0], args[1]) if args[1].lower() == b"cancel" else SYNTAX_ERROR
@@ -208,7 +211,7 @@ def on_bgsave(engine: Engine, _session: Session, args: list[bytes]) -> Reply:
 
 
 def on_bgrewriteaof(engine: Engine, _session: Session, _args: list[bytes]) -> Reply:
-    """Start a flush, or schedule it after the one in progress."""
+    """BGREWRITEAOF: start flushing this node's data to disk, or queue a flush if one is already running."""
     if engine.health.status().is_short_of_space:
         return _NO_SPACE
     is_under_way = engine.flushes.status().under_way_s is not None
@@ -217,7 +220,10 @@ def on_bgrewriteaof(engine: Engine, _session: Session, _args: list[bytes]) -> Re
 
 
 def on_lastsave(engine: Engine, _session: Session, _args: list[bytes]) -> Reply:
-    """Return the time of the last flush, requested or not. Before the first, it is the node's start time."""
+    """LASTSAVE: return the Unix time at which this node last flushed its data to disk.
+
+    Automatic flushes count too. Before the first flush, the reply is the node's start time.
+    """
     return engine.flushes.status().last_time_s
 
 

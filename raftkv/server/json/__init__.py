@@ -3,6 +3,6 @@
 Start with `commands`. `documents` stores a document, `path_parser` parses a path, and `path` finds the values
 that a path selects.
 
-A document is one text in the row of its key, so the core expires, copies and moves it without parsing it.
-Every search can be interrupted. The libraries for paths are not loaded when a node starts.
+A document is stored as one JSON text, so the core expires, copies and moves it without parsing it. Every path
+search can be interrupted. The libraries for paths and regular expressions are loaded on first use.
 """

@@ -1,4 +1,4 @@
-"""The JSON commands, with the replies of RedisJSON 8.8. `types.documents` stores the documents.
+"""The JSON commands, with the replies of RedisJSON 8.8. `documents` stores the documents.
 
 Most commands apply to each value that a path selects. With a path that begins with `$`, they reply with an
 array that has null for the values of another type. With a legacy path such as `.a.b`, they reply with one
@@ -74,7 +74,7 @@ _NUMBERS: Final = (int, float)
 _ROOTS: Final = {b"$": Path((), is_legacy=False), b".": Path((), is_legacy=True)}
 #: Longer paths are parsed each time, which bounds the memory of the cache.
 _CACHED_PATH_BYTES_MAX: Final = 128
-#: `Keyspace.work` of parsing one byte of a path.
+#: Cost of parsing one byte of a path, in units of `Keyspace.work`.
 _PATH_BYTE_WORK: Final = 512
 
 
@@ -109,7 +109,10 @@ def _optional_path(args: list[bytes], position: int = 2) -> Path:
 def _find(
     keyspace: Keyspace, search: Search, path: Path, *, only_first: bool = False
 ) -> Generator[None, None, list[Match]]:
-    """Return the matches of a path, within the limit of a write or a reply."""
+    """Return the values that `path` selects in the document of `search`. This yields to allow pauses.
+
+    Raises TooLarge or CommandError if the matches need more memory than a write or a reply may use.
+    """
     matches = []
     for match in search.matches(path.segments):
         if match is not None:
@@ -128,7 +131,11 @@ def _check_size(keyspace: Keyspace, size_bytes: int) -> None:
 
 
 def _open_to_read(keyspace: Keyspace, text: bytes) -> Generator[None, None, Search]:
-    """Parse a document. A large one first ends the step, so that a queued read holds only its text."""
+    """Parse a document's JSON `text`, and return a `Search` on it.
+
+    For a large document, the read pauses before parsing. So while it waits for its turn, it holds only the
+    text, and not the much larger parsed form.
+    """
     keyspace.work += min(parsed_bytes(text), WORK_PER_STEP)
     yield
     return Search(keyspace, decode(text))
@@ -202,7 +209,10 @@ def on_mget(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
 
 
 def _text_at(keyspace: Keyspace, text: bytes, names: list[bytes], white_space: _Layout) -> Steps:
-    """Return the JSON text of what a path selects. For several paths it is an object, with them as names."""
+    """Return the reply of JSON.GET for the document `text` and the paths in `names`.
+
+    With several paths, the reply is a JSON object that maps each path to its result.
+    """
     if len(names) == 1 and names[0] in _ROOTS and white_space is _COMPACT:
         return text if names[0] == b"." else b"[%b]" % text
     search = yield from _open_to_read(keyspace, text)
@@ -236,7 +246,10 @@ def _text_at(keyspace: Keyspace, text: bytes, names: list[bytes], white_space: _
 
 
 def _lay_out(value: Value, white_space: _Layout, out: bytearray, margin: bytes) -> Iterable[None]:
-    """Append the text of a value with white space. Yield after each piece."""
+    """Append `value` to `out` as indented JSON. `margin` is the indentation of the current level.
+
+    This yields after each piece, so that the caller can check the size and pause.
+    """
     if type(value) not in CONTAINERS or not value:
         out += encode(value)
         return
@@ -263,9 +276,10 @@ def _describe(
     no_match: Reply,
     other_type: Reply = None,
 ) -> Steps:
-    """Return what `describe` says about each match. It returns None for a value of another type.
+    """Return `describe(value)` for each value that `path` selects in the document `text`.
 
-    `no_match` and `other_type` are the replies for a legacy path.
+    `describe` returns None for a value of the wrong type. A legacy path (without `$`) gives only the first
+    result: `no_match` if nothing is selected, and `other_type` if the value has the wrong type.
     """
     search = yield from _open_to_read(keyspace, text)
     results = ReplyBuilder(keyspace)
@@ -363,7 +377,7 @@ def _resp_of(value: Value) -> Reply:
 
 
 def on_memory(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
-    """JSON.DEBUG MEMORY. Return the length of each value's text, which is what it takes here."""
+    """JSON.DEBUG MEMORY: return the length of each selected value as JSON text, which is its stored form."""
 
     def size_of(value: Value) -> Reply:
         size_bytes = len(encode(value))
@@ -409,7 +423,7 @@ def on_arrindex(keyspace: Keyspace, args: list[bytes]) -> Steps:
 
 
 def _clamped(index: int, array: list[Value]) -> int:
-    """Return the nearest position in the array. Negative indexes count from the end."""
+    """Return `index` clamped to a valid position in `array`. A negative index counts from the end."""
     return max(0, index + len(array) if index < 0 else min(index, len(array) - 1))
 
 
@@ -449,7 +463,11 @@ def on_merge(keyspace: Keyspace, args: list[bytes]) -> Reply:
 def _put(
     keyspace: Keyspace, key: bytes, name: bytes, json: bytes, *, condition: bytes = b"", merges: bool = False
 ) -> bool:
-    """Set the matches of a path, or else add the member that it names. Return False if nothing was set."""
+    """Write the value `json` at the path `name` in the document at `key`. Return False if nothing was set.
+
+    Existing values are replaced, or patched if `merges` is True. If the path selects nothing, its last name
+    is added to the parent object. `condition` is b"nx", b"xx" or empty.
+    """
     text = find_text(keyspace, key)
     value = parse(keyspace, json)
     path = _path_of(name)
@@ -472,7 +490,11 @@ def _put(
 
 
 def _maybe_add(keyspace: Keyspace, search: Search, path: Path, value: Value) -> bool:
-    """Add the member that a path names, if its object exists and lacks it."""
+    """Add `value` to an object as the new member that `path` names, such as `b` for `$.a.b`.
+
+    Return False if the parent is not an existing object, or already has the member. Raises CommandError if
+    the path could select several values, or ends in an array index that is out of range.
+    """
     if not path.is_static:
         raise refusal("wrong static path")
     name = path.segments[-1].selectors[0]
@@ -501,7 +523,10 @@ def _merged(target: Value, patch: Value) -> Value:
 
 
 def on_del(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """Values inside other deleted values are not counted. A root that has become empty is deleted too."""
+    """JSON.DEL, JSON.FORGET: delete the values that a path selects, and return their number.
+
+    Values inside other deleted values are not counted. If the root becomes empty, the key is deleted.
+    """
     if (text := find_text(keyspace, args[1])) is None:
         return 0
     path = _optional_path(args)
@@ -529,7 +554,7 @@ def on_del(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def _ids_of_containers(values: list[Value]) -> set[int]:
-    """Return the ids of the arrays and objects that are among these values, or inside them."""
+    """Return the `id()` of every array and object in `values`, at any depth. This empties `values`."""
     ids = set()
     while values:
         value = values.pop()
@@ -566,9 +591,10 @@ def _change(
     *,
     added: Iterable[bytes] = (),
 ) -> list[Any]:
-    """Call `change` with each match of these types. Return its results, and None for the other matches.
+    """Edit the document at `key`: call `change` for each match of `path` whose type is among `kinds`.
 
-    `added` are the texts of what it adds to each.
+    Return one result per match, which is None for a value of another type. The document is saved unless all
+    results are None. `added` has the JSON texts that `change` adds to each match, for the memory check.
     """
     search = _open_to_write(keyspace, key)
     matches = finish(keyspace, _find(keyspace, search, path))
@@ -586,7 +612,10 @@ def _change(
 
 
 def _reply_of(path: Path, results: list[Any], no_match: Error) -> Reply:
-    """Return the results of `_change`. For a legacy path, return that of the last value that was changed."""
+    """Return the reply of a JSON write that has one of `results` per match, or None where it did nothing.
+
+    A `$` path gets all results. A legacy path gets the last result that is not None, or else `no_match`.
+    """
     if not path.is_legacy:
         return results
     return next((result for result in reversed(results) if result is not None), no_match)
@@ -644,7 +673,7 @@ def on_arrinsert(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def _insert(keyspace: Keyspace, key: bytes, name: bytes, index: int | None, texts: list[bytes]) -> Reply:
-    """Insert values into arrays before `index`, or append them if that is None."""
+    """Insert the JSON values `texts` into each array at the path `name`: before `index`, or last if None."""
 
     def change(match: Match) -> Reply:
         array = match.value

@@ -1,4 +1,4 @@
-"""JSON documents. A document is stored in the row of its key, and has no pages:
+"""Parses and stores JSON documents. A document of any size is stored in the one RocksDB row of its key:
 
     RAW 1 | the JSON text, without white space
 
@@ -27,7 +27,7 @@ from raftkv.server.core.resp.replies import HELD_ITEM_BYTES, CommandError, Error
 Value = Any
 CONTAINERS: Final = (list, dict)
 
-#: Arrays and objects inside each other. RedisJSON refuses the 128th level, also when it loads a file.
+#: Maximum nesting of arrays and objects. RedisJSON refuses the 128th level, also when it loads a file.
 DEPTH_MAX: Final = 127
 TOO_DEEP: Final = Error("ERR recursion limit exceeded")
 _WRONG_TYPE: Final = Error("WRONGTYPE Existing key has wrong Redis type")
@@ -41,7 +41,10 @@ decode: Final = msgspec.json.Decoder().decode
 
 
 def parsed_bytes(text: bytes) -> int:
-    """Return about how much memory a text takes once parsed. Commas and brackets in strings count too."""
+    """Estimate the bytes of memory that a JSON text takes once parsed.
+
+    The estimate counts commas and opening brackets, even those inside strings.
+    """
     return len(text) + HELD_ITEM_BYTES * (text.count(b",") + _count_brackets(text))
 
 
@@ -50,7 +53,10 @@ def _count_brackets(text: bytes) -> int:
 
 
 def parse(keyspace: Keyspace, text: bytes) -> Value:
-    """Return the value of a text from a client. Raises CommandError and TooLarge."""
+    """Parse a JSON text that a client has sent.
+
+    Raises CommandError if the text is invalid or nested too deeply, and TooLarge if it needs too much memory.
+    """
     keyspace.rows.check_room(parsed_bytes(text))
     try:
         value = decode(text)
@@ -88,12 +94,15 @@ def _with_short_integers(value: Value) -> Value:
 
 
 def text_in(stored: bytes) -> bytes:
-    """Return the JSON text in the value of a key's row."""
+    """Return the JSON text of a stored document, without the encoding byte that precedes it."""
     return stored[len(_HEAD) :]
 
 
 def find_text(keyspace: Keyspace, key: bytes) -> bytes | None:
-    """Return the text of the document at `key`, or None if there is no such key. Raises CommandError."""
+    """Return the JSON text of the document at `key`, or None if there is no such key.
+
+    Raises CommandError if the key has another type.
+    """
     if (record := keyspace.find(key)) is None:
         return None
     if record.kind != layout.JSON:
@@ -102,9 +111,10 @@ def find_text(keyspace: Keyspace, key: bytes) -> bytes | None:
 
 
 def save(keyspace: Keyspace, key: bytes, root: Value, *, may_grow: bool = True) -> None:
-    """Store a document at a key that is missing or has one, and keep its expiry.
+    """Store the document `root` at `key`, which must be missing or hold JSON. The key keeps its expiry.
 
-    Raises CommandError, StringTooLong and TooLarge. Without `may_grow`, size and depth are not checked.
+    Raises CommandError if the document is nested too deeply, and StringTooLong or TooLarge if it is too
+    large. Without `may_grow`, size and depth are not checked.
     """
     text = encode(root)
     if may_grow:
@@ -116,7 +126,7 @@ def save(keyspace: Keyspace, key: bytes, root: Value, *, may_grow: bool = True) 
 
 @dataclass(slots=True)
 class Document:
-    """A new document that RESTORE saves like a collection."""
+    """A document that RESTORE has decoded. It has `save`, so that RESTORE can treat it like other types."""
 
     keyspace: Keyspace
     key: bytes
@@ -127,7 +137,7 @@ class Document:
 
 
 def fault_of(stored: bytes) -> str:
-    """Return what is wrong with the value of a key's row, or "" if nothing is."""
+    """Return a description of the damage in a stored JSON document, or "" if the document is intact."""
     try:
         decode(text_in(stored))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as fault:

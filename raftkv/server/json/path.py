@@ -1,6 +1,6 @@
 """Finds the values that a path selects in a JSON document, with the results and order of RedisJSON.
 
-`json_path_parser` makes the paths. A short path can take hours and select billions of values, such as
+`path_parser` parses the paths. A short path can take hours and select billions of values, such as
 `$..*..*..*..*`. So the search is lazy, and yields after each small piece of work: a read then lets other
 commands run, and a write checks its time. No library for JSONPath can be interrupted like that.
 """
@@ -18,7 +18,7 @@ from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.resp.replies import CommandError, Error
 from raftkv.server.json.documents import CONTAINERS, Value
 
-#: Limit of a path, and of a regular expression from a document.
+#: Maximum length of a path, and of a regular expression in a filter.
 PATH_BYTES_MAX: Final = 4096
 
 #: RE2 does not backtrack. At worst it takes a step of about 10 ns for each instruction and byte of text.
@@ -42,7 +42,7 @@ _encode_sorted: Final = msgspec.json.Encoder(order="sorted").encode
 
 @dataclass(frozen=True, slots=True)
 class Query:
-    """An operand of a filter that begins with `@`, or with `$`."""
+    """A path inside a JSONPath filter. It starts at the tested value (`@`), or at the root (`$`)."""
 
     segments: tuple[Segment, ...]
     is_relative: bool
@@ -50,9 +50,10 @@ class Query:
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """A filter, or a part of one."""
+    """A JSONPath filter expression, such as `@.price < 10`, or a subexpression of one."""
 
-    #: `&&`, `||` or `!` with conditions. `exists` with a query. A comparison with queries or plain values.
+    #: `&&`, `||` or `!`, whose operands are conditions; `exists`, whose operand is a `Query`; or a comparison
+    #: such as `<`, whose operands are queries or plain values.
     operator: str
     left: Any
     right: Any = None
@@ -72,7 +73,7 @@ class Segment:
 
 @dataclass(frozen=True, slots=True)
 class Path:
-    """A parsed path. That of the root has no segments."""
+    """A parsed JSON path. The path of the root has no segments."""
 
     segments: tuple[Segment, ...]
     #: True for the older syntax without `$`. Commands then reply with one result instead of an array.
@@ -80,7 +81,7 @@ class Path:
 
     @property
     def is_static(self) -> bool:
-        """True if it names one place, whatever the document is."""
+        """True if each segment is a single name or index, so that the path selects at most one value."""
         return all(
             not each.is_recursive and len(each.selectors) == 1 and isinstance(each.selectors[0], str | int)
             for each in self.segments
@@ -88,7 +89,7 @@ class Path:
 
 
 class Match(msgspec.Struct, gc=False):
-    """A selected value: `container[key]` at the time of the search."""
+    """A value that a path has selected, with its place: it was `container[key]` when it was found."""
 
     container: Any
     key: str | int
@@ -96,7 +97,10 @@ class Match(msgspec.Struct, gc=False):
 
 
 class Search:
-    """Evaluates paths on one document. It adds to `keyspace.work` where a piece of work can be long."""
+    """Evaluates JSON paths on one parsed document.
+
+    Costly operations, such as regex matches, add to `keyspace.work`, so that the caller knows when to pause.
+    """
 
     def __init__(self, keyspace: Keyspace, root: Value) -> None:
         self._keyspace = keyspace
@@ -109,7 +113,11 @@ class Search:
         return self._top[0]
 
     def matches(self, segments: tuple[Segment, ...], start: Match | None = None) -> Iterator[Match | None]:
-        """Yield the matches below `start` or the root, depth first. Yield None after other work."""
+        """Yield the values that the path `segments` select below `start` or the root, depth first.
+
+        None is yielded in between, so that the caller can pause even while nothing matches. Raises
+        CommandError if a filter's regular expression is too costly.
+        """
         first = Match(self._top, 0, self.root) if start is None else start
         # For each level: the values that are left, and the position of the segment that they go through next.
         pending: list[tuple[Iterator[Match | None], int]] = [(iter((first,)), 0)]
@@ -138,7 +146,10 @@ class Search:
             yield None
 
     def _holds(self, condition: Condition, current: Match) -> Generator[None, None, bool]:
-        """Evaluate a filter. A comparison holds if it does for any values of its operands."""
+        """True if the value `current` passes the filter `condition`. This yields to allow pauses.
+
+        An operand may select several values. A comparison holds if it is true for at least one pair of them.
+        """
         yield
         name = condition.operator
         if name == "!":
@@ -176,7 +187,7 @@ class Search:
         return "=" in name if left is None else _ORDERS[name](left, right)
 
     def are_same(self, left: Value, right: Value) -> bool:
-        """True if two values are equal, and have the same types. In Python, 1, 1.0 and True are equal."""
+        """True if two JSON values are equal and have the same types. Unlike `==`, 1, 1.0 and true differ."""
         if type(left) is not type(right):
             return False
         if type(left) in CONTAINERS:
@@ -227,7 +238,10 @@ def _compile_regex(pattern: bytes) -> Any:
 
 
 def _keys_of(container: Value, selector: Selector) -> Iterable[Any]:
-    """Return the names or indexes that a selector chooses, or that a filter has to test."""
+    """Return the names or indexes in an object or array that `selector` chooses.
+
+    For a filter these are all of them, and the caller tests each value.
+    """
     if selector is None or isinstance(selector, Condition):
         return container if type(container) is dict else range(len(container))
     if type(container) is dict:

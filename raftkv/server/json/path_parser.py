@@ -1,4 +1,4 @@
-"""Parses the paths of JSON commands with the library python-jsonpath, for `json_path` to evaluate.
+"""Parses the paths of JSON commands with the library python-jsonpath, for the module `path` to evaluate.
 
 The library reads RFC 9535 and extensions of it. RedisJSON is older than that standard, and allows more after
 a dot: `$.2024`, `$.user:1` and `$.[0]`. These are first rewritten with brackets.
@@ -34,11 +34,11 @@ _COMPARISONS: Final = frozenset({"==", "!=", "<", "<=", ">", ">=", "=~"})
 
 class _Parser(jsonpath.Parser):
     def parse_integer_literal(self, stream: TokenStream) -> filters.BaseExpression:
-        """The library goes through a float, which would change ids of more than 53 bits."""
+        """Parse an integer exactly. The library's method uses a float, which rounds beyond 53 bits."""
         return filters.IntegerLiteral(value=int(stream.next().value))
 
     def parse_regex(self, _stream: TokenStream) -> filters.BaseExpression:
-        """The library would compile `/.../` with `re`, which can take seconds."""
+        """Raise ValueError for a `/.../` literal, which the library could take seconds to compile."""
         raise ValueError("put the regular expression in quotes")
 
 
@@ -48,7 +48,7 @@ class _Environment(jsonpath.JSONPathEnvironment):
     min_int_index = -max_int_index
 
 
-#: It holds only the tables of the parser.
+#: Shared by all requests. It holds only the parser's tables, which never change.
 _ENVIRONMENT: Final = _Environment(well_typed=False, unicode_escape=False)
 
 

@@ -1,4 +1,4 @@
-"""Builders for specs of the command table: commands, subcommands, and containers with HELP.
+"""Builds the entries of the command table: commands, subcommands, and container commands such as CLIENT.
 
 The documentation for COMMAND and HELP is in `docs.json`, by name (`get`, `client|id`). It is read when a
 client first asks for it.
@@ -122,10 +122,12 @@ def command(
     traits: Iterable[Trait] = (),
     event: bytes | None = b"",
 ) -> CommandSpec:
-    """Return the spec of a command, or of a subcommand (`client|id`). Flags and categories are words.
+    """Return the spec of a command, or of a subcommand if `name` is like `client|id`.
 
-    The route and most ACL categories follow from the flags (redis setImplicitACLCategories); `categories` has
-    the others. A write must have an `event`, such as b"l:ltrim", or say None; see `CommandSpec.event`.
+    `flags` and `categories` are Redis's command flags and ACL categories, separated by spaces. The flags
+    decide whether the command runs as a write, as a read or locally, and imply most categories (redis
+    setImplicitACLCategories). A write must name its keyspace `event` with the class letter, such as
+    b"l:ltrim". It passes None if it has no event, or if its handler reports the events.
     """
     words = frozenset(flags.split())
     acl_categories = {"fast" if "fast" in words else "slow", *categories.split()}
@@ -160,7 +162,10 @@ def unsupported(
 
 
 def flagged_local(spec: CommandSpec, flag: str) -> CommandSpec:
-    """Add "write" or "readonly" to a LOCAL command that uses no data here, but has that flag in Redis."""
+    """Return `spec` with the `flag` "write" or "readonly", but still run locally by the client's node.
+
+    This is for commands that have the flag in Redis but use no data here, such as LOLWUT.
+    """
     return replace(spec, flags=spec.flags | {flag}, is_local=True)
 
 
@@ -170,9 +175,10 @@ def container(
     categories: str = "",
     handler: Handler | None = None,
 ) -> CommandSpec:
-    """Return the spec of a container with its subcommands and HELP. `handler` runs without a subcommand.
+    """Return the spec of a command that has `subcommands`, such as CLIENT. A HELP subcommand is added.
 
-    `categories` are those of HELP, and of the container itself if it has a handler.
+    `handler`, if given, runs when a request names no subcommand. `categories` are the ACL categories of HELP,
+    and of the command itself if it has a handler.
     """
     if handler is None:
         spec = command(name, -2, _never_called)
@@ -183,9 +189,10 @@ def container(
 
 
 def join_commands(*specs: CommandSpec) -> CommandTable:
-    """Return a table of these commands. A subcommand among them (`raft|shard`) is added to its container.
+    """Return the command table for `specs`.
 
-    So a feature can extend a container that another feature declares.
+    A subcommand among them, such as `raft|shard`, is added to its parent command. So a feature can extend a
+    command that another feature declares.
     """
     table = CommandTable(spec for spec in specs if b"|" not in spec.name)
     for spec in specs:
@@ -199,7 +206,7 @@ def join_commands(*specs: CommandSpec) -> CommandTable:
 
 
 def _with_subcommands(parent: CommandSpec, added: Iterable[CommandSpec]) -> CommandSpec:
-    """Return a container with more subcommands. HELP stays the last one, and lists them all."""
+    """Return a copy of the command `parent` with the subcommands `added`, and a HELP that lists them too."""
     *others, help_spec = parent.subcommands.values()
     others += added
     names = [each.name for each in (*others, help_spec)]

@@ -1,7 +1,10 @@
-"""The server's settings. Start with `settings`, where `ServerConfig` adds them to those of the engine.
+"""The server's settings. Start with `settings`, where `ServerConfig` extends the engine's settings.
 
-`sources` reads them from a file, the environment and flags. `runtime` implements CONFIG GET, SET and REWRITE,
-and `tuning` lists the parameters of Redis that are accepted but have no effect. `secrets` keeps the password
-and the certificates in step with their files. `memory` derives the sizes of caches, buffers and commands from
-the setting of that name.
+`sources` reads the settings from a file, the environment and flags. `runtime` implements CONFIG GET, SET and
+REWRITE, and `tuning` lists the Redis parameters that are accepted but have no effect. `secrets` reloads the
+password and the certificates from their files. `memory` divides the node's memory among caches, buffers and
+commands.
+
+Each setting is declared once, as a field of `ServerConfig`. A `ServerConfig` is immutable, and checked when
+it is built: a change replaces it as a whole.
 """

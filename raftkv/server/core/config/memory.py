@@ -30,7 +30,10 @@ SMALLEST_NODE: Final = "smallest-node"
 
 @dataclass(frozen=True, slots=True, order=True)
 class SmallestNode:
-    """The node with the least memory. The cluster stores it while its nodes differ in size."""
+    """The node with the least memory, which limits the size of values for the whole cluster.
+
+    It is recorded among the replicated settings as long as the nodes have different amounts of memory.
+    """
 
     memory: int
     #: Such as "node 3 of shard 2".
@@ -56,10 +59,10 @@ class SmallestNode:
 
 
 def node_sizes(memory: int) -> dict[str, int]:
-    """Return the sizes that follow from a node's own memory, by their fields in `ServerConfig`.
+    """Return the cache and buffer sizes for a node with `memory` bytes, by field name in `ServerConfig`.
 
-    Requests and replies have room for the largest write that this memory can ever allow. So a value stays
-    readable after `bulk_bytes_max` was lowered.
+    The request and reply limits fit the largest write that this memory can ever allow. So a stored value
+    stays readable after `bulk_bytes_max` was lowered.
     """
     return {
         "cache_bytes_max": max(memory // 16, (memory - _GB) // 4),
@@ -81,10 +84,11 @@ def node_sizes(memory: int) -> dict[str, int]:
 
 
 def write_sizes(smallest_memory: int, wanted_bulk_bytes: int) -> dict[str, int]:
-    """Return the sizes that are the same on all nodes, if the smallest one has this memory.
+    """Return the cluster-wide size limits of values, commands and scripts, by field name in `ServerConfig`.
 
-    `wanted_bulk_bytes` is the setting `bulk_bytes_max`. It is lowered to what the smallest node can take.
-    If it is `Derived`, the operator has not set it, and the default for that node applies.
+    `smallest_memory` is the memory of the smallest node, in bytes. `wanted_bulk_bytes` is the configured
+    `bulk_bytes_max`, which is lowered to what that node can take. If it is `Derived`, the operator has not
+    set it, and the default for that node applies.
     """
     largest_bytes = (smallest_memory - _FIXED_BYTES) // _MEMORY_PER_VALUE
     usual_bytes = min(smallest_memory // 32, largest_bytes, 256 * _MB) // _MB * _MB
@@ -101,13 +105,16 @@ def write_sizes(smallest_memory: int, wanted_bulk_bytes: int) -> dict[str, int]:
 
 
 def default_memory(nodes_count: int = 1) -> int:
-    """Return the memory for each of so many nodes that share this container or machine, in whole MB."""
+    """Return the default of the setting `memory`, if `nodes_count` nodes share this container or machine.
+
+    The result is in bytes, rounded down to whole MB.
+    """
     machine_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     return max(MEMORY_MIN, available_memory(Path("/"), machine_bytes) // nodes_count // _MB * _MB)
 
 
 def available_memory(root: Path, machine_bytes: int) -> int:
-    """Return the lowest limit of this process's control group and its parents, or else half the machine.
+    """Return the lowest cgroup memory limit of this process in bytes, or else half of `machine_bytes`.
 
     `root` is the directory that has /proc and /sys.
     """
@@ -142,7 +149,7 @@ def control_groups(root: Path) -> Iterator[Path]:
 
 
 def _lines_of(path: Path) -> list[str]:
-    """Return no lines for a file that the system lacks or hides."""
+    """Return the non-empty lines of a file, or an empty list if the file is missing or may not be read."""
     try:
         return [os.fsdecode(line) for line in path.read_bytes().split(b"\n") if line]
     except (FileNotFoundError, PermissionError):

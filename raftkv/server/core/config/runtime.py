@@ -53,7 +53,7 @@ _BY_NAME: Mapping[str, Setting] = {
 }
 #: CONFIG GET shows these only if they are named without a pattern (redis HIDDEN_CONFIG).
 HIDDEN_NAMES = frozenset(setting.redis_name for setting in SETTINGS if setting.is_hidden)
-#: No log may show the values of these.
+#: The names of the settings whose values must never be logged.
 SECRET_NAMES = frozenset(setting.redis_name for setting in SETTINGS if isinstance(setting.kind, Password))
 _BY_KEY: Mapping[str, Setting] = {setting.key: setting for setting in SETTINGS}
 #: The settings that the replicated state can hold, by the names of their rows.
@@ -62,7 +62,7 @@ _STORABLE: Mapping[str, Setting] = {
     for setting in SETTINGS
     if setting.scope is Scope.CLUSTER and setting.redis_name not in SECRET_NAMES
 }
-#: The keys of the sizes that CONFIG GET shows although they are not settings, by name.
+#: The derived sizes that CONFIG GET shows but nobody can set: the field of `ServerConfig` by parameter name.
 _DERIVED: Mapping[str, str] = {key.replace("_", "-"): key for key in DERIVED_FROM}
 _OUTPUT_LIMITS = "client-output-buffer-limit"
 _OUTPUT_LIMIT_KEYS = ("output_buffer_bytes_max", "output_buffer_soft_bytes_max", "output_buffer_soft_s")
@@ -97,10 +97,11 @@ class ServerSettings(RuntimeSettings):
         room_for_clients: Callable[[int], int] = lambda wanted: wanted,
         prepare_tls: Callable[[ServerConfig], None] = lambda _config: None,
     ) -> None:
-        """`room_for_clients` returns how many of a wanted number of clients the system can handle.
+        """Begin with the startup settings `config`. `path` is the configuration file, if there is one.
 
-        `prepare_tls` loads the certificates of changed settings before they are adopted. It raises
-        ConfigError to refuse them.
+        `room_for_clients` takes a wanted `maxclients`, and returns how many clients the system can handle.
+        `prepare_tls` loads the certificates before changed TLS settings take effect, and raises ConfigError
+        to refuse the change.
         """
         super().__init__(config)
         #: The configuration file, for CONFIG REWRITE. None if there is none.
@@ -108,28 +109,29 @@ class ServerSettings(RuntimeSettings):
         self._start = config
         #: The cluster's values as texts, by name. A newer release may have stored any name and text.
         self.stored: Mapping[str, str] = {}
-        #: The names among them that this node does not use, each with the reason.
+        #: The names in `stored` whose values this node does not use, each with the reason.
         self.ignored: Mapping[str, str] = {}
-        #: The changes on this node alone, by key.
+        #: The values that were changed on this node alone, by field name in `ServerConfig`.
         self._local: dict[str, object] = {}
         self._prepare_tls = prepare_tls
         #: Returns the cluster's smallest node, which may not be stored yet. None if all have the same size.
         self.find_smallest_node: Callable[[], SmallestNode | None] = lambda: self.smallest_node
         self._room_for_clients = room_for_clients
-        #: The values of the parameters without an effect, by their current names.
+        #: The values of the Redis parameters that have no effect here (`TUNING`), by name.
         self._tuning = {name: default for name, (_, default) in TUNING.items()}
 
     @property
     def smallest_node(self) -> SmallestNode | None:
-        """The smallest node that the cluster has stored, if any."""
+        """The node with the least memory according to the replicated settings. None if they name none."""
         return _smallest_in(self.stored)
 
     # -- changes on this node ---------------------------------------------------------------
 
     def set(self, *words: str, skips_cluster: bool = False) -> None:
-        """Change parameters on this node, atomically: name, value, name, value ... Raises SettingRefused.
+        """Change parameters on this node alone. `words` are alternating names and values, as in CONFIG SET.
 
-        With `skips_cluster`, the settings of the scope CLUSTER stay as they are.
+        With `skips_cluster`, cluster-wide settings are left unchanged. Raises SettingRefused, and changes
+        nothing, if any parameter is invalid.
         """
         changes = _changes_of(words)
         if skips_cluster:
@@ -144,7 +146,11 @@ class ServerSettings(RuntimeSettings):
                 self._tuning[name] = _tuning_value(given, value)
 
     def change_start(self, **changes: object) -> None:
-        """Continue as if the node had started with these values, by key."""
+        """Replace startup values, such as a password whose file was read again, and recompute the settings.
+
+        `changes` are fields of `ServerConfig`. Values from CONFIG SET still override them. Raises ConfigError
+        if the settings contradict each other.
+        """
         self._start = replace(self._start, **changes)  # type: ignore[arg-type]  # it checks them
         self.load(self.stored)
 
@@ -156,7 +162,7 @@ class ServerSettings(RuntimeSettings):
                 raise _refused("proto-max-bulk-len", objection)
 
     def _checked(self, config: ServerConfig, changes: Mapping[str, object]) -> ServerConfig:
-        """Return changed settings, if this node can run with them. Raises SettingRefused."""
+        """Return a copy of `config` with `changes`. Raises SettingRefused if this node can't run with it."""
         if "requirepass" in changes and config.requirepass_file:
             raise _refused("requirepass", f"it comes from {config.requirepass_file}; change that file")
         try:
@@ -177,9 +183,10 @@ class ServerSettings(RuntimeSettings):
     # -- changes of the cluster -------------------------------------------------------------
 
     def cluster_part(self, *words: str) -> dict[str, str]:
-        """Check all parameters of a CONFIG SET. Return the texts of those of the scope CLUSTER, by name.
+        """Return the cluster-wide settings in a CONFIG SET, as value texts by name, without applying them.
 
-        Raises SettingRefused.
+        `words` are alternating names and values. Raises SettingRefused if any parameter is invalid, including
+        the per-node ones.
         """
         changes = _changes_of(words)
         self._check_memory(changes)
@@ -188,20 +195,25 @@ class ServerSettings(RuntimeSettings):
         return {setting.redis_name: setting.kind.show(changes[setting.key]) for setting in settings}
 
     def check_stored(self, before: Mapping[str, str], after: Mapping[str, str]) -> None:
-        """Raise SettingRefused if a change of the cluster's values leaves one that this node can't use."""
+        """Check a change of the replicated settings from `before` to `after`.
+
+        Raises SettingRefused if this node can't use a value in `after`, unless it could not use the same
+        value before either.
+        """
         _, ignored_before = self._with_stored(before)
         for name, reason in self._with_stored(after)[1].items():
             if name not in ignored_before or after[name] != before[name]:
                 raise _refused(name, reason)
 
     def config_with(self, stored: Mapping[str, str]) -> ServerConfig:
-        """Return the settings that `load` would adopt."""
+        """Return the settings that this node would have if the replicated settings were `stored`."""
         return self._merged(stored, ())[0]
 
     def load(self, stored: Mapping[str, str], written: Collection[str] = ()) -> None:
-        """Adopt the cluster's values. `written` names those that were just set or reset.
+        """Apply the replicated settings `stored`, which are value texts by name, to this node.
 
-        This never fails. A value that this node can't use is logged and left out.
+        `written` names the settings that were just set or reset: their overrides on this node end. This never
+        fails. A value that this node can't use is logged and ignored.
         """
         config, ignored, self._local = self._merged(stored, written)
         for name, text in stored.items():
@@ -219,7 +231,11 @@ class ServerSettings(RuntimeSettings):
     def _merged(
         self, stored: Mapping[str, str], written: Collection[str]
     ) -> tuple[ServerConfig, dict[str, str], dict[str, object]]:
-        """Return the settings of all three sources, and the next values of `ignored` and `_local`."""
+        """Merge the startup settings, the replicated settings `stored`, and this node's overrides.
+
+        Return the merged settings, the reason for each ignored replicated value, and the remaining overrides.
+        An override ends if its setting is named in `written`, or has a new replicated value.
+        """
         if self._start.ignore_cluster_settings:
             config = self._start_in(stored)
             ignored = dict.fromkeys(stored.keys() - {SMALLEST_NODE}, "ignore_cluster_settings is set")
@@ -237,7 +253,10 @@ class ServerSettings(RuntimeSettings):
         return config, ignored, local
 
     def _with_stored(self, stored: Mapping[str, str]) -> tuple[ServerConfig, dict[str, str]]:
-        """Return the settings of the start with the cluster's values, and why it has left some out."""
+        """Apply the replicated settings `stored` to a copy of the startup settings.
+
+        Return the copy, and by name the reason for each value that this node can't use.
+        """
         unknown = stored.keys() - {*_STORABLE, SMALLEST_NODE}
         ignored = dict.fromkeys(unknown, "this release can't store such a setting")
         values = {}
@@ -258,7 +277,7 @@ class ServerSettings(RuntimeSettings):
         return config, ignored
 
     def _start_in(self, stored: Mapping[str, str]) -> ServerConfig:
-        """Return the settings of the start, with the limits that the cluster's smallest node allows."""
+        """Return the startup settings, with size limits that fit the smallest node recorded in `stored`."""
         smallest = _smallest_in(stored)
         return replace(self._start, smallest_memory=smallest.memory) if smallest else self._start
 
@@ -333,9 +352,10 @@ def _smallest_in(stored: Mapping[str, str]) -> SmallestNode | None:
 
 
 def stored_names(given: str) -> list[str]:
-    """Return the names under which the cluster stores a parameter. Raises SettingRefused.
+    """Return the names under which the CONFIG parameter `given` is kept in the replicated settings.
 
-    An unknown name is returned as it is, because a newer release may have stored it.
+    Only `client-output-buffer-limit` has several. An unknown name is returned in lower case, because a newer
+    release may have stored it. Raises SettingRefused for a per-node setting.
     """
     name = given.lower()
     if name == _OUTPUT_LIMITS:
@@ -351,7 +371,7 @@ def is_storable(name: str) -> bool:
 
 
 def _changes_of(words: tuple[str, ...]) -> dict[str, object]:
-    """Return the values for the names and texts of a CONFIG SET, by key.
+    """Parse the alternating names and values of a CONFIG SET into values by field name in `ServerConfig`.
 
     Like Redis, this checks all names before any value. Raises SettingRefused.
     """
@@ -384,7 +404,11 @@ def _check_name(given: str) -> None:
 
 
 def _change_of(name: str, value: str) -> dict[str, object]:
-    """Return the settings to change for a parameter whose name is checked, none for a fixed one."""
+    """Parse one parameter of CONFIG SET into values by field name in `ServerConfig`.
+
+    `name` must be a valid name. The result is empty for a parameter that is fixed or has no effect. Raises
+    SettingRefused if `value` is invalid.
+    """
     if _tuning_name(name):
         _tuning_value(name, value)
         return {}
@@ -416,13 +440,19 @@ def _policy_of(word: str) -> str:
 
 
 def _tuning_name(given: str) -> str:
-    """Return the current name of a parameter without an effect, or "" for all other parameters."""
+    """Return the name in `TUNING` of a Redis parameter that has no effect here, or "" for any other.
+
+    `given` may be an older alias, such as `hash-max-ziplist-entries`.
+    """
     name = OLDER_NAMES.get(given.lower(), given.lower())
     return name if name in TUNING else ""
 
 
 def _tuning_value(given: str, value: str) -> str:
-    """Return the value of a parameter without an effect as CONFIG GET shows it. Raises SettingRefused."""
+    """Check `value` for the Redis parameter `given`, which has no effect here (see `TUNING`).
+
+    Return the value as CONFIG GET shows it. Raises SettingRefused if it is invalid.
+    """
     kind, _ = TUNING[_tuning_name(given)]
     word = value.lower()
     if isinstance(kind, Flag) and word not in ("yes", "no"):

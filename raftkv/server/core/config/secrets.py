@@ -1,4 +1,7 @@
-"""Adds to the engine's `Secrets` the password of clients, and certificates that CONFIG SET replaces."""
+"""Loads the client password and TLS certificates from their files, and keeps them up to date.
+
+This extends the engine's `Secrets` by `requirepass_file`, and by certificates that CONFIG SET replaces.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ class ServerSecrets(Secrets):
     _config: ServerConfig
 
     def __init__(self, config: ServerConfig) -> None:
-        """Read all files. Raises ConfigError."""
+        """Read the password, secret and certificate files that `config` names. Raises ConfigError."""
         if config.requirepass and config.requirepass_file:
             raise ConfigError("can't be set together with requirepass_file", key="requirepass")
         super().__init__(config)
@@ -30,7 +33,11 @@ class ServerSecrets(Secrets):
         return replace(config, requirepass=self._contents.password) if config.requirepass_file else config
 
     def follow(self, settings: ServerSettings) -> None:
-        """Keep the password in these settings up to date, and adopt the certificates of `prepare_tls`."""
+        """Connect this object to the running server's `settings`.
+
+        From now on, a new password in `requirepass_file` is passed to `settings`. Certificates that
+        `prepare_tls` has loaded take effect when their CONFIG SET does.
+        """
         self._settings = settings
         settings.watchers.append(self._adopt)
 

@@ -52,7 +52,8 @@ EVICTION_POLICIES = (
 
 #: Each node has a link to every other shard, so the links grow with the square of this number.
 SHARDS_MAX = 128
-#: This is higher, because the number of a removed shard is not used again.
+#: The highest shard number. It is above `SHARDS_MAX`, because the number of a removed shard is not used
+#: again.
 SHARD_NUMBER_MAX = 9999
 
 _MINUTE_MS = 60_000
@@ -76,7 +77,7 @@ class EventClasses(Kind):
         return isinstance(value, str) and re.fullmatch("[Ag$lshzxeKEtdn]{0,1024}", value) is not None
 
     def check(self, raw: object) -> str:
-        """Return the letters as CONFIG GET shows them. Raises ValueError."""
+        """Return a value of `notify-keyspace-events` in canonical form. Raises ValueError if invalid."""
         usual = "g$lshzxetd"
         letters = super().check(raw).replace("A", usual)
         return "".join([each for each in usual + "nKE" if each in letters]).replace(usual, "A")
@@ -243,15 +244,15 @@ class ServerConfig(EngineConfig):
     log_cache_bytes_max: int = _DERIVED
     block_cache_bytes: int = _DERIVED
     write_buffer_bytes: int = _DERIVED
-    #: The cache of keys and values.
+    #: Size of the cache of keys and values.
     cache_bytes_max: int = _DERIVED
     #: The largest reply that is not a single string. Its bytes are in memory two or three times.
     reply_bytes_max: int = _DERIVED
     #: Memory that a script may keep in use. With garbage, it may take twice as much for a moment.
     script_bytes_max: int = _DERIVED
-    #: The bodies and replies of all HTTP requests.
+    #: Memory limit for the bodies and replies of all HTTP requests together.
     http_bytes_max: int = _DERIVED
-    #: The keys that clients watch or block on, the keys that they cache, and their subscriptions.
+    #: Memory limits for keys that clients watch or block on, for keys that they cache, and for subscriptions.
     watched_bytes_max: int = _DERIVED
     tracked_bytes_max: int = _DERIVED
     subscribed_bytes_max: int = _DERIVED
@@ -359,15 +360,19 @@ class ServerConfig(EngineConfig):
 
     @property
     def work_ms_max(self) -> int:
-        """Real time after which a write is undone. The rest of `busy_ms_max` is left for its replication."""
+        """Wall-clock time after which a running write is aborted and rolled back.
+
+        It is two thirds of `busy_ms_max`, the time for which followers tolerate a busy leader. The last third
+        is left for replicating the write.
+        """
         return self.busy_ms_max * 2 // 3
 
     @property
     def peer_bind(self) -> str:
         """The address that the peer port listens on.
 
-        A protected node that is a cluster of its own may have no cluster secret. Only this machine can reach
-        its peer port then.
+        This is `bind`, except for a single node in protected mode without a cluster secret. That node can't
+        authenticate peers, so its peer port listens only on loopback.
         """
         if is_loopback(self.bind) or self.cluster_secret_file or not self.protected_mode:
             return self.bind
@@ -403,7 +408,7 @@ class ServerConfig(EngineConfig):
         return self.tls_auth_clients if self.tls_port or self.tls_standalone_port else None
 
     def how_to_replace(self, node_id: str) -> str:
-        """Return the end of a sentence that tells how to replace this node, whose id is given."""
+        """Return advice for the end of an error message: the command that replaces this node, `node_id`."""
         join = self.join if self.join not in ("", INVITATION) else "HOST:PORT"
         if self.other_members:
             other = self.other_members[0]
@@ -416,7 +421,7 @@ class ServerConfig(EngineConfig):
 
 
 def _fill_sizes(config: ServerConfig) -> None:
-    """Fill in the sizes that nobody has set, and lower `bulk_bytes_max` to what all nodes can take."""
+    """Derive the unset size limits from `memory`, and cap `bulk_bytes_max` to fit the smallest node."""
     sizes = node_sizes(config.memory)
     smallest_memory = min(config.memory, config.smallest_memory or config.memory)
     sizes |= write_sizes(smallest_memory, config.bulk_bytes_max)
@@ -458,7 +463,7 @@ def _fill_ports(config: ServerConfig) -> None:
 
 
 def _fill_announced(config: ServerConfig) -> None:
-    """Fill in the announced address, and `members` if it is empty: the node is a cluster of its own then."""
+    """Fill in the unset `announce_*` settings. If `members` is empty, make this node the only member."""
     own = next((member for member in config.members if member.node_id == config.node_id), None)
     derived = {
         "announce_host": own.host if own else config.bind,
@@ -555,7 +560,11 @@ def _check_shard(config: ServerConfig) -> None:
 
 
 def _check_script_time(config: ServerConfig) -> None:
-    """A longer script would outlast its leader's term, be lost, and depose another leader at each retry."""
+    """Raise ConfigError if the time limit of scripts is above the time limit of writes.
+
+    A longer script would keep the leader busy until the followers elect another. Its writes would be lost,
+    and each retry would depose the next leader.
+    """
     if config.script_ms_max > config.work_ms_max:
         raise ConfigError(
             f"{config.script_ms_max} needs a busy-ms-max of at least {-(-config.script_ms_max * 3 // 2)},"

@@ -45,8 +45,8 @@ _REDIS_NAMES = {
     "announce_tls_port": "cluster-announce-tls-port",
     "ServerConfig": "bind",
 }
-#: Lists of settings keep related ones together. Each key here begins a run of the server's settings, which is
-#: listed after the engine's setting that is its value.
+#: Places the server's settings among the engine's in --help and the documentation. Each key, and the settings
+#: declared after it, are listed after the engine setting that is its value.
 _LISTED_AFTER = {
     "port": "bind",
     "announce_host": "peer_port",
@@ -62,7 +62,7 @@ _LISTED_AFTER = {
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """Describes one setting, with its names in the sources."""
+    """Describes one setting, with its names in the TOML file, the environment, the flags and CONFIG."""
 
     key: str
     kind: Kind
@@ -80,11 +80,11 @@ class Setting:
 
     @property
     def shown_default(self) -> str:
-        """The default for help texts."""
+        """The default value as text for --help, or "derived" if it depends on the available memory."""
         return "derived" if isinstance(self.default, Derived) else self.kind.show(self.default)
 
     def is_default(self, value: object) -> bool:
-        """True if the value is the default. For a derived size, true if the operator has not set it."""
+        """True if `value` is this setting's default, which includes any size derived from the memory."""
         return isinstance(value, Derived) if isinstance(self.default, Derived) else value == self.default
 
     @property

@@ -23,7 +23,7 @@ _SIZE: Final = Size(0, _LONG_MAX)
 
 
 class _SavePoints(Kind):
-    """The value of `save`."""
+    """Validates Redis's parameter `save`: pairs of seconds and changes, such as "3600 1 300 100"."""
 
     def is_valid(self, value: object) -> bool:
         # The repetition is possessive, or backtracking would take 80 bytes of memory for each character.

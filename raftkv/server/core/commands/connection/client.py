@@ -43,12 +43,16 @@ _REPLY_MODES = {b"on": ReplyMode.ON, b"off": ReplyMode.OFF, b"skip": ReplyMode.S
 _BAD_CLIENT_NAME = Error("ERR Client names cannot contain spaces, newlines or special characters.")
 #: All visible ASCII characters.
 _PLAIN = bytes(range(0x21, 0x7F))
-#: Length of a connection's name, and of its library's name and version. No buffer limit counts them.
+#: Maximum length of a client's name, and of its library's name and version. No buffer limit counts them.
 _NAME_BYTES_MAX = 1024
 
 
 def check_name(name: bytes, error: Error = _BAD_CLIENT_NAME) -> None:
-    """Refuse a name or version that does not fit into CLIENT LIST (redis validateClientName)."""
+    """Check a client's name, or its library's name or version (redis validateClientName).
+
+    Raises CommandError if `name` is too long. Raises CommandError with `error` if `name` has anything but
+    visible ASCII characters, which would break the format of CLIENT LIST.
+    """
     if len(name) > _NAME_BYTES_MAX:
         raise CommandError(Error(f"ERR a client's name or version has at most {_NAME_BYTES_MAX} bytes"))
     if name.translate(None, _PLAIN):
@@ -82,7 +86,10 @@ def on_setinfo(session: Session, args: list[bytes]) -> Reply:
 
 
 def on_capa(session: Session, args: list[bytes]) -> Reply:
-    """valkey CLIENT CAPA. Followers forward writes and never redirect, so only a filter uses this."""
+    """valkey CLIENT CAPA: record whether the client announces the capability `redirect`.
+
+    Only the CAPA filter of CLIENT LIST and CLIENT KILL uses the flag. Routing does not depend on it.
+    """
     session.follows_redirects |= b"redirect" in map(bytes.lower, args[2:])
     return OK
 
@@ -111,9 +118,10 @@ def on_info(session: Session, _args: list[bytes]) -> Reply:
 
 
 def describe(session: Session, now_ms: int) -> bytes:
-    """Return a line of CLIENT LIST (redis catClientInfoString). Fields without a counterpart are constant.
+    """Return the line of CLIENT LIST for one connection (redis catClientInfoString).
 
-    It has to be quick, because ten thousand clients are described in one step.
+    Fields that have no meaning in raftkv are constant. This function must be fast: CLIENT LIST may call it
+    for ten thousand clients while no other command runs.
     """
     connection = session.connection
     age = now_ms - connection.created_ms
@@ -135,7 +143,7 @@ def describe(session: Session, now_ms: int) -> bytes:
 
 
 def note_denial(session: Session, denial: Denial, user_name: bytes) -> None:
-    """Add a client's request to ACL LOG."""
+    """Record in ACL LOG that a command or login of this client was denied."""
     now_ms = session.node.now_us() // 1000
     context = b"multi" if session.queued else b"toplevel"
     session.node.users.note(denial, context, user_name, now_ms, describe(session, now_ms))
@@ -160,7 +168,7 @@ def _flags_of(session: Session) -> str:
 
 #: True for the connections that a filter selects.
 _Condition = Callable[[Session], bool]
-#: The filters that compare a text, each with the function that returns a connection's. None matches nothing.
+#: The filters that match a text. Each function returns that text for a connection. None matches nothing.
 _TEXT_FILTERS: Final[dict[bytes, Callable[[Session], bytes | None]]] = {
     b"addr": lambda other: other.connection.address.encode(),
     b"laddr": lambda other: other.connection.local_address.encode(),
@@ -169,7 +177,7 @@ _TEXT_FILTERS: Final[dict[bytes, Callable[[Session], bytes | None]]] = {
     b"lib-name": lambda other: other.lib_name or None,
     b"lib-ver": lambda other: other.lib_ver or None,
 }
-#: The filters that compare letters, each with the letters that Valkey knows.
+#: The filters that match flag letters: a function that returns a connection's letters, and all valid letters.
 _LETTER_FILTERS: Final[dict[bytes, tuple[Callable[[Session], str], bytes]]] = {
     b"flags": (_flags_of, b"AbBcdeEiIMNOPrRStTuUx"),
     b"capa": (lambda other: "r" * other.follows_redirects, b"r"),
@@ -181,10 +189,11 @@ _FILTERS: Final = frozenset(
 
 
 def _select(session: Session, words: list[bytes], *, kills: bool) -> list[Session]:
-    """Return the connections that meet all filters of CLIENT KILL or CLIENT LIST.
+    """Return the connections that match all filters in `words`.
 
-    Of a repeated filter the last one counts, as in Redis. Only ids add up, as in Valkey, unless that would
-    close more connections than Redis does.
+    `kills` is True for CLIENT KILL, and False for CLIENT LIST. If a filter is repeated, the last value
+    counts, as in Redis. Repeated ID and NOT-ID filters add up, as in Valkey. The exception is ID in CLIENT
+    KILL, which would then close more connections than Redis does.
     """
     conditions: dict[bytes, _Condition] = {}
     ids: dict[bytes, set[int]] = {}
@@ -222,7 +231,10 @@ def _select(session: Session, words: list[bytes], *, kills: bool) -> list[Sessio
 
 
 def _read_condition(session: Session, name: bytes, value: bytes) -> _Condition:
-    """Parse one filter. The caller applies the `not-` of its name."""
+    """Return a predicate on connections for one filter of CLIENT LIST or CLIENT KILL.
+
+    If `name` begins with `not-`, the caller has to negate the predicate.
+    """
     kind = name.removeprefix(b"not-")
     shown = printable(name).upper()
     if text_of := _TEXT_FILTERS.get(kind):
@@ -278,12 +290,15 @@ def _read_type(client_type: bytes) -> bytes:
 
 
 def read_timeout_ms(session: Session, text: bytes) -> int:
-    """Return a timeout in milliseconds that begins now."""
+    """Parse a command's timeout argument, in milliseconds from now. Raises CommandError if it is invalid."""
     return parse_timeout_ms(text, session.node.now_us() // 1000)
 
 
 def parse_timeout_ms(text: bytes, now_ms: int) -> int:
-    """Return a timeout in milliseconds. Its end must fit into 64 bits. Raises CommandError."""
+    """Parse a command's timeout argument, in milliseconds.
+
+    Raises CommandError if `text` is not an integer, is negative, or overflows 64 bits when added to `now_ms`.
+    """
     timeout_ms = integer_of(text, _BAD_TIMEOUT)
     if timeout_ms < 0:
         raise CommandError(_NEGATIVE_TIMEOUT)
@@ -328,13 +343,13 @@ def on_reply(session: Session, args: list[bytes]) -> Reply:
 
 
 def on_no_evict(session: Session, args: list[bytes]) -> Reply:
-    """Set whether other connections are closed before this one at `clients_bytes_max`."""
+    """CLIENT NO-EVICT: if ON, other clients are closed first when client buffers use too much memory."""
     session.is_evictable = not _switch_in(args)
     return OK
 
 
 def on_no_touch(session: Session, args: list[bytes]) -> Reply:
-    """Set whether this connection's reads, except TOUCH, leave the last use of keys unchanged."""
+    """CLIENT NO-TOUCH: if ON, this client's reads do not update the access time of keys, except TOUCH."""
     session.is_touching = not _switch_in(args)
     return OK
 

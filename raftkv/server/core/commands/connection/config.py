@@ -1,7 +1,7 @@
-"""CONFIG and RAFT CONFIG: show and change the settings of `config.runtime`.
+"""CONFIG and RAFT CONFIG: show and change the settings of a running node; see `core.config.runtime`.
 
-A change has two steps. The leader runs the write that `replicated_change` returns. Then the handler runs at
-the client's node, and does the rest.
+A change has two steps. First the leader stores the cluster-wide settings, by running the write that
+`replicated_change` returns. Then the handler runs on the client's node, and changes the per-node settings.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from raftkv.server.core.resp.replies import OK, SYNTAX_ERROR, CommandError, Erro
 from raftkv.server.core.session.auth import default_user, with_passwords
 from raftkv.server.core.session.session import Session
 
-#: What the leader runs; see `executor.cluster_settings`. The first takes names and texts, the second names.
+#: The internal commands with which the leader changes cluster-wide settings; see `executor.cluster_settings`.
+#: STORE_SETTINGS takes pairs of name and value, and RESET_SETTINGS takes names.
 STORE_SETTINGS: Final = b"\x00store-settings"
 RESET_SETTINGS: Final = b"\x00reset-settings"
 
@@ -30,7 +31,7 @@ _GLOB_BYTES = b"*?[\\"
 
 _Value = TypeVar("_Value")
 
-#: Values for clients of the standalone listener.
+#: The parameters that CONFIG GET shows differently on the standalone port.
 _STANDALONE: Final = {b"cluster-enabled": b"no", b"databases": b"%d" % DATABASE_COUNT}
 
 
@@ -47,7 +48,10 @@ def _all_values(session: Session) -> dict[bytes, bytes]:
 
 
 def _matching(values: dict[bytes, _Value], args: list[bytes]) -> dict[bytes, _Value]:
-    """Return the items that any of the names or patterns selects. Raises CommandError."""
+    """Return the items of `values` whose names match any name or glob pattern in `args`.
+
+    Patterns do not match hidden settings. Raises CommandError if the patterns are too long.
+    """
     words = [arg.lower() for arg in args]
     found = {word: values[word] for word in words if word in values}
     patterns = [word for word in words if any(byte in word for byte in _GLOB_BYTES)]
@@ -61,9 +65,10 @@ def _matching(values: dict[bytes, _Value], args: list[bytes]) -> dict[bytes, _Va
 
 
 def replicated_change(session: Session, args: list[bytes]) -> list[bytes] | None:
-    """Return the write that must succeed before the handler of CONFIG SET or RAFT CONFIG runs.
+    """Return the internal command that replicates the cluster-wide part of CONFIG SET or RAFT CONFIG RESET.
 
-    None if there is no such write, or if the handler is going to refuse the request.
+    The leader must run that command before the request's handler runs. None if the request changes no
+    cluster-wide setting, or is invalid: the handler reports the error then.
     """
     try:
         if args[0].lower() == b"config":
@@ -93,7 +98,10 @@ def _pairs_in(args: list[bytes]) -> list[str]:
 
 
 def on_set(session: Session, args: list[bytes]) -> Reply:
-    """Change the parameters that belong to this node, or none if any parameter is refused."""
+    """CONFIG SET: change the per-node settings. If any parameter is invalid, nothing changes.
+
+    The leader has already stored the request's cluster-wide settings; see `replicated_change`.
+    """
     settings = session.node.settings
     words = _pairs_in(args[2:])
     try:
@@ -105,7 +113,7 @@ def on_set(session: Session, args: list[bytes]) -> Reply:
 
 
 def on_raft_config(session: Session, args: list[bytes]) -> Reply:
-    """Show and change the settings with regard to their scope.
+    """RAFT CONFIG: show where each setting's value comes from, reset it, or override it on this node.
 
     RAFT CONFIG [GET pattern ...]        ->  name, scope, value and source of each setting
     RAFT CONFIG RESET name ...           ->  deletes the cluster's values, so that each node uses its own
@@ -130,7 +138,10 @@ def on_raft_config(session: Session, args: list[bytes]) -> Reply:
 
 
 def _described(session: Session) -> dict[bytes, dict[bytes, bytes]]:
-    """Describe each setting, and each stored value that this node ignores. They are sorted by name."""
+    """Return the name, scope, value and source of each setting for RAFT CONFIG GET, sorted by name.
+
+    If this node ignores a value that the cluster has stored, the field `ignored` gives the reason.
+    """
     settings = session.node.settings
     values = _all_values(session)
     described = {}

@@ -1,6 +1,7 @@
 """Commands on the client's own connection, such as PING, HELLO, AUTH, SELECT, QUIT, RESET and READONLY.
 
-Handlers change the Session, and the `Client` acts on it. `clients.multi` runs a valid EXEC or WATCH.
+Handlers record changes in the Session. The connection's `Client` then acts on them, for example by closing
+the socket. The handlers of EXEC and WATCH only report misuse: `clients.multi` runs the valid requests.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from raftkv.server.core.session.auth import (
 )
 from raftkv.server.core.session.session import Queued, ReplyMode, Session
 
-#: Redis's texts.
+#: These replies have the same wording as in Redis.
 _NO_SUCH_PROTOCOL = Error("NOPROTO unsupported protocol version")
 _PROTOCOL_NOT_AN_INTEGER = Error("ERR Protocol version is not an integer or out of range")
 _WRONG_PASSWORD = Error("WRONGPASS invalid username-password pair or user is disabled.")
@@ -123,12 +124,18 @@ def on_auth(session: Session, args: list[bytes]) -> Reply:
 
 
 def _is_open_sentinel(session: Session) -> bool:
-    """True on a Sentinel port that needs no login. It takes any password, such as a former Sentinel's."""
+    """True if the client uses the Sentinel port, and that port needs no login.
+
+    AUTH accepts any password there, because clients may still send the one of their former Redis Sentinel.
+    """
     return session.sentinel is not None and not session.node.settings.config.sentinel_auth
 
 
 def _authenticate(session: Session, name: bytes, password: bytes) -> bool:
-    """Authenticate the client if the password is right. A wrong one does not log it out."""
+    """Log the client in as the user `name`. Return False, and keep the current login, if that is denied.
+
+    Raises CommandError instead if this node's copy of the users may be incomplete.
+    """
     user = find_user(session.node, name)
     if user is None or not accepts(session, user, password):
         if session.node.is_damaged or (name != DEFAULT_USER.name and not session.node.has_caught_up):
@@ -266,6 +273,6 @@ COMMANDS: tuple[CommandSpec, ...] = (
     command("unwatch", 1, on_unwatch, _TRANSACTION, "transaction"),
     command("readonly", 1, on_readonly, "loading stale fast", "connection", traits=["for_new_shards"]),
     command("readwrite", 1, on_readwrite, "loading stale fast", "connection"),
-    # Clients send it after an -ASK redirect. No node sends those, because slots do not move between groups.
+    # Clients send it after an -ASK redirect. No node sends those, because a slot changes shards at once.
     command("asking", 1, lambda _session, _args: OK, "fast", "connection"),
 )

@@ -1,7 +1,8 @@
 """SUBSCRIBE, PUBLISH, PUBSUB and their variants for patterns and shard channels.
 
-Messages reach all nodes, and those of a shard channel all nodes of its slot's shard. Counts and lists cover
-this node's group on the standalone port, and only this node on the cluster port, as in Redis Cluster.
+PUBLISH reaches all nodes. SPUBLISH reaches the nodes of the shard that serves the channel's slot. On the
+standalone port, subscriber counts and channel lists cover all nodes of this Raft group. On the cluster port
+they cover only this node, as in Redis Cluster.
 """
 
 from __future__ import annotations
@@ -51,7 +52,10 @@ def on_subscribe(kind: TopicKind, session: Session, args: list[bytes]) -> Reply:
 
 
 def on_unsubscribe(kind: TopicKind, session: Session, args: list[bytes]) -> Encoded:
-    """End the given subscriptions, or all of this kind. There is at least one confirmation."""
+    """Unsubscribe from the named channels or patterns, or from all of this `kind` if none is named.
+
+    The reply has one confirmation per name. If there are no names at all, it has one with a null name.
+    """
     subscriptions = session.subscriptions
     names = args[1:]
     _check_names(names, is_one_slot=kind is SHARD and not session.is_standalone)
@@ -83,12 +87,15 @@ def _check_shard(session: Session, channel: bytes) -> None:
 
 
 def _header(session: Session, args: list[bytes]) -> bytes:
-    """Return the start of a confirmation, up to the command's name."""
+    """Return the RESP bytes that begin a (un)subscribe confirmation: the header and the command's name."""
     return (b">3\r\n" if session.protocol == RESP3 else b"*3\r\n") + encode(args[0].lower(), RESP3)
 
 
 def _count(session: Session, kind: TopicKind) -> int:
-    """Return the number in a confirmation. Channels and patterns count together."""
+    """Return the client's subscription count for a (un)subscribe confirmation.
+
+    Channels and patterns are counted together, and shard channels separately.
+    """
     counts = session.subscription_counts
     return counts[SHARD] if kind is SHARD else counts[CHANNEL] + counts[PATTERN]
 
@@ -123,7 +130,11 @@ def on_numsub(kind: TopicKind, session: Session, args: list[bytes]) -> Reply | L
 
 
 def on_numpat(session: Session, _args: list[bytes]) -> Reply | LateReply:
-    """Count different patterns. For a whole group, the nodes list theirs: several may have the same one."""
+    """PUBSUB NUMPAT: count the distinct patterns that clients subscribe to.
+
+    On the standalone port the count covers the whole Raft group. The nodes then send their patterns instead
+    of counts, because several nodes may have the same pattern.
+    """
 
     def shape(tally: Tally) -> Reply:
         return _TOO_MANY_TO_LIST if tally.is_refused else len(set(tally.names))

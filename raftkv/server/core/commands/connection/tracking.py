@@ -1,4 +1,7 @@
-"""The subcommands of CLIENT for client-side caching. `session.tracking` keeps the keys."""
+"""The subcommands of CLIENT for client-side caching, such as TRACKING and CACHING.
+
+They only set and show options. The module `core.session.tracking` remembers which keys each client caches.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from raftkv.server.core.resp.replies import OK, SYNTAX_ERROR, CommandError, Erro
 from raftkv.server.core.session.session import Session
 from raftkv.server.core.session.tracking import Tracker
 
-#: Prefixes of one client, and the length of each. The check for overlaps compares all pairs.
+#: Maximum number and length of a client's BCAST prefixes. The check for overlaps compares all pairs.
 _PREFIXES_MAX: Final = 256
 _PREFIX_BYTES_MAX: Final = 1024
 _TOO_MANY: Final = Error(f"ERR a client tracks at most {_PREFIXES_MAX} prefixes of {_PREFIX_BYTES_MAX} bytes")

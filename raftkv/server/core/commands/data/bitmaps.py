@@ -26,21 +26,21 @@ from raftkv.server.core.types.chunked_strings import StringValue
 _CHUNK_BYTES: Final = 64 << 10
 _OPERAND_COUNTS: Final = {b"get": 2, b"set": 3, b"incrby": 3, b"overflow": 1}
 _WIDTHS: Final = {b"%c%d" % (sign, width): width for sign in b"iu" for width in range(1, 65)}
-#: NOT reads its only source as OR does, and inverts the result.
-#: The operator with which each operation of BITOP combines its sources.
+#: The operator with which each operation of BITOP combines its sources. NOT reads its only source as OR does,
+#: and inverts the result.
 _OPERATORS: Final = {
     b"and": operator.and_,
     b"xor": operator.xor,
     **dict.fromkeys((b"or", b"not", b"one", b"diff", b"diff1", b"andor"), operator.or_),
 }
-#: These operations combine all sources except the first, and then apply this function to both.
+#: These operations OR all sources except the first. The function combines the first source with that result.
 _WITH_FIRST: Final[dict[bytes, Callable[[int, int], int]]] = {
     b"diff": lambda first, others: first & ~others,
     b"diff1": lambda first, others: ~first & others,
     b"andor": operator.and_,
 }
 
-#: Redis's texts.
+#: These replies have the same wording as in Redis.
 _BAD_OFFSET: Final = Error("ERR bit offset is not an integer or out of range")
 _BAD_TYPE: Final = Error(
     "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is."
@@ -94,9 +94,10 @@ def _read_unit(words: list[bytes]) -> int:
 
 
 def _chunks(string: StringValue, first: int, last: int, unit: int) -> Iterator[tuple[int, int]]:
-    """Cut a range into chunks, and return the bits [first, end) of each.
+    """Split the range of BITCOUNT or BITPOS into chunks. Return each chunk's bit offsets as [start, end).
 
-    `first` and `last` work as in GETRANGE, but count groups of `unit` bits.
+    `first` and `last` are inclusive, and count from the end if negative. `unit` is 8 if they count bytes, and
+    1 if they count bits.
     """
     count = 8 * string.length // unit
     step = 8 * _CHUNK_BYTES
@@ -201,7 +202,10 @@ class _FieldOperation:
     overflow: bytes
 
     def run(self, string: StringValue) -> tuple[int | None, int]:
-        """Return the reply, and the bits of the field that have to be inverted. This changes nothing."""
+        """Compute the operation without changing `string`.
+
+        Return the operation's reply, and a mask of the field's bits that the caller must invert to apply it.
+        """
         # The field holds one of `count` numbers, from `least` on. `(x - least) % count + least` wraps x.
         count = 1 << (self.end - self.first)
         least = -count // 2 if self.is_signed else 0
@@ -250,7 +254,7 @@ def on_bitfield(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def _key_flags_of_bitfield(args: list[bytes]) -> tuple[str, ...]:
-    """Return the key's flags. A valid request without SET and INCRBY only reads it."""
+    """Return the key spec flags of a BITFIELD request: read-only if it is valid and has no SET or INCRBY."""
     with suppress(CommandError):
         if all(name in (b"get", b"overflow") for name, _ in split_options(args[2:], _OPERAND_COUNTS)):
             return "RO", "access"

@@ -27,15 +27,15 @@ _MOVES: Final = (b"blmove", b"brpoplpush")
 
 @dataclass(slots=True)
 class BlockingPop:
-    """A valid request of a blocking command."""
+    """The parsed arguments of a blocking pop, such as BLPOP, BLMOVE or BZMPOP."""
 
-    #: In lower case.
+    #: The command's name in lower case.
     name: bytes
     kind: type[Collection]
     #: The keys to pop from, and the arguments behind them without the timeout.
     keys: list[bytes]
     rest: list[bytes]
-    #: 0 if there is no limit.
+    #: How long the client may block. 0 means forever.
     timeout_ms: int
 
     @property
@@ -43,14 +43,14 @@ class BlockingPop:
         return self.name in _MOVES
 
     def request(self, keys: list[bytes]) -> list[bytes]:
-        """Return the same request for some of its keys."""
+        """Return the arguments of this command, rebuilt to pop only from `keys`, and with the timeout 0."""
         if self.name in _SIDES or self.is_move:
             return [self.name, *keys, *self.rest, b"0"]
         return [self.name, b"0", b"%d" % len(keys), *keys, *self.rest]
 
 
 def read_pop(args: list[bytes]) -> BlockingPop:
-    """Parse a request. Raises CommandError."""
+    """Parse the arguments of a blocking pop, such as BLPOP. Raises CommandError if they are invalid."""
     name = args[0].lower()
     kind = SortedSet if name.startswith(b"bz") else List
     if name in _SIDES:
@@ -73,7 +73,7 @@ def _read_timeout(text: bytes) -> int:
 
 
 def on_blocking_pop(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """Pop if there is an element. Otherwise return null."""
+    """Try a blocking pop once, without waiting. Return null if none of its keys has an element."""
     pop = read_pop(args)
     if pop.is_move:
         return on_lmove(keyspace, args[:-1])

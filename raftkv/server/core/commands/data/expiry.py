@@ -1,6 +1,6 @@
 """Commands on the expiry of keys: EXPIRE, PERSIST, TTL and their variants.
 
-Writes use the time of their log entry, reads use the reader's clock.
+Writes use the time of their log entry. Reads use the clock of the node that answers.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from raftkv.server.core.resp.replies import CommandError, Error, Reply, printabl
 
 
 class ExpiryUnit(Enum):
-    """The unit of a time: (milliseconds per unit, True if it is relative to now)."""
+    """The unit of an expiry argument. Each value is (milliseconds per unit, True if relative to now)."""
 
     SECONDS = (1000, True)
     MILLISECONDS = (1, True)
@@ -83,7 +83,10 @@ def _read_conditions(words: list[bytes]) -> frozenset[bytes]:
 
 
 def may_change(options: frozenset[bytes], before_ms: int, after_ms: int) -> bool:
-    """True if the conditions allow the change. A key without expiry (0) outlives all others."""
+    """True if the `options` NX, XX, GT and LT allow changing an expiry from `before_ms` to `after_ms`.
+
+    `before_ms` is 0 if there is no expiry yet, which GT and LT treat as infinitely late.
+    """
     return not (
         (b"nx" in options and before_ms)
         or (b"xx" in options and not before_ms)
@@ -119,7 +122,7 @@ def on_pexpiretime(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def _left_ms(keyspace: Keyspace, key: bytes) -> int:
-    """Return the milliseconds left by the reader's clock, or `_NEVER` or `_NO_KEY`."""
+    """Return a key's TTL in milliseconds by this node's clock: -1 without an expiry, -2 if it is missing."""
     expires_ms = _expires_ms(keyspace, key)
     return max(0, expires_ms - keyspace.clock_ms) if expires_ms >= 0 else expires_ms
 

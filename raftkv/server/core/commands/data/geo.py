@@ -1,4 +1,4 @@
-"""Commands on positions. They are members of sorted sets, with the scores that `types.geohash` defines."""
+"""The GEO commands. A location is a member of a sorted set, whose score is a geohash (`types.geohash`)."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ _UNIT_METERS: Final = {b"m": 1.0, b"km": 1000.0, b"ft": 0.3048, b"mi": 1609.34}
 _GEOHASH_DIGITS: Final = b"0123456789bcdefghjkmnpqrstuvwxyz"
 #: After every so many matches, a search sorts them and drops those beyond COUNT.
 _SORTED_AT_ONCE: Final = 8192
-#: Work of returning a member's position.
+#: Cost of decoding a member's coordinates for a reply, in units of `Keyspace.work`.
 _MEMBER_WORK: Final = 1024
 
 
@@ -80,7 +80,11 @@ def _coordinates(score: float | None) -> Reply:
 
 
 def _geohash(score: float | None) -> Reply:
-    """Return the standard geohash, whose grid reaches the poles. As in Redis, the eleventh digit is 0."""
+    """Return the text of GEOHASH for a member's score, or None for a missing member.
+
+    The position is encoded again, because standard geohashes cover latitudes up to 90 degrees and scores only
+    up to 85. As in Redis, the eleventh character is always 0.
+    """
     if score is None:
         return None
     cell = score_at(position_of(score), 90.0)
@@ -128,7 +132,7 @@ class _GeoSearch:
     target: bytes | None = None
     area: Area = field(default_factory=Area)
     unit_m: float = 1.0
-    #: 0 if there is no limit.
+    #: The value of COUNT. 0 if there is no limit.
     count: int = 0
     #: The options in force, in lower case.
     words: set[bytes] = field(default_factory=set)
@@ -177,7 +181,10 @@ class _GeoSearch:
         self.area = Area(self.area.center, sizes[0] * scale, sizes[-1] * scale, is_box)
 
     def write(self, keyspace: Keyspace) -> Reply:
-        """Store the result if the options name a key for it. Otherwise return it."""
+        """Run the search in a write command.
+
+        With a `target` key, store the matches there and return their number. Otherwise return the matches.
+        """
         if self.target is None:
             return finish(keyspace, self.read(keyspace))
         by_distance = b"storedist" in self.words
@@ -228,7 +235,7 @@ class _GeoSearch:
         return matches
 
     def _keep_best(self, matches: list[_GeoMatch]) -> None:
-        """Sort the matches if the options need that, and drop those beyond COUNT."""
+        """Sort `matches` by distance for ASC, DESC, or COUNT without ANY. Keep only the first COUNT."""
         if self.words & {b"asc", b"desc"} or (self.count and b"any" not in self.words):
             matches.sort(key=itemgetter(0), reverse=b"desc" in self.words)
         if self.count:
@@ -238,7 +245,10 @@ class _GeoSearch:
 def _radius_search(
     center: bytes, known: Mapping[bytes, int], keyspace: Keyspace, args: list[bytes]
 ) -> _GeoSearch:
-    """Parse GEORADIUS and its forms. They run as GEOSEARCH with FROMLONLAT or FROMMEMBER (`center`)."""
+    """Parse GEORADIUS or GEORADIUSBYMEMBER into the equivalent GEOSEARCH.
+
+    `center` is b"fromlonlat" or b"frommember". `known` maps each allowed option to its number of values.
+    """
     search = _GeoSearch(SortedSet(keyspace, args[1]))
     radius_at = 2 + _SEARCH_OPTIONS[center]
     if search.members or center == b"fromlonlat":  # GEORADIUSBYMEMBER checks no radius if the key is missing

@@ -1,7 +1,7 @@
 """Commands on the expiry of hash fields: HEXPIRE, HPERSIST, HTTL and their variants, HGETEX and HSETEX.
 
 They follow Redis 8.8, and also take what only Valkey 9.1 accepts: NX and XX in HSETEX, and XX together with
-GT or LT. The writes name their own events, because their rows don't show what has happened to the fields.
+GT or LT. The handlers report their own keyspace events, which depend on what has happened to the fields.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _DELETED: Final = 2
 _CONDITIONS: Final = frozenset((b"nx", b"xx", b"gt", b"lt"))
 _COMPATIBLE_CONDITIONS: Final = ({b"xx", b"gt"}, {b"xx", b"lt"})
 
-#: Redis's texts.
+#: These replies have the same wording as in Redis.
 _NO_COUNT: Final = Error("ERR Parameter `numFields` should be greater than 0")
 _INVALID_COUNT: Final = Error("ERR invalid number of fields")
 _TOO_FEW_FIELDS: Final = Error("ERR wrong number of arguments")
@@ -61,7 +61,10 @@ def _read_time(text: bytes, unit: ExpiryUnit, keyspace: Keyspace, command: bytes
 
 
 def _read_fields(args: list[bytes], first: int, width: int, invalid: Error) -> list[bytes]:
-    """Return the arguments that the count at `first` announces. Each field has `width` of them."""
+    """Return the arguments that follow `FIELDS numfields`, where `args[first]` is numfields.
+
+    Each field takes `width` arguments. `invalid` is the error for a bad numfields.
+    """
     count = integer_of(args[first], invalid, least=1)
     if count > _COUNT_MAX:
         raise CommandError(invalid)
@@ -162,13 +165,13 @@ def on_httl(unit: ExpiryUnit, keyspace: Keyspace, args: list[bytes]) -> Reply | 
 
 @dataclass(slots=True)
 class _FieldOptions:
-    """The arguments of HGETEX or HSETEX. Words are in lower case, and empty if they are missing."""
+    """The parsed arguments of HGETEX or HSETEX. Option names are in lower case, and empty if not given."""
 
-    #: The names. In HSETEX, each is followed by its value.
+    #: The field names. In HSETEX, each name is followed by its value.
     fields: list[bytes] = field(default_factory=list)
-    #: A key of `EXPIRY_WORDS`, PERSIST or KEEPTTL.
+    #: The expiry option: EX, PX, EXAT, PXAT, PERSIST or KEEPTTL.
     expiry: bytes = b""
-    #: None unless `expiry` is a key of `EXPIRY_WORDS`.
+    #: The new expiry as a Unix time. None without EX, PX, EXAT or PXAT.
     expires_ms: int | None = None
     key_condition: bytes = b""
     fields_condition: bytes = b""

@@ -50,7 +50,7 @@ from raftkv.server.core.types.long_double import (
     parse_long_double,
 )
 
-#: With more arguments, even a look into a small collection is a long read.
+#: With more arguments, HMGET and similar commands run in steps even if the collection is small.
 _NAMES_AT_ONCE_MAX: Final = 1024
 #: Typical number of fields in a page.
 _PAGE_COUNT: Final = 32
@@ -131,7 +131,7 @@ def on_scan(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes
 def on_random(
     kind: type[NamedElements[Any]], option: bytes | None, keyspace: Keyspace, args: list[bytes]
 ) -> Steps:
-    """redis HRANDFIELD, SRANDMEMBER, ZRANDMEMBER. `option` adds the values."""
+    """redis HRANDFIELD, SRANDMEMBER, ZRANDMEMBER. `option` is WITHVALUES, WITHSCORES, or None for sets."""
     if len(args) == 2:
         table = kind(keyspace, args[1])
         if isinstance(table, Hash) and table.due_count and table:
@@ -165,7 +165,11 @@ def on_random(
 def _draw_among_due(
     keyspace: Keyspace, fields: Hash, count: int, *, with_values: bool
 ) -> Generator[None, None, list[bytes]]:
-    """Return the items of HRANDFIELD for a hash with due fields, whose other fields have no ranks."""
+    """Draw `count` random fields for HRANDFIELD from a hash that still stores expired fields.
+
+    A random position may hold an expired field. So this draws again, or lists all live fields first if many
+    are wanted. With a negative `count`, fields may repeat.
+    """
     keyspace.rows.check_room(abs(count) * ITEM_BYTES)
     draw = keyspace.random.randrange
     found = ReplyBuilder(keyspace)
@@ -187,7 +191,10 @@ def _draw_among_due(
 
 
 def drawn_ranks(draw: Callable[[int], int], end: int, count: int) -> Iterator[int]:
-    """Yield `count` different ranks below `end`. If `count` is negative, they may repeat."""
+    """Yield `abs(count)` random positions in [0, end), which are distinct unless `count` is negative.
+
+    `draw(n)` must return a random integer in [0, n).
+    """
     for _ in range(-count):
         yield draw(end)
     swapped: dict[int, int] = {}  # Fisher-Yates shuffle that stores only the positions it has changed
@@ -198,7 +205,7 @@ def drawn_ranks(draw: Callable[[int], int], end: int, count: int) -> Iterator[in
 
 
 def flat(page: dict[bytes, Any]) -> list[Any]:
-    """Return each name followed by its value."""
+    """Flatten a dict into the list `[name, value, name, value, ...]`."""
     return list(chain.from_iterable(page.items()))
 
 
@@ -256,7 +263,10 @@ def on_hincrbyfloat(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def read_field_names(args: list[bytes]) -> list[bytes]:
-    """Return the names in a request of the form `command key FIELDS count name ...`."""
+    """Return the names in a request of the form `command key FIELDS count name ...`.
+
+    Raises CommandError if the request has another form.
+    """
     if args[2].lower() != b"fields":
         raise refusal("Mandatory argument FIELDS is missing or not at the right position")
     count = integer_of(args[3], Error("ERR Number of fields must be a positive integer"), least=1)
@@ -266,7 +276,7 @@ def read_field_names(args: list[bytes]) -> list[bytes]:
 
 
 def on_hgetdel(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis HGETDEL, of 8.0."""
+    """redis HGETDEL (since 8.0)."""
     fields = Hash(keyspace, args[1])
     names = read_field_names(args)
     values = ReplyBuilder(keyspace)

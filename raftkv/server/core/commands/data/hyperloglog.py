@@ -61,22 +61,23 @@ _FROM_BASE64: Final = bytes.maketrans(_BASE64, bytes(range(64)))
 _TO_BASE64: Final = bytes.maketrans(bytes(range(64)), _BASE64)
 _TOP_BITS: Final = int.from_bytes(b"\x80" * _REGISTERS)
 
-#: `Keyspace.work` of one match of `_SOME_RUNS`, and of merging one value.
+#: Costs in units of `Keyspace.work`: of one match of `_SOME_RUNS`, and of merging one HyperLogLog.
 _MATCH_WORK: Final = 64
 _MERGE_WORK: Final = 64 << 10
-#: Beyond this number or size of values, PFCOUNT is a long read, which needs a view and waits for its turn.
+#: With more keys or bytes than this, PFCOUNT runs in steps on a snapshot, so that other commands can run.
 _KEYS_AT_ONCE_MAX: Final = 64
 _BYTES_AT_ONCE_MAX: Final = 64 << 10
 
-#: Redis's texts.
+#: These replies have the same wording as in Redis.
 _NOT_VALID: Final = Error("WRONGTYPE Key is not a valid HyperLogLog string value.")
 _CORRUPT: Final = Error("INVALIDOBJ Corrupted HLL object detected")
 
 
 def _unpack_ranks(data: bytes | bytearray) -> tuple[bytes, int]:
-    """Return one byte for each register, and the number of matches of `_SOME_RUNS` that this has taken.
+    """Decode a stored HyperLogLog into one byte per register.
 
-    If the value is corrupt, the result has another length.
+    Return these bytes, and the number of regex matches that decoding took, as a measure of its cost. For a
+    corrupt value, the number of bytes is not 16384.
     """
     if not data[4]:
         return b64encode(data[_HEADER_BYTES:][::-1]).translate(_FROM_BASE64)[::-1], 0
@@ -118,7 +119,7 @@ class _Sketch:
         if len(data) > _VALUE_BYTES_MAX:
             raise CommandError(_CORRUPT)
         self.is_changed = value is None
-        #: Position and first register of a run. Searches for later runs start here.
+        #: Byte offset and first register of a run in the sparse encoding. Searches for later runs start here.
         self._finger = _HEADER_BYTES, 0
 
     @property
@@ -126,7 +127,7 @@ class _Sketch:
         return not self.data[4]
 
     def ranks(self) -> bytes:
-        """Return one byte for each register."""
+        """Return the values of all registers, one byte each. Raises CommandError if they are corrupt."""
         ranks, matches_count = _unpack_ranks(self.data)
         self._keyspace.work += _MATCH_WORK * matches_count
         if len(ranks) != _REGISTERS:
@@ -152,7 +153,10 @@ class _Sketch:
             self.is_changed = True
 
     def _maybe_raise_sparse(self, register: int, rank: int) -> bool:
-        """Raise a register by splitting its run. Return False if that would make the value too long."""
+        """Raise a register to at least `rank` in the sparse encoding, by splitting the run that holds it.
+
+        Return False, and change nothing, if the value would become too long to stay sparse.
+        """
         data = self.data
         position, first = self._find(register)
         length, end = self._run_at(position)
@@ -177,7 +181,7 @@ class _Sketch:
         return True
 
     def _find(self, register: int) -> tuple[int, int]:
-        """Return the position and first register of the run that holds `register`.
+        """Find the run of the sparse encoding that holds `register`. Return its offset and first register.
 
         This leaves `_finger` at the preceding run, where `_maybe_raise_sparse` begins to join runs.
         """
@@ -204,7 +208,7 @@ class _Sketch:
             first = first + length
 
     def _run_at(self, position: int) -> tuple[int, int]:
-        """Return the number of registers in a run, and the position of the next run."""
+        """Decode the sparse run at byte `position`. Return its register count, and the next run's offset."""
         try:
             if (code := self.data[position]) >> 6 == 1:
                 return (code << 8 | self.data[position + 1]) - _LONG_RUN_BASE, position + 2
@@ -246,9 +250,10 @@ def _hash(keyspace: Keyspace, element: bytes) -> int:
 
 
 def _highest(union: int, ranks: bytes) -> int:
-    """Return the higher rank of each register. `union` and the result have one byte per register.
+    """Merge two HyperLogLogs: return the maximum of `union` and `ranks` for each register.
 
-    One subtraction compares all registers: a byte keeps its top bit if the rank in `union` is not lower.
+    `union` and the result are big integers with one byte per register. So one subtraction compares all
+    registers: a byte keeps its top bit if the rank in `union` is not lower.
     """
     other = int.from_bytes(ranks)
     kept = ((union | _TOP_BITS) - other) & _TOP_BITS
@@ -256,7 +261,7 @@ def _highest(union: int, ranks: bytes) -> int:
 
 
 def _estimate(ranks: bytes) -> int:
-    """Return the number of elements, by algorithm 6 of Otmar Ertl, arXiv:1702.01284."""
+    """Estimate the cardinality from the registers, by algorithm 6 of Otmar Ertl, arXiv:1702.01284."""
     counts = [ranks.count(rank) if rank in ranks else 0 for rank in range(_RANK_MAX + 1)]
     if counts[0] == _REGISTERS:
         return 0
@@ -292,7 +297,10 @@ def on_pfadd(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_pfcount(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
-    """redis PFCOUNT. It uses an estimate that Redis has cached, but stores none, because it is a read."""
+    """redis PFCOUNT. Unlike in Redis, it never caches its estimate in the value, because it runs as a read.
+
+    A valid cached estimate is used, such as the one in a value that was copied from Redis.
+    """
     if len(args) > 2:
         records = keyspace.find_few(args[1:], touches=True)  # raises ReadsDueKey
         if records is not None and len(records) <= _KEYS_AT_ONCE_MAX:

@@ -1,4 +1,4 @@
-"""INCREX, of Redis 8.8: increments a number within bounds, and sets its expiry."""
+"""INCREX (since Redis 8.8): increments a number within bounds, and sets its expiry."""
 
 from __future__ import annotations
 
@@ -51,7 +51,11 @@ class _IntegerIncrement:
             raise refusal(_CROSSED_BOUNDS)
 
     def apply(self, stored: bytes, *, saturates: bool) -> tuple[bytes | None, Reply]:
-        """Return the new string, which is None if the sum is out of bounds, and the reply."""
+        """Increment the number in `stored`. Return the string to store, and the reply of INCREX.
+
+        A sum outside the bounds is clamped if `saturates` is True. Otherwise the string to store is None.
+        Raises CommandError if `stored` is not an integer, or if the applied increment overflows.
+        """
         before = _read_integer(stored, "value")
         after = min(max(before + self._step, self._low), self._high)
         if after != before + self._step and not saturates:
@@ -62,7 +66,7 @@ class _IntegerIncrement:
 
 
 class _FloatIncrement:
-    """Like `_IntegerIncrement`, with the digits of INCRBYFLOAT. Bounds may be infinite."""
+    """The step and bounds of INCREX BYFLOAT. It rounds as INCRBYFLOAT does. Bounds may be infinite."""
 
     def __init__(self, options: dict[bytes, bytes]) -> None:
         self._step = _read_float(options[b"byfloat"], "Increment")
@@ -74,7 +78,7 @@ class _FloatIncrement:
     def _bound(
         self, text: bytes | None, name: str, default: LongDouble
     ) -> tuple[Fraction | float, LongDouble]:
-        """Return a bound in two forms: for comparisons, and for sums."""
+        """Parse LBOUND or UBOUND. Return its exact value for comparisons, and its long double for sums."""
         number = default if text is None else _read_float(text, name)
         if text and number is INFINITE:
             return (-inf if text.startswith(b"-") else inf), number

@@ -23,7 +23,7 @@ from raftkv.server.core.types.collections import copy_pages
 
 _NO_TYPE: Final = Simple("none")
 
-#: Redis's texts.
+#: These replies have the same wording as in Redis.
 _SAME_OBJECT: Final = Error("ERR source and destination objects are the same")
 
 
@@ -40,7 +40,7 @@ def on_exists(keyspace: Keyspace, args: list[bytes], *, touches: bool = False) -
 
 
 def count_present(found: Iterator[Found]) -> Sliced:
-    """Count the rows whose type is not ABSENT."""
+    """Return a read that counts, in steps, how many of the looked-up keys in `found` exist."""
     return in_slices(found, lambda some: [sum([kind != ABSENT for _, kind, _ in some])], sum)
 
 
@@ -83,19 +83,22 @@ def on_renamenx(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def _has_target(keyspace: Keyspace, db: int, key: bytes) -> bool:
-    """True if a key exists in this database."""
+    """True if `key` exists in the database `db`, which need not be the selected one."""
     with keyspace.selecting(db):
         return keyspace.find(key) is not None
 
 
 def _check_unsharded(keyspace: Keyspace, db: int, other_db: int) -> None:
-    """Raise CommandError if keys would enter or leave a sharded database 0."""
+    """Raise CommandError if the cluster is sharded, and exactly one of `db` and `other_db` is 0.
+
+    Only database 0 is spread over the shards, so keys can't pass between it and another database.
+    """
     if keyspace.ownership is not None and (db == 0) != (other_db == 0):
         raise CommandError(ONLY_CLUSTER_PORT)
 
 
 def on_move(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis MOVE. Pages are copied, because their row keys name the database."""
+    """redis MOVE. A large value is copied page by page, because each page's RocksDB key names a database."""
     key = args[1]
     to_db = read_database(args[2])
     _check_unsharded(keyspace, keyspace.db, to_db)
@@ -141,7 +144,7 @@ def on_copy(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def _read_copy_options(words: list[bytes], *, db: int, is_standalone: bool = True) -> tuple[int, bool]:
-    """Return the target database, `db` by default, and True if the copy may replace a key."""
+    """Parse the options of COPY. Return the target database (`db` by default), and True for REPLACE."""
     replaces = False
     rest = iter(words)
     for word in rest:
@@ -156,7 +159,7 @@ def _read_copy_options(words: list[bytes], *, db: int, is_standalone: bool = Tru
 
 
 def _refuse_copy(args: list[bytes]) -> None:
-    """Raise CommandError for invalid options, or for a database other than 0, as Redis 7.2 does."""
+    """Check COPY on the cluster port: raise CommandError for invalid options or a database other than 0."""
     _read_copy_options(args[3:], db=0, is_standalone=False)
 
 
@@ -214,14 +217,17 @@ def on_freq(keyspace: Keyspace, args: list[bytes]) -> Reply:
 _INT32_MIN: Final = -(1 << 31)
 _INT32_MAX: Final = (1 << 31) - 1
 
-#: Redis's texts.
+#: These replies have the same wording as in Redis.
 _NOT_AN_INT32: Final = Error(f"ERR value is out of range, value must between {_INT32_MIN} and {_INT32_MAX}")
 _NO_SUCH_DATABASE: Final = Error("ERR DB index is out of range")
 _SELECT_IN_CLUSTER: Final = Error("ERR SELECT is not allowed in cluster mode")
 
 
 def read_database(text: bytes, *, is_standalone: bool = True) -> int:
-    """Return the number of an existing database. A cluster node only has 0 (redis SELECT)."""
+    """Parse a database number, as in SELECT.
+
+    Raises CommandError if there is no such database. Without `is_standalone`, only database 0 exists.
+    """
     number = integer_of(text)
     if not _INT32_MIN <= number <= _INT32_MAX:
         raise CommandError(_NOT_AN_INT32)
@@ -238,7 +244,11 @@ def on_dbsize(keyspace: Keyspace, _args: list[bytes]) -> Reply:
 
 
 def on_flushall(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis FLUSHALL. In a shard it flushes the databases of the client's port."""
+    """redis FLUSHALL.
+
+    In a sharded cluster it flushes only what the client's port serves: this shard's part of database 0 on the
+    cluster port, and all other databases on the standalone port.
+    """
     _check_flush_options(args)
     if keyspace.ownership is None:
         keyspace.flush_all()
@@ -261,7 +271,10 @@ def on_flushdb(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def _check_flush_options(args: list[bytes]) -> None:
-    """Check the options. Whatever they are, space is reclaimed in the background."""
+    """Raise CommandError unless FLUSHALL or FLUSHDB has no option, ASYNC or SYNC.
+
+    The option has no effect: disk space is always reclaimed in the background.
+    """
     if [arg.lower() for arg in args[1:]] not in ([], [b"async"], [b"sync"]):
         raise CommandError(SYNTAX_ERROR)
 

@@ -3,7 +3,7 @@
 Redis fills a table with a number per pair of bytes. Neighbouring numbers differ by 0 or 1, so here a few
 operations on long integers compute a whole row (H. Hyyrö, "Bit-parallel LCS-length computation revisited",
 2004). The largest input that Redis accepts, 11,583 bytes against as many, takes 0.1 s and 18 MB, where
-Redis's table has 512 MB. Of several longest subsequences, the way back through the table finds that of Redis.
+Redis's table has 512 MB. If several subsequences are the longest, the result is the same as in Redis.
 """
 
 from __future__ import annotations
@@ -103,9 +103,10 @@ def _ranges(match: _CommonPart, options: _LcsOptions) -> list[Reply]:
 
 
 class _Table:
-    """LCS(i, j), for the first i bytes of one string and the first j of the other, in a bit or two per pair.
+    """The dynamic programming table of LCS, stored in a bit or two per cell.
 
-    The rows belong to the bytes of the shorter string, because few long rows are the fastest.
+    Cell (i, j) stands for the LCS length of the first i bytes of one string and the first j of the other.
+    There is one table row per byte of the shorter string, because few long rows are the fastest to compute.
     """
 
     __slots__ = (
@@ -127,8 +128,8 @@ class _Table:
         self._rows, self._columns = (first, second) if self._has_rows_of_first else (second, first)
         self._chunk_bits = min(_CHUNK_BITS, len(self._columns))
         self._chunk_count = -(-len(self._columns) // _CHUNK_BITS)
-        #: For each row, the columns where the way back leaves it, in chunks. This is one flat list, because
-        #: the garbage collector would visit one list per row.
+        #: For each table row, a bit mask of the columns at which backtracking leaves that row, in chunks.
+        #: This is one flat list, because the garbage collector would visit one list per row.
         self._stops: list[int] = []
 
     def fill(self) -> Generator[None, None, None]:
@@ -161,7 +162,7 @@ class _Table:
             yield
 
     def _find(self, byte: int) -> Generator[None, None, list[int]]:
-        """Return the columns that contain this byte: a bit for each column, in chunks."""
+        """Return a bit mask of the positions at which the longer string has `byte`, split into chunks."""
         is_byte = b"0" * byte + b"1" + b"0" * (255 - byte)
         found: list[int] = []
         for begin in range(0, len(self._columns), self._chunk_bits):
@@ -191,7 +192,10 @@ class _Table:
         return matches
 
     def _stop(self, row: int, column: int) -> Generator[None, None, int]:
-        """Go back along a row from `column`. Return the column where the way leaves the row, or 0."""
+        """Backtrack leftwards from `column` in one row of the LCS table.
+
+        Return the column at which the path continues in the previous row, or 0 if it reaches the left edge.
+        """
         first = row * self._chunk_count
         pos, bits = divmod(column, self._chunk_bits)
         chunk = self._stops[first + pos] & ((1 << bits) - 1) if bits else 0

@@ -99,7 +99,10 @@ def on_lmove(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def _find_index(items: List, text: bytes) -> tuple[list[bytes], int] | None:
-    """Return the page of the item at an index and its position there. None if the index is out of range."""
+    """Find the list item whose index is the argument `text`. Negative indexes count from the end.
+
+    Return the B-tree page that holds the item, and its position in that page. None if it is out of range.
+    """
     index = integer_of(text)
     return items.tree.at(index % len(items)) if -len(items) <= index < len(items) else None
 

@@ -48,7 +48,7 @@ _MAY_BLOCK: Final = Error(
 
 @dataclass(slots=True)
 class Once:
-    """What the handler of ONCE gets."""
+    """The context that the handler of ONCE needs to run the wrapped write command and store its reply."""
 
     keyspace: Keyspace
     wrapped: CommandSpec
@@ -89,7 +89,10 @@ def _may_block(spec: CommandSpec, request: list[bytes]) -> bool:
 
 
 def _reply_in(record: bytes, digest: bytes, protocol: int) -> Encoded:
-    """Return the reply that a record keeps for the command with this digest. Raises CommandError."""
+    """Return the reply that an earlier ONCE has saved in `record`, in the RESP version `protocol`.
+
+    Raises CommandError if `record` is malformed, or was saved for a command with another `digest`.
+    """
     if len(record) < _HEAD.size or not record.startswith(ONCE_MARK):
         raise CommandError(_NO_RECORD)
     _, first_digest, resp2_bytes = _HEAD.unpack_from(record)
@@ -103,10 +106,10 @@ def _reply_in(record: bytes, digest: bytes, protocol: int) -> Encoded:
 
 
 def _is_one_reply(data: bytes) -> bool:
-    """True if the bytes are exactly one reply.
+    """True if `data` is exactly one complete RESP reply.
 
-    Any client that may write the key can forge a record. With a second reply in it, that client would choose
-    the answer to another client's next request.
+    Any client that may write the idempotency key can forge the reply that ONCE has saved there. By saving two
+    replies, that client would choose the answer to another client's next request.
     """
     pos = 0
     missing_count = 1

@@ -71,9 +71,10 @@ def on_scan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
 
 
 def on_clusterscan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
-    """valkey CLUSTERSCAN. It is SCAN with another form of cursor, and can be limited to a slot.
+    """valkey CLUSTERSCAN: a SCAN across all shards, or of one slot.
 
-    A page ends before the first slot that this shard does not serve. Its cursor leads to that slot's shard.
+    One reply ends before the first slot that this shard does not serve. The returned cursor contains a hash
+    tag of that slot, so the client sends its next request to the right shard.
     """
     options = read_scan_options(args, 2, count=_SCAN_COUNT)
     if args[1] == b"0":
@@ -104,6 +105,7 @@ def _cluster_cursor(cursor: int) -> bytes:
 
 
 def read_slot(text: bytes) -> int:
+    """Parse a hash slot number. Raises CommandError if it is invalid or out of range."""
     if (slot := integer_of(text, _INVALID_SLOT, least=0)) >= SLOT_COUNT:
         raise CommandError(_INVALID_SLOT)
     return slot
@@ -111,7 +113,7 @@ def read_slot(text: bytes) -> int:
 
 @dataclass(slots=True)
 class ScanOptions:
-    #: Number of rows to read.
+    #: The option COUNT: how many keys or elements to examine.
     count: int
     pattern: bytes = b"*"
     kinds: frozenset[int] = _ALL_KINDS
@@ -122,7 +124,11 @@ class ScanOptions:
 
 
 def read_scan_options(args: list[bytes], first: int, *, count: int = 10) -> ScanOptions:
-    """Read the options after the cursor. If an option is repeated, the last one counts."""
+    """Parse the options of SCAN or a similar command, which begin at `args[first]`.
+
+    `count` is the default of COUNT. If an option is repeated, the last value counts. Raises CommandError for
+    invalid options.
+    """
     options = ScanOptions(count)
     name = args[0].lower()
     rest = iter(args[first:])
@@ -149,9 +155,10 @@ def read_scan_options(args: list[bytes], first: int, *, count: int = 10) -> Scan
 
 
 def read_cursor(text: bytes) -> int:
-    """Parse an unsigned 64-bit number as C does: a sign or an empty text is valid.
+    """Parse a SCAN cursor as an unsigned 64-bit number. Raises CommandError if it is invalid.
 
-    A NUL byte ends the number (redis parseScanCursorOrReply, strtoul).
+    As with C's strtoul, a sign or an empty text is valid, and a NUL byte ends the number (redis
+    parseScanCursorOrReply).
     """
     text = text.partition(b"\0")[0] or b"0"
     sign = text[:1] if text[:1] in (b"+", b"-") else b""
@@ -171,7 +178,10 @@ def _search(
     reply_of: Callable[[list[bytes]], Reply],
     on_step: Callable[[list[bytes]], None] = lambda _keys: None,
 ) -> Sliced:
-    """Return a read that passes the matching keys to `reply_of`, and those of each step to `on_step`."""
+    """Return a read that filters the keys in `found`, in steps, by a glob `pattern` and the types `kinds`.
+
+    `on_step` gets the matching keys of each step. `reply_of` builds the reply from all matching keys.
+    """
     matches = compile_glob(pattern).fullmatch
     work_of = matching_work(pattern)
     found = ((key, kind, size_bytes + work_of(key)) for key, kind, size_bytes in found)
@@ -185,9 +195,10 @@ def _search(
 
 
 def on_randomkey(keyspace: Keyspace, _args: list[bytes]) -> Reply | Sliced:
-    """redis RANDOMKEY. It reads a few rows, and expired ones before them that are not removed yet.
+    """redis RANDOMKEY: read a few live keys from a random position on, and return one of them.
 
-    As in Redis, not all keys are equally likely. The choice among several keys evens out their gaps.
+    As in Redis, not all keys are equally likely. Choosing among several reduces the bias towards keys that
+    follow a large gap in the hash order.
     """
     start = keyspace.random.getrandbits(64)
     drawn = keyspace.random.getrandbits(64)

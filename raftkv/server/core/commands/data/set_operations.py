@@ -18,15 +18,15 @@ from raftkv.server.core.types.collections import Collection, NamedElements, Set
 
 
 class Source:
-    """A key's value as it was when the command began.
+    """One input key of a union, intersection or difference, as it was when the command began.
 
-    It is only decoded while it is used: an open collection holds a page, and there may be thousands of keys.
+    The value is only decoded while it is used, because a command may have thousands of input keys.
     """
 
     __slots__ = ("_keyspace", "_value", "count", "kind")
 
     def __init__(self, keyspace: Keyspace, found: Found, kinds: tuple[type[NamedElements[Any]], ...]) -> None:
-        """Raises WrongType if the key has none of these `kinds`."""
+        """`found` is the result of looking up the key. Raises WrongType if its type is not among `kinds`."""
         self._value, found_kind, _ = found
         kind = next((kind for kind in kinds if found_kind in (ABSENT, kind.KIND)), None)
         if kind is None:
@@ -39,7 +39,11 @@ class Source:
         return self.kind(self._keyspace, b"", value=self._value)
 
     def look_up(self, hashes: dict[bytes, int]) -> Iterator[tuple[bytes, Any]]:
-        """Yield each name with its value or None. The names come with their hashes, and in that order."""
+        """Yield each member named in `hashes` with its value in this set, or with None if it is missing.
+
+        `hashes` maps members to their hash values. It should be sorted by hash, so that each page is read
+        once.
+        """
         tree = self.open().tree
         for name, order in hashes.items():
             yield name, tree.seek(order).get(name)
@@ -48,7 +52,11 @@ class Source:
 def open_sources(
     keyspace: Keyspace, keys: list[bytes], *kinds: type[NamedElements[Any]]
 ) -> Generator[None, None, list[Source]]:
-    """Open the keys. A read that pauses in between sees all of them as they were when it began."""
+    """Return a `Source` for each input key of a set operation. This generator yields to allow pauses.
+
+    All keys are seen as they were when the command began. Raises WrongType if a key's type is not among
+    `kinds`, and TooLarge or CommandError if the values need too much memory.
+    """
     sources = []
     held = ReplyBuilder(keyspace)
     if keyspace.is_writing:
@@ -72,8 +80,8 @@ def _as_found(record: Record | None) -> Found:
     return (b"", ABSENT, 0) if record is None else (record.value, record.kind, len(record.value))
 
 
-#: Members of a result with their values in one source, and that source's position. A member comes once for
-#: each source that contributes to its score. Empty dicts only allow a pause.
+#: The result of a set operation, in parts: the index of an input key, and some members with their values in
+#: that key. A member comes once for each key that contributes to its score. Empty dicts only allow a pause.
 ResultParts = Iterator[tuple[int, dict[bytes, Any]]]
 Combination = Callable[[list[Source]], ResultParts]
 
@@ -104,7 +112,11 @@ def difference(sources: list[Source]) -> ResultParts:
 def _filter(
     source: Source, others: list[Source], is_in_others: bool
 ) -> Iterator[tuple[dict[bytes, Any], dict[bytes, int]]]:
-    """Yield the elements of `source` that are in all `others`, or in none, page by page with their hashes."""
+    """Yield the members of `source` that are in all `others` (if `is_in_others`), or else in none of them.
+
+    Each item covers one page, as two dicts by member: the values, and the hashes. Empty items in between only
+    let the caller pause.
+    """
     for page in source.open().pages():
         hashes = {name: order for order, name in sorted(zip(map(hash_of, page), page, strict=True))}
         for other in others:
@@ -130,7 +142,10 @@ def store(kind: type[NamedElements[Any]], keyspace: Keyspace, key: bytes, elemen
 
 
 def replace_key(keyspace: Keyspace, key: bytes, target: Collection) -> int:
-    """Save a collection that was opened as empty. Return the number of its elements."""
+    """Store the newly built collection `target` at `key`, replacing any old value. Return its length.
+
+    If `target` is empty, the key is deleted.
+    """
     if target:
         keyspace.make_way(key, target.size_bytes())
         target.save()
@@ -140,7 +155,7 @@ def replace_key(keyspace: Keyspace, key: bytes, target: Collection) -> int:
 
 
 def read_limit(options: list[bytes]) -> int:
-    """Parse the options of SINTERCARD or ZINTERCARD. 0 means no limit."""
+    """Return the LIMIT of SINTERCARD or ZINTERCARD, or 0 for none. Raises CommandError for bad options."""
     limit = 0
     for position in range(0, len(options), 2):
         if options[position].lower() != b"limit" or position + 1 == len(options):

@@ -72,7 +72,11 @@ def on_spop(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_many_spops(keyspace: Keyspace, keys: Sequence[bytes]) -> list[Reply] | None:
-    """Pop once for the first SPOPs that have the same key. Return None if the second has another."""
+    """Run several SPOP requests as one pop. `keys` has the key of each request.
+
+    Only the leading requests with the same key are run, and their replies returned. None if the second
+    request already has another key: the caller then runs the requests one by one.
+    """
     count = len(list(takewhile(keys[0].__eq__, keys)))
     if count == 1:
         return None

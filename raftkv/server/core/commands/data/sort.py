@@ -38,7 +38,7 @@ class _SortOptions:
     gets: list[bytes] = field(default_factory=list)
     target: bytes | None = None
     offset: int = 0
-    #: Negative if there is no limit.
+    #: The count of LIMIT. Negative if there is no limit.
     count: int = -1
     sorts: bool = True
     is_alpha: bool = False
@@ -74,7 +74,10 @@ def _read_options(args: list[bytes], *, allows_patterns: bool = True) -> _SortOp
 
 
 def refuse_patterns(args: list[bytes]) -> Error | None:
-    """Return an error if the request has GET, or BY with `*`. Other errors are left to the handler."""
+    """Return the error for a SORT on the cluster port that has GET, or BY with `*`. Otherwise None.
+
+    Such patterns may name keys in other slots. All other errors are left to the handler.
+    """
     try:
         _read_options(args, allows_patterns=False)
     except CommandError as refused:
@@ -83,18 +86,25 @@ def refuse_patterns(args: list[bytes]) -> Error | None:
 
 
 class _PatternReader:
-    """Reads the keys of BY and GET. A long read sees them as they were when it began."""
+    """Reads the keys that the BY and GET patterns of SORT refer to.
+
+    A SORT that pauses for other commands still sees these keys as they were when it began.
+    """
 
     def __init__(self, keyspace: Keyspace, options: _SortOptions) -> None:
         self._keyspace = keyspace
-        #: `find_many` fixes its view now, but takes keys lazily. `get` puts each key here just before.
+        #: The next key to read. `find_many` takes its snapshot now, and later pops each key from this list.
         self._wanted: list[bytes] = []
         self._began_ms = keyspace.due_ms
         needs_view = not keyspace.is_writing and (options.gets or b"*" in options.by)
         self._viewed = keyspace.find_many(iter(self._wanted.pop, None)) if needs_view else iter(())
 
     def get(self, pattern: bytes, element: bytes) -> bytes | None:
-        """Return the value of `#`, `key*` or `key*->field`. None if it is missing or has another type."""
+        """Return the value that a BY or GET `pattern` refers to, with `element` in place of its `*`.
+
+        `#` is the element itself, `key*` a string, and `key*->field` a hash field. None if the key or field
+        is missing, or if the key has another type.
+        """
         keyspace = self._keyspace
         keyspace.work += len(pattern) + len(element)
         prefix, star, rest = pattern.partition(b"*")
@@ -159,7 +169,7 @@ def _sorted_items(
 
 
 def _elements(source: Collection, first: int, end: int, *, backwards: bool = False) -> Iterable[bytes]:
-    """Return the elements of the ranks [first, end)."""
+    """Return the elements at the positions [first, end) of a list, set or sorted set."""
     if isinstance(source, SortedSet):
         return (
             entry[SCORE_BYTES:] for page in source.entries(first, end, backwards=backwards) for entry in page
@@ -174,7 +184,10 @@ def _elements(source: Collection, first: int, end: int, *, backwards: bool = Fal
 def _sort(
     keyspace: Keyspace, elements: Iterable[bytes], reader: _PatternReader, options: _SortOptions
 ) -> Generator[None, None, list[bytes]]:
-    """Return the elements in order. This uses a heap, because `sorted` can't pause."""
+    """Return `elements` in the order that the options of SORT ask for.
+
+    This is a heap sort that yields after each element, because `sorted` could not pause for other commands.
+    """
     heap: list[tuple[Any, ...]] = []
     held = ReplyBuilder(keyspace, SORTED_ITEM_BYTES)
     for position, element in enumerate(elements):

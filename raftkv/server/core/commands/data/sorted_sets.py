@@ -66,7 +66,8 @@ from raftkv.server.core.types.collections import (
 )
 from raftkv.server.core.types.elements import set_element, set_elements, small_page
 
-#: Members with a long common beginning make separators of that length, which each change has to copy.
+#: Maximum length of a member. Members with a long common prefix make the separator keys of the B-tree that
+#: long, and each change has to copy those keys.
 MEMBER_BYTES_MAX: Final = 1 << 20
 MEMBER_TOO_LONG: Final = Error("ERR a member of a sorted set has at most 1 MB, nothing was done")
 
@@ -80,7 +81,11 @@ _NUMBER: Final = re.compile(
 
 
 def read_score(text: bytes, error: Error = NOT_A_FLOAT, *, may_overflow: bool = False) -> float:
-    """Parse a number as C's strtod does. Refuse NaN, and digits that round to 0 or to infinity."""
+    """Parse a floating-point number as C's strtod does.
+
+    Raises CommandError with `error` for invalid text and NaN. Unless `may_overflow` is True, it also does so
+    for a number that overflows to infinity or underflows to 0.
+    """
     if text.isdigit() and len(text) < 20:
         return float(text)
     if (match := _NUMBER.fullmatch(text)) is None:
@@ -155,14 +160,14 @@ def on_zadd(keyspace: Keyspace, args: list[bytes], *, increments: bool = False) 
 def on_many_zadds(
     keyspace: Keyspace, keys: Sequence[bytes], scores: Sequence[bytes], names: Sequence[bytes]
 ) -> list[Reply]:
-    """redis ZADD of one member, for many requests."""
+    """Run many requests of the form `ZADD key score member`. Each sequence has one item per request."""
     return set_elements(
         SortedSet, keyspace, keys, _checked(names), [read_score(text) + 0.0 for text in scores]
     )
 
 
 def _checked(names: Sequence[bytes]) -> Sequence[bytes]:
-    """Return new members. Raises CommandError if one is too long."""
+    """Return `names` unchanged. Raises CommandError if one is too long for a member of a sorted set."""
     if max(map(len, names), default=0) > MEMBER_BYTES_MAX:
         raise CommandError(MEMBER_TOO_LONG)
     return names
@@ -191,12 +196,21 @@ _By = Callable[[bytes, bytes], _Ranks]
 
 
 def by_rank(low: bytes, high: bytes) -> _Ranks:
+    """Parse a range of ranks. Return a function that finds its ranks [first, end) in a sorted set.
+
+    Raises CommandError if a bound is invalid.
+    """
     first = integer_of(low)
     last = integer_of(high)
     return lambda members: ranks_of(first, last, len(members))
 
 
 def by_score(low: bytes, high: bytes) -> _Ranks:
+    """Parse a BYSCORE range. Return a function that finds its ranks [first, end) in a sorted set.
+
+    Raises CommandError if a bound is invalid.
+    """
+
     def read(text: bytes) -> float:
         number = (text.removeprefix(b"(").partition(b"\0")[0] or b"0").lstrip()  # redis zslParseRange
         return read_score(number, Error("ERR min or max is not a float"), may_overflow=True)
@@ -212,7 +226,11 @@ def by_score(low: bytes, high: bytes) -> _Ranks:
 
 
 def by_member(low: bytes, high: bytes) -> _Ranks:
-    """As in Redis, the result is only meaningful if the names are in the order of their ranks."""
+    """Parse a BYLEX range. Return a function that finds its ranks [first, end) in a sorted set.
+
+    As in Redis, the result is only meaningful if the members are in lexicographic order, as they are with
+    equal scores. Raises CommandError if a bound is invalid.
+    """
     for text in (low, high):
         if text[:1] not in (b"[", b"(") and text.partition(b"\0")[0] not in (b"-", b"+"):
             raise CommandError(Error("ERR min or max not valid string range item"))
@@ -235,7 +253,7 @@ def by_member(low: bytes, high: bytes) -> _Ranks:
 
 @dataclass(slots=True)
 class _Selection:
-    """The ranks [first, end) of a sorted set."""
+    """The members of a sorted set that a command has selected: those with the ranks [first, end)."""
 
     members: SortedSet
     first: int
@@ -248,7 +266,10 @@ class _Selection:
         return (_items_of(page, self.with_scores) for page in pages)
 
     def read(self, keyspace: Keyspace) -> list[Any]:
-        """Return all items, for a write."""
+        """Return the selected members, each followed by its score if `with_scores`.
+
+        This never pauses for other commands, so write commands can use it.
+        """
         return finish(keyspace, ReplyBuilder(keyspace).add_pages(self.pages()))
 
 
@@ -261,7 +282,11 @@ def _items_of(entries: list[bytes], with_scores: bool) -> list[Any]:
 def _select(
     keyspace: Keyspace, words: list[bytes], by: _By | None, backwards: bool | None, *, stores: bool = False
 ) -> _Selection:
-    """Parse a key, a range and options. The options may set `by` and `backwards` if these are None."""
+    """Return the members that the `words` of a ZRANGE-like command select: `key start stop [options]`.
+
+    `by` parses the range, and `backwards` gives the direction. If they are None, the options BYSCORE, BYLEX
+    and REV decide. `stores` is True for ZRANGESTORE.
+    """
     key, low, high = words[:3]
     with_scores = False
     offset = 0
@@ -421,7 +446,10 @@ def on_store(combination: Combination, keyspace: Keyspace, args: list[bytes]) ->
 def _combine(
     combination: Combination, keyspace: Keyspace, args: list[bytes], *, stores: bool
 ) -> Generator[None, None, tuple[dict[bytes, float], bool]]:
-    """Return the members of the result with their scores, and True if the request has WITHSCORES."""
+    """Compute ZUNION, ZINTER or ZDIFF, or their STORE form if `stores` is True.
+
+    Return the result's scores by member, and True if the request has WITHSCORES.
+    """
     sources, options = yield from _open_sources(keyspace, args, 2 if stores else 1)
     weights = [1.0] * len(sources)
     aggregation = b"sum"

@@ -1,7 +1,7 @@
-"""What the handlers of commands on collections share: reads in steps, the limits of replies, and arguments.
+"""Helpers for commands on collections: reads that run in steps, reply size limits, and argument parsing.
 
-A read whose work the data decides is a generator. It opens all its keys, then yields after each element or
-page:
+A read whose duration depends on the stored data is a generator. It opens all its keys, then yields after each
+element or B-tree page:
 
     def on_hkeys(keyspace: Keyspace, args: list[bytes]) -> Steps:
         found = ReplyBuilder(keyspace)
@@ -10,8 +10,9 @@ page:
             yield
         return found.items
 
-Most of them end within their first step. A longer one continues on a view of the pages, while other commands
-run. Writes are plain functions. One that stores the result of such a read runs it with `finish`.
+A step advances the generator until it has done a fixed amount of work. Most reads end within their first
+step. A longer read continues on a snapshot, and other commands run between its steps. Writes never pause: a
+write that needs the result of such a generator runs it to its end with `finish`.
 """
 
 from __future__ import annotations
@@ -49,10 +50,10 @@ Steps = Generator[None, None, Reply]
 ReadHandler = Callable[[Keyspace, list[bytes]], Steps | Reply | Sliced]
 _Result = TypeVar("_Result")
 
-#: `Keyspace.work` of one step, and of a yield.
+#: In units of `Keyspace.work`: the budget of one step, and the cost that is counted for each yield.
 WORK_PER_STEP: Final = 512 << 10
 _YIELD_WORK: Final = 512
-#: Memory of an item of a read's reply besides its bytes, and of an element with its score or position.
+#: Memory overhead of one item in a read's reply, and of one element that is held with a score for sorting.
 ITEM_BYTES: Final = 32
 SORTED_ITEM_BYTES: Final = 256
 
@@ -61,7 +62,12 @@ NO_KEYS_COUNT: Final = Error("ERR numkeys should be greater than 0")
 
 
 def in_steps(keyspace: Keyspace, key: bytes, steps: Steps) -> Reply | Sliced:
-    """Return the reply of a read that ends within its first step, or the rest of its work."""
+    """Start the read generator `steps`, and return its reply if it ends within one step's work budget.
+
+    Otherwise return a `Sliced`, which continues the read on a snapshot while other commands run. `key` is the
+    key being read, and serves to estimate the memory that the paused read holds. During the first step,
+    CommandError and WrongType are raised. In later steps they become the reply.
+    """
     work_end = keyspace.work + WORK_PER_STEP
     try:
         if keyspace.pauses_early:
@@ -96,7 +102,10 @@ def _read_on(keyspace: Keyspace, steps: Steps, view: Callable[[bytes], bytes | N
 
 
 def _step(keyspace: Keyspace, steps: Steps) -> None:
-    """Do one step of a read. Raises StopIteration with the reply at the end."""
+    """Advance the read generator `steps` until one step's work budget is spent.
+
+    Raises StopIteration, whose value is the reply, if the read ends first.
+    """
     work_end = keyspace.work + WORK_PER_STEP
     while keyspace.work < work_end:
         next(steps)
@@ -106,7 +115,11 @@ def _step(keyspace: Keyspace, steps: Steps) -> None:
 def read_pages(
     keyspace: Keyspace, key: bytes, pages: Iterable[list[Any]], reply_of: Callable[[list[Any]], Reply] = list
 ) -> Reply | Sliced:
-    """Return `reply_of` the items of all pages, in steps if they are many."""
+    """Collect the items of all `pages` of `key` in one list, and return `reply_of(items)`.
+
+    If that takes more than one step, return a `Sliced` that finishes the read later; see `in_steps`. Raises
+    CommandError or TooLarge if the items need too much memory.
+    """
 
     def steps() -> Steps:
         return reply_of((yield from ReplyBuilder(keyspace).add_pages(pages)))
@@ -115,12 +128,12 @@ def read_pages(
 
 
 class ReplyBuilder:
-    """Items that a command holds in memory, within the limit of a reply or of a write."""
+    """Collects the items of a reply or of an intermediate result, and enforces the limit on their memory."""
 
     __slots__ = ("_is_write", "_item_bytes", "_keyspace", "items", "size_bytes")
 
     def __init__(self, keyspace: Keyspace, item_bytes: int = ITEM_BYTES) -> None:
-        """`item_bytes` is the memory of an item besides its bytes, in a read."""
+        """`item_bytes` is the memory overhead that a read counts per item. Writes count a fixed overhead."""
         self._keyspace = keyspace
         self._is_write = keyspace.is_writing
         self._item_bytes = HELD_ITEM_BYTES if self._is_write else item_bytes
@@ -128,7 +141,11 @@ class ReplyBuilder:
         self.items: list[Any] = []
 
     def add(self, items: list[Any], extra_bytes: int = 0) -> None:
-        """Append strings, numbers or nulls. Raises TooLarge, and CommandError at the limit of a reply."""
+        """Append strings, numbers or nulls, and count their memory plus `extra_bytes`.
+
+        Raises TooLarge beyond the memory limit of a write, transaction or script. Raises CommandError if a
+        read exceeds `reply_bytes_max`.
+        """
         try:
             size_bytes = sum(map(len, items))
         except TypeError:
@@ -141,7 +158,10 @@ class ReplyBuilder:
         self.items += items
 
     def add_pages(self, pages: Iterable[list[Any]]) -> Generator[None, None, list[Any]]:
-        """Append the items of many pages. Return all items."""
+        """Append the items of each list in `pages`, and yield after each list. Return all collected items.
+
+        Raises TooLarge or CommandError, as `add` does.
+        """
         for page in pages:
             self.add(page)
             yield
@@ -149,16 +169,19 @@ class ReplyBuilder:
 
 
 class PartialReply:
-    """Counts the size of a reply with a cursor. Items that do not fit are left to the next request.
+    """The size budget of a reply that the client can continue with a cursor, as in SCAN or XREAD.
 
-    An error for size would stop the client permanently, because a retry meets the same data. An empty reply
-    has room for anything, so each request makes progress.
+    Items that do not fit are left to the next request. An error would stop the client permanently, because
+    each retry meets the same data. The first item always fits, so each request makes progress.
     """
 
     __slots__ = ("_bytes_max", "_size_bytes")
 
     def __init__(self, keyspace: Keyspace, share: float = 0.25) -> None:
-        """The reply may use this `share` of its limit. The rest is left to the transaction or script."""
+        """`share` is the fraction of the reply size limit that this reply may use.
+
+        The rest is left for other commands in the same transaction or script.
+        """
         self._bytes_max = share * min(keyspace.reply_bytes_max, keyspace.rows.room_bytes)
         self._size_bytes = 0
 
@@ -166,11 +189,11 @@ class PartialReply:
         return not self._size_bytes or self._size_bytes + size_bytes <= self._bytes_max
 
     def add(self, items: list[bytes]) -> None:
-        """Count these strings, even if they do not fit."""
+        """Add the size of `items` to the reply's size, even if that exceeds the budget."""
         self._size_bytes += sum(map(len, items)) + HELD_ITEM_BYTES * len(items)
 
     def maybe_add(self, items: list[bytes], extra_bytes: int = 0) -> bool:
-        """Count these strings and `extra_bytes` if they fit. Return False if they do not."""
+        """Add the size of `items` plus `extra_bytes` to the reply's size, if they fit. True if they did."""
         size_bytes = sum(map(len, items)) + HELD_ITEM_BYTES * len(items) + extra_bytes
         if fits := self.has_room(size_bytes):
             self._size_bytes += size_bytes
@@ -183,7 +206,11 @@ class PartialReply:
 def split_options(
     words: list[bytes], value_counts: Mapping[bytes, int]
 ) -> Iterator[tuple[bytes, list[bytes]]]:
-    """Yield each option's name in lower case, and its values. Refuse unknown names and missing values."""
+    """Yield each option in `words` as its name in lower case, and its values.
+
+    `value_counts` maps each valid name to its number of values. Raises CommandError for an unknown name or a
+    missing value.
+    """
     first = 0
     while first < len(words):
         name = words[first].lower()
@@ -202,20 +229,30 @@ def wrong_arity(args: list[bytes]) -> Error:
 
 
 def is_first_of(word: bytes, first: bytes, second: bytes) -> bool:
-    """True if an argument is the first of two words, False if it is the second. Refuse anything else."""
+    """True if `word` is the keyword `first`, False if it is `second`, such as LEFT or RIGHT.
+
+    The case of `word` is ignored. Raises CommandError for any other word.
+    """
     if word.lower() not in (first, second):
         raise CommandError(SYNTAX_ERROR)
     return word.lower() == first
 
 
 def ranks_of(first: int, last: int, count: int) -> tuple[int, int]:
-    """Return [first, end) within `count` elements. `last` is included; negative ranks count from the end."""
+    """Convert an inclusive index range, as in LRANGE, to a half-open range within `count` elements.
+
+    A negative `first` or `last` counts from the end.
+    """
     first = min(count, max(0, first + count if first < 0 else first))
     return first, max(first, min(count, last + 1 + count if last < 0 else last + 1))
 
 
 def read_multi_pop(args: list[bytes], first: bytes, second: bytes) -> tuple[list[bytes], bool, int]:
-    """Parse LMPOP or ZMPOP. Return the keys, True if the side is `first`, and the count."""
+    """Parse LMPOP or ZMPOP. `first` and `second` are the keywords for the two ends, such as LEFT and RIGHT.
+
+    Return the keys, True if the request names the end `first`, and the COUNT. Raises CommandError if the
+    request is invalid.
+    """
     end = 2 + integer_of(args[1], NO_KEYS_COUNT, least=1)
     if end >= len(args):
         raise CommandError(SYNTAX_ERROR)
@@ -240,7 +277,10 @@ MULTI_POP_KEYS: Final = KeySpec(flags=("RW", "access", "delete"), count_at=1)
 
 
 def storing_keys(store_from: int) -> KeySpec:
-    """Return the keys of a command that reads one key, and may have the option STORE."""
+    """Return the key spec of a command that reads one key and may have `STORE destination`, such as SORT.
+
+    `store_from` is the first argument position at which STORE may appear.
+    """
     return KeySpec(1, 1, 1, ("RO", "access"), ("OW", "update"), store_from=store_from)
 
 
@@ -265,7 +305,10 @@ def read_command(
 def start_steps(
     handler: Callable[[Keyspace, list[bytes]], Steps], keyspace: Keyspace, args: list[bytes]
 ) -> Reply | Sliced:
-    """Run a handler that is a generator; see `in_steps`."""
+    """Start a read `handler` that is a generator.
+
+    Return its reply if it ends within one step, or else a `Sliced` that continues it; see `in_steps`.
+    """
     return in_steps(keyspace, args[1], handler(keyspace, args))
 
 

@@ -68,13 +68,14 @@ from raftkv.server.core.types.streams import (
 
 #: Memory of an open stream with a few pages. XREAD and XREADGROUP have all of theirs open at once.
 _OPEN_STREAM_BYTES: Final = 16 << 10
-#: Some programs read a whole stream with one XREAD, so it stops only close to the limit of a reply.
+#: The fraction of the reply size limit that XREAD may use. It is high, because some programs read a whole
+#: stream with one XREAD.
 _XREAD_SHARE: Final = 0.9
 #: Pending entries that XAUTOCLAIM looks at for each one that it may claim.
 _LOOKS_PER_CLAIM: Final = 10
 _AUTOCLAIM_COUNT_DEFAULT: Final = 100
 
-#: Redis's texts.
+#: These replies have the same wording as in Redis.
 NO_GROUP: Final = "NOGROUP No such consumer group '{name}' for key name '{key}'"
 NO_KEY_OR_GROUP: Final = "NOGROUP No such key '{key}' or consumer group '{name}'"
 _NO_KEY: Final = (
@@ -93,6 +94,7 @@ _NEW_WITHOUT_GROUP: Final = (
 
 
 def read_name(name: bytes) -> bytes:
+    """Return the name of a group or consumer unchanged. Raises CommandError if it is too long."""
     if len(name) > NAME_BYTES_MAX:
         raise refusal(f"the name of a group or consumer has at most {NAME_BYTES_MAX} bytes")
     return name
@@ -108,7 +110,7 @@ def find_group(stream: Stream, key: bytes, name: bytes, template: str = NO_KEY_O
 
 
 def _entry_at(stream: Stream, entry_id: bytes) -> bytes:
-    """Return an entry for `EntryReplies`: its id, and its fields unless it was deleted."""
+    """Return a stream entry in its stored form: the id, then the packed fields. Only the id if deleted."""
     return entry_id + (stream.entries.get(entry_id) or b"")
 
 
@@ -133,7 +135,7 @@ class _ConsumerUpdate:
         consumer.active_ms = self.now_ms
 
     def deliver(self, entry_id: bytes, delivery: Delivery) -> None:
-        """Store a delivery."""
+        """Store an entry's owner, delivery time and delivery count in the group's pending entries list."""
         delivery.count = min(delivery.count, INT64_MAX)  # RESTORE refuses a higher count
         self.stream.deliver(self.group, entry_id, delivery)
 
@@ -209,7 +211,7 @@ def parse_stream_read(args: list[bytes]) -> StreamRead:
 
 @dataclass(frozen=True, slots=True)
 class EntriesBehind:
-    """What a blocked XREAD waits for; see `blocked_keys.Wanted`."""
+    """The wake-up condition of a blocked XREAD: the stream has entries after `entry_id`."""
 
     entry_id: bytes
 
@@ -222,7 +224,10 @@ class EntriesBehind:
 
 @dataclass(frozen=True, slots=True)
 class EntriesForGroup:
-    """What a blocked XREADGROUP waits for. If the group is gone, all its clients wake up to get the error."""
+    """The wake-up condition of a blocked XREADGROUP: the group `name` has new or claimable entries.
+
+    If the group no longer exists, all its blocked clients wake up to get the error.
+    """
 
     name: bytes
     idle_ms_min: int | None
@@ -245,7 +250,10 @@ class EntriesForGroup:
 
 
 def open_streams(keyspace: Keyspace, read: StreamRead) -> list[tuple[Stream, bytes]]:
-    """Return each stream of an XREAD, with the id after which reading begins."""
+    """Return each stream of an XREAD, with the id after which reading begins.
+
+    Raises WrongType, CommandError for an invalid id, and CommandError or TooLarge for too many streams.
+    """
     ReplyBuilder(keyspace).add([], len(read.keys) * _OPEN_STREAM_BYTES)
     opened = []
     for key, text in zip(read.keys, read.id_texts, strict=True):
@@ -308,7 +316,11 @@ def on_xreadgroup(keyspace: Keyspace, args: list[bytes]) -> Reply:
 def _deliver_new(
     update: _ConsumerUpdate, read: StreamRead, replies: EntryReplies, room: PartialReply
 ) -> list[Any]:
-    """Return the entries that CLAIM selects, then those that the group has not read yet, and advance it."""
+    """Deliver entries for XREADGROUP with the id `>`, and return their replies.
+
+    With CLAIM, idle pending entries come first. Then come the entries that the group has not read yet, which
+    advance its last delivered id.
+    """
     stream = update.stream
     claims = read.idle_ms_min is not None
     found = (
@@ -327,7 +339,10 @@ def _deliver_new(
 def _claim_idle(
     update: _ConsumerUpdate, idle_ms_min: int, count: int, replies: EntryReplies, room: PartialReply
 ) -> list[Any]:
-    """Take over the longest idle entries. Return them with their idle times and earlier deliveries."""
+    """Claim up to `count` pending entries that have been idle for `idle_ms_min`, longest idle first.
+
+    Return their replies for XREADGROUP CLAIM: id, fields, idle time and previous delivery count.
+    """
     stream = update.stream
     stream.sort_by_time(update.group)
     ids = stream.idle_ids(update.group, update.now_ms - idle_ms_min, count)
@@ -343,7 +358,11 @@ def _claim_idle(
 def _deliver_again(
     update: _ConsumerUpdate, last_id: bytes, count: int, replies: EntryReplies, room: PartialReply
 ) -> list[Any]:
-    """Return the consumer's pending entries after an id. If there are any, even a full reply gets one."""
+    """Redeliver up to `count` of the consumer's pending entries after `last_id`, and return their replies.
+
+    The first entry is returned even if the size budget `room` is spent, because an empty list would tell the
+    client that nothing is pending.
+    """
     stream = update.stream
     found: list[Any] = []
     ids = islice(stream.pending_ids(update.consumer, last_id + BEHIND), count)
@@ -374,7 +393,7 @@ def on_xack(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_xackdel(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis XACKDEL, of 8.2. It deletes only entries that are pending in the group."""
+    """redis XACKDEL (since 8.2). It deletes only entries that are pending in the group."""
     stream = Stream(keyspace, args[1])
     policy, texts = read_deletion(args[3:])
     if (group := stream.group(read_name(args[2]))) is None:
@@ -399,7 +418,10 @@ def on_xackdel(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_xnack(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis XNACK, of 8.8. The mode decides what happens to the number of deliveries."""
+    """redis XNACK (since 8.8): release pending entries, so that other consumers can claim them.
+
+    SILENT lowers an entry's delivery count by one, FAIL keeps the count, and FATAL sets it to the maximum.
+    """
     stream = Stream(keyspace, args[1])
     group = find_group(stream, args[1], args[2])
     if (mode := args[3].lower()) not in (b"silent", b"fail", b"fatal"):

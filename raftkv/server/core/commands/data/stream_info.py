@@ -31,13 +31,13 @@ from raftkv.server.core.types.streams import (
 
 #: The default COUNT of XINFO STREAM FULL.
 _FULL_COUNT: Final = 10
-#: Work of finding and encoding one item of a reply, and of counting a consumer's pending entries.
+#: Costs in units of `Keyspace.work`: of one item of a reply, and of counting a consumer's pending entries.
 _ITEM_WORK: Final = 256
 _COUNTING_WORK: Final = 512
 
 
 class _StreamReport:
-    """Opens a stream, and builds the parts of a reply about it within the limits of `ReplyBuilder`."""
+    """Opens a stream for XINFO or XPENDING, and builds arrays and maps within the reply size limit."""
 
     def __init__(self, keyspace: Keyspace, key: bytes, *, must_exist: bool = True) -> None:
         self._keyspace = keyspace
@@ -47,13 +47,16 @@ class _StreamReport:
             raise CommandError(NO_SUCH_KEY)
 
     def array(self, *items: Any) -> tuple[Any, ...]:
-        """Return an array. Integers are capped, because a counter set by a client can pass INT64_MAX."""
+        """Return `items` as a reply array, and count their size towards the reply size limit.
+
+        Integers are capped at INT64_MAX, which a counter that a client has set can pass.
+        """
         self._held.add(list(items))
         self._keyspace.work += _ITEM_WORK * len(items)
         return tuple(min(item, INT64_MAX) if type(item) is int else item for item in items)
 
     def map(self, **fields: Any) -> dict[bytes, Any]:
-        """Return a map. Underscores in its names become hyphens."""
+        """Return the keyword arguments as a reply map. Underscores in their names become hyphens."""
         names = self.array(*[name.replace("_", "-").encode() for name in fields])
         return dict(zip(names, self.array(*fields.values()), strict=True))
 

@@ -40,8 +40,8 @@ from raftkv.server.core.resp.replies import (
 from raftkv.server.core.types.producers import Producers
 from raftkv.server.core.types.streams import BEHIND, ID, ID_BYTES, MAX_ID, ZERO_ID, Stream
 
-#: Length of the name of a group, consumer, producer or message. Names are keys in the stream's trees, and
-#: each pending entry stores the name of its consumer.
+#: Maximum length of a group name, consumer name, producer ID or idempotent ID. These are keys in the stream's
+#: B-trees, and each pending entry stores the name of its consumer.
 NAME_BYTES_MAX: Final = 1024
 #: The highest values of the options of XCFGSET.
 MESSAGE_DURATION_S_MAX: Final = 86_400
@@ -56,15 +56,16 @@ _ENTRY_LISTS_BYTES: Final = 192
 #: Trimming with ~ removes whole blocks of this many entries, or of about this size if that is less.
 _BLOCK_COUNT: Final = 100
 _BLOCK_BYTES: Final = 64 << 10
-#: Without LIMIT, it removes at most this many blocks.
+#: Without LIMIT, trimming with ~ removes at most this many blocks.
 _BLOCKS_MAX: Final = 100
-#: `Keyspace.work` of each entry in a reply.
+#: Cost of each entry in a reply, in units of `Keyspace.work`.
 _RETURNED_WORK: Final = 512
 
 #: An entry with at most this many fields and values is encoded without a pause.
 _SHORT_ENTRY_COUNT: Final = 128
 
-#: How a deletion treats consumer groups: it ignores them, acknowledges for them, or keeps what they need.
+#: How deleting an entry treats consumer groups. KEEPREF leaves the entry in their pending lists, DELREF
+#: removes it from there, and ACKED deletes it only if all groups have acknowledged it.
 KEEPREF, DELREF, ACKED = _POLICIES = (b"keepref", b"delref", b"acked")
 #: The replies of XDELEX and XACKDEL for one id.
 NOT_FOUND: Final = -1
@@ -87,13 +88,17 @@ def parse_id(text: bytes, missing_seq: int = 0) -> bytes | None:
 
 
 def read_id(text: bytes, missing_seq: int = 0) -> bytes:
+    """Parse a stream id of the form `ms-seq` or `ms`. Raises CommandError if it is invalid."""
     if (entry_id := parse_id(text, missing_seq)) is None:
         raise refusal(_INVALID_ID)
     return entry_id
 
 
 def read_bound(text: bytes, *, is_end: bool = False) -> bytes:
-    """Return the first or last id of a range. Besides ids there are `-`, `+`, and `(` to exclude an id."""
+    """Parse the start of a range as in XRANGE, or its end if `is_end`. Return the inclusive bound as an id.
+
+    `text` is an id, `-`, `+`, or `(` and an id to exclude. Raises CommandError if it is invalid.
+    """
     if text in (b"-", b"+"):
         return ZERO_ID if text == b"-" else MAX_ID
     entry_id = read_id(text.removeprefix(b"("), _PART_MAX if is_end else 0)
@@ -109,12 +114,15 @@ def add_to_id(entry_id: bytes, step: int) -> bytes:
 
 
 def format_id(entry: bytes) -> bytes:
-    """Return the text of an id, or of an entry's id."""
+    """Return a binary stream id as `ms-seq`. `entry` is the id, or a stored entry, which begins with it."""
     return b"%d-%d" % ID.unpack_from(entry)
 
 
 class EntryReplies:
-    """Decodes the entries that one command returns, within the limits of `ReplyBuilder`."""
+    """Turns stored stream entries into replies for one command.
+
+    Methods raise CommandError or TooLarge if the replies together exceed the command's memory limit.
+    """
 
     def __init__(self, keyspace: Keyspace) -> None:
         self._keyspace = keyspace
@@ -125,7 +133,7 @@ class EntryReplies:
         return self._reply_of(format_id(entry), _fields_of(entry))
 
     def if_room(self, entry: bytes, room: PartialReply) -> Sequence[Any] | None:
-        """Like `of`, for a command with a cursor. None if the entry is left to the client's next request."""
+        """Return the reply for a stored entry, or None if it does not fit into the size budget `room`."""
         text = format_id(entry)
         fields = _fields_of(entry)
         return self._reply_of(text, fields) if room.maybe_add([text, *fields], _ENTRY_LISTS_BYTES) else None
@@ -163,7 +171,7 @@ class _AddOptions:
     creates: bool = True
     #: One of `_POLICIES`, or None if none was given.
     policy: bytes | None = None
-    #: The names after IDMP or IDMPAUTO. They are empty if they were not given.
+    #: The producer ID and idempotent ID of IDMP or IDMPAUTO. Each is empty if it was not given.
     producer: bytes = b""
     message: bytes = b""
     #: Position of the first argument that is not an option.
@@ -260,7 +268,10 @@ def _next_id(stream: Stream, options: _AddOptions, now_ms: int) -> bytes:
 
 
 def _trim(stream: Stream, options: _AddOptions) -> Stream:
-    """Remove the oldest entries. Return the stream to save; see `trimmed`."""
+    """Remove the oldest entries as MAXLEN or MINID demands.
+
+    Return the stream that the caller must save, which may be a new object instead of `stream`.
+    """
     if (threshold := options.threshold) is None:
         return stream
     count = len(stream) - threshold if isinstance(threshold, int) else stream.entries.rank_of(threshold)
@@ -282,8 +293,9 @@ def _trim(stream: Stream, options: _AddOptions) -> Stream:
 def on_xadd(keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis XADD.
 
-    During an import the source has decided what is a retry: with IDMP, Redis sends its replicas a new message
-    with its id, and a retry with `*`. By the time a retry arrives here, its message may have expired.
+    While this cluster imports from a running Redis, that Redis decides which XADD with IDMP is a duplicate.
+    It replicates a new entry with an explicit id, and a duplicate with `*`. A check here could disagree,
+    because the idempotent ID may have expired by the time the duplicate arrives.
     """
     options = _read_xadd(args, is_imported=keyspace.is_importing)
     stream = Stream.open(keyspace, args[1])
@@ -313,9 +325,9 @@ def on_xadd(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def _digest_of(pairs: list[bytes]) -> bytes:
-    """Return the name that IDMPAUTO gives a message. The order of the fields does not matter.
+    """Return the idempotent ID that XADD IDMPAUTO derives from an entry's fields and values, in any order.
 
-    It equals that of Redis, so that a retry is also detected in a stream that was copied from there.
+    Redis computes the same ID, so a retry is also detected in a stream that was copied from Redis.
     """
     low_sum = high_sum = mixed = 0
     for name, value in zip(pairs[::2], pairs[1::2], strict=True):
@@ -384,7 +396,7 @@ def on_xdel(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_xdelex(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis XDELEX, of 8.2."""
+    """redis XDELEX (since 8.2)."""
     stream = Stream(keyspace, args[1])
     policy, texts = read_deletion(args[2:])
     if not stream.exists:
@@ -406,7 +418,10 @@ def on_xdelex(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def read_deletion(words: list[bytes]) -> tuple[bytes, list[bytes]]:
-    """Parse the options of XDELEX or XACKDEL. Return the policy, and the texts of the ids."""
+    """Parse the options of XDELEX or XACKDEL. Return KEEPREF, DELREF or ACKED, and the unparsed ids.
+
+    Raises CommandError if the options are invalid.
+    """
     policy = None
     texts = None
     position = 0
@@ -459,7 +474,10 @@ def on_xsetid(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_xcfgset(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis XCFGSET, of 8.6. After a change, the stream has forgotten all messages."""
+    """redis XCFGSET (since 8.6): set how many idempotent IDs of XADD a stream remembers, and for how long.
+
+    If a limit changes, the stream forgets all its idempotent IDs.
+    """
     stream = Stream(keyspace, args[1])
     if not stream.exists:
         return NO_SUCH_KEY
@@ -489,7 +507,7 @@ def on_xcfgset(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_xidmprecord(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis XIDMPRECORD, of 8.6. It remembers a message for an entry that exists."""
+    """redis XIDMPRECORD (since 8.6): record a producer ID and an idempotent ID for an existing entry."""
     entry_id = read_id(args[4])
     producer = _read_producer_name(args[2], "producer ID must be non-empty")
     message = _read_producer_name(args[3], "idempotent ID must be non-empty")
@@ -509,7 +527,10 @@ def on_xidmprecord(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def _option_pairs(words: list[bytes], *names: bytes) -> Iterable[tuple[bytes, bytes]]:
-    """Yield each option's name in lower case, and its value. Refuse other names."""
+    """Yield the `name value` pairs in `words`, with each name in lower case.
+
+    Raises CommandError if a name is not among `names`, or has no value.
+    """
     for position in range(0, len(words), 2):
         if words[position].lower() not in names or position + 1 == len(words):
             raise CommandError(SYNTAX_ERROR)

@@ -1,6 +1,7 @@
 """Commands on strings, such as GET and SET, and on strings that are numbers, such as INCR.
 
-Handlers check everything before they change anything. An expiry relative to now is added to the log time.
+Handlers check everything before they change anything. A relative expiry counts from the time of the write's
+log entry.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from raftkv.server.core.resp.replies import (
 from raftkv.server.core.types.chunked_strings import StringValue
 from raftkv.server.core.types.long_double import ZERO, add, format_long_double, parse_long_double
 
-#: Beyond this size of its values, MGET is a long read. Cached values are found at once, but copied later.
+#: If the values are larger in total, MGET runs in steps. Even cached values take time to copy into the reply.
 _MGET_BYTES_AT_ONCE_MAX: Final = 4 << 20
 #: `Keyspace.work` after which the bulk handler of SET stops, and the number of keys between two checks.
 _SETS_WORK_MAX: Final = 8 << 20
@@ -56,7 +57,10 @@ def on_get(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_many_gets(keyspace: Keyspace, keys: Sequence[bytes]) -> list[Reply] | None:
-    """redis GET, for many requests."""
+    """Run many GET requests at once. `keys` has the key of each request.
+
+    Return their replies, or None if the requests have to run one by one.
+    """
     return keyspace.get_strings(keys)  # type: ignore[return-value]  # a new list, safe to widen
 
 
@@ -76,7 +80,11 @@ def on_mget(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
 
 
 def on_many_sets(keyspace: Keyspace, keys: Sequence[bytes], values: Sequence[bytes]) -> list[Reply]:
-    """redis SET without options, for many requests. It stops early if the replaced values are long."""
+    """Run many requests of the form `SET key value` at once, and return their replies.
+
+    If replacing long values takes too much work, only the first requests are run, and there are fewer
+    replies.
+    """
     work_end = keyspace.work + _SETS_WORK_MAX
     for first in range(0, len(keys), _SETS_AT_ONCE):
         if keyspace.work > work_end:
@@ -133,7 +141,11 @@ class _StringOptions:
 def _read_options(
     args: list[bytes], *, first: int, conflicts: Mapping[bytes, bytes], compares: bool = False
 ) -> _StringOptions:
-    """Read the options from `first` on. `conflicts` maps each valid word to the one that it excludes."""
+    """Parse the options of SET, GETEX or MSETEX, which begin at `args[first]`.
+
+    `conflicts` maps each valid flag to the flag that it excludes, such as NX to XX. `compares` allows IFEQ,
+    IFNE, IFDEQ and IFDNE.
+    """
     options = _StringOptions(set())
     words = options.words
     position = first
@@ -173,7 +185,11 @@ _GETEX_CONFLICTS: Final = {b"persist": b""}
 
 
 def _holds(keyspace: Keyspace, key: bytes, comparison: bytes, given: bytes) -> bool:
-    """True if a key meets one of `_COMPARISONS`. A missing key differs from everything. Raises WrongType."""
+    """True if the string at `key` meets the condition IFEQ, IFNE, IFDEQ or IFDNE for the argument `given`.
+
+    A missing key differs from every value and digest. Raises WrongType, and CommandError for a digest of the
+    wrong length.
+    """
     if comparison in (b"ifeq", b"ifne"):
         return (keyspace.get_string(key, len(given)) == given) == (comparison == b"ifeq")
     digest = _digest_of(keyspace, key)
@@ -188,7 +204,7 @@ def _digest_of(keyspace: Keyspace, key: bytes) -> bytes | None:
 
 
 def on_digest(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis DIGEST, of 8.4."""
+    """redis DIGEST (since 8.4): return the XXH3 hash of a string in hexadecimal."""
     return _digest_of(keyspace, args[1])
 
 
@@ -222,7 +238,7 @@ def on_getdel(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_delex(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis DELEX, of 8.4. It checks the condition only if the key exists."""
+    """redis DELEX (since 8.4). It checks the condition only if the key exists."""
     if len(args) not in (2, 4):
         return wrong_arity(args)
     if len(args) == 4 and (record := keyspace.find(args[1])) is not None:
@@ -236,7 +252,7 @@ def on_delex(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_delifeq(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """valkey DELIFEQ"""
+    """valkey DELIFEQ: delete a key if its string equals the given value."""
     return int(keyspace.get_string(args[1], len(args[2])) == args[2] and keyspace.delete(args[1]))
 
 
@@ -285,7 +301,7 @@ def on_msetnx(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_msetex(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis MSETEX, of 8.4. It sets all keys or none."""
+    """redis MSETEX (since 8.4). It sets all keys or none."""
     count = integer_of(args[1], _INVALID_KEYS_COUNT, least=1)
     if count > _KEYS_COUNT_MAX:
         return _INVALID_KEYS_COUNT
@@ -316,7 +332,10 @@ _MANY_SET: Final = KeySpec(1, -1, 2, ("OW", "update"))
 
 
 def _key_flags_of_set(args: list[bytes]) -> tuple[str, ...]:
-    """Return the key's flags. It is only read with GET or a comparison (redis setGetKeys)."""
+    """Return the key spec flags of a SET request (redis setGetKeys).
+
+    SET reads the old value only with GET, or with a comparison such as IFEQ.
+    """
     words = set(map(bytes.lower, args[3:]))
     if b"get" in words or words & _COMPARISONS:
         return "RW", "access", "update"
@@ -399,7 +418,7 @@ def _add(keyspace: Keyspace, key: bytes, number: int) -> Reply:
 
 
 def on_incrbyfloat(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis INCRBYFLOAT. On every CPU, the digits are those of Redis on x86-64."""
+    """redis INCRBYFLOAT. It emulates the long double of x86-64, so the result is the same on every CPU."""
     value = keyspace.get_string(args[1], NUMBER_BYTES_MAX)
     before = ZERO if value is None else parse_long_double(value)
     number = parse_long_double(args[2])
