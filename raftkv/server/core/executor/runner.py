@@ -17,7 +17,7 @@ from raftkv.server.core.acl.permissions import DEFAULT_USER, User
 from raftkv.server.core.acl.users import RIGHTS_CHANGED, Users
 from raftkv.server.core.checks import ONLY_FIRST_SHARD, Checks, first_refusal
 from raftkv.server.core.command_table import SCRIPT, WRITE, CommandSpec, CommandTable
-from raftkv.server.core.commands.data.once import Once
+from raftkv.server.core.commands.data.once import OnceContext
 from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.core.executor.answers import UNCOUNTED
 from raftkv.server.core.executor.calls import run_call
@@ -258,7 +258,7 @@ class Runner:
         assert spec.wrapped is not None
         keyspace.is_writing = True
         try:
-            reply: Any = spec.handler(Once(keyspace, spec.wrapped, self._context.protocol, run), args)
+            reply: Any = spec.handler(OnceContext(keyspace, spec.wrapped, self._context.protocol, run), args)
         except CommandError as refused:
             return refused.reply
         if type(reply) is Encoded:

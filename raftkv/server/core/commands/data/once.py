@@ -47,7 +47,7 @@ _MAY_BLOCK: Final = Error(
 
 
 @dataclass(slots=True)
-class Once:
+class OnceContext:
     """The context that the handler of ONCE needs to run the wrapped write command and store its reply."""
 
     keyspace: Keyspace
@@ -58,7 +58,7 @@ class Once:
     run: Callable[[CommandSpec, list[bytes]], tuple[Reply, bool]]
 
 
-def on_once(once: Once, args: list[bytes]) -> Reply:
+def on_once(once: OnceContext, args: list[bytes]) -> Reply:
     keyspace = once.keyspace
     key = args[1]
     request = args[WRAPPED_AT:]

@@ -17,7 +17,7 @@ from raftkv.server.core.types.btree import hash_of
 from raftkv.server.core.types.collections import Collection, NamedElements, Set
 
 
-class Source:
+class SourceSet:
     """One input key of a union, intersection or difference, as it was when the command began.
 
     The value is only decoded while it is used, because a command may have thousands of input keys.
@@ -51,8 +51,8 @@ class Source:
 
 def open_sources(
     keyspace: Keyspace, keys: list[bytes], *kinds: type[NamedElements[Any]]
-) -> Generator[None, None, list[Source]]:
-    """Return a `Source` for each input key of a set operation. This generator yields to allow pauses.
+) -> Generator[None, None, list[SourceSet]]:
+    """Return a `SourceSet` for each input key of a set operation. This generator yields to allow pauses.
 
     All keys are seen as they were when the command began. Raises WrongType if a key's type is not among
     `kinds`, and TooLarge or CommandError if the values need too much memory.
@@ -62,14 +62,14 @@ def open_sources(
     if keyspace.is_writing:
         for key in keys:
             found = _as_found(keyspace.find(key))
-            sources.append(Source(keyspace, found, kinds))
+            sources.append(SourceSet(keyspace, found, kinds))
             held.add([found[0]])
             yield
     elif (records := keyspace.find_few(keys, touches=True)) is not None:
-        sources = [Source(keyspace, _as_found(record), kinds) for record in records]
+        sources = [SourceSet(keyspace, _as_found(record), kinds) for record in records]
     else:
         for found in keyspace.find_many(keys, joins=False):
-            sources.append(Source(keyspace, found, kinds))
+            sources.append(SourceSet(keyspace, found, kinds))
             held.add([found[0]])
             keyspace.work += ROW_WORK
             yield
@@ -83,16 +83,16 @@ def _as_found(record: Record | None) -> Found:
 #: The result of a set operation, in parts: the index of an input key, and some members with their values in
 #: that key. A member comes once for each key that contributes to its score. Empty dicts only allow a pause.
 ResultParts = Iterator[tuple[int, dict[bytes, Any]]]
-Combination = Callable[[list[Source]], ResultParts]
+Combination = Callable[[list[SourceSet]], ResultParts]
 
 
-def union(sources: list[Source]) -> ResultParts:
+def union(sources: list[SourceSet]) -> ResultParts:
     for position in _smallest_first(sources):
         for page in sources[position].open().pages():
             yield position, page
 
 
-def intersection(sources: list[Source]) -> ResultParts:
+def intersection(sources: list[SourceSet]) -> ResultParts:
     smallest, *others = _smallest_first(sources)
     for page, hashes in _filter(sources[smallest], [sources[each] for each in others], True):
         yield smallest, page
@@ -104,13 +104,13 @@ def intersection(sources: list[Source]) -> ResultParts:
                     yield position, {name: score}
 
 
-def difference(sources: list[Source]) -> ResultParts:
+def difference(sources: list[SourceSet]) -> ResultParts:
     for page, _ in _filter(sources[0], sources[1:], False):
         yield 0, page
 
 
 def _filter(
-    source: Source, others: list[Source], is_in_others: bool
+    source: SourceSet, others: list[SourceSet], is_in_others: bool
 ) -> Iterator[tuple[dict[bytes, Any], dict[bytes, int]]]:
     """Yield the members of `source` that are in all `others` (if `is_in_others`), or else in none of them.
 
@@ -129,7 +129,7 @@ def _filter(
         yield {name: value for name, value in page.items() if name in hashes}, hashes
 
 
-def _smallest_first(sources: list[Source]) -> list[int]:
+def _smallest_first(sources: list[SourceSet]) -> list[int]:
     """Return the positions of the sources in the order in which Redis adds up their scores."""
     return sorted(range(len(sources)), key=lambda position: sources[position].count)
 
@@ -164,7 +164,7 @@ def read_limit(options: list[bytes]) -> int:
     return limit
 
 
-def count_common(sources: list[Source], limit: int) -> Steps:
+def count_common(sources: list[SourceSet], limit: int) -> Steps:
     smallest, *others = sorted(sources, key=lambda source: source.count)
     count = 0
     for page, _ in _filter(smallest, others, True):

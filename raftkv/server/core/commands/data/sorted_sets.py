@@ -21,7 +21,7 @@ from raftkv.server.core.commands.data.hashes import (
 )
 from raftkv.server.core.commands.data.set_operations import (
     Combination,
-    Source,
+    SourceSet,
     count_common,
     difference,
     intersection,
@@ -419,7 +419,7 @@ _AGGREGATES: Final[dict[bytes, Callable[[float, float], float]]] = {
 
 def _open_sources(
     keyspace: Keyspace, args: list[bytes], count_at: int
-) -> Generator[None, None, tuple[list[Source], list[bytes]]]:
+) -> Generator[None, None, tuple[list[SourceSet], list[bytes]]]:
     """Open the keys that follow the argument numkeys. Return them, and the arguments that follow."""
     count = integer_of(args[count_at])
     if count < 1:
