@@ -184,6 +184,9 @@ class Multi:
         """
         if self._needs_check(queued):
             for position in range(len(queued.requests)):
+                while self._context.is_overdue():  # all checks together can exceed `busy_ms_max`
+                    self._context.defer(self._session.client_id, self._task.resume)
+                    await FOR_TASK
                 check_queued(self._session, queued, position)
         task = self._task
         watch = self._session.watch

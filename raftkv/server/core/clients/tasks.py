@@ -31,6 +31,7 @@ from typing import Any, Final, TypeVar, cast
 from raftkv.engine.group.batch import memory_of
 from raftkv.engine.group.proposals import NoSpace
 from raftkv.raft.types import ProposalDropped
+from raftkv.server.core.acl.users import RIGHTS_CHANGED
 from raftkv.server.core.clients import errors
 from raftkv.server.core.clients.access import check_rights
 from raftkv.server.core.clients.context import ServerContext
@@ -191,7 +192,9 @@ class Task:
     def _check_rights(self) -> None:
         """Raise CommandError if the user has lost a right that the task needs."""
         if self._acl_version != self.session.user.acl_version:
-            for spec, args in self.requests:
+            for position, (spec, args) in enumerate(self.requests):
+                if position and self.context.is_overdue():  # all checks together can exceed `busy_ms_max`
+                    raise CommandError(RIGHTS_CHANGED)
                 check_rights(self.session, spec, args)
                 if refusal := self.session.user.sort_refusal(spec, args):
                     raise CommandError(refusal)

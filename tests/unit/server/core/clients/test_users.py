@@ -8,6 +8,7 @@ import pytest
 
 from raftkv.server.core.acl import permissions
 from raftkv.server.core.clients import access
+from raftkv.server.core.command_table import CommandSpec
 from raftkv.server.core.session import tracking
 from tests.support.driven.cluster import Client, Cluster, Node, single_node, three_nodes
 from tests.support.wire import error_prefix
@@ -98,6 +99,48 @@ def test_exec_checks_again() -> None:
     ask(client, "MULTI", "SET a 1", "INCR a", "PING")
     ask(admin, "ACL SETUSER app -set -ping")
     assert ask(client, "EXEC") == [["NOPERM", 1, "NOPERM"]]
+
+
+def slow_down_checks(monkeypatch: pytest.MonkeyPatch, node: Node) -> None:
+    """Let each full check of a request take 50 ms, as it can for a user with hundreds of patterns."""
+    denial = permissions.User.denial
+
+    def slow_denial(
+        user: permissions.User, spec: CommandSpec, args: list[bytes]
+    ) -> permissions.Denial | None:
+        node.clock.advance(50)
+        return denial(user, spec, args)
+
+    monkeypatch.setattr(permissions.User, "denial", slow_denial)
+
+
+def test_exec_yields_to_the_tick_while_it_checks_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Checking the largest transaction can take longer than `busy_ms_max`."""
+    node = single_node()
+    node.ask(APP)
+    client = app_at(node)
+    client.ask("MULTI", "INCR a", "SET a 1")
+    node.ask("ACL SETUSER app -set")
+    slow_down_checks(monkeypatch, node)
+    client.send("EXEC")
+    assert node.clients.context.is_deferred(client.connection.client_id)
+    assert ask(client) == [[1, "NOPERM"]]
+
+
+def test_a_waiting_transaction_is_refused_if_there_is_no_time_to_check_it_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cluster, admin = with_app()
+    client = app_at(cluster[2])
+    ask(client, "WATCH a", "MULTI", "INCR a", "INCR a")
+    cluster.cut.add((1, 2))
+    ask(admin, "ACL SETUSER app -keys")
+    assert ask(client, "EXEC") == []
+    slow_down_checks(monkeypatch, cluster[2])
+    cluster.heal()
+    cluster.run(400)
+    assert ask(client) == ["ERR"]
+    assert ask(admin, "GET a") == [None]
 
 
 def test_a_waiting_transaction_runs_if_its_user_has_lost_only_other_rights() -> None:
