@@ -10,6 +10,11 @@ after the commit. An entry may have only a part of a batch, because clients take
 that part. The origin answers these commands, and after an election forwards only the others. Numbers start at
 1 in every term, and in every incarnation, which is one run of the process.
 
+The leader runs batches only while their origin waits for them, which the origin shows by keepalives. Replies
+to heartbeats would not do, because a restarted node sends them too. The leader can't tell a dead origin from
+one that is cut off or busy. So it *parks* the batches of a silent origin outside the write queue, and queues
+them again if that incarnation is heard. It drops them only to free their memory.
+
 Invariants:
 * The leader takes the batches of one origin and term in the order of their numbers, each once. It logs the
   commands of each client in this order, but those of different clients in any order.
@@ -20,22 +25,32 @@ Invariants:
 * No batch is forwarded while one of an earlier term is open. This keeps each client's commands in order.
 * The origin gives up all open batches together. An empty batch with the next number takes their place, and
   makes the leader drop what it has not run of them. So it never runs a command behind one that it has missed.
+* Parked batches are queued again before any later batch of their origin. If they were dropped, the leader
+  takes nothing from that origin until it has given up. So no timeout decides about order or gaps.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence, Set
-from dataclasses import dataclass
-from operator import itemgetter
+from dataclasses import dataclass, field
+from operator import attrgetter, itemgetter
 from typing import Any, Final
 
 from raftkv.engine.group.batch import Answer, CorruptEntry, ForwardedBatch, decode_batch, encode_batch
-from raftkv.engine.group.pending import PendingBatch
+from raftkv.engine.group.pending import PendingBatch, WriteQueue
 from raftkv.raft.types import TRANSFER_NS_PER_MB, Forward
 
 #: Open batches are sent again after this time without progress, plus the time for their transfer.
 _RETRY_NS: Final = 200_000_000
+
+#: The number of a `Forward` that is only a keepalive. No leader takes it for a batch: it follows a gap.
+_KEEPALIVE_NUMBER: Final = 1 << 62
+#: Time between two keepalives, and the silence after which the leader parks the batches of an origin.
+_KEEPALIVE_NS: Final = 200_000_000
+_SILENCE_NS_MAX: Final = 1_000_000_000
+#: One tick adds at most this much silence. After long work, the leader may not have read its messages yet.
+_SILENCE_PER_TICK_NS_MAX: Final = 250_000_000
 
 #: Maximum number of bytes to send again at first. For the rest, see `ForwardOutbox.repeat`.
 _REPEATED_BYTES_MAX: Final = 1 << 20
@@ -89,6 +104,7 @@ class ForwardOutbox:
         #: By number, in ascending order.
         self._open: dict[int, _Open] = {}
         self._progress_ns = 0
+        self._keepalive_ns = 0
         #: Number of the first batch that the last `repeat` has left out. 0 if it has sent all.
         self._left_out_number = 0
         #: Total size of the open batches.
@@ -151,6 +167,22 @@ class ForwardOutbox:
                 break
             messages.append(self._message(waiting, to))
         return messages
+
+    def keep_alive(self, *, to: int, real_ns: int) -> Forward | None:
+        """Return a message that tells the leader that clients still wait. None if no such message is due.
+
+        None is due while a cancellation is open, or the leader could resume the batches that were given up.
+        `real_ns` is not by `DeadlineClock`, which almost stops while the leader is busy.
+        """
+        if not self.has_unanswered:
+            return None
+        oldest = next(iter(self._open.values()))
+        if oldest.payload == CANCELLATION:
+            return None
+        if real_ns - max(self._keepalive_ns, oldest.batch.proposed_ns) < _KEEPALIVE_NS:
+            return None
+        self._keepalive_ns = real_ns
+        return Forward(self._term, self._node_id, to, self._incarnation, _KEEPALIVE_NUMBER, b"")
 
     def on_applied(
         self, term: int, answers: list[Answer], replies_in: Callable[[Answer], list[Any]], now_ns: int
@@ -231,30 +263,88 @@ class ForwardOutbox:
         self.size_bytes -= len(waiting.payload)
 
 
+@dataclass(slots=True)
+class _Sender:
+    """The leader's record of one incarnation of a follower."""
+
+    #: Number of the newest batch taken.
+    taken_number: int = 0
+    silence_ns: int = 0
+    #: In the order of the write queue.
+    parked: list[PendingBatch] = field(default_factory=list)
+    #: True from `drop_parked` until the next cancellation.
+    has_gap: bool = False
+
+    def drop_parked(self) -> None:
+        self.parked = []
+        self.has_gap = True
+
+
 class ForwardInbox:
-    """Tracks which forwarded batches a leader has taken in its term."""
+    """Tracks which forwarded batches a leader has taken in its term, and parks those of silent origins."""
 
     def __init__(self) -> None:
         self._term = 0
-        #: (node, incarnation) -> number of the newest batch taken. Ended incarnations are kept, because their
-        #: messages may be late.
-        self._taken: dict[tuple[int, int], int] = {}
+        #: By (node, incarnation). Ended incarnations are kept, because their messages may be late.
+        self._senders: dict[tuple[int, int], _Sender] = {}
+        self._ticked_ns = 0
+
+    def enter_term(self, term: int) -> None:
+        """Forget the batches of any other term."""
+        if term != self._term:
+            self._term = term
+            self._senders.clear()
 
     def take(self, forward: Forward) -> ForwardedBatch | None:
-        """Return the batch; None if it is a duplicate, or if the batch before it was lost.
+        """Return the batch; None if it is a duplicate, or if a batch before it was lost or dropped.
 
-        An empty batch is taken even after a lost one. `forward` must be of the term that this node leads.
+        An empty batch is taken even after such a gap. `forward` must be of the term that this node leads.
         Raises CorruptEntry.
         """
-        if forward.term != self._term:
-            self._term = forward.term
-            self._taken.clear()
-        origin = forward.sender, forward.incarnation
-        next_number = self._taken.get(origin, 0) + 1
-        if forward.number < next_number or (forward.number > next_number and forward.payload != CANCELLATION):
+        self.enter_term(forward.term)
+        source = forward.sender, forward.incarnation
+        sender = self._senders.get(source)
+        if sender is None:
+            sender = self._senders[source] = _Sender()
+        follows_gap = sender.has_gap or forward.number > sender.taken_number + 1
+        if forward.number <= sender.taken_number or (follows_gap and forward.payload != CANCELLATION):
             return None
         batch = decode_batch(forward.payload)
         if sum(map(_count_of, batch.waiters)) != sum([len(each.commands) for each in batch.sub_batches]):
             raise CorruptEntry("the clients do not match the commands")
-        self._taken[origin] = forward.number
+        sender.taken_number = forward.number
+        sender.has_gap = False
         return batch
+
+    def on_heard(self, forward: Forward, queue: WriteQueue) -> None:
+        """End the silence of an origin, and queue its parked batches again. Call this after `take`.
+
+        A batch that was never taken does not count, because it may follow a lost cancellation.
+        """
+        sender = self._senders.get((forward.sender, forward.incarnation))
+        if sender and (forward.number <= sender.taken_number or forward.number == _KEEPALIVE_NUMBER):
+            sender.silence_ns = 0
+            if sender.parked:
+                queue.resume(sender.parked)
+                sender.parked = []
+
+    def park_silent(self, queue: WriteQueue, now_ns: int) -> None:
+        """Take the commands of origins that have fallen silent out of the queue. Call this at every tick."""
+        elapsed_ns = min(max(0, now_ns - self._ticked_ns), _SILENCE_PER_TICK_NS_MAX)
+        self._ticked_ns = now_ns
+        for source, sender in self._senders.items():
+            if sender.silence_ns < _SILENCE_NS_MAX <= sender.silence_ns + elapsed_ns:
+                sender.parked = queue.take_source(source, self._term)
+            sender.silence_ns += elapsed_ns
+
+    def limit_parked(self, *, silence_ns_max: int, bytes_max: int) -> None:
+        """Drop the parked batches of origins that are silent for too long, and the oldest beyond `bytes_max`.
+
+        The origin that was heard last may exceed `bytes_max`, as a single command may.
+        """
+        senders = [sender for sender in self._senders.values() if sender.parked]
+        size_bytes = 0
+        for pos, sender in enumerate(sorted(senders, key=attrgetter("silence_ns"))):
+            size_bytes += sum(batch.size_bytes for batch in sender.parked)
+            if sender.silence_ns > silence_ns_max or (pos > 0 and size_bytes > bytes_max):
+                sender.drop_parked()

@@ -410,6 +410,8 @@ class Group:
             return
         self.applier.stop_collecting()
         is_busy = self.applier.is_busy
+        if self.is_leader:
+            self.proposals.on_leader_tick()
         if not self.proposals.is_empty:
             self.proposals.on_tick(is_busy=is_busy)
         if not is_busy:

@@ -407,6 +407,24 @@ class WriteQueue:
         self._replace(batch for batch, part in zip(self._batches, parts, strict=True) if part is not batch)
         return [part for part in parts if part is not None]
 
+    def take_source(self, source: Source, term: int) -> list[PendingBatch]:
+        """Take out the batches with commands that `source` has forwarded in `term`, and return them.
+
+        Empty batches stay: their origin must find them in the log, even if no client waits for them.
+        """
+        taken: list[PendingBatch] = []
+        kept: list[PendingBatch] = []
+        for batch in self._batches:
+            is_taken = batch.source == source and batch.term == term and batch.count > 0
+            (taken if is_taken else kept).append(batch)
+        self._replace(kept)
+        return taken
+
+    def resume(self, batches: list[PendingBatch]) -> None:
+        """Put the batches that `take_source` has returned at the back of the queue."""
+        self._replace([*self._batches, *batches])
+        self.added_count += len(batches)
+
     def _replace(self, batches: Iterable[PendingBatch]) -> None:
         self._batches = deque(batches)
         self._own = deque(batch for batch in self._batches if batch.origin is None)

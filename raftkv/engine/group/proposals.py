@@ -202,7 +202,7 @@ class Proposals:
 
     @property
     def is_empty(self) -> bool:
-        """True if no write is queued, proposed or forwarded."""
+        """True if no write is queued, proposed or forwarded. Parked writes do not count."""
         return not (self._queue.has_any or len(self._pending) or self._outbox.size_bytes)
 
     # -- queue ------------------------------------------------------------------------------
@@ -256,15 +256,25 @@ class Proposals:
             is_full = self._queue.forwarded_bytes >= self._settings.config.uncommitted_bytes_max
             lacks_space = self.disk_pressure is DiskPressure.FULL or not self._queue_bytes_max
             if (is_full or lacks_space) and forward.payload != CANCELLATION:
+                self._inbox.on_heard(forward, self._queue)
                 continue
             try:
                 batch = self._inbox.take(forward)
             except CorruptEntry as error:
                 log.warning("ignored an invalid batch that node %d forwarded: %s", forward.sender, error)
                 continue
+            self._inbox.on_heard(forward, self._queue)
             if batch is not None:
                 origin = Origin(forward.sender, forward.incarnation, forward.number)
                 self._queue.add_forwarded(forward.term, origin, batch, size_bytes=len(forward.payload))
+
+    def on_leader_tick(self) -> None:
+        """Park the writes of silent followers, and drop them once no client can wait for them any more."""
+        config = self._settings.config
+        wait_ms_max = 2 * config.busy_ms_max + config.request_timeout_ms
+        inbox = self._inbox
+        inbox.park_silent(self._queue, self._clock.now_ns())
+        inbox.limit_parked(silence_ns_max=wait_ms_max * 1_000_000, bytes_max=config.uncommitted_bytes_max)
 
     def drop_writes(self, client_id: int) -> None:
         """Reject the writes of a client that have not begun. The client must not submit any more."""
@@ -601,6 +611,8 @@ class Proposals:
                 self._suspect_until_ns = -NEVER_NS
             for forward in self._outbox.repeat(term=core.current_term, to=core.leader_id, now_ns=now_ns):
                 self._send(forward)
+            if keepalive := self._outbox.keep_alive(to=core.leader_id, real_ns=self._clock.now_ns()):
+                self._send(keepalive)
 
     def _shortening_ns(self) -> int | None:
         """Return by how much the deadlines of queued writes are earlier now. None if they can go on.
@@ -663,6 +675,7 @@ class Proposals:
     def on_new_term(self) -> None:
         """Handle a change of the core's term."""
         self._batcher.on_new_term()
+        self._inbox.enter_term(self._core.current_term)
 
     # -- disk space -------------------------------------------------------------------------
 

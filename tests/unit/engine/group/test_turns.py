@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.engine.group import proposals
+from raftkv.engine.group import forwarding, proposals
 from raftkv.engine.group.pending import PendingBatch, WriteQueue
 from raftkv.engine.group.turns import STEP_COMMANDS
 from raftkv.server.core.keyspace.keyspace import Keyspace
@@ -18,9 +18,9 @@ SLOW = "EVAL return(redis.call('INCR','n')) 0"
 at_any_node = pytest.mark.parametrize("node_id", [1, 2])
 
 
-def with_slow_scripts(**settings: Any) -> Cluster:
+def with_slow_scripts(script_ms: int = 11, **settings: Any) -> Cluster:
     cluster = three_nodes(**settings)
-    cluster[1].server.scripts.engine.add_listener(lambda _name: pass_time(cluster, 11))
+    cluster[1].server.scripts.engine.add_listener(lambda _name: pass_time(cluster, script_ms))
     return cluster
 
 
@@ -248,3 +248,141 @@ def test_a_broken_queue_is_caught(
     break_it(monkeypatch)
     with pytest.raises(AssertionError, match=r"^order"):
         run_with_faults(0)
+
+
+# -- followers that fall silent -----------------------------------------------------------------
+
+PUSHES_COUNT = 30
+
+
+def begin_pushes(cluster: Cluster, *, padding_bytes: int = 1) -> Client:
+    """Have node 2 forward scripts that push 0, 1, 2, ... Return their client once the leader has them."""
+    client = cluster[2].connect_standalone()
+    script = "EVAL return(redis.call('RPUSH','l',ARGV[1])) 0"
+    client.send(*[f"{script} {number} {'x' * padding_bytes}" for number in range(PUSHES_COUNT)])
+    step_until(cluster, lambda: cluster[1].group.proposals._queue.forwarded_bytes)
+    return client
+
+
+def step_for(cluster: Cluster, ms: int) -> None:
+    end_ns = cluster[1].clock.ns + ms * 1_000_000
+    while cluster[1].clock.ns < end_ns:
+        pass_time(cluster, 9)
+        step(cluster)
+        cluster.greet()
+
+
+def count_pushes(cluster: Cluster) -> int:
+    (done,) = cluster[3].connect_standalone().ask("LRANGE l 0 -1")
+    assert done == [b"%d" % number for number in range(len(done))], "order"
+    return len(done)
+
+
+def count_parked_sources(cluster: Cluster) -> int:
+    return sum(bool(each.parked) for each in cluster[1].group.proposals._inbox._senders.values())
+
+
+@pytest.mark.parametrize("script_ms", [80, 2000])
+@pytest.mark.parametrize("how", ["dead", "restarted", "restarted and writing"])
+def test_writes_end_with_their_follower(how: str, script_ms: int) -> None:
+    cluster = with_slow_scripts(script_ms)
+    begin_pushes(cluster)
+    if how == "dead":
+        cluster.isolate(2)
+    else:
+        cluster.restart(2)
+    for _ in range(10):
+        if how == "restarted and writing":
+            cluster[2].connect_standalone().send("INCR n")
+        step_for(cluster, 300)
+    assert count_pushes(cluster) <= (14 if script_ms == 80 else 5)
+    cluster.run_until(lambda: cluster[1].group.ticker.is_resting)
+    assert cluster[1].group.proposals.is_empty
+
+
+def test_writes_end_when_their_follower_is_removed() -> None:
+    cluster = with_slow_scripts(200)
+    cluster.tell_addresses()
+    begin_pushes(cluster)
+    admin = cluster[1].connect()
+    admin.send("RAFT REMOVE 2")
+    step_for(cluster, 12_000)
+    assert 2 not in cluster[1].core.peers, admin.replies()
+    assert count_pushes(cluster) < PUSHES_COUNT
+
+
+@pytest.mark.parametrize("script_ms", [80, 2000])
+def test_the_writes_of_a_waiting_follower_are_never_parked(script_ms: int) -> None:
+    cluster = with_slow_scripts(script_ms)
+    client = begin_pushes(cluster)
+    step_until(cluster, lambda: client.owes_nothing or count_parked_sources(cluster))
+    assert client.replies() == list(range(1, PUSHES_COUNT + 1))
+
+
+@pytest.mark.parametrize("leader_id", [1, 3])
+def test_writes_go_on_when_their_follower_is_back(leader_id: int) -> None:
+    cluster = with_slow_scripts(80)
+    client = begin_pushes(cluster)
+    cluster.isolate(2)
+    step_until(cluster, lambda: count_parked_sources(cluster))
+    cluster.elect(leader_id)
+    cluster.heal()
+    client.send(f"RPUSH l {PUSHES_COUNT}")
+    assert stepped_replies(client) == list(range(1, PUSHES_COUNT + 2))
+    assert (count_pushes(cluster), count_parked_sources(cluster)) == (PUSHES_COUNT + 1, 0)
+    assert_nothing_is_left(cluster)
+
+
+@pytest.mark.parametrize(("cut_ms", "parked_count"), [(3000, 1), (6000, 0)])
+def test_writes_that_their_follower_has_given_up_do_not_go_on(cut_ms: int, parked_count: int) -> None:
+    cluster = with_slow_scripts(80, request_timeout_ms=2000, busy_ms_max=1500, script_ms_max=500)
+    client = begin_pushes(cluster)
+    cluster.isolate(2)
+    step_for(cluster, cut_ms)
+    assert (client.is_closed, count_parked_sources(cluster)) == (True, parked_count)
+    done_count = count_pushes(cluster)
+    cluster.heal()
+    cluster.run(500)
+    other = cluster[2].connect_standalone()
+    other.send("INCR n")
+    assert stepped_replies(other) == [1]
+    assert (count_pushes(cluster), count_parked_sources(cluster)) == (done_count, 0)
+    assert_nothing_is_left(cluster)
+
+
+def test_a_follower_that_keeps_crashing_does_not_fill_the_leader() -> None:
+    cluster = with_slow_scripts(300, uncommitted_bytes_max=1 << 20)
+    for _ in range(6):
+        begin_pushes(cluster, padding_bytes=10_000)
+        cluster.restart(2)
+        step_for(cluster, 2500)
+    assert count_parked_sources(cluster) == 3
+
+
+def write_after_a_freeze(frozen_ms: int) -> int:
+    """Freeze node 2 with its clock, so that it gives nothing up. Return the length of the list."""
+    cluster = with_slow_scripts(80, request_timeout_ms=2000, busy_ms_max=1500, script_ms_max=500)
+    client = begin_pushes(cluster)
+    frozen = cluster.nodes.pop(2)
+    cluster.network.clear()
+    step_for(cluster, frozen_ms)
+    cluster.nodes[2] = frozen
+    client.send(f"RPUSH l {PUSHES_COUNT}")
+    step_for(cluster, 4000)
+    done_count = count_pushes(cluster)
+    assert frozen.connect_standalone().ask("INCR n") == [1]
+    return done_count
+
+
+def test_no_write_overtakes_a_parked_one() -> None:
+    assert write_after_a_freeze(2000) == PUSHES_COUNT + 1
+
+
+def test_no_write_follows_a_dropped_one() -> None:
+    assert write_after_a_freeze(6000) < PUSHES_COUNT
+
+
+def test_a_leader_that_forgets_a_drop_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(forwarding._Sender, "drop_parked", lambda sender: sender.parked.clear())
+    with pytest.raises(AssertionError, match=r"^order"):
+        write_after_a_freeze(6000)
