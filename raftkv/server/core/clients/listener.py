@@ -36,7 +36,7 @@ _PAUSE_AFTER_NS: Final = 120_000_000
 #: Minimum time for reading between two ticks, so that slow work, such as a script, does not starve clients.
 _READING_NS_MIN: Final = 10_000_000
 
-#: Growth of buffers after which their total size is computed again.
+#: Growth of buffers after which their total size is computed again. Nodes below 2 GB do that sooner.
 _SUM_AFTER_BYTES: Final = 64 << 20
 
 
@@ -183,13 +183,14 @@ class Clients:
         Clients with CLIENT NO-EVICT are closed last.
         """
         self._grown_bytes += grown_bytes
-        if self._grown_bytes < _SUM_AFTER_BYTES or not self.context.config.clients_bytes_max:
+        config = self.context.config
+        if self._grown_bytes < min(_SUM_AFTER_BYTES, config.memory // 32) or not config.clients_bytes_max:
             return
         self._grown_bytes = 0
         total_bytes = 0
         sizes = {connection: connection.buffered_bytes for connection in self._connections.values()}
         for connection in sorted(sizes, key=lambda each: (each.session.is_evictable, sizes[each])):
-            if total_bytes + sizes[connection] <= self.context.config.clients_bytes_max:
+            if total_bytes + sizes[connection] <= config.clients_bytes_max:
                 total_bytes += sizes[connection]
             else:
                 connection.cut_off("the buffers of all clients exceed clients_bytes_max")

@@ -474,3 +474,15 @@ def test_a_read_is_answered_while_other_clients_fill_each_slice(requests: list[s
             if other.owes_nothing:
                 other.send(*requests)
     assert client.take() == b"$1\r\nv\r\n"
+
+
+def test_a_small_node_adds_up_the_buffers_sooner() -> None:
+    """They could exceed their limit by 64 MB, which exhausted a node of 256 MB."""
+    node = single_node(memory=256 << 20)
+    node.ask([b"SET", b"a", bytes(3 << 20)])
+    clients = [node.connect() for _ in range(15)]
+    for client in clients:
+        client.socket.is_stuck = True
+        client.send("GET a")
+    node.cluster.settle()
+    assert 30 << 20 <= sum(client.connection.buffered_bytes for client in clients) <= 40 << 20
