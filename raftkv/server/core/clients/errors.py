@@ -32,7 +32,8 @@ USERS_IN_MULTI: Final = Error(
     "ERR a sharded cluster can't change users inside a transaction; send the command outside of MULTI"
 )
 TOO_LARGE: Final = Error(
-    "ERR the request is larger than command-bytes-max, nothing was done; send it in parts"
+    "ERR the request is larger than command-bytes-max, nothing was done;"
+    " send it in parts, or give the nodes more memory"
 )
 UNBLOCKED: Final = Error("UNBLOCKED client unblocked via CLIENT UNBLOCK")
 NOT_AUTHENTICATED: Final = Error("NOAUTH Authentication required.")

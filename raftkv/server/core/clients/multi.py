@@ -57,7 +57,9 @@ _ATTEMPTS_MAX: Final = 8
 
 _QUEUED: Final = Encoded(b"+QUEUED\r\n")
 _ABORTED: Final = Error("EXECABORT Transaction discarded because of previous errors.")
-_TOO_LONG: Final = Error("ERR the transaction is larger than command-bytes-max; send it in parts")
+_TOO_LONG: Final = Error(
+    "ERR the transaction is larger than command-bytes-max; send it in parts, or give the nodes more memory"
+)
 
 
 class Multi:

@@ -51,7 +51,7 @@ log = logging.getLogger(__name__)
 
 TOO_LARGE: Final = Error(
     "ERR what the command, transaction or script changes, collects and returns exceeds command-bytes-max,"
-    " nothing was done; do the work in parts, with fewer keys or elements each"
+    " nothing was done; do the work in parts, or give the nodes more memory"
 )
 TOO_SLOW: Final = Error(
     "ERR the command, transaction or script has run for two thirds of busy-ms-max, nothing was done;"
