@@ -43,7 +43,6 @@ _REDIS_NAMES = {
     "slowlog_count_max": "slowlog-max-len",
     "latency_threshold_ms": "latency-monitor-threshold",
     "announce_tls_port": "cluster-announce-tls-port",
-    "ServerConfig": "bind",
 }
 #: Places the server's settings among the engine's in --help and the documentation. Each key, and the settings
 #: declared after it, are listed after the engine setting that is its value.
