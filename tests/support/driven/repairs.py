@@ -89,7 +89,8 @@ def take_steps(shards: Shards, count_max: int = 10) -> None:
                 continue
             source = repair.shared_source(surveys)
             shared = source and json.decode(shards.ask(source, "RAFT SHARD SHARED")[0], type=SharedCopy)
-            send(shards, number, structs.replace(step, shared=shared or None))
+            if send(shards, number, structs.replace(step, shared=shared or None)) != 1:
+                shards.run(20)  # the command also pauses before it tries again
             break
 
 

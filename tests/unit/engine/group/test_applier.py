@@ -30,7 +30,7 @@ def test_replies_leave_with_their_entry() -> None:
     assert first_replies(node.cluster, client) == [1]
     assert other.replies() == []
     node.cluster.settle()
-    assert (client.replies(), other.replies()) == ([2, 3], [4, 5])
+    assert (client.replies(), other.replies()) == ([3, 5], [2, 4])  # they take turns
     assert not node.group.has_pending
 
 

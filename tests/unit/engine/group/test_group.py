@@ -197,7 +197,10 @@ def test_a_read_of_a_due_key_waits_for_the_logs_time() -> None:
     assert client.take() == b""
     cluster.is_held = False
     cluster.settle()
-    assert client.take() == b"$-1\r\n:-2\r\n"
+    assert client.take() == b"$-1\r\n"
+    leader.tick()  # it is overdue, so the rest of the pipeline waits for it
+    cluster.settle()
+    assert client.take() == b":-2\r\n"
     assert leader.executor.log_time_ms >= leader.clock.wall_ms() - 5
 
 

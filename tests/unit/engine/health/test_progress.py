@@ -195,7 +195,7 @@ def test_a_stalled_leader_that_no_other_can_replace_serves_reads_and_reports_the
     servers = cluster[1].server, cluster[2].server
     assert [each.unready_reason() for each in servers] == ["nothing is committed"] * 2
     verdict = "does not serve: the leader, node 1, commits nothing; 2 of 3 voters answer"
-    assert judge(list(map(node_report, servers)), {}).verdict == verdict
+    assert judge([node_report(each.probe) for each in servers], {}).verdict == verdict
     assert cluster[1].ask("GET large") == [None]
     cluster.narrow.clear()
     cluster.run(300)
