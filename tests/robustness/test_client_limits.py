@@ -15,8 +15,10 @@ from raftkv.server.core.executor import reads
 from tests.support.driven.cluster import Client, Cluster, single_node, three_nodes
 from tests.support.wire import request_bytes
 
-TOO_LARGE = (b"-ERR the request is larger than command-bytes-max, nothing was done;"
-b" send it in parts, or give the nodes more memory\r\n")
+TOO_LARGE = (
+    b"-ERR the request is larger than command-bytes-max, nothing was done;"
+    b" send it in parts, or give the nodes more memory\r\n"
+)
 
 
 def test_a_command_over_the_limit_is_refused_and_nothing_else() -> None:
@@ -25,20 +27,16 @@ def test_a_command_over_the_limit_is_refused_and_nothing_else() -> None:
     client = node.connect()
     client.send("SET a 1", [b"SET", b"b", bytes(1 << 20)], "SET c 3", "EXISTS b")
     node.cluster.settle()
-    assert client.take() == (
-        b"+OK\r\n" + TOO_LARGE
-        b"+OK\r\n:0\r\n"
-    )
+    assert client.take() == (b"+OK\r\n" + TOO_LARGE + b"+OK\r\n:0\r\n")
 
 
 def test_a_command_over_the_limit_is_refused_at_once_when_it_comes_alone() -> None:
     """Before, the error waited for the writes of other clients."""
     node = single_node(command_bytes_max=1 << 20)
-    refusal = TOO_LARGE
     client = node.connect()
     for count in (1, 3):
         client.send(*[[b"SET", b"b", bytes(1 << 20)]] * count)
-        assert client.take() == refusal * count
+        assert client.take() == TOO_LARGE * count
 
 
 def test_too_many_requests_that_wait_stop_the_reading() -> None:
