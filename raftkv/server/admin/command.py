@@ -206,14 +206,27 @@ COMMANDS: tuple[CommandSpec, ...] = (
     container(
         "command",
         command(
-            "command|count", 2, lambda session, _: len(session.node.commands), "loading stale", "connection"
+            "command|count",
+            2,
+            lambda session, _: len(session.node.commands),
+            "loading stale",
+            "connection",
+            traits=["about_node"],
         ),
-        command("command|info", -2, on_info, "loading stale", "connection"),
-        command("command|docs", -2, on_docs, "loading stale", "connection"),
-        command("command|getkeys", -3, on_getkeys, "loading stale", "connection"),
-        command("command|getkeysandflags", -3, on_getkeysandflags, "loading stale", "connection"),
-        command("command|list", -2, on_list, "loading stale", "connection"),
+        command("command|info", -2, on_info, "loading stale", "connection", traits=["about_node"]),
+        command("command|docs", -2, on_docs, "loading stale", "connection", traits=["about_node"]),
+        command("command|getkeys", -3, on_getkeys, "loading stale", "connection", traits=["about_node"]),
+        command(
+            "command|getkeysandflags",
+            -3,
+            on_getkeysandflags,
+            "loading stale",
+            "connection",
+            traits=["about_node"],
+        ),
+        command("command|list", -2, on_list, "loading stale", "connection", traits=["about_node"]),
         categories="connection",
         handler=on_command,
+        traits=["about_node"],
     ),
 )

@@ -270,6 +270,12 @@ COMMANDS: tuple[CommandSpec, ...] = (
         command("raft|snapshot", 2, Needs(Engine, on_snapshot), _CHANGE),
         command("raft|compact", -2, Needs(Engine, on_compact), _CHANGE),
         command("raft|digest", 2, Needs(Executor, on_digest), "noscript", "keyspace dangerous"),
-        command("raft|backup", -3, Needs(Backups, on_backup), "admin noscript loading stale"),
+        command(
+            "raft|backup",
+            -3,
+            Needs(Backups, on_backup),
+            "admin noscript loading stale",
+            traits=["needs_connection"],
+        ),
     ),
 )

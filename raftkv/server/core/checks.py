@@ -41,8 +41,6 @@ ONLY_CLUSTER_PORT: Final = Error(
 ONLY_FIRST_SHARD: Final = Error(
     "ERR this node is not in shard 1; only the nodes of shard 1 serve standalone and Sentinel clients"
 )
-#: Commands that ignore the selected database. Their handlers keep standalone clients from database 0.
-_OF_OTHER_DATABASES: Final = (b"flushall", b"swapdb")
 #: The start and the end of the error of `needs_repair`. It is no CLUSTERDOWN, because clients would retry
 #: that, and then replace its text by their own.
 _REPAIR_START: Final = "ERR this shard "
@@ -221,7 +219,7 @@ def shard_refusal(
     if db != 0:
         return None
     if is_standalone:
-        has_db = spec.route in (READ, WRITE) and spec.name not in _OF_OTHER_DATABASES
+        has_db = spec.route in (READ, WRITE) and "ignores_db" not in spec.traits
         return ONLY_CLUSTER_PORT if has_db or keys_of(spec, args) else None
     if spec.cluster_refusal is not None and (refusal := spec.cluster_refusal(args)):
         return refusal

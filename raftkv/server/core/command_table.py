@@ -297,6 +297,7 @@ Trait = Literal[
     "changes_users",  # its LOCAL handler returns an internal command for the leader
     "changes_config",  # the replicated settings among its arguments go through the log first
     "publishes",  # sends a message to a channel
+    "subscribes",  # its arguments are channels or patterns, which the user must be allowed to use
     "while_subscribed",  # subscribers may run it in RESP2
     "sets_tracking",  # CLIENT TRACKING
     "sets_caching",  # CLIENT CACHING
@@ -309,6 +310,9 @@ Trait = Literal[
     "only_reads",  # changes nothing, although it lacks "readonly": no log entry, and no line in the audit log
     "no_touch",  # a read that does not count as a use of its keys (redis LOOKUP_NOTOUCH)
     "brief",  # its cost does not grow with its data, although it lacks "fast"; it is timed only in samples
+    "about_node",  # a LOCAL command that scripts may call; the node that runs the script answers it
+    "ignores_db",  # ignores the selected database; its handler keeps standalone clients from a sharded one
+    "needs_connection",  # changes the state of a connection or waits for others, so the HTTP API refuses it
     # A new shard answers it before it has the cluster's users. Probes and tools need such commands, and
     # clients don't repeat those that set up a connection.
     "for_new_shards",

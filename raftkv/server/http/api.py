@@ -52,14 +52,6 @@ HEADERS: Final = {
     "X-Content-Type-Options": "nosniff",
 }
 
-#: Commands that the API refuses. They change the state of a connection, which ends with the request, or they
-#: wait for other clients.
-_NEED_CONNECTION: Final = frozenset(
-    b"auth hello select quit reset monitor multi exec discard watch unwatch wait waitaof"
-    b" subscribe psubscribe ssubscribe unsubscribe punsubscribe sunsubscribe raft|backup replconf sync"
-    b" client|reply client|tracking client|caching client|setname client|setinfo".split()
-)
-
 _Body = TypeVar("_Body")
 
 
@@ -235,7 +227,7 @@ async def run_command(request: web.BaseRequest, caller: Caller) -> web.StreamRes
     del words
     call = caller.call
     if (spec := caller.server.commands.find(args)) is not None:
-        needs_connection = spec.name in _NEED_CONNECTION or "blocking" in spec.flags
+        needs_connection = "needs_connection" in spec.traits or "blocking" in spec.flags
         if spec.name in (b"xread", b"xreadgroup"):
             needs_connection = False
             with suppress(CommandError):  # the call returns this error

@@ -244,15 +244,25 @@ COMMANDS: tuple[CommandSpec, ...] = (
     container(
         "slowlog",
         command(
-            "slowlog|get", -2, Needs(Statistics, on_slowlog_get), "admin loading stale", traits=["only_reads"]
+            "slowlog|get",
+            -2,
+            Needs(Statistics, on_slowlog_get),
+            "admin loading stale",
+            traits=["only_reads", "about_node"],
         ),
         command(
             "slowlog|len",
             2,
             Needs(Statistics, on_slowlog_len),
             "admin loading stale",
-            traits=["only_reads"],
+            traits=["only_reads", "about_node"],
         ),
-        command("slowlog|reset", 2, Needs(Statistics, on_slowlog_reset), "admin loading stale"),
+        command(
+            "slowlog|reset",
+            2,
+            Needs(Statistics, on_slowlog_reset),
+            "admin loading stale",
+            traits=["about_node"],
+        ),
     ),
 )

@@ -118,9 +118,9 @@ COMMANDS: tuple[CommandSpec, ...] = (
         command(
             "memory|usage", -3, on_usage, "readonly", keys=KeySpec(2, 2, 1, ("RO",)), traits=["no_touch"]
         ),
-        command("memory|doctor", 2, Needs(NodeProbe, on_doctor)),
-        command("memory|malloc-stats", 2, on_malloc_stats),
-        command("memory|purge", 2, on_purge),
-        command("memory|stats", 2, Needs(NodeProbe, on_stats)),
+        command("memory|doctor", 2, Needs(NodeProbe, on_doctor), traits=["about_node"]),
+        command("memory|malloc-stats", 2, on_malloc_stats, traits=["about_node"]),
+        command("memory|purge", 2, on_purge, traits=["about_node"]),
+        command("memory|stats", 2, Needs(NodeProbe, on_stats), traits=["about_node"]),
     ),
 )

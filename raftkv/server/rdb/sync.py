@@ -109,7 +109,15 @@ async def _pass_on(task: Task, pipe: int) -> None:
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    command("replconf", -1, on_replconf, "admin noscript loading stale allow_busy"),
-    command("sync", 1, Needs(Exports, on_sync), "admin noscript no_async_loading no_multi"),
+    command(
+        "replconf", -1, on_replconf, "admin noscript loading stale allow_busy", traits=["needs_connection"]
+    ),
+    command(
+        "sync",
+        1,
+        Needs(Exports, on_sync),
+        "admin noscript no_async_loading no_multi",
+        traits=["needs_connection"],
+    ),
     unsupported("psync", -3, _NO_STREAM, "admin noscript no_async_loading no_multi"),
 )

@@ -44,8 +44,6 @@ from raftkv.server.scripting.stored_scripts import is_evictable, mark_used, scri
 
 #: Precedes the request that redis.acl_check_cmd asks about.
 _CHECK: Final = b"\x00check"
-#: LOCAL commands that describe the node which runs the script, with their subcommands.
-_ABOUT_THE_NODE: Final = (b"info", b"command", b"lastsave", b"memory", b"slowlog")
 
 _JUST_TIMED_OUT: Final = Error(
     "ERR the script was not run, because a script ahead of it in the queue has exceeded its time limit"
@@ -296,7 +294,7 @@ class ScriptRunner:
                 return Error(f"ERR ACL failure in script: {denial.text(user)}")
             if refusal := user.sort_refusal(spec, args):
                 return refusal
-        if self._is_readonly and (spec.route is WRITE or spec.name in (b"publish", b"spublish")):
+        if self._is_readonly and (spec.route is WRITE or "publishes" in spec.traits):
             return Error("ERR Write commands are not allowed from read-only scripts.")
         if not (self.checks.are_needed or self._denies_oom):
             return None
@@ -351,11 +349,11 @@ class ScriptRunner:
                 return OK
             case name if name in (b"lolwut", b"cluster|keyslot") or name.endswith(b"|help"):
                 return cast(Reply, spec.handler(None, args))  # these handlers ignore the session
-            case name if name.partition(b"|")[0] in _ABOUT_THE_NODE:
+            case _ if "about_node" in spec.traits:
                 return self._scripts.ask_node(spec, args, self.context.user, self.context.is_standalone)
             case b"spublish" if self.context.is_standalone and self.keyspace.ownership is not None:
                 return NO_SHARD_CHANNELS
-            case b"publish" | b"spublish":
+            case _ if "publishes" in spec.traits:
                 if len(args[1]) + len(args[2]) > MESSAGE_BYTES_MAX:
                     return MESSAGE_TOO_LONG
                 self.keyspace.rows.hold(memory_of(args))

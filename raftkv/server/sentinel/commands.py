@@ -294,8 +294,20 @@ def build_sentinel_table() -> CommandTable:
     return CommandTable(
         (
             replace(sentinel, subcommands={**sentinel.subcommands, b"help": help_spec}),
-            command("subscribe", -2, partial(on_subscribe, CHANNEL), "pubsub", traits=["while_subscribed"]),
-            command("psubscribe", -2, partial(on_subscribe, PATTERN), "pubsub", traits=["while_subscribed"]),
+            command(
+                "subscribe",
+                -2,
+                partial(on_subscribe, CHANNEL),
+                "pubsub",
+                traits=["while_subscribed", "subscribes"],
+            ),
+            command(
+                "psubscribe",
+                -2,
+                partial(on_subscribe, PATTERN),
+                "pubsub",
+                traits=["while_subscribed", "subscribes"],
+            ),
             command("publish", 3, partial(_answer, _NO_PUBLISHING), traits=["publishes"]),
             command("role", 1, on_role),
             command("info", -1, on_info),

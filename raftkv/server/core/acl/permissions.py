@@ -34,9 +34,6 @@ _WORK_MAX: Final = 32 << 20
 _SEARCH_WORK_MIN: Final = 8
 #: Size of the names up to which `Patterns.match_all` uses a single expression.
 _JOINED_BYTES_MAX: Final = 16 << 10
-#: The commands whose arguments are channels.
-_PUBLISHING: Final = (b"publish", b"spublish")
-_SUBSCRIBING: Final = (b"subscribe", b"ssubscribe", b"psubscribe")
 _LINE_BREAK: Final = ord("\n")
 #: True for a pattern that has a line break, or may have a class with one, such as [^a] or a range from 0.
 _may_match_line_break: Final = re.compile(rb"[\0-\n^]").search
@@ -206,8 +203,8 @@ class Permit:
         """Return why this selector does not allow a request. `uses` is the result of `_key_uses`."""
         if not self.allows_command(spec, args):
             return Denial("command", spec.name)
-        if spec.name in _PUBLISHING or spec.name in _SUBSCRIBING:
-            names = args[1:2] if spec.name in _PUBLISHING else args[1:]
+        if "publishes" in spec.traits or "subscribes" in spec.traits:
+            names = args[1:2] if "publishes" in spec.traits else args[1:]
             if denied := self.denied_channels(names, are_patterns=spec.name == b"psubscribe"):
                 return Denial("channel", denied[0], names.index(denied[0]))
         elif not self.selector.has_all_keys:
@@ -280,12 +277,12 @@ class User(Struct, array_like=True, dict=True):
 
     def _remember(self, permit: Permit, spec: CommandSpec) -> None:
         """Cache that `permit` allows the command `spec`, so that later checks match only keys or channels."""
-        if spec.name in _PUBLISHING:
+        if "publishes" in spec.traits:
             self.shortcuts[spec.name] = Shortcut(itemgetter(slice(1, 2)), permit.channels)
         elif not (permit.selector.has_all_keys or spec.keys.has_none or "not_key" in spec.keys.flags):
             patterns = permit.keys_for(spec.keys.flags + spec.keys.second_flags)
             self.shortcuts[spec.name] = Shortcut(key_getter(spec), patterns)
-        elif spec.name not in _SUBSCRIBING:
+        elif "subscribes" not in spec.traits:
             self.open_commands.add(spec.name)
 
     def allows(self, spec: CommandSpec, args: list[bytes]) -> bool:

@@ -174,16 +174,17 @@ def container(
     *subcommands: CommandSpec,
     categories: str = "",
     handler: Handler | None = None,
+    traits: Iterable[Trait] = (),
 ) -> CommandSpec:
     """Return the spec of a command that has `subcommands`, such as CLIENT. A HELP subcommand is added.
 
     `handler`, if given, runs when a request names no subcommand. `categories` are the ACL categories of HELP,
-    and of the command itself if it has a handler.
+    and of the command itself if it has a handler. `traits` apply only to requests that `handler` runs.
     """
     if handler is None:
         spec = command(name, -2, _never_called)
     else:
-        spec = command(name, -1, handler, "loading stale", categories)
+        spec = command(name, -1, handler, "loading stale", categories, traits=traits)
     help_spec = command(f"{name}|help", 2, _never_called, "loading stale", categories)
     return _with_subcommands(replace(spec, subcommands={b"help": help_spec}), subcommands)
 

@@ -365,10 +365,22 @@ COMMANDS: tuple[CommandSpec, ...] = (
     container(
         "client",
         command("client|id", 2, lambda session, _: session.client_id, "noscript loading stale", "connection"),
-        command("client|setname", 3, on_setname, "noscript loading stale", "connection"),
+        command(
+            "client|setname",
+            3,
+            on_setname,
+            "noscript loading stale",
+            "connection",
+            traits=["needs_connection"],
+        ),
         command("client|getname", 2, on_getname, "noscript loading stale", "connection"),
         command(
-            "client|setinfo", 4, on_setinfo, "noscript loading stale", "connection", traits=["for_new_shards"]
+            "client|setinfo",
+            4,
+            on_setinfo,
+            "noscript loading stale",
+            "connection",
+            traits=["for_new_shards", "needs_connection"],
         ),
         command("client|capa", -3, on_capa, "noscript loading stale allow_busy", "connection"),
         command(
@@ -379,7 +391,9 @@ COMMANDS: tuple[CommandSpec, ...] = (
         command("client|pause", -3, on_pause, "admin noscript loading stale", "connection"),
         command("client|unpause", 2, on_unpause, "admin noscript loading stale", "connection"),
         command("client|unblock", -3, on_unblock, "admin noscript loading stale", "connection"),
-        command("client|reply", 3, on_reply, "noscript loading stale", "connection"),
+        command(
+            "client|reply", 3, on_reply, "noscript loading stale", "connection", traits=["needs_connection"]
+        ),
         command("client|no-evict", 3, on_no_evict, "admin noscript loading stale", "connection"),
         command("client|no-touch", 3, on_no_touch, "noscript loading stale", "connection"),
         *CACHING_SPECS,

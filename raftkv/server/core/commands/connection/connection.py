@@ -240,27 +240,56 @@ COMMANDS: tuple[CommandSpec, ...] = (
         _HANDSHAKE,
         "connection",
         has_secrets=True,
-        traits=["logs_in", "optional_auth", "needs_catch_up"],
+        traits=["logs_in", "optional_auth", "needs_catch_up", "needs_connection"],
     ),
     command(
-        "auth", -2, on_auth, _HANDSHAKE, "connection", has_secrets=True, traits=["logs_in", "needs_catch_up"]
+        "auth",
+        -2,
+        on_auth,
+        _HANDSHAKE,
+        "connection",
+        has_secrets=True,
+        traits=["logs_in", "needs_catch_up", "needs_connection"],
     ),
-    command("select", 2, on_select, "loading stale fast", "connection", traits=["selects_db"]),
-    command("quit", -1, on_quit, _HANDSHAKE, "connection", traits=["not_queued", "while_subscribed"]),
     command(
-        "reset", 1, on_reset, _HANDSHAKE, "connection", traits=["logs_in", "not_queued", "while_subscribed"]
+        "select", 2, on_select, "loading stale fast", "connection", traits=["selects_db", "needs_connection"]
     ),
-    command("monitor", 1, on_monitor, "admin noscript loading stale", traits=["only_reads"]),
-    command("multi", 1, on_multi, _TRANSACTION, "transaction", traits=["begins_multi", "not_queued"]),
+    command(
+        "quit",
+        -1,
+        on_quit,
+        _HANDSHAKE,
+        "connection",
+        traits=["not_queued", "while_subscribed", "needs_connection"],
+    ),
+    command(
+        "reset",
+        1,
+        on_reset,
+        _HANDSHAKE,
+        "connection",
+        traits=["logs_in", "not_queued", "while_subscribed", "needs_connection"],
+    ),
+    command(
+        "monitor", 1, on_monitor, "admin noscript loading stale", traits=["only_reads", "needs_connection"]
+    ),
+    command(
+        "multi",
+        1,
+        on_multi,
+        _TRANSACTION,
+        "transaction",
+        traits=["begins_multi", "not_queued", "needs_connection"],
+    ),
     command(
         "exec",
         1,
         lambda *_: Error("ERR EXEC without MULTI"),
         "noscript loading stale skip_slowlog",
         "transaction",
-        traits=["runs_queued", "not_queued"],
+        traits=["runs_queued", "not_queued", "needs_connection"],
     ),
-    command("discard", 1, on_discard, _TRANSACTION, "transaction", traits=["not_queued"]),
+    command("discard", 1, on_discard, _TRANSACTION, "transaction", traits=["not_queued", "needs_connection"]),
     command(
         "watch",
         -2,
@@ -268,9 +297,9 @@ COMMANDS: tuple[CommandSpec, ...] = (
         _TRANSACTION,
         "transaction",
         keys=KeySpec(1, -1, 1, ("RO",)),
-        traits=["watches", "not_queued", "no_touch"],
+        traits=["watches", "not_queued", "no_touch", "needs_connection"],
     ),
-    command("unwatch", 1, on_unwatch, _TRANSACTION, "transaction"),
+    command("unwatch", 1, on_unwatch, _TRANSACTION, "transaction", traits=["needs_connection"]),
     command("readonly", 1, on_readonly, "loading stale fast", "connection", traits=["for_new_shards"]),
     command("readwrite", 1, on_readwrite, "loading stale fast", "connection"),
     # Clients send it after an -ASK redirect. No node sends those, because a slot changes shards at once.

@@ -153,10 +153,20 @@ _ALL = KeySpec(1, -1, 1, ("not_key",))
 
 COMMANDS: tuple[CommandSpec, ...] = (
     command(
-        "subscribe", -2, partial(on_subscribe, CHANNEL), _SUBSCRIBES, "pubsub", traits=["while_subscribed"]
+        "subscribe",
+        -2,
+        partial(on_subscribe, CHANNEL),
+        _SUBSCRIBES,
+        "pubsub",
+        traits=["while_subscribed", "needs_connection", "subscribes"],
     ),
     command(
-        "psubscribe", -2, partial(on_subscribe, PATTERN), _SUBSCRIBES, "pubsub", traits=["while_subscribed"]
+        "psubscribe",
+        -2,
+        partial(on_subscribe, PATTERN),
+        _SUBSCRIBES,
+        "pubsub",
+        traits=["while_subscribed", "needs_connection", "subscribes"],
     ),
     command(
         "ssubscribe",
@@ -165,7 +175,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         _SUBSCRIBES,
         "pubsub",
         keys=_ALL,
-        traits=["while_subscribed"],
+        traits=["while_subscribed", "needs_connection", "subscribes"],
     ),
     command(
         "unsubscribe",
@@ -173,7 +183,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         partial(on_unsubscribe, CHANNEL),
         _SUBSCRIBES,
         "pubsub",
-        traits=["while_subscribed"],
+        traits=["while_subscribed", "needs_connection"],
     ),
     command(
         "punsubscribe",
@@ -181,7 +191,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         partial(on_unsubscribe, PATTERN),
         _SUBSCRIBES,
         "pubsub",
-        traits=["while_subscribed"],
+        traits=["while_subscribed", "needs_connection"],
     ),
     command(
         "sunsubscribe",
@@ -190,7 +200,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         _SUBSCRIBES,
         "pubsub",
         keys=_ALL,
-        traits=["while_subscribed"],
+        traits=["while_subscribed", "needs_connection"],
     ),
     command("publish", 3, partial(on_publish, CHANNEL), _PUBLISHES, "pubsub", traits=["publishes"]),
     command("spublish", 3, partial(on_publish, SHARD), _PUBLISHES, "pubsub", keys=_ONE, traits=["publishes"]),

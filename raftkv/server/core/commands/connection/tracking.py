@@ -127,9 +127,16 @@ CACHING_SPECS: tuple[CommandSpec, ...] = (
         on_tracking,
         "noscript loading stale",
         "connection",
-        traits=["sets_tracking", "for_new_shards"],
+        traits=["sets_tracking", "for_new_shards", "needs_connection"],
     ),
-    command("client|caching", 3, on_caching, "noscript loading stale", "connection", traits=["sets_caching"]),
+    command(
+        "client|caching",
+        3,
+        on_caching,
+        "noscript loading stale",
+        "connection",
+        traits=["sets_caching", "needs_connection"],
+    ),
     command("client|trackinginfo", 2, on_trackinginfo, "noscript loading stale", "connection"),
     command("client|getredir", 2, on_getredir, "noscript loading stale", "connection"),
 )

@@ -351,7 +351,9 @@ COMMANDS: tuple[CommandSpec, ...] = (
         categories="keyspace",
     ),
     command("dbsize", 1, on_dbsize, "readonly fast", "keyspace"),
-    command("flushall", -1, on_flushall, "write", "keyspace dangerous", traits=["brief"], event=None),
+    command(
+        "flushall", -1, on_flushall, "write", "keyspace dangerous", traits=["brief", "ignores_db"], event=None
+    ),
     command("flushdb", -1, on_flushdb, "write", "keyspace dangerous", traits=["brief"], event=None),
     command(
         "swapdb",
@@ -361,5 +363,6 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "keyspace dangerous",
         cluster_refusal=_refuse_swapdb,
         event=None,
+        traits=["ignores_db"],
     ),
 )
