@@ -126,6 +126,7 @@ class Client:
         self.is_confirmed = False
         #: True if the last batch of reads was cut short, mostly by long replies. The next one then avoids
         #: the bulk handler, which would load and count all remaining keys again for each long reply.
+        #: Without this, pipelines of 16 and 256 GETs of 100 kB run 17 % and 73 % more bytecodes.
         self.was_read_cut = False
         self._is_running = False
         self._ignores_pause = False
