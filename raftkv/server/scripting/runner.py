@@ -299,7 +299,8 @@ class ScriptRunner:
         if not (self.checks.are_needed or self._denies_oom):
             return None
         keyspace = self.keyspace
-        refusal = self.checks.refusal(spec, args, keyspace.db, is_out_of_memory=self._denies_oom)
+        is_out_of_memory = self._denies_oom and spec.route is WRITE
+        refusal = self.checks.refusal(spec, args, keyspace.db, is_out_of_memory=is_out_of_memory)
         if refusal is None:
             if spec.route is WRITE:
                 self._denies_oom = False

@@ -266,3 +266,11 @@ def test_commands_in_scripts_have_the_replies_and_rows_of_plain_ones(seed: int) 
         assert nodes[0].rows.rows == nodes[1].rows.rows
         for node in nodes:
             node.cluster.run(1)
+
+
+def test_a_command_that_scripts_cannot_call_says_so_above_maxmemory() -> None:
+    client = single_node().connect_standalone()
+    client.ask("SET a 1", "CONFIG SET maxmemory 1")
+    write, debug = client.ask(INCR, script("return redis.call('pfdebug', 'getreg', 'a')"))
+    assert str(write).startswith("OOM")
+    assert "not allowed from script" in str(debug)
