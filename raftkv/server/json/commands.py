@@ -131,10 +131,10 @@ def _check_size(keyspace: Keyspace, size_bytes: int) -> None:
 
 
 def _open_to_read(keyspace: Keyspace, text: bytes) -> Generator[None, None, Search]:
-    """Parse a document's JSON `text`, and return a `Search` on it.
+    """Parse a document's JSON `text`, and return an object that evaluates paths on the document.
 
-    For a large document, the read pauses before parsing. So while it waits for its turn, it holds only the
-    text, and not the much larger parsed form.
+    This generator yields before parsing, so that the read of a large document pauses there. While that read
+    is queued, it holds only the text, and not the much larger parsed form.
     """
     keyspace.work += min(parsed_bytes(text), WORK_PER_STEP)
     yield
@@ -297,7 +297,10 @@ def _describe(
 
 
 def _size_of(result: Reply) -> int:
-    """Return about how much memory the items of an array take."""
+    """Estimate the bytes of memory of the array reply `result`, including nested arrays.
+
+    0 for other replies.
+    """
     if type(result) is not list:
         return 0
     return sum([ITEM_BYTES + (len(item) if type(item) is bytes else _size_of(item)) for item in result])

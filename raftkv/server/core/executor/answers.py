@@ -1,12 +1,12 @@
-"""Encodes the replies to forwarded commands for the Raft log, and decodes them.
+"""Encodes replies so that a Raft log entry can carry them, and decodes them again.
 
-The log entry carries each reply from the leader to the client's node, as MessagePack:
+A follower forwards its clients' writes to the leader. The leader runs them, and puts their replies into the
+log entry. The follower takes the replies from that entry, and sends them to its clients.
 
-bytes, int, None     as they are
-OK                   True
-a list               a list, whose own lists are encoded
-one of `_KNOWN`      Ext with its position, because the client's node acts on these
-anything else        Ext with its RESP bytes
+The format is MessagePack. Bulk strings, integers, null and arrays use its native types, and +OK becomes
+`true`. A few constant replies that the follower must recognize, such as the null array, become an extension
+type with a fixed code. Any other reply, including a nested array, becomes an extension type that holds the
+reply's RESP bytes.
 """
 
 from __future__ import annotations
@@ -52,7 +52,10 @@ def pack_replies(replies: list[Reply], protocol: int, *, is_nested: bool = False
 
 
 def unpack_replies(packed: list[Any]) -> list[Reply]:
-    """Undo `pack_replies`. Replies that were logged as RESP stay encoded, except errors."""
+    """Convert the MessagePack values that a log entry carries back to replies for the client.
+
+    A reply that was logged as RESP bytes is returned ready to send, without parsing. Only errors are parsed.
+    """
     replies: list[Reply] = []
     for item in packed:
         if item is True:

@@ -1,7 +1,8 @@
-"""Keeps the settings of the whole cluster in the replicated state, one row for each.
+"""Stores the settings that CONFIG SET changes for the whole cluster, each in one replicated RocksDB row.
 
-A node adopts them when it stores their rows. Only keyspace notifications follow the newest state, because
-they are part of the entries: each write after the CONFIG SET must report its events.
+A node adopts a setting when it stores the committed change. Only `notify-keyspace-events` takes effect
+earlier, as soon as the leader runs the CONFIG SET. The reason is that log entries carry the keyspace events,
+and each write after the CONFIG SET must report its events.
 """
 
 from __future__ import annotations

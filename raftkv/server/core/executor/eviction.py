@@ -1,12 +1,13 @@
-"""Keeps the data within `maxmemory`. The leader evicts keys, and its entries carry the deleted rows.
+"""Keeps the data within `maxmemory`. The leader evicts keys, and replicates the deletions through the log.
 
-Keys are evicted between commands, in the entry of the write that has exceeded the limit. So the stored state
-stays within it. If the data is far above the limit, because that was lowered, writes only make room for
-themselves. The background removal of expired data does the rest, in its slices.
+Keys are evicted between commands, in the same log entry as the write that has exceeded the limit. So the
+committed data stays within the limit. If `maxmemory` was lowered far below the size of the data, writes only
+make room for themselves, and the background cleanup evicts the rest bit by bit.
 
 Like Redis, this samples keys, and keeps the best candidates in a pool (redis evictionPoolPopulate). The
 samples are consecutive rows, because a scan costs much less than random reads. That is random enough: keys
-are ordered by slot and hash. The pool bridges runs of keys that share a hash tag and are all in use.
+are ordered by slot and hash. The pool supplies candidates while the scan passes many hot keys that share a
+hash tag.
 """
 
 from __future__ import annotations
@@ -183,7 +184,10 @@ class Eviction:
         return ownership is not None and ownership.hides(row_key)
 
     def _used_ms(self, row_key: bytes) -> int:
-        """Return when a key was last used. Only the cache knows: 0 for a key that has left it."""
+        """Return when the key stored at `row_key` was last used, in Unix milliseconds.
+
+        Access times are kept only in the in-memory cache, so the result is 0 for a key that is not cached.
+        """
         record = self._keyspace.cache.get_row(row_key)
         return 0 if record is None else record.used_ms
 

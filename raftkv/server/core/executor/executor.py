@@ -487,9 +487,10 @@ class Executor:
     def read_again(
         self, spec: CommandSpec, args: list[bytes], *, db: int, clock_ms: int, touches: bool
     ) -> Reply | Sliced:
-        """Restart a `read` that turned out to be long, and make it pause as early as possible.
+        """Restart a read command that turned out to be long, and make it pause as early as possible.
 
-        The read then holds almost no partial result while it is queued. Its keys are not counted again in the
+        Long reads wait in a queue. Pausing early keeps them from holding large partial results meanwhile.
+        Return the paused read, or the reply if the command finishes. Its keys are not counted again in the
         statistics. Raises ReadsDueKey and RowStoreFailure.
         """
         lookups_count = self.lookups.count
@@ -571,9 +572,9 @@ class Executor:
         )
 
     def digest(self) -> Sliced:
-        """Return a long read that computes a checksum of all stored data, for RAFT DIGEST.
+        """Return a task that computes a checksum of all stored data in short time slices, for RAFT DIGEST.
 
-        Its reply is the checksum in hex, and the log index of the state that it covers.
+        The task's reply is the checksum in hex, and the log index of the state that the checksum covers.
         """
         return Sliced(_reply_with(_digest_of(self.keyspace.rows, self.keyspace.index)))
 

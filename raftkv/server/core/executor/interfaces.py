@@ -23,10 +23,7 @@ NOT_FROM_SCRIPT: Final = Error("ERR This Redis command is not allowed from scrip
 
 
 class CallContext(CallRules, frozen=True):
-    """The client and the limits of the running batch of commands.
-
-    The `Runner` passes it to the keyspace before the batch runs, and to each script.
-    """
+    """The ACL user, RESP version, deadline and limits with which one client's batch of commands runs."""
 
     #: The client's ACL user, whose permissions apply to the commands that a script calls.
     user: User = field(default_factory=lambda: DEFAULT_USER)
@@ -134,6 +131,7 @@ class _NoScripting:
     """The stand-in for the scripting feature in a server that has no script commands."""
 
     def make_runner(self, _environment: ScriptEnvironment) -> NoReturn:
+        """Raise AssertionError: a server without scripting must not have script commands."""
         raise AssertionError("the table has a command of the route SCRIPT, but nothing runs scripts")
 
     def check_time(self) -> None:

@@ -1,6 +1,6 @@
-"""Runs long reads in slices of a few milliseconds, so they don't block other requests.
+"""Runs long reads, such as KEYS, in slices of a few milliseconds, so they don't block other requests.
 
-Each long read works on a view of the rows that was taken before it was queued here.
+Each long read works on a snapshot that was taken when the command began, so it sees no later write.
 """
 
 from __future__ import annotations
@@ -181,7 +181,11 @@ class LongReads:
 
 
 def _steps(sliced: Sliced, protocol: int, bytes_max: int) -> Generator[None, None, Reply]:
-    """Compute the reply, then encode it. Encoding a million items takes as long as computing them."""
+    """Run the long read `sliced` to its end, yielding wherever it may pause, and return its reply.
+
+    An array reply is also encoded as RESP in steps, because encoding a million items takes as long as
+    computing them. `bytes_max` limits the encoded size.
+    """
     yield from sliced.steps()
     reply = sliced.result
     if type(reply) not in SEQUENCES:

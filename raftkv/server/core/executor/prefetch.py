@@ -59,9 +59,11 @@ class _NoRandom(Random):
     """
 
     def random(self) -> float:
+        """Raise LimitExceeded, to end the dry run of a command that needs a random number."""
         raise LimitExceeded
 
     def getrandbits(self, _count: int, /) -> int:
+        """Raise LimitExceeded, to end the dry run of a command that needs random bits."""
         raise LimitExceeded
 
 
@@ -76,6 +78,10 @@ class _RowsInMemory:
         self.accepts_cached = True
 
     def get(self, row_key: bytes) -> bytes | None:
+        """Return the row at `row_key`, or None if it is missing.
+
+        Raises _NotInMemory if that needs the disk.
+        """
         record = self.stored.cache.get_row(row_key) if self.accepts_cached else None
         if record is not None and record.index <= self.stored.index:
             return record.row()
@@ -133,9 +139,10 @@ class Prefetcher:
             yield from self._for_command(read.sink.session.db, args)
 
     def for_entries(self, payloads: Iterable[bytes]) -> Iterator[Search]:
-        """Yield a one-item iterator for each row to prefetch before committed entries are applied.
+        """Find the rows that applying the committed log entries `payloads` would read from disk.
 
-        Only a change that is logged as a difference (a splice) needs the old row.
+        These are the rows whose change is logged as a difference to the old value. Each row key is yielded in
+        an iterator of its own.
         """
         for payload in payloads:
             for splice in decode_payload(payload).changes.splices:

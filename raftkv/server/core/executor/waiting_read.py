@@ -81,5 +81,5 @@ class WaitingRead(Struct, eq=False):
         return session.is_standalone or session.is_readonly or self.specs[0].keys.has_none
 
     def reject(self) -> None:
-        """Answer with an error or a redirection."""
+        """Answer the reads with an error or a redirect, because this node can't serve them consistently."""
         self.sink.reject_read(self)

@@ -58,7 +58,7 @@ class Record(Struct, gc=False):
     spared_ms: int = 0
 
     def row(self) -> bytes | None:
-        """Return the value of the record's row, or None if there is no such row."""
+        """Return this cached key or page as the bytes that RocksDB stores for it. None for a missing key."""
         if not self.row_key:  # a page
             return self.value
         return (
@@ -91,7 +91,7 @@ class DatabaseCache:
 
     @contextmanager
     def untouched(self, keys: Iterable[bytes]) -> Iterator[None]:
-        """Context manager inside which these keys do not count as used (redis CLIENT_NO_TOUCH)."""
+        """Context manager that restores the access times of `keys` on exit, for CLIENT NO-TOUCH."""
         used = [(key, record.used_ms) for key in keys if (record := self.get(key)) is not None]
         try:
             yield
@@ -157,13 +157,13 @@ class RecordCache:
         return db_cache
 
     def get_row(self, row_key: bytes) -> Record | None:
-        """Return the record of a row, or None if it is not cached. This does not count as a use."""
+        """Return the cache item for the RocksDB key `row_key`, or None. Its access time does not change."""
         if row_key[0] == KEYS:
             return self.of(row_key[1]).get(row_key[KEY_OFFSET:])
         return self.of(row_key[1]).get(row_key[2:].decode("latin-1")) if row_key[0] == ELEMENTS else None
 
     def drop_rows(self, row_keys: Iterable[bytes]) -> None:
-        """Remove the records of these rows, as far as they are cached."""
+        """Remove the cache items for the RocksDB keys `row_keys`. Keys that are not cached are ignored."""
         if not self.size_bytes:
             return
         for row_key in row_keys:

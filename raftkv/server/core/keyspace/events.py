@@ -59,7 +59,7 @@ class Events:
         self._notified: list[tuple[bytes, int, bytes]] = []
 
     def begin_command(self) -> None:
-        """Forget what was noted about the previous command."""
+        """Start collecting keyspace events for a new command: forget the previous one's keys and events."""
         self._existed.clear()
         self._notified.clear()
 
@@ -117,7 +117,10 @@ class Events:
             self.add(b"x:expired", db, record.row_key[KEY_OFFSET:])
 
     def add(self, event: bytes, db: int, key: bytes) -> None:
-        """Add an event, given as `class:name`, if its class is enabled. Raises TooLarge."""
+        """Queue a keyspace notification for `key`, if `notify-keyspace-events` enables its class.
+
+        `event` is the class letter and the event's name, such as b"l:lpush". Raises TooLarge.
+        """
         if event[0] in self._classes:
             self._rows.hold(_EVENT_BYTES + len(key))
             self._added.append((event[2:], db, key, self._channels))

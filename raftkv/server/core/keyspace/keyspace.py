@@ -1,14 +1,15 @@
-"""The keyspace: get, set, expire, scan and delete keys, stored as rows behind a bounded cache of records.
+"""The keyspace: get, set, expire, scan and delete keys, stored as RocksDB rows behind a bounded cache.
 
-A node has a keyspace for the stored state, which reads use. A leader has a second one for the newest state,
-on which it runs writes; see `storage.overlay`. Both share one cache, which holds the newest state. Each
-record has the log index from which it is valid. If that is beyond the stored state, a read takes the row from
-the store instead. So reads never wait for a write, and never see one that may still be lost.
+Every node has a keyspace of the committed data (the stored state), which reads use. A leader runs writes on a
+second one, which includes its uncommitted writes (the newest state). Both share one cache, which holds the
+newest state. Each cache item (record) has the log index from which it is valid. If that entry is not stored
+yet, a read takes the row from RocksDB instead. So reads never wait for a write, and never see one that may
+still be lost.
 
-There are two times. Keys expire by `now_ms`, the log time. `clock_ms` is the reader's clock, which runs ahead
-of it. If a key is due by `clock_ms` but not by `now_ms`, a read raises `ReadsDueKey`: a client must not see a
-key expired that the next entry could still find alive. In the newest state, both times are equal.
-During an import nothing expires, whatever the time. So compare expiry times with `due_ms`.
+There are two times. Keys expire by `now_ms`, the timestamp of the last log entry. `clock_ms` is the reader's
+clock, which runs ahead. If a key has expired by `clock_ms` but not by `now_ms`, a read raises `ReadsDueKey`:
+a client must not see a key expired that the next entry could still find alive. For writes, both times are
+equal. During an RDB import nothing expires, so compare expiry times with `due_ms`, which is 0 then.
 """
 
 from __future__ import annotations
@@ -83,10 +84,7 @@ class Lookups:
 
 
 class CallRules(Struct, frozen=True):
-    """The deadline, the string size limit and the client's mode that apply to the running commands.
-
-    For a client's request they are a part of the executor's `CallContext`.
-    """
+    """The rules for the running commands: deadline, maximum string size, and standalone or cluster mode."""
 
     #: The deadline, on the clock `Keyspace.timer_ns`. After this time, reading a row raises TooSlow.
     deadline_ns: int = sys.maxsize
@@ -383,7 +381,7 @@ class Keyspace:
 
     @property
     def shard_number(self) -> int:
-        """The number of the shard that has this state. 0 without shards."""
+        """The number of the shard to which this keyspace belongs. 0 if the cluster is not sharded."""
         return 0 if self.ownership is None else self.ownership.shard
 
     def serves(self, db: int, key: bytes) -> bool:
@@ -391,7 +389,7 @@ class Keyspace:
         return self.ownership is None or self.ownership.serves(db, (key,))
 
     def set_owned(self, slots: SlotRanges) -> None:
-        """Serve these slots from now on."""
+        """Store `slots` as the hash slots that this shard serves, replacing the previous ones."""
         self.rows.put(layout.OWNED_SLOTS_ROW, pack(slots))
         self.reload_slots()
 
@@ -410,7 +408,7 @@ class Keyspace:
         self._note_flush(0)  # for WATCH: the history lacks what that shard did to the keys
 
     def reload_import(self) -> None:
-        """Read again whether an import is in progress, after an entry has changed that."""
+        """Refresh `is_importing` from storage, after a write may have started or ended an RDB import."""
         self.is_importing = self.rows.get(layout.IMPORT_ROW) is not None
 
     def set_import(self, row: bytes | None) -> None:
@@ -420,7 +418,10 @@ class Keyspace:
 
     @property
     def due_ms(self) -> int:
-        """The time up to which keys and fields have expired."""
+        """The cutoff for expiry: keys and hash fields whose expiry time is at or before it have expired.
+
+        This is the timestamp of the current log entry, or 0 during an RDB import, when nothing expires.
+        """
         return 0 if self.is_importing else self.now_ms
 
     def check_time(self) -> None:
@@ -432,7 +433,11 @@ class Keyspace:
     # -- one key ----------------------------------------------------------------------------
 
     def find(self, key: bytes) -> Record | None:
-        """Return a key's record, or None if it is missing or has expired. Raises ReadsDueKey."""
+        """Look up `key`, and return the record of its type, value and expiry. None if missing or expired.
+
+        Raises ReadsDueKey if the key has expired by this node's clock, but not yet by the last log entry's
+        time.
+        """
         record = self._buckets[hash(key) & BUCKET_MASK].get(key)  # `record_of` without a call
         if record is None or record.index > self.index:
             record = self._load(key)
@@ -454,9 +459,10 @@ class Keyspace:
         return record
 
     def peek(self, key: bytes) -> Record | None:
-        """Return a key's record or None, without counting it as used (redis LOOKUP_NOTOUCH).
+        """Look up `key` without updating its access time (redis LOOKUP_NOTOUCH).
 
-        Raises ReadsDueKey.
+        Return the record of its type, value and expiry, or None if it is missing or has expired. Raises
+        ReadsDueKey.
         """
         held = self.db_cache.get(key)
         used_ms = self.clock_ms if held is None else held.used_ms
@@ -468,7 +474,8 @@ class Keyspace:
     def get_string(self, key: bytes, needed_bytes: int = sys.maxsize) -> bytes | None:
         """Return the string at `key`, or None if there is no such key. Raises WrongType and ReadsDueKey.
 
-        A string in chunks is cut to `needed_bytes` + 1 bytes, so the caller can tell that it is longer.
+        A caller that needs only the start of the string can pass `needed_bytes`. A long string may then be
+        cut to `needed_bytes` + 1 bytes, where the extra byte shows that the string is longer.
         """
         record = self.find(key)
         if record is None:
@@ -482,11 +489,11 @@ class Keyspace:
         return head.join(self.get_page)
 
     def get_strings(self, keys: Iterable[bytes]) -> list[bytes | None] | None:
-        """Return the string at each of `keys`, with None for a missing key. Raises ReadsDueKey.
+        """Return a list of the strings at `keys`, in which None stands for a missing key.
 
-        For cached strings without expiry, this takes a third of the time of `get_string`. Return None instead
-        of a list if too much has to be loaded, or if a key holds another type or a chunked string. Use
-        `get_string` then.
+        This is a fast path: for cached strings without expiry, it takes a third of the time of `get_string`.
+        It gives up and returns None if too much must be loaded from storage, or if a key holds another type
+        or a string stored in chunks. The caller must then read the keys one by one. Raises ReadsDueKey.
         """
         buckets = self._buckets
         clock_ms = self.clock_ms
@@ -525,7 +532,10 @@ class Keyspace:
         self.put(key, record, STRING, expires_ms, value, is_edit)
 
     def set_strings(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
-        """Set each key to the value at the same position, for at most half the cost of `set_string`."""
+        """Set each of `keys` to the matching string of `values`, and remove its expiry, like MSET.
+
+        This costs at most half as much as calling `set_string` for each key.
+        """
         buckets = self._buckets
         put = self.rows.put
         head = self._lasting_string
@@ -564,7 +574,10 @@ class Keyspace:
         return True
 
     def evict(self, key: bytes) -> None:
-        """Delete a key to stay within `maxmemory`. This must not be undone."""
+        """Delete `key` to stay within `maxmemory`, count the eviction, and emit the event `evicted`.
+
+        Call this only between commands, because an eviction must not be rolled back with a failed command.
+        """
         if self.delete(key):
             self.history.evicted_count += 1
             self.notify_removal(b"e:evicted", key)
@@ -592,7 +605,11 @@ class Keyspace:
             self.put(new_key, target, kind, expires_ms, value)
 
     def move(self, key: bytes, new_key: bytes, *, to_db: int) -> None:
-        """Like `copy`, but also delete `key`. Source and target must differ."""
+        """Move the value and expiry of the existing `key` to `new_key` in the database `to_db`.
+
+        Source and target must differ. The separate rows with a large collection's elements stay where they
+        are.
+        """
         assert (self._db, key) != (to_db, new_key), "a key is moved onto itself"
         self.copy(key, new_key, to_db=to_db)
         self._remove(key, self.record_of(key), keeps_pages=True)
@@ -616,7 +633,8 @@ class Keyspace:
     def make_way(self, key: bytes, size_bytes: int) -> None:
         """Delete `key` before a new collection of `size_bytes` replaces it.
 
-        For a large collection, this also frees about as much data from the lazy free queue.
+        If the new collection is large, also remove about as many bytes of deleted collections that still
+        await background removal. So garbage does not pile up faster than it is removed.
         """
         self.delete(key)
         self.lazy_free.make_room(size_bytes)
@@ -731,10 +749,16 @@ class Keyspace:
             yield row_key[1], KeyCount(*layout.unpack_counts(row))
 
     def find_few(self, keys: Sequence[bytes], *, touches: bool) -> list[Record | None] | None:
-        """Return the record of each of `keys`, with None for a missing key. Raises ReadsDueKey.
+        """Look up all `keys` at once, if that is quick enough not to delay other clients.
 
-        Return None instead of a list if the look-ups would take long: use `find_many` then. With `touches`,
-        the keys count as recently used.
+        Return a list with one item per key: the record of its type, value and expiry, or None if the key is
+        missing. With `touches`, the access times of the keys are updated.
+
+        Give up and return None if there are too many keys, or too much must be loaded from storage. The
+        caller then uses `find_many`, which can be read in time slices.
+
+        Raises ReadsDueKey if a key has expired by this node's clock, but not yet by the last log entry's
+        time.
         """
         if len(keys) > _KEYS_AT_ONCE_MAX:
             return None
@@ -837,7 +861,11 @@ class Keyspace:
         self.rows.end(savepoint[0])
 
     def rollback(self, savepoint: Savepoint) -> None:
-        """Undo all changes and events of the innermost write, which has begun with this savepoint."""
+        """Undo all changes and keyspace events since `savepoint` was taken.
+
+        Writes can be nested, like a command in a transaction. `savepoint` must be that of the innermost
+        write.
+        """
         _, events_count, total_bytes, split = savepoint
         del self.history.events[events_count:]
         self.sizes.restore(total_bytes, split)
@@ -863,7 +891,10 @@ class Keyspace:
     # -- rows and cache ---------------------------------------------------------------------
 
     def record_of(self, key: bytes) -> Record:
-        """Return a key's record, even if it has expired. Its kind is ABSENT if there is no such key."""
+        """Return the record of the type, value and expiry of `key`, even if the key has expired.
+
+        A missing key gets a placeholder record with the type ABSENT.
+        """
         record = self._buckets[hash(key) & BUCKET_MASK].get(key)
         if record is None or record.index > self.index:
             record = self._load(key)

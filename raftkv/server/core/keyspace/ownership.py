@@ -1,6 +1,7 @@
-"""The slots that a shard serves. It may store rows of other slots too, while they arrive or after they left.
+"""Tells which hash slots a shard serves, and computes with ranges of slots.
 
-Such rows are hidden: they can be incomplete or outdated. Only `sharding.state` touches them.
+During and after a slot migration, a shard may also store keys of slots that it does not serve. Such keys can
+be incomplete or outdated, so they are hidden from clients. Only `sharding.state` touches them.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ def mask_of(ranges: Iterable[tuple[int, int]], *, without: SlotRanges = ()) -> b
 
 
 def union(*parts: Iterable[tuple[int, int]]) -> SlotRanges:
-    """Return the slots that are in any part. The ranges may overlap, and have any order."""
+    """Merge several lists of hash slot ranges into one. The given ranges may overlap, and have any order."""
     return minus((each for part in parts for each in part), ())
 
 
@@ -45,7 +46,7 @@ def minus(ranges: Iterable[tuple[int, int]], others: SlotRanges) -> SlotRanges:
 
 
 def common(ranges: SlotRanges, others: SlotRanges) -> SlotRanges:
-    """Return the slots that are in both."""
+    """Return the ranges of the hash slots that are in both `ranges` and `others`."""
     return minus(ranges, minus(ranges, others))
 
 

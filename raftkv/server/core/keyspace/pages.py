@@ -61,7 +61,7 @@ _LOW_TREE_BYTES: Final = 16 << 10
 
 
 class Node(msgspec.Struct, array_like=True, gc=False):
-    """An inner node of a tree. It has at least one child."""
+    """An inner node of the B+ tree that stores a large collection. It has at least one child."""
 
     #: 1 if the children are pages.
     height: int
@@ -109,7 +109,10 @@ class ChunksHead(Head):
         return [(0, 8 * offset + bit) for offset, byte in nonzero for bit in range(8) if byte >> bit & 1]
 
     def add(self, numbers: Iterable[int]) -> int:
-        """Mark chunks as stored, and return how many are new. No number may occur twice."""
+        """Note that the string's chunks with the indexes `numbers` are stored. No index may occur twice.
+
+        Return how many of these chunks were not stored before.
+        """
         before = int.from_bytes(self.stored, "little")
         after = before | sum([1 << number for number in numbers])
         self.stored = after.to_bytes((after.bit_length() + 7) // 8, "little")
@@ -256,7 +259,10 @@ class LazyFreeQueue:
         self._first = min(self._first, row_key)
 
     def has_any(self) -> bool:
-        """Return True if the queue is not empty. Later scans begin at the row that this finds."""
+        """True if a deleted collection still awaits background removal.
+
+        The position of the first one is remembered, so that later scans of the queue can start there.
+        """
         if self._first < layout.LAZY_FREE_END:
             self._first, _ = next(self._scan(), (layout.LAZY_FREE_END, b""))
         return self._first < layout.LAZY_FREE_END

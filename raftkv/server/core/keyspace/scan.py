@@ -71,11 +71,13 @@ class KeyScans:
     def scan(
         self, cursor: int, count: int, has_room: Callable[[int], bool], *, end_slot: int = SLOT_COUNT
     ) -> tuple[Iterator[Found], ScanCursor]:
-        """Return a page of at least `count` keys from `cursor` on, as of this call, and the next cursor.
+        """Return an iterator of the keys of a SCAN reply from `cursor` on, and a holder of the next cursor.
 
-        `has_room` gets the size of each key in bytes. If it returns False, the page ends before that key.
-        Keys of the same hash are always on the same page. The keys come with their types, ABSENT if expired.
-        The cursor is set once the page has been consumed. It is 0 if no keys remain before `end_slot`.
+        The iterator reads a snapshot taken now. It yields (key, type, size), with the type ABSENT for an
+        expired key. It ends after `count` keys, or when `has_room` returns False for a key's size in bytes,
+        but never between keys of the same hash.
+
+        The next cursor is set once the iterator is exhausted. It is 0 if no keys remain before `end_slot`.
         """
         first, end = layout.db_range(layout.KEYS, self.physical_db)
         slot = cursor >> 32

@@ -51,7 +51,10 @@ class DataSizes:
             self.split = _split(self.by_physical_db(), physical_db)
 
     def restore(self, total_bytes: int, split: Split) -> None:
-        """Go back to earlier sizes. The same database stays selected."""
+        """Reset the data sizes to values that were saved before a write, because the write is undone.
+
+        `split` tells how `total_bytes` was divided among the databases. The same database stays selected.
+        """
         selected = self.split[0]
         self.total_bytes = total_bytes
         self.split = split

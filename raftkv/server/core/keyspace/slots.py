@@ -34,7 +34,7 @@ def hash_tag_of(key: bytes) -> bytes:
 
 
 def tag_of(slot: int) -> bytes:
-    """Return a printable four-byte hash tag that maps to `slot`.
+    """Return a printable four-byte hash tag that maps to `slot`. Raises AssertionError for an invalid slot.
 
     CRC16 is linear, so for each choice of the first two bytes, the last two can be looked up.
     """

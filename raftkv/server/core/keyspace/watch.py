@@ -170,11 +170,12 @@ class KeyListeners:
     def changed_keys(
         self, keyspace: Keyspace, changes: Layer, before_ms: int
     ) -> tuple[set[bytes] | None, bool]:
-        """Return the keys that the just stored `changes` invalidate, and whether expiry is among the causes.
+        """Find the keys to invalidate in clients' caches, after the row `changes` were stored.
 
-        None instead of a set means all keys. The set includes the keys that have expired since `before_ms`,
-        the log time before the changes, and hashes with expired fields. Reads miss these already, although a
-        later entry removes them.
+        Return the set of keys, or None for all keys, and True if expiry is among the causes. The set includes
+        the keys that have expired since `before_ms`, the log's time before the changes, and hashes with
+        expired fields. Reads already treat expired data as missing, although only a later log entry deletes
+        it.
         """
         keys = set()
         now_ms = keyspace.due_ms
@@ -266,15 +267,18 @@ def may_have_changed(keyspace: Keyspace, guard: Guard, since_version: int) -> bo
 
 
 class Watch:
-    """The keys that one client watches.
+    """The keys that one client watches with WATCH. Three checks detect changes before EXEC runs.
 
-    Three checks protect them:
+    First, this node listens for changes to the keys. EXEC waits until the node has applied all committed
+    entries.
 
-    1. This node listens for changes. EXEC waits until the node has applied all that is committed.
-    2. The leader compares the guards with its newest state. That finds the later changes. Guards come from
-       the stored state: if an entry is lost, another leader can give a key another value of the same version.
-    3. A guard misses a key that is created and deleted again, so the leader also checks its `History`. Keys
-       share its items, so a match may be false. The node submits EXEC again unless it saw a change.
+    Second, the leader finds later changes by comparing each key with its state at WATCH, called its guard.
+    Guards come from committed data: if an uncommitted entry is lost, another leader can give a key another
+    value of the same version.
+
+    Third, that comparison misses a key that was created and deleted again, so the leader also checks its
+    history of deletions. The history holds only hashes of keys, so a match may be false. After a match, the
+    node submits EXEC again unless it has seen a change itself.
     """
 
     def __init__(self, listeners: KeyListeners) -> None:

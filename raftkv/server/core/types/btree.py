@@ -111,7 +111,10 @@ class TreeRows:
         return self.head.last_number
 
     def put_page(self, number: int, row: bytes | None) -> None:
-        """Set or delete a page. Raises TooLarge if the command has changed too much."""
+        """Buffer `row` as the new content of the B+ tree page `number`. None deletes the page.
+
+        Raises TooLarge if the command has changed too much, and TooSlow if it has passed its deadline.
+        """
         if number not in self.changed:
             self._changed_bytes += ROW_BYTES
         elif type(before := self.changed[number]) is bytes:
@@ -247,7 +250,7 @@ class Tree:
         return self.page, rank
 
     def release(self) -> None:
-        """Free the current page, which may hold a long element."""
+        """Drop the decoded form of the leaf page that was used last, to save memory. Its changes are kept."""
         self.flush()
         if self.root is not None:
             self._number = 0
@@ -266,9 +269,10 @@ class Tree:
         return None
 
     def slices(self, first: int, end: int, *, backwards: bool = False) -> Iterator[Page]:
-        """Yield the elements of the ranks [first, end) page by page. Don't change the tree meanwhile.
+        """Yield the elements at the positions [first, end), in one batch per leaf page.
 
-        A tree BY_HASH can only be read forwards and as a whole.
+        Don't change the tree during the iteration. A tree sorted by hash can only be read forwards and as a
+        whole.
         """
         self.flush()
         if first >= end:
@@ -535,7 +539,10 @@ def fits_page(row: bytes, count: int, grown_count: int) -> bool:
 
 
 def _child_at(node: Node, rank: int) -> tuple[int, int]:
-    """Return the position of the child that has the element of this rank, and its rank within the child."""
+    """Find the element at position `rank` among all elements below the tree `node`.
+
+    Return the index of the child that holds the element, and the element's position within that child.
+    """
     if rank < node.counts[0]:
         return 0, rank
     ends = list(accumulate(node.counts))
@@ -546,7 +553,10 @@ def _child_at(node: Node, rank: int) -> tuple[int, int]:
 def _splice(
     rows: TreeRows, node: Node, first: int, end: int, children: list[Any], between: list[Any]
 ) -> None:
-    """Replace the children [first, end) of a node. `between` are the separators between the new ones."""
+    """Replace the children [first, end) of the B+ tree `node` by `children`, and record them in `rows`.
+
+    `between` are the separator keys between the new children.
+    """
     numbers = node.numbers[first:end]
     while len(numbers) > len(children):
         rows.put_page(numbers.pop(), None)
@@ -570,7 +580,7 @@ def _is_wide(node: Node, count_max: int) -> bool:
 
 
 def _cut_node(node: Node) -> tuple[list[Node], list[Any]]:
-    """Halve a node until each part is within the limits. Return the parts and the separators between them."""
+    """Halve an inner B+ tree `node` until no part is overfull. Return the parts and their separator keys."""
     half = len(node.numbers) // 2
     if half < 2 or not _is_wide(node, NODE_COUNT_MAX):
         return [node], []
@@ -584,7 +594,10 @@ def _cut_node(node: Node) -> tuple[list[Node], list[Any]]:
 
 
 def _cut_page(page: Page, order: Order, edge: int) -> tuple[list[Page], list[Any]]:
-    """Cut a page into parts within the limits. Return the parts and the separators between them."""
+    """Split an overfull leaf `page` of a B+ tree. Return the new pages and the separator keys between them.
+
+    `edge` is -1 for the tree's first page, 1 for its last page, and otherwise 0.
+    """
     if order is BY_HASH:
         hashes, items = zip(*sorted(zip(map(hash_of, page), page.items(), strict=True)), strict=True)
         cuts = [cut for cut in _cuts(list(map(len, map(pack, items))), 0) if hashes[cut - 1] != hashes[cut]]

@@ -23,6 +23,7 @@ class StringValue:
     __slots__ = ("_head", "_key", "_keyspace", "_whole", "changed", "exists", "length")
 
     def __init__(self, keyspace: Keyspace, key: bytes) -> None:
+        """Load the string at `key`. Raises WrongType and ReadsDueKey."""
         record = keyspace.find(key)
         if record is not None and record.kind not in (STRING, LONG_STRING):
             raise WrongType

@@ -188,16 +188,17 @@ class Collection:
         return [root]
 
     def size_bytes(self) -> int:
-        """Return the size of all pages."""
+        """Return the encoded size of the collection's elements: the bytes of all its B+ tree pages."""
         tree = self.tree
         tree.flush()
         return len(tree.row) if tree.root is None or tree.rows is None else tree.rows.head.size_bytes
 
     def _is_cheaper_to_copy(self, kept_count: int, removed_count: int, element_bytes: int) -> bool:
-        """True if a trim should copy the kept elements, and leave all old pages to be freed lazily.
+        """True if a trim should copy the `kept_count` elements, instead of removing `removed_count` others.
 
-        Removing an element may change a row, so a backlog could not be trimmed within the limits of a write.
-        `element_bytes` is what copying a short element may cost.
+        The old collection is then freed in the background. Each removal may change a row, so removing very
+        many elements would exceed the size limit of a write. `element_bytes` is the least cost assumed for
+        copying one element.
         """
         tree = self.tree
         if tree.root is None or tree.rows is None:
@@ -227,7 +228,10 @@ class NamedElements(Collection, Generic[_V]):
         return before is None
 
     def replace(self, name: bytes, before: _V | None, value: _V) -> None:
-        """Set an element's value, right after `get` has returned `before` for it."""
+        """Set the field or member `name` to `value`, without looking it up again.
+
+        Call this directly after `get(name)`, and pass the result of that call as `before`.
+        """
         self.tree.page[name] = value
         self.tree.changed(before is None)
 
@@ -285,7 +289,10 @@ class NamedElements(Collection, Generic[_V]):
         return self.tree.patch(put_element, changes)
 
     def pages(self) -> Iterator[dict[bytes, _V]]:
-        """Return all elements, page by page. A collection that was never large has Redis's order."""
+        """Return an iterator over all elements, with one dict of names and values per B+ tree page.
+
+        If the collection has always fitted into one page, the elements have the same order as in Redis.
+        """
         return self.tree.slices(0, self.tree.count)
 
     def scan(self, cursor: int) -> tuple[dict[bytes, _V], int]:
@@ -299,7 +306,7 @@ class NamedElements(Collection, Generic[_V]):
         return found, self.tree.next_separator() or 0
 
     def at(self, rank: int) -> tuple[bytes, _V]:
-        """Return an element and its value, by its position in the pages."""
+        """Return the name and value of the field or member at position `rank`, in storage order."""
         page, position = self.tree.at(rank)
         name = next(islice(page, position, None))
         return name, page[name]
@@ -735,7 +742,10 @@ class SortedSet(NamedElements[float]):
         return found
 
     def without_ranks(self, first: int, end: int) -> SortedSet:
-        """Remove the members of the ranks [first, end). Return the set to save, which may be a copy."""
+        """Remove the members with the ranks [first, end), and return the set that the caller must save.
+
+        That is a new object if copying the remaining members was cheaper than removing the others.
+        """
         if not self._is_cheaper_to_copy(len(self) - (end - first), end - first, ROW_BYTES):
             self.remove_ranks(first, [entry[SCORE_BYTES:] for entry in self._collect((first, end))])
             return self
@@ -760,7 +770,7 @@ class SortedSet(NamedElements[float]):
         return entries
 
     def remove_ranks(self, first: int, names: Sequence[bytes]) -> None:
-        """Remove `names`, which are the members from the rank `first` on."""
+        """Remove the members `names`, which must have consecutive ranks that start at `first`."""
         tree = self.tree
         entries = self._entries
         if self.suits_patch(len(names)):
@@ -886,7 +896,10 @@ class List(Collection):
         return tree.remove_some(tree.count - count, tree.count, backwards=True)
 
     def trimmed(self, first: int, end: int) -> Self:
-        """Keep only the items of the ranks [first, end). Return the list to save, which may be a copy."""
+        """Keep only the items at the indexes [first, end), and return the list that the caller must save.
+
+        That is a new object if copying the remaining items was cheaper than removing the others.
+        """
         if self._should_copy(end - first):
             copy = self._copy(first, end)
             self._keyspace.drop_pages_of(self._key)

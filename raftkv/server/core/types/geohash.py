@@ -95,9 +95,10 @@ class Area:
         return meters if self.is_box or meters <= self.east_m else None
 
     def score_ranges(self) -> list[tuple[int, int]]:
-        """Return the scores [first, end) of up to nine cells that cover the area.
+        """Return the sorted set score ranges [first, end) of up to nine geohash cells that cover the area.
 
-        They are the cells that Redis chooses, because unsorted replies and COUNT ANY show the choice.
+        The cells are the same as in Redis, because they decide the order of an unsorted reply, and which
+        matches COUNT ANY returns.
         """
         longitude, latitude = self.center
         east_m = self.east_m
@@ -131,7 +132,10 @@ class _Axis:
     limit: float
 
     def exceeds_neighbors(self, depth: int) -> bool:
-        """True if the area reaches beyond the cells next to the center's cell."""
+        """True if the search area reaches beyond the geohash cell of its center and the two adjacent cells.
+
+        The grid has 2**depth cells along this axis.
+        """
         own = _index(self.center, self.limit, depth)
         count = 1 << depth
         low, high = (_edge(index, self.limit, depth) for index in ((own - 1) % count, (own + 1) % count + 1))

@@ -74,11 +74,11 @@ class Producers:
         return range(self._map.rank_of(b"t"), self._map.rank_of(b"t" + self._first_id))
 
     def messages_count(self) -> int:
-        """Return the number of messages that have not expired."""
+        """Return how many unexpired idempotency ids of XADD IDMP the stream remembers, over all producers."""
         return self._map.tree.count - self._expired().stop
 
     def are_active(self) -> Iterator[bool]:
-        """Yield for each producer whether its newest message has not expired."""
+        """Yield one flag per producer of XADD IDMP: True if its newest idempotency id has not expired."""
         ranks = self._map.tagged(b"p")
         rank = ranks.start
         while rank < ranks.stop:

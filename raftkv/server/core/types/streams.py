@@ -105,9 +105,9 @@ class Delivery(Struct, array_like=True, gc=False):
     serial: int = 0
 
     def idle_ms(self, now_ms: int) -> int:
-        """Return the time since the delivery, which is unlimited for a released entry.
+        """Return the milliseconds since this pending entry was delivered, or INT64_MAX if XNACK released it.
 
-        A restored delivery may lie in the future.
+        The result is 0 if the delivery time is after `now_ms`, which can happen in a restored stream.
         """
         return INT64_MAX if self.time_ms == RELEASED else max(0, now_ms - self.time_ms)
 
@@ -122,7 +122,7 @@ class OrderedMap:
         self.tree = tree
 
     def _find(self, key: bytes) -> tuple[list[bytes], int, bool]:
-        """Return the page and position where a key belongs, and True if it is there."""
+        """Return the B+ tree page where `key` belongs, its position in that page, and True if it exists."""
         page = self.tree.seek(key)
         position = bisect_left(page, key)
         return page, position, position < len(page) and page[position].startswith(key)
@@ -131,7 +131,7 @@ class OrderedMap:
         return self._find(key)[2]
 
     def get(self, key: bytes) -> bytes | None:
-        """Return a key's encoded array, or None."""
+        """Return the value of `key`, still encoded as MessagePack, or None if the key is not in the map."""
         page, position, exists = self._find(key)
         return page[position][len(key) :] if exists else None
 
@@ -141,7 +141,7 @@ class OrderedMap:
         self.tree.changed(not exists)
 
     def remove(self, key: bytes) -> bytes | None:
-        """Remove a key. Return its encoded array, or None if it does not exist."""
+        """Remove `key`. Return its value, still encoded as MessagePack, or None if it was not in the map."""
         page, position, exists = self._find(key)
         if not exists:
             return None
@@ -150,15 +150,18 @@ class OrderedMap:
         return element[len(key) :]
 
     def rank_of(self, key: bytes) -> int:
-        """Return the number of elements before a key."""
+        """Return how many keys of the map sort before `key`, which need not exist."""
         return bisect_left(self.tree.seek(key), key) + self.tree.first_rank()
 
     def between(self, low: bytes, high: bytes) -> range:
-        """Return the ranks of the keys from `low` to `high`, including both."""
+        """Return the positions, in the map's sort order, of the keys from `low` to `high` inclusive."""
         return range(self.rank_of(low), self.rank_of(high + BEHIND))
 
     def tagged(self, tag: bytes) -> range:
-        """Return the ranks of the keys that begin with a tag."""
+        """Return the positions, in the map's sort order, of all keys that begin with the prefix `tag`.
+
+        For example, the keys of all pending entries of one consumer group share a prefix.
+        """
         return range(self.rank_of(tag), self.rank_of(layout.next_prefix(tag)))
 
     def at(self, rank: int) -> bytes:
@@ -167,7 +170,10 @@ class OrderedMap:
         return element
 
     def elements(self, ranks: range, *, backwards: bool = False) -> Iterator[bytes]:
-        """Return the elements of these ranks. Don't change the map meanwhile."""
+        """Iterate over the map's items at the positions `ranks`. Don't change the map during the iteration.
+
+        Each item is one byte string: the key, followed by its value in MessagePack.
+        """
         return chain.from_iterable(self.tree.slices(ranks.start, ranks.stop, backwards=backwards))
 
     def remove_ranks(self, ranks: range) -> None:
@@ -178,9 +184,10 @@ class OrderedMap:
 
 
 def name_key(tag: bytes, name: bytes) -> bytes:
-    """Return a tree key that begins with the prefix `tag`, and sorts like `name`.
+    """Return the B+ tree key for a `name`, such as a consumer's: the prefix `tag`, the name, two zero bytes.
 
-    Two zero bytes end the key, so zero bytes in the name are escaped.
+    Zero bytes in the name are escaped. So keys with the same `tag` sort by name, and none is a prefix of
+    another.
     """
     return b"%b%b\0\0" % (tag, name.replace(b"\0", b"\0\1"))
 
@@ -253,7 +260,10 @@ class Stream(List):
     # -- entries ----------------------------------------------------------------------------
 
     def append(self, entries: list[bytes]) -> None:
-        """Add entries whose ids rise, and are above the last id."""
+        """Append the encoded `entries`.
+
+        Their ids must be ascending, and greater than the stream's last id.
+        """
         self.push_all(entries)
         self.counters.last_id = entries[-1][:ID_BYTES]
         self.counters.added_count = min(self.counters.added_count + len(entries), INT64_MAX)
@@ -331,7 +341,7 @@ class Stream(List):
             yield element[element.index(b"\0\0", len(tag)) + 2 :]
 
     def put_group(self, group: ConsumerGroup, consumer: Consumer | None = None) -> None:
-        """Add or update a group, and one of its consumers."""
+        """Store the new or changed consumer `group` in the stream, and its `consumer` if one is given."""
         self.names.put(name_key(GROUPS_TAG, group.name), group)
         if consumer is not None:
             self.names.put(name_key(group.tag, consumer.name), consumer)
@@ -458,7 +468,7 @@ class Stream(List):
         return ids
 
     def forget_deliveries(self, ids: Iterable[bytes]) -> bool:
-        """Acknowledge entries in all groups. Return True if any was pending."""
+        """Remove `ids` from the pending entries of every consumer group. Return True if any was pending."""
         before = self.pending.tree.count
         groups = list(self.groups())
         for entry_id in ids if before else ():
@@ -468,7 +478,7 @@ class Stream(List):
         return self.pending.tree.count < before
 
     def is_referenced(self, entry_id: bytes) -> bool:
-        """True if a group has not read this id yet, or has not acknowledged it."""
+        """True if some consumer group has yet to read or acknowledge the entry `entry_id`."""
         self._keyspace.check_time()
         return any(entry_id > each.last_id or each.tag + entry_id in self.pending for each in self.groups())
 

@@ -332,7 +332,7 @@ def on_unblock(session: Session, args: list[bytes]) -> Reply:
 
 
 def on_reply(session: Session, args: list[bytes]) -> Reply:
-    """Turn replies on or off, or suppress the next one. Only ON itself is answered."""
+    """CLIENT REPLY: turn replies ON or OFF, or SKIP the next one. OFF and SKIP get no reply themselves."""
     mode = _REPLY_MODES.get(args[2].lower())
     if mode is None:
         return SYNTAX_ERROR

@@ -138,6 +138,10 @@ class _GeoSearch:
     words: set[bytes] = field(default_factory=set)
 
     def read_options(self, options: list[bytes], known: Mapping[bytes, int]) -> None:
+        """Parse the `options` of a geo search. `known` maps each allowed option to its number of values.
+
+        Raises CommandError for invalid or conflicting options.
+        """
         for word, values in split_options(options, known):
             self.set_option(word, values)
         if self.target is not None and self.words & _WITH:
@@ -145,6 +149,10 @@ class _GeoSearch:
             raise refusal(f"{name} is not compatible with WITHDIST, WITHHASH and WITHCOORD options")
 
     def set_option(self, word: bytes, values: list[bytes]) -> None:
+        """Apply the search option `word`, such as b"count", with its arguments `values`.
+
+        Raises CommandError if the option is invalid, or conflicts with an earlier one.
+        """
         area = self.area
         words = self.words
         words.add(word)

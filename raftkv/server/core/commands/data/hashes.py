@@ -100,7 +100,10 @@ def on_remove(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[byt
 
 
 def on_scan(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Steps:
-    """redis HSCAN, SSCAN, ZSCAN. Read whole pages until COUNT elements are seen, or the reply is full."""
+    """redis HSCAN, SSCAN, ZSCAN. It stops once COUNT elements are seen, or at the reply size limit.
+
+    Elements are read one whole B+ tree page at a time, so a reply may have more than COUNT.
+    """
     cursor = read_cursor(args[2])
     table = kind(keyspace, args[1])
     found = ReplyBuilder(keyspace)

@@ -110,6 +110,10 @@ class _Sketch:
     __slots__ = ("_finger", "_keyspace", "data", "is_changed")
 
     def __init__(self, keyspace: Keyspace, value: bytes | None) -> None:
+        """Load the string `value`, or start empty if None.
+
+        Raises CommandError if it is no valid HyperLogLog.
+        """
         self._keyspace = keyspace
         self.data = data = bytearray(_EMPTY if value is None else value)
         keyspace.work += len(data)
@@ -226,7 +230,7 @@ def _open(keyspace: Keyspace, key: bytes) -> _Sketch:
 
 
 def _run(rank: int, length: int) -> bytes:
-    """Return the sparse form of `length` registers of the same rank."""
+    """Encode `length` consecutive registers with the value `rank` as one opcode of a sparse HyperLogLog."""
     if length > 64:
         return (_LONG_RUN_BASE + length).to_bytes(2)
     return (((rank + 31) << 2 if rank else 0) + length - 1).to_bytes() if length else b""

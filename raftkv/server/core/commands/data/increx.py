@@ -44,6 +44,7 @@ def _read_float(text: bytes, name: str) -> LongDouble:
 
 class _IntegerIncrement:
     def __init__(self, options: dict[bytes, bytes]) -> None:
+        """Parse BYINT, LBOUND and UBOUND from the `options` of INCREX. Raises CommandError if invalid."""
         self._step = _read_integer(options.get(b"byint", b"1"), "Increment")
         self._low = _read_integer(options.get(b"lbound", b"%d" % INT64_MIN), "LBOUND")
         self._high = _read_integer(options.get(b"ubound", b"%d" % INT64_MAX), "UBOUND")
@@ -69,6 +70,7 @@ class _FloatIncrement:
     """The step and bounds of INCREX BYFLOAT. It rounds as INCRBYFLOAT does. Bounds may be infinite."""
 
     def __init__(self, options: dict[bytes, bytes]) -> None:
+        """Parse BYFLOAT, LBOUND and UBOUND from the `options` of INCREX. Raises CommandError if invalid."""
         self._step = _read_float(options[b"byfloat"], "Increment")
         self._low = self._bound(options.get(b"lbound"), "LBOUND", LARGEST.negated())
         self._high = self._bound(options.get(b"ubound"), "UBOUND", LARGEST)
@@ -85,6 +87,11 @@ class _FloatIncrement:
         return number.exact(), number
 
     def apply(self, stored: bytes, *, saturates: bool) -> tuple[bytes | None, Reply]:
+        """Increment the number in `stored`. Return the string to store, and the reply of INCREX.
+
+        A sum outside the bounds is clamped if `saturates` is True. Otherwise the string to store is None.
+        Raises CommandError if `stored` is not a finite number, or if the applied increment is infinite.
+        """
         if (before := _read_float(stored, "value")) is INFINITE:
             raise refusal("value cannot be Infinity")
         after = add(before, self._step) or INFINITE
@@ -100,7 +107,7 @@ class _FloatIncrement:
 
 
 def _read_options(words: list[bytes]) -> dict[bytes, bytes]:
-    """Return the options by their names in lower case. The value of a flag is empty."""
+    """Parse the options of INCREX into a dict from lower-case name to argument, which is b"" for a flag."""
     options: dict[bytes, bytes] = {}
     rest = iter(words)
     for name in map(bytes.lower, rest):

@@ -40,7 +40,10 @@ def on_exists(keyspace: Keyspace, args: list[bytes], *, touches: bool = False) -
 
 
 def count_present(found: Iterator[Found]) -> Sliced:
-    """Return a read that counts, in steps, how many of the looked-up keys in `found` exist."""
+    """Return a task that counts the existing keys among the look-up results `found`.
+
+    The task runs in short time slices, so other commands can run in between. Its reply is the count.
+    """
     return in_slices(found, lambda some: [sum([kind != ABSENT for _, kind, _ in some])], sum)
 
 

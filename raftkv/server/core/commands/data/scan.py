@@ -178,9 +178,10 @@ def _search(
     reply_of: Callable[[list[bytes]], Reply],
     on_step: Callable[[list[bytes]], None] = lambda _keys: None,
 ) -> Sliced:
-    """Return a read that filters the keys in `found`, in steps, by a glob `pattern` and the types `kinds`.
+    """Return a task that lists the keys in `found` that match the glob `pattern` and have a type in `kinds`.
 
-    `on_step` gets the matching keys of each step. `reply_of` builds the reply from all matching keys.
+    The task runs in short steps, so other commands can run in between. `on_step` gets the matching keys of
+    each step. `reply_of` builds the reply from all matching keys.
     """
     matches = compile_glob(pattern).fullmatch
     work_of = matching_work(pattern)
@@ -216,7 +217,7 @@ def on_randomkey(keyspace: Keyspace, _args: list[bytes]) -> Reply | Sliced:
 
 
 def present_keys(found: list[Found]) -> list[bytes]:
-    """Return the keys that have not expired."""
+    """Return the names of the live keys among `found`, the (key, type, size) results of a key scan."""
     return [key for key, kind, _ in found if kind != ABSENT]
 
 

@@ -130,12 +130,15 @@ def _filter(
 
 
 def _smallest_first(sources: list[SourceSet]) -> list[int]:
-    """Return the positions of the sources in the order in which Redis adds up their scores."""
+    """Return the indexes of the input sets `sources`, smallest set first. Redis sums scores in this order."""
     return sorted(range(len(sources)), key=lambda position: sources[position].count)
 
 
 def store(kind: type[NamedElements[Any]], keyspace: Keyspace, key: bytes, elements: dict[bytes, Any]) -> int:
-    """Replace a key by a new collection. Return the number of its elements."""
+    """Store `elements` at `key` as a new collection of the class `kind`, and return their number.
+
+    Any old value is replaced, as in SUNIONSTORE. If `elements` is empty, the key is deleted.
+    """
     target = kind(keyspace, key, value=b"")
     target.put_all(list(elements), list(elements.values()))
     return replace_key(keyspace, key, target)

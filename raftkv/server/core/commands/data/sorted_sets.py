@@ -420,7 +420,10 @@ _AGGREGATES: Final[dict[bytes, Callable[[float, float], float]]] = {
 def _open_sources(
     keyspace: Keyspace, args: list[bytes], count_at: int
 ) -> Generator[None, None, tuple[list[SourceSet], list[bytes]]]:
-    """Open the keys that follow the argument numkeys. Return them, and the arguments that follow."""
+    """Load the input sets of a command such as ZUNION, whose argument numkeys is `args[count_at]`.
+
+    Return the sets, and the arguments after their keys. This generator yields to allow pauses.
+    """
     count = integer_of(args[count_at])
     if count < 1:
         name = args[0].lower().decode()

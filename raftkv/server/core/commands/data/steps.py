@@ -133,7 +133,11 @@ class ReplyBuilder:
     __slots__ = ("_is_write", "_item_bytes", "_keyspace", "items", "size_bytes")
 
     def __init__(self, keyspace: Keyspace, item_bytes: int = ITEM_BYTES) -> None:
-        """`item_bytes` is the memory overhead that a read counts per item. Writes count a fixed overhead."""
+        """Start with no items.
+
+        In a read, each item counts towards the memory limit with its length plus `item_bytes`. In a write, a
+        fixed overhead replaces `item_bytes`.
+        """
         self._keyspace = keyspace
         self._is_write = keyspace.is_writing
         self._item_bytes = HELD_ITEM_BYTES if self._is_write else item_bytes
@@ -305,9 +309,9 @@ def read_command(
 def start_steps(
     handler: Callable[[Keyspace, list[bytes]], Steps], keyspace: Keyspace, args: list[bytes]
 ) -> Reply | Sliced:
-    """Start a read `handler` that is a generator.
+    """Start a read command whose `handler` is a generator, and return its reply if it finishes quickly.
 
-    Return its reply if it ends within one step, or else a `Sliced` that continues it; see `in_steps`.
+    Otherwise return a `Sliced`: a task that continues the read on a snapshot, between other commands.
     """
     return in_steps(keyspace, args[1], handler(keyspace, args))
 
@@ -339,10 +343,11 @@ def write_command(
 
 
 def with_read_form(write: CommandSpec, read: CommandSpec) -> tuple[CommandSpec, CommandSpec]:
-    """Return the specs of two commands such as SORT and SORT_RO. Without STORE, the first runs as a read.
+    """Return the specs of a `write` command such as SORT, and of its read-only twin `read`, such as SORT_RO.
 
-    The read form keeps the keys and ACL categories of the write. Rights are cached by command name: with
-    those of SORT_RO, a permitted SORT would also permit SORT with STORE.
+    The write's spec gains a variant for requests without STORE, which run as reads with the twin's handler.
+    The variant keeps the write's key specs and ACL categories, because ACL decisions are cached by command
+    name. Otherwise permitting a plain SORT would also permit SORT with STORE.
     """
     form = replace(write, flags=read.flags, handler=read.handler, traits=read.traits)
     return replace(write, read_form=form), read

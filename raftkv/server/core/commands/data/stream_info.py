@@ -40,6 +40,7 @@ class _StreamReport:
     """Opens a stream for XINFO or XPENDING, and builds arrays and maps within the reply size limit."""
 
     def __init__(self, keyspace: Keyspace, key: bytes, *, must_exist: bool = True) -> None:
+        """Load the stream at `key`. Raises WrongType, and CommandError if it is missing but `must_exist`."""
         self._keyspace = keyspace
         self.stream = Stream(keyspace, key)
         self._held = ReplyBuilder(keyspace)

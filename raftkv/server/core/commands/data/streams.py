@@ -257,7 +257,11 @@ def _read_xadd(args: Sequence[bytes], *, is_imported: bool = False) -> _AddOptio
 
 
 def _next_id(stream: Stream, options: _AddOptions, now_ms: int) -> bytes:
-    """Return the id of a new entry. It is above the last one, whatever the clock of a new leader says."""
+    """Return the id for the entry that XADD adds: the requested id, or one generated from `now_ms`.
+
+    The id exceeds the stream's last id, even if the clock has gone back. Raises CommandError if the request
+    allows no such id.
+    """
     last_id = stream.counters.last_id
     low, high = options.ids or (ID.pack(now_ms, 0), MAX_ID)
     if last_id == MAX_ID:
