@@ -59,7 +59,7 @@ ServeHttp = Callable[["RunningNode"], AbstractAsyncContextManager[None]]
 
 
 class RunningNode:
-    """One node. Call `run` once."""
+    """Runs one node in this process, from recovery to shutdown. Call `run` only once."""
 
     def __init__(
         self, config: ServerConfig, output: LogOutput, config_path: Path | None, watchdog: Watchdog
@@ -240,7 +240,7 @@ class RunningNode:
 
 
 def start_again(damage: StateDamaged, watchdog: Watchdog) -> NoReturn:
-    """Replace this process by a new run of the same command, which heals the state.
+    """Restart the node by `exec` of the same command line, so that the start heals the damaged state.
 
     For the data and the clients this is like a crash. The process id stays, so no supervisor is needed.
     """

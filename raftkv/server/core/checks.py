@@ -75,7 +75,10 @@ class Checks:
         self.refresh()
 
     def refresh(self) -> None:
-        """Update `are_needed` after a command that may have begun an import, or stored a slot table."""
+        """Recompute `are_needed`, which is True with shards, with low disk space, or during an import.
+
+        Call this after a command that may have begun an import, or stored a slot table.
+        """
         keyspace = self._keyspace
         #: False if only `maxmemory` can refuse a command. Callers test it to save a call per command.
         self.are_needed = keyspace.ownership is not None or not self.may_add or keyspace.is_importing
@@ -113,9 +116,10 @@ class Checks:
         return None
 
     def allows_bulk(self, keys: Iterable[bytes]) -> bool:
-        """True if writes to all `keys` pass the checks of slot, disk space and import, so can run in bulk.
+        """True if writes to `keys` may run together, without a separate check of each command.
 
-        The keys are in the selected database. The caller still has to check `maxmemory`.
+        This requires that the shard serves all keys in the selected database, that the disk has room, and
+        that no import runs. The caller still has to check `maxmemory`.
         """
         keyspace = self._keyspace
         if not self.may_add or keyspace.is_importing:
@@ -127,9 +131,10 @@ class Checks:
 
 
 def first_refusal(refusals: Iterable[Error | None]) -> Error | None:
-    """Return the error of the earliest check among results of `Checks.refusal`. None if there is no error.
+    """Choose the error for a whole transaction among the `refusals` of its commands. None if all are None.
 
-    So a transaction for another shard is redirected, even if this shard's disk is full.
+    Slot errors take precedence. So a transaction for another shard is redirected, even if this shard's disk
+    is full.
     """
 
     def position(error: Error) -> int:
@@ -194,7 +199,10 @@ def repair_advice(reason: str) -> str:
 
 
 def refusal_of_all(ownership: Ownership | None) -> Error | None:
-    """Return the error if a shard serves nothing at all, else None."""
+    """Return the error of a shard that serves no data, because it needs a repair or has no slot table.
+
+    Return None if the shard serves, or if the cluster has no shards.
+    """
     if ownership is None or ownership.is_serving:
         return None
     return needs_repair(ownership.repair_reason) if ownership.is_restored else NO_TABLE
@@ -230,7 +238,10 @@ def shard_refusal(
 
 
 def _imported_slot_refusal(ownership: Ownership, spec: CommandSpec, args: list[bytes]) -> Error | None:
-    """Return the error if a shard must not import a command into database 0, else None."""
+    """Check the slots of a command that a data import runs in database 0. Return the error, or None.
+
+    This shard must own the slots of all keys, and only MSET may span several slots.
+    """
     if spec.cluster_refusal is not None and (refusal := spec.cluster_refusal(args)):
         return refusal
     slots = set(map(slot_of, keys_of(spec, args)))

@@ -143,9 +143,10 @@ class Sliced:
 
 
 def try_at_once(make: Callable[[], Sliced]) -> Reply | Sliced:
-    """Run the first step of the long read that `make` creates, and return the reply if the read is done.
+    """Return the reply of a read such as KEYS if one step completes it, or else a `Sliced` to run later.
 
-    Otherwise return a new read from `make`. The started one would hold long rows in memory while it waits.
+    `make` creates the read. An unfinished attempt is dropped and created anew, because it would hold large
+    rows in memory while it waits.
     """
     try:
         next(make().work)
@@ -231,9 +232,10 @@ def advance(coroutine: Coroutine[Any, Any, Reply], value: object = None) -> Repl
 
 @dataclass(slots=True)
 class LateReply:
-    """A reply to a LOCAL command that has run, and only lacks the counts of other nodes, as for PUBLISH.
+    """A future reply to PUBLISH or PUBSUB, which still waits for the subscriber counts of other nodes.
 
-    The function given to `send_to` is called exactly once, in a later turn, in the order of the commands.
+    The callback given to `send_to` gets the reply exactly once, in a later turn of the event loop, in the
+    order of the commands.
     """
 
     on_reply: Callable[[Reply], None] = lambda _reply: None
@@ -281,6 +283,7 @@ class Needs(Generic[_Part]):
     handler: Callable[[_Part, Any, list[bytes]], HandlerResult | Coroutine[Any, Any, Reply]]
 
     def __call__(self, _owner: object, args: list[bytes]) -> NoReturn:
+        """Raises AssertionError: the handler can't run before `CommandTable.bind` has bound it."""
         raise AssertionError(f"{args[0]!r} is not bound to its {self.part.__name__}")
 
 
@@ -436,7 +439,7 @@ class CommandSpec:
 
     @property
     def is_plain(self) -> bool:
-        """True if the first word of a request is enough to find its spec."""
+        """True if the command has no subcommands, and does not wrap another command as ONCE does."""
         return not self.subcommands and "wraps" not in self.traits
 
     def accepts(self, args_count: int) -> bool:

@@ -97,10 +97,10 @@ def check_member(session: Session, node_id: int) -> None:
 async def complete(
     session: Session, operation: Operation, *, late: Error = _LATE, timeout_ms: int | None = None
 ) -> int:
-    """Wait until an operation of the engine has succeeded, and return its number, such as a node id.
+    """Poll a cluster change, such as adding a node, until it succeeds. Return its result, such as the id.
 
-    `timeout_ms` is `request_timeout_ms` by default, and 0 for no limit. Raises CommandError if the operation
-    fails or the wait ends first. The error of a timeout is `late`, unless the operation has not begun.
+    `timeout_ms` is `request_timeout_ms` by default, and 0 for no limit. Raises CommandError if `operation`
+    fails or the wait ends first. A timeout gives the error `late`, or TRYAGAIN if the change has not begun.
     """
     outcome: Outcome | None = None
 

@@ -188,7 +188,8 @@ class CoreServer:
         self.engine.admission.on_tick()
         if not (self.engine.admission.is_removed or self._group.core.has_lost_state):
             self.quorum_loss.on_second()
-        # After a crash, the node has the flushed users and settings at first.
+        # After a crash, the node uses the users and settings of its last flush until it has applied the log
+        # again. Flush their changes soon, so that a restart does not bring back an old password meanwhile.
         if self._must_flush:
             self._must_flush = False
             self.engine.flushes.begin()
@@ -196,8 +197,9 @@ class CoreServer:
         self._maybe_copy_users()
         status = self.status()
         raise_cluster_version(self._group, status)
-        # Errors make a cluster client fetch the map, and forget all other addresses. So an outage must not
-        # shrink the map: the client would depend on the surviving node, also after the others are back.
+        # Members that stay unreachable are left out of the slot map, but only while there is a leader. After
+        # an error, a cluster client fetches the map and forgets all other addresses. If an outage shrank the
+        # map, the client would depend on the surviving node, even after the others are back.
         self._missing_seconds = {
             member.node_id: self._missing_seconds.get(member.node_id, 0) + 1
             for member in status.members

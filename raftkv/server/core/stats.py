@@ -67,7 +67,7 @@ class SlowLog:
         self._entries = deque(self._entries, maxlen=count_max)
 
     def reset(self) -> None:
-        """Delete all entries. The numbers continue."""
+        """Delete all entries. The ids of later entries do not start again from 0."""
         self._entries.clear()
 
 

@@ -92,7 +92,7 @@ class Patterns:
         return not self.unmatched(names)
 
     def work_of(self, names: list[bytes]) -> int:
-        """Return about how many comparisons of bytes `unmatched` needs."""
+        """Estimate the cost of matching all `names` against the patterns, in byte comparisons."""
         work = self._work_per_byte and self._work_per_byte * sum(map(len, names))
         return work + len(names) * self._work_per_name
 
@@ -200,7 +200,10 @@ class Permit:
         return self.channels.unmatched(names)
 
     def denial(self, spec: CommandSpec, args: list[bytes], uses: list[_KeyUse]) -> Denial | None:
-        """Return why this selector does not allow a request. `uses` is the result of `_key_uses`."""
+        """Return why this selector forbids a request, or None if it allows the request.
+
+        `uses` has the request's keys, grouped with the flags that say whether they are read or written.
+        """
         if not self.allows_command(spec, args):
             return Denial("command", spec.name)
         if "publishes" in spec.traits or "subscribes" in spec.traits:
@@ -249,7 +252,7 @@ class User(Struct, array_like=True, dict=True):
 
     @cached_property
     def open_commands(self) -> set[bytes]:
-        """Commands that are known to be allowed with any arguments. `denial` adds them."""
+        """A cache of the names of commands that the user may run with any arguments. `denial` fills it."""
         return set()
 
     @cached_property
@@ -295,7 +298,7 @@ class User(Struct, array_like=True, dict=True):
         )
 
     def count_allowed(self, specs: list[CommandSpec], requests: list[list[bytes]]) -> int:
-        """Return how many requests precede the first forbidden one, at most `len(specs)`."""
+        """Return how many leading `requests` the user may run. Only those with a spec in `specs` count."""
         shortcuts = self.shortcuts
         names = []
         if first := shortcuts.get(specs[0].name):  # mostly, one match checks all keys

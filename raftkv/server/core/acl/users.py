@@ -122,7 +122,10 @@ class Users:
                 listener(changed)
 
     def find(self, keyspace: Keyspace, acl_version: int) -> User | None:
-        """Return the user that has this ACL version in the newest state, or None if it is revoked."""
+        """Return the user whose rights have the number `acl_version` in `keyspace`.
+
+        Return None if the number is outdated, because the user was deleted or its rights have changed.
+        """
         if not acl_version:
             return DEFAULT_USER
         name = keyspace.rows.get(_acl_version_row(acl_version))

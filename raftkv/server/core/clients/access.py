@@ -51,10 +51,10 @@ def check_rights(session: Session, spec: CommandSpec, args: list[bytes]) -> None
 
 
 def as_queued(spec: CommandSpec, outcome: object) -> tuple[CommandSpec, list[bytes]]:
-    """Return the spec and the arguments to queue in a transaction, in place of the command `spec`.
+    """Return the command spec and the arguments that MULTI queues for an ACL SETUSER or DELUSER.
 
-    If `outcome` is an error, the result is a command that answers with this error at EXEC. Otherwise
-    `outcome` is the internal write that the handler of ACL SETUSER or DELUSER has made for the leader.
+    The command's handler runs before the queueing, and `outcome` is its result. Usually that is an internal
+    write for the leader, which is queued. For an error, a command is queued that returns the error at EXEC.
     """
     if isinstance(outcome, Error):
         return _FAILING, [b"acl", outcome.text.encode("utf-8", "surrogateescape")]

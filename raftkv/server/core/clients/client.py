@@ -18,6 +18,12 @@ A batch that has to wait blocks the client, and all later requests stay in the `
 that is not queued, until it is answered. Only `Client` blocks and resumes: the `Router`, the compound
 commands and tasks return a `Wait`.
 
+`Client.blocked_reason` says what a blocked client waits for:
+
+    ORDER     its own earlier requests: until they are answered, and its output buffer has room
+    NODE      this node, which has no leader, is busy with other work, or runs a `Task` for the client
+    BLOCKED   the end of a blocking command such as BLPOP or WAIT, or of CLIENT PAUSE
+
 Clients take turns. Batches start in slices, and between two slices a client yields if the tick is overdue.
 """
 
@@ -150,7 +156,10 @@ class Client:
                 self._block(wait)
 
     async def _log_in_caught_up(self) -> Reply:
+        """Catch up with the leader, then repeat a new client's automatic login with the current ACL users."""
         await self._catch_up()
+        # The login on connecting may have used outdated users. `log_out` resets the session to the user of
+        # its certificate, or to `default`, and leaves it logged in only if that user needs no password now.
         log_out(self.session)
         self.adopt_user()
         return Encoded(b"")  # there is no request to answer
@@ -278,7 +287,7 @@ class Client:
         self._write(None)
 
     def resume(self) -> None:
-        """Unblock the client and run its backlog."""
+        """Unblock the client, and run the requests that have queued up meanwhile."""
         if self.session.tracker and not self.replies.pending:
             self._context.tracked.close(self.session.tracker)
         self.blocked_reason = ORDER if self._connection.is_output_full else None
@@ -412,9 +421,9 @@ class Client:
         return tuple(specs) or (first,)
 
     def _dispatch(self, specs: Specs, batch: list[list[bytes]], size_bytes: int, is_followed: bool) -> int:
-        """Start a batch, and block if the next request has to wait. Return how many requests have started.
+        """Start a batch of requests, and block the client if needed. Return how many requests have started.
 
-        `is_followed` is True if other requests of the slice follow the batch.
+        `is_followed` is True if more pipelined requests are about to start after this batch.
         """
         spec = specs[0]
         if spec.is_compound:
@@ -433,11 +442,11 @@ class Client:
         return count
 
     def _dispatch_observed(self, specs: Specs, batch: list[list[bytes]], slice_count: int) -> int:
-        """Call `_dispatch` during CLIENT PAUSE or MONITOR, or while this client tracks keys.
+        """Start a batch of requests, with the extra steps for CLIENT PAUSE, MONITOR and CLIENT TRACKING.
 
-        `slice_count` is the number of requests left in the slice. A batch with keys to track waits until the
-        client has no pending replies. So each invalidation has a clear place: before all replies of the
-        batch, or after them.
+        Return how many requests have started. `slice_count` counts the batch and the requests that are about
+        to start after it. A batch with keys to track waits until the client has no pending replies. So each
+        invalidation has a clear place: before all replies of the batch, or after them.
         """
         context = self._context
         session = self.session

@@ -48,8 +48,9 @@ class CompoundCommands:
         self._router = router
 
     def start(self, spec: CommandSpec, requests: list[list[bytes]]) -> Started:
-        """Start the first of `requests`, whose command is `spec`. Scripts of one shape start together.
+        """Start the first of `requests`, whose command is `spec`.
 
+        Consecutive script calls that may write, with the same command and argument count, can start together.
         Return how many requests have started, and what the client has to wait for, if anything.
         """
         args = requests[0]

@@ -463,7 +463,7 @@ class Connection(asyncio.Protocol):
         return self.session
 
     def measure_buffers(self) -> None:
-        """Update the sizes of the buffers in `state`."""
+        """Record the bytes of waiting requests and unsent replies, which CLIENT LIST and INFO show."""
         state = self.state
         transport = self._transport
         state.input_bytes = self.client.request_bytes
@@ -472,7 +472,7 @@ class Connection(asyncio.Protocol):
             state.output_bytes += transport.get_write_buffer_size()
 
     def set_awaits_tick(self, awaits_tick: bool) -> None:
-        """Pause reading until the next tick, or end that pause."""
+        """Pause reading from the socket so that the node's overdue tick can run. False ends the pause."""
         self.awaits_tick = awaits_tick
         self.throttle()
 

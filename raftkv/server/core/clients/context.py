@@ -271,7 +271,8 @@ class ServerContext:
     def slot_refusal(self, session: Session, slot: int) -> Error | None:
         """Return the error if this shard does not serve `slot` to this client, else None.
 
-        The slot may belong to another shard, or the client may lack the cluster port for database 0.
+        The slot may belong to another shard. A sharded cluster also refuses database 0 to clients of the
+        standalone port, which can't follow redirects.
         """
         ownership = self.executor.keyspace.ownership
         if ownership is None:
@@ -334,7 +335,10 @@ class ServerContext:
         return self.clock.now_ns() > self._turn_end_ns
 
     def defer(self, client_id: int, resume: Callable[[], None]) -> None:
-        """Call `resume` after the next tick, behind the clients that are deferred already."""
+        """Let a client yield to other work: call `resume` after the node's next periodic tick.
+
+        Clients resume in the order in which they have yielded.
+        """
         self._deferred[client_id] = resume
         self.group.ticker.tick_by(NOW_NS)
 
@@ -342,7 +346,7 @@ class ServerContext:
         return client_id in self._deferred
 
     def watch(self, client_id: int, is_over: Callable[[], bool], resume: Callable[[], None]) -> None:
-        """Call `resume` once a tick finds that the client's wait `is_over`."""
+        """Poll `is_over` at each periodic tick of the node, and call `resume` once it returns True."""
         self._watched[client_id] = is_over, resume
         self.group.ticker.tick_by(NOW_NS)
 

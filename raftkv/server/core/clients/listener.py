@@ -83,7 +83,7 @@ class Clients:
                 connection.kill()
 
     def adopt_users(self, names: set[bytes]) -> None:
-        """Apply changes of these users to their connections."""
+        """Apply changes of the ACL users `names` to their connections. Close those that have lost access."""
         connections = [each for each in self._connections.values() if each.session.user.name in names]
         sessions = [each.session for each in connections]
         to_close = adopt_users(sessions, self.context.group, self.context.unconfirmed_logins)
@@ -211,9 +211,9 @@ class Clients:
                 connection.set_awaits_tick(True)
 
     def _resume_reading(self) -> None:
-        """End the pause of `_limit_reading`, first for the clients that have waited longest.
+        """Read again from the sockets that were paused to let an overdue tick run, longest waiting first.
 
-        Those that were just served pause for one more tick, or epoll would report them first again.
+        Clients that were just served pause for one more tick, or epoll would report them first again.
         """
         paused = self._paused
         self._paused = []

@@ -236,4 +236,7 @@ def _common_allowed(user: User) -> Callable[..., CommandSpec | None]:
 
 
 def _knows_none(_name: bytes) -> None:
-    """Replace the fast lookup by name, and find nothing. So each request gets the checks of `resolve`."""
+    """Return None for every command name, which sends each request through the fully checked lookup.
+
+    This replaces the fast lookup while a client needs extra checks, as before AUTH or after MULTI.
+    """

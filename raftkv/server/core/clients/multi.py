@@ -99,7 +99,11 @@ class Multi:
         return OK
 
     def maybe_queue(self, queued: Queued, args: list[bytes]) -> bool:
-        """Check, queue and answer a request behind MULTI. Return False if it has to run at once instead."""
+        """Queue a request that follows MULTI, and answer QUEUED.
+
+        Return False for a request that must run at once, such as EXEC. No CommandError escapes: a refused
+        request is answered with its error, and makes EXEC fail.
+        """
         try:
             spec = self._lookup.resolve(args)
             if "not_queued" in spec.traits:
@@ -228,7 +232,11 @@ class Multi:
             self.unfinished_bytes = 0
 
     async def _submit_watched(self, queued: Queued, transaction: Transaction, watch: Watch | None) -> Reply:
-        """Submit a transaction, and again while the leader can't tell if a watched key has changed."""
+        """Submit a transaction to the leader, and return the reply to EXEC.
+
+        Retry a few times while the leader can't tell whether a watched key has changed. After that, return
+        the null array, as for a changed key.
+        """
         task = self._task
         for _ in range(_ATTEMPTS_MAX):
             await task.wait_for_leader()

@@ -15,7 +15,10 @@ _Result = TypeVar("_Result")
 
 
 class WritingTask(Protocol):
-    """The task of a client that changes users or settings. `tasks.Task` implements and documents it."""
+    """The means by which a running ACL or CONFIG command submits writes, and waits for other shards.
+
+    `tasks.Task` implements and documents the methods.
+    """
 
     session: Session
 
@@ -44,9 +47,9 @@ class OtherShards(Protocol):
     def redirect_refused(
         self, session: Session, replies: Sequence[Reply], deliver: Callable[[list[Reply]], None]
     ) -> Sequence[Reply] | None:
-        """Return the replies, with MOVED in place of each `not_served`.
+        """Return the replies, with each internal "slot not served here" error replaced by MOVED.
 
-        Return None if one of the slots is being handed over. `deliver` then gets the replies later.
+        Return None if one of the slots is just moving between shards. `deliver` then gets the replies later.
         """
 
     async def change_shared(self, task: WritingTask, command: list[bytes]) -> tuple[Reply, Error | None]:

@@ -2,7 +2,7 @@
 
     PUBLISH --+--> deliveries --> a `PushBuffer` per subscriber --> one write for all its messages
               +--> one `Broadcast` per turn --> every peer's deliveries; its `PeerReceipt` has the counts
-                                            --> the nodes of other shards; see `shards.publisher`
+                                            --> the nodes of other shards; see `sharding.publisher`
 
 All queues are first in, first out, so the messages of one publisher keep their order. Every node gets every
 message: if nodes tracked each other's subscriptions, a message could miss one that was just confirmed.
@@ -114,7 +114,7 @@ class _AwaitedReceipts:
 
 @dataclass(slots=True)
 class _Postponed:
-    """A call of `PubSub.publish` that waits for a time slice."""
+    """A message from a committed log entry, queued until the event loop has time to publish it."""
 
     tick: int
     kind: TopicKind
@@ -171,9 +171,9 @@ class PushBuffer:
         return len(self.seqs) == self.replies.pending + len(self.replies.answers)
 
     def count_unread(self, size_bytes: int) -> int:
-        """Count the bytes of an invalidation or of MONITOR lines.
+        """Count pushed bytes (invalidations or MONITOR lines) that pile up because the client does not read.
 
-        Return their total since the client's output buffer became full, or 0 if it is not full.
+        Return their total since the client's output buffer became full, or 0 if the buffer is not full.
         """
         self.unread_bytes = self.unread_bytes + size_bytes if self.session.connection.is_output_full else 0
         return self.unread_bytes
@@ -265,7 +265,10 @@ class PubSub:
         push_buffers: dict[int, PushBuffer],
         subscribed_bytes_max: int,
     ) -> None:
-        """`push_buffers` is shared with the Sentinel ports, which have their own channels."""
+        """`push_buffers` has each client's buffer of outgoing messages, by client id.
+
+        The Sentinel ports share this dict, although they have their own channels.
+        """
         self._links = links
         self._loop = loop
         self._clock = clock
@@ -376,9 +379,10 @@ class PubSub:
             self._publish_postponed()
 
     def _pass_on(self, count: Reply | LateReply, later: LateReply) -> None:
-        """Complete the PUBLISH reply `later` with the number of receivers, once `count` is known.
+        """Forward `count`, the number of a message's receivers, to the pending PUBLISH reply `later`.
 
-        This never happens at once, because the client may not have called `later.send_to` yet.
+        `count` may itself still wait for other nodes. It is never forwarded during this call, because the
+        client may not have registered its callback with `later` yet.
         """
 
         def give(reply: Reply) -> None:
@@ -421,7 +425,10 @@ class PubSub:
             self._publish_postponed()
 
     def _publish_postponed(self) -> None:
-        """Publish notifications and the messages of log entries until this turn's time slice is used up."""
+        """Publish queued keyspace notifications, and queued messages from committed writes such as scripts.
+
+        Stop when pub/sub has used up its time in this turn of the event loop.
+        """
         self._schedule()
         while self._used_ns < _SLICE_NS:
             begin_ns = self._clock.now_ns()
@@ -485,7 +492,7 @@ class PubSub:
             self._loop.call_soon(push_buffer.flush)
 
     def reserve(self, push_buffer: PushBuffer, later: LateReply) -> None:
-        """Reserve the client's next sequence number for `later`, a reply that waits for other nodes.
+        """Keep a place in a client's reply order for `later`, a pub/sub reply that waits for other nodes.
 
         All pending replies of the client must be of this kind.
         """

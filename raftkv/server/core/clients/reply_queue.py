@@ -161,10 +161,10 @@ class ReplyQueue:
             self._must_hide = True
 
     def _hide_errors(self, first_seq: int, replies: Sequence[Reply], datas: list[bytes]) -> None:
-        """Keep the errors that a single Redis never sends from a client of the standalone port.
+        """Hide cluster-only errors from a client of the standalone port, which expects a single Redis.
 
-        The connection ends before the first error with `is_outage`. RIGHTS_CHANGED becomes a plain ERR in
-        `datas`, which are the encoded `replies`.
+        The connection is closed in place of the first error that reports an outage. The error for changed ACL
+        rights becomes a plain ERR in `datas`, which are the encoded `replies`.
         """
         self._must_hide = False
         for position, reply in enumerate(replies):
@@ -217,7 +217,7 @@ class ReplyQueue:
         self.silent = range(own, ends[mode]) or None
 
     def encode_answers(self) -> None:
-        """Encode the replies in `answers` now, before HELLO can change the client's protocol version."""
+        """Encode the immediate replies collected so far, before HELLO can change the protocol version."""
         if self.answers:
             answers = self.answers
             self.answers = []

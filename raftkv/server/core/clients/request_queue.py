@@ -99,15 +99,15 @@ class RequestQueue:
         return requests
 
     def parse_next(self) -> None:
-        """Parse the oldest postponed chunk into the backlog."""
+        """Parse the oldest buffered chunk of input, and queue its requests in `backlog`."""
         data = self.unparsed.popleft()
         self.unparsed_bytes -= len(data)
         self.backlog.extend(self._parse_and_count(data))
 
     def recount(self, running_bytes: int) -> None:
-        """Correct the memory estimate of the parsed requests to `running_bytes`, if the backlog is empty.
+        """Stop counting the memory of finished requests, provided that no parsed request waits to start.
 
-        `running_bytes` is the memory of the request that still runs. The rest of its chunk has been freed.
+        The estimate for parsed requests becomes `running_bytes`, the memory of the request that still runs.
         """
         if not self.backlog:
             self._parsed_memory_bytes = running_bytes

@@ -124,11 +124,13 @@ class Router:
         return count, FOR_READ
 
     def _queue_reads(self, specs: Specs, requests: list[list[bytes]], is_followed: bool) -> Started:
-        """Have the leader run reads behind the client's own writes, or wait until these are answered.
+        """Add reads that follow a client's unanswered writes to the write queue, or let the reads wait.
 
-        Queueing lets later writes start at once. This node can't run such reads itself, because an entry
-        includes those writes too. Many reads at the end of a pipeline hold up nothing, so they wait.
-        Then they run only as fast as the client takes their replies, and these stay out of the log.
+        The leader runs queued reads in order with the writes, so the client's later writes can start at once.
+        This node can't run such reads itself, because one log entry may hold both earlier and later writes.
+
+        Many reads at the end of a pipeline hold up nothing, so they wait for the earlier replies. Then they
+        run only as fast as the client takes their replies, which stay out of the log.
         """
         session = self._session
         is_worthwhile = is_followed or len(requests) <= _FEW_READS
@@ -148,7 +150,10 @@ class Router:
         return has_room and has_leader and not self._proposals.disk_pressure
 
     def refuse_reads(self, specs: Specs, requests: list[list[bytes]], reason: Error) -> Started:
-        """Answer with `reason`, or redirect the client if only the leader may answer the reads."""
+        """Answer reads that this node can't serve with the error `reason`.
+
+        If this node is a follower, and only the leader may answer the reads, redirect the client instead.
+        """
         if not (self._group.is_leader or self._session.may_read_at_follower(specs[0])):
             return self._redirect(requests)
         self._timer.expire()

@@ -296,7 +296,7 @@ class Task:
         return cast(_Result, result)
 
     async def wait_for_outcome(self, is_known: Callable[[], bool]) -> None:
-        """Wait for the outcome of a write in another shard: until `is_known` is True at a tick."""
+        """Wait for the outcome of a write in another shard, by polling `is_known` at each tick."""
         self.is_writing = True
         while not is_known():
             await self.wait_for_tick()

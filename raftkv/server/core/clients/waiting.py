@@ -114,9 +114,10 @@ class BlockingCommands:
         on_check: Callable[[], None],
         on_end: Callable[[Error | None], None],
     ) -> None:
-        """Call `on_check` at each trigger, until the client is removed. `timeout_ms` is 0 for no deadline.
+        """Register a blocked client. `on_check` tests its condition whenever the event `trigger` occurs.
 
-        The deadline and `unblock` remove the client, and then call `on_end` with None or the given error.
+        After `timeout_ms` (0: never), or on `unblock`, the client is removed and `on_end` is called. Its
+        argument is the error that `unblock` was given, or else None.
         """
         deadline_ns = NEVER_NS
         if timeout_ms:
@@ -180,7 +181,7 @@ class BlockingCommands:
             self.check(self._reached_now())
 
     def check(self, client_ids: list[int]) -> None:
-        """Let these clients check their conditions now, if they still wait."""
+        """Let each of `client_ids` that is still blocked test now whether its command can finish."""
         for client_id in client_ids:
             if (waiting := self._waiting.get(client_id)) is not None:
                 waiting.on_check()

@@ -468,7 +468,7 @@ def _refused(name: str, reason: str) -> SettingRefused:
 
 
 def _parsed(name: str, kind: Kind, value: str) -> object:
-    """Return the parsed value. Raises SettingRefused with Redis's error messages."""
+    """Parse the text `value` of the CONFIG parameter `name`. Raises SettingRefused in Redis's words."""
     try:
         return kind.parse(value)
     except ValueError:

@@ -268,7 +268,10 @@ class RequestParser:
         self._note_held(len(rest))
 
     def _note_held(self, pieces_bytes: int) -> None:
-        """Update the sizes and `is_between` after `_pieces` or `_args` have changed."""
+        """Record how many bytes of an unfinished request are buffered, and whether one is unfinished at all.
+
+        `pieces_bytes` is the size of the input that has not been parsed into arguments yet.
+        """
         self._pieces_bytes = pieces_bytes
         self.buffered_bytes = pieces_bytes + self._args_bytes
         self.is_between = not (pieces_bytes or self._args_missing or self.error is not None)

@@ -29,7 +29,7 @@ def required_digest(node: NodeView) -> bytes:
 
 
 def with_passwords(node: NodeView, user: User) -> User:
-    """Return a copy of the user. If it follows `requirepass`, the copy has this node's password."""
+    """Return a copy of `user`, with this node's `requirepass` filled in if that setting is its password."""
     adopt_requirepass(user := replace(user), required_digest(node))
     return user
 

@@ -202,7 +202,10 @@ class Subscriptions:
 
 
 def _split(pattern: bytes) -> tuple[bytes, bytes]:
-    """Return the literal prefix of a pattern, and the rest. Most patterns share the rest with others."""
+    """Split a glob pattern into its literal prefix and the rest: `news.*` gives `news.` and `*`.
+
+    Patterns are indexed by prefix, and only the rest is compiled. A rest of only stars becomes one star.
+    """
     _, prefix, rest = _PREFIX.split(pattern, maxsplit=1)
     return prefix, rest if rest.strip(b"*") else rest[:1]
 

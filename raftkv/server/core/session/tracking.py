@@ -247,7 +247,11 @@ class TrackedKeys:
                 self._send(tracker, None)
 
     def _invalidate(self, keys: list[bytes], writer_id: int = 0) -> None:
-        """Invalidate and forget these registered keys, and the oldest ones while there are too many."""
+        """Send invalidations for `keys` to the clients that cache them, and stop tracking these keys.
+
+        The oldest other keys follow while the table exceeds its memory limit. `writer_id` is the client that
+        has changed the keys: with NOLOOP it is not told, and keeps tracking them.
+        """
         found: defaultdict[Tracker, list[bytes]] = defaultdict(list)
         while keys or self._size_bytes > self._bytes_max:
             key = keys.pop() if keys else next(iter(self.by_key))
