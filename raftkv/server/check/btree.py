@@ -140,7 +140,10 @@ class TreeCheck:
     def _pages(
         self, head: Head, root: Node | bytes, order: Order, low: Any = None, high: Any = None
     ) -> Iterator[Page]:
-        """Check and yield the pages below `root`, whose elements must be in [low, high)."""
+        """Verify the B+ tree below `root`, and yield its leaf pages in order.
+
+        The elements, or their hashes in a tree that is ordered by hash, must be in [low, high).
+        """
         if isinstance(root, bytes):
             page = unpack(root)
             _require(type(page) is (dict if order is BY_HASH else list) and page, "a page has no elements")

@@ -291,9 +291,10 @@ class _StateCheck:
 
 
 def _expiry_in(table: int, row: bytes) -> int:
-    """Return the time under which the expiry index `table` must list the key stored as `row`, or 0.
+    """Return the time at which an expiry index must list a key, given the key's stored `row`. 0 if none.
 
-    That is the key's own expiry for EXPIRES, and the earliest expiry of its hash fields for FIELDS.
+    `table` selects the index: EXPIRES has the key's own expiry, and FIELDS the earliest one of its hash
+    fields.
     """
     kind, expires_ms, _ = layout.unpack_value(row)
     value = row[layout.VALUE_OFFSET : layout.VALUE_OFFSET + 9]
@@ -303,7 +304,7 @@ def _expiry_in(table: int, row: bytes) -> int:
 
 
 def _shown(row_key: bytes) -> str:
-    """Return the beginning of the key in hex. Reports show no more of a client's data."""
+    """Return the first 48 bytes of `row_key` in hex, so that a damage report reveals little user data."""
     return row_key[:48].hex() + ("..." if len(row_key) > 48 else "")
 
 

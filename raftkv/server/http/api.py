@@ -80,6 +80,10 @@ class _NewLeader(msgspec.Struct, forbid_unknown_fields=True):
 
 
 async def get_key(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
+    """Answer GET for a key with its string value, ETag and remaining time to live.
+
+    Raises HttpRefusal if the key is missing, or the read fails.
+    """
     await _read_query(request, caller)
     key = _key_of(request)
     ttl = [(b"pttl", key)] if caller.may(b"pttl", key) else []
@@ -94,6 +98,10 @@ async def get_key(request: web.BaseRequest, caller: Caller) -> web.StreamRespons
 
 
 async def put_key(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
+    """Answer PUT for a key: store the request's body as its string value.
+
+    Raises HttpRefusal if the request is invalid, If-Match or If-None-Match does not hold, or the write fails.
+    """
     query = await _read_query(request, caller, "ttl")
     key = _key_of(request)
     caller.check(b"set", key, b"")  # before the body takes memory
@@ -116,6 +124,10 @@ async def put_key(request: web.BaseRequest, caller: Caller) -> web.StreamRespons
 
 
 async def delete_key(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
+    """Answer DELETE for a key.
+
+    Raises HttpRefusal if the key is missing, a condition is unsupported or does not hold, or the write fails.
+    """
     await _read_query(request, caller)
     key = _key_of(request)
     etags = request.headers.get("If-Match")
@@ -218,6 +230,10 @@ def _condition_failed() -> HttpRefusal:
 
 
 async def run_command(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
+    """Run the Redis command in the request's JSON body, and send its reply as JSON.
+
+    Raises HttpRefusal if the command is invalid, fails, or needs a lasting connection, as BLPOP does.
+    """
     await _read_query(request, caller)
     words = _decode(await _read_body(request, caller, JSON_BYTES_MAX), _Command)
     args: list[bytes] = []
@@ -257,6 +273,10 @@ async def list_members(request: web.BaseRequest, caller: Caller) -> web.StreamRe
 
 
 async def add_member(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
+    """Add the node at the address in the request's body to the Raft group, and respond with its node id.
+
+    Raises HttpRefusal if the body is invalid, or RAFT ADD fails.
+    """
     await _read_query(request, caller)
     wanted = _decode(await _read_body(request, caller, JSON_BYTES_MAX), _NewMember)
     try:
@@ -275,6 +295,7 @@ async def remove_member(request: web.BaseRequest, caller: Caller) -> web.StreamR
 
 
 async def get_leader(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
+    """Respond with the leader's id, host and port. Raises HttpRefusal, for example if no leader is known."""
     await _read_query(request, caller)
     for member in await _members(caller):
         if member["role"] == "leader":

@@ -63,7 +63,7 @@ class HttpRefusal(Exception):
 
 
 class Elsewhere(HttpRefusal):
-    """The request has to be sent to another shard."""
+    """Ends an HTTP request with a 307 redirect to a node of another shard."""
 
     def __init__(self, text: str, url: str) -> None:
         """`url` is the base URL of a node of the other shard, without a path."""

@@ -132,7 +132,10 @@ class _Site:
             self._routes.setdefault(re.compile(path, re.DOTALL), {})[method] = route
 
     async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Run a request and send its response, within the limits of its connection."""
+        """Handle one HTTP request within its deadline, and send the response or an error response.
+
+        Raises ConnectionError if the client has left.
+        """
         connection = _connection_of(request)
         connection.allow(REQUEST_SECONDS)
         try:

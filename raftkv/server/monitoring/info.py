@@ -410,7 +410,7 @@ def sections_of(names: list[str]) -> list[str]:
 
 
 def text_of(report: InfoReport, sections: list[str]) -> str:
-    """Return the text of the sections (redis genRedisInfoString)."""
+    """Return the text of an INFO reply with the named `sections` (redis genRedisInfoString)."""
     titles = {name: "CPU" if name == "cpu" else name.capitalize() for name in sections}
     return "\r\n".join(section_text(title, SECTIONS[name](report)) for name, title in titles.items())
 

@@ -91,7 +91,11 @@ def _columns(latencies: Sequence[int]) -> list[str]:
 
 
 def _fill(height: int) -> str:
-    """Return the character for one cell of a bar whose tip is `height` steps above the cell's bottom."""
+    """Return the character for one cell of a bar in LATENCY GRAPH.
+
+    `height` is how far the bar's tip is above the cell's bottom. The cell is blank if the bar ends below it,
+    solid if the bar ends above it, and else shows the tip.
+    """
     return " " if height < 0 else "|" if height >= len(_FILLS) else _FILLS[height]
 
 

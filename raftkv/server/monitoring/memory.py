@@ -87,7 +87,7 @@ def on_malloc_stats(_session: Session, _args: list[bytes]) -> Reply:
 
 
 def on_purge(_session: Session, _args: list[bytes]) -> Reply:
-    """Collect garbage now, instead of when enough has accumulated.
+    """Answer MEMORY PURGE by running Python's garbage collector.
 
     The oldest generation is left out: with millions of cached keys, that would stop the event loop.
     """

@@ -32,7 +32,7 @@ _FAILURES: Final = ("UNKNOWN", "TRYAGAIN", "CLUSTERDOWN", "LOADING", "MISCONF")
 
 
 class Scrape:
-    """The sources of the metrics. Those that several metrics need are read once."""
+    """The node state from which one /metrics response is made. Values that metrics share are read once."""
 
     def __init__(self, probe: NodeProbe, verdict: GroupStatus | None) -> None:
         self.probe = probe

@@ -37,7 +37,7 @@ class Observer:
         self.await_tick(self._clock.now_ns() + TICK_NS)
 
     def adopt(self, config: ServerConfig) -> None:
-        """Apply changed settings."""
+        """Apply the slow log and latency monitor settings of `config`."""
         self.stopwatch.adopt(config)
 
     def on_tick(self) -> bool:

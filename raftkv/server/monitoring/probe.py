@@ -56,7 +56,7 @@ class NodeProbe:
         self._memory_startup_bytes = resident_bytes()
 
     def on_second(self) -> None:
-        """Update the rates of commands and bytes."""
+        """Sample the command and network counters, for INFO's per-second rates."""
         context = self.clients.context
         totals = Totals(sum(context.calls.values()), context.input_bytes, context.output_bytes)
         self.statistics.rates.sample(self.clock.now_ns(), totals)
@@ -102,7 +102,7 @@ class NodeProbe:
             timing.reset()
 
     def process(self) -> ProcessStatus:
-        """Return the state of the process and its files. This is expensive."""
+        """Return the memory, CPU and disk use of this process, and more for INFO. This is expensive."""
         disks = self.engine.disks
         path = self.node.settings.path
         usage = resource.getrusage(resource.RUSAGE_SELF)

@@ -56,7 +56,10 @@ class Stopwatch:
         self.adopt(config)
 
     def attach(self, table: CommandTable) -> None:
-        """Measure the commands of a table. It may share commands with a table that was attached earlier."""
+        """Install timing wrappers around the command handlers in `table`.
+
+        The table may share commands with a table that was attached earlier.
+        """
         for spec in table:
             if spec.acl_categories:  # the state machine's internal command has none
                 self._sampled_specs[spec.name] = measured = self._measured(spec)
@@ -67,7 +70,7 @@ class Stopwatch:
         table.exchange(self._sampled_specs if self._is_sampling else self._usual_specs)
 
     def adopt(self, config: ServerConfig) -> None:
-        """Apply changed settings."""
+        """Apply the slow log's threshold and length, and the latency monitor's threshold, from `config`."""
         slower_than_us = config.slowlog_slower_than_us
         self._slow_ns = _NEVER_NS if slower_than_us < 0 else min(slower_than_us * 1000, _NEVER_NS)
         latency_ms = config.latency_threshold_ms
@@ -123,9 +126,11 @@ class Stopwatch:
     def _timed_work(
         self, work: Generator[None, None, Reply], duration_ns: int, note: Callable[[int, Reply], None]
     ) -> Generator[None, None, Reply]:
-        """Wrap the generator `work` of a long command, and add up the time that it runs between yields.
+        """Time a long command that runs as the generator `work`, which pauses to let other clients run.
 
-        At the end, call `note` with that time plus `duration_ns`, and with the command's reply.
+        This generator pauses whenever `work` does, and returns the command's reply. The pauses are not
+        counted. `duration_ns` is the time that the command has already used. When the command ends, the
+        callback `note` gets its total running time and its reply.
         """
         now_ns = self._clock.now_ns
         while True:
@@ -141,7 +146,11 @@ class Stopwatch:
     def _alert(
         self, spec: CommandSpec, owner: object, args: list[bytes], duration_ns: int, is_refused: bool
     ) -> None:
-        """Report a slow call to LATENCY and the slow log. `owner` is the handler's first argument."""
+        """Record a slow command in LATENCY and in the slow log, if it reaches their thresholds.
+
+        If `owner`, the handler's first argument, is a client's session, the slow log names that client.
+        Arguments that may contain a password are redacted.
+        """
         time_s = self._clock.wall_ms() // 1000
         event = "fast-command" if "fast" in spec.flags else "command"
         self._statistics.latency.note(event, duration_ns // 1_000_000, time_s=time_s)
@@ -162,7 +171,10 @@ class Stopwatch:
 
 
 def _goes_on_waiting(spec: CommandSpec, args: list[bytes], reply: object) -> bool:
-    """True if a blocking command has found nothing yet. It is logged when its wait ends."""
+    """True if `reply` means that a blocking command, such as BLPOP, has no result yet and keeps waiting.
+
+    Such an attempt stays out of the slow log. The command is logged when its wait ends.
+    """
     if spec.keys.streams_from:
         return reply is NULL_ARRAY and b"block" in map(bytes.lower, args)
     if "blocking" in spec.flags:

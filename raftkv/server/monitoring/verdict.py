@@ -190,9 +190,9 @@ def judge(answers: Sequence[NodeReport], refusals: Mapping[str, Refusal]) -> Gro
 
 
 def _authority(report: NodeReport) -> tuple[int, ...]:
-    """Return a sort key that is highest for the report that knows the group's state best.
+    """Return a sort key for choosing the node report with the most reliable view of the Raft group.
 
-    If possible, that is the report of the newest term's leader.
+    The leader of the newest term ranks highest. Removed nodes and nodes that lost their state rank lowest.
     """
     return (
         not (report.has_lost_state or (report.is_removed and report.role != "leader")),
@@ -332,7 +332,7 @@ def _timing_notes(reports: Mapping[int, NodeReport]) -> list[str]:
 
 
 def _addresses_in(report: NodeReport) -> dict[str, list[str]]:
-    """Return the members' HOST:PORT for applications, by key of `ADDRESS_KINDS`.
+    """Return the HOST:PORT addresses at which applications reach the members, grouped by kind of port.
 
     Members that are down are included if they have connected since the reporting node started.
     """

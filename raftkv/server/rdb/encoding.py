@@ -133,6 +133,7 @@ class RdbBytes:
         return self._pos < self._end
 
     def take(self, count: int) -> bytes:
+        """Read the next `count` bytes. Raises CommandError if fewer are left."""
         first = self._pos
         self._pos = end = first + count
         if end > self._end:
@@ -216,7 +217,7 @@ class RdbBytes:
         return (b"%d" % self.integer(width, signed=True) for _ in range(count))
 
     def whole(self) -> Iterator[bytes]:
-        """Yield all bytes as one item."""
+        """Yield all bytes as one item, for a list node that holds a plain element, not a listpack."""
         yield self._data
 
 
@@ -287,7 +288,10 @@ class RdbDecoder(RdbBytes, ABC):
 
     @abstractmethod
     def items(self, packing: Packing) -> Iterator[bytes]:
-        """Read a string that holds a listpack or the like, and return its items as decoded by `packing`."""
+        """Read an RDB string that packs several items, and return the items.
+
+        `packing` is the function that decodes the string's format, such as listpack, ziplist or intset.
+        """
 
     def elements(self, code: int) -> Iterator[tuple[Any, ...]]:
         """Return the elements of a collection whose type is in `COLLECTION_KINDS`. They are read lazily.
@@ -417,10 +421,11 @@ class PayloadWriter:
         self.data = bytearray()
 
     def begin_value(self, code: int) -> None:
-        """Append the type byte of a value. In a file, the key follows it."""
+        """Begin a value by appending its RDB type byte `code`. In an RDB file, the key follows."""
         self.put(code.to_bytes(1))
 
     def put(self, data: bytes | bytearray) -> None:
+        """Append `data`. Raises CommandError if the payload would exceed the size limit for replies."""
         if len(self.data) + len(data) > self._keyspace.reply_bytes_max:
             raise CommandError(REPLY_TOO_LONG)
         self._keyspace.work += len(data) + 64

@@ -34,7 +34,7 @@ class Exports:
     """
 
     def __init__(self, disks: Disks, worker: Worker) -> None:
-        """`worker` is the thread that makes snapshots."""
+        """`worker` is the node's snapshot thread, which also makes the RocksDB checkpoints for exports."""
         self._disks = disks
         self._worker = worker
         #: True from the beginning of an export until its files are removed.

@@ -229,6 +229,7 @@ class RdbReader(RdbDecoder):
     # -- strings ----------------------------------------------------------------------------
 
     def take(self, count: int) -> bytes:
+        """Read the next `count` bytes of the file. Raises DamagedFile if fewer are left."""
         if count > self._end - self._pos or len(data := self._file.read(count)) < count:
             raise self._damage("the file is truncated, or a length is wrong")
         self._pos += count
@@ -426,9 +427,9 @@ class RdbReader(RdbDecoder):
                 yield from entries_in(items, base_id)
 
     def _bare_groups(self, code: int) -> Iterator[bytes]:
-        """Read a stream's consumer groups and producers, and yield their RDB bytes in fragments.
+        """Read a stream's consumer groups, and yield their RDB bytes with all pending entries left out.
 
-        Each list of pending entries is replaced by an empty one.
+        The state with which XADD IDMP detects duplicates follows, if the RDB type `code` has it.
         """
         first = self._pos
         groups_count = self.length()
@@ -467,9 +468,10 @@ class RdbReader(RdbDecoder):
             yield self._piece(first)
 
     def _piece(self, first: int) -> bytes:
-        """Return the file's bytes from the offset `first` to the current position, with a bounded size.
+        """Return the file's bytes from the offset `first` to the current position.
 
-        A span beyond `_GROUPS_BYTES_MAX` is cut to one byte more, so that the caller still sees the excess.
+        To bound memory, at most `_GROUPS_BYTES_MAX` + 1 bytes are returned. The extra byte tells the caller
+        that the limit was exceeded.
         """
         return self._copy(max(first, self._pos - _GROUPS_BYTES_MAX - 1))
 

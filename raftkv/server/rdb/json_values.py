@@ -39,7 +39,7 @@ _BFLOAT16: Final = 0x10000
 
 
 def is_document(type_id: int) -> bool:
-    """True if the id of a module type is that of JSON documents, in a version that `read_text` knows."""
+    """True if the Redis module type `type_id` is RedisJSON's, in an encoding version that raftkv can read."""
     name, version = divmod(type_id, 1 << _VERSION_BITS)
     return name == _TYPE_ID and version in (_WITH_INDEX, _TEXT, _CBOR)
 

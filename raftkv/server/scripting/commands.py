@@ -32,10 +32,10 @@ class ScriptHost(Protocol):
     """The operations on stored Lua scripts that the handlers of EVAL and SCRIPT need."""
 
     def has(self, sha: bytes) -> bool:
-        """True if a script with this digest, in lower case, is stored."""
+        """True if a script is stored under `sha`, a SHA-1 digest in lowercase hex."""
 
     def text_of(self, sha: bytes) -> bytes | None:
-        """Return the stored script with this digest, in lower case, or None."""
+        """Return the source of the script stored under `sha`, a SHA-1 digest in lowercase hex, or None."""
 
     def load(self, text: bytes, *, may_evict: bool) -> bytes:
         """Compile and store a script, and return its SHA-1 digest. Raises InvalidScript, CommandError.

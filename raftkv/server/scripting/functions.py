@@ -41,7 +41,7 @@ class FunctionHost(Protocol):
 
     @property
     def keyspace(self) -> Keyspace:
-        """The state that the command runs on."""
+        """The keyspace on which the command runs. It also stores the function libraries."""
 
     def register(self, name: bytes, code: bytes) -> Library:
         """Run a library's `code`, and return the library with the functions that it registers.
@@ -50,7 +50,7 @@ class FunctionHost(Protocol):
         """
 
     def call_function(self, function: LuaFunction, keys: list[bytes], argv: list[bytes]) -> Reply:
-        """Run a stored function."""
+        """Run the stored Lua `function` with `keys` and `argv`, as FCALL does, and return its reply."""
 
 
 def find_function(keyspace: Keyspace, name: bytes) -> LuaFunction | None:

@@ -122,7 +122,11 @@ def _bytes_of(value: object) -> bytes:
 
 
 def _value_of(reply: Reply) -> Any:
-    """Return a reply as plain values. Containers are copied, because the keyspace may own them."""
+    """Convert a Redis reply to plain Python values, for a command written in Python.
+
+    Lists and dicts are copied, because they may be the keyspace's own data. Raises ResponseError for an error
+    reply.
+    """
     match reply:
         case Error():
             raise ResponseError(reply.text)
@@ -191,7 +195,10 @@ class PythonHost(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PythonSpec(CommandSpec):
-    """The spec of a command in Python."""
+    """The command table's entry for a custom command that an operator has written as a Python function.
+
+    Unlike the entry of a built-in command, it carries its own documentation for COMMAND DOCS.
+    """
 
     docs: CommandDocs
 

@@ -55,7 +55,10 @@ _TIMED_OUT_COUNT: Final = 3
 
 
 class _NeedsEntry(Exception):
-    """A read-only script is new, and has to be stored through the log."""
+    """Raised when a read-only call, such as EVAL_RO, brings a script that is not stored yet.
+
+    Storing the script needs a Raft log entry, so the command has to run again as a write.
+    """
 
 
 class TimedOutScripts:
@@ -133,6 +136,10 @@ class ScriptRunner:
     def run(
         self, spec: CommandSpec, args: list[bytes], context: CallContext, *, is_out_of_memory: bool = False
     ) -> Reply:
+        """Run the script command `args`, such as EVAL, and return its reply. An aborted script is undone.
+
+        Failures become error replies. Raises _NeedsEntry if a read-only runner would have to store a script.
+        """
         self.context = context
         self._denies_oom = is_out_of_memory
         keyspace = self.keyspace
@@ -175,6 +182,11 @@ class ScriptRunner:
         return script_text(self.keyspace.rows, sha)
 
     def load(self, text: bytes, *, may_evict: bool) -> bytes:
+        """Compile and store a script, and return its SHA-1 digest. With `may_evict`, it may be evicted later.
+
+        Raises InvalidScript, CommandError if there is no space for the script, and _NeedsEntry if the script
+        must be stored but this runner is read-only.
+        """
         script = self._engine.compile(text)
         if not self.has(script.sha) or (not may_evict and is_evictable(self.keyspace.rows, script.sha)):
             if not self._may_store:
@@ -238,6 +250,11 @@ class ScriptRunner:
     # -- PythonHost -------------------------------------------------------------------------
 
     def call_python(self, name: bytes, run: Callable[..., Reply], is_readonly: bool) -> Reply:
+        """Call `run`, the body of the operator's Python command `name`, and return its reply.
+
+        Raises ScriptAborted at a limit or if the reply is an error, so that the writes are undone. Raises
+        CommandError if the command is refused because of recent timeouts.
+        """
         self._begin(name)
         self._is_readonly = is_readonly
         self._earlier_count = len(self._publications)

@@ -52,7 +52,7 @@ def scripts_info(rows: WriteBatch) -> ScriptsInfo:
 
 
 def script_text(rows: WriteBatch, sha: bytes) -> bytes | None:
-    """Return the script with this digest, in lower case. None if it is not stored."""
+    """Return the source of the script stored under `sha`, a SHA-1 digest in lowercase hex, or None."""
     return rows.get(_TEXT_PREFIX + sha)
 
 

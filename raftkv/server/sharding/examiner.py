@@ -1,8 +1,8 @@
-"""Detects that this node's shard is outdated or replaced, from the slot tables of other shards.
+"""Detects that this node's shard is outdated or replaced, by comparing slot owners with other shards.
 
-A table that contradicts this node's may just mean that the node lags, so the node decides nothing. It submits
-the step `Examine`, with which the leader repeats the comparison in the newest state, and stops the shard if
-`state.proofs` says so.
+A contradiction may just mean that this node lags behind its leader, so the node decides nothing. It submits
+the internal write `Examine`. The leader then repeats the comparison with its newest state, and stops the
+shard if the rules in `state.proofs` confirm the contradiction.
 """
 
 from __future__ import annotations
@@ -58,9 +58,10 @@ class Examiner:
         return step.proof_in(self._executor.keyspace, table, self._group.now_ms()) is not None
 
     def advance(self) -> None:
-        """Ask the leader to examine the next slot table of another shard that contradicts this shard's.
+        """Ask the leader to check whether this shard is outdated, if another shard's slot table suggests so.
 
-        Queued tables that no longer contradict it are dropped.
+        Such tables wait in a queue, and are submitted one at a time. A table that no longer contradicts this
+        shard's own table is dropped.
         """
         group = self._group
         while self._pending and group.is_current and group.clock.now_ns() >= self._resume_ns:

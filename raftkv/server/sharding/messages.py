@@ -162,7 +162,10 @@ class Links(Protocol):
     """A node's connections to other shards. Callbacks run in a later turn of the event loop."""
 
     def serve(self, on_request: Callable[[Request, OnAnswer], None]) -> None:
-        """Accept requests from now on. `on_request` must answer each of them once."""
+        """Begin to accept requests from other shards.
+
+        `on_request` gets each request and a callback, which it must call exactly once with the answer.
+        """
 
     def ask(
         self, name: str, address: Address, request: Request, timeout_ms: int, on_answer: OnAnswer

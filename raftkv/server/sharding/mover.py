@@ -73,7 +73,7 @@ class MoveProgress:
 
 @dataclass(frozen=True, slots=True)
 class _Sent:
-    """A batch of rows that was sent to the target shard, with what is needed to judge the answer."""
+    """A batch of rows that a slot move has sent, with its destination and the move's state at that time."""
 
     piece: Piece
     outgoing: Outgoing

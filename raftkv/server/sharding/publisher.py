@@ -1,12 +1,11 @@
 """Sends the messages of PUBLISH to the nodes of all other shards, at most once and in order.
 
-    `PubSub` --> one batch per turn --> a queue per node --> `Published` --> that node's `PubSub`
+The messages of one event loop turn form a batch, which is queued for every receiving node. Only one request
+per node is pending, and the next request carries all batches that were queued meanwhile. The queues share
+their batches and drop the oldest first, so together they need no more memory than the longest queue.
 
-Each node gets the messages directly. If one node passed them on within its shard, its failure would cost all
-subscribers of that shard their messages, and those of its successor could overtake its own.
-
-A link has one request under way, and the next one takes all batches that were queued meanwhile. The queues
-share their batches and drop the oldest first. So all of them together need no more memory than the longest.
+No node relays messages within its shard. A failed relay would cost all subscribers of that shard their
+messages, and a change of the relay could reorder messages.
 """
 
 from __future__ import annotations
@@ -93,7 +92,7 @@ class Publisher:
         self._last_received: dict[_NodeName, tuple[bytes, int]] = {}
 
     def publish(self, published: Iterable[list[bytes]]) -> None:
-        """Send messages, each a channel and a text, to all nodes that the map lists in other shards."""
+        """Send the (channel, text) messages in `published` to every known node of the other shards."""
         if self._map.own_table is None:
             return
         messages = [(channel, text) for channel, text in published]

@@ -1,7 +1,8 @@
-"""Sends the clients of a shard to the shard that serves a slot.
+"""Redirects clients with MOVED to the shard that serves a slot.
 
-No shard serves a slot between its release and the target's last piece. Requests for it are refused at once,
-because a release is never undone. But their replies are held until MOVED can name the new owner.
+At the end of a slot move, the source shard has stopped serving the slot, and the target has not yet begun.
+The source refuses requests for the slot in this gap, but delays the replies until MOVED can name the new
+owner.
 """
 
 from __future__ import annotations
@@ -69,7 +70,10 @@ class Redirects:
         return not self.is_served(slot) and self._map.owner_of(slot) == self._map.own_number != 0
 
     def to_owner(self, session: Session, slot: int) -> Error:
-        """Return MOVED with a slot's master, or another error if the slot is in transit or has no owner."""
+        """Return the MOVED error that sends a client to the master of the shard that serves `slot`.
+
+        Return another error if the slot is being handed over between shards, or has no known owner.
+        """
         if self.is_in_transit(slot):
             return _STILL_MOVING
         if self.is_served(slot):  # it has arrived since the request was refused

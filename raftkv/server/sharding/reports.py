@@ -99,7 +99,7 @@ class ReportExchange:
         return self._subscriptions.get(number, _Subscription()).failure
 
     def silent_nodes(self, number: int) -> set[Address]:
-        """Return the peer addresses of the nodes of another shard that have failed since its last report."""
+        """Return the peer addresses in shard `number` that failed to answer since its last report."""
         return self._subscriptions.get(number, _Subscription()).silent
 
     def address_of(self, number: int) -> Address | None:
@@ -110,10 +110,10 @@ class ReportExchange:
         return self._subscriptions.get(number, _Subscription()).address
 
     def advance(self) -> None:
-        """Exchange reports with the other shards.
+        """Exchange status reports with the other shards, by long polling in both directions.
 
-        Answer their long polls if this shard has changed or the wait is over. Then poll each shard to which
-        no request is pending.
+        Answer their waiting polls if this shard's status has changed, or the wait has timed out. Then poll
+        each shard to which no request is pending.
         """
         now_ns = self._group.clock.now_ns()
         stamp = self._stamp()

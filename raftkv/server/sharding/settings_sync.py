@@ -214,11 +214,11 @@ class SettingsSync:
             answer(make_copy(self._executor.keyspace, version, is_first=request.is_first))
 
     def fits_password(self, digest: bytes) -> bool:
-        """True if a new shard may register, given the `digest` of its setting `requirepass`.
+        """True if a new shard's `requirepass`, given as `digest`, lets that shard join the cluster.
 
-        That setting is not copied between shards, so it must equal this node's. If a stored password
-        overrides it, the new shard only needs some `requirepass` if this node has one, because RAFT CONFIG
-        RESET makes the setting count again.
+        The setting is not copied between shards, so it normally must equal this node's. If a stored password
+        of the default user overrides the setting, the two may differ. But if this node has a `requirepass`,
+        the new shard must have one too, because RAFT CONFIG RESET puts the setting back in force.
         """
         own = required_digest(self._node)
         if default_user(self._node).uses_requirepass:

@@ -1,10 +1,9 @@
-"""A node's part in a sharded cluster: connects the other modules, and keeps its shard in the list of shards.
+"""Connects the sharding modules of one node, and keeps the node's shard in the cluster's shard list.
 
-    a new shard     makes its empty table, and asks shard 1 to list it
-    shard 1         logs the new list, and reports it
-    every shard     logs a copy, so that it finds the others while shard 1 is down
+A new shard asks shard 1 to add it to the list. Shard 1 commits the new list, and reports it to the other
+shards. Each of them commits a copy, so that the shards find each other while shard 1 is down.
 
-None of this runs before the node has a slot table or the setting `shard`.
+All of this is inactive until the node has a stored slot table or the setting `shard`.
 """
 
 from __future__ import annotations
@@ -85,7 +84,7 @@ class MoveStats:
 
     @property
     def release_age_ns(self) -> int:
-        """Time since the shard stopped serving the slots of its unfinished move. 0 without such slots."""
+        """How long ago this shard stopped serving the slots that it is still handing over. Else 0."""
         return 0 if self._released_ns is None else self._clock_ns() - self._released_ns
 
     def on_table(self, old: SlotTable | None, new: SlotTable | None) -> None:
@@ -256,9 +255,11 @@ class Shards:
         return NOW_NS if is_busy else NEVER_NS
 
     def _relocate(self) -> None:
-        """As the leader of a new shard 1, go on moving renamed collections' pages into their keys' slots.
+        """As the leader, submit the next write that prepares data from before sharding for slot moves.
 
-        Only one step of `state.relocation` is submitted per tick, to leave time for clients.
+        A renamed collection may still have its elements stored under the hash slot of its old name. The
+        writes move these elements to the key's slot. At most one is submitted per tick, to leave time for
+        clients.
         """
 
         def on_reply(_reply: Reply) -> None:
@@ -375,7 +376,10 @@ class Shards:
             self._warn_unregistered(f"shard 1 can't be asked: {failure}")
 
     def removals(self) -> dict[int, FinishRemoval | str]:
-        """Return by number, for each shard being removed, the final step or the reason why it must wait."""
+        """Return the state of each pending shard removal, by shard number.
+
+        The value is the write that completes the removal, or a text that says why the removal must wait.
+        """
         table = self.stored.table
         if table is None or table.shard != FIRST_SHARD:
             return dict.fromkeys(self.map.shard_list.leaving, "shard 1 has not removed it yet")

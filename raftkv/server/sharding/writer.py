@@ -40,7 +40,7 @@ class _Sink:
 
 class StepWriter:
     def __init__(self, group: Group, loop: Loop, session: Session) -> None:
-        """`session` stands for the client in the slow log."""
+        """Write to the Raft `group`. The writes have no client, so the slow log shows `session`."""
         self._group = group
         self._loop = loop
         self._session = session
@@ -53,9 +53,11 @@ class StepWriter:
         self.submit_command(command_of(step), self._session.context, on_reply)
 
     def submit_command(self, command: list[bytes], context: int, on_reply: Callable[[Reply], None]) -> None:
-        """Propose any internal write `command`, and pass its reply to `on_reply` in a later turn.
+        """Propose `command`, a write that the node itself issues, to this shard's Raft group.
 
-        `context` is the `Session.context` with which the command runs.
+        `context` is the encoded client state with which the command runs, such as the selected database.
+        `on_reply` gets the command's reply, or an error if the write could not be proposed. It is always
+        called from the event loop, after this method has returned.
         """
 
         def reply_soon(reply: Reply) -> None:

@@ -118,7 +118,7 @@ class LuaEngine:
         self._processor_ns = self._sampled_at_ns = 0
 
     def add_listener(self, listener: Callable[[bytes], None]) -> None:
-        """Have a function called with the digest or name of each script that begins."""
+        """Call `listener` whenever a script starts, with the script's SHA-1 digest or name."""
         self._listeners.append(listener)
 
     def compile(self, text: bytes) -> Script:
@@ -145,7 +145,10 @@ class LuaEngine:
         return [[sha, *fields] for fields in listed]
 
     def _compile(self, key: bytes | str, text: bytes) -> Script:
-        """Compile and cache a script, or a library if `key` is a str."""
+        """Compile the Lua source `text`, and cache the result under `key`. Raises InvalidScript.
+
+        A `key` of type str marks the text as a function library, and one of type bytes as an EVAL script.
+        """
         if len(text) > TEXT_BYTES_MAX:
             raise InvalidScript(_TOO_LONG)
         if isinstance(key, str):
@@ -352,8 +355,9 @@ class LuaEngine:
     def _on_call(self, protocol: int, *request: bytes) -> Piece | bool | None:
         """Run the command `request` for a script's `redis.call`, and convert its reply for Lua.
 
-        Return True for OK, or else the first piece of the reply. Lua fetches the rest with `_next_piece`.
-        After an exception, save it and return None, which ends the script.
+        Return True for OK. Any other reply is passed to Lua as a series of small tuples: return the first,
+        and Lua fetches the rest with `_next_piece`. If the command raises, save the exception and return
+        None, which ends the script.
         """
         try:
             if monotonic_ns() >= self._next_check_ns:
@@ -383,7 +387,10 @@ class LuaEngine:
         return piece
 
     def _emit(self, offset: int, *tokens: Any) -> None:
-        """Receive `tokens` from Lua: the part from `offset` on of a long command or script result."""
+        """Collect one chunk of a command or script result that is too long for Lua to pass in a single call.
+
+        `tokens` are the chunk's values, and `offset` is their position in the whole sequence.
+        """
         self._tokens[offset:] = tokens
 
     def _make_table(self, content: Any) -> Any:

@@ -124,5 +124,5 @@ def reply_from(tokens: Iterator[Any]) -> Reply:
 
 
 def one_line(text: bytes) -> str:
-    """Return the text as one line of limited length, as a status or an error needs it."""
+    """Return `text` as one printable line of limited length, fit for a RESP status or error reply."""
     return printable(text, LINE_BYTES_MAX)

@@ -101,10 +101,11 @@ async def on_forget(shards: Shards, session: Session, args: list[bytes]) -> Repl
 
 
 def on_failover(engine: Engine, session: Session, args: list[bytes]) -> Reply:
-    """Ask the leader to transfer leadership to this node. With FORCE, also ask the voters directly.
+    """Answer CLUSTER FAILOVER: ask the leader to transfer leadership to this node.
 
-    A majority decides in any case, and voters that heard a leader within an election timeout refuse. So FORCE
-    only saves the random wait after that. TAKEOVER would not need a majority, which is impossible here.
+    With FORCE, this node also starts an election at once. It still needs a majority, and voters that have
+    heard a leader within an election timeout refuse. TAKEOVER is refused, because it would bypass the
+    majority.
     """
     check_count(args, 3)
     option = args[2].lower() if len(args) == 3 else b""
@@ -350,7 +351,10 @@ def on_slot_stats(session: Session, args: list[bytes]) -> Reply | Sliced:
 
 
 def _read_order(words: list[bytes]) -> tuple[int, int]:
-    """Parse what follows ORDERBY. Return 1 for ASC or -1 for DESC, and the number of slots to report."""
+    """Parse the options after CLUSTER SLOT-STATS ORDERBY.
+
+    Return (1 for ASC or -1 for DESC, the number of slots to report).
+    """
     if words[0].lower() != b"key-count":
         raise CommandError(Error("ERR Unrecognized sort metric for ORDERBY."))
     given: dict[bytes, int] = {}

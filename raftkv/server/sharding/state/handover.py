@@ -79,7 +79,11 @@ class Create(Struct, array_like=True, tag=True):
 
 
 class Relocate(Struct, array_like=True, tag=True):
-    """At a new shard 1: moves more pages of renamed collections into their keys' slots (`relocation`)."""
+    """An internal write that does a part of preparing data from before sharding for slot moves.
+
+    A renamed collection may still have its elements stored under the hash slot of its old name. Shard 1
+    repeats this write until all such elements are in the slots of their keys.
+    """
 
 
 class Register(Struct, array_like=True, tag=True):
@@ -158,9 +162,9 @@ class Drop(Struct, array_like=True, tag=True):
 
 
 class Relayed(Struct, array_like=True, tag=True):
-    """Wraps a step of a slot move with the identity of the other shard, whose message has caused it.
+    """A write of a slot move, labelled with the number and cluster id of the shard whose message caused it.
 
-    The step is refused if `raftkv shard repair` has meanwhile replaced that shard's Raft group.
+    The write is refused if `raftkv shard repair` has meanwhile replaced the sender's Raft group.
     """
 
     sender: int
@@ -399,10 +403,11 @@ def _ended(table: SlotTable, ended: Ended) -> SlotTable:
 
 
 def take_piece(keyspace: Keyspace, table: SlotTable, piece: Piece) -> Receipt:
-    """At the target shard, store a batch of moved rows if it continues the copy. Return the progress.
+    """At the target shard of a slot move, store the batch of rows `piece`. Return the copy's progress.
 
-    With the last piece, the shard begins to serve the slots. That piece is only accepted once this shard's
-    time has reached the source's, so that no expired key comes back.
+    A batch is ignored unless it begins where the previous one ended. With the last batch, the shard begins to
+    serve the slots. That batch is only accepted once this shard's time has reached the source's, so that no
+    expired key comes back.
     """
     move = piece.move
     if is_done(table, move):
@@ -442,11 +447,11 @@ def is_done(table: SlotTable, move: Move) -> bool:
 
 
 def _is_busy(keyspace: Keyspace, table: SlotTable, move: Move) -> bool:
-    """True if the target can't begin to receive `move` yet.
+    """True if this shard can't begin to receive the slots of `move` yet.
 
-    That is so while it receives another move, has old rows of the slots, or is itself still sending them.
-    Slots may be on their way back before this shard has heard that they arrived. `finish` would then lower
-    their epoch, and the shard would take the pieces of their return a second time.
+    That is so while it receives another move, has old rows of the slots, or is itself still sending them. The
+    last case occurs when slots are moved back before this shard has learned that they arrived. Finishing the
+    old move afterwards would lower the slots' epoch, and the shard could accept their return twice.
     """
     is_leaving = table.outgoing is not None and bool(common(move.slots, table.outgoing.move.slots))
     return is_leaving or table.incoming is not None or has_rows(keyspace, move.slots)

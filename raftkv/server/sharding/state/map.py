@@ -1,7 +1,8 @@
-"""Combines what all shards report into the map that tells clients where a slot is.
+"""Combines the reports of all shards into the slot map, which tells clients which shard owns a slot.
 
-The map is only a hint: a shard checks its own state when a command runs. Each slot is listed with the owner
-that its highest epoch names. So the map has no gaps, which clients would take for a failed cluster.
+The map is only a hint: a shard checks its own state when a command runs. If reports disagree about a slot,
+the one with the highest epoch wins; each move raises the epoch. So even a moving slot has an owner in the
+map. Clients would take a gap for a failed cluster.
 """
 
 from __future__ import annotations
@@ -76,7 +77,10 @@ class ShardReport(Struct, frozen=True, array_like=True):
 
 
 def report_of(status: NodeStatus) -> ShardReport:
-    """Return the report of this node's own group, without its table and sizes."""
+    """Build a shard report with the members and leader of this node's Raft group, from the node's `status`.
+
+    The report's slot table and data sizes are left empty.
+    """
     master = master_of(status)
 
     def state_of(member: MemberStatus) -> NodeState:
@@ -195,7 +199,10 @@ class SlotMap:
                 self._on_table_changed()
 
     def others(self) -> dict[int, ShardReport]:
-        """Return a report for each other shard, by number."""
+        """Return the latest status report of each other shard, by shard number.
+
+        A shard that has not reported yet gets a placeholder in which all nodes are unreachable.
+        """
         return {
             shard.number: self._reports.get(shard.number) or _silent_report(shard)
             for shard in self.shard_list.shards

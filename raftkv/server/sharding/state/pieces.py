@@ -1,8 +1,10 @@
 """Makes the pieces of a slot move: batches with the rows of the slots, and with their later changes.
 
-A piece depends only on committed state, and on the target's position. So a deposed leader may go on sending,
-and a new one continues where the target is. Rows travel without the byte of their database, because SWAPDB
-may have given database 0 another one in each shard.
+A piece depends only on committed state, and on how far the target shard's copy has come. So a deposed leader
+may safely go on sending, and a new leader continues the same copy.
+
+Row keys are sent without the byte that identifies their database, because after SWAPDB that byte may differ
+between the shards.
 """
 
 from __future__ import annotations
@@ -171,7 +173,9 @@ def _size_of(row_key: bytes, row: bytes | None) -> int:
 def _changed_keys(
     stored: Keyspace, outgoing: Outgoing, position: CopyPosition, read_log: ReadLog, room_bytes: int
 ) -> Iterator[bytes | None]:
-    """Yield the keys of the already copied rows that the log has changed after `position`.
+    """Yield the keys of the rows that a slot move must send again, because writes have changed them.
+
+    The Raft log is searched from `position`, the progress of the target's copy.
 
     The keys lack the database byte, and None marks the end of each log entry. About `room_bytes` of the log
     are read. Raises Compacted if an entry is gone, and _Flushed if an entry has cleared the database.

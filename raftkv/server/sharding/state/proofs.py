@@ -86,9 +86,10 @@ def find_proof(
 
 
 def _first_outdated_slot(own: SlotTable, owned: SlotRanges, witness: SlotTable) -> int | None:
-    """Return a slot for which another shard's table `witness` proves the table `own` outdated, or None.
+    """Return a slot that proves this shard's slot table `own` outdated, or None if there is none.
 
-    Either the slot is among the `owned` ones although it has moved away, or `own` has forgotten its arrival.
+    `witness` is the slot table of another shard. It may show that one of the `owned` slots, which this shard
+    serves, has moved away. Or it may show that this shard received a slot, and has no record of that.
     """
     served = mask_of(owned)
     for ours, theirs in _overlapping(own.claims, witness.claims):
@@ -107,7 +108,7 @@ def _first_outdated_slot(own: SlotTable, owned: SlotRanges, witness: SlotTable) 
 
 
 def _overlapping(claims: tuple[Claim, ...], others: tuple[Claim, ...]) -> Iterator[tuple[Claim, Claim]]:
-    """Yield the pairs of claims of two tables that have a slot in common."""
+    """Yield each pair of one of `claims` and one of `others` whose slot ranges overlap."""
     pos = 0
     for claim in claims:
         while pos < len(others) and others[pos].first < claim.end:

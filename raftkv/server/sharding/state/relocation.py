@@ -1,4 +1,7 @@
-"""Brings the pages of renamed collections into the slots of their keys, once a cluster has become shard 1.
+"""Prepares collections that were renamed before sharding for slot moves.
+
+A large collection keeps its elements in separate rows, the *pages*, whose row keys contain a hash slot. This
+module moves pages to the slot of their key's current name, once a cluster has become shard 1.
 
 RENAME does not touch pages, so they keep the slot of their first key. Such a collection is a *stray*: a move
 would separate it from its pages. So no move begins until the steps here have scanned database 0. A shard

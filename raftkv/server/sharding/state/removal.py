@@ -1,15 +1,15 @@
-"""Decides when shard 1 may remove a shard from the list.
+"""Decides when shard 1, which maintains the list of shards, may remove a shard from that list.
 
-It is not enough that the shard owns no slots: another shard with an older list could begin a move to it just
-then. So a removal takes three steps, for none of which the shard itself has to be alive:
+It is not enough that the shard owns no slots: another shard with an older list could just be starting to move
+slots there. So a removal takes three steps. The leaving shard need not be alive for any of them.
 
-1. Shard 1 marks it as leaving. That is never undone, and a shard with this list begins no move to it.
-2. Every other shard reports that it has this list, and no move to the shard. So no slot can arrive there any
-   more, and the last sender of each slot that has arrived has a claim which says so.
-3. If later claims name other owners for all these slots, shard 1 removes it.
+1. Shard 1 marks the shard as leaving, for good. A shard that has the new list starts no move to it.
+2. Every other shard reports that it has the new list, and no move to the leaving shard. Now no slot can
+   arrive there any more, and each slot that did arrive is recorded in its sender's slot table.
+3. If newer records show that all these slots have moved on, shard 1 removes the shard.
 
-The list keeps these claims. Without them, a node that has just started could name the removed shard as an
-owner, and a restored shard could miss that it had received slots from it.
+The list keeps the slot owners as of the removal. Otherwise a node that has just started could name the
+removed shard as an owner, and a restored shard could miss that it had received slots from the removed one.
 """
 
 from __future__ import annotations
@@ -36,9 +36,10 @@ def with_leaving(shard_list: ShardList, number: int) -> ShardList:
 
 
 def claims_without(number: int, first: SlotTable, reported: list[SlotTable]) -> tuple[Claim, ...] | str:
-    """Return the owners of all slots if a leaving shard may be removed now, or else the reason why not.
+    """Check whether the leaving shard `number` may be removed from the cluster now.
 
-    `first` is the stored table of shard 1. The `reported` tables of other shards may be of any age.
+    If so, return the owners of all slots, to be recorded with the removal. Otherwise return the reason as
+    text. `first` is the slot table of shard 1. `reported` are the slot tables of other shards, of any age.
     """
     shard_list = first.shard_list
     tables = [

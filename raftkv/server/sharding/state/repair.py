@@ -1,18 +1,21 @@
-"""Lets a shard serve again after `raftkv restore` or `raftkv recover` has taken its log back.
+"""Plans and applies `raftkv shard repair`, which lets a shard serve again after it has lost recent writes.
 
-Such a shard is *restored*: its Raft group has a new id, and its table still has the old one. The table may be
-outdated in any way, so the shard serves nothing and talks to no other shard. An empty group that replaces a
-lost shard is treated alike, and so is a shard that has stopped (`proofs`). All other shards are
-*running*. They go on serving and moving slots meanwhile.
+After `raftkv restore` or `raftkv recover`, a shard may believe that it owns slots that have since moved away.
+So it serves nothing and talks to no other shard until it is repaired. This module calls such a shard
+*restored*, and recognises it by its Raft group's new id, which differs from the id in the stored slot table.
+An empty replacement of a lost shard also counts as restored, and so does a shard that has found itself
+outdated. All other shards are *running*: they go on serving and moving slots during the repair.
 
-    Survey    every shard shows its table
-    Fence     every shard logs a list with the new ids. From then on it refuses the pieces and receipts of the
-              old groups, so these can neither give nor take a slot
-    Survey    again, because a slot may have arrived just before the fence
-    Settle    each restored shard replaces its claims, and serves the slots that they give to it
+A repair has four steps:
 
-`next_steps` depends on nothing but the surveys. So a repair can be interrupted anywhere, and any step may be
-repeated or arrive late. `tests/simulation/handover_model.py` has a model of this.
+1. `Survey`: read from every shard what it knows about the slot owners and the other shards.
+2. `Fence`: every shard commits a shard list with the new group ids. From then on it refuses slot move
+   messages from the old groups, so an old group that is still alive can neither give nor take a slot.
+3. `Survey` again, because a slot may have moved just before step 2.
+4. `Settle`: each restored shard stores the slot owners computed from the surveys, and serves its slots.
+
+`next_steps` plans from the surveys alone. So a repair can be interrupted anywhere, and any step may be
+repeated or arrive late. `tests/simulation/handover_model.py` has a model of this protocol.
 """
 
 from __future__ import annotations
@@ -57,7 +60,7 @@ class RepairRefused(Exception):
 
 
 class Survey(Struct, frozen=True):
-    """The state of one shard, from which a repair is planned. Its leader reads it in Raft log order."""
+    """One shard's members, slot table and slots, as its leader reports them to `raftkv shard repair`."""
 
     group: ListedShard
     table: SlotTable
@@ -74,7 +77,10 @@ class Survey(Struct, frozen=True):
 
 
 class Fence(Struct, tag=True):
-    """The repair step that stores a new shard list, so that messages of replaced groups are refused."""
+    """The step of `raftkv shard repair` that tells a shard the new Raft group ids of the restored shards.
+
+    The shard stores `shard_list`, and from then on refuses messages from the groups that were replaced.
+    """
 
     shard_list: ShardList
     #: True if the addressee must count as restored, even if it is an empty group.
@@ -106,9 +112,10 @@ RepairStep = AskSurvey | AskShared | Fence | Settle
 
 
 def classified(surveys: Sequence[Survey]) -> list[Survey]:
-    """Return `surveys` sorted by shard number, with the replacements of lost shards marked as restored.
+    """Sort the shard states `surveys` by shard number, and mark new, empty groups as needing repair.
 
-    A replacement is a new Raft group that has no shard list, and is in no other shard's list.
+    A Raft group that has no shard list, and is in no other shard's list, is taken for the replacement of a
+    lost shard. The repair treats it like a shard that was restored from a backup.
     """
     listed = {shard.cluster_id for each in surveys for shard in each.table.shard_list.shards}
     return [
@@ -140,9 +147,11 @@ def next_steps(surveys: Sequence[Survey]) -> list[tuple[int, Fence | Settle]]:
 
 
 def known_shards(surveys: Sequence[Survey]) -> ShardList:
-    """Merge the shard lists of all surveyed shards into one.
+    """Work out which shards the cluster has, from the copy of the shard list that each shard stores.
 
-    The list of a running shard overrides that of a restored one. A running shard 1 decides alone.
+    `surveys` has the state of each shard, sorted by number. Shard 1 maintains the list, so its copy is
+    returned unless shard 1 itself needs repair. Otherwise all copies are merged. Where they disagree, an
+    intact shard's copy wins over a restored shard's, and then the newer copy wins.
     """
     running = [each.table for each in surveys if not each.is_restored]
     if running and running[0].shard == FIRST_SHARD:
@@ -161,7 +170,9 @@ def known_shards(surveys: Sequence[Survey]) -> ShardList:
 
 
 def new_list(surveys: Sequence[Survey]) -> ShardList:
-    """Return a shard list that names the surveyed Raft groups, with a higher revision than any has.
+    """Build the shard list that a repair installs: it names the Raft groups that gave the `surveys`.
+
+    Its revision is higher than that of any list that these groups have stored.
 
     Raises RepairRefused if a shard is missing, was removed, or is still served by another group.
     """
@@ -197,8 +208,8 @@ def new_list(surveys: Sequence[Survey]) -> ShardList:
 def _replacements(surveys: Sequence[Survey], revision: int) -> tuple[Replacement, ...]:
     """Return the Raft groups that earlier repairs have replaced, and those that this repair replaces.
 
-    `revision` is that of the new shard list. Only the lists of running shards count: a backup may have been
-    restored as a second cluster, and the groups in its list then still serve the original.
+    `revision` is the revision of the new shard list. The lists inside restored backups are ignored: a backup
+    may have been restored as a second cluster, and the groups that it names then still serve the original.
     """
     lists = [each.table.shard_list for each in surveys if not each.is_restored]
     ids = {each.group.number: each.group.cluster_id for each in surveys}
@@ -210,14 +221,15 @@ def _replacements(surveys: Sequence[Survey], revision: int) -> tuple[Replacement
 
 
 def new_claims(surveys: Sequence[Survey]) -> tuple[Claim, ...]:
-    """Decide the owner and epoch of every slot, for the restored shards to store.
+    """Decide the owner and epoch of every slot, for the shards that were restored from backups to store.
 
-    At least one of the `surveys` must be of a restored shard. The rules are:
+    `surveys` has the state of all shards, of which at least one must be restored. The rules are:
 
-    1. A slot stays where it is if the running shards say that one of them has it. A backup can't change that:
-       it may be from before an earlier restore, and so have epochs that no longer count.
-    2. Any other slot goes to the owner that the highest epoch of all names, if that is restored.
-    3. Otherwise only the lost logs knew where it went from there. A restored shard gets it at a higher epoch.
+    1. If the intact shards say that one of them owns the slot, it stays there. A backup can't override
+       that, because it may be from before an earlier restore, and have epochs that no longer count.
+    2. Otherwise the record with the highest epoch in any shard decides, if it names a restored shard.
+    3. Otherwise the slot's last move was lost. A restored shard gets the slot at a higher epoch,
+       preferably one that has the slot's data.
     """
     running = [each.table for each in surveys if not each.is_restored]
     running_numbers = {table.shard for table in running}
@@ -249,10 +261,13 @@ def new_claims(surveys: Sequence[Survey]) -> tuple[Claim, ...]:
 def _open_moves(
     running: list[SlotTable], restored: Container[int], all_claims: list[Claim]
 ) -> tuple[list[Claim], dict[tuple[int, int], int]]:
-    """Find out which unfinished moves of the `running` shards had reached a target that is now restored.
+    """For a repair, find the unfinished slot moves that had in fact arrived before their target was restored.
 
-    Return the targets' claims for the moves that had arrived, and the epochs of all other moves by (slot,
-    source). One slot proves the arrival of the whole move, because the target's old group may have passed on
+    `running` are the slot tables of the intact shards, whose outgoing moves are examined. `restored` are the
+    numbers of the restored shards, and `all_claims` all known records of slot owners.
+
+    Return two things: ownership records for the targets of the arrived moves, and the epochs of all other
+    moves by (slot, source shard). One arrived slot proves a whole move, because the target may have passed on
     only some of the slots.
     """
     newest = _by_slot(all_claims)
@@ -270,11 +285,11 @@ def _open_moves(
 
 
 def shared_source(surveys: Sequence[Survey]) -> int | None:
-    """Return the number of the shard whose users and settings the restored shards copy, or None.
+    """Choose the shard from which restored shards copy the users and cluster settings during a repair.
 
-    A running shard comes first, so that a restore does not bring back a deleted user or an old password. A
-    backup from before `shard init` comes last, because any other shard has copied its users since. So does
-    a duplicate shard 1, which never had them.
+    Return its number, or None if no shard has them. An intact shard is preferred, so that a restore does not
+    bring back a deleted user or an old password. The last choices are a backup from before sharding, whose
+    users are the oldest, and a second shard 1 made by mistake, which never had them.
     """
     ranks = [
         (

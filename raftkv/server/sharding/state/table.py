@@ -96,9 +96,9 @@ class Claim(Struct, frozen=True, array_like=True):
 
     @property
     def rank(self) -> tuple[int, bool]:
-        """A sort key that is higher for the newer of two claims about a slot.
+        """A sort key that is higher for the newer of two ownership records of the same slot.
 
-        The source and the target of a move have the same epoch. The claim that the slot has arrived is newer.
+        The higher epoch wins. Within one move's epoch, the record that the slot has arrived is the newer one.
         """
         return self.epoch, self.has_arrived
 
@@ -219,10 +219,10 @@ class SlotTable(Struct, frozen=True, array_like=True):
         return None if self.stop is None else self.stop.proof.kind
 
     def id_in(self, group_id: bytes) -> bytes:
-        """Return the shard's current id, given the id of the Raft group that stores this table.
+        """Return the current id of the shard, given the id of the Raft group that stores this table.
 
-        That is `cluster_id` while the shard serves, `stop.next_id` after a stop, and `group_id` after a
-        restore into another group.
+        Normally that is the table's `cluster_id`. A shard that has found itself outdated or replaced has a
+        new id, `stop.next_id`. If the table was restored into another Raft group, the result is `group_id`.
         """
         own_id = self.cluster_id if self.stop is None else self.stop.next_id
         return own_id if group_id_of(own_id) == group_id else group_id
@@ -241,7 +241,7 @@ class SlotTable(Struct, frozen=True, array_like=True):
         return self.shard in self.shard_list.removed
 
     def epoch_of(self, slots: SlotRanges) -> int:
-        """Return the highest epoch of these slots."""
+        """Return the highest epoch that this table records for any of `slots`. Each move raises the epoch."""
         epochs = [claim.epoch for claim in self.claims for _ in range(claim.first, claim.end)]
         return max(max(epochs[first:end]) for first, end in slots)
 
@@ -266,7 +266,10 @@ def claims_in(tables: Iterable[SlotTable]) -> list[Claim]:
 
 
 def newest_claims(claims: Iterable[Claim]) -> tuple[Claim, ...]:
-    """Return the claim with the highest epoch for each slot. A slot without a claim gets the owner 0."""
+    """Merge `claims`, records of who owns a slot range, by keeping the newest record for each slot.
+
+    The result covers all slots in order. A slot that no record covers gets the owner 0.
+    """
     by_slot = [(-1, 0, False)] * SLOT_COUNT
     for claim in sorted(claims, key=lambda claim: claim.rank):
         fields = claim.epoch, claim.owner, claim.has_arrived
@@ -311,7 +314,7 @@ def write_table(keyspace: Keyspace, table: SlotTable, owned: SlotRanges | None =
 
 
 def owned_slots(keyspace: Keyspace) -> SlotRanges:
-    """Return the slots that a shard serves, or has served before its restore."""
+    """Return the slots that a shard serves. If it waits for a repair, return its former slots."""
     assert keyspace.ownership is not None, "the cluster is not sharded"
     if keyspace.ownership.is_restored:
         return decode_ranges(keyspace.rows.get(OWNED_SLOTS_ROW) or b"")
