@@ -45,7 +45,7 @@ def test_the_largest_entry_arrives(with_any_net: WithNet) -> None:
 
     async def body(net: Net) -> None:
         first, second = await net.pair()
-        first.transport.send(2, 0, [largest])
+        first.transport.send(2, [largest])
         first.transport.flush()
         await eventually(lambda: second.messages)
         assert second.messages == [largest]
