@@ -21,6 +21,7 @@ from raftkv import replica
 from raftkv.replica import Replica, testing
 from raftkv.replica.member import ClusterMember
 from raftkv.replica.settings import ENGINE_KINDS
+from raftkv.server.core.config.sources import SETTINGS
 from raftkv.server.scripting import python
 from tests.support.cluster import CHECKOUT
 from tests.support.driven.cluster import single_node
@@ -150,7 +151,8 @@ def test_reference_has_every_exported_name() -> None:
 
 def test_page_on_running_lists_the_settings_of_a_replica() -> None:
     section = (PAGES / "running.md").read_text(encoding="utf-8").split("\n## Settings\n")[1].split("\n## ")[0]
-    assert sorted(re.findall(r"`(\w+)`", section)) == sorted(ENGINE_KINDS)
+    hidden = {setting.key for setting in SETTINGS if setting.is_hidden}
+    assert sorted(re.findall(r"`(\w+)`", section)) == sorted(ENGINE_KINDS.keys() - hidden)
 
 
 # -- the examples -------------------------------------------------------------------------------

@@ -46,7 +46,7 @@ class Bench:
         for node in self.cluster.nodes:
             (node.directory / "secret").touch(mode=0o600)
             (node.directory / "secret").write_text(_SECRET)
-        stack.enter_context(self.cluster).start()
+        stack.enter_context(self.cluster).start_and_wait()
         assert self.source.ask("MSET", *(word for key in _KEYS for word in (key, _VALUE))) == b"OK"
 
     def refused_move(self) -> str:
