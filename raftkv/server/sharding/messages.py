@@ -99,7 +99,10 @@ class Published(Struct, array_like=True, tag=True):
 
 
 class Reports(Struct, array_like=True, tag=True):
-    """The answer to `AskReport`: the state of the answering node's shard, and perhaps of other shards."""
+    """The answer to `AskReport`: the state of the answering node's shard.
+
+    A node that has seen no report yet also gets the known reports of the other shards.
+    """
 
     #: The version of the report `own`. Both are None if the answering node has no leader or no slot table.
     stamp: Stamp | None

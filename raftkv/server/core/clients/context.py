@@ -368,10 +368,8 @@ class ServerContext:
         return min(self.blocking.tick_due_ns, self.pause.end_ns or NEVER_NS)
 
     def on_tick(self) -> None:
-        """Resume the clients whose wait is over, and then the clients that have yielded to this tick.
-
-        A resumed client can disconnect others, so the loops check that each client is still there.
-        """
+        """Resume the clients whose wait is over, and then those that called `defer` to let others run."""
+        # A resumed client can disconnect others, so the loops check that each client is still there.
         now_ns = self.clock.now_ns()
         if now_ns - self.tick_ns > 1_000_000_000:
             self.stall_end_ns = now_ns

@@ -70,7 +70,7 @@ def glob_expression(pattern: bytes, stop: bytes = b"") -> bytes:
 
 
 def _pieces_of(pattern: bytes) -> list[list[bytes]]:
-    """Split a pattern at its stars. Each piece has one expression for each byte that it matches."""
+    """Split a glob pattern at each `*` into lists of regular expressions, each of which matches one byte."""
     pieces: list[list[bytes]] = [[]]
     position = 0
     while position < len(pattern):

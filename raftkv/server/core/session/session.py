@@ -75,7 +75,10 @@ class NodeView(Protocol):
 
     @property
     def reports_loading(self) -> bool:
-        """True if this node has not served since its start, or has been unable to for `leader_wait_ms`."""
+        """True if this node reports itself as loading.
+
+        It does so until it has caught up after its start, and when it could not serve for `leader_wait_ms`.
+        """
 
     def note_failed_login(self, address: str, user: User | None) -> None:
         """Log that the client at "host:port" could not log in as this user. None: there is no such user."""

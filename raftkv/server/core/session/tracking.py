@@ -130,7 +130,10 @@ class TrackedKeys:
         listeners.listen_to_moves(self._on_moved)
 
     def add(self, tracker: Tracker, prefixes: list[bytes]) -> None:
-        """Turn tracking on, or add prefixes. Raises CommandError."""
+        """Turn CLIENT TRACKING on for the client of `tracker`, and add `prefixes` to those that it tracks.
+
+        Raises CommandError if this node would track too many prefixes.
+        """
         prefixes = [prefix for prefix in prefixes if prefix not in tracker.prefixes]
         if self._prefixes_count + len(prefixes) > _PREFIXES_MAX:
             raise CommandError(Error(f"ERR the clients of a node track at most {_PREFIXES_MAX} prefixes"))

@@ -5,8 +5,9 @@ the rows. `purge` deletes the rows of slots that have left. `map` combines the t
 clients. Requests for slots that a shard does not serve are refused by `core.checks`.
 
 `removal` decides when a shard may be removed. `proofs` stops an outdated or replaced shard, and `repair`
-lets a stopped or restored shard serve again. `relocation` prepares the renamed collections of a new shard 1
-for moves. `shared` has the users and cluster settings. `storage` connects all of this to the executor.
+lets a stopped or restored shard serve again. A collection that was renamed before the cluster had shards may
+have rows in the slot of its old name: `relocation` moves them to the slot of its current name.
+`shared` has the users and cluster settings. `storage` connects all of this to the executor.
 
 At most one shard serves a slot, even if steps are repeated or arrive late.
 """
