@@ -26,6 +26,7 @@ nav:
       - use/shards.md
   - Operate:
       - operate/install.md
+      - operate/kubernetes.md
       - operate/security.md
       - operate/members.md
       - operate/shards.md

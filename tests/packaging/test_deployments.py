@@ -1,4 +1,4 @@
-"""The systemd units, the image, the compose file and the Kubernetes manifests.
+"""The systemd units, the image, the compose file and the Helm chart.
 
 Their own tools validate them. Then nodes are started with the command line, variables and mounts that the
 files describe. `containers` stands in for systemd and the container engine.
@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import trustme
 import yaml
 
 from raftkv import __version__
@@ -334,216 +335,253 @@ def test_compose_file_runs_a_cluster(request: pytest.FixtureRequest, tmp_path: P
 
 # --- Kubernetes ---------------------------------------------------------------------------------
 
-
-def kustomized(directory: Path, *components: str) -> list[dict[str, Any]]:
-    """Return the objects of ops/kubernetes with these lines enabled. `shard2/join` is one of the overlay."""
-    folder = shutil.copytree(CHECKOUT / "ops/kubernetes", directory / "kubernetes", dirs_exist_ok=True)
-    directory_with(folder / "secrets", SECRETS)
-    for component in components:
-        overlay, _, name = component.rpartition("/")
-        directory_with(folder / name / "secrets", {"password": BACKUP_PASSWORD})
-        file = folder / overlay / "kustomization.yaml"
-        text, count = re.subn(rf"#(  - (\.\./)?{name} )", r"\1", file.read_text())
-        assert count == 1, component
-        file.write_text(text)
-    return list(yaml.safe_load_all(output_of("kubectl", "kustomize", folder)))
+CHART = CHECKOUT / "ops/helm/raftkv"
+DOMAIN = "raftkv.shop.svc"
+SERVICE = "raftkv-client.shop.svc"
+WITH_USERS = ("metrics.enabled=true", "backup.enabled=true")
+#: Objects by kind and name. The name of a Job lacks its hash.
+Objects = dict[tuple[str, str], Any]
 
 
-def spec_of(objects: list[dict[str, Any]], kind: str, name: str) -> Any:
-    (spec,) = (each["spec"] for each in objects if (each["kind"], each["metadata"]["name"]) == (kind, name))
-    return spec
-
-
-def selects(selector: dict[str, Any], labels: dict[str, str]) -> bool:
-    """True if a selector matches a pod. That of a Service consists of labels."""
-    if expressions := selector.get("matchExpressions"):
-        return all(
-            each["operator"] == "In" and labels.get(each["key"]) in each["values"] for each in expressions
-        )
-    return bool(selector.get("matchLabels", selector).items() <= labels.items())
-
-
-def container_of_pod(
-    template: dict[str, Any], name: str, objects: list[dict[str, Any]], root: Path
-) -> Container:
-    """Return what the kubelet would run for the template of a pod."""
-    pod = template["spec"]
-    metadata = template["metadata"]
-    (container,) = pod["containers"]
-    assert container["image"].endswith(f"/raftkv:{__version__}")
-    assert f"{pod['securityContext']['runAsUser']}:{pod['securityContext']['runAsGroup']}" == instruction(
-        "USER"
-    )
-    fields = {
-        "metadata.name": name,
-        "metadata.namespace": objects[0]["metadata"]["namespace"],
-        "metadata.labels['apps.kubernetes.io/pod-index']": name.rpartition("-")[2],
-        "metadata.labels['raftkv-shard']": metadata["labels"].get("raftkv-shard", ""),
-        "metadata.annotations['raftkv-suffix']": metadata.get("annotations", {}).get("raftkv-suffix", ""),
+def rendered(*values: str) -> Objects:
+    """Return the objects of the release `raftkv` in the namespace `shop`."""
+    options = [f"--set={value}" for value in ("image=raftkv", *values)]
+    text = output_of("helm", "template", "raftkv", CHART, "--namespace=shop", *options)
+    return {
+        (each["kind"], re.sub("-[0-9a-f]{8}$", "", each["metadata"]["name"])): each
+        for each in yaml.safe_load_all(text)
     }
+
+
+def pod_of(workload: Any) -> Any:
+    """Return the pod, or the template of the pods, of a Pod, Job, CronJob or StatefulSet."""
+    inner = workload["spec"].get("jobTemplate") or workload["spec"].get("template")
+    return pod_of(inner) if inner else workload
+
+
+def container_of_pod(workload: Any, name: str, installed: Objects, root: Path) -> Container:
+    """Return what the kubelet would run as the pod `name`, with the installed Secrets and ConfigMaps."""
+    pod = pod_of(workload)["spec"]
+    (container,) = pod["containers"]
+    assert "{runAsUser}:{runAsGroup}".format(**pod["securityContext"]) == instruction("USER")
+    fields = {"metadata.name": name, "metadata.labels['topology.kubernetes.io/zone']": ""}
     environment: dict[str, str] = {}
-
-    def expanded(text: str) -> str:
-        return re.sub(r"\$\((\w+)\)", lambda found: environment[found[1]], text)
-
     for each in container["env"]:
-        path = each.get("valueFrom", {}).get("fieldRef", {}).get("fieldPath")
-        environment[each["name"]] = fields[path] if path else expanded(each["value"])
+        match each.get("valueFrom"):
+            case {"fieldRef": {"fieldPath": path}}:
+                text = fields[path]
+            case {"configMapKeyRef": source}:
+                if source.get("optional") and ("ConfigMap", source["name"]) not in installed:
+                    continue
+                text = installed["ConfigMap", source["name"]]["data"][source["key"]]
+            case _:
+                text = re.sub(r"\$\((\w+)\)", lambda found: environment[found[1]], each["value"])
+        environment[each["name"]] = text
     secret_of = {volume["name"]: volume.get("secret") for volume in pod["volumes"]}
-    data_of = {each["metadata"]["name"]: each["data"] for each in objects if each["kind"] == "Secret"}
     volumes, read_only = {}, {}
     for mount in container["volumeMounts"]:
-        folder = directory_with(root / mount["name"], {})
-        if secret := secret_of.get(mount["name"]):
-            for key, data in data_of[secret["secretName"]].items():
-                (folder / key).write_bytes(base64.b64decode(data))
-                (folder / key).chmod(secret.get("defaultMode", 0o644))
-        (read_only if mount.get("readOnly") else volumes)[mount["mountPath"]] = folder
-    arguments = [expanded(word) for word in container.get("args", ())]
-    return container_of_image(arguments, environment, volumes=volumes, read_only=read_only)
+        folder = root / name / mount["name"]
+        if not folder.exists() and (secret := secret_of.get(mount["name"])):
+            data = installed["Secret", secret["secretName"]]["data"]
+            data = {item["path"]: data[item["key"]] for item in secret.get("items", ())} or data
+            files = {key: base64.b64decode(value).decode() for key, value in data.items()}
+            directory_with(folder, files, secret["defaultMode"])
+        (read_only if mount.get("readOnly") else volumes)[mount["mountPath"]] = directory_with(folder, {})
+    result = container_of_image(container.get("args"), environment, volumes=volumes, read_only=read_only)
+    if "command" in container:
+        return replace(result, command=container["command"] + container["args"])
+    return result
 
 
-def nodes_of(objects: list[dict[str, Any]], root: Path, name: str = "raftkv") -> dict[str, Container]:
-    """Return the containers of a StatefulSet by their names in DNS."""
-    spec = spec_of(objects, "StatefulSet", name)
-    domain = f"{spec['serviceName']}.{objects[0]['metadata']['namespace']}.svc"
-    first = spec["ordinals"]["start"]
-    pods = [f"{name}-{index}" for index in range(first, first + spec["replicas"])]
-    return {f"{pod}.{domain}": container_of_pod(spec["template"], pod, objects, root / pod) for pod in pods}
+class Release:
+    """Runs the pods of the chart on a site, in the order in which Helm and Kubernetes would."""
+
+    def __init__(self, pods: list[str], root: Path, *values: str) -> None:
+        self.site = Site([*(f"{pod}.{DOMAIN}" for pod in pods), "job"], root)
+        self.site.add_alias(SERVICE, f"raftkv-1.{DOMAIN}")
+        self.installed: Objects = {}
+        self._root = root
+        self._values = ("existingSecret=own", *values)
+        self.add_secret("own", {**SECRETS, "metrics.password": "scrape", "backup.password": BACKUP_PASSWORD})
+
+    def add_secret(self, name: str, texts: Mapping[str, str]) -> None:
+        data = {key: base64.b64encode(text.encode()) for key, text in texts.items()}
+        self.installed["Secret", name] = {"data": data}
+
+    def maybe_upgrade(self, *values: str) -> bool:
+        """Run the hook, and install the objects unless it refuses. No node is started or stopped."""
+        objects = rendered(*self._values, *values)
+        hook = container_of_pod(objects["Job", "raftkv-prepare"], "prepare", self.installed, self._root)
+        if self.site.run("job", hook) != 0:
+            return False
+        self.installed |= objects
+        return True
+
+    def run_job(self, kind: str, name: str) -> int:
+        job = container_of_pod(self.installed[kind, name], name, self.installed, self._root)
+        return self.site.run("job", job)
+
+    def start(self, pod: str) -> None:
+        self.site.start(f"{pod}.{DOMAIN}", self._node(pod))
+
+    def execute(self, pod: str, *command: str) -> int:
+        return self.site.run(f"{pod}.{DOMAIN}", replace(self._node(pod), command=command))
+
+    def _node(self, pod: str) -> Container:
+        group = self.installed["StatefulSet", pod.rpartition("-")[0]]
+        return container_of_pod(group, pod, self.installed, self._root)
 
 
-@pytest.mark.needs_tool("kubectl")
-def test_manifests_are_valid_and_refer_to_each_other(tmp_path: Path) -> None:
-    """Kubernetes itself has no schema for the PodMonitor."""
-    objects = kustomized(tmp_path, "join", "backup", "monitor", "shard1", "shard2", "shard2/join")
-    (tmp_path / "all.yaml").write_text(
-        yaml.dump_all(each for each in objects if each["kind"] != "PodMonitor")
-    )
+@pytest.mark.needs_tool("helm")
+@pytest.mark.parametrize(
+    "values",
+    [
+        "replicas=3",
+        "shards=2,tls.secret=tls,metrics.enabled=true,backup.enabled=true,spread.machines=preferred",
+        "maintenance=true,backup.enabled=true,storage.className=fast,podLabels.a=b,nodeSelector.a=b",
+    ],
+)
+def test_chart_is_valid(values: str, tmp_path: Path) -> None:
+    """Kubernetes itself has no schemas for the objects of the Prometheus Operator."""
+    output_of("helm", "lint", "--strict", CHART, f"--set=image=raftkv,{values}")
+    objects = [each for each in rendered(values).values() if "coreos" not in each["apiVersion"]]
+    (tmp_path / "all.yaml").write_text(yaml.dump_all(objects))
     validator = Path(sys.executable).with_name("kubernetes-validate")
     assert "WARN" not in output_of(validator, "--strict", tmp_path / "all.yaml")
-    specs = {(each["kind"], each["metadata"]["name"]): each.get("spec", each) for each in objects}
-    pod = specs["StatefulSet", "raftkv"]["template"]
-    port_names = {port["name"] for port in pod["spec"]["containers"][0]["ports"]}
-    other_pod = specs["StatefulSet", "raftkv-shard2"]["template"]
-    for (kind, name), spec in specs.items():
-        own = other_pod if name.endswith("-shard2") else pod
-        selectors = [spec[key] for key in ("selector", "podSelector") if key in spec]
-        if kind == "StatefulSet":
-            ((rule,),) = own["spec"]["affinity"]["podAntiAffinity"].values()
-            selectors.append(rule["labelSelector"])
-        if (kind, name) == ("NetworkPolicy", "raftkv"):
-            selectors.append(spec["ingress"][0]["from"][0]["podSelector"])
-        for selector in selectors:
-            selected = [each for each in (pod, other_pod) if selects(selector, each["metadata"]["labels"])]
-            assert selected == ([pod, other_pod] if kind in ("NetworkPolicy", "PodMonitor") else [own]), name
-        own_names = {port["name"] for port in own["spec"]["containers"][0]["ports"]}
-        assert set(re.findall(r'"(?:targetP|p)ort": "(\w+)"', json.dumps(spec))) <= own_names, kind
-    (container,) = pod["spec"]["containers"]
-    for probe in (container[key] for key in container if key.endswith("Probe")):
-        assert probe["timeoutSeconds"] * probe["failureThreshold"] * 1000 > ServerConfig().busy_ms_max
-    _, clients_rule = specs["NetworkPolicy", "raftkv"]["ingress"]
-    assert {port["port"] for port in clients_rule["ports"]} == port_names - {"peer"}
-    assert {port["name"] for port in specs["Service", "raftkv-client"]["ports"]} == port_names
-    for key in specs["PodMonitor", "raftkv"]["podMetricsEndpoints"][0]["basicAuth"].values():
-        assert key["key"] in specs["Secret", key["name"]]["data"]
 
 
-@pytest.mark.needs_tool("kubectl")
-def test_another_shard_changes_no_object_of_the_first(tmp_path: Path) -> None:
-    """So its pods keep running. The new shard must bootstrap, although the first one has `join`."""
-    before = kustomized(tmp_path, "join")
-    after = kustomized(tmp_path, "join", "shard2")
-    assert [each for each in after if not each["metadata"]["name"].endswith("-shard2")] == before
-    for node in nodes_of(after, tmp_path, "raftkv-shard2").values():
-        assert "RAFTKV_MEMBERS" in node.environment
+def test_chart_has_the_version_of_the_release() -> None:
+    chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
+    assert chart["version"] == chart["appVersion"] == __version__
 
 
-@pytest.mark.needs_tool("bwrap")
-@pytest.mark.needs_tool("tini")
-@pytest.mark.needs_tool("kubectl")
-def test_manifests_run_a_cluster_and_its_backup(request: pytest.FixtureRequest, tmp_path: Path) -> None:
-    """Then node 3 loses its volume. The backup takes another node, and the pod joins with a new id."""
-    if has_passed_in_namespaces(request, tmp_path):
-        return
-    objects = kustomized(tmp_path)
-    nodes = nodes_of(objects, tmp_path)
-    first, second, third = nodes
-    site = Site([*nodes, "job"], tmp_path)
-    site.add_alias("raftkv-client.raftkv.svc", first)
-    for name, container in nodes.items():
-        site.start(name, container)
-    (spec,) = (each["spec"]["template"]["spec"] for each in objects if each["kind"] == "StatefulSet")
-    ports = {port["name"]: port["containerPort"] for port in spec["containers"][0]["ports"]}
-    probe = spec["containers"][0]["readinessProbe"]["httpGet"]
-    wait = partial(wait_until_ready, site, dict.fromkeys(nodes, ports[probe["port"]]), probe["path"])
-    wait()
-    socket.create_connection((site.addresses[first], ports["peer"])).close()
-    add_backup_user(site, first, ports["standalone"])
+@pytest.mark.needs_tool("helm")
+@pytest.mark.parametrize(
+    ("value", "complaint"),
+    [("image=", "name the image"), ("replica=5", "replica"), ("settings.port=1", "remove settings.port")],
+)
+def test_chart_refuses_wrong_values(value: str, complaint: str) -> None:
+    with pytest.raises(AssertionError, match=complaint):
+        rendered(value)
 
-    objects = kustomized(tmp_path, "join", "backup")
-    nodes = nodes_of(objects, tmp_path)
-    for name in (third, second, first):
-        assert site.stop(name) == 0
-        site.start(name, nodes[name])
-        wait()
 
-    assert site.stop(third) == 0
-    shutil.rmtree(tmp_path / "raftkv-3/data/raftkv")
-    (job,) = (each["spec"]["jobTemplate"]["spec"] for each in objects if each["kind"] == "CronJob")
-    assert site.run("job", container_of_pod(job["template"], "job", objects, tmp_path / "job")) == 0
-    assert node_of_backup(tmp_path / "job/backups") == 2
+@pytest.mark.needs_tool("helm")
+def test_objects_of_the_chart_refer_to_each_other() -> None:
+    objects = rendered("shards=3", "removedShards={2}", *WITH_USERS)
+    workloads = ("Pod", "Job", "CronJob", "StatefulSet")
+    pods = {name: pod_of(each) for (kind, name), each in objects.items() if kind in workloads}
 
-    assert site.run(third, nodes[third]) == 1
-    (command,) = re.findall(
-        r"-- (raftkv member remove .*)", (CHECKOUT / "docs/operate/install.md").read_text()
-    )
-    assert site.run(first, replace(nodes[first], command=command.split())) == 0
-    site.start(third, nodes[third])
-    wait()
-    port = ports["cluster"]
-    check_cluster(site, dict.fromkeys(nodes, port), {name: f"{name}:{port}" for name in nodes})
-    standalone = {name: (name, ports["standalone"]) for name in nodes}
-    check_sentinels(site, dict.fromkeys(nodes, ports["sentinel"]), standalone)
-    with logged_in(site, third, port) as wire:
-        assert b"raft_node_id:4" in wire.call("INFO", "raft").splitlines()
-    assert [site.stop(name) for name in nodes] == [0, 0, 0]
+    def selected_by(selector: dict[str, Any]) -> set[str]:
+        labels = selector.get("matchLabels", selector).items()
+        return {name for name, pod in pods.items() if labels <= pod["metadata"]["labels"].items()}
+
+    groups = {"raftkv", "raftkv-shard3"}
+    for name in groups:
+        for kind in ("StatefulSet", "PodDisruptionBudget"):
+            assert selected_by(objects[kind, name]["spec"]["selector"]) == {name}
+    assert selected_by(objects["Service", "raftkv"]["spec"]["selector"]) == groups
+    assert selected_by(objects["Service", "raftkv-client"]["spec"]["selector"]) == {"raftkv"}
+    policy = objects["NetworkPolicy", "raftkv"]["spec"]
+    peers, clients, _ = policy["ingress"]
+    assert selected_by(policy["podSelector"]) == selected_by(peers["from"][0]["podSelector"]) == groups
+    assert selected_by(clients["from"][0]["podSelector"]) == set(pods)
+    (node,) = pods["raftkv"]["spec"]["containers"]
+    port_names = {port["name"] for port in node["ports"]}
+    assert {port["port"] for port in clients["ports"]} == port_names - {"peer"}
+    assert set(re.findall(r'"(?:targetP|p)ort": "(\w+)"', json.dumps([*objects.values()]))) == port_names
+    probe = node["readinessProbe"]
+    assert probe["timeoutSeconds"] * probe["failureThreshold"] * 1000 > ServerConfig().busy_ms_max
+    monitor = objects["PodMonitor", "raftkv"]["spec"]
+    assert selected_by(monitor["selector"]) == groups
+    for key in monitor["podMetricsEndpoints"][0]["basicAuth"].values():
+        assert key["key"] in objects["Secret", key["name"]]["data"]
+    alerts = yaml.safe_load((CHECKOUT / "ops/prometheus/alerts.yml").read_text())
+    assert objects["PrometheusRule", "raftkv"]["spec"] == alerts
+
+
+@pytest.mark.needs_tool("helm")
+def test_chart_restarts_no_node_for_users_or_a_third_shard() -> None:
+    before = rendered("shards=2")
+    after = rendered("shards=3", *WITH_USERS)
+    for name in ("raftkv", "raftkv-shard2"):
+        assert before["StatefulSet", name] == after["StatefulSet", name]
 
 
 @pytest.mark.needs_tool("bwrap")
 @pytest.mark.needs_tool("tini")
-@pytest.mark.needs_tool("kubectl")
-def test_manifests_grow_a_cluster_to_two_shards(request: pytest.FixtureRequest, tmp_path: Path) -> None:
-    """The pods of the new shard are ready without slots. Then one of each shard gets its last settings."""
+@pytest.mark.needs_tool("helm")
+@pytest.mark.needs_tool("redis-cli")
+def test_chart_runs_a_cluster_and_its_jobs(request: pytest.FixtureRequest, tmp_path: Path) -> None:
+    """Pod 3 loses its volume, and the backup takes another node. At last the cluster shrinks to one node."""
     if has_passed_in_namespaces(request, tmp_path):
         return
-    objects = kustomized(tmp_path, "shard2")
-    first = nodes_of(objects, tmp_path)
-    second = nodes_of(objects, tmp_path, "raftkv-shard2")
-    name = next(iter(first))
-    site = Site([*first, *second, "job"], tmp_path)
-    site.add_alias("raftkv-client.raftkv.svc", name)
-    site.add_alias("raftkv-client-shard2.raftkv.svc", next(iter(second)))
-    for host, container in first.items():
-        site.start(host, container)
-    wait_until_ready(site, dict.fromkeys(first, 8001))
-    check_cluster(site, dict.fromkeys(first, 7001), {host: f"{host}:7001" for host in first})
-    tool = replace(first[name], command=["raftkv", "shard"])
-    assert site.run(name, replace(tool, command=[*tool.command, "init", "--yes"])) == 0
-    for host, container in second.items():
-        site.start(host, container)
-    wait_until_ready(site, dict.fromkeys(second, 8001))
+    pods = ["raftkv-1", "raftkv-2", "raftkv-3"]
+    hosts = [f"{pod}.{DOMAIN}" for pod in pods]
+    release = Release(pods, tmp_path, *WITH_USERS)
+    site = release.site
+    assert not release.maybe_upgrade("settings.maxmemory=much")
+    assert release.maybe_upgrade()
+    assert release.maybe_upgrade("settings.maxmemory=2gb"), "a cluster that is down can be upgraded"
+    for pod in pods:
+        release.start(pod)
+    assert release.run_job("Job", "raftkv-setup") == 0
+    assert release.run_job("Pod", "raftkv-test") == 0
+    with Wire(6379, host=site.addresses[hosts[0]]) as wire:
+        assert wire.call("AUTH", "prometheus", "scrape") == b"OK"
+        assert b"maxmemory:2147483648" in wire.call("INFO", "memory").splitlines()
+        assert error_prefix(wire.call("GET", "key")) == "NOPERM"
 
-    objects = kustomized(tmp_path, "join", "backup", "shard1", "shard2", "shard2/join")
-    for group in ("raftkv", "raftkv-shard2"):
-        host, container = nodes_of(objects, tmp_path, group).popitem()
-        assert site.stop(host) == 0
-        site.start(host, container)
-        wait_until_ready(site, {host: 8001})
-    check_two_shards(site, (name, 7001), dict.fromkeys(second, 7001), tool)
+    (node,) = pod_of(release.installed["StatefulSet", "raftkv"])["spec"]["containers"]
+    assert release.execute("raftkv-3", *node["lifecycle"]["preStop"]["exec"]["command"]) == 0
+    assert site.stop(hosts[2]) == 0
+    shutil.rmtree(tmp_path / "raftkv-3/data")
+    assert release.run_job("CronJob", "raftkv-backup") == 0
+    assert node_of_backup(tmp_path / "raftkv-backup/backups") == 2
+    release.start("raftkv-3")
+    wait_until_ready(site, dict.fromkeys(hosts, 8001), node["readinessProbe"]["httpGet"]["path"])
+    check_cluster(site, dict.fromkeys(hosts, 7001), {host: f"{host}:7001" for host in hosts})
+    check_sentinels(site, dict.fromkeys(hosts, 26379), {host: (host, 6379) for host in hosts})
 
-    add_backup_user(site, name, 7001)
-    job = spec_of(objects, "CronJob", "raftkv-backup")["jobTemplate"]["spec"]["template"]
-    assert site.run("job", container_of_pod(job, "job", objects, tmp_path / "job")) == 0
-    (path,) = (tmp_path / "job/backups").glob("raftkv-*")
+    assert release.maybe_upgrade("replicas=1")
+    assert [site.stop(host) for host in hosts[1:]] == [0, 0]
+    assert release.run_job("Pod", "raftkv-test") == 0
+    assert site.stop(hosts[0]) == 0
+
+
+@pytest.mark.needs_tool("bwrap")
+@pytest.mark.needs_tool("tini")
+@pytest.mark.needs_tool("helm")
+@pytest.mark.needs_tool("redis-cli")
+def test_chart_adds_and_removes_a_shard_with_tls(request: pytest.FixtureRequest, tmp_path: Path) -> None:
+    """The hook refuses each step until the cluster is prepared. The certificate lacks 127.0.0.1."""
+    if has_passed_in_namespaces(request, tmp_path):
+        return
+    pods = ["raftkv-1", "raftkv-shard2-1"]
+    release = Release(pods, tmp_path, "replicas=1", "tls.secret=tls", *WITH_USERS)
+    ca = trustme.CA()
+    issued = ca.issue_cert(f"*.{DOMAIN}", SERVICE)
+    pems = {"ca.crt": ca.cert_pem, "tls.crt": issued.cert_chain_pems[0], "tls.key": issued.private_key_pem}
+    release.add_secret("tls", {key: pem.bytes().decode() for key, pem in pems.items()})
+    shard = partial(release.execute, "raftkv-1", "raftkv", "shard")
+    assert release.maybe_upgrade()
+    release.start("raftkv-1")
+    assert release.run_job("Job", "raftkv-setup") == 0
+    assert not release.maybe_upgrade("tls.secret=")
+
+    assert not release.maybe_upgrade("shards=2")
+    assert shard("init", "--yes") == 0
+    assert release.maybe_upgrade("shards=2")
+    assert release.site.stop(f"raftkv-1.{DOMAIN}") == 0
+    for pod in pods:
+        release.start(pod)
+    assert release.run_job("Job", "raftkv-setup") == 0
+    wait_until(lambda: shard("move", "0-16383", "--to", "2") == 0, "a move to shard 2")
+    assert release.run_job("Pod", "raftkv-test") == 0
+    assert release.run_job("CronJob", "raftkv-backup") == 0
+    (path,) = (tmp_path / "raftkv-backup/backups").glob("raftkv-*")
     assert list(read_shards(path) or ()) == [1, 2]
-    assert {site.stop(host) for host in (*first, *second)} == {0}
+
+    assert not release.maybe_upgrade("shards=1")
+    assert shard("remove", "2") == 0
+    assert release.maybe_upgrade("shards=1")
+    assert [release.site.stop(f"{pod}.{DOMAIN}") for pod in pods] == [0, 0]

@@ -1,0 +1,17 @@
+# Precedes each of the other scripts.
+set -euo pipefail
+
+# Makes the first $REPLICAS pods of shard $1 its members.
+set_members() {
+    local group=$NAME members=() number
+    if (($1 > 1)); then group=$NAME-shard$1; fi
+    for ((number = 1; number <= REPLICAS; number++)); do members+=("$group-$number.$DOMAIN:7001"); done
+    raftkv member set --timeout 200 --node "${members[0]}" "${members[@]}"
+}
+
+# Runs redis-cli as the default user, with any ready node of shard 1.
+redis() {
+    local tls=()
+    if [[ $TLS == true ]]; then tls=(--tls --cacert "$RAFTKV_CACERT" --cert "$RAFTKV_CERT" --key "$RAFTKV_KEY"); fi
+    REDISCLI_AUTH=$(head -n 1 "$RAFTKV_REQUIREPASS_FILE") timeout 100 redis-cli -e -h "$SERVICE" "${tls[@]}" "$@"
+}

@@ -1,0 +1,201 @@
+{{/* Templates about one shard take (list $ SHARD). The others take the root context, unless they say otherwise. */}}
+
+{{- define "raftkv.name" -}}
+{{- $name := contains "raftkv" .Release.Name | ternary .Release.Name (print .Release.Name "-raftkv") -}}
+{{- if not (regexMatch "^[a-z][-a-z0-9]{0,41}$" $name) -}}
+{{- fail "choose a release name that begins with a letter, and has no dots and at most 35 characters" -}}
+{{- end -}}
+{{ $name }}
+{{- end }}
+
+{{/* The name of a shard's StatefulSet. Shard 1 keeps the name that it had without shards. */}}
+{{- define "raftkv.group" -}}
+{{ include "raftkv.name" (first .) }}{{ if gt (int (last .)) 1 }}-shard{{ last . }}{{ end }}
+{{- end }}
+
+{{/* A Job is immutable, so each revision has its own. Under `helm template`, only the values tell revisions apart. */}}
+{{- define "raftkv.jobSuffix" -}}
+{{ list .Release.Revision .Chart.Version .Values | toJson | sha256sum | trunc 8 }}
+{{- end }}
+
+{{- define "raftkv.domain" -}}
+{{ include "raftkv.name" . }}.{{ .Release.Namespace }}.svc
+{{- end }}
+
+{{- define "raftkv.service" -}}
+{{ include "raftkv.name" . }}-client.{{ .Release.Namespace }}.svc
+{{- end }}
+
+{{- define "raftkv.secret" -}}
+{{ .Values.existingSecret | default (include "raftkv.name" .) }}
+{{- end }}
+
+{{/* The numbers of the shards that have pods, separated by spaces. */}}
+{{- define "raftkv.shards" -}}
+{{- $numbers := seq (int .Values.shards) | splitList " " -}}
+{{- range .Values.removedShards }}{{ $numbers = without $numbers (toString .) }}{{ end -}}
+{{ join " " $numbers }}
+{{- end }}
+
+{{/* The addresses of a shard's voters. The settings of a stopped cluster must be valid too, so it lists three. */}}
+{{- define "raftkv.members" -}}
+{{- range until (int (first .).Values.replicas | default 3) -}}
+{{ if . }},{{ end }}{{ include "raftkv.group" $ }}-{{ add1 . }}.{{ include "raftkv.domain" (first $) }}:7001
+{{- end -}}
+{{- end }}
+
+{{- define "raftkv.labels" -}}
+app.kubernetes.io/name: raftkv
+app.kubernetes.io/instance: {{ quote .Release.Name }}
+{{- end }}
+
+{{- define "raftkv.nodeLabels" -}}
+{{ include "raftkv.labels" . }}
+app.kubernetes.io/component: node
+{{- end }}
+
+{{- define "raftkv.shardLabels" -}}
+{{ include "raftkv.nodeLabels" (first .) }}
+raftkv-shard: {{ quote (last .) }}
+{{- end }}
+
+{{/* The metadata of an object, except for its name. More labels may follow. */}}
+{{- define "raftkv.metadata" -}}
+namespace: {{ quote .Release.Namespace }}
+labels:
+  {{- include "raftkv.labels" . | nindent 2 }}
+{{- end }}
+
+{{/* The spec of a claim. It takes a value `storage`. */}}
+{{- define "raftkv.claim" -}}
+accessModes: [ReadWriteOnce]
+{{- with .className }}
+storageClassName: {{ quote . }}
+{{- end }}
+resources:
+  requests: {storage: {{ .size }}}
+{{- end }}
+
+{{/* The fields that all pods have. More volumes may follow. */}}
+{{- define "raftkv.pod" -}}
+{{- /* Otherwise each Service named raftkv... adds variables that look like settings. */ -}}
+enableServiceLinks: false
+automountServiceAccountToken: false
+securityContext: {{ toJson .Values.podSecurityContext }}
+{{- range $key, $value := pick .Values "imagePullSecrets" "nodeSelector" "tolerations" }}
+{{- if $value }}
+{{ $key }}: {{ toJson $value }}
+{{- end }}
+{{- end }}
+volumes:
+  {{- with .Values.tls.secret }}
+  - name: tls
+    secret: {secretName: {{ quote . }}, defaultMode: 0440}
+  {{- end }}
+  - name: secrets
+    secret:
+      secretName: {{ include "raftkv.secret" . | quote }}
+      defaultMode: 0440
+{{- end }}
+
+{{/* The fields that all containers have. More mounts may follow. */}}
+{{- define "raftkv.container" -}}
+image: {{ required "name the image: --set image=REPOSITORY:TAG" .Values.image | quote }}
+imagePullPolicy: {{ .Values.imagePullPolicy }}
+terminationMessagePolicy: FallbackToLogsOnError
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+volumeMounts:
+  {{- if .Values.tls.secret }}
+  - {name: tls, mountPath: /etc/raftkv-tls, readOnly: true}
+  {{- end }}
+  - {name: secrets, mountPath: /etc/raftkv, readOnly: true}
+{{- end }}
+
+{{/* The resources of a pod that is no node. It has the nodes' memory limit, because valid settings depend on that. */}}
+{{- define "raftkv.toolResources" -}}
+resources:
+  requests: {cpu: 100m, memory: 128Mi}
+  limits: {{ dig "limits" dict (.Values.resources | default dict) | toJson }}
+{{- end }}
+
+{{/* The variables with which the command line logs in. */}}
+{{- define "raftkv.loginEnv" -}}
+- {name: RAFTKV_REQUIREPASS_FILE, value: /etc/raftkv/requirepass}
+{{- if .Values.tls.secret }}
+- {name: RAFTKV_CACERT, value: /etc/raftkv-tls/ca.crt}
+- {name: RAFTKV_CERT, value: /etc/raftkv-tls/tls.crt}
+- {name: RAFTKV_KEY, value: /etc/raftkv-tls/tls.key}
+{{- end }}
+{{- end }}
+
+{{/* The container of a script in files/. It takes (list $ NAME). More variables may follow. */}}
+{{- define "raftkv.script" -}}
+{{- $root := first . -}}
+- name: {{ last . }}
+  {{- include "raftkv.container" $root | nindent 2 }}
+  {{- include "raftkv.toolResources" $root | nindent 2 }}
+  command: [tini, -g, --, bash, -c]
+  args:
+    - |
+      {{- $root.Files.Get "files/common.sh" | nindent 6 }}
+      {{- $root.Files.Get (printf "files/%s.sh" (last .)) | trim | nindent 6 }}
+  env:
+    {{- include "raftkv.loginEnv" $root | nindent 4 }}
+    - {name: NAME, value: {{ include "raftkv.name" $root }}}
+    - {name: DOMAIN, value: {{ include "raftkv.domain" $root }}}
+    - {name: SERVICE, value: {{ include "raftkv.service" $root }}}
+    - {name: TLS, value: "{{ not (empty $root.Values.tls.secret) }}"}
+{{- end }}
+
+{{/* The settings of a shard's nodes that the chart decides. */}}
+{{- define "raftkv.fixedSettings" -}}
+{{- $root := first . -}}
+{{- $isFirst := eq (int (last .)) 1 -}}
+members: {{ include "raftkv.members" . }}
+announce_host: $(POD).{{ include "raftkv.domain" $root }}
+# The top of the volume belongs to root, so the node could not make it private.
+data_dir: /data/raftkv
+cluster_secret_file: /etc/raftkv/cluster.secret
+announce_port: 7001
+peer_port: 17001
+http_port: 8001
+{{- $prefix := "" }}
+{{- if $root.Values.tls.secret }}
+{{- $prefix = "tls_" }}
+port: 0
+standalone_port: 0
+sentinel_port: 0
+http_tls: true
+tls_cluster: "yes"
+tls_cert_file: /etc/raftkv-tls/tls.crt
+tls_key_file: /etc/raftkv-tls/tls.key
+tls_ca_cert_file: /etc/raftkv-tls/ca.crt
+{{- end }}
+{{ $prefix }}port: 7001
+{{ $prefix }}standalone_port: {{ ternary 6379 0 $isFirst }}
+{{ $prefix }}sentinel_port: {{ ternary 26379 0 $isFirst }}
+shard: {{ gt (int $root.Values.shards) 1 | ternary (last .) 0 }}
+{{- if not $isFirst }}
+first_shard: {{ include "raftkv.members" (list $root 1) }}
+{{- end }}
+{{- end }}
+
+{{/* The settings of a shard's nodes, as variables. POD and ZONE must precede them. */}}
+{{- define "raftkv.settingsEnv" -}}
+{{- $fixed := include "raftkv.fixedSettings" . | fromYaml -}}
+{{- $settings := dict "bind" "0.0.0.0" "availability_zone" "$(ZONE)" -}}
+{{- range $name, $value := (first .).Values.settings -}}
+{{- $key := lower $name | replace "-" "_" -}}
+{{- if or (hasKey $fixed $key) (has $key (list "node_id" "requirepass" "requirepass_file")) -}}
+{{- fail (printf "remove settings.%s: the chart derives it from its other values" $name) -}}
+{{- end -}}
+{{- $_ := set $settings $key $value -}}
+{{- end -}}
+{{- range $key, $value := merge $settings $fixed }}
+{{- /* Without toJson, a large number would get an exponent. */}}
+- {name: RAFTKV_{{ upper $key }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}}
+{{- end }}
+{{- end }}

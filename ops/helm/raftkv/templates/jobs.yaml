@@ -1,0 +1,87 @@
+{{- $name := include "raftkv.name" . -}}
+# What is installed now. The jobs read it when they run, because a rollback does not render the templates again.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}
+  {{- include "raftkv.metadata" . | nindent 2 }}
+data:
+  replicas: {{ quote .Values.replicas }}
+  shards: {{ include "raftkv.shards" . | quote }}
+  tls: "{{ not (empty .Values.tls.secret) }}"
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ $name }}-prepare
+  {{- include "raftkv.metadata" . | nindent 2 }}
+  annotations:
+    helm.sh/hook: pre-install,pre-upgrade,pre-rollback
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-output-log-policy: hook-failed
+spec:
+  backoffLimit: 0
+  # Below Helm's default timeout, so that the job removes no member after Helm has given up.
+  activeDeadlineSeconds: 280
+  template:
+    metadata:
+      labels:
+        {{- include "raftkv.labels" . | nindent 8 }}
+        app.kubernetes.io/component: prepare
+    spec:
+      {{- include "raftkv.pod" . | nindent 6 }}
+      restartPolicy: Never
+      containers:
+        {{- include "raftkv.script" (list . "prepare") | nindent 8 }}
+            - {name: REPLICAS, value: {{ quote .Values.replicas }}}
+            - {name: SHARDS, value: {{ include "raftkv.shards" . | quote }}}
+            {{- range list "replicas" "shards" "tls" }}
+            - name: INSTALLED_{{ upper . }}
+              valueFrom: {configMapKeyRef: {name: {{ $name }}, key: {{ . }}, optional: true}}
+            {{- end }}
+            - {name: POD, value: {{ $name }}-1}
+            - {name: ZONE, value: ""}
+            {{- include "raftkv.settingsEnv" (list . 1) | trim | nindent 12 }}
+{{- if and .Values.replicas (not .Values.maintenance) }}
+---
+# Not a hook: with --wait, a hook would wait for ready pods, and the pod of a removed member waits for this job.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ $name }}-setup-{{ include "raftkv.jobSuffix" . }}
+  {{- include "raftkv.metadata" . | nindent 2 }}
+    app.kubernetes.io/component: setup
+spec:
+  backoffLimit: 100
+  template:
+    metadata:
+      labels:
+        {{- include "raftkv.labels" . | nindent 8 }}
+        app.kubernetes.io/component: setup
+    spec:
+      {{- include "raftkv.pod" . | nindent 6 }}
+      restartPolicy: OnFailure
+      containers:
+        {{- include "raftkv.script" (list . "setup") | nindent 8 }}
+            - {name: METRICS, value: {{ quote .Values.metrics.enabled }}}
+            - {name: BACKUP, value: {{ quote .Values.backup.enabled }}}
+            # Helm can leave the job of a failed upgrade behind. Its next attempt must not restore an older size.
+            {{- range list "replicas" "shards" }}
+            - name: {{ upper . }}
+              valueFrom: {configMapKeyRef: {name: {{ $name }}, key: {{ . }}}}
+            {{- end }}
+{{- end }}
+---
+apiVersion: v1
+kind: Pod
+metadata:
+  name: {{ $name }}-test
+  {{- include "raftkv.metadata" . | nindent 2 }}
+    app.kubernetes.io/component: test
+  annotations:
+    helm.sh/hook: test
+spec:
+  {{- include "raftkv.pod" . | nindent 2 }}
+  restartPolicy: Never
+  containers:
+    {{- include "raftkv.script" (list . "test") | nindent 4 }}

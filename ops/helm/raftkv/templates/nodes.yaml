@@ -1,0 +1,107 @@
+{{- range $shard := include "raftkv.shards" . | splitList " " }}
+{{- $labels := include "raftkv.shardLabels" (list $ $shard) | fromYaml }}
+{{- $selector := dict "matchLabels" $labels | toJson }}
+{{- with $ }}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ include "raftkv.group" (list . $shard) }}
+  {{- include "raftkv.metadata" . | nindent 2 }}
+spec:
+  serviceName: {{ include "raftkv.name" . }}
+  replicas: {{ .Values.replicas }}
+  ordinals: {start: 1}
+  # A new cluster needs all its nodes before one of them is ready. Updates still go one by one.
+  podManagementPolicy: Parallel
+  minReadySeconds: {{ .Values.minReadySeconds }}
+  persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
+  selector: {{ $selector }}
+  template:
+    metadata:
+      labels: {{ merge dict $labels .Values.podLabels | toJson }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{ toJson . }}
+      {{- end }}
+    spec:
+      {{- include "raftkv.pod" . | nindent 6 }}
+      {{- $grace := int .Values.terminationGracePeriodSeconds }}
+      terminationGracePeriodSeconds: {{ $grace }}
+      {{- with .Values.priorityClassName }}
+      priorityClassName: {{ quote . }}
+      {{- end }}
+      {{- if ne .Values.spread.machines "none" }}
+      affinity:
+        podAntiAffinity:
+          {{- if eq .Values.spread.machines "required" }}
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - {topologyKey: kubernetes.io/hostname, labelSelector: {{ $selector }}}
+          {{- else }}
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm: {topologyKey: kubernetes.io/hostname, labelSelector: {{ $selector }}}
+          {{- end }}
+      {{- end }}
+      {{- if ne .Values.spread.zones "none" }}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: {{ eq .Values.spread.zones "required" | ternary "DoNotSchedule" "ScheduleAnyway" }}
+          labelSelector: {{ $selector }}
+      {{- end }}
+      containers:
+        - name: raftkv
+          {{- include "raftkv.container" . | nindent 10 }}
+            - {name: data, mountPath: /data}
+          resources: {{ toJson .Values.resources }}
+          env:
+            - name: POD
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            # Empty unless Kubernetes copies this label from the machine to the pod.
+            - name: ZONE
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+            {{- include "raftkv.settingsEnv" (list . $shard) | trim | nindent 12 }}
+            {{- include "raftkv.loginEnv" . | nindent 12 }}
+            {{- if .Values.tls.secret }}
+            # For commands in the pod, because the certificate need not have 127.0.0.1.
+            - {name: RAFTKV_NODE, value: "$(RAFTKV_ANNOUNCE_HOST):7001"}
+            {{- end }}
+          ports:
+            {{- if eq $shard "1" }}
+            - {name: standalone, containerPort: 6379}
+            - {name: sentinel, containerPort: 26379}
+            {{- end }}
+            - {name: cluster, containerPort: 7001}
+            - {name: http, containerPort: 8001}
+            - {name: peer, containerPort: 17001}
+          {{- if .Values.maintenance }}
+          command: [tini, --, sleep, infinity]
+          {{- else }}
+          # There is no liveness probe: the watchdog kills a node that hangs, and a restart helps no other.
+          readinessProbe:
+            httpGet: {path: /readyz, port: http, scheme: {{ empty .Values.tls.secret | ternary "HTTP" "HTTPS" }}}
+            periodSeconds: 2
+            # A node that runs a long command answers nothing for up to busy_ms_max. Three timeouts take longer.
+            timeoutSeconds: {{ div (.Values.settings.busy_ms_max | default 90000) 3000 | add 2 }}
+            failureThreshold: 3
+          lifecycle:
+            # During the pause, the Service stops sending new clients. The timeout leaves time for a clean stop.
+            preStop:
+              exec: {command: [bash, -c, "sleep 3; exec raftkv drain --timeout {{ sub $grace 20 }}"]}
+          {{- end }}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        {{- include "raftkv.claim" .Values.storage | nindent 8 }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ include "raftkv.group" (list . $shard) }}
+  {{- include "raftkv.metadata" . | nindent 2 }}
+spec:
+  maxUnavailable: 1
+  selector: {{ $selector }}
+{{- end }}
+{{- end }}

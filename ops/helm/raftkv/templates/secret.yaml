@@ -1,0 +1,15 @@
+{{- if not (or .Values.existingSecret (lookup "v1" "Secret" .Release.Namespace (include "raftkv.name" .))) }}
+# As a hook, it is not part of the release. So no upgrade, rollback or uninstallation changes or deletes it.
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ include "raftkv.name" . }}
+  {{- include "raftkv.metadata" . | nindent 2 }}
+  annotations:
+    helm.sh/hook: pre-install
+    helm.sh/hook-weight: "-1"
+data:
+  {{- range list "requirepass" "cluster.secret" "metrics.password" "backup.password" }}
+  {{ . }}: {{ randAlphaNum 48 | b64enc }}
+  {{- end }}
+{{- end }}

@@ -1,6 +1,0 @@
-apiVersion: kustomize.config.k8s.io/v1alpha1
-kind: Component
-resources: [backup.yaml]
-secretGenerator:
-  - name: raftkv-backup
-    files: [secrets/password]
