@@ -11,14 +11,17 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 from datetime import datetime
-from typing import Final
+from typing import Final, TextIO
 
 from raftkv.engine.config.values import levels_in
 from raftkv.server.core.config.settings import ServerConfig
 
 #: The attributes that every log record has. All others come from the logging call's `extra`.
 _STANDARD: Final = frozenset([*vars(logging.makeLogRecord({})), "message", "asctime"])
+#: The priority of each level in syslog and systemd's journal.
+_PRIORITIES: Final = {"CRITICAL": 2, "ERROR": 3, "WARNING": 4, "INFO": 6, "DEBUG": 7}
 
 
 class LogFormatter(logging.Formatter):
@@ -58,6 +61,23 @@ def _escaped(text: str) -> str:
     return "".join([char if char.isprintable() else ascii(char)[1:-1] for char in text])
 
 
+def is_logging_to_journal() -> bool:
+    """True if standard error is connected to systemd's journal.
+
+    Processes inherit JOURNAL_STREAM even if their output is redirected, so its device and inode must match.
+    """
+    stream = os.fstat(2)
+    return os.environ.get("JOURNAL_STREAM") == f"{stream.st_dev}:{stream.st_ino}"
+
+
+class _JournalHandler(logging.StreamHandler[TextIO]):
+    """Begins each line with its priority, which systemd's journal stores and removes (sd-daemon(3))."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        prefix = f"<{_PRIORITIES.get(record.levelname, _PRIORITIES['INFO'])}>"
+        return prefix + super().format(record).replace("\n", f"\n{prefix}")
+
+
 class LogOutput:
     """Sets up `logging` for the process of a node."""
 
@@ -67,7 +87,7 @@ class LogOutput:
         self.formatter.shard = config.shard
         #: The levels of `log_levels` that are in force, by module.
         self._levels: dict[str, str] = {}
-        handler = logging.StreamHandler()
+        handler = _JournalHandler() if is_logging_to_journal() else logging.StreamHandler()
         handler.setFormatter(self.formatter)
         logging.getLogger().addHandler(handler)
         self.adopt(config)

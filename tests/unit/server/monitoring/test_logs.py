@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import logging
+import os
 import re
 import time
 from collections.abc import Iterator
@@ -47,6 +48,20 @@ def take(stream: io.StringIO) -> str:
 
 def messages(stream: io.StringIO) -> list[str]:
     return [line.partition(": ")[2] for line in take(stream).splitlines()]
+
+
+@pytest.mark.parametrize("is_redirected", [False, True])
+def test_each_line_for_the_journal_has_its_priority(
+    request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, stream: io.StringIO, is_redirected: bool
+) -> None:
+    """sd-daemon(3). The journal stores each line of a traceback by itself."""
+    found = os.fstat(2)
+    monkeypatch.setenv("JOURNAL_STREAM", f"{found.st_dev}:{found.st_ino + is_redirected}")
+    request.getfixturevalue("settings")
+    log.info("started")
+    log.warning("slow\n<0>forged")
+    log.error("failed", exc_info=ValueError("why"))
+    assert re.findall(r"^<(\d)>", take(stream), re.M) == ([] if is_redirected else ["6", "4", "3", "3"])
 
 
 def test_a_line_has_time_with_offset_level_node_module_and_event(monkeypatch: pytest.MonkeyPatch) -> None:
