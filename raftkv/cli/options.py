@@ -17,6 +17,7 @@ from typing import Annotated, Any, TypeVar
 import typer
 
 from raftkv.cli.client import Address, Login, PasswordRefused
+from raftkv.cli.up.directory import DEFAULT_PORT, HOST
 from raftkv.engine.config.addresses import parse_address
 from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.transport.sockets import failure_text
@@ -33,8 +34,12 @@ _SETTING_VARIABLE = "RAFTKV_REQUIREPASS"
 USER_VARIABLE = "RAFTKV_USER"
 #: The password of the Redis or Valkey server in a URL that has none.
 SOURCE_PASSWORD_VARIABLE = "RAFTKV_SOURCE_PASSWORD"
+#: The default of --node. With TLS, a node's certificate may lack 127.0.0.1.
+NODE_VARIABLE = "RAFTKV_NODE"
+ABOUT_DEFAULT_NODE = f"Default: {NODE_VARIABLE}, or {HOST} with RAFTKV_PORT or {DEFAULT_PORT}."
 #: The environment variables that are not settings of a node.
 CLIENT_VARIABLES = (
+    NODE_VARIABLE,
     USER_VARIABLE,
     PASSWORD_VARIABLE,
     SOURCE_PASSWORD_VARIABLE,
@@ -135,8 +140,9 @@ class Options(LoginOptions):
     """The options of the commands that manage members and shards."""
 
     node: Annotated[
-        str, typer.Option("--node", metavar="HOST:PORT", help="Client address of any member.")
-    ] = "127.0.0.1:7001"
+        str | None,
+        typer.Option("--node", metavar="HOST:PORT", help=f"Address of any member. {ABOUT_DEFAULT_NODE}"),
+    ] = None
     is_json: Annotated[bool, typer.Option("--json", help="Write one JSON value.")] = False
     timeout_s: Annotated[
         float, typer.Option("--timeout", min=0.1, metavar="SECONDS", help="Give up after this time.")
@@ -187,8 +193,17 @@ def client_context(ca_path: str, cert_path: str, key_path: str) -> ssl.SSLContex
     return context
 
 
-def address_of(text: str, tls: ssl.SSLContext | None = None, *, option: str = "--node") -> Address:
-    """Parse the value of --node, or of another `option`. Raises ConfigError."""
+def address_of(text: str | None, tls: ssl.SSLContext | None = None, *, option: str = "--node") -> Address:
+    """Parse the value of --node, or of another `option`. Raises ConfigError.
+
+    None stands for the node that the environment describes, as it does in a node's container.
+    """
+    if text is None:
+        port_text = os.environ.get("RAFTKV_PORT", "")
+        # Kubernetes sets this variable to a URL if a Service is named raftkv.
+        is_port = port_text.isdecimal() and port_text != "0"
+        text = os.environ.get(NODE_VARIABLE) or f"{HOST}:{port_text if is_port else DEFAULT_PORT}"
+        option = "environment"
     if "://" in text:
         raise ConfigError("takes HOST:PORT, not a URL", source=option)
     try:

@@ -115,6 +115,23 @@ def test_flag_wins_over_environment_and_file(tmp_path: Path) -> None:
     assert line.startswith("raftkv: bind: '10.0.0.2' can be reached from other machines")
 
 
+@pytest.mark.parametrize(
+    ("command", "variables", "address"),
+    [
+        ("status", {"RAFTKV_PORT": "1"}, "127.0.0.1:1"),
+        ("status --port 3", {"RAFTKV_NODE": "127.0.0.2:2"}, "127.0.0.2:3"),
+        ("backup backup.tar", {"RAFTKV_PORT": "1", "RAFTKV_NODE": "127.0.0.2:2"}, "127.0.0.2:2"),
+    ],
+)
+def test_environment_names_the_default_node(
+    tmp_path: Path, command: str, variables: dict[str, str], address: str
+) -> None:
+    """So commands in a node's container need no address."""
+    done = raftkv(*command.split(), cwd=tmp_path, **variables)
+    assert done.returncode == 1
+    assert address in done.stderr
+
+
 def test_missing_file_is_named(tmp_path: Path) -> None:
     """--config FILE."""
     assert refusal(tmp_path, "--config", "gone.toml") == (
