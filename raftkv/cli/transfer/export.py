@@ -36,6 +36,7 @@ from raftkv.cli.transfer.shards import (
 )
 from raftkv.engine.offline.backups import Backup, opened_backup
 from raftkv.engine.offline.findings import OnProgress
+from raftkv.engine.offline.owner import as_owner
 from raftkv.engine.storage.files import sync_directory
 from raftkv.engine.transport.sockets import failure_text
 from raftkv.server.core.keyspace.ownership import FIRST_SHARD, SlotRanges
@@ -264,22 +265,23 @@ def _store(target: Path, produce: Callable[[_Output], None]) -> None:
         raise CliFailure(f"the directory {directory} does not exist")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the unfinished file is deleted
     part_path = target.with_name(f"{target.name}.{secrets.token_hex(4)}.part")
-    try:
-        with open(part_path, "xb+") as file, progress_bar() as on_progress:
-            output = _Output(file, directory, on_progress)
-            produce(output)
-            file.flush()
-            os.fsync(file.fileno())
-            size_bytes = file.tell()
-        if target.exists():  # a hard link would be atomic, but some file systems have none
-            raise CliFailure(f"{target} was created during the export; choose another path")
-        part_path.rename(target)
-        sync_directory(directory)
-    except OSError as failure:
-        raise CliFailure(f"{target} can't be written: {failure.strerror}") from None
-    finally:
-        with contextlib.suppress(OSError):
-            part_path.unlink()
+    with as_owner(directory):
+        try:
+            with open(part_path, "xb+") as file, progress_bar() as on_progress:
+                output = _Output(file, directory, on_progress)
+                produce(output)
+                file.flush()
+                os.fsync(file.fileno())
+                size_bytes = file.tell()
+            if target.exists():  # a hard link would be atomic, but some file systems have none
+                raise CliFailure(f"{target} was created during the export; choose another path")
+            part_path.rename(target)
+            sync_directory(directory)
+        except OSError as failure:
+            raise CliFailure(f"{target} can't be written: {failure.strerror}") from None
+        finally:
+            with contextlib.suppress(OSError):
+                part_path.unlink()
     total = output.progress
     sys.stdout.write(f"{target}: {total.written_count} keys, {size_bytes} bytes\n")
     if total.json_count:

@@ -20,6 +20,7 @@ from pathlib import Path, PurePosixPath
 from tempfile import TemporaryDirectory
 from typing import IO, Any, Final
 
+from raftkv.engine.offline.owner import open_as_caller
 from raftkv.engine.storage.errors import StorageFailure, disk_failures
 from raftkv.engine.storage.files import (
     decode_fields,
@@ -196,18 +197,23 @@ def read_small_file(path: Path, name: str, bytes_max: int) -> bytes | None:
 @contextmanager
 def _opened(path: Path) -> Iterator[Callable[[str], IO[bytes]]]:
     """Yield a function that opens the files in a directory or tar file."""
-    if path.is_dir():
-        yield lambda name: open(path / name, "rb")  # noqa: SIM115 - the caller closes it
-        return
-    if not path.exists():
-        raise BackupDamaged(path, "there is no such file or directory")
     try:
-        # Compressed files are refused: a small one from an attacker could expand without a limit.
-        tar = tarfile.open(path, "r:")  # noqa: SIM115 - it is closed below
-    except _TAR_FAILURES as error:
-        raise BackupDamaged(path, f"it is neither a directory nor a tar file: {error}") from error
-    with tar:
-        yield lambda name: _member(tar, name)
+        file = open_as_caller(path)
+    except IsADirectoryError:
+        file = None
+    except (FileNotFoundError, NotADirectoryError):
+        raise BackupDamaged(path, "there is no such file or directory") from None
+    if file is None:
+        yield lambda name: open_as_caller(path / name)
+        return
+    with file:
+        try:
+            # Compressed files are refused: a small one from an attacker could expand without a limit.
+            tar = tarfile.open(fileobj=file, mode="r:")  # noqa: SIM115 - it is closed below
+        except _TAR_FAILURES as error:
+            raise BackupDamaged(path, f"it is neither a directory nor a tar file: {error}") from error
+        with tar:
+            yield lambda name: _member(tar, name)
 
 
 def _member(tar: tarfile.TarFile, name: str) -> IO[bytes]:

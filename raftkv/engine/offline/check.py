@@ -14,6 +14,7 @@ from pathlib import Path
 
 from raftkv.engine.offline.findings import Finding, Findings, OnProgress
 from raftkv.engine.offline.log_check import LogSummary, check_log
+from raftkv.engine.offline.owner import as_owner_of_data
 from raftkv.engine.offline.state_check import RowsCheck, check_applied, check_tables
 from raftkv.engine.storage.directory import Identity, check_format_is_known, lock_file, read_identity
 from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted
@@ -57,21 +58,23 @@ class Report:
 def locked_for_reading(path: Path) -> Iterator[None]:
     """Lock a directory against nodes, without changing it. A copy without a LOCK file is not locked.
 
-    Raises DataDirRefused if a node uses the directory or a development build made it, OSError.
+    Root has the rights of the directory's owner meanwhile. Raises DataDirRefused if a node uses the directory
+    or a development build made it, and what `as_owner_of_data` raises.
     """
-    if not path.is_dir():
-        raise DataDirRefused(path, "there is no such directory")
-    refuse_development_format(path)
-    try:
-        descriptor = os.open(path / "LOCK", os.O_RDONLY | os.O_CLOEXEC)
-    except FileNotFoundError:
-        yield
-        return
-    try:
-        lock_file(path, descriptor, fcntl.LOCK_SH, "; stop the node first")
-        yield
-    finally:
-        os.close(descriptor)
+    with as_owner_of_data(path):
+        if not path.is_dir():
+            raise DataDirRefused(path, "there is no such directory")
+        refuse_development_format(path)
+        try:
+            descriptor = os.open(path / "LOCK", os.O_RDONLY | os.O_CLOEXEC)
+        except FileNotFoundError:
+            yield
+            return
+        try:
+            lock_file(path, descriptor, fcntl.LOCK_SH, "; stop the node first")
+            yield
+        finally:
+            os.close(descriptor)
 
 
 def check_quickly(path: Path, on_progress: OnProgress) -> Report:

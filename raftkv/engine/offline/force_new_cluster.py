@@ -14,6 +14,7 @@ from contextlib import closing
 from dataclasses import dataclass
 
 from raftkv.engine.offline.check import Report
+from raftkv.engine.offline.owner import as_owner_of_data
 from raftkv.engine.storage.directory import DataDir, Identity
 from raftkv.engine.storage.errors import DataDirRefused, disk_failures
 from raftkv.engine.storage.files import remove_tree
@@ -87,6 +88,7 @@ def force_new_cluster(recovery: Recovery) -> bytes:
     """
     path = recovery.report.path
     with (
+        as_owner_of_data(path),
         closing(DataDir.open(path, recovery.node_id)) as data_dir,
         closing(LogStore(data_dir.log_path, create=False)) as log_store,
         closing(KvStore(data_dir.state_path, create=False)) as kv_store,

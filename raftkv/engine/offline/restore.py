@@ -18,6 +18,7 @@ from contextlib import closing
 from pathlib import Path
 
 from raftkv.engine.offline.backups import Backup, BackupDamaged, OnBytes
+from raftkv.engine.offline.owner import as_owner_of_data
 from raftkv.engine.storage.directory import DataDir, Identity
 from raftkv.engine.storage.errors import disk_failures
 from raftkv.engine.storage.files import sync_directory
@@ -38,7 +39,7 @@ def restore(
     DataDirRefused, StorageFailure. After a failure no node can use the directory; repeat the call to start
     again.
     """
-    with closing(DataDir.begin_restore(path, node_id)) as data_dir:
+    with as_owner_of_data(path, create=True), closing(DataDir.begin_restore(path, node_id)) as data_dir:
         state_path = path / "state"
         _copy_files(backup, state_path, on_bytes)
         verify_tables(state_path, scratch=path)

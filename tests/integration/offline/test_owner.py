@@ -1,0 +1,154 @@
+"""Root works in a directory as its owner, whose symbolic links gain nothing from that."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+
+from raftkv.cli.backup.main import run_restore
+from raftkv.cli.offline.inspect import run_check
+from raftkv.cli.offline.recover import run_recover
+from raftkv.engine.offline.backups import BackupDamaged, BackupInfo, BackupWriter
+from raftkv.engine.storage.errors import DataDirRefused, StorageFailure
+from raftkv.server.core.config.settings import ServerConfig
+from tests.integration.cli.command import raftkv
+from tests.integration.offline.closed_node import fingerprint, make_closed_node
+from tests.unit.engine.storage.states import send, snapshot_at
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
+
+USER = 10001
+
+
+@pytest.fixture
+def public() -> Iterator[Path]:
+    """Return a directory of root that all users can enter, unlike `tmp_path`."""
+    identity = os.getresuid(), os.getresgid(), os.getgroups()
+    with TemporaryDirectory(dir="/tmp") as name:
+        os.chmod(name, 0o755)
+        yield Path(name)
+    assert (os.getresuid(), os.getresgid(), os.getgroups()) == identity
+
+
+@pytest.fixture
+def secret(public: Path) -> Iterator[Path]:
+    """Return a file for root and its group, which must be neither changed nor copied."""
+    path = public / "shadow"
+    path.write_bytes(b"root's secret")
+    path.chmod(0o660)
+    yield path
+    files = [each for each in public.rglob("*") if each.is_file() and not each.is_symlink()]
+    assert [each for each in files if b"root's secret" in each.read_bytes()] == [path]
+    assert path.stat().st_uid == 0
+
+
+def given_to_user(path: Path) -> Path:
+    """Give a directory and its content to the user. Create it if it is missing."""
+    path.mkdir(exist_ok=True)
+    for each in (path, *path.rglob("*")):
+        os.lchown(each, USER, USER)
+    return path
+
+
+def plant_link(path: Path, target: Path) -> Path:
+    """Replace a file by a symbolic link of the user."""
+    path.unlink(missing_ok=True)
+    path.symlink_to(target)
+    os.lchown(path, USER, USER)
+    return path
+
+
+def owners_in(path: Path) -> set[tuple[int, int]]:
+    return {(each.lstat().st_uid, each.lstat().st_gid) for each in (path, *path.rglob("*"))}
+
+
+def make_backup(target: Path) -> Path:
+    snapshot = snapshot_at(target.with_name("source"), 10, 20)
+    writer = BackupWriter(target, snapshot.manifest)
+    send(snapshot, writer.incoming)
+    assert writer.incoming.finish() == []
+    writer.finish(BackupInfo("ab" * 16, 2, 1_700_000_000_000, "0.1.0"))
+    return target
+
+
+def restore(backup: Path, path: Path) -> None:
+    run_restore(backup, ServerConfig(data_dir=str(path)))
+
+
+def test_recovery_leaves_all_files_to_the_owner(public: Path) -> None:
+    """Root's own link to the directory is followed."""
+    path = given_to_user(make_closed_node(public / "data"))
+    (public / "link").symlink_to(path)
+    assert run_recover(public / "link", is_confirmed=True) == 0
+    assert run_check(path, is_json=False) == 0
+    assert owners_in(path) == {(USER, USER)}
+
+
+@pytest.mark.parametrize(("name", "below"), [("backup", ""), ("backup.tar", "new/node")])
+def test_restore_reads_as_root_and_writes_as_the_owner(
+    public: Path, tmp_path: Path, name: str, below: str
+) -> None:
+    path = given_to_user(public / "data")
+    restore(make_backup(tmp_path / name), path / below)
+    assert (path / below / "IDENTITY").exists()
+    assert owners_in(path) == {(USER, USER)}
+
+
+@pytest.mark.parametrize("name", ["LOCK", "IDENTITY.new"])
+def test_recovery_writes_through_no_link(public: Path, secret: Path, name: str) -> None:
+    path = given_to_user(make_closed_node(public / "data"))
+    plant_link(path / name, secret)
+    with pytest.raises((PermissionError, StorageFailure), match="Permission denied"):
+        run_recover(path, is_confirmed=True)
+
+
+@pytest.mark.parametrize("name", ["LOCK", "RESTORING.new"])
+def test_restore_writes_through_no_link(public: Path, secret: Path, name: str) -> None:
+    path = given_to_user(public / "data")
+    plant_link(path / name, secret)
+    with pytest.raises(StorageFailure, match="Permission denied"):
+        restore(make_backup(public / "backup"), path)
+
+
+def test_backup_creates_no_file_through_a_link(public: Path) -> None:
+    path = given_to_user(public / "backups")
+    plant_link(path / ".lock", public / "nologin")
+    assert "Permission denied" in raftkv("backup", "--keep", "1", str(path), cwd=public).stderr
+    assert not (public / "nologin").exists()
+
+
+def test_restore_copies_no_file_that_a_backup_links_to(public: Path, secret: Path) -> None:
+    """The digest would refuse the file only after it was copied to where the user can read it."""
+    backup = given_to_user(make_backup(public / "backup"))
+    plant_link(next(backup.glob("files/*.sst")), secret)
+    with pytest.raises(BackupDamaged, match="symbolic link of user 10001"):
+        restore(backup, given_to_user(public / "data"))
+
+
+def test_link_of_the_user_leads_to_no_directory_of_root(public: Path, tmp_path: Path) -> None:
+    home = given_to_user(public / "home")
+    backup = make_backup(tmp_path / "backup")
+    link = plant_link(home / "link", tmp_path)
+    before = fingerprint(tmp_path)
+    for source, path in ((backup, link), (backup, link / "new"), (link / "backup", home / "data")):
+        with pytest.raises(PermissionError, match="symbolic link of user 10001"):
+            restore(source, path)
+    assert fingerprint(tmp_path) == before
+
+
+@pytest.mark.parametrize("name", ["home", "home/data/log"])
+def test_directory_of_root_is_refused_if_the_user_could_plant_a_link_later(public: Path, name: str) -> None:
+    path = make_closed_node(public / "home/data")
+    shutil.chown(public / name, USER)
+    with pytest.raises(DataDirRefused, match=f"another user can change {public / name}:"):
+        run_recover(path, is_confirmed=True)
+
+
+def test_directory_that_its_owner_cannot_reach_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(PermissionError, match="user 10001, who can't reach it"):
+        run_check(given_to_user(tmp_path / "data"), is_json=False)
