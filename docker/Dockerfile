@@ -1,21 +1,30 @@
 # Build from the repository's root: docker build -f docker/Dockerfile -t raftkv .
 FROM python:3.13-slim AS build
 WORKDIR /src
-COPY pyproject.toml README.md LICENSE ./
+# The dependencies come first, so that a change of the source reuses their layer.
+COPY pyproject.toml requirements.lock ./
+RUN python -c 'import sys, tomllib; print(*tomllib.load(sys.stdin.buffer)["project"]["dependencies"], sep="\n")' \
+        <pyproject.toml >dependencies.txt \
+    && python -m venv /opt/raftkv \
+    && /opt/raftkv/bin/pip install --no-cache-dir --constraint requirements.lock --requirement dependencies.txt
+COPY README.md LICENSE ./
 COPY raftkv ./raftkv
-RUN python -m venv /opt/raftkv && /opt/raftkv/bin/pip install --no-cache-dir .
+RUN /opt/raftkv/bin/pip install --no-cache-dir --no-deps .
 
 FROM python:3.13-slim
+# The base has no bytecode, and a node can't write any, so each start would compile the standard library.
 # Debian keeps only the current version of a package, so a pinned one would break the build.
 # hadolint ignore=DL3008
-RUN apt-get update && apt-get install -y --no-install-recommends tini && rm -rf /var/lib/apt/lists/* \
+RUN apt-get update && apt-get install -y --no-install-recommends redis-tools tini && rm -rf /var/lib/apt/lists/* \
+    && python -c 'import compileall, sysconfig; compileall.compile_dir(sysconfig.get_path("stdlib"), quiet=1)' \
     && groupadd --gid 10001 raftkv \
     && useradd --uid 10001 --gid 10001 --home-dir /data --shell /usr/sbin/nologin raftkv \
     && install -d -m 700 -o raftkv -g raftkv /data
 COPY --from=build /opt/raftkv /opt/raftkv
-COPY docker/healthcheck /usr/local/bin/healthcheck
+COPY docker/entrypoint docker/healthcheck /opt/image/
 ENV PATH=/opt/raftkv/bin:$PATH \
     PYTHONUNBUFFERED=1 \
+    RAFTKV_BIND=0.0.0.0 \
     RAFTKV_DATA_DIR=/data \
     RAFTKV_PORT=7001 \
     RAFTKV_STANDALONE_PORT=6379 \
@@ -24,9 +33,10 @@ ENV PATH=/opt/raftkv/bin:$PATH \
 # A number, because Kubernetes can't check runAsNonRoot for a name.
 USER 10001:10001
 VOLUME /data
+WORKDIR /data
 EXPOSE 6379 7001 8001 17001 26379
 # A node that runs a long command answers nothing for up to busy_ms_max. Three timeouts take longer.
-HEALTHCHECK --interval=5s --timeout=32s --start-period=30s --retries=3 CMD ["bash", "/usr/local/bin/healthcheck"]
+HEALTHCHECK --interval=5s --timeout=32s --start-period=30s --retries=3 CMD ["bash", "/opt/image/healthcheck"]
 # As process 1, a node that hangs could not be killed by its watchdog.
-ENTRYPOINT ["tini", "--", "raftkv"]
+ENTRYPOINT ["tini", "--", "sh", "/opt/image/entrypoint"]
 CMD ["serve"]

@@ -266,6 +266,8 @@ def container_of_image(
     """Return what the image runs with these arguments and further variables."""
     own = dict(word.split("=") for word in instruction("ENV").replace("$PATH", "/usr/bin:/bin").split())
     command = json.loads(instruction("ENTRYPOINT")) + (arguments or json.loads(instruction("CMD")))
+    scripts = {instruction("COPY").split()[-1]: DOCKERFILE.parent}
+    mounts["read_only"] = scripts | mounts.get("read_only", {})
     return Container(command, {**own, **environment}, **mounts)
 
 
@@ -283,9 +285,26 @@ def test_health_check_outlasts_a_busy_node() -> None:
 
 
 def test_image_exposes_the_ports_that_its_node_opens() -> None:
-    config = config_from({}, container_of_image(None, {}).environment, {})
+    config = config_from({}, container_of_image(None, {}).environment, {"requirepass": PASSWORD})
     ports = (config.standalone_port, config.port, config.http_port, config.peer_port, config.sentinel_port)
     assert instruction("EXPOSE").split() == [str(port) for port in ports]
+
+
+@pytest.mark.needs_tool("bwrap")
+@pytest.mark.needs_tool("tini")
+def test_image_serves_with_only_a_password(request: pytest.FixtureRequest, tmp_path: Path) -> None:
+    """Options without a command are those of the server, as in the image of Redis."""
+    if has_passed_in_namespaces(request, tmp_path):
+        return
+    site = Site(["node"], tmp_path)
+    image = partial(container_of_image, volumes={"/data": directory_with(tmp_path / "data", {})})
+    assert site.run("node", image(None, {})) == 2
+    site.start("node", image(["--requirepass", PASSWORD], {}))
+    wait_until_ready(site, {"node": 8001})
+    with logged_in(site, "node", 6379) as wire:
+        assert wire.call("SET", "key", "value") == b"OK"
+    assert site.run("node", image(["status"], {"RAFTKV_PASSWORD": PASSWORD})) == 0
+    assert site.stop("node") == 0
 
 
 @pytest.mark.needs_tool("bwrap")
@@ -299,8 +318,7 @@ def test_compose_file_runs_a_cluster(request: pytest.FixtureRequest, tmp_path: P
     directory_with(tmp_path / "secrets", SECRETS, 0o640)
     compose = json.loads(output_of("docker-compose", "config", "--format=json", cwd=tmp_path))
     site = Site(list(compose["services"]), tmp_path)
-    script, installed = instruction("COPY").split()
-    check = json.loads(instruction("HEALTHCHECK").partition("CMD")[2].replace(installed, "/healthcheck"))
+    check = json.loads(instruction("HEALTHCHECK").partition("CMD")[2])
     nodes, checks, ports, http_ports, announced = {}, {}, {}, {}, {}
     sentinel_ports = {}
     standalone = {}
@@ -311,9 +329,7 @@ def test_compose_file_runs_a_cluster(request: pytest.FixtureRequest, tmp_path: P
             volumes={v["target"]: directory_with(tmp_path / v["source"], {}) for v in service["volumes"]},
             read_only={s["target"]: compose["secrets"][s["source"]]["file"] for s in service["secrets"]},
         )
-        checks[name] = Container(
-            check, nodes[name].environment, read_only={"/healthcheck": CHECKOUT / script}
-        )
+        checks[name] = replace(nodes[name], command=check)
         clients, single, sentinel, web = service["ports"]
         assert all(int(each["published"]) == each["target"] for each in service["ports"])
         sentinel_ports[name] = sentinel["target"]

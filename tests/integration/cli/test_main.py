@@ -143,9 +143,9 @@ def test_missing_file_is_named(tmp_path: Path) -> None:
 def test_only_loopback_is_served_in_protected_mode(tmp_path: Path, bind: str) -> None:
     """redis protected-mode."""
     assert refusal(tmp_path, "--bind", bind) == (
-        f"raftkv: bind: {bind!r} can be reached from other machines: set requirepass, the password of"
-        " clients. Or bind to 127.0.0.1, or set protected_mode = false if the network is protected by other"
-        " means"
+        f"raftkv: bind: {bind!r} can be reached from other machines: set requirepass (RAFTKV_REQUIREPASS),"
+        " the password of clients. Or bind to 127.0.0.1, or set protected_mode = false"
+        " (RAFTKV_PROTECTED_MODE=false) if the network is protected by other means"
     )
 
 

@@ -513,13 +513,14 @@ def _check_bind(config: ServerConfig) -> None:
         return
     needs_certificate = config.tls_auth_clients == "yes" and not (config.port or config.standalone_port)
     is_closed = config.requirepass or config.requirepass_file or needs_certificate
-    missing = [] if is_closed else ["requirepass, the password of clients"]
+    missing = [] if is_closed else ["requirepass (RAFTKV_REQUIREPASS), the password of clients"]
     if not config.cluster_secret_file and (config.join or config.other_members):
         missing.append("cluster_secret_file, the secret of the nodes (`raftkv secret` prints one)")
     if missing:
         raise ConfigError(
             f"{config.bind!r} can be reached from other machines: set {' and '.join(missing)}. Or bind to "
-            "127.0.0.1, or set protected_mode = false if the network is protected by other means",
+            "127.0.0.1, or set protected_mode = false (RAFTKV_PROTECTED_MODE=false) if the network is "
+            "protected by other means",
             key="bind",
         )
 
