@@ -30,6 +30,7 @@ from raftkv.engine.health.stalls import DiskStallDetector
 from raftkv.engine.membership import changes
 from raftkv.engine.membership.address_book import AddressBook
 from raftkv.engine.membership.admission import Admission
+from raftkv.engine.membership.drain import Drain
 from raftkv.engine.snapshots.manager import SnapshotManager
 from raftkv.engine.status import Operation, Succeeded
 from raftkv.engine.storage.directory import Identity
@@ -152,6 +153,7 @@ class Engine:
             settings, resources.identity, group=group, address_book=self.address_book, links=links
         )
         group.add_members_listener(self.admission.on_members)
+        self.drain = Drain(self.admission, self.address_book, resources.random)
         clock_drift = ClockDriftDetector(
             clock, drift_percent=config.clock_drift_percent, references=resources.references
         )

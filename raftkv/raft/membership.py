@@ -21,6 +21,9 @@ from raftkv.raft.types import NOBODY, ProtocolError
 MEMBERS_MAX = 64
 #: Maximum size of one member's address.
 ADDRESS_BYTES_MAX = 4096
+#: The token of a member without a grant, and the highest token; see `Membership.grants`.
+NO_GRANT = 0
+TOKEN_MAX = (1 << 32) - 1
 
 _COUNT = struct.Struct(">I")
 _ID = struct.Struct(">I")
@@ -60,6 +63,9 @@ class Membership:
     addresses: tuple[tuple[int, bytes], ...] = ()
     #: The highest id that any member ever had. Ids are never reused.
     newest_id: int = 0
+    #: (id, token) of the members that were allowed to stop, ascending by id. They vote as before, but no
+    #: change of the voters relies on them. The driver chooses the tokens, to tell a member's grants apart.
+    grants: tuple[tuple[int, int], ...] = ()
 
     def __post_init__(self) -> None:
         for ids in (
@@ -67,6 +73,7 @@ class Membership:
             self.outgoing,
             self.learners,
             tuple(node_id for node_id, _ in self.addresses),
+            tuple(node_id for node_id, _ in self.grants),
         ):
             if list(ids) != sorted(set(ids)) or (ids and ids[0] < 1):
                 raise ValueError(f"member ids must be distinct, ascending and at least 1, not {ids}")
@@ -90,6 +97,11 @@ class Membership:
         return frozenset(self.voters + self.outgoing + self.learners)
 
     @property
+    def granted_ids(self) -> frozenset[int]:
+        """The members that were allowed to stop."""
+        return frozenset(node_id for node_id, _ in self.grants)
+
+    @property
     def is_joint(self) -> bool:
         """True if majorities of both the old and the new voters are needed."""
         return bool(self.outgoing)
@@ -106,6 +118,10 @@ class Membership:
     def address_of(self, node_id: int) -> bytes:
         """Return a member's address, empty if it isn't known."""
         return dict(self.addresses).get(node_id, b"")
+
+    def grant_of(self, node_id: int) -> int:
+        """Return the token of a member's grant to stop, or NO_GRANT."""
+        return dict(self.grants).get(node_id, NO_GRANT)
 
 
 # --- changes ------------------------------------------------------------------------------------
@@ -146,7 +162,15 @@ class MoveMembers:
     addresses: tuple[tuple[int, bytes], ...]
 
 
-MembershipChange = AddMember | RemoveMember | PromoteLearner | MoveMembers
+@dataclass(frozen=True, slots=True)
+class SetGrants:
+    """Record that members may stop, or that they no longer may."""
+
+    #: (member id, token). The token NO_GRANT ends a grant.
+    grants: tuple[tuple[int, int], ...]
+
+
+MembershipChange = AddMember | RemoveMember | PromoteLearner | MoveMembers | SetGrants
 
 
 def changed(old: Membership, change: MembershipChange) -> Membership:
@@ -161,6 +185,10 @@ def changed(old: Membership, change: MembershipChange) -> Membership:
         for node_id, _ in change.addresses:
             _check_is_member(old, node_id)
         return replace(old, addresses=_with_addresses(old, *change.addresses))
+    if isinstance(change, SetGrants):
+        tokens = dict(old.grants + change.grants)
+        grants = tuple(sorted(pair for pair in tokens.items() if pair[1] != NO_GRANT))
+        return _trimmed(replace(old, grants=grants))
     if isinstance(change, PromoteLearner):
         return _with_promoted(old, change.node_id)
     return _without(old, change.node_id)
@@ -224,7 +252,7 @@ def _without(old: Membership, node_id: int) -> Membership:
 
 
 def _trimmed(membership: Membership) -> Membership:
-    """Remove the addresses of former members, and references to them in `staged`."""
+    """Remove the addresses and grants of former members, and references to them in `staged`."""
     members = membership.member_ids
     return replace(
         membership,
@@ -232,6 +260,7 @@ def _trimmed(membership: Membership) -> Membership:
             each if each.replaces in members else replace(each, replaces=NOBODY) for each in membership.staged
         ),
         addresses=tuple(pair for pair in membership.addresses if pair[0] in members),
+        grants=tuple(pair for pair in membership.grants if pair[0] in members),
     )
 
 
@@ -263,7 +292,8 @@ def encode_membership(membership: Membership) -> bytes:
 
     The newest id (4 bytes), then four lists, each a count (4) and ids (4 each): voters, outgoing, learners,
     staged (pairs of a learner and the voter that it replaces or 0). Then the addresses: a count (4), and for
-    each an id (4), a length (4) and the bytes.
+    each an id (4), a length (4) and the bytes. If there are grants, they follow: a count (4), and for each an
+    id (4) and a token (4).
     """
     parts = [_ID.pack(membership.newest_id)]
     for ids in (membership.voters, membership.outgoing, membership.learners):
@@ -274,6 +304,9 @@ def encode_membership(membership: Membership) -> bytes:
     parts.append(_COUNT.pack(len(membership.addresses)))
     for node_id, address in membership.addresses:
         parts.append(_PAIR.pack(node_id, len(address)) + address)
+    if membership.grants:
+        parts.append(_COUNT.pack(len(membership.grants)))
+        parts.extend(_PAIR.pack(*grant) for grant in membership.grants)
     return b"".join(parts)
 
 
@@ -288,6 +321,7 @@ def decode_membership(data: bytes) -> Membership:
             learners=reader.ids(),
             staged=tuple(Staged(reader.number(), reader.number()) for _ in range(reader.count())),
             addresses=tuple((reader.number(), reader.taken(reader.number())) for _ in range(reader.count())),
+            grants=reader.grants(),
         )
     except (struct.error, ValueError) as error:
         raise ProtocolError(f"invalid membership: {error}") from error
@@ -316,6 +350,11 @@ class _Reader:
 
     def ids(self) -> tuple[int, ...]:
         return tuple(self.number() for _ in range(self.count()))
+
+    def grants(self) -> tuple[tuple[int, int], ...]:
+        if len(self._data) - self.position < _COUNT.size + _PAIR.size:
+            return ()
+        return tuple((self.number(), self.number()) for _ in range(self.count()))
 
     def taken(self, length: int) -> bytes:
         if length > len(self._data) - self.position:

@@ -7,7 +7,8 @@ the new membership alone. Rules beyond the paper:
 * A change starts only when the previous one is complete and this leader has committed an entry of its term.
   The thesis's single-server changes need the latter: otherwise two leaders could each commit with majorities
   that don't overlap. Joint changes are safe without it.
-* A change is refused if the reachable nodes are no majority of the new voters.
+* A change is refused if the reachable nodes are no majority of the new voters. Nodes with a grant to stop
+  don't count.
 * A staged learner becomes a voter automatically once it has nearly caught up.
 * A leader that isn't among the new voters transfers its leadership once the joint membership is committed.
   The next leader appends the final membership, so only a remaining member completes a change.
@@ -38,6 +39,8 @@ from raftkv.raft.state import LeaderState, MembershipAt, RaftState, new_progress
 from raftkv.raft.transfer import active_voters, hand_over
 from raftkv.raft.types import LEADER, MEMBERSHIP, Entry, EntryId, NotLeader, ProposalDropped
 
+#: Ends the reason why a learner can't be promoted yet.
+NOT_CAUGHT_UP = "has not caught up"
 #: Number of election timeouts for which a removed node is told of its removal.
 _REMOVAL_NOTICE_TIMEOUTS = 10
 _READ_BYTES_MAX = 1 << 20
@@ -133,8 +136,8 @@ def change_membership(state: RaftState, change: MembershipChange) -> EntryId:
     if not _may_start_change(state, leader):
         raise ChangeDeferred("another membership change is in progress")
     membership = changed(state.membership, change)
-    if isinstance(change, PromoteLearner) and not _has_caught_up(state, leader.progresses[change.node_id]):
-        raise ChangeRefused(f"node {change.node_id} has not caught up")
+    if isinstance(change, PromoteLearner) and not has_caught_up(state, leader.progresses[change.node_id]):
+        raise ChangeRefused(f"node {change.node_id} {NOT_CAUGHT_UP}")
     if membership.is_joint:
         _check_majority_is_active(state, leader, membership)
     return _append(state, leader, membership)
@@ -196,7 +199,10 @@ def _append(state: RaftState, leader: LeaderState, membership: Membership) -> En
 
 
 def _check_majority_is_active(state: RaftState, leader: LeaderState, membership: Membership) -> None:
-    """Raise ChangeRefused if no majority of the new voters is reachable."""
+    """Raise ChangeRefused if no majority of the new voters is reachable.
+
+    Raise ChangeDeferred if that majority needs a node that has a grant to stop.
+    """
     voters = membership.voters
     silent = [
         voter for voter in voters if voter != state.node_id and not is_active(state, leader.progresses[voter])
@@ -205,9 +211,15 @@ def _check_majority_is_active(state: RaftState, leader: LeaderState, membership:
         raise ChangeRefused(
             f"no majority of the new voters {_names(voters)}: {_names(silent)} can't be reached"
         )
+    stopping = membership.granted_ids.intersection(voters)
+    if 2 * len(stopping.union(silent)) >= len(voters):
+        raise ChangeDeferred(
+            f"no majority of the new voters {_names(voters)}: {_names(sorted(stopping))} may stop at any time"
+        )
 
 
-def _has_caught_up(state: RaftState, progress: Progress) -> bool:
+def has_caught_up(state: RaftState, progress: Progress) -> bool:
+    """True if the follower responds, and has nearly all committed entries."""
     lag = state.log.commit_index - progress.match_index
     return (
         progress.state is REPLICATE
@@ -218,7 +230,7 @@ def _has_caught_up(state: RaftState, progress: Progress) -> bool:
 
 def _maybe_promote(state: RaftState, leader: LeaderState) -> None:
     for staged in state.membership.staged:
-        if _has_caught_up(state, leader.progresses[staged.node_id]):
+        if has_caught_up(state, leader.progresses[staged.node_id]):
             try:
                 change_membership(state, PromoteLearner(staged.node_id))
             except (ChangeRefused, ProposalDropped):

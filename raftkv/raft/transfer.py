@@ -98,6 +98,8 @@ def _is_better(state: RaftState, progress: Progress) -> bool:
     """
     if progress.handicap is None or progress.handicap >= state.handicap:
         return False
+    if state.handicap < Handicap.FULL_DISK and progress.node_id in state.membership.granted_ids:
+        return False  # it is about to stop
     sent_index = progress.next_index - 1 if progress.state is REPLICATE else progress.match_index
     return progress.match_index >= state.leading().term_start_index and sent_index >= state.log.commit_index
 

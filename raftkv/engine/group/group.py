@@ -312,7 +312,8 @@ class Group:
             is_able = is_responding and peer.state != "snapshot"
             keeps_up = peer.match_index >= self.commit_index - _SUCCESSOR_LAG_MAX
             newness = moved.index(peer.node_id) if peer.node_id in moved else -1
-            return is_able, -peer.handicap, keeps_up, -newness, peer.match_index
+            stays = peer.node_id not in self.core.membership.granted_ids
+            return is_able, stays, -peer.handicap, keeps_up, -newness, peer.match_index
 
         successor = max(peers, key=rank)
         self.core.transfer_leadership(successor.node_id, now_ns)

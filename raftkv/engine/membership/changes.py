@@ -18,8 +18,18 @@ from raftkv.engine.membership.address_book import id_of
 from raftkv.engine.membership.admission import Admission, AlreadyMember, Invite, InviteAccepted, Rejected
 from raftkv.engine.status import Failed, Operation, Outcome, Succeeded, Waiting
 from raftkv.engine.transport.handshake import INVITE, decode_struct
-from raftkv.raft.membership import ChangeRefused, Membership, MembershipChange, PromoteLearner, RemoveMember
+from raftkv.raft.membership import (
+    ChangeDeferred,
+    ChangeRefused,
+    Membership,
+    MembershipChange,
+    PromoteLearner,
+    RemoveMember,
+)
 from raftkv.raft.types import NOBODY, EntryId, NotLeader, ProposalDropped, ProtocolError
+
+#: Begins the reason why an addition fails if the invited address does not answer.
+NO_NEWCOMER = "no node is waiting to join at this address"
 
 _LEAD_WAS_LOST = Failed("this node lost leadership before the change began", is_temporary=True)
 _OTHER_CHANGE = Waiting("another membership change is in progress")
@@ -159,6 +169,8 @@ class _Change:
             return _NOT_SERVING
         try:
             self.entry_id = group.change_membership(self.change)
+        except ChangeDeferred as refusal:
+            return Waiting(str(refusal))
         except ChangeRefused as refusal:
             return Failed(str(refusal))
         except (NotLeader, ProposalDropped):
@@ -177,7 +189,7 @@ class _Addition:
     def on_answer(self, payload: bytes | str) -> None:
         """Handle the node's answer, or the reason why there is none."""
         if isinstance(payload, str):
-            self._outcome = Failed(f"no node is waiting to join at this address: {payload}")
+            self._outcome = Failed(f"{NO_NEWCOMER}: {payload}")
             return
         try:
             answer: InviteAccepted | AlreadyMember = decode_struct(InviteAccepted | AlreadyMember, payload)

@@ -70,6 +70,8 @@ MOVED: Final = 4
 DIGEST: Final = 5
 #: A node collects the status of all nodes, to show that of the cluster.
 REPORT: Final = 6
+#: A member asks the leader whether it may stop (`membership.drain`).
+DRAIN: Final = 7
 #: After the answer, the connection belongs to the application (`rpc`).
 CALL: Final = 64
 QUESTION_KIND_MAX: Final = 255

@@ -1,7 +1,7 @@
 """RAFT: changes the members and the leader, and shows the state of Raft on this node.
 
-ADD, REMOVE, PROMOTE, REPLACE, TRANSFER and CLOCK need the leader; see `core.membership`. SNAPSHOT and COMPACT
-act on the node that receives them.
+ADD, REMOVE, PROMOTE, REPLACE, TRANSFER and CLOCK need the leader; see `core.membership`. DRAIN, SNAPSHOT and
+COMPACT act on the node that receives them.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from raftkv.server.core.resp.replies import (
     CommandError,
     Error,
     Reply,
+    Simple,
     Verbatim,
     try_again,
     unknown_outcome,
@@ -101,6 +102,12 @@ async def on_transfer(engine: Engine, session: Session, args: list[bytes]) -> Re
     timeout_ms = _TRANSFER_ELECTION_TIMEOUTS * session.node.settings.config.election_timeout_ms
     operation = engine.transfer_leadership(node_id)
     return await complete(session, operation, late=late, timeout_ms=timeout_ms)
+
+
+def on_drain(engine: Engine, _session: Session, _args: list[bytes]) -> Reply:
+    """RAFT DRAIN: prepare this node to stop. Return why it may stop, or TRYAGAIN with what it waits for."""
+    state = engine.drain.poll()
+    return Simple(state.reason) if state.may_stop else try_again(state.reason)
 
 
 async def on_clock(engine: Engine, session: Session, args: list[bytes]) -> Reply:
@@ -265,6 +272,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         command("raft|promote", 3, Needs(Engine, on_promote), _CHANGE),
         command("raft|replace", -5, Needs(Engine, on_replace), _CHANGE),
         command("raft|transfer", -2, Needs(Engine, on_transfer), _CHANGE),
+        command("raft|drain", 2, Needs(Engine, on_drain), f"{_CHANGE} loading", traits=["for_new_shards"]),
         command("raft|clock", 3, Needs(Engine, on_clock), _CHANGE),
         command("raft|config", -2, on_raft_config, "admin noscript loading stale", traits=["changes_config"]),
         command("raft|snapshot", 2, Needs(Engine, on_snapshot), _CHANGE),

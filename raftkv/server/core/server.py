@@ -186,6 +186,7 @@ class CoreServer:
         Changed users and settings are also flushed to disk. Raises StorageFailure.
         """
         self.engine.admission.on_tick()
+        self.engine.drain.on_second()
         if not (self.engine.admission.is_removed or self._group.core.has_lost_state):
             self.quorum_loss.on_second()
         # After a crash, the node uses the users and settings of its last flush until it has applied the log

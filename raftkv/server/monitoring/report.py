@@ -65,6 +65,8 @@ class NodeReport(Struct):
     members: list[MemberReport]
     #: The voters, and in a joint membership also the old voters. Each list needs a majority.
     quorums: list[tuple[int, ...]]
+    #: The members that have a grant to stop.
+    drained_ids: list[int]
     is_removed: bool
     #: This field and the next two are copied from `NodeStatus`, which explains them.
     cluster_version: int

@@ -76,6 +76,7 @@ def node_report(probe: NodeProbe, asking: Session | None = None) -> NodeReport:
         last_index=raft.last_index,
         members=members,
         quorums=[ids for ids in (status.membership.voters, status.membership.outgoing) if ids],
+        drained_ids=sorted(status.membership.granted_ids),
         is_removed=status.is_removed,
         cluster_version=status.cluster_version,
         cluster_version_held_back_by=_shortened(status.held_back_by),

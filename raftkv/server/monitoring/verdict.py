@@ -284,6 +284,8 @@ def _summary_of(
     role = node.role or ("leader" if node.reachable and node.id == newest.leader_id else "")
     words = [role if node.suffrage in ("voter", "removed") else member.suffrage]
     words += [mark for mark, _ in _faults_of(node)]
+    if node.id in newest.drained_ids:
+        words.append("drained")
     if node.snapshot_percent is not None:
         words.append(f"snapshot {node.snapshot_percent} %")
     return replace(node, state=", ".join(filter(None, words)) if is_member else "removed")

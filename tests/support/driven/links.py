@@ -107,6 +107,9 @@ class Links:
     def is_connected(self, node_id: int) -> bool:
         return self._cluster.reaches(self._node_id, node_id)
 
+    def moved_peers(self) -> list[int]:
+        return []
+
     def set_peers(self, peers: dict[int, Address]) -> None:
         self.hello_said = {each for each in self.hello_said if peers.get(each) == self.peers.get(each)}
         self.peers = dict(peers)

@@ -230,7 +230,7 @@ def learner_is_promoted_empty(monkeypatch: pytest.MonkeyPatch) -> type[Process]:
 
     Otherwise commits would wait for it.
     """
-    monkeypatch.setattr(reconfiguration, "_has_caught_up", lambda _, progress: progress.heard_ns is not None)
+    monkeypatch.setattr(reconfiguration, "has_caught_up", lambda _, progress: progress.heard_ns is not None)
     return Process
 
 

@@ -1,0 +1,291 @@
+"""Decides when a node may stop without costing its group the majority.
+
+A node that is to stop *drains*: it asks the leader for a *grant*, and goes on voting and serving meanwhile.
+The leader gives a grant only if the available voters without a grant remain a majority. Grants are part of
+the membership in the log, so every later leader knows them, and they end with the removal of their node.
+
+Otherwise only the node itself ends its grant: when it has restarted and caught up, or when it has not been
+stopped for a minute. So no clock of another node decides whether a node may still stop.
+
+Each attempt to drain has a random token, and each request names the token that it replaces. Without tokens,
+a late request could end a newer grant:
+
+1. Node 2 restarts, and asks twice to end its grant. The first request is delayed.
+2. Node 2 drains again, and gets a grant.
+3. The delayed request ends that grant. Node 3 gets one, and both nodes stop.
+
+If all running voters drain, the whole group is being shut down. Then all of them get a grant in one entry.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+from functools import partial
+from random import Random
+from typing import Annotated, Final
+
+import msgspec
+
+from raftkv.engine.config.addresses import name_nodes
+from raftkv.engine.membership.address_book import AddressBook
+from raftkv.engine.membership.admission import Admission
+from raftkv.engine.transport.handshake import DRAIN, decode_struct, printable_reason
+from raftkv.raft.membership import NO_GRANT, TOKEN_MAX, ChangeRefused, SetGrants
+from raftkv.raft.types import NOBODY, Handicap, NotLeader, ProposalDropped, ProtocolError
+
+log = logging.getLogger(__name__)
+
+_SECOND_NS: Final = 1_000_000_000
+#: How long a node keeps its grant after it has said that it may stop.
+GRANT_SECONDS: Final = 60
+#: After this time without a leader, there is no majority to protect.
+LEADERLESS_SECONDS: Final = 30
+#: A poll, or a request to the leader, counts for this long unless it is repeated.
+_REQUEST_NS: Final = 3 * _SECOND_NS
+
+_Token = Annotated[int, msgspec.Meta(ge=NO_GRANT, le=TOKEN_MAX)]
+
+
+class GrantRequest(msgspec.Struct, array_like=True):
+    """A member's request to the leader to give it a grant, or to end its grant."""
+
+    cluster_id: bytes
+    node_id: int
+    #: The request only has an effect while the member's grant has this token, or is NO_GRANT like it.
+    old_token: _Token
+    #: NO_GRANT ends the grant.
+    new_token: _Token
+
+
+class GrantAnswer(msgspec.Struct, array_like=True):
+    """The answer to a `GrantRequest`."""
+
+    #: The token of the member's committed grant, or NO_GRANT.
+    token: _Token
+    #: What the request waits for, unless `token` is the requested one.
+    obstacle: str
+
+
+@dataclass(frozen=True, slots=True)
+class DrainState:
+    """Whether a draining node may stop now, and why or why not."""
+
+    may_stop: bool
+    reason: str
+
+
+@dataclass(slots=True)
+class _Attempt:
+    """One attempt of this node to get a grant."""
+
+    token: int
+    #: The leader's last answer. A node whose disk is full can't learn of its grant from its own log.
+    answer: GrantAnswer
+    #: True once `Drain.poll` has said that the node may stop.
+    is_complete: bool = False
+
+
+class Drain:
+    """Gets and ends the grants of one node. While that node leads, it also decides on those of the others."""
+
+    def __init__(self, admission: Admission, address_book: AddressBook, random: Random) -> None:
+        self._admission = admission
+        self._address_book = address_book
+        self._random = random
+        self._group = admission.group
+        self._links = admission.links
+        self._node_id = address_book.node_id
+        self._links.answer_questions(DRAIN, self.on_request)
+        #: None unless this node drains.
+        self._attempt: _Attempt | None = None
+        #: When this node stops draining, unless it is polled again.
+        self._lapse_ns = 0
+        self._is_asking = False
+        self._had_leader_ns = self._group.clock.now_ns()
+        #: Until when the last transfer of leadership may still complete.
+        self._transfer_end_ns = 0
+        #: At the leader, by node id: the last request of each draining member, and when it arrived.
+        self._requests: dict[int, tuple[GrantRequest, int]] = {}
+
+    # -- the node that drains ---------------------------------------------------------------
+
+    def poll(self) -> DrainState:
+        """Begin or continue to drain this node. Call this at least once a second until it may stop.
+
+        The node must then stop within `GRANT_SECONDS`. A further call has the leader decide anew.
+        """
+        core = self._group.core
+        now_ns = self._group.clock.now_ns()
+        if reason := self._why_no_grant_is_needed(now_ns):
+            return DrainState(may_stop=True, reason=reason)
+
+        committed_token = core.committed_membership.grant_of(self._node_id)
+        attempt = self._attempt
+        if attempt is None or attempt.is_complete:
+            answer = GrantAnswer(committed_token, "the leader has not answered yet")
+            attempt = self._attempt = _Attempt(self._random.randint(1, TOKEN_MAX), answer)
+            log.info("draining: asking the leader whether this node may stop", extra={"event": "drain"})
+        self._lapse_ns = max(self._lapse_ns, now_ns + _REQUEST_NS)
+        if attempt.token not in (committed_token, attempt.answer.token):
+            self._ask_leader(attempt.answer.token, attempt.token)
+            reason = "no leader is known" if core.leader_id == NOBODY else attempt.answer.obstacle
+            return DrainState(may_stop=False, reason=reason)
+
+        self._hand_over(now_ns)
+        if core.leader_id in (NOBODY, self._node_id) and now_ns < self._transfer_end_ns:
+            return DrainState(may_stop=False, reason="leadership is being handed over")
+        attempt.is_complete = True
+        self._lapse_ns = now_ns + GRANT_SECONDS * _SECOND_NS
+        log.info("drained: this node may stop within %d s", GRANT_SECONDS, extra={"event": "drain"})
+        return DrainState(may_stop=True, reason=f"the leader has granted that for {GRANT_SECONDS} s")
+
+    def on_second(self) -> None:
+        """Tell the leader that this node still drains, or end a grant that it no longer needs."""
+        core = self._group.core
+        now_ns = self._group.clock.now_ns()
+        if core.leader_id != NOBODY:
+            self._had_leader_ns = now_ns
+        if self._attempt is not None and now_ns >= self._lapse_ns:
+            self._attempt = None
+            log.info("this node was not stopped, and no longer drains", extra={"event": "drain"})
+        if self._attempt is not None:
+            self._ask_leader(self._attempt.answer.token, self._attempt.token)
+        elif (token := core.membership.grant_of(self._node_id)) and self._group.is_current:
+            self._ask_leader(token, NO_GRANT)
+
+    def _why_no_grant_is_needed(self, now_ns: int) -> str:
+        """Return why waiting would protect no majority. Return "" if this node needs a grant."""
+        core = self._group.core
+        if self._admission.is_removed or core.has_lost_state or self._node_id not in self._voting_ids():
+            return "it has no vote"
+        if len(core.membership.voter_ids) < 3:
+            return "a group of fewer than three voters can never spare one"
+        if core.leader_id == NOBODY and now_ns - self._had_leader_ns >= LEADERLESS_SECONDS * _SECOND_NS:
+            return f"it has had no leader for {LEADERLESS_SECONDS} s"
+        return ""
+
+    def _voting_ids(self) -> frozenset[int]:
+        """Return the voters, and the learners that may become voters at any moment."""
+        membership = self._group.core.membership
+        return membership.voter_ids | {each.node_id for each in membership.staged}
+
+    def _hand_over(self, now_ns: int) -> None:
+        """If this node leads, transfer leadership to a voter that stays, if one can take it."""
+        core = self._group.core
+        if not self._group.is_leader or now_ns < self._transfer_end_ns:
+            return
+        voters = set(core.membership.voters)
+        successors = voters & self._responding_ids(Handicap.NO_PROGRESS) - core.membership.granted_ids
+        if successors:
+            self._group.hand_over(voters - successors, moved=self._links.moved_peers())
+            self._transfer_end_ns = now_ns + 2 * core.election_timeout_ns
+
+    def _ask_leader(self, old_token: int, new_token: int) -> None:
+        leader_id = self._group.leader_id
+        request = GrantRequest(self._admission.cluster_id, self._node_id, old_token, new_token)
+        address = self._address_book.peer_addresses(frozenset((leader_id,))).get(leader_id)
+        if self._group.is_leader:
+            answer = self._answer(request)
+            if self._attempt is not None:
+                self._attempt.answer = answer
+        elif leader_id != NOBODY and address is not None and not self._is_asking:
+            self._is_asking = True
+            on_answer = partial(self._on_answer, self._attempt)
+            self._links.send_question(address, DRAIN, msgspec.msgpack.encode(request), on_answer)
+
+    def _on_answer(self, attempt: _Attempt | None, payload: bytes | str) -> None:
+        self._is_asking = False
+        if attempt is None:
+            return
+        if isinstance(payload, str):
+            attempt.answer.obstacle = printable_reason(f"the leader does not answer: {payload}")
+            return
+        try:
+            answer = decode_struct(GrantAnswer, payload)
+        except ProtocolError as error:
+            answer = GrantAnswer(attempt.answer.token, f"the leader's answer is invalid: {error}")
+        attempt.answer = GrantAnswer(answer.token, printable_reason(answer.obstacle))
+
+    # -- the leader -------------------------------------------------------------------------
+
+    def on_request(self, question: bytes) -> bytes:
+        """Answer an encoded `GrantRequest`. Raises ProtocolError."""
+        request = decode_struct(GrantRequest, question)
+        if request.cluster_id != self._admission.cluster_id:
+            raise ProtocolError("request for a grant from a node outside of this cluster")
+        return msgspec.msgpack.encode(self._answer(request))
+
+    def _answer(self, request: GrantRequest) -> GrantAnswer:
+        obstacle = self._decide(request) or "the grant is being written to the log"
+        return GrantAnswer(self._group.core.committed_membership.grant_of(request.node_id), obstacle)
+
+    def _decide(self, request: GrantRequest) -> str:
+        """Write the requested change to the log if that is possible. Return what prevents it, or ""."""
+        group = self._group
+        membership = group.core.membership
+        if not group.is_leader:
+            return "the leader is changing"
+        if request.node_id not in membership.member_ids:
+            return f"node {request.node_id} is not a member"
+        now_ns = group.clock.now_ns()
+        self._requests[request.node_id] = request, now_ns
+        self._requests = {
+            node_id: (each, arrived_ns)
+            for node_id, (each, arrived_ns) in self._requests.items()
+            if each.new_token != NO_GRANT and now_ns - arrived_ns < _REQUEST_NS
+        }
+        if not self._is_pending(request):
+            return ""
+
+        accepted = [request]
+        if request.new_token != NO_GRANT and (obstacle := self._why_it_is_needed(request.node_id)):
+            if not self._running_ids() <= self._requests.keys():
+                return obstacle
+            accepted = [each for each, _ in self._requests.values() if self._is_pending(each)]
+        try:
+            group.change_membership(SetGrants(tuple((each.node_id, each.new_token) for each in accepted)))
+        except (ChangeRefused, NotLeader, ProposalDropped) as refusal:
+            return str(refusal)
+        return ""
+
+    def _is_pending(self, request: GrantRequest) -> bool:
+        """True if the request is neither outdated nor in the log already."""
+        token = self._group.core.membership.grant_of(request.node_id)
+        return token == request.old_token and token != request.new_token
+
+    def _why_it_is_needed(self, node_id: int) -> str:
+        """Return why the majority needs this member. Return "" if it can be spared."""
+        core = self._group.core
+        membership = core.membership
+        # A fault that the member has too is no reason to wait. Else no node could stop for a larger disk.
+        handicaps = {peer.node_id: peer.handicap for peer in core.status(self._group.clock.now_ns()).peers}
+        responding = self._responding_ids(max(handicaps.get(node_id, core.handicap), Handicap.SLOW_DISK))
+        available = {self._node_id, *filter(core.has_caught_up, responding)}
+        others = membership.voter_ids - {node_id}
+        granted = others & membership.granted_ids
+        missing = others - granted - available
+        if node_id not in membership.voter_ids or membership.has_majority_without(
+            {node_id, *granted, *missing}
+        ):
+            return ""
+        reasons = [f"the majority needs node {node_id}"]
+        if granted:
+            reasons.append(f"drained and not back yet: {name_nodes(granted)}")
+        if missing:
+            reasons.append(f"down, behind or unhealthy: {name_nodes(missing)}")
+        return "; ".join(reasons)
+
+    def _responding_ids(self, handicap_max: int) -> set[int]:
+        """Return the connected followers that were heard lately, and have at most this handicap."""
+        core = self._group.core
+        return {
+            peer.node_id
+            for peer in core.status(self._group.clock.now_ns()).peers
+            if peer.heard_ms_ago is not None and peer.heard_ms_ago * 1_000_000 < core.election_timeout_ns
+            if peer.handicap <= handicap_max and self._links.is_connected(peer.node_id)
+        }
+
+    def _running_ids(self) -> set[int]:
+        """Return this node and the connected voters. A busy node is silent, but stays connected."""
+        return {self._node_id, *filter(self._links.is_connected, self._voting_ids())}

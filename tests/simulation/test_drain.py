@@ -1,0 +1,276 @@
+"""Nodes that stop only after RAFT DRAIN never cost the majority, and a shutdown of all nodes never hangs."""
+
+from __future__ import annotations
+
+from random import Random
+
+import msgspec
+import pytest
+
+from raftkv.engine.group.group import Group
+from raftkv.engine.membership.drain import GRANT_SECONDS, LEADERLESS_SECONDS, Drain, GrantRequest
+from raftkv.engine.storage.space import Room
+from raftkv.raft import membership, reconfiguration
+from raftkv.raft.core import RaftCore
+from raftkv.raft.membership import NO_GRANT
+from raftkv.raft.types import ProtocolError
+from tests.support.broken_rules import BrokenRule, Scenario, assert_catches, edited, returning
+from tests.support.driven.cluster import Cluster, three_nodes, with_learners
+
+
+def reply_at(cluster: Cluster, node_id: int) -> object:
+    (reply,) = cluster[node_id].ask("RAFT DRAIN")
+    return reply
+
+
+def drained(cluster: Cluster, *node_ids: int) -> set[int]:
+    """Drain these nodes at once, for at most half a second. Return those that may stop."""
+    done: set[int] = set()
+    for _ in range(5):
+        done |= {each for each in node_ids if each not in done and isinstance(reply_at(cluster, each), bytes)}
+        cluster.run(100)
+    return done
+
+
+def stop(cluster: Cluster, node_id: int) -> None:
+    cluster[node_id].is_stopped = True
+
+
+def commits(cluster: Cluster) -> bool:
+    leader = cluster.leader
+    return leader is not None and not leader.is_stopped and leader.ask("SET key value") == [b"OK"]
+
+
+def two_drain_at_once() -> None:
+    cluster = three_nodes()
+    assert drained(cluster, 2, 3) == {2}
+    stop(cluster, 2)
+    cluster.run_seconds(1)
+    assert not drained(cluster, 3)
+    assert str(reply_at(cluster, 3)) == "TRYAGAIN the majority needs node 3; drained and not back yet: node 2"
+    cluster.restart(2)
+    cluster.run_seconds(1)
+    assert drained(cluster, 3)
+
+
+def one_drains_while_another_is_down() -> None:
+    cluster = three_nodes()
+    stop(cluster, 2)
+    assert not drained(cluster, 3)
+    assert str(reply_at(cluster, 3)).endswith("; down, behind or unhealthy: node 2")
+    cluster.restart(2)
+    assert drained(cluster, 3)
+
+
+def one_drains_while_another_is_behind() -> None:
+    cluster = three_nodes()
+    cluster[2].disk.is_slow = True
+    assert all(commits(cluster) for _ in range(100))
+    assert not drained(cluster, 3)
+    cluster.heal()
+    assert drained(cluster, 3)
+
+
+def disks_are_short_of_space() -> None:
+    cluster = three_nodes()
+    short = Room(free_bytes=cluster[2].engine.disks.space.free_bytes_min - 1, disk_bytes=200 << 30)
+    cluster[2].room = short
+    cluster.run_seconds(2)
+    assert not drained(cluster, 3)
+    cluster[3].room = short
+    cluster.run_seconds(2)
+    assert drained(cluster, 3)
+
+
+def the_leader_changes_after_a_grant() -> None:
+    cluster = three_nodes()
+    assert drained(cluster, 2)
+    cluster[1].ask("RAFT TRANSFER")
+    assert cluster.leader is cluster[3]
+    cluster.run_seconds(1)
+    assert not drained(cluster, 1)
+
+
+def the_leader_is_lost_before_it_commits_a_grant() -> None:
+    cluster = Cluster(5)
+    cluster.elect(1)
+    for node_id in (3, 4, 5):
+        cluster[node_id].disk.is_slow = True
+    assert not drained(cluster, 2)
+    cluster.heal()
+    stop(cluster, 1)
+    cluster.run_seconds(2)
+    assert drained(cluster, 2, 3) == {2}
+
+
+def the_leader_drains() -> None:
+    cluster = three_nodes()
+    assert drained(cluster, 1)
+    stop(cluster, 1)
+    assert commits(cluster)
+
+
+def all_drain() -> None:
+    cluster = three_nodes()
+    assert drained(cluster, 1, 2, 3) == {1, 2, 3}
+
+
+def all_drain_one_after_the_other() -> None:
+    cluster = three_nodes()
+    assert drained(cluster, 3)
+    stop(cluster, 3)
+    cluster.run_seconds(4)
+    assert not drained(cluster, 2)
+    assert drained(cluster, 1, 2) == {1, 2}
+
+
+def an_interrupted_drain_is_no_shutdown() -> None:
+    cluster = three_nodes()
+    stop(cluster, 3)
+    assert not drained(cluster, 2)
+    cluster.run_seconds(6)
+    assert not drained(cluster, 1)
+
+
+def a_request_to_end_an_earlier_grant_arrives_late() -> None:
+    cluster = three_nodes()
+    assert drained(cluster, 2)
+    late = GrantRequest(cluster.cluster_id, 2, cluster[1].core.membership.grant_of(2), NO_GRANT)
+    cluster.restart(2)
+    cluster.run_seconds(1)
+    assert drained(cluster, 2)
+    cluster[1].engine.drain.on_request(msgspec.msgpack.encode(late))
+    assert not drained(cluster, 3)
+
+
+def a_drain_is_repeated_after_a_failure() -> None:
+    cluster = three_nodes()
+    assert drained(cluster, 2)
+    assert drained(cluster, 2)
+    stop(cluster, 3)
+    assert not drained(cluster, 2)
+
+
+def a_drained_node_never_stops() -> None:
+    cluster = three_nodes()
+    assert drained(cluster, 2)
+    cluster.run_seconds(GRANT_SECONDS - 2)
+    assert not drained(cluster, 3)
+    cluster.run_seconds(2)
+    assert drained(cluster, 3)
+
+
+def members_are_removed_after_a_grant() -> None:
+    cluster = three_nodes()
+    assert drained(cluster, 2)
+    client = cluster[1].connect()
+    assert client.ask("RAFT REMOVE 3") == []
+    cluster.run(100)
+    assert cluster[1].core.membership.voters == (1, 2, 3)
+    cluster[1].ask("RAFT REMOVE 2")
+    assert cluster[1].core.membership.grants == ()
+
+
+CASES: list[tuple[Scenario, BrokenRule]] = [
+    (two_drain_at_once, edited(Drain._why_it_is_needed, "*granted, ", "")),
+    (two_drain_at_once, returning(Drain, "on_second", None)),
+    (one_drains_while_another_is_down, edited(Drain._why_it_is_needed, ", *missing", "")),
+    (one_drains_while_another_is_behind, returning(RaftCore, "has_caught_up", True)),
+    (disks_are_short_of_space, edited(Drain._responding_ids, "peer.handicap <= handicap_max and ", "")),
+    (the_leader_changes_after_a_grant, edited(membership.encode_membership, "if membership.grants", "if 0")),
+    (the_leader_changes_after_a_grant, edited(Group.hand_over, "is_able, stays,", "is_able,")),
+    (the_leader_is_lost_before_it_commits_a_grant, edited(Drain.poll, "committed_membership", "membership")),
+    (the_leader_is_lost_before_it_commits_a_grant, edited(Drain._answer, "committed_", "")),
+    (the_leader_drains, returning(Drain, "_hand_over", None)),
+    (all_drain, returning(Drain, "_running_ids", {0})),
+    (all_drain_one_after_the_other, returning(Drain, "_running_ids", {1, 2, 3})),
+    (an_interrupted_drain_is_no_shutdown, edited(Drain._decide, "< _REQUEST_NS", ">= 0")),
+    (
+        a_request_to_end_an_earlier_grant_arrives_late,
+        edited(Drain._is_pending, "token == request.old_token and ", ""),
+    ),
+    (a_drain_is_repeated_after_a_failure, edited(Drain.poll, " or attempt.is_complete", "")),
+    (a_drained_node_never_stops, edited(Drain.poll, "GRANT_SECONDS * ", "")),
+    (
+        members_are_removed_after_a_grant,
+        edited(reconfiguration._check_majority_is_active, "stopping.union(silent)", "silent"),
+    ),
+]
+
+
+@pytest.mark.parametrize(("scenario", "broken_rule"), CASES, ids=[each.__name__ for each, _ in CASES])
+def test_a_scenario_passes_and_catches_its_broken_rule(scenario: Scenario, broken_rule: BrokenRule) -> None:
+    assert_catches(scenario, broken_rule)
+
+
+def test_a_grant_reaches_a_later_leader_in_a_snapshot() -> None:
+    cluster = Cluster(5)
+    leader = cluster.elect(1)
+    cluster.isolate(5)
+    assert drained(cluster, 2)
+    leader.ask("RAFT COMPACT")
+    leader.flush()
+    cluster.run(100)
+    assert leader.engine.compactor.first_index > cluster[5].core.last_index + 1
+    cluster.heal()
+    cluster.run_seconds(1)
+    cluster.elect(5)
+    assert drained(cluster, 3, 4) == {3}
+
+
+def test_a_learner_and_a_removed_node_need_no_grant() -> None:
+    cluster = with_learners()
+    assert reply_at(cluster, 4) == b"it has no vote"
+    cluster[1].ask("RAFT REMOVE 2")
+    cluster.run(200)
+    assert reply_at(cluster, 2) == b"it has no vote"
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_a_group_that_can_never_spare_a_voter_does_not_wait(count: int) -> None:
+    assert reply_at(Cluster(count), 1) == b"a group of fewer than three voters can never spare one"
+
+
+def test_a_node_without_a_leader_waits_for_a_limited_time() -> None:
+    cluster = three_nodes()
+    cluster.run_seconds(2)
+    stop(cluster, 1)
+    stop(cluster, 2)
+    cluster.run_seconds(LEADERLESS_SECONDS - 1)
+    assert str(reply_at(cluster, 3)) == "TRYAGAIN no leader is known"
+    cluster.run_seconds(2)
+    assert reply_at(cluster, 3) == b"it has had no leader for 30 s"
+
+
+@pytest.mark.parametrize("fields", [[b"another cluster!", 2, 0, 1], [bytes(16), 2, 0, 1 << 32], []])
+def test_an_invalid_request_is_refused(fields: list[object]) -> None:
+    with pytest.raises(ProtocolError):
+        three_nodes()[1].engine.drain.on_request(msgspec.msgpack.encode(fields))
+
+
+@pytest.mark.parametrize(("count", "seed"), [(3, 1), (5, 3)])
+def test_nodes_that_drain_and_restart_at_random_keep_a_majority(count: int, seed: int) -> None:
+    """The last node never drains, so this is no shutdown. Leadership moves at random too."""
+    random = Random(seed)
+    cluster = Cluster(count, seed=seed)
+    cluster.elect(1)
+    may_stop: set[int] = set()
+    restarts_count = 0
+    for step in range(150):
+        node = cluster[random.randrange(1, count)]
+        if node.is_stopped:
+            cluster.restart(node.node_id)
+            may_stop.remove(node.node_id)
+            restarts_count += 1
+        elif node.node_id in may_stop:
+            node.is_stopped = True
+        elif node is cluster.leader and random.random() < 0.3:
+            node.ask("RAFT TRANSFER")
+        elif isinstance(reply_at(cluster, node.node_id), bytes):
+            may_stop.add(node.node_id)
+        assert 2 * len(may_stop) < count
+        cluster.run(30)
+        for each in cluster.nodes.values():
+            if step % 5 == 0 and not each.is_stopped:
+                each.server.on_second()
+    assert restarts_count >= 5
