@@ -48,7 +48,7 @@ def test_members_are_added_replaced_and_removed_from_the_command_line(tmp_path: 
         roles = {each["id"]: each["role"] for each in member(tmp_path, fifth, "list")}
         assert roles == {leader.node_id: "leader", follower.node_id: "voter", 5: "voter"}
         near = f"127.0.0.1:{follower.port}"
-        done = raftkv("transfer-leader", "--to", "5", "--node", near, cwd=tmp_path)
+        done = raftkv("transfer-leader", "--to", f"127.0.0.1:{fifth.port}", "--node", near, cwd=tmp_path)
         assert (done.returncode, done.stdout) == (0, "node 5 is the leader\n")
 
 

@@ -1,1 +1,1 @@
-"""`raftkv member` and `raftkv transfer-leader`. `main` has the commands, and `leader` sends requests."""
+"""`raftkv member`, `transfer-leader` and `drain`. `main` has the commands, and the others send requests."""

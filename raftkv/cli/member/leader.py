@@ -18,10 +18,20 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Table
 
-from raftkv.cli.client import Address, CliFailure, Login, NodeUnavailable, as_map, ask_once, encode_request
+from raftkv.cli.client import (
+    Address,
+    CliFailure,
+    Login,
+    NodeUnavailable,
+    PasswordRefused,
+    as_map,
+    ask_once,
+    encode_request,
+)
 from raftkv.cli.status.tables import shown
-from raftkv.engine.config.addresses import join_address
+from raftkv.engine.config.addresses import join_address, name_nodes
 from raftkv.engine.transport.resolver import Resolver
+from raftkv.raft.reconfiguration import NOT_CAUGHT_UP
 from raftkv.server.core.membership import WAS_REMOVED
 
 #: Interval at which the leader is asked while waiting for something.
@@ -63,6 +73,10 @@ class MemberRow:
         """True if the member votes and is not about to leave."""
         return self.role in ("leader", "voter")
 
+    def is_at(self, host: str, port: int, peer_port: int) -> bool:
+        """True if the member has this host and one of these ports. With TLS, `self.port` is its TLS port."""
+        return self.host.lower() == host.lower() and (self.port == port or self.peer_port == peer_port)
+
     def as_json(self) -> dict[str, object]:
         """Return the object that `--json` prints."""
         return {key: getattr(self, key) for key in MemberRow.__slots__ if key != "shard" or self.shard}
@@ -102,16 +116,22 @@ class Leader:
             self._known = [row.address for row in rows]
             self.shard = max((row.shard for row in rows), default=0)
             leading = next((row for row in rows if row.role == "leader"), None)
-            own = next((row for row in rows if row.state == "self"), None)
-            if leading is None and own is not None and own.role == "stranger":
-                raise CliFailure(f"{self._address} is node {own.id}, which is not a member; use another node")
-            if leading is not None and leading.state == "self":
+            if leading is None:
+                await self._wait_for_leader(rows)
+                continue
+            if leading.state == "self":
                 return rows
-            if leading is None or hops_count:
+            if hops_count:
                 await self.pause("no leader is known")
-            if leading is not None:
-                hops_count += 1
-                self._address = leading.address
+            hops_count += 1
+            self._address = leading.address
+
+    async def _wait_for_leader(self, rows: Sequence[MemberRow], /) -> None:
+        """Pause after a node has listed no leader. Raises CliFailure if that node will never know one."""
+        own = next((row for row in rows if row.state == "self"), None)
+        if own is not None and own.role == "stranger":
+            raise CliFailure(f"{self._address} is node {own.id}, which is not a member; use another node")
+        await self.pause("no leader is known")
 
     async def say(self, *words: str) -> int | str | None:
         """Send a request to the leader, repeat it if it had no effect, and return the reply.
@@ -184,6 +204,57 @@ class Leader:
         return max(0.001, self._deadline_s - time.monotonic())
 
 
+class PatientLeader(Leader):
+    """A client of the leader that asks one node after the other until its deadline, even if none runs yet."""
+
+    def __init__(
+        self,
+        address: Address,
+        *,
+        login: Login,
+        timeout_seconds: float,
+        others: Sequence[Address],
+        on_wait: Callable[[str], None],
+    ) -> None:
+        """`on_wait` gets the reason for each pause."""
+        super().__init__(address, login=login, timeout_seconds=timeout_seconds, others=others)
+        self._candidates = [*others, address]
+        self._on_wait = on_wait
+
+    async def pause(self, reason: str = "a change is in progress", *, seconds: float = POLL_SECONDS) -> None:
+        self._on_wait(reason)
+        await super().pause(reason, seconds=seconds)
+
+    async def _wait_for_leader(self, _rows: Sequence[MemberRow], /) -> None:
+        await self._try_another(NodeUnavailable(str(self._address), "knows no leader"))
+
+    async def _try_another(self, failure: NodeUnavailable) -> None:
+        if isinstance(failure, PasswordRefused):
+            raise failure
+        await self.pause(str(failure))
+        self._address, *rest = dict.fromkeys(self._candidates + self._known)
+        self._candidates = [*rest, self._address]
+
+
+#: A member's id, or its host, port and peer port.
+MemberName = int | tuple[str, int, int]
+
+
+async def id_of(leader: Leader, name: MemberName) -> int:
+    """Return the id of a member. Raises CliFailure unless an address belongs to exactly one member."""
+    if isinstance(name, int):
+        return name
+    rows = await leader.members()
+    ids = [row.id for row in rows if row.is_at(*name)]
+    address = join_address(*name[:2])
+    if not ids:
+        known = ", ".join(str(row.address) for row in rows)
+        raise CliFailure(f"no member has the address {address}; the members are at {known}")
+    if len(ids) > 1:
+        raise CliFailure(f"{name_nodes(ids)} have the address {address}; name one of them by its id")
+    return ids[0]
+
+
 #: Called repeatedly with the state of a new member while it catches up.
 OnProgress = Callable[[MemberRow], None]
 
@@ -228,11 +299,36 @@ async def add(
         await leader.pause()
 
 
+async def promote(leader: Leader, node_id: int, on_progress: OnProgress) -> MemberRow:
+    """Make a learner a voter once it has caught up, and return it. Raises CliFailure."""
+    while True:
+        row = next((row for row in await leader.members() if row.id == node_id), None)
+        if row is None:
+            raise CliFailure(f"node {node_id} is not a member")
+        if row.is_voting:
+            return row
+        on_progress(row)
+        if not await maybe_promote(leader, row):
+            await leader.pause(f"node {node_id} has not caught up")
+
+
+async def maybe_promote(leader: Leader, row: MemberRow) -> bool:
+    """Promote a learner if it has caught up. Return True if it votes now. Raises CliFailure."""
+    if row.role != "learner":  # the leader promotes a staged learner by itself
+        return False
+    try:
+        return await leader.say("RAFT", "PROMOTE", str(row.id)) is not None
+    except CliFailure as refusal:
+        if str(refusal).endswith(NOT_CAUGHT_UP):
+            return False
+        raise
+
+
 async def remove(leader: Leader, node_id: int) -> bool:
     """Remove a member. Return False if it had been removed before. Raises CliFailure."""
-    await leader.members()
     was_asked = False
     while True:
+        await leader.members()
         try:
             if await leader.say("RAFT", "REMOVE", str(node_id)) is not None:
                 return True

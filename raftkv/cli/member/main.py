@@ -1,11 +1,12 @@
-"""The command line of `raftkv member ...` and `raftkv transfer-leader`.
+"""The command line of `raftkv member ...`, `raftkv transfer-leader` and `raftkv drain`.
 
-`leader` sends the requests to the cluster. Exit codes: 0 done, 1 failed, 2 the command line is wrong.
+Exit codes: 0 done, 1 failed, 2 the command line is wrong.
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
 import sys
 from collections.abc import Callable, Coroutine
 from functools import partial
@@ -21,26 +22,26 @@ from raftkv.cli.options import (
     with_options,
     write_result,
 )
-from raftkv.engine.config.addresses import parse_address
+from raftkv.engine.config.addresses import Member, parse_address
 from raftkv.engine.config.settings import ConfigError
 
 if TYPE_CHECKING:
-    from raftkv.cli.member.leader import Leader
+    from raftkv.cli.member.leader import Leader, MemberName, MemberRow
 
 _Outcome = TypeVar("_Outcome")
 
 app = typer.Typer(
     add_completion=False,
     no_args_is_help=True,
-    help="List, add, replace and remove the nodes of a running cluster.",
+    help="List, set, add, promote, replace and remove the nodes of a running cluster.",
 )
 
-_Id = Annotated[int, typer.Argument(metavar="ID", min=1, help="A member's id.")]
+_Member = Annotated[str, typer.Argument(metavar="MEMBER", help="A member's id, or its HOST:PORT.")]
 _Address = Annotated[
     str,
     typer.Argument(
         metavar="HOST:PORT[@PEER_PORT]",
-        help="Address of a node started with --join invitation. PEER_PORT defaults to PORT + 10000.",
+        help="Address of a running node that is empty or was removed. PEER_PORT defaults to PORT + 10000.",
     ),
 ]
 
@@ -57,7 +58,40 @@ def list_members(options: Options) -> None:
 
     from raftkv.cli.member.leader import table_of
 
-    Console().print(table_of(rows))
+    Console(width=None if sys.stdout.isatty() else 1000).print(table_of(rows))
+
+
+@app.command("set", epilog=EXIT_CODES)
+@with_options(timeout_s=600)
+def set_members(
+    options: Options,
+    texts: Annotated[
+        list[str],
+        typer.Argument(metavar="ADDRESS...", help="All nodes that shall vote, as in the setting members."),
+    ],
+    is_dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would change.")] = False,
+) -> None:
+    """Make the listed nodes the voters, and then remove all other members, including learners.
+
+    It waits for listed nodes that do not run yet. After an interruption, run it again.
+    """
+    from raftkv.cli.member import reconcile
+    from raftkv.cli.member.leader import PatientLeader
+
+    listed = _listed_in(texts)
+    first = address_of(options.node, options.tls)
+    # The list has no TLS ports. They are usually the same on all hosts.
+    others = [Address(each.host, first.port if options.tls else each.port) for each in listed]
+    connect = partial(PatientLeader, others=others, on_wait=_reporter("waiting: "))
+    if is_dry_run:
+        rows = _ask_leader(options, lambda leader: leader.members(), connect)
+        changes = reconcile.plan_for(rows, listed, {}).addresses()
+        lines = [f"would {verb} {each}" for verb, addresses in changes.items() for each in addresses]
+        write_result("\n".join(lines) or "nothing would change", changes, is_json=options.is_json)
+        return
+    rows = _ask_leader(options, lambda leader: reconcile.set_members(leader, listed, _reporter()), connect)
+    text = "\n".join(f"node {row.id} at {row.address} is a voter" for row in rows)
+    write_result(text, [row.as_json() for row in rows], is_json=options.is_json)
 
 
 @app.command(epilog=EXIT_CODES)
@@ -66,7 +100,7 @@ def add(
     options: Options,
     address: _Address,
     is_learner: Annotated[
-        bool, typer.Option("--learner", help="Replicate all data to the node, but never let it vote.")
+        bool, typer.Option("--learner", help="Replicate all data to the node, but do not let it vote.")
     ] = False,
 ) -> None:
     """Add a node, and wait until it has all data and votes."""
@@ -86,41 +120,60 @@ def add(
 
 @app.command(epilog=EXIT_CODES)
 @with_options(timeout_s=600)
-def replace(
-    options: Options,
-    replaced_id: _Id,
-    address: _Address,
-) -> None:
+def promote(options: Options, member: _Member) -> None:
+    """Make a learner a voter, as soon as it has all data."""
+    from rich.console import Console
+
+    from raftkv.cli.member.leader import id_of, shown_progress
+    from raftkv.cli.member.leader import promote as promote_member
+
+    name = _name_in(member)
+
+    async def work(leader: Leader) -> MemberRow:
+        with shown_progress(Console(quiet=options.is_json)) as on_progress:
+            return await promote_member(leader, await id_of(leader, name), on_progress)
+
+    row = _ask_leader(options, work)
+    write_result(f"node {row.id} at {row.address} is a voter", row.as_json(), is_json=options.is_json)
+
+
+@app.command(epilog=EXIT_CODES)
+@with_options(timeout_s=600)
+def replace(options: Options, member: _Member, address: _Address) -> None:
     """Replace a voter by a new node, and wait until the new node has all data and votes."""
     from rich.console import Console
 
     from raftkv.cli.member.leader import add as add_member
-    from raftkv.cli.member.leader import shown_progress
+    from raftkv.cli.member.leader import id_of, shown_progress
 
+    name = _name_in(member)
     newcomer, peer_port = _newcomer_of(address)
-    with shown_progress(Console(quiet=options.is_json)) as on_progress:
-        work = partial(
-            add_member,
-            address=newcomer,
-            peer_port=peer_port,
-            replaced_id=replaced_id,
-            on_progress=on_progress,
-        )
-        row = _ask_leader(options, work)
+
+    async def work(leader: Leader) -> tuple[int, MemberRow]:
+        old_id = await id_of(leader, name)
+        with shown_progress(Console(quiet=options.is_json)) as on_progress:
+            row = await add_member(leader, newcomer, peer_port, replaced_id=old_id, on_progress=on_progress)
+        return old_id, row
+
+    replaced_id, row = _ask_leader(options, work)
     text = f"node {row.id} at {row.address} has replaced node {replaced_id}"
     write_result(text, row.as_json(), is_json=options.is_json)
 
 
 @app.command(epilog=EXIT_CODES)
 @with_options(timeout_s=30)
-def remove(
-    options: Options,
-    node_id: _Id,
-) -> None:
-    """Remove a member permanently. Succeeds if it was removed before."""
+def remove(options: Options, member: _Member) -> None:
+    """Remove a member. With the id of a member that was removed before, it succeeds too."""
+    from raftkv.cli.member.leader import id_of
     from raftkv.cli.member.leader import remove as remove_member
 
-    was_member = _ask_leader(options, lambda leader: remove_member(leader, node_id))
+    name = _name_in(member)
+
+    async def work(leader: Leader) -> tuple[int, bool]:
+        node_id = await id_of(leader, name)
+        return node_id, await remove_member(leader, node_id)
+
+    node_id, was_member = _ask_leader(options, work)
     outcome = "was removed; you can stop it and delete its data directory"
     text = f"node {node_id} {outcome if was_member else 'had already been removed'}"
     write_result(text, {"id": node_id, "was_member": was_member}, is_json=options.is_json)
@@ -130,36 +183,96 @@ def remove(
 def transfer_leader(
     options: Options,
     to: Annotated[
-        int | None,
-        typer.Option("--to", min=1, metavar="ID", help="New leader. Default: the node with the longest log."),
+        str | None,
+        typer.Option(
+            "--to",
+            metavar="MEMBER",
+            help="Id or HOST:PORT of the new leader. Default: the node with the longest log.",
+        ),
     ] = None,
 ) -> None:
-    """Transfer leadership, for example before maintenance of the leader's machine."""
-    from raftkv.cli.member.leader import transfer
+    """Make another node the leader."""
+    from raftkv.cli.member.leader import id_of, transfer
 
-    leader_id = _ask_leader(options, lambda leader: transfer(leader, to))
+    name = None if to is None else _name_in(to, source="--to")
+
+    async def work(leader: Leader) -> int:
+        return await transfer(leader, None if name is None else await id_of(leader, name))
+
+    leader_id = _ask_leader(options, work)
     write_result(f"node {leader_id} is the leader", {"leader": leader_id}, is_json=options.is_json)
+
+
+@with_options(timeout_s=3600)
+def drain(options: Options) -> None:
+    """Wait until the node in --node can stop without costing the majority, and does not lead.
+
+    The node keeps running. Stop it within a minute, or run this command again.
+    """
+    from raftkv.cli.member.drain import drain as drain_node
+
+    address = address_of(options.node, options.tls)
+    work = partial(drain_node, address, timeout_seconds=options.timeout_s, on_wait=_reporter("waiting: "))
+    reason = options.with_login(lambda login: asyncio.run(work(login=login)))
+    value = {"node": str(address), "reason": reason}
+    write_result(f"{address} may stop: {reason}", value, is_json=options.is_json)
 
 
 def add_to(root: typer.Typer) -> None:
     root.add_typer(app, name="member")
     root.command("transfer-leader", epilog=EXIT_CODES)(transfer_leader)
+    root.command(epilog=EXIT_CODES)(drain)
 
 
-def _ask_leader(options: Options, work: Callable[[Leader], Coroutine[None, None, _Outcome]]) -> _Outcome:
-    """Run `work` with a client of the leader. With shards, name the shard ahead of the result."""
+def _ask_leader(
+    options: Options,
+    work: Callable[[Leader], Coroutine[None, None, _Outcome]],
+    connect: Callable[..., Leader] | None = None,
+) -> _Outcome:
+    """Run `work` with a client of the leader. With shards, name the shard ahead of the result.
+
+    `connect` makes that client, instead of the class `Leader`.
+    """
     from raftkv.cli.member.leader import Leader
 
     address = address_of(options.node, options.tls)
 
     async def begin(login: Login) -> _Outcome:
-        leader = Leader(address, login=login, timeout_seconds=options.timeout_s)
+        leader = (connect or Leader)(address, login=login, timeout_seconds=options.timeout_s)
         outcome = await work(leader)
         if leader.shard and not options.is_json:  # the nodes of different shards can have the same ids
             sys.stdout.write(f"in shard {leader.shard}:\n")
         return outcome
 
     return options.with_login(lambda login: asyncio.run(begin(login)))
+
+
+def _reporter(prefix: str = "") -> Callable[[str], None]:
+    """Return a function that writes a line to standard error, unless it has written that line before."""
+    written: set[str] = set()
+
+    def report(text: str) -> None:
+        if text not in written:
+            written.add(text)
+            sys.stderr.write(f"{prefix}{text}\n")
+
+    return report
+
+
+def _name_in(text: str, *, source: str = "MEMBER") -> MemberName:
+    """Parse a member's id or address. Raises ConfigError."""
+    if re.fullmatch(r"[1-9][0-9]{0,9}", text):
+        return int(text)
+    try:
+        return parse_address(text, for_clients=True)
+    except ValueError:
+        raise ConfigError(f"{text!r} must be a member's id, or its HOST:PORT", source=source) from None
+
+
+def _listed_in(texts: list[str]) -> tuple[Member, ...]:
+    """Parse addresses in the form of the setting `members`. Raises ConfigError."""
+    parsed = map(_newcomer_of, ",".join(texts).split(","))
+    return tuple(Member(0, each.host, each.port, peer_port=peer_port) for each, peer_port in parsed)
 
 
 def _newcomer_of(text: str) -> tuple[Address, int]:

@@ -13,7 +13,19 @@ import pytest
 from rich.console import Console
 
 from raftkv.cli.client import Address, CliFailure, Login, NodeUnavailable
-from raftkv.cli.member.leader import Leader, MemberRow, add, remove, shown_progress, table_of, transfer
+from raftkv.cli.member.leader import (
+    Leader,
+    MemberRow,
+    PatientLeader,
+    add,
+    id_of,
+    remove,
+    shown_progress,
+    table_of,
+    transfer,
+)
+from raftkv.cli.member.reconcile import plan_for
+from raftkv.engine.config.addresses import Member
 from raftkv.server.core.resp.replies import Error, Reply, encode
 from tests.integration.cli.command import raftkv
 from tests.support.ports import free_port_run
@@ -292,6 +304,48 @@ def test_leadership_is_handed_over() -> None:
     assert member.told == ["RAFT TRANSFER", "RAFT TRANSFER 3"]
 
 
+def test_a_patient_client_passes_over_nodes_that_are_down_or_removed() -> None:
+    port = free_port_run(3)
+    down, *others = (Address("127.0.0.1", port + offset) for offset in range(3))
+    removed = FakeMember(port + 1)
+    removed.rows = [row(3, "stranger", port=removed.port, state="self")]
+    leader = FakeMember(port + 2)
+    reasons: list[str] = []
+
+    async def work() -> list[MemberRow]:
+        client = PatientLeader(down, login=Login(), timeout_seconds=30, others=others, on_wait=reasons.append)
+        async with removed.serving(), leader.serving():
+            return await client.members()
+
+    assert asyncio.run(work()) == leader.rows
+    assert reasons == [f"{down} can't be reached: Connection refused", f"{others[0]} knows no leader"]
+
+
+def test_an_address_must_name_exactly_one_member() -> None:
+    member = FakeMember(free_port_run(1))
+    member.rows += [changed(row(2), port=7102), row(3), row(4, "staged", port=7003)]
+
+    async def find(port: int) -> int:
+        async with member.serving():
+            return await id_of(leader_at(member), ("127.0.0.1", port, port + 10_000))
+
+    assert asyncio.run(find(7002)) == asyncio.run(find(7102)) == 2, "its plain port, and its TLS port"
+    with pytest.raises(CliFailure, match=r"^nodes 3 and 4 have the address 127.0.0.1:7003; name one"):
+        asyncio.run(find(7003))
+    with pytest.raises(CliFailure, match=r"^no member has the address 127.0.0.1:7009; the members are at "):
+        asyncio.run(find(7009))
+
+
+def test_a_plan_awaits_replacements_and_removes_the_dead_first_and_the_leader_last() -> None:
+    rows = [row(1, "leader"), row(2), row(3, state="unreachable"), row(4), row(5, "staged", port=7003)]
+    alias = Member(0, "localhost", 7004)
+    absent = Member(0, "127.0.0.1", 7009)
+    plan = plan_for(rows, [Member(0, "127.0.0.1", 7003), alias, absent], {alias: 4})
+    assert plan.to_add == [absent]
+    assert [each.id for each in plan.to_promote] == [5]
+    assert [each.id for each in plan.to_remove] == [3, 2, 1]
+
+
 def test_members_are_shown_in_a_table() -> None:
     """raftkv member list."""
     rows = [
@@ -357,6 +411,7 @@ def test_on_a_terminal_a_bar_says_it() -> None:
         (["member", "add", "nowhere"], "HOST:PORT[@PEER_PORT]: 'nowhere' must be HOST:PORT"),
         (["member", "add", "h:60000"], "HOST:PORT[@PEER_PORT]: 'h:60000' needs a peer port from 1 to 65535"),
         (["member", "add", "h:1@x"], "HOST:PORT[@PEER_PORT]: 'h:1@x' must be HOST:PORT"),
+        (["member", "promote", "0"], "MEMBER: '0' must be a member's id, or its HOST:PORT"),
         (["member", "list", "--node", "h"], "--node: 'h' must be HOST:PORT"),
         (["transfer-leader", "--node", ":1"], "--node: ':1' must be HOST:PORT"),
     ],
