@@ -21,7 +21,6 @@ from pathlib import Path
 from random import Random
 from typing import Final, TypeVar
 
-from raftkv.engine.config.addresses import name_nodes
 from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.config.settings import ENTRY_BYTES_MAX, EngineConfig
 from raftkv.engine.credentials import Secrets
@@ -30,11 +29,10 @@ from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.group import Group
 from raftkv.engine.group.ticker import TICK_NS, Ticker
 from raftkv.engine.health.clock_drift import REFERENCES, Reference
-from raftkv.engine.membership.bootstrap import answers_of_formed, bootstrap_cluster, open_identity
-from raftkv.engine.membership.join import join_cluster
+from raftkv.engine.membership.bootstrap import become_member, open_identity
 from raftkv.engine.snapshots.limits import TransferLimits
 from raftkv.engine.snapshots.manager import SnapshotManager
-from raftkv.engine.storage.directory import NO_ID, DataDir, Identity
+from raftkv.engine.storage.directory import DataDir, Identity
 from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.healing import open_state
 from raftkv.engine.storage.log.protocols import AnyLogStore
@@ -43,7 +41,6 @@ from raftkv.engine.storage.space import Disks, DiskSpace, clear_leftovers, room_
 from raftkv.engine.storage.state.recovery import recover_log
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.engine.storage.threads import SyncWriter, Worker
-from raftkv.engine.transport.handshake import BOOTSTRAP, Address
 from raftkv.engine.transport.limits import TransportLimits
 from raftkv.engine.transport.listener import Callbacks
 from raftkv.engine.transport.network import Network, TcpNetwork
@@ -177,13 +174,11 @@ class Launcher:
         self._stack = stack
         self._environment = environment or Environment()
         self.loop = self._environment.make_loop(on_failure)
-        data_dir = self._data_dir = DataDir.open(
-            Path(config.data_dir), None if config.join else config.node_id
-        )
+        data_dir = self._data_dir = DataDir.open(Path(config.data_dir), None)
         stack.enter_context(closing(data_dir))
         if data_dir.diverged:
             raise DataDirRefused(data_dir.path, data_dir.diverged)
-        identity = self._open_identity(data_dir)
+        identity = open_identity(data_dir, config, nonce=self._environment.random.randbytes(16))
         # Once the cluster is formed or a backup restored, log and state exist. A missing one was lost.
         is_new = identity.cluster_id is None and not identity.restored
         clear_leftovers(data_dir)
@@ -202,66 +197,27 @@ class Launcher:
         assert self._data_dir.identity is not None, "the identity was not saved"
         return self._data_dir.identity
 
-    def _open_identity(self, data_dir: DataDir) -> Identity:
-        """Return the node's identity from its data directory, or create one in a new directory."""
-        config = self.config
-        nonce = self._environment.random.randbytes(16)
-        if not config.join:
-            return open_identity(
-                data_dir,
-                node_id=config.node_id,
-                members=tuple((member.node_id, member.peer_address) for member in config.members),
-                nonce=nonce,
-                cluster_version=own_cluster_version(config.cluster_version_max),
-            )
-        known = data_dir.identity
-        if known is not None and known.cluster_id is None and known.node_id != NO_ID:
-            raise DataDirRefused(
-                data_dir.path,
-                f"it was created for node {known.node_id} of a new cluster; empty it to join another",
-            )
-        if known is None:
-            data_dir.save_identity(Identity(NO_ID, (), nonce))
-        return self._identity
-
     async def enter_cluster(self, *, on_waiting: Callable[[str], None]) -> None:
-        """Listen for peers, and wait until the cluster is formed or joined. Raises OSError, JoinRefused.
+        """Listen for peers, and wait until the cluster is formed or joined.
 
-        If that needs other nodes, `on_waiting` is called with the reason once this one listens.
+        While that needs other nodes, `on_waiting` is called again and again with the reason. Raises OSError,
+        DataDirRefused, StorageFailure.
         """
-        config = self.config
-        random = self._environment.random
-        is_new = self._identity.cluster_id is None
-        if config.join and is_new:
-            transport = self._make_transport(peers={})  # only for questions: there are no peers yet
-            await transport.listen()
-            on_waiting(f"waiting to be admitted to the cluster (join = {config.join})")
-            try:
-                await join_cluster(config, self._data_dir, transport, random=random)
-            finally:
-                await transport.close()
-        if config.join:
-            self.config = config.with_node_id(self._identity.node_id)
         transport = self._transport = self._make_transport()
         await transport.listen()
         self._stack.push_async_callback(transport.close)
-        if config.join:
-            transport.answer_questions(BOOTSTRAP, answers_of_formed(self._identity))
-            return
-        if is_new and config.other_members:
-            initial_members = name_nodes(member.node_id for member in config.members)
-            on_waiting(f"bootstrapping the cluster: waiting until {initial_members} all run")
-        how_to_replace = config.how_to_replace(str(config.node_id))
-        await bootstrap_cluster(self._data_dir, transport, random=random, how_to_replace=how_to_replace)
+        identity = await become_member(
+            self.config, self._data_dir, transport, random=self._environment.random, on_waiting=on_waiting
+        )
+        self.config = self.config.with_node_id(identity.node_id)
+        transport.assign_id(identity.node_id)
 
-    def _make_transport(self, peers: dict[int, Address] | None = None) -> Transport:
+    def _make_transport(self) -> Transport:
         config = self.config
-        if peers is None:
-            peers = {each.node_id: (each.peer_host, each.peer_port) for each in config.other_members}
         transport = Transport(
             node_id=config.node_id,
             bind=(config.peer_bind, config.peer_port),
-            peers=peers,
+            peers={},
             limits=TransportLimits(
                 frame_bytes_max=MESSAGE_BYTES_MAX,
                 busy_ms_max=config.busy_ms_max,  # if it is raised later, a busy peer is only dialed again

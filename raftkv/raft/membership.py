@@ -115,6 +115,10 @@ class Membership:
         """True if this node alone is a majority."""
         return self.voters == (node_id,) and self.outgoing in ((), (node_id,))
 
+    def staging_of(self, node_id: int) -> Staged | None:
+        """Return a learner's entry in `staged`. None if the node does not become a voter automatically."""
+        return next((staged for staged in self.staged if staged.node_id == node_id), None)
+
     def address_of(self, node_id: int) -> bytes:
         """Return a member's address, empty if it isn't known."""
         return dict(self.addresses).get(node_id, b"")
@@ -138,6 +142,17 @@ class AddMember:
     replaces: int = NOBODY
     #: Must be higher than all ids used before. NOBODY selects the next free one.
     node_id: int = NOBODY
+    #: A learner that is removed in the same step, or NOBODY.
+    supersedes: int = NOBODY
+
+
+@dataclass(frozen=True, slots=True)
+class StageLearner:
+    """Make a learner a voter automatically, once it has caught up."""
+
+    node_id: int
+    #: The voter that it replaces then, or NOBODY.
+    replaces: int = NOBODY
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,7 +185,7 @@ class SetGrants:
     grants: tuple[tuple[int, int], ...]
 
 
-MembershipChange = AddMember | RemoveMember | PromoteLearner | MoveMembers | SetGrants
+MembershipChange = AddMember | StageLearner | RemoveMember | PromoteLearner | MoveMembers | SetGrants
 
 
 def changed(old: Membership, change: MembershipChange) -> Membership:
@@ -181,6 +196,8 @@ def changed(old: Membership, change: MembershipChange) -> Membership:
     assert not old.is_joint, "the previous change is not complete"
     if isinstance(change, AddMember):
         return _with_learner(old, change)
+    if isinstance(change, StageLearner):
+        return _with_staged(old, Staged(change.node_id, change.replaces))
     if isinstance(change, MoveMembers):
         for node_id, _ in change.addresses:
             _check_is_member(old, node_id)
@@ -204,27 +221,35 @@ def _with_learner(old: Membership, change: AddMember) -> Membership:
     node_id = change.node_id or old.newest_id + 1
     if node_id <= old.newest_id:
         raise ChangeRefused(f"id {node_id} was used before, the next free one is {old.newest_id + 1}")
+    if change.supersedes != NOBODY:
+        _check_is_learner(old, change.supersedes)
+        old = _without(old, change.supersedes)
     if len(old.member_ids) >= MEMBERS_MAX:
         raise ChangeRefused(f"there are {MEMBERS_MAX} members already")
-    if change.replaces != NOBODY and change.replaces not in old.voters:
-        raise ChangeRefused(f"node {change.replaces} is not a voter and can't be replaced")
-    if any(staged.replaces == change.replaces != NOBODY for staged in old.staged):
-        raise ChangeRefused(f"node {change.replaces} is being replaced already")
-    staged = (*old.staged, Staged(node_id, change.replaces)) if change.is_staged else old.staged
-    return replace(
+    new = replace(
         old,
         learners=(*old.learners, node_id),
-        staged=staged,
         addresses=_with_addresses(old, (node_id, change.address)),
         newest_id=node_id,
     )
+    return _with_staged(new, Staged(node_id, change.replaces)) if change.is_staged else new
+
+
+def _with_staged(old: Membership, new: Staged) -> Membership:
+    _check_is_learner(old, new.node_id)
+    if new.replaces != NOBODY and new.replaces not in old.voters:
+        raise ChangeRefused(f"node {new.replaces} is not a voter and can't be replaced")
+    for staged in old.staged:
+        if staged.replaces == new.replaces != NOBODY:
+            raise ChangeRefused(f"node {new.replaces} is being replaced already")
+        if staged.node_id == new.node_id and staged.replaces != NOBODY:
+            raise ChangeRefused(f"node {new.node_id} is replacing node {staged.replaces} already")
+    others = (staged for staged in old.staged if staged.node_id != new.node_id)
+    return replace(old, staged=(*others, new))
 
 
 def _with_promoted(old: Membership, node_id: int) -> Membership:
-    if node_id in old.voters:
-        raise ChangeRefused(f"node {node_id} is already a voter")
-    if node_id not in old.learners:
-        raise ChangeRefused(f"node {node_id} is not a learner")
+    _check_is_learner(old, node_id)
     replaced = {staged.replaces for staged in old.staged if staged.node_id == node_id}
     return replace(
         old,
@@ -271,6 +296,13 @@ def _with_addresses(old: Membership, *told: tuple[int, bytes]) -> tuple[tuple[in
                 f"address of {len(address)} bytes, more than the maximum of {ADDRESS_BYTES_MAX}"
             )
     return tuple(sorted({**dict(old.addresses), **dict(told)}.items()))
+
+
+def _check_is_learner(membership: Membership, node_id: int) -> None:
+    if node_id in membership.voters:
+        raise ChangeRefused(f"node {node_id} is already a voter")
+    if node_id not in membership.learners:
+        raise ChangeRefused(f"node {node_id} is not a learner")
 
 
 def _check_is_member(membership: Membership, node_id: int) -> None:

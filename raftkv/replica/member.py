@@ -23,7 +23,6 @@ from raftkv.engine.group.proposals import NoSpace
 from raftkv.engine.group.ticker import Interval
 from raftkv.engine.launcher import Environment, Launcher
 from raftkv.engine.status import Failed, Operation, Succeeded, Waiting, suffrage_of
-from raftkv.engine.storage.directory import Identity, read_identity
 from raftkv.engine.storage.errors import StateDamaged
 from raftkv.engine.storage.log.memory import MemoryLog
 from raftkv.engine.storage.log.pluggable import BufferedLog, LogStorage
@@ -43,7 +42,7 @@ from raftkv.replica.errors import (
 )
 from raftkv.replica.machines import ByteMachine, RowMachine
 from raftkv.replica.rpc import CHANGE, RpcClient, RpcServer, WaitForRoom
-from raftkv.replica.settings import ReplicaConfig, address_of, make_config, membership_fields, network_of
+from raftkv.replica.settings import address_of, make_config, members_of, network_of
 
 log = logging.getLogger(__name__)
 
@@ -116,10 +115,7 @@ class ClusterMember(ABC):
         *,
         address: str = "",
         members: Sequence[str] = (),
-        join: str = "",
         listen: str = "",
-        learner: bool = False,
-        replaces: int = NOBODY,
         storage: str | OpenLog = "",
         network: str | Network = "",
         **settings: Any,
@@ -128,10 +124,8 @@ class ClusterMember(ABC):
             raise ValueError("a replica needs a directory; only storage='memory' works without one")
         if directory is not None and storage == "memory":
             raise ValueError("storage='memory' takes no directory, because nothing outlasts the process")
-        if not address and (members or join or listen):
+        if not address and (members or listen):
             raise ValueError("a replica in a cluster needs its own address")
-        if (learner or replaces) and not join:
-            raise ValueError("learner and replaces are for a replica that joins")
         storage = storage or ("memory" if directory is None else "rocksdb")
         if isinstance(storage, str) and storage not in ("rocksdb", *_LOGS):
             raise ValueError(f"storage: {storage!r} must be 'rocksdb', 'sqlite', 'memory' or a function")
@@ -145,15 +139,13 @@ class ClusterMember(ABC):
         self._directory = None if directory is None else Path(directory).absolute()
         address = address or "localhost:1"
         bind, port = address_of(listen or address, "listen" if listen else "address")
-        fields = {"bind": bind, "peer_port": port, "join_as_learner": learner, "join_in_place_of": replaces}
-
-        def config_for(path: Path, known: Identity | None) -> ReplicaConfig:
-            membership = membership_fields(address, members, join, known)
-            return make_config(settings, data_dir=str(path), **membership, **fields)
-
-        self._config_for = config_for
-        self._is_told_to_join = bool(join)
-        self._config = make_config(settings, **fields)  # until the directory is read
+        self._config = make_config(
+            settings,
+            bind=bind,
+            peer_port=port,
+            address=address_of(address),
+            members=members_of(members or [address]),
+        )
         self._pid = os.getpid()
         self._task: asyncio.Task[None] | None = None
         self._is_started = False
@@ -235,7 +227,7 @@ class ClusterMember(ABC):
             if any((directory / name).exists() for name in _OWNERS if name != self._KIND):
                 raise Stopped(f"{directory} has the data of another kind of replica, or of a Redis node")
             path = directory / self._KIND
-            self._config = self._config_for(path, read_identity(path))
+            self._config = replace(self._config, data_dir=str(path))
             self._secrets = Secrets(self._config, purpose=self._KIND)
             stack.callback(asyncio.create_task(self._secrets.watch()).cancel)
             self._launcher = launcher = Launcher(
@@ -253,9 +245,10 @@ class ClusterMember(ABC):
             resources.links.accept_callers(lambda: RpcServer(self._config.command_bytes_max, self._serve))
             self._second = Interval(resources.clock, 1)
             self._is_started = True
-            if len(self._config.members) == 1 < len(self.members) and not self._is_told_to_join:
+            if unlisted := self._engine.address_book.unlisted_voters():
                 log.warning(
-                    "give this replica join=, or it bootstraps a new cluster if its directory is lost"
+                    "add %s to members: if all listed replicas lose their data, they form a second cluster",
+                    ", ".join(each.address for each in unlisted),
                 )
             launcher.start(self._engine, on_tick=self._on_tick, tick_due_ns=self._tick_due_ns)
             self._is_listening.set()
@@ -518,9 +511,10 @@ class ClusterMember(ABC):
     # -- changes of the members, at any replica ---------------------------------------------
 
     async def add(self, address: str, *, learner: bool = False, replaces: int = NOBODY) -> int:
-        """Admit the replica that waits at `HOST:PORT` with `join="invitation"`. Return its id.
+        """Make the replica at `HOST:PORT` a voter once it has caught up. Return its id.
 
-        `learner` and `replaces` are as for `Replica`.
+        It must be empty or a learner. With `learner`, it gets no vote. `replaces` is the id of a voter that
+        is removed when the new one gets its vote.
         """
         host, port = address_of(address)
         return await self._change(

@@ -14,7 +14,6 @@ from raftkv.engine.engine import Resources
 from raftkv.engine.group.ticker import NEVER_NS
 from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.engine.transport.network import Network
-from raftkv.raft.types import NOBODY
 from raftkv.replica.client import Commands
 from raftkv.replica.errors import RESULT, CommandFailed, NotDone, Refusal, error_reply, result_in
 from raftkv.replica.machines import ByteMachine, RowMachine, StateMachine
@@ -62,10 +61,7 @@ class Replica(ClusterMember, Commands[S]):
         *,
         address: str = "",
         members: Sequence[str] = (),
-        join: str = "",
         listen: str = "",
-        learner: bool = False,
-        replaces: int = NOBODY,
         storage: str | OpenLog = "",
         network: str | Network = "",
         **settings: Any,
@@ -76,12 +72,9 @@ class Replica(ClusterMember, Commands[S]):
             kind: The subclass of `State`.
             directory: Where the data is kept. One process uses it at a time. Never copy it to make a member.
             address: `HOST:PORT` at which replicas and clients reach this one.
-            members: The addresses of all initial members, the same on each. All must run for the first start.
-                Leave it as it is later.
-            join: Instead of `members`: the address of a member, or `"invitation"` to wait for `add`.
+            members: The addresses of the replicas that should vote, the same on each. An empty replica forms
+                a cluster with them, or joins theirs. If `address` is not among them, it joins as a learner.
             listen: `HOST:PORT` to listen on, if that differs from `address`, as behind NAT.
-            learner: With `join`: stay without a vote.
-            replaces: With `join`: the id of the voter that this replica replaces.
             storage: For the Raft log: `"rocksdb"` (the default), `"sqlite"`, `"memory"`, or a function that
                 opens a `LogStorage`.
             network: `"tcp"` (the default), `"grpc"`, or a `Network`.
@@ -91,8 +84,8 @@ class Replica(ClusterMember, Commands[S]):
             ValueError: An argument or a setting is invalid.
         """
         Commands.__init__(self, kind)
-        arguments: dict[str, Any] = {"address": address, "members": members, "join": join, "listen": listen}
-        arguments |= {"learner": learner, "replaces": replaces, "storage": storage, "network": network}
+        arguments: dict[str, Any] = {"address": address, "members": members, "listen": listen}
+        arguments |= {"storage": storage, "network": network}
         ClusterMember.__init__(self, directory, **arguments, **settings)
         self._watched: dict[Hashable, _Watched] = {}
 

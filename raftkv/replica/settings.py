@@ -11,13 +11,13 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any, Final
 
-from raftkv.engine.config.addresses import INVITATION, Member, join_address, parse_address
+from raftkv.engine.config.addresses import Member, Members, parse_address
 from raftkv.engine.config.settings import ConfigError, EngineConfig, is_loopback
-from raftkv.engine.config.values import Flag, Integer, Kind, Text
-from raftkv.engine.storage.directory import Identity
+from raftkv.engine.config.values import Kind, Text
 from raftkv.engine.transport.handshake import Address
 from raftkv.engine.transport.network import Network, TcpNetwork
 from raftkv.engine.version import FIRST_CLUSTER_VERSION
+from raftkv.raft.types import NOBODY
 
 _KEYS: Final = """
     protected_mode cluster_secret_file election_timeout_ms heartbeat_interval_ms clock_drift_percent
@@ -31,11 +31,9 @@ ENGINE_KINDS: Final[Mapping[str, Kind]] = {
     each.name: each.metadata["kind"] for each in fields(EngineConfig) if each.name in _KEYS.split()
 }
 #: The arguments of a replica that a file may have, besides `members`.
-_ARGUMENT_KINDS: Final[Mapping[str, Kind]] = {
-    **dict.fromkeys(("directory", "address", "listen", "join", "storage", "network"), Text()),
-    "learner": Flag(),
-    "replaces": Integer(0, 65535),
-}
+_ARGUMENT_KINDS: Final[Mapping[str, Kind]] = dict.fromkeys(
+    ("directory", "address", "listen", "storage", "network"), Text()
+)
 #: A program calls as soon as it has started, so it needs more patience than a Redis client.
 _LEADER_WAIT_MS: Final = 10_000
 
@@ -43,6 +41,9 @@ _LEADER_WAIT_MS: Final = 10_000
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplicaConfig(EngineConfig):
     """A replica has a single port, and none of the Redis server's."""
+
+    #: Where both clients and peers reach the replica. A client has none.
+    address: Address = ("", 0)
 
     def __post_init__(self) -> None:
         EngineConfig.__post_init__(self)  # super() does not work in a dataclass with slots
@@ -52,11 +53,10 @@ class ReplicaConfig(EngineConfig):
                 " prints a secret), or protected_mode=False if the network is protected by other means"
             )
 
-    def how_to_replace(self, node_id: str) -> str:
-        """Return the advice, for an error message, on how to replace the replica with this id."""
-        return (
-            f"start a new replica in its place, with join='HOST:PORT' of another one and replaces={node_id}"
-        )
+    @property
+    def announced(self) -> Member:
+        """The replica's `address`, for both clients and peers. The id is NOBODY."""
+        return Member(NOBODY, *self.address, *self.address)
 
 
 def address_of(text: str, name: str = "address") -> Address:
@@ -91,41 +91,14 @@ def make_config(settings: Mapping[str, object], **others: Any) -> ReplicaConfig:
         raise ValueError(str(refusal)) from None
 
 
-def membership_fields(
-    address: str, members: Sequence[str], join: str, known: Identity | None
-) -> dict[str, Any]:
-    """Return the fields `node_id`, `members` and `join` of EngineConfig. Raises ValueError.
-
-    `known` is the identity in the replica's directory. Once it has a cluster, it overrides the arguments.
-    """
-    own = address_of(address)
+def members_of(members: Sequence[str]) -> tuple[Member, ...]:
+    """Return the field `members` of EngineConfig for a list of HOST:PORT. Raises ValueError."""
     if isinstance(members, str):
         raise ValueError("members must be a list of addresses, not one string")
-    initial = sorted(address_of(each, "members") for each in members or [address])
-    if len(set(initial)) < len(initial):
+    addresses = [address_of(each, "members") for each in members]
+    if len(set(addresses)) < len(addresses):
         raise ValueError("members has an address twice")
-    if join and members:
-        raise ValueError("give either members, to bootstrap a cluster, or join")
-    # Initial members are numbered in the order of their addresses, so all of them choose the same ids.
-    addresses = dict(enumerate(initial, 1))
-    node_id = initial.index(own) + 1 if own in initial else 0
-    if known is not None and known.cluster_id is not None:
-        is_initial = bool(known.agreed)
-        join = "" if is_initial else join or INVITATION
-        if node_id != known.node_id or len(addresses) != len(known.members):  # the arguments have changed
-            node_id = known.node_id
-            addresses = {each: address_of(text) for each, text in known.members} | {node_id: own}
-    elif not node_id:
-        raise ValueError(f"members must include this replica's address, {address}")
-    if join:  # only the own address counts: the real id comes from the cluster, and then from the directory
-        addresses = {1: own}
-        node_id = 1
-    if join not in ("", INVITATION):
-        host, port = address_of(join, "join")
-        join = f"{join_address(host, port)}@{port}"
-    # A replica has one address for both clients and peers.
-    listed = tuple(Member(each, *at, *at) for each, at in sorted(addresses.items()))
-    return {"node_id": node_id, "members": listed, "join": join}
+    return Members().check([Member(NOBODY, *each, *each) for each in addresses])
 
 
 def arguments_in(source: Mapping[str, object] | str | Path) -> dict[str, Any]:

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import shutil
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -220,7 +221,7 @@ class SimulatedCluster(Generic[_Member]):
             self._tasks[number].append(self._simulation._spawn(program(self[number])))
 
     async def leader(self) -> int:
-        """Wait for a leader that is not cut off from the majority, and return its id."""
+        """Wait for a leader that is not cut off from the majority, and return its number."""
         while (number := self._leader()) is None:
             await asyncio.sleep(TICK_SECONDS)
         return number
@@ -241,6 +242,19 @@ class SimulatedCluster(Generic[_Member]):
             self._note(f"restart {number}")
             await self._kill(number)
             await self._boot(number)
+
+    async def wipe(self, number: int) -> None:
+        """Kill a replica, and delete its data. After a restart it joins with a new id, and the same number.
+
+        That needs a majority of the other voters.
+        """
+        self._check(number)
+        async with self._changing:
+            self._note(f"wipe {number}")
+            await self._kill(number)
+            shutil.rmtree(self._directory / str(number))
+            (self._directory / str(number)).mkdir()
+            self._logs[number] = MemoryLog()
 
     def cut(self, *numbers: int) -> None:
         """Separate these replicas from the others until `heal`. Neither side is told."""
@@ -336,9 +350,12 @@ class SimulatedCluster(Generic[_Member]):
             for task in tasks:
                 task.cancel()
         await self.heal()
+        while any(replica.id is None for replica in self):
+            await asyncio.sleep(TICK_SECONDS)
         leader = self[await self.leader()]
         goal = leader._engine.group.commit_index
-        replicas = {each.id: self[each.id] for each in leader.members}
+        member_ids = {each.id for each in leader.members}
+        replicas = {number: each for number, each in self._replicas.items() if each.id in member_ids}
         groups = [replica._engine.group for replica in replicas.values()]
         while not all(
             each.is_caught_up and goal <= each.commit_index == groups[0].commit_index for each in groups
@@ -358,9 +375,11 @@ class SimulatedCluster(Generic[_Member]):
         running = self._running()
         for number in running:
             replica = self[number]
-            if replica.leader == number and replica._engine.group.is_serving:
+            if replica.id is not None and replica._engine.group.is_serving:
                 voters = replica._engine.group.core.membership.voters
-                reached = [each for each in running if each in voters and {number, each} not in self._cuts]
+                reached = [
+                    each for each in running if self[each].id in voters and {number, each} not in self._cuts
+                ]
                 if 2 * len(reached) > len(voters):
                     return number
         return None

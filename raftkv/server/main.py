@@ -13,8 +13,6 @@ from pathlib import Path
 import uvloop
 
 from raftkv.engine.health.watchdog import Watchdog
-from raftkv.engine.membership.join import JoinRefused
-from raftkv.engine.storage.directory import NO_ID, read_identity
 from raftkv.engine.storage.errors import DataDirRefused, StateDamaged, StorageFailure
 from raftkv.engine.storage.rocks import is_data_lost
 from raftkv.engine.storage.threads import SWITCH_INTERVAL_SECONDS
@@ -53,8 +51,6 @@ def run_node(
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             return runner.run(RunningNode(config, output, config_path, watchdog).run(serve_http))
-    except JoinRefused as refusal:
-        log.critical("this node can't join the cluster: %s", refusal, extra={"event": "fatal"})
     except StateDamaged as damage:
         start_again(damage, watchdog)
     except (StorageFailure, DataDirRefused) as failure:
@@ -86,23 +82,12 @@ def advice_on(failure: StorageFailure | DataDirRefused, config: ServerConfig) ->
     aside = (
         f"`raftkv check {path}` shows the damage. Move the directory away (`mv {path} {path}.damaged`) and"
     )
-    if not config.join and not config.other_members:
+    if not config.other_members:
         return (
             f"{aside} restore a backup, because no other node has this data: `raftkv restore PATH"
-            f" --node-id {config.node_id} --data-dir {path}`"
+            f" --data-dir {path}`"
         )
     return (
-        f"This node must not vote with damaged data. {aside} {config.how_to_replace(_own_id(config))}."
+        f"This node must not vote with damaged data. {aside} start the node again."
         f" This needs a majority of the nodes; without one, see docs/operate/troubleshooting.md"
     )
-
-
-def _own_id(config: ServerConfig) -> str:
-    """Return this node's id. If it joined a running cluster, only the data directory has it."""
-    if not config.join:
-        return str(config.node_id)
-    try:
-        identity = read_identity(Path(config.data_dir))
-    except (DataDirRefused, OSError):
-        identity = None
-    return "ID" if identity is None or identity.node_id == NO_ID else str(identity.node_id)

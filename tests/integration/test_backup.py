@@ -146,13 +146,17 @@ def test_initial_members_of_different_data_form_no_cluster(filled: Cluster, tmp_
 def test_restored_initial_member_joins_no_other_cluster(filled: Cluster, tmp_path: Path) -> None:
     """Its data belongs to another cluster."""
     backup = backed_up(filled.node(1), tmp_path / "backup")
-    data_dir = str(tmp_path / "data")
-    told = raftkv("restore", str(backup), "--data-dir", data_dir, "--node-id", "1", cwd=tmp_path)
-    assert told.returncode == 0, told.stderr
-    place = f"127.0.0.1:{filled.node(1).port}@{filled.node(1).peer_port}"
-    told = raftkv("serve", "--data-dir", data_dir, "--join", place, cwd=tmp_path)
-    assert told.returncode == 1
-    assert "was created for node 1 of a new cluster; empty it to join another" in told.stderr
+    with Cluster(tmp_path / "other", node_count=1) as other:
+        (node,) = other.nodes
+        addresses = [f"127.0.0.1:{each.port}@{each.peer_port}" for each in (node, filled.node(1))]
+        file = node.directory / "node.toml"
+        own = file.read_text().partition("node_id =")[0]
+        file.write_text(f"{own}members = {addresses}\n")
+        told = raftkv("restore", str(backup), "--config", str(file), cwd=tmp_path)
+        assert told.returncode == 0, told.stderr
+        node.start()
+        other.wait_for(lambda: "would drop the data that was restored" in node.log_text(), "the reason")
+    assert len(filled.node(1).ask("RAFT", "MEMBERS")) == len(filled.nodes)
 
 
 def test_second_backup_waits_for_its_turn(filled: Cluster) -> None:

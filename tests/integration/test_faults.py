@@ -284,23 +284,24 @@ def test_a_node_whose_disk_fails_stops_and_the_others_go_on(cluster: Cluster, pl
 # -- directories ------------------------------------------------------------------------------
 
 
-def test_a_wiped_node_takes_no_part_and_says_how_to_rejoin(cluster: Cluster) -> None:
+def test_a_wiped_node_is_replaced_only_by_a_majority_of_the_others(cluster: Cluster) -> None:
     """It has forgotten its votes. With only one other node there is no majority, with both there is."""
     leader = cluster.wait_until_whole()
     put(leader, 10)
     wiped, other = cluster.followers()
     wiped.kill()
     shutil.rmtree(wiped.data_dir)
-    wiped.start()
-    wait_until(lambda: "rejoin" in wiped.log_text(), "the wiped node says how to rejoin")
     other.kill()
+    wiped.start()
+    wait_until(lambda: "start a majority of the voters" in wiped.log_text(), "the wiped node's reason")
     with request_timeout(leader, 1000):
         for _ in range(2):
             assert error_prefix(_write_anyhow(leader)) in _DEFINITE | {"UNKNOWN"}
     other.start()
     check(cluster.wait_for_leader(), 10)
-    assert "[election]" not in wiped.log_text().rpartition("starts, data in")[2]
-    assert wiped.is_running()
+    voters = ",".join(map(str, sorted((leader.node_id, other.node_id, 4))))
+    cluster.wait_for(lambda: wiped.raft().get("raft_voters") == voters, "three voters")
+    cluster.wait_for_equal_digests()
 
 
 def _write_anyhow(node: NodeProcess) -> object:

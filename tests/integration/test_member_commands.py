@@ -11,9 +11,9 @@ from tests.support.cluster import Cluster, NodeProcess
 
 
 def waiting(cluster: Cluster, near: NodeProcess) -> NodeProcess:
-    """Start a node that waits for an invitation."""
-    node = cluster.join(near, join="invitation")
-    cluster.wait_for(lambda: "waiting for an invitation" in node.log_text() or None, "a newcomer waits")
+    """Start a node that is not listed, and wait until it is a learner."""
+    node = cluster.join(near, is_listed=False)
+    cluster.wait_for(lambda: "accepting clients" in node.log_text(), "a new learner")
     return node
 
 

@@ -142,8 +142,10 @@ def test_a_wiped_node_is_replaced_by_a_new_one(tmp_path: Path) -> None:
         lost = cluster.followers()[0]
         lost.kill()
         write(leader, 0, 3000)
-        newcomer = cluster.join(leader, join_in_place_of=lost.node_id)
-        assert newcomer.node_id == 4
+        newcomer = cluster.join(leader, is_listed=False)
+        has_logged(cluster, newcomer, "accepting clients")
+        address = ("127.0.0.1", newcomer.port, "PEERPORT", newcomer.peer_port)
+        assert leader.ask("RAFT", "REPLACE", lost.node_id, *address) == 4
         first, second = sorted({1, 2, 3} - {lost.node_id})
         has_logged(cluster, newcomer, f"the voters are nodes {first}, {second} and 4 (term")
         write(leader, 3000, 3100)
@@ -227,7 +229,9 @@ def test_addresses_of_ipv6_are_logged_in_brackets(tmp_path: Path) -> None:
         cluster.start_and_wait()
         second = cluster.nodes[1]
         second.terminate()
-        taken = cluster.join(cluster.nodes[0], bind="::1", port=cluster.nodes[0].port)
+        taken = cluster.join(
+            cluster.nodes[0], is_listed=False, bind="::1", announce_port=1, port=cluster.nodes[0].port
+        )
         taken.expect_end()
         taken.wait_for_end()
         for node in cluster.nodes:
@@ -236,14 +240,9 @@ def test_addresses_of_ipv6_are_logged_in_brackets(tmp_path: Path) -> None:
 
 
 def test_a_node_that_may_not_join_says_why(tmp_path: Path) -> None:
-    """The voter to replace does not exist, or another member has the same address."""
-    with Cluster(tmp_path, node_count=1, settings=SETTINGS) as cluster:
-        first = cluster.start_and_wait()
-        for settings, reason in (
-            ({"join_in_place_of": 7}, "node 7 is not a voter and can't be replaced"),
-            ({"announce_port": first.port}, f"127.0.0.1:{first.port} is already the address of node 1"),
-        ):
-            stranger = cluster.join(first, **settings)
-            stranger.expect_end()
-            assert stranger.wait_for_end() == 1
-            assert reason in stranger.log_text()
+    """Another member has the same address for clients."""
+    with Cluster(tmp_path, node_count=2, settings=SETTINGS) as cluster:
+        cluster.start_and_wait()
+        first, second = cluster.nodes
+        stranger = cluster.join(second, is_listed=False, announce_port=first.port)
+        has_logged(cluster, stranger, f"127.0.0.1:{first.port} is already the address of node 1")

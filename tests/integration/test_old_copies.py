@@ -36,7 +36,7 @@ def test_a_node_on_an_old_copy_never_votes_again_and_can_be_replaced(cluster: Cl
     put_back(copy, old)
     old.start()
     wait_until(lambda: old.raft().get("raft_state") == "lost", "the node to notice its loss")
-    wait_until(lambda: f"--join-in-place-of {old.node_id} " in old.log_text(), "the advice")
+    wait_until(lambda: "move its data directory away" in old.log_text(), "the advice")
 
     def replicas_for_clients() -> int:
         return len(cluster.wait_for_leader().ask("CLUSTER", "SLOTS")[0][3:])
@@ -58,7 +58,7 @@ def test_a_node_on_an_old_copy_never_votes_again_and_can_be_replaced(cluster: Cl
     )
 
     old.kill()
-    cluster.rejoin(old, leader, in_place_of=old.node_id)
+    cluster.rejoin(old)
     wait_until(lambda: str(old.node_id) not in leader.raft()["raft_voters"], "the new node to take its place")
     assert old.raft()["raft_state"] == "up"
     cluster.wait_for_equal_digests()
@@ -87,15 +87,3 @@ def test_a_node_with_the_only_copy_of_acknowledged_writes_stops_and_keeps_them(c
     assert told.returncode == 0, told.stderr
     leader.start()
     assert cluster.wait_for_leader().ask("GET", "c") == b"100"
-
-
-def test_a_node_with_an_empty_directory_names_the_command_that_replaces_it(cluster: Cluster) -> None:
-    empty, other = cluster.node(2), cluster.node(1)
-    empty.kill()
-    shutil.rmtree(empty.data_dir)
-    empty.start()
-    command = (
-        f"`raftkv serve --join 127.0.0.1:{other.port}@{other.peer_port} --join-in-place-of 2"
-        f" --data-dir {empty.data_dir}`"
-    )
-    wait_until(lambda: command in empty.log_text(), "the advice")

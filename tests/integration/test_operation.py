@@ -29,13 +29,11 @@ def test_an_initial_member_is_ready_before_its_peers_exist(tmp_path: Path) -> No
         first = cluster.node(1)
         first.environment = {"NOTIFY_SOCKET": address}
         first.start()
-        assert (
-            systemd.recv(999)
-            == b"READY=1\nSTATUS=bootstrapping the cluster: waiting until nodes 1 and 2 all run"
-        )
+        assert systemd.recv(999) == b"READY=1\nSTATUS=waiting for node 2"
         cluster.start()
         while systemd.recv(999) not in (b"READY=1\nSTATUS=leading", b"READY=1\nSTATUS=following node 2"):
-            assert first.ask("PING") == b"PONG"
+            pass
+        assert first.ask("PING") == b"PONG"
         assert first.terminate() == 0
         while (told := systemd.recv(999)).startswith(b"READY=1"):
             pass

@@ -69,7 +69,7 @@ def test_node_with_a_damaged_log_says_how_to_go_on(cluster: Cluster) -> None:
     assert node.wait_for_end() == 1
     text = node.log_text()
     assert f"`raftkv check {node.data_dir}` shows the damage" in text
-    assert f"--join-in-place-of {node.node_id} --data-dir {node.data_dir}`" in text
+    assert "start the node again" in text
 
 
 def test_question_at_the_terminal_must_be_answered_in_full(cluster: Cluster, tmp_path: Path) -> None:

@@ -196,9 +196,8 @@ def test_cluster_version_waits_for_a_node_that_is_away_and_for_older_newcomers(t
         run.restart(newcomer, NEWER)
         run.wait_for_cluster_version(NEWER_VERSION)
         late = cluster.join(others[0])
-        late.expect_end()
-        assert late.wait_for_end() != 0
-        assert f"needs raftkv {NEWER_RELEASE}" in late.log_text()
+        cluster.wait_for(lambda: f"needs raftkv {NEWER_RELEASE}" in late.log_text(), "the refusal")
+        late.kill()
         cluster.nodes.remove(late)
 
     _check(Upgrade(tmp_path, take))

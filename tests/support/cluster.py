@@ -24,6 +24,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Self, TypeVar
 
+from raftkv.engine.config.addresses import join_address
 from raftkv.server.core.config.sources import DERIVED_FROM
 from tests.support.ports import free_ports
 from tests.support.waiting import SECONDS_MAX, wait_until
@@ -338,6 +339,8 @@ class Cluster:
         self.nodes: list[NodeProcess] = []
         #: All nodes, including those that were removed from `nodes`.
         self._made: list[NodeProcess] = []
+        #: node id -> the port that it announces to its peers, if that is a relay's.
+        self._relay_ports = dict(enumerate(peer_relays, first_id))
         hosts = hosts or [Host()] * node_count
         ports = [free_ports(3) for _ in range(node_count)]
         announced = peer_relays or [peer_port for _, peer_port, _ in ports]
@@ -360,13 +363,21 @@ class Cluster:
         """The id of the newest node."""
         return self._first_id - 1 + len(self._made)
 
-    def join(self, target: NodeProcess, *, module: str = "", **settings: int | str) -> NodeProcess:
+    def join(
+        self, target: NodeProcess, *, is_listed: bool = True, module: str = "", **settings: int | str
+    ) -> NodeProcess:
         """Start another node, which joins through `target`. It gets the next id.
 
-        `settings` are added to its configuration, for example `join_in_place_of`.
+        It becomes a voter if it `is_listed` in its own `members`. `settings` are added to its configuration.
         """
-        address = f"{target.host.announced}:{target.port}@{target.peer_port}"
-        node = self._make(Host(), free_ports(3), {"join": address, **settings})
+        ports = free_ports(3)
+        peer_port = self._relay_ports.get(target.node_id, target.peer_port)
+        members = f"{join_address(target.host.announced, target.port)}@{peer_port}"
+        if relay_port := int(settings.get("announce_peer_port", 0)):
+            self._relay_ports[self.newest_id + 1] = relay_port
+        if is_listed:
+            members += f",{Host().announced}:{ports[0]}@{relay_port or ports[1]}"
+        node = self._make(Host(), ports, {"members": members, **settings})
         node.module = module or node.module
         node.start()
         return node
@@ -414,25 +425,16 @@ class Cluster:
             if not node.is_running():
                 node.start()
 
-    def rejoin(self, node: NodeProcess, target: NodeProcess, *, in_place_of: int) -> None:
+    def rejoin(self, node: NodeProcess) -> None:
         """Empty the directory of a stopped node, and start it as a replacement for itself.
 
-        `in_place_of` is its old id in the cluster. It gets a new one there, but keeps its `node_id` here.
+        It gets a new id in the cluster, but keeps its `node_id` here.
         """
         for entry in node.data_dir.iterdir():  # the directory itself may be a mounted disk
             if entry.is_dir():
                 shutil.rmtree(entry)
             else:
                 entry.unlink()
-        file = node.directory / "node.toml"
-        own = file.read_text().partition("[[members]]")[0].splitlines()
-        kept = [line for line in own if not line.startswith(("node_id =", "join", "announce_host"))]
-        joins = [
-            f"join = '{target.host.announced}:{target.port}@{target.peer_port}'",
-            f"announce_host = '{node.host.announced}'",
-            f"join_in_place_of = {in_place_of}",
-        ]
-        file.write_text("\n".join([*kept, *joins]) + "\n")
         node.start()
 
     def mend(self) -> None:

@@ -154,6 +154,8 @@ def run_restore(path: Path, config: ServerConfig) -> None:
     """
     if path.suffix == ".rdb":
         raise CliFailure(f"{path} is a file of Redis; start a cluster, and then use `raftkv import`")
+    if config.listed is None:
+        raise CliFailure(f"{config.member.address} is not in members; correct them, or set announce_host")
     members = tuple((member.node_id, member.peer_address) for member in config.members)
     shards = read_shards(path)
     if shards is not None and config.shard not in shards:
@@ -162,14 +164,14 @@ def run_restore(path: Path, config: ServerConfig) -> None:
     opened = opened_backup(path) if shards is None else opened_shard(path, config.shard)
     with opened as backup, progress_bar(is_in_bytes=True) as on_progress:
         on_bytes = partial(on_progress, "restoring")
-        restore(backup, Path(config.data_dir), config.node_id, members, on_bytes)
+        restore(backup, Path(config.data_dir), config.member.node_id, members, on_bytes)
         manifest = backup.manifest
     if shards is not None:
         sys.stdout.write(f"restored shard {config.shard}\n")
     names = ", ".join(str(node_id) for node_id, _ in members)
     sys.stdout.write(
-        f"{config.data_dir}: node {config.node_id} of a new cluster of nodes {names}, with the state after"
-        f" entry {manifest.index} ({time_text(manifest.log_time_ms)})\n"
+        f"{config.data_dir}: node {config.member.node_id} of a new cluster of nodes {names}, with the state"
+        f" after entry {manifest.index} ({time_text(manifest.log_time_ms)})\n"
         + ("restore the same backup on each of them, then start them\n" if len(members) > 1 else "start it\n")
     )
     if shards is not None or config.shard:

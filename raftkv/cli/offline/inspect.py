@@ -105,11 +105,7 @@ def report_lines(report: Report) -> Iterator[str]:
     for finding in report.findings:
         yield f"DAMAGED {finding.part}: {finding.text}"
     if any(finding.part in ("log", "IDENTITY", "STATE") for finding in report.findings):
-        node_id = "ID" if report.identity is None else report.identity.node_id
-        yield (
-            f"remedy: move the directory away, and replace the node (`raftkv serve --join HOST:PORT"
-            f" --join-in-place-of {node_id}`). If it is the only node, restore a backup"
-        )
+        yield "remedy: move the directory away, and start the node. If it is the only node, restore a backup"
     yield (
         "no damage found"
         if report.is_intact

@@ -37,8 +37,7 @@ def run_recover(path: Path, *, is_confirmed: bool) -> int:
     cluster_id = force_new_cluster(recovery)
     sys.stdout.write(
         f"\nNode {recovery.node_id} is the only voter of cluster {cluster_id.hex()}.\n"
-        "Start it as before. All other nodes must join as new nodes, with empty data directories:\n"
-        "    raftkv serve --join HOST:PORT --data-dir DIR        (HOST:PORT of this node)\n"
+        "Start it as before. Start all other nodes with empty data directories: they join it.\n"
     )
     if is_shard:
         sys.stdout.write("The shard serves nothing until you run `raftkv shard repair`.\n")

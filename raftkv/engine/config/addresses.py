@@ -1,13 +1,14 @@
-"""Parses the `members` and `join` settings: the ids and addresses of a cluster's nodes."""
+"""Parses the setting `members`: the ids and addresses of a cluster's nodes."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from raftkv.engine.config.values import Integer, Kind, Text
+from raftkv.raft.types import NOBODY
 
 PORT_MAX = 65535
 _PORT = Integer(1, PORT_MAX)
@@ -20,11 +21,9 @@ _MEMBER_KEYS: Mapping[str, Kind] = {
     "peer_port": _PORT,
 }
 #: Both read a host with or without brackets, as in [::1]:7001.
-_MEMBER = re.compile(r"([0-9]+)=\[?([^@\]]+)\]?:([0-9]+)(?:@(?:\[?([^\]]+)\]?:)?([0-9]+))?")
+_MEMBER = re.compile(r"(?:([0-9]+)=)?\[?([^@=,\]\s]+)\]?:([0-9]+)(?:@(?:\[?([^\]]+)\]?:)?([0-9]+))?")
 _ADDRESS = re.compile(r"\[?([^@\]\s]+)\]?:([0-9]{1,5})(?:@([0-9]{1,5}))?")
 
-#: Value of `join` for a node that waits until a member connects to it (redis CLUSTER MEET).
-INVITATION = "invitation"
 #: The default peer port is the client port plus this (as in Redis Cluster).
 PEER_PORT_OFFSET = 10_000
 
@@ -62,12 +61,12 @@ class Member:
 
 
 class Members(Kind):
-    """The cluster's members: a list of tables in TOML, `ID=HOST:PORT[@[PEER_HOST:]PEER_PORT],...` as text."""
+    """The nodes that should vote: addresses separated by commas, or in TOML a list of addresses or tables."""
 
     def __init__(self) -> None:
         super().__init__(
-            "a [[members]] table (id, host, port, and optionally peer_host, peer_port) per member, or as"
-            " text ID=HOST:PORT[@[PEER_HOST:]PEER_PORT] separated by commas"
+            "[ID=]HOST:PORT[@[PEER_HOST:]PEER_PORT] for each member, separated by commas; in TOML also a"
+            " list of these, or [[members]] tables (host, port, and optionally id, peer_host, peer_port)"
         )
 
     def is_valid(self, value: object) -> bool:
@@ -75,12 +74,22 @@ class Members(Kind):
         return isinstance(value, Sequence) and not isinstance(value, str)
 
     def check(self, raw: object) -> tuple[Member, ...]:
-        """Return the members for a list of tables, ordered by id. Raises ValueError."""
-        return tuple(sorted(self._member_of(table) for table in super().check(raw)))
+        """Return the members for a list of addresses or tables, ordered by id. Raises ValueError.
+
+        Members without ids are numbered in the order of their addresses, so all nodes choose the same ids.
+        """
+        if isinstance(raw, str):
+            return self.parse(raw)
+        members = sorted(self._member_of(item) for item in super().check(raw))
+        if all(member.node_id == NOBODY for member in members):
+            return tuple(replace(member, node_id=number) for number, member in enumerate(members, 1))
+        if members[0].node_id == NOBODY:
+            raise ValueError(f"has no id for {members[0].address}: give an id to all members, or to none")
+        return tuple(members)
 
     def parse(self, text: str) -> tuple[Member, ...]:
         """Return the members for the text form, ordered by id. Raises ValueError."""
-        return self.check([self._table_of(part.strip()) for part in text.split(",") if part.strip()])
+        return self.check([part.strip() for part in text.split(",") if part.strip()])
 
     def show(self, value: object) -> str:
         """Return the text form, with all peer addresses spelled out."""
@@ -90,6 +99,8 @@ class Members(Kind):
     def _member_of(self, table: object) -> Member:
         if isinstance(table, Member):
             return table
+        if isinstance(table, str):
+            table = self._table_of(table)
         if not isinstance(table, Mapping):
             raise ValueError(f"must be {self.allowed}")
         for key, value in table.items():
@@ -101,20 +112,20 @@ class Members(Kind):
                 _MEMBER_KEYS[key].check(value)
             except ValueError as refusal:
                 raise ValueError(f"has {key} = {value!r} in a table: it {refusal}") from None
-        for key in ("id", "host", "port"):
+        for key in ("host", "port"):
             if key not in table:
-                raise ValueError(f"lacks {key!r} in a table; every member has id, host and port")
+                raise ValueError(f"lacks {key!r} in a table; every member has host and port")
         peer_address = table.get("peer_host", ""), table.get("peer_port", 0)
-        member = Member(table["id"], table["host"], table["port"], *peer_address)
+        member = Member(table.get("id", NOBODY), table["host"], table["port"], *peer_address)
         if member.peer_port > PORT_MAX:
             raise ValueError(
-                f"needs peer_port for member {member.node_id}, because {member.port} + {PEER_PORT_OFFSET}"
+                f"needs peer_port for {member.address}, because {member.port} + {PEER_PORT_OFFSET}"
                 f" is above {PORT_MAX}"
             )
         return member
 
     def _table_of(self, text: str) -> dict[str, Any]:
-        """Convert ID=HOST:PORT[@[PEER_HOST:]PEER_PORT] to the equivalent TOML table."""
+        """Convert [ID=]HOST:PORT[@[PEER_HOST:]PEER_PORT] to the equivalent TOML table."""
         found = _MEMBER.fullmatch(text)
         if found is None:
             raise ValueError(f"has {text!r}: it must be {self.allowed}")
@@ -125,6 +136,12 @@ class Members(Kind):
 def join_address(host: str, port: int) -> str:
     """Return host:port, with an IPv6 host in brackets."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def split_address(address: str) -> tuple[str, int]:
+    """Return the host and the port of a result of `join_address`."""
+    host, _, port = address.rpartition(":")
+    return host.strip("[]"), int(port)
 
 
 def name_nodes(node_ids: Iterable[int]) -> str:
@@ -146,14 +163,3 @@ def parse_address(text: str, *, for_clients: bool = False) -> tuple[str, int, in
     if not for_clients and not _PORT.is_valid(peer_port):
         raise ValueError(f"needs a peer port from 1 to {PORT_MAX}")
     return found[1], port, peer_port
-
-
-def address_to_join(text: str) -> tuple[str, int] | None:
-    """Return the host and peer port of the member to join; None if the node has to wait for an invitation.
-
-    Raises ValueError.
-    """
-    if text == INVITATION:
-        return None
-    host, _, peer_port = parse_address(text)
-    return host, peer_port

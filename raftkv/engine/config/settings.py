@@ -10,11 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Self
 
-from raftkv.engine.config.addresses import (
-    Member,
-    Members,
-    address_to_join,
-)
+from raftkv.engine.config.addresses import Member, Members
 from raftkv.engine.config.values import (
     Choice,
     Flag,
@@ -26,7 +22,7 @@ from raftkv.engine.config.values import (
 )
 from raftkv.engine.config.values import setting_field as _setting
 from raftkv.engine.status import NO_PORTS, ClientPorts
-from raftkv.raft.types import RaftConfig
+from raftkv.raft.types import NOBODY, RaftConfig
 
 _MINUTE_MS = 60_000
 _MB = 1 << 20
@@ -65,24 +61,16 @@ class EngineConfig:
 
     # -- this node and the other members --
 
-    node_id: int = _setting(1, Integer(1, 65535), "id of this node, fixed once its data directory exists")
-    #: Ordered by id. A running node is always among them.
+    #: `with_node_id` replaces it by the id in the data directory, before the node takes part in its cluster.
+    node_id: int = _setting(
+        0, Integer(0, 65535), "id of this node's entry in members; 0: the node finds it by its address"
+    )
+    #: Ordered by id. These ids count only at the bootstrap: the cluster numbers all later members itself.
     members: tuple[Member, ...] = _setting(
-        (), Members(), "all members of the cluster, including this node; the same on every node"
+        (), Members(), "addresses of the nodes that should vote; the same on every node"
     )
-    #: HOST:PORT[@PEER_PORT] of any member, or "invitation". PEER_PORT is PORT + 10000 by default. The node
-    #: gets its id and the members from the cluster. Leave this set after it has joined.
-    join: str = _setting(
-        "",
-        Text(may_be_empty=True),
-        "HOST:PORT[@PEER_PORT] of a member to join, or 'invitation' to wait for `raftkv member add`",
-    )
-    join_in_place_of: int = _setting(
-        0, Integer(0, 65535), "id of the voter that the joining node replaces; 0: none"
-    )
-    join_as_learner: bool = _setting(
-        False, Flag(), "the joining node receives all data, but does not vote until it is promoted"
-    )
+    #: True once `node_id` is the id in the cluster, and no longer refers to `members`. It is no setting.
+    is_id_assigned: bool = False
     #: The cluster only rises to the lowest version that a member reports, so one node with this setting is
     #: enough. Until the cluster version rises, every node can go back to the previous release.
     cluster_version_max: int = _setting(
@@ -277,7 +265,6 @@ class EngineConfig:
 
     def __post_init__(self) -> None:
         _check_sizes(self)
-        _check_join(self)
         for key, reason in self._needed_for_tls():
             if not getattr(self, key):
                 raise ConfigError(f"must be set, because {reason}", key=key)
@@ -299,23 +286,31 @@ class EngineConfig:
             yield "tls_cluster_key_file", "tls_cluster_cert_file is set"
 
     @property
+    def listed(self) -> Member | None:
+        """This node's entry in `members`. None if it has none."""
+        address = self.announced.address
+        return next((member for member in self.members if member.address == address), None)
+
+    @property
     def member(self) -> Member:
-        """This node's entry in `members`."""
-        return next(member for member in self.members if member.node_id == self.node_id)
+        """This node's id and addresses. The id is NOBODY while an unlisted node has not joined."""
+        own = self.listed or self.announced
+        return replace(own, node_id=self.node_id or own.node_id)
 
     @property
     def other_members(self) -> tuple[Member, ...]:
-        """All members except this node."""
-        return tuple(member for member in self.members if member.node_id != self.node_id)
+        """The entries of `members`, except this node's."""
+        listed = self.listed
+        return tuple(member for member in self.members if member is not listed)
 
     def with_node_id(self, node_id: int) -> Self:
-        """Return these settings with the id that the cluster assigned to this node when it joined."""
-        return replace(self, node_id=node_id, members=(replace(self.member, node_id=node_id),))
+        """Return these settings with the id that this node has in its cluster."""
+        return replace(self, node_id=node_id, is_id_assigned=True)
 
     def raft_config(self) -> RaftConfig:
         """Return the settings of the Raft core, with `members` as the voters."""
         return RaftConfig(
-            node_id=self.node_id,
+            node_id=self.member.node_id,
             voters=tuple(member.node_id for member in self.members),
             election_timeout_ms=self.election_timeout_ms,
             heartbeat_interval_ms=self.heartbeat_interval_ms,
@@ -327,6 +322,11 @@ class EngineConfig:
         )
 
     # -- what a subclass may override --
+
+    @property
+    def announced(self) -> Member:
+        """The addresses at which clients and peers reach this node. The id is NOBODY."""
+        return Member(NOBODY, self.bind, self.peer_port, peer_port=self.peer_port)
 
     @property
     def peer_bind(self) -> str:
@@ -358,10 +358,6 @@ class EngineConfig:
         """Whether TLS clients need a certificate: "yes", "no" or "optional". None if no port serves them."""
         return None
 
-    def how_to_replace(self, node_id: str) -> str:
-        """Return the end of a sentence that tells an operator how to replace this node, whose id is given."""
-        return f"join a new node in place of node {node_id}"
-
 
 def is_loopback(host: str) -> bool:
     """True if `host` is only reachable from this machine. Of all names, only localhost is recognized."""
@@ -369,19 +365,6 @@ def is_loopback(host: str) -> bool:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
         return host == "localhost"
-
-
-def _check_join(config: EngineConfig) -> None:
-    if not config.join:
-        return
-    if config.other_members:
-        raise ConfigError(
-            "can't be combined with members: the cluster tells the joining node its members", key="join"
-        )
-    try:
-        address_to_join(config.join)
-    except ValueError as refusal:
-        raise ConfigError(f"{config.join!r} is invalid: it {refusal}", key="join") from None
 
 
 def _check_sizes(config: EngineConfig) -> None:

@@ -44,11 +44,10 @@ class LostStateDetector:
             self._data_dir.note_committed(core.committed_entry)
 
     def _withdraw(self, reason: str) -> None:
-        config = self._config
         self._group.core.withdraw()
         self._group.wake()
         self.explanation = (
             f"{reason}. It no longer votes or serves. Stop it, move its data directory away, and"
-            f" {config.how_to_replace(str(config.node_id))}"
+            " start it again"
         )
         log.error("%s", self.explanation, extra={"event": "state_lost"})

@@ -160,22 +160,27 @@ class AddressBook:
     def peer_addresses(self, peers: frozenset[int]) -> dict[int, Address]:
         """Return the addresses to dial for these peers, and for newer members that this node's log lacks.
 
-        There can be three: the one that the peer announced, the one in the log and the one in the settings.
-        Each can be out of date: a joining node replays old memberships, and a peer that moved while this node
-        was down has not announced its new address. So after a failure the next one is tried.
+        There can be two: the one that the peer announced, and the one in the log. Each can be out of date: a
+        joining node replays old memberships, and a peer that moved while this node was down has not
+        announced its new address. So after a failure the other one is tried.
         """
         newest_id = self._membership().newest_id
-        settings = {member.node_id: member for member in self._config.members}
         addresses: dict[int, Address] = {}
         for node_id in sorted(peers.union(each for each in self._heard if each > newest_id) - {self.node_id}):
-            members = (source.get(node_id) for source in (self._known, settings))
-            known = [(member.peer_host, member.peer_port) for member in members if member is not None]
+            member = self._known.get(node_id)
+            known = [] if member is None else [(member.peer_host, member.peer_port)]
             if node_id in self._heard:
                 known.insert(0, self._heard[node_id])
             if known:
                 known = list(dict.fromkeys(known))
                 addresses[node_id] = known[self._failures[node_id] % len(known)]
         return addresses
+
+    def unlisted_voters(self) -> list[Member]:
+        """Return the voters that this node's setting `members` lacks."""
+        listed = {member.peer_address for member in self._config.members}
+        voters = self._membership().voters
+        return [each for each in self.members if each.node_id in voters and each.peer_address not in listed]
 
     def unrecorded(self) -> list[Member]:
         """Return the members whose address is not in the log yet."""

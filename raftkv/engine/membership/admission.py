@@ -10,25 +10,32 @@ wants to join asks any member. The leader adds it as a learner. The node asks ag
 
 The nonce identifies the newcomer's data directory, so asking twice has the same effect as asking once.
 
-A node can also wait until a member invites it (`changes.add_member`). It must still be admitted:
+If a member has the newcomer's address, that member has lost its directory, and the newcomer replaces it under
+a new id. The leader first makes sure that the member is silent, and that the address leads to the newcomer.
+So a process with copied settings can't push out a member. A replacement is an ordinary change of the members:
+it needs a majority of the old voters, to which the newcomer does not count, so it loses no write.
+
+A member can also invite a node (`changes.add_member`). The node must still be admitted:
 
     member                        newcomer
       Invite(address, role)  ->     asks at that address from now on, as above
                              <-   InviteAccepted(nonce), or AlreadyMember(cluster id, node id)
 
 A member that was started on another port finds its old address in the log. It reports the new one to the
-leader in the same way (`Moved`), until the log is up to date.
+leader in the same way (`Moved`), until the log is up to date. A learner that finds itself in its setting
+`members` asks for a vote with the same message.
 """
 
 from __future__ import annotations
 
 import logging
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
 import msgspec
 
-from raftkv.engine.config.addresses import Member, address_to_join, join_address
+from raftkv.engine.config.addresses import Member, join_address, name_nodes, split_address
 from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.group.group import Group
 from raftkv.engine.membership.address_book import (
@@ -47,6 +54,7 @@ from raftkv.engine.storage.directory import Identity
 from raftkv.engine.transport.handshake import (
     ADMISSION,
     CLUSTER_ID_BYTES,
+    DIRECTORY,
     INVITE,
     MOVED,
     Address,
@@ -58,7 +66,15 @@ from raftkv.engine.transport.handshake import (
 )
 from raftkv.engine.transport.transport import Transport
 from raftkv.engine.version import FIRST_CLUSTER_VERSION, release_of
-from raftkv.raft.membership import AddMember, ChangeDeferred, ChangeRefused, MembershipChange, MoveMembers
+from raftkv.raft.membership import (
+    AddMember,
+    ChangeDeferred,
+    ChangeRefused,
+    MembershipChange,
+    MoveMembers,
+    RemoveMember,
+    StageLearner,
+)
 from raftkv.raft.types import NOBODY, NotLeader, ProposalDropped, ProtocolError
 
 log = logging.getLogger(__name__)
@@ -67,6 +83,12 @@ log = logging.getLogger(__name__)
 _ANSWERS_MAX: Final = 64
 #: Ids have four bytes in messages and in the log.
 _NODE_ID_MAX: Final = (1 << 32) - 1
+#: For how long the leader trusts the answer to its question which directory is at an address.
+_PROBE_NS: Final = 5_000_000_000
+_NO_LEADER: Final = (
+    "no leader is known; start a majority of the voters with their data. If that data is lost, use"
+    " `raftkv recover` or restore a backup"
+)
 
 
 class Join(msgspec.Struct, array_like=True):
@@ -78,12 +100,14 @@ class Join(msgspec.Struct, array_like=True):
     port: int
     peer_host: str
     peer_port: int
-    #: The voter that it should replace; NOBODY if none.
+    #: The voter that an invitation has told it to replace; NOBODY if none.
     replaces: int = NOBODY
     #: True if it should stay a learner.
     is_learner: bool = False
     #: The newest cluster version that it can apply.
     cluster_version: int = FIRST_CLUSTER_VERSION
+    #: The cluster that it wants to join. Empty if any will do.
+    cluster_id: bytes = b""
 
 
 class Moved(msgspec.Struct, array_like=True):
@@ -93,6 +117,8 @@ class Moved(msgspec.Struct, array_like=True):
     node_id: int
     #: Encoded as in a membership, see `address_book.encode_address`.
     address: bytes
+    #: True if the member is a learner that should become a voter.
+    wants_vote: bool = False
 
 
 class Admitted(msgspec.Struct, array_like=True, tag="admitted"):
@@ -168,6 +194,17 @@ class AlreadyMember(msgspec.Struct, array_like=True, tag="belongs"):
     node_id: int
 
 
+@dataclass(slots=True)
+class _Vacancy:
+    """What the leader knows of a silent member whose address a newcomer claims."""
+
+    #: When the address was first claimed. The member has not been found connected since.
+    since_ns: int
+    #: The nonce of the directory that answered at the address, or the reason why none did.
+    found: bytes | str = "no answer yet"
+    found_ns: int = 0
+
+
 class Admission:
     """Enforces the membership on one node."""
 
@@ -183,6 +220,12 @@ class Admission:
         assert identity.cluster_id is not None, "the cluster is not formed yet"
         self._settings = settings
         self._nonce = identity.nonce
+        #: True if this node took part in the bootstrap of its cluster.
+        self.is_initial_member = bool(identity.agreed)
+        #: Peer addresses at which members may be found if those in the log are missing or out of date.
+        self._contacts = {(each.peer_host, each.peer_port) for each in settings.config.other_members} | {
+            split_address(address) for node_id, address in identity.members if node_id != identity.node_id
+        }
         self.cluster_id = identity.cluster_id
         self.group = group
         self._address_book = address_book
@@ -190,6 +233,9 @@ class Admission:
         links.answer_questions(ADMISSION, self.on_join)
         links.answer_questions(MOVED, self.on_moved)
         links.answer_questions(INVITE, self.on_invited)
+        links.answer_questions(DIRECTORY, lambda _question: identity.nonce)
+        #: By the id of the silent member. Only the leader has any.
+        self._vacancies: dict[int, _Vacancy] = {}
         #: node id -> address that the member reported since this node leads.
         self._reported: dict[int, Member] = {}
         #: The last logged reason why this node's address can't be written to the log.
@@ -273,7 +319,7 @@ class Admission:
         self.links.set_peers({})
 
     def on_tick(self) -> None:
-        """Once a second, look for peers that have moved, and get this node's own address into the log."""
+        """Once a second, look for moved peers, and get this node's address and role into the log."""
         core = self.group.core
         self._check_for_removal()
         if self.is_removed or core.has_lost_state:
@@ -286,6 +332,7 @@ class Admission:
             self.on_members()
         if not self.group.is_leader:
             self._reported.clear()
+        self._cancel_needless_replacements()
         own = self._settings.config.member
         if unrecorded := self.group.is_serving and self._address_book.unrecorded():
             nonces = {own.node_id: self._nonce}
@@ -293,7 +340,7 @@ class Admission:
                 (each.node_id, encode_address(each, nonces.get(each.node_id, b""))) for each in unrecorded
             )
             self._change(MoveMembers(tuple(told)))
-        elif self._recorded_member(own.node_id) != own:
+        elif self._recorded_member(own.node_id) != own or self._wants_vote:
             if self.group.is_serving:
                 self._log_rejection(self._move(own, self._nonce))
             elif not self.group.is_leader:
@@ -324,10 +371,9 @@ class Admission:
         leader_id = self.group.leader_id
         peers = core.peers if leader_id == NOBODY else frozenset((leader_id,))
         addresses = set(self._address_book.peer_addresses(peers).values())
-        joined = address_to_join(self._settings.config.join) if self._settings.config.join else None
-        if leader_id == NOBODY and joined is not None:
-            addresses.add(joined)
-        moved = Moved(self.cluster_id, own.node_id, encode_address(own, self._nonce))
+        if leader_id == NOBODY:
+            addresses |= self._contacts
+        moved = Moved(self.cluster_id, own.node_id, encode_address(own, self._nonce), self._wants_vote)
         question = msgspec.msgpack.encode(moved)
 
         def on_answer(payload: bytes | str, *, is_last: bool = False) -> None:
@@ -352,9 +398,11 @@ class Admission:
         if member is None or moved.cluster_id != self.cluster_id:
             raise ProtocolError("address report from a node outside of this cluster")
         check_addresses(*addresses_of(member))
-        return msgspec.msgpack.encode(self._answer_moved(member, nonce_in(moved.address)))
+        return msgspec.msgpack.encode(
+            self._answer_moved(member, nonce_in(moved.address), wants_vote=moved.wants_vote)
+        )
 
-    def _answer_moved(self, member: Member, nonce: bytes) -> Answer:
+    def _answer_moved(self, member: Member, nonce: bytes, *, wants_vote: bool) -> Answer:
         node_id = member.node_id
         refusal = self.check_peer(node_id)
         if refusal is not None:
@@ -365,7 +413,11 @@ class Admission:
             return Rejected(f"the cluster knows node {node_id} with another data directory")
         if not self.links.is_connected(node_id):
             self.on_peer_address(node_id, (member.peer_host, member.peer_port))
-        return self._move(member, nonce) if self.group.is_leader else self._redirect_to_leader()
+        if not self.group.is_leader:
+            return self._redirect_to_leader()
+        if wants_vote and self._stays_learner(node_id):
+            return self._change(StageLearner(node_id))
+        return self._move(member, nonce)
 
     def _move(self, member: Member, nonce: bytes) -> RetryLater | Rejected:
         """As the leader, write a member's new address to the log, unless another member uses it."""
@@ -374,8 +426,7 @@ class Admission:
             return RetryLater("the log already has this address")
         membership = self.group.core.membership
         for node_id, address in holders_of(membership, member).items():
-            is_running = node_id == self._settings.config.node_id or self.links.is_connected(node_id)
-            if is_running and not self._has_moved(node_id):
+            if self._is_running(node_id) and not self._has_moved(node_id):
                 return Rejected(f"{join_address(*address)} is already the address of node {node_id}")
         return self._change(MoveMembers(tuple(addresses_after_move(membership, member, nonce).items())))
 
@@ -428,6 +479,8 @@ class Admission:
 
     def _answer(self, join: Join, newcomer: Member) -> Answer:
         config = self._settings.config
+        if join.cluster_id not in (b"", self.cluster_id):
+            return RetryLater(f"{config.member.address} belongs to another cluster")
         if not config.cluster_secret_file and (config.has_password or self.group.machine.has_passwords):
             return Rejected(
                 "this cluster has a password: set cluster_secret_file on its nodes before adding new ones"
@@ -452,22 +505,98 @@ class Admission:
             return RetryLater("the change is being written to the log")
         if self._address_book.unrecorded():
             return RetryLater("the members' addresses are being written to the log")
-        for node_id, address in holders_of(core.membership, newcomer).items():
-            if node_id != join.replaces:
-                reason = f"{join_address(*address)} is already the address of node {node_id}"
-                if self._has_moved(node_id):
-                    return RetryLater(f"{reason}, whose new address is not in the log yet")
-                return Rejected(f"{reason}: use another port, or remove or replace that node")
+        return self._add(join, newcomer)
+
+    def _add(self, join: Join, newcomer: Member) -> RetryLater | Rejected:
+        """As the leader, add a newcomer in place of the members that have its address, if there are any.
+
+        There can be two: a voter, and a learner that lost its directory while it was replacing that voter.
+        """
+        membership = self.group.core.membership
+        replaced = {join.replaces}
+        superseded = NOBODY
+        waits = []
+        for node_id, address in holders_of(membership, newcomer).items():
+            taken = f"{join_address(*address)} is already the address of node {node_id}"
+            holder = self._recorded_member(node_id)
+            if node_id == join.replaces or holder is None:
+                continue  # an operator has decided
+            if holder.peer_address != newcomer.peer_address:
+                return Rejected(f"{taken}: use another port, or remove or replace that node")
+            if doubt := self._probe(holder, join.nonce):
+                waits.append(RetryLater(f"{taken}, {doubt}"))
+            if node_id not in membership.learners:
+                replaced.add(node_id)
+                continue
+            superseded = node_id
+            if staged := membership.staging_of(node_id):
+                replaced.add(staged.replaces)
+        replaced.discard(NOBODY)
+        if len(replaced) > 1:
+            return Rejected(f"{newcomer.address} can't replace {name_nodes(replaced)} at once")
+        if waits:
+            return waits[0]
         return self._change(
             AddMember(
                 encode_address(newcomer, join.nonce),
-                is_staged=not join.is_learner,
-                replaces=join.replaces,
+                is_staged=bool(replaced) or not join.is_learner,
+                replaces=max(replaced, default=NOBODY),
+                supersedes=superseded,
             )
         )
+
+    def _probe(self, holder: Member, nonce: bytes) -> str:
+        """Dial the address of a member, which the directory with this nonce claims.
+
+        Return why that directory can't replace the member yet, judging by earlier calls. Empty if it can.
+        """
+        if self._is_running(holder.node_id):
+            self._vacancies.pop(holder.node_id, None)
+            return "which is running; give each node an address of its own"
+        clock = self.group.clock
+        vacancy = self._vacancies.setdefault(holder.node_id, _Vacancy(clock.now_ns()))
+
+        def on_answer(found: bytes | str) -> None:
+            vacancy.found = found
+            vacancy.found_ns = clock.now_ns()
+
+        self.links.send_question((holder.peer_host, holder.peer_port), DIRECTORY, b"", on_answer)
+        if clock.now_ns() - vacancy.since_ns < self.group.core.election_timeout_ns:
+            return "which is replaced if it stays silent"
+        if vacancy.found != nonce or clock.now_ns() - vacancy.found_ns > _PROBE_NS:
+            failure = f" ({vacancy.found})" if isinstance(vacancy.found, str) else ""
+            return f"and does not lead the leader to this node{failure}; check the address and its name"
+        return ""
+
+    def _is_running(self, node_id: int) -> bool:
+        """True for this node, and for members that it is connected to."""
+        return node_id == self._settings.config.node_id or self.links.is_connected(node_id)
+
+    def _cancel_needless_replacements(self) -> None:
+        """Keep members that are back with their directory: remove the learners that had their addresses."""
+        for node_id in list(self._vacancies):
+            if not self.group.is_leader or self._is_running(node_id) or not self._recorded_member(node_id):
+                del self._vacancies[node_id]
+        for staged in self.group.core.membership.staged if self.group.is_leader else ():
+            old = self._recorded_member(staged.replaces)
+            new = self._recorded_member(staged.node_id)
+            is_back = self._is_running(staged.replaces) and not self._has_moved(staged.replaces)
+            if old and new and old.peer_address == new.peer_address and is_back:
+                self._change(RemoveMember(staged.node_id))
+
+    def _stays_learner(self, node_id: int) -> bool:
+        """True for a learner that does not become a voter automatically."""
+        membership = self.group.core.membership
+        return node_id in membership.learners and membership.staging_of(node_id) is None
+
+    @property
+    def _wants_vote(self) -> bool:
+        """True if this node would stay a learner, although its setting `members` lists it."""
+        config = self._settings.config
+        return self._stays_learner(config.node_id) and bool(config.listed and config.other_members)
 
     def _redirect_to_leader(self) -> Redirect | RetryLater:
         """Return the leader's address, or `RetryLater` if it is unknown."""
         leader_id = self.group.leader_id
         address = self._address_book.peer_addresses(frozenset((leader_id,))).get(leader_id)
-        return RetryLater("no leader is known") if address is None else Redirect(*address)
+        return RetryLater(_NO_LEADER) if address is None else Redirect(*address)

@@ -1,8 +1,8 @@
-"""Forms a new cluster: its initial members exchange reports over the peer port until all agree.
+"""Takes an empty node into a cluster: it bootstraps one with the listed nodes, or joins theirs.
 
-`bootstrap_protocol` decides on each step. This module asks every peer, answers their questions, saves each
-decision before it reports it, and logs what it waits for. A formed node keeps answering. So a member that
-crashed half-way can finish, and a member whose directory was emptied learns why it can't take part.
+`bootstrap_protocol` decides on each step. This module asks the listed nodes for their reports, answers their
+questions, saves each decision before it reports it, and says what it waits for. A member keeps answering. So
+a node that crashed half-way can finish, and an empty node learns that the cluster exists.
 """
 
 from __future__ import annotations
@@ -10,40 +10,40 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from dataclasses import dataclass, replace
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
 
+from raftkv.engine.config.addresses import join_address, split_address
+from raftkv.engine.config.settings import EngineConfig
 from raftkv.engine.membership.bootstrap_protocol import (
-    NONCE_BYTES,
     Agree,
     Blocked,
-    Decision,
+    Enter,
     Form,
-    Wait,
     decide,
     decode_report,
     encode_report,
 )
-from raftkv.engine.storage.directory import DataDir, Identity
-from raftkv.engine.transport.handshake import BOOTSTRAP
+from raftkv.engine.membership.join import Joining, WaitLog, admitted_identity
+from raftkv.engine.storage.directory import NO_ID, DataDir, Identity
+from raftkv.engine.storage.errors import DataDirRefused
+from raftkv.engine.transport.handshake import BOOTSTRAP, DIRECTORY, Address, Hello
 from raftkv.engine.transport.link import Refused
 from raftkv.engine.transport.listener import OnQuestion
 from raftkv.engine.transport.sockets import failure_text
 from raftkv.engine.transport.transport import Transport
+from raftkv.engine.version import own_cluster_version
+from raftkv.raft.membership import MEMBERS_MAX
 from raftkv.raft.types import ProtocolError
 
 log = logging.getLogger(__name__)
 
-
-@dataclass(frozen=True, slots=True)
-class BootstrapTiming:
-    """Intervals between questions and between log lines."""
-
-    #: Between two questions to a peer. Doubles while nothing changes.
-    ask_min_ms: int = 50
-    ask_max_ms: int = 1000
-    #: Between two log lines. Doubles each time. The first line waits half the minimum.
-    log_min_ms: int = 2000
-    log_max_ms: int = 60_000
+#: Minimum and maximum seconds between two questions to a node. The pause doubles while nothing changes.
+_PAUSE_SECONDS: Final = (0.05, 1.0)
+#: Maximum seconds for which a node that may be down delays this one's start.
+_PATIENCE_SECONDS: Final = 1.0
 
 
 def answers_of_formed(identity: Identity) -> OnQuestion:
@@ -58,133 +58,160 @@ def answers_of_formed(identity: Identity) -> OnQuestion:
     return on_question
 
 
-def open_identity(
-    data_dir: DataDir,
-    *,
-    node_id: int,
-    members: tuple[tuple[int, str], ...],
-    nonce: bytes,
-    cluster_version: int,
-) -> Identity:
-    """Return the identity in the directory with current addresses, or create one if the directory is new.
+def open_identity(data_dir: DataDir, config: EngineConfig, *, nonce: bytes) -> Identity:
+    """Return the identity in the directory. A new directory gets one, with the 16 random bytes of `nonce`.
 
-    `members` has (node id, "host:peer port") of all members, sorted by id and equal on each. `nonce` is 16
-    random bytes, `cluster_version` the newest cluster version that this node knows.
-
-    If the cluster was bootstrapped by other members than the configured ones, the directory is not changed.
+    The identity follows the setting `members` until the node has a cluster. Raises StorageFailure, and
+    DataDirRefused if `node_id` is set, and the directory is that of another initial member.
     """
-    identity = data_dir.identity
-    if identity is None:
-        assert len(nonce) == NONCE_BYTES, f"the nonce has {len(nonce)} bytes"
-        identity = Identity(node_id, members, nonce, cluster_version=cluster_version)
-    elif identity.cluster_id is None and not identity.agreed and identity.cluster_version != cluster_version:
-        identity = replace(
-            identity, members=members, cluster_version=cluster_version
-        )  # another release since the last start
-    elif identity.members == members:
-        return identity
-    elif identity.cluster_id is not None and _ids(identity.members) != _ids(members):
-        # The log defines the current members. The initial members stay as they were.
-        log.info(
-            "ignoring the configured members %s: the cluster was bootstrapped by %s, and its log defines"
-            " the current members",
-            _ids(members),
-            _ids(identity.members),
+    identity = data_dir.identity or Identity(NO_ID, (), nonce)
+    if identity.agreed and config.other_members and config.node_id not in (NO_ID, identity.node_id):
+        raise DataDirRefused(
+            data_dir.path, f"it belongs to node {identity.node_id}, not to node {config.node_id}"
         )
+    if identity.cluster_id is not None:
         return identity
-    else:
-        identity = replace(identity, members=members)
-    data_dir.save_identity(identity)
+    members = tuple((member.node_id, member.peer_address) for member in config.members)
+    identity = replace(identity, members=members)
+    if not identity.agreed:
+        cluster_version = own_cluster_version(config.cluster_version_max)
+        identity = replace(identity, node_id=config.member.node_id, cluster_version=cluster_version)
+    if identity != data_dir.identity:
+        data_dir.save_identity(identity)
     return identity
 
 
-async def bootstrap_cluster(
+async def become_member(
+    config: EngineConfig,
     data_dir: DataDir,
     transport: Transport,
     *,
     random: random.Random,
-    how_to_replace: str = "replace the node",
-    timing: BootstrapTiming | None = None,
-) -> bytes:
-    """Form the cluster, however long it takes. Return its id, which is saved by then.
+    on_waiting: Callable[[str], None],
+) -> Identity:
+    """Bootstrap or join a cluster unless the directory has one, however long it takes. Return the identity.
 
-    Call `open_identity` first. Returns at once if the cluster is formed. Afterwards `transport` answers as a
-    formed node. `how_to_replace` is advice for the log, from `EngineConfig`. Raises StorageFailure.
+    Call `open_identity` first. `transport` must listen, and answers as a member afterwards. `on_waiting` gets
+    the reason whenever the node waits for others. Raises StorageFailure, and DataDirRefused if the directory
+    is a copy of a running node's.
     """
     identity = data_dir.identity
     assert identity is not None, "the node has no identity"
     if identity.cluster_id is None:
-        bootstrap = _Bootstrap(
-            data_dir, identity, transport, random, timing or BootstrapTiming(), how_to_replace
-        )
-        identity = await bootstrap.run()
-    assert identity.cluster_id is not None, "the cluster was not formed"
+        identity = await _EmptyNode(config, data_dir, transport, random, WaitLog(on_waiting)).run()
+    if identity.peer_address != config.member.peer_address:
+        if await _runs_at_former_address(identity, transport):
+            raise DataDirRefused(
+                data_dir.path,
+                f"it is a copy of the directory of node {identity.node_id}, which runs at"
+                f" {identity.peer_address}; a new node needs an empty directory",
+            )
+        members = dict(identity.members) | {identity.node_id: config.member.peer_address}
+        identity = replace(identity, members=tuple(sorted(members.items())))
+        data_dir.save_identity(identity)
     transport.answer_questions(BOOTSTRAP, answers_of_formed(identity))
-    return identity.cluster_id
+    return identity
 
 
-def _ids(pairs: tuple[tuple[int, str], ...]) -> str:
-    return ", ".join(str(node_id) for node_id, _ in pairs)
+async def _runs_at_former_address(identity: Identity, transport: Transport) -> bool:
+    """True if another process with this identity answers at the address of the directory's last start."""
+    try:
+        async with asyncio.timeout(_PATIENCE_SECONDS):
+            nonce = await transport.ask_address(split_address(identity.peer_address), b"", kind=DIRECTORY)
+    except (OSError, Refused, ProtocolError):
+        return False
+    return nonce == identity.nonce
 
 
-class _Bootstrap:
-    """One run of the bootstrap protocol, with the peers' reports."""
+class _EmptyNode:
+    """A node without a cluster, and the reports of the others. They are known by their "host:peer port"."""
 
     def __init__(
         self,
+        config: EngineConfig,
         data_dir: DataDir,
-        own: Identity,
         transport: Transport,
         random: random.Random,
-        timing: BootstrapTiming,
-        how_to_replace: str,
+        wait_log: WaitLog,
     ) -> None:
-        self._how_to_replace = how_to_replace
+        assert data_dir.identity is not None, "the node has no identity"
         self._data_dir = data_dir
         #: The identity that was saved last. Only saved identities are reported to peers.
-        self._own = own
+        own = self._own = data_dir.identity
+        self._own_address = (config.member.peer_host, config.member.peer_port)
         self._transport = transport
         self._random = random
-        self._timing = timing
-        self._node_id = own.node_id
-        self._addresses = {peer: at for peer, at in own.members if peer != self._node_id}
-        #: The newest report of each peer.
-        self._reports: dict[int, Identity] = {}
-        #: node id -> why the last question to it failed; empty if it succeeded.
-        self._failures: dict[int, str] = {}
-        #: Set when a peer's report has changed.
-        self._report_changed = asyncio.Event()
-        #: node id -> event that triggers the next question to it at once.
-        self._ask_now = {peer: asyncio.Event() for peer in self._addresses}
+        self._wait_log = wait_log
+        self._joining = Joining(
+            config,
+            transport,
+            nonce=own.nonce,
+            random=random,
+            wait_log=wait_log,
+            on_invited=self._start_asking,
+        )
+        #: address -> id in `members`, for the other listed nodes.
+        self._listed = {address: node_id for node_id, address in own.members if node_id != own.node_id}
+        #: The newest report of each node.
+        self._reports: dict[str, Identity] = {}
+        #: Why the last question to a node failed; empty if it succeeded.
+        self._failures: dict[str, str] = {}
+        #: The id of a cluster that has answered or dialed this node. `run` saves it before it decides.
+        self._heard_of = b""
+        #: Set when there may be something new to decide on.
+        self._has_news = asyncio.Event()
+        #: For each node that is asked regularly: the event that triggers the next question at once.
+        self._ask_now: dict[str, asyncio.Event] = {}
+        self._tasks: list[asyncio.Task[None]] = []
 
     async def run(self) -> Identity:
-        """Return the identity once the cluster is formed."""
+        """Return the saved identity once it has a cluster."""
         self._transport.answer_questions(BOOTSTRAP, self._on_question)
+        self._transport.report_early_hellos(self._on_hello)
         loop = asyncio.get_running_loop()
-        tasks = [loop.create_task(self._poll_peer(peer)) for peer in self._addresses]
-        tasks.append(loop.create_task(self._log_periodically()))
+        deadline = loop.time() + _PATIENCE_SECONDS
+        for address in self._listed:
+            self._start_asking(split_address(address))
         try:
             while self._own.cluster_id is None:
-                if not self._act_on(decide(self._own, self._reports)):
-                    await self._report_changed.wait()
-                    self._report_changed.clear()
+                has_asked_all = self._failures.keys() >= self._listed.keys()
+                await self._take_step(may_join=has_asked_all or loop.time() >= deadline)
         finally:
-            for task in tasks:
+            for task in self._tasks:
                 task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await asyncio.gather(*self._tasks, return_exceptions=True)
         return self._own
 
-    def _act_on(self, decision: Decision) -> bool:
-        """Save the next step and return True, or return False if there is nothing to do."""
+    async def _take_step(self, *, may_join: bool) -> None:
+        """Carry out one decision. `may_join` is False while a second cluster has had no time to answer."""
+        self._has_news.clear()
+        # A restore is the operator's order to bootstrap, even if nodes of the old cluster still run.
+        if self._heard_of and not (self._own.heard_of or self._own.agreed or self._own.restored):
+            self._save(replace(self._own, heard_of=self._heard_of))
+        own = self._own
+        reports = self._reports.items()
+        decision = decide(
+            own,
+            {self._listed[address]: report for address, report in reports if address in self._listed},
+            [report for address, report in reports if address not in self._listed],
+        )
         if isinstance(decision, Agree):
-            self._save(replace(self._own, agreed=decision.agreed, cluster_version=decision.cluster_version))
+            self._save(replace(own, agreed=decision.agreed, cluster_version=decision.cluster_version))
             log.info("all members have reported, agreeing to form a cluster")
-            return True
-        if isinstance(decision, Form):
-            self._save(replace(self._own, cluster_id=decision.cluster_id))
+        elif isinstance(decision, Form):
+            self._save(replace(own, cluster_id=decision.cluster_id))
             log.info("cluster %s is formed", decision.cluster_id.hex())
-            return True
-        return False
+        elif not isinstance(decision, Enter):
+            failures = "".join(f"; {at}: {text}" for at, text in sorted(self._failures.items()) if text)
+            level = logging.WARNING if isinstance(decision, Blocked) else logging.INFO
+            self._wait_log.note(decision.reason + failures, level)
+            await _wait(self._has_news, _PAUSE_SECONDS[1])
+        elif may_join:
+            contacts = [split_address(address) for address, report in reports if report.cluster_id]
+            if admitted := await self._joining.attempt(decision.cluster_id, contacts):
+                self._save(admitted_identity(own.nonce, admitted))
+        else:
+            await _wait(self._has_news, _PAUSE_SECONDS[0])
 
     def _save(self, identity: Identity) -> None:
         self._data_dir.save_identity(identity)
@@ -192,65 +219,67 @@ class _Bootstrap:
         for ask_now in self._ask_now.values():
             ask_now.set()
 
+    def _on_hello(self, hello: Hello) -> None:
+        """Note that a cluster has a member at this node's address. The dialer need not be listed."""
+        if hello.dialed == self._own_address and hello.address is not None:
+            self._heard_of = hello.sender.cluster_id
+            self._has_news.set()
+            self._start_asking(hello.address)
+
     def _on_question(self, question: bytes) -> bytes:
-        """Answer a peer. Its question contains its own report."""
-        self._on_report(decode_report(question))
+        """Answer another empty node. Its question contains its own report."""
+        report = decode_report(question)
+        if report.peer_address in self._listed:
+            self._on_report(report.peer_address, report)
         return encode_report(self._own)
 
-    def _on_report(self, report: Identity) -> None:
-        peer = report.node_id
-        if peer not in self._addresses or self._reports.get(peer) == report:
-            return
-        self._reports[peer] = report
-        self._report_changed.set()
-        self._ask_now[peer].set()
+    def _on_report(self, address: str, report: Identity) -> None:
+        if self._reports.get(address) != report:
+            self._reports[address] = report
+            self._heard_of = report.cluster_id or self._heard_of
+            self._has_news.set()
+            self._ask_now[address].set()
 
-    async def _poll_peer(self, peer: int) -> None:
-        pause_ms = self._timing.ask_min_ms
+    def _start_asking(self, peer: Address) -> None:
+        address = join_address(*peer)
+        has_room = len(self._ask_now) < len(self._listed) + MEMBERS_MAX
+        if address not in self._ask_now and has_room and self._own.cluster_id is None:
+            self._ask_now[address] = asyncio.Event()
+            self._tasks.append(asyncio.create_task(self._keep_asking(address)))
+
+    async def _keep_asking(self, address: str) -> None:
+        ask_now = self._ask_now[address]
+        pause = _PAUSE_SECONDS[0]
         while True:
-            self._ask_now[peer].clear()
-            self._failures[peer] = await self._ask(peer)
-            pause_s = pause_ms * self._random.uniform(0.5, 1.0) / 1000
-            try:
-                async with asyncio.timeout(pause_s):
-                    await self._ask_now[peer].wait()
-                pause_ms = self._timing.ask_min_ms
-            except TimeoutError:
-                pause_ms = min(2 * pause_ms, self._timing.ask_max_ms)
+            ask_now.clear()
+            failure = self._failures[address] = await self._ask(address)
+            if failure and address in self._reports and self._reports[address].cluster_id:
+                del self._reports[address]  # only a cluster that answers can be joined
+            self._has_news.set()
+            await _wait(ask_now, pause * self._random.uniform(0.5, 1.0))
+            pause = _PAUSE_SECONDS[0] if ask_now.is_set() else min(2 * pause, _PAUSE_SECONDS[1])
 
-    async def _ask(self, peer: int) -> str:
-        """Ask one peer. Return why that failed, or an empty text."""
+    async def _ask(self, address: str) -> str:
+        """Ask one node for its report. Return why that failed, or an empty text."""
         try:
-            report = decode_report(await self._transport.ask(peer, encode_report(self._own)))
-        except OSError as error:
+            answer = await self._transport.ask_address(split_address(address), encode_report(self._own))
+            report = decode_report(answer)
+        except (OSError, Refused, ProtocolError) as error:
             return failure_text(error)
-        except (Refused, ProtocolError) as error:
-            return str(error)
-        if report.node_id != peer:
-            return f"the node at this address is node {report.node_id}"
-        self._on_report(report)
+        if _is_from_elsewhere(report, address):
+            found = f"announces {report.peer_address!r}" if report.peer_address else "does not list itself"
+            return f"the node there {found}; members must have the addresses that the nodes announce"
+        self._on_report(address, report)
         return ""
 
-    async def _log_periodically(self) -> None:
-        """Log what the node waits for, at growing intervals."""
-        pause_ms = self._timing.log_min_ms
-        await asyncio.sleep(pause_ms / 2000)
-        while True:
-            self._log_state()
-            await asyncio.sleep(pause_ms / 1000)
-            pause_ms = min(2 * pause_ms, self._timing.log_max_ms)
 
-    def _log_state(self) -> None:
-        decision = decide(self._own, self._reports)
-        if not isinstance(decision, Blocked | Wait):
-            return
-        level = logging.WARNING if isinstance(decision, Blocked) else logging.INFO
-        failures = "".join(
-            f"; node {peer} at {self._addresses[peer]}: {failure}"
-            for peer, failure in sorted(self._failures.items())
-            if failure
-        )
-        reason = decision.reason
-        if isinstance(decision, Blocked) and decision.is_left_out:
-            reason += f". If that directory is lost, empty this one again, and {self._how_to_replace}"
-        log.log(level, "no cluster yet: %s%s", reason, failures, extra={"event": "no_cluster"})
+def _is_from_elsewhere(report: Identity, asked: str) -> bool:
+    """True if a node with another address has answered. An outdated name can lead into another cluster."""
+    return report.peer_address != asked
+
+
+async def _wait(event: asyncio.Event, seconds: float) -> None:
+    """Wait for an event, but at most for this time."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()

@@ -1,6 +1,10 @@
-"""Decides how empty nodes bootstrap a cluster together, as a pure function of what they know of each other.
+"""Decides whether an empty node bootstraps a cluster, joins one or waits, as a pure function of reports.
 
-`bootstrap` exchanges the reports. A node takes three steps, and saves each one before it reports it:
+`bootstrap` exchanges the reports. If one cluster answers, the node asks it for admission, and gets a new id.
+It never takes the id that `members` gives it, because a lost directory may have voted under that id. A node
+that has heard of a cluster never agrees to a bootstrap, even if that cluster no longer answers.
+
+If all listed nodes are empty, each takes three steps, and saves each one before it reports it:
 
     nonce    ->  agreed to the nonces of all members  ->  formed (the cluster id)
 
@@ -23,14 +27,14 @@ directories with the same members always have the same cluster id, however late 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
 import msgspec
 
 from raftkv.engine.config.addresses import name_nodes
-from raftkv.engine.storage.directory import Identity
+from raftkv.engine.storage.directory import NO_ID, Identity
 from raftkv.engine.storage.state.manifest import DIGEST_BYTES
 from raftkv.engine.transport.handshake import CLUSTER_ID_BYTES, decode_struct
 from raftkv.raft.types import ProtocolError
@@ -69,17 +73,24 @@ class Blocked:
     """This directory can't take part until an operator acts. The node doesn't vote or campaign until then."""
 
     reason: str
-    #: True if the cluster exists, with another directory under this node's id.
-    is_left_out: bool = False
 
 
-Decision = Wait | Agree | Form | Blocked
+@dataclass(frozen=True, slots=True)
+class Enter:
+    """Ask the members of this cluster for admission."""
+
+    cluster_id: bytes
+
+
+Decision = Wait | Agree | Form | Enter | Blocked
 
 
 def decode_report(body: bytes) -> Identity:
     """Decode the body of a bootstrap question or answer. Raises ProtocolError."""
     report = decode_struct(Identity, body)
-    if any(node_id < 1 for node_id in [report.node_id, *dict(report.members), *dict(report.agreed)]):
+    if report.node_id < NO_ID or any(
+        node_id < 1 for node_id in [*dict(report.members), *dict(report.agreed)]
+    ):
         raise ProtocolError("bootstrap report with a node id below 1")
     nonces = [report.nonce, *(nonce for _, nonce in report.agreed)]
     if any(len(nonce) != NONCE_BYTES for nonce in nonces):
@@ -99,16 +110,29 @@ def cluster_id_of(agreed: tuple[tuple[int, bytes], ...]) -> bytes:
     return digest.digest()
 
 
-def decide(own: Identity, reports: Mapping[int, Identity]) -> Decision:
-    """Return the next step of the unformed directory `own`, given its peers' newest reports."""
+def decide(own: Identity, reports: Mapping[int, Identity], unlisted: Sequence[Identity] = ()) -> Decision:
+    """Return the next step of the directory `own`, which has no cluster yet.
+
+    `reports` has the newest report of each listed node, by its id in `own.members`. `unlisted` has those of
+    other nodes that have dialed or invited this one.
+    """
     assert own.cluster_id is None, "the cluster is already formed"
     peers = [node_id for node_id, _ in own.members if node_id != own.node_id]
     known = [reports[node_id] for node_id in peers if node_id in reports]
     if own.agreed and [node_id for node_id, _ in own.agreed] != [node_id for node_id, _ in own.members]:
         return Blocked("the list of members was changed while the cluster was being formed; change it back")
-    formed = [report for report in known if report.cluster_id is not None]
+    formed = [report for report in [*known, *unlisted] if report.cluster_id is not None]
     if formed:
         return _decide_beside_formed(own, formed)
+    if own.node_id == NO_ID:
+        return Wait("this node is not in members, so it waits for a cluster that it can join as a learner")
+    for report in [own, *known]:
+        if report.heard_of:
+            return Blocked(
+                f"{report.peer_address} has heard of cluster {report.heard_of.hex()}, but no member answers;"
+                " start the members. If all have lost their data, stop all nodes, empty their directories,"
+                " and restore a backup or start them again"
+            )
     for report in known:
         if report.members != own.members:
             return Blocked(_other_members(own, report))
@@ -122,19 +146,21 @@ def decide(own: Identity, reports: Mapping[int, Identity]) -> Decision:
 
 
 def _decide_beside_formed(own: Identity, formed: list[Identity]) -> Decision:
-    """Decide when a peer has formed a cluster: join it if this directory agreed to it, else refuse."""
-    for report in formed:
-        cluster_id = cluster_id_of(report.agreed)
-        if own.agreed and report.agreed == own.agreed and report.cluster_id == cluster_id:
-            return Form(cluster_id)
-    cluster_ids = {report.cluster_id.hex() for report in formed if report.cluster_id is not None}
-    return Blocked(
-        f"{name_nodes([report.node_id for report in formed])} formed cluster {', '.join(sorted(cluster_ids))}"
-        f" without this data directory; to rejoin, stop node {own.node_id} and put its original directory"
-        f" back: an empty one lacks the votes and writes that the node has confirmed, and"
-        f" so does an old copy",
-        is_left_out=True,
-    )
+    """Decide when at least one other node belongs to a cluster."""
+    clusters = {report.cluster_id: report.peer_address for report in formed if report.cluster_id is not None}
+    if own.agreed and cluster_id_of(own.agreed) in clusters:
+        return Form(cluster_id_of(own.agreed))
+    found = " and ".join(f"{address} belongs to cluster {each.hex()}" for each, address in clusters.items())
+    if len(clusters) > 1:
+        return Blocked(f"{found}; stop the nodes of the wrong cluster, or correct members")
+    if own.restored:
+        return Blocked(
+            f"{found}, and joining it would drop the data that was restored here; restore the same backup"
+            " on all members, or empty this directory to join"
+        )
+    if own.agreed:
+        return Blocked(f"{found}, but this node has agreed to form another one; empty its directory to join")
+    return Enter(next(iter(clusters)))
 
 
 def _decide_among_unformed(own: Identity, peers: list[Identity]) -> Decision:

@@ -25,6 +25,7 @@ from raftkv.raft.membership import (
     MembershipChange,
     PromoteLearner,
     RemoveMember,
+    StageLearner,
 )
 from raftkv.raft.types import NOBODY, EntryId, NotLeader, ProposalDropped, ProtocolError
 
@@ -40,21 +41,44 @@ _NOT_SERVING = Waiting("the leader does not accept writes at the moment")
 def add_member(
     admission: Admission, own: Member, host: str, peer_port: int, *, replaces: int, is_learner: bool
 ) -> Operation:
-    """Invite the node at this address, which must be waiting to join. `Admission` then decides on it.
+    """Invite the node at this address, which is empty or a learner. `Admission` decides on an empty one.
 
     `own` is this member, which the node will ask. `replaces` is the id of a voter to remove when the node is
     promoted, or NOBODY. The operation succeeds with the new node's id once it is committed as a learner.
     """
     voters = admission.group.core.membership.voters
     if replaces != NOBODY and replaces not in voters:
-        # Check it now: if the admission refused the newcomer for this reason, its process would exit.
         failed = Failed(f"node {replaces} is not a voter and can't be replaced")
         return lambda: failed
     invite = Invite(own.peer_host, own.peer_port, replaces, is_learner)
     question = msgspec.msgpack.encode(invite)
     addition = _Addition(admission)
     admission.links.send_question((host, peer_port), INVITE, question, addition.on_answer)
-    return addition.poll
+    if is_learner:
+        return addition.poll
+    staging: Operation | None = None
+
+    def poll() -> Outcome | None:
+        nonlocal staging
+        if staging is None:
+            outcome = addition.poll()
+            if not isinstance(outcome, Succeeded):
+                return outcome
+            staging = _stage_learner(admission.group, outcome.number, replaces)
+        return staging()
+
+    return poll
+
+
+def _stage_learner(group: Group, node_id: int, replaces: int) -> Operation:
+    """Return an operation after which a member votes or will vote, in place of the voter `replaces`."""
+
+    def is_reached(target: Membership) -> bool:
+        if staged := target.staging_of(node_id):
+            return replaces in (NOBODY, staged.replaces)
+        return node_id in target.voters and replaces not in target.voters
+
+    return _Change(group, StageLearner(node_id, replaces), node_id, is_reached).poll
 
 
 def remove_member(group: Group, node_id: int) -> Operation:

@@ -1,7 +1,7 @@
-"""Joins an empty node to a running cluster: asks the members until it is admitted.
+"""Joins a node to a running cluster: asks the members until the leader admits it.
 
-This is the newcomer's side of `admission`. It starts with the configured address and is sent on to the
-leader.
+This is the newcomer's side of `admission`. A refusal is never final, because an operator can remove its
+cause while the node waits.
 """
 
 from __future__ import annotations
@@ -9,13 +9,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Awaitable, Callable
-from dataclasses import replace
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import msgspec
 
-from raftkv.engine.config.addresses import address_to_join, join_address
+from raftkv.engine.config.addresses import join_address
 from raftkv.engine.config.settings import EngineConfig
 from raftkv.engine.membership.admission import (
     Admitted,
@@ -23,15 +22,16 @@ from raftkv.engine.membership.admission import (
     InviteAccepted,
     Join,
     Redirect,
+    Rejected,
     RetryLater,
     decode_answer,
 )
-from raftkv.engine.storage.directory import DataDir
+from raftkv.engine.storage.directory import Identity
 from raftkv.engine.transport.handshake import (
     ADMISSION,
+    DIRECTORY,
     INVITE,
     Address,
-    RefusalCode,
     check_addresses,
     decode_struct,
 )
@@ -39,61 +39,57 @@ from raftkv.engine.transport.link import Refused
 from raftkv.engine.transport.sockets import failure_text
 from raftkv.engine.transport.transport import Transport
 from raftkv.engine.version import newest_cluster_version
-from raftkv.raft.types import ProtocolError
+from raftkv.raft.types import NOBODY, ProtocolError
 
 log = logging.getLogger(__name__)
 
-#: Minimum and maximum seconds between two questions. The pause grows while nothing changes.
+#: Minimum and maximum seconds between two attempts. The pause doubles each time.
 _PAUSE_SECONDS: Final = (0.1, 1.0)
-#: Seconds after which an unchanged log line is repeated.
-_LOG_SECONDS: Final = 10.0
-
-#: (address, question) -> answer. Raises OSError, Refused, ProtocolError.
-Ask = Callable[[Address, bytes], Awaitable[bytes]]
+#: Seconds after which a new reason to wait is logged, and after which an unchanged one is repeated.
+_LOG_SECONDS: Final = (1.0, 60.0)
 
 
-class JoinRefused(Exception):
-    """The cluster refuses to admit this node."""
+class WaitLog:
+    """Reports why a node is no member yet: to a callback at once, and to the log if the wait lasts."""
+
+    def __init__(self, on_waiting: Callable[[str], None]) -> None:
+        self._on_waiting = on_waiting
+        self._logged = ""
+        self._logged_time = asyncio.get_running_loop().time()
+
+    def note(self, reason: str, level: int = logging.INFO) -> None:
+        """Report the current reason. Call this regularly, also if it has not changed."""
+        self._on_waiting(reason)
+        now = asyncio.get_running_loop().time()
+        if now - self._logged_time >= _LOG_SECONDS[reason == self._logged]:
+            self._logged = reason
+            self._logged_time = now
+            log.log(level, "this node is not a member yet: %s", reason, extra={"event": "no_cluster"})
 
 
-async def join_cluster(
-    config: EngineConfig, data_dir: DataDir, transport: Transport, *, random: random.Random
-) -> bytes:
-    """Ask until this node is a member. Save its node id and the cluster's id, and return the latter.
-
-    `transport` must already listen, for invitations. Raises JoinRefused, StorageFailure.
-    """
-    identity = data_dir.identity
-    assert identity is not None, "the node has no identity"
-    joining = Joining(
-        config,
-        nonce=identity.nonce,
-        ask=lambda address, question: transport.ask_address(address, question, kind=ADMISSION),
-        random=random,
-    )
-    transport.answer_questions(INVITE, joining.on_invited)
-    admitted = await joining.run()
+def admitted_identity(nonce: bytes, admitted: Admitted) -> Identity:
+    """Return the identity of the directory with this nonce, once a cluster has admitted it."""
     members = tuple((node_id, join_address(host, port)) for node_id, host, port in admitted.members)
-    data_dir.save_identity(
-        replace(identity, node_id=admitted.node_id, members=members, cluster_id=admitted.cluster_id)
-    )
-    log.info("joined cluster %s as node %d", admitted.cluster_id.hex(), admitted.node_id)
-    return admitted.cluster_id
+    return Identity(admitted.node_id, members, nonce, cluster_id=admitted.cluster_id)
 
 
 class Joining:
-    """One attempt to join. It lasts until the node is admitted or refused."""
+    """Asks for the admission of one data directory. It does not touch that directory."""
 
     def __init__(
         self,
         config: EngineConfig,
+        transport: Transport,
         *,
         nonce: bytes,
-        ask: Ask,
         random: random.Random,
-        sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
+        wait_log: WaitLog,
+        on_invited: Callable[[Address], None],
     ) -> None:
-        """`nonce` identifies the data directory, where it is already saved."""
+        """Make `transport` answer invitations, and the leader's question for the directory's `nonce`.
+
+        The nonce must already be saved. `on_invited` gets the peer address of an inviting member.
+        """
         own = config.member
         self._join = Join(
             nonce=nonce,
@@ -101,87 +97,59 @@ class Joining:
             port=own.port,
             peer_host=own.peer_host,
             peer_port=own.peer_port,
-            replaces=config.join_in_place_of,
-            is_learner=config.join_as_learner,
+            is_learner=config.listed is None,
             cluster_version=newest_cluster_version(),
         )
-        self._ask = ask
+        self._transport = transport
         self._random = random
-        self._sleep = sleep
-        self._configured = address_to_join(config.join)
-        #: The addresses to ask first and next. None until an invitation, if the node waits for one.
-        self._first = self._target = self._configured
-        self._invited = asyncio.Event()
-        self._logged = ""
-        self._logged_time = 0.0
+        self._wait_log = wait_log
+        self._on_invited = on_invited
+        self._pause_seconds = _PAUSE_SECONDS[0]
+        transport.answer_questions(INVITE, self._answer_invitation)
+        transport.answer_questions(DIRECTORY, lambda _question: nonce)
 
-    def on_invited(self, question: bytes) -> bytes:
-        """Ask the inviting member from now on. Raises ProtocolError."""
+    def _answer_invitation(self, question: bytes) -> bytes:
         invite = decode_struct(Invite, question)
         check_addresses((invite.host, invite.peer_port))
-        self._first = self._target = (invite.host, invite.peer_port)
         self._join.replaces = invite.replaces
         self._join.is_learner = invite.is_learner
-        self._invited.set()
+        self._on_invited((invite.host, invite.peer_port))
         return msgspec.msgpack.encode(InviteAccepted(self._join.nonce))
 
-    async def run(self) -> Admitted:
-        """Ask until this node is a member. Raises JoinRefused."""
-        if self._target is None:
-            self._log_progress("waiting for an invitation; run `raftkv member add`")
-            await self._invited.wait()
-        pause = _PAUSE_SECONDS[0]
-        was_redirected = False
-        while True:
-            target = self._target
-            assert target is not None, "there is no address to ask"
-            answer = await self._ask_once(target)
+    async def attempt(self, cluster_id: bytes, contacts: Sequence[Address]) -> Admitted | None:
+        """Ask once for admission to this cluster. If that fails, report why, pause, and return None.
+
+        `contacts` are peer addresses. They are tried in random order until one answers, so a member that is
+        cut off from its leader does not hold this node up.
+        """
+        self._join.cluster_id = cluster_id
+        reason = "no member is known; set members"
+        level = logging.INFO
+        for address in self._random.sample(contacts, len(contacts)):
+            try:
+                answer = await self._ask_leader(address)
+            except (OSError, Refused, ProtocolError) as error:
+                reason = f"no leader was reached through {join_address(*address)}: {failure_text(error)}"
+                continue
             if isinstance(answer, Admitted):
+                log.info("joined cluster %s as node %d", cluster_id.hex(), answer.node_id)
                 return answer
-            self._log_progress(f"{join_address(*target)}: {_describe(answer)}")
-            if self._target == target:  # no other member has invited this node meanwhile
-                self._target = next_target(answer, target, self._first)
-            # Pause after two redirects in a row: they can go in circles while a leader is elected.
-            is_redirected = isinstance(answer, Redirect) and self._target != target
-            if was_redirected or not is_redirected:
-                await self._sleep(pause * self._random.uniform(0.5, 1.0))
-                pause = min(2 * pause, _PAUSE_SECONDS[1])
-            was_redirected = is_redirected
+            reason = answer.reason
+            if isinstance(answer, Rejected):
+                level = logging.WARNING
+                self._join.replaces = NOBODY  # the invitation has failed
+            break
+        self._wait_log.note(f"waiting for admission to cluster {cluster_id.hex()}: {reason}", level)
+        await asyncio.sleep(self._pause_seconds * self._random.uniform(0.5, 1.0))
+        self._pause_seconds = min(2 * self._pause_seconds, _PAUSE_SECONDS[1])
+        return None
 
-    async def _ask_once(self, target: Address) -> Admitted | Redirect | RetryLater | str:
-        """Ask once. A returned text is the reason why there was no answer."""
-        try:
-            question = msgspec.msgpack.encode(self._join)
-            answer = decode_answer(await self._ask(target, question))
-        except OSError as error:
-            return failure_text(error)
-        except (Refused, ProtocolError) as error:
-            refusal = error.refusal if isinstance(error, Refused) else None
-            if target == self._configured and refusal is not None and refusal.code is RefusalCode.ITSELF:
-                raise JoinRefused("`join` is this node's own address; set it to that of a member") from None
-            return str(error)
-        if isinstance(answer, Admitted | Redirect | RetryLater):
-            return answer
-        raise JoinRefused(answer.reason)
-
-    def _log_progress(self, text: str) -> None:
-        now = asyncio.get_running_loop().time()
-        if text != self._logged or now - self._logged_time >= _LOG_SECONDS:
-            self._logged = text
-            self._logged_time = now
-            log.info("this node is not a member yet: %s", text, extra={"event": "no_cluster"})
-
-
-def next_target(
-    answer: Redirect | RetryLater | str, target: Address, first: Address | None
-) -> Address | None:
-    """Return the leader that the answer names, or `target` again if it is "later", or else `first`."""
-    if isinstance(answer, Redirect) and (answer.host, answer.peer_port) != target:
-        return answer.host, answer.peer_port
-    return target if isinstance(answer, RetryLater) else first
-
-
-def _describe(answer: Redirect | RetryLater | str) -> str:
-    if isinstance(answer, Redirect):
-        return f"redirected to {join_address(answer.host, answer.peer_port)}"
-    return answer.reason if isinstance(answer, RetryLater) else answer
+    async def _ask_leader(self, address: Address) -> Admitted | RetryLater | Rejected:
+        """Ask a member, and then the leader that it names. Raises OSError, Refused, ProtocolError."""
+        question = msgspec.msgpack.encode(self._join)
+        for _ in range(2):
+            answer = decode_answer(await self._transport.ask_address(address, question, kind=ADMISSION))
+            if not isinstance(answer, Redirect):
+                return answer
+            address = (answer.host, answer.peer_port)
+        return RetryLater("the leader is changing")

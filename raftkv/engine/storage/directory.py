@@ -88,9 +88,10 @@ _DATA = frozenset({"log", INCOMING, SNAPSHOTS, POINTER_FILE})
 class Identity:
     """The content of IDENTITY: the node, and what it knows about the bootstrap of its cluster."""
 
-    #: NO_ID until the cluster has given the node an id.
+    #: Until there is a `cluster_id`: the id in `members`, or NO_ID if the node is not listed.
     node_id: int
     #: (node id, "host:peer port") of the initial members, by id, or of the members when this node joined.
+    #: This node's own address is that of its last start.
     members: tuple[tuple[int, str], ...]
     #: Random bytes, drawn when the directory was made. They change if it is emptied and made again.
     nonce: bytes
@@ -104,6 +105,13 @@ class Identity:
     restored: bytes = b""
     #: The newest version that this node knows or, once the initial members have agreed, that all know.
     cluster_version: int = FIRST_CLUSTER_VERSION
+    #: Id of a cluster that the node heard of while it was empty. It never agrees to a bootstrap afterwards.
+    heard_of: bytes = b""
+
+    @property
+    def peer_address(self) -> str:
+        """This node's "host:peer port". Empty if the node is neither a member nor listed."""
+        return dict(self.members).get(self.node_id, "")
 
 
 class DataDir:
@@ -189,8 +197,8 @@ class DataDir:
         """Make the identity durable. Raises StorageFailure; the old or the new one is then on disk."""
         known = self.identity
         assert self._node_id in (None, identity.node_id), f"the directory belongs to node {self._node_id}"
-        assert known is None or known.node_id in (NO_ID, identity.node_id), (
-            "the node id of a directory can't change"
+        assert known is None or not (known.agreed or known.cluster_id) or known.node_id == identity.node_id, (
+            "the node id of a member can't change"
         )
         assert known is None or known.nonce == identity.nonce, "the nonce of a directory can't change"
         assert known is None or known.cluster_id in (None, identity.cluster_id), (
@@ -211,6 +219,8 @@ class DataDir:
                 "restored": identity.restored.hex(),
                 "level": identity.cluster_version,
             }
+            if identity.heard_of:
+                fields["heard_of"] = identity.heard_of.hex()
             replace_file(self.path / "IDENTITY", encode_fields(fields))
         self.identity = identity
 
@@ -458,12 +468,10 @@ def _open_locked(path: Path, node_id: int | None) -> Identity | None:
         if data:
             raise DataDirRefused(
                 path,
-                f"it contains {min(data)} but no IDENTITY file; put the file of node {node_id or 'ID'} back",
+                f"it contains {min(data)} but no IDENTITY file; put that file back",
                 is_damage=True,
             )
         return None
-    if node_id is not None and identity.node_id == NO_ID:
-        raise DataDirRefused(path, "its node has not joined a cluster yet; set `join` again")
     if node_id not in (None, identity.node_id):
         raise DataDirRefused(path, f"it belongs to node {identity.node_id}, not to node {node_id}")
     return identity
@@ -487,4 +495,5 @@ def _identity_of(fields: dict[str, Any]) -> Identity:
         cluster_id=None if fields["cluster_id"] is None else bytes.fromhex(fields["cluster_id"]),
         restored=bytes.fromhex(fields["restored"]),
         cluster_version=int(fields["level"]),
+        heard_of=bytes.fromhex(fields.get("heard_of", "")),
     )

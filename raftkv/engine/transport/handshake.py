@@ -59,7 +59,7 @@ REASON_CHARS_MAX: Final = 300
 #: Longer than any host name (253 characters) and any address.
 HOST_BYTES_MAX: Final = 255
 
-#: The kinds of questions. The initial members of a cluster ask each other until all agree
+#: The kinds of questions. An empty node asks the listed nodes whether they have a cluster
 #: (`membership.bootstrap`).
 BOOTSTRAP: Final = 1
 #: A node asks to join, is invited, or reports its new address (`membership.admission`).
@@ -72,6 +72,8 @@ DIGEST: Final = 5
 REPORT: Final = 6
 #: A member asks the leader whether it may stop (`membership.drain`).
 DRAIN: Final = 7
+#: Which data directory is at this address? The answer is its nonce (`membership.admission`).
+DIRECTORY: Final = 8
 #: After the answer, the connection belongs to the application (`rpc`).
 CALL: Final = 64
 QUESTION_KIND_MAX: Final = 255
@@ -163,6 +165,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     has_tried_tls: bool = False
     #: See `Resolver.recent_moves`.
     moves: tuple[HostMove, ...] = ()
+    #: The address that was dialed. An outdated name can lead to a node with another one.
+    dialed: Address | None = None
 
 
 class Question(msgspec.Struct, frozen=True, array_like=True):

@@ -101,6 +101,8 @@ class Listener:
         #: This node. None until the cluster is formed: hellos are refused before that.
         self.own: Endpoint | None = None
         self.callbacks: Callbacks | None = None
+        #: Gets the hellos that are refused because `own` is None.
+        self.on_early_hello: Callable[[Hello], None] = lambda _hello: None
         #: None while callers are refused.
         self.make_caller_protocol: MakeProtocol | None = None
         self._on_hello = on_hello
@@ -166,6 +168,7 @@ class Listener:
         """Accept a peer and return the fields of the WELCOME, or why it is refused. Raises ProtocolError."""
         common_version(hello.versions)
         if self.own is None:
+            self.on_early_hello(hello)
             return PeerRefusal("this node has not joined or formed a cluster yet")
         refusal = self._tls_refusal(connection, hello)
         if refusal is None:

@@ -163,6 +163,15 @@ class Transport:
         """Set the function that answers questions of this kind, such as `handshake.BOOTSTRAP`."""
         self._listener.answers[kind] = on_question
 
+    def report_early_hellos(self, on_hello: Callable[[Hello], None]) -> None:
+        """Set the function that is told of members that dial this node before `start`. They are refused."""
+        self._listener.on_early_hello = on_hello
+
+    def assign_id(self, node_id: int) -> None:
+        """Set the id that this node has in its cluster. Call this before `start`."""
+        self.client_ports = {node_id: self.client_ports[self.node_id]}
+        self.node_id = node_id
+
     def accept_callers(self, make_protocol: MakeProtocol) -> None:
         """Give each connection from `rpc.call` to a new protocol. Works before `start`.
 
@@ -216,7 +225,9 @@ class Transport:
                 task.add_done_callback(self._closing.discard)
         for node_id, address in self._peers.items():
             if node_id not in self._linked:
-                hellos = [Hello(channel, own, node_id, self._announced) for channel in _OWN_CHANNELS]
+                hellos = [
+                    Hello(channel, own, node_id, self._announced, dialed=address) for channel in _OWN_CHANNELS
+                ]
                 on_refusal = partial(self._on_refusal, node_id)
                 links = [Link(hello, address, self._context, on_refusal) for hello in hellos]
                 self._linked[node_id] = Peer(address, links)

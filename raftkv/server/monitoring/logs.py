@@ -83,7 +83,7 @@ class LogOutput:
 
     def __init__(self, config: ServerConfig) -> None:
         self.formatter = LogFormatter()
-        self.formatter.node_id = None if config.join else config.node_id
+        self.formatter.node_id = None  # until the node is a member
         self.formatter.shard = config.shard
         #: The levels of `log_levels` that are in force, by module.
         self._levels: dict[str, str] = {}

@@ -206,7 +206,7 @@ class Shards:
         warnings = []
         if config.shard not in (0, number):
             reason = f"belongs to shard {number}, but the setting shard is {config.shard}"
-            if not config.join:
+            if self.engine.admission.is_initial_member:
                 raise DataDirRefused(Path(config.data_dir), f"it {reason}")
             warnings.append(f"this node {reason}; correct or delete that setting")
         if number > FIRST_SHARD and (config.standalone_port or config.tls_standalone_port):

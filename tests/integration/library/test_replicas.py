@@ -68,7 +68,7 @@ async def test_a_new_replica_gets_a_snapshot(tmp_path: Path, caplog: pytest.LogC
         leader, *_ = await cluster.leader_first()
         while leader._engine.group.core._state.log.first_index < 10:
             total = await leader.apply(Bank.deposit, "ann", 1)
-        newcomer = await cluster.start(4, join=cluster.addresses[0], learner=True)
+        newcomer = await cluster.start(4)
         assert await anext(newcomer.watch(Bank.balance, "ann")) == total
     assert "snapshot" in caplog.text
 
@@ -80,7 +80,7 @@ async def test_members_change_at_any_replica(tmp_path: Path) -> None:
         await leader.apply(Bank.deposit, "ann", 5)
         events = follower.events(MembersChanged)
         assert len((await anext(events)).members) == 3
-        fourth = await cluster.start(4, join="invitation")
+        fourth = await cluster.start(4)
         assert await follower.add(cluster.addresses[3], learner=True) == 4
         assert (await anext(events)).members[-1].suffrage == "learner"
         assert await fourth.read(Bank.balance, "ann") == 5
@@ -91,22 +91,24 @@ async def test_members_change_at_any_replica(tmp_path: Path) -> None:
         with pytest.raises(Stopped, match="removed"):
             await leader.lead(lambda _term: asyncio.Event().wait())
         await cluster.stop(removed, 4)
-        fourth = await cluster.start(4, join="invitation")
+        fourth = await cluster.start(4)
         assert (await fourth.read(Bank.balance, "ann"), fourth.id, len(fourth.members)) == (5, 4, 3)
 
 
 @on_a_loop
-async def test_a_lone_initial_member_with_company_is_told_to_join(
+async def test_a_replica_warns_if_its_list_lacks_a_voter(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     first, second = free_addresses(2)
-    async with Replica(Bank, tmp_path / "2", address=second, join=first, learner=True) as learner:
-        for arguments, is_told in [({}, False), ({}, True), ({"join": second}, False)]:
+    async with Replica(Bank, tmp_path / "2", address=second, members=[first, second]):
+        for members, is_told in [([], False), ([], True), ([first, second], False)]:
             caplog.clear()
-            async with Replica(Bank, tmp_path / "1", address=first, **arguments) as initial_member:
-                await learner.ready()
+            async with Replica(Bank, tmp_path / "1", address=first, members=members) as initial_member:
+                async for event in initial_member.events(MembersChanged):
+                    if [each.suffrage for each in event.members] == ["voter", "voter"]:
+                        break
                 await initial_member.apply(Bank.deposit, "ann", 1)
-            assert ("give this replica join=" in caplog.text) == is_told
+            assert (f"add {second} to members" in caplog.text) == is_told
 
 
 @on_a_loop
@@ -230,7 +232,7 @@ async def test_a_client_leaves_a_frozen_replica_even_if_its_calls_are_cancelled(
         await cluster.leader_first()
         path = tmp_path / "node.toml"
         first, _, _, fourth, _ = cluster.addresses
-        path.write_text(f'directory = "{tmp_path}/4"\naddress = "{fourth}"\njoin = "{first}"\nlearner = true')
+        path.write_text(f'directory = "{tmp_path}/4"\naddress = "{fourth}"\nmembers = ["{first}"]')
         with subprocess.Popen([*SERVE, path], cwd=ROOT) as process:
             try:
                 async with Client(Bank, fourth, leader_wait_ms=60_000) as client:

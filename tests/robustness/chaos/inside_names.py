@@ -103,11 +103,11 @@ def test_cluster_is_bootstrapped_and_restarted_with_slow_lookups(cluster: Cluste
 
 
 def test_node_joins_with_slow_lookups(cluster: Cluster, names: NameServer) -> None:
-    leader = cluster.start_and_wait()
+    cluster.start_and_wait()
     newcomer = cluster.followers()[0]
     newcomer.kill()
     with names.slow(_SLOW_SECONDS):
-        cluster.rejoin(newcomer, leader, in_place_of=newcomer.node_id)
+        cluster.rejoin(newcomer)
         voters = ",".join(str(each) for each in (1, 2, 3, 4) if each != newcomer.node_id)
         cluster.wait_for(lambda: newcomer.raft().get("raft_voters") == voters, "the new node votes")
         assert increment_at_each(cluster) == [1, 2, 3]

@@ -248,8 +248,7 @@ class Nemeses(Faults):
         self._begin(f"replace {role}", [victim])
         victim.send_kill()
         await asyncio.to_thread(victim.wait_for_end)
-        target = self._source.choice(others)
-        await asyncio.to_thread(self._cluster.rejoin, victim, target, in_place_of=old_id)
+        await asyncio.to_thread(self._cluster.rejoin, victim)
         await self._wait_until_taken_in(victim, old_id)
         self._recorder.end_fault()
 

@@ -34,6 +34,7 @@ from tests.robustness.consistency.transactions import (
 )
 from tests.robustness.consistency.workload import Client, CollectionsClient
 from tests.support.cluster import Cluster
+from tests.support.wire import NoAnswer
 
 #: Timeouts are short, so that many elections fit into a short time. On a busy machine the leader may change
 #: without a fault. Caches are small, which causes many flushes and evictions. Logs are so short that new
@@ -192,9 +193,21 @@ class _LocalFaults(Faults):
         (port,) = await self._relay.open([self._cluster.newest_id + 1])
         target = self._source.choice([node for node in self._cluster.awake() if node is not victim])
         newcomer = await asyncio.to_thread(
-            self._cluster.join, target, join_in_place_of=int(old_id), announce_peer_port=port
+            self._cluster.join, target, is_listed=False, announce_peer_port=port
         )
         self._relay.targets[newcomer.node_id] = newcomer.peer_port
+        command = ("RAFT", "REPLACE", old_id, "127.0.0.1", newcomer.port, "PEERPORT", port)
+
+        def is_accepted() -> bool:
+            if (leader := self._cluster.leader()) is None:
+                return False
+            try:
+                reply = leader.ask(*command)
+            except NoAnswer:
+                return False
+            return isinstance(reply, int) or "is not a voter" in str(reply)  # an earlier attempt has worked
+
+        await asyncio.to_thread(self._cluster.wait_for, is_accepted, "the leader accepts the replacement")
         await self._wait_until_taken_in(newcomer, int(old_id))
         await self._terminate(victim)
         self._cluster.nodes.remove(victim)

@@ -255,12 +255,12 @@ class Round:
         self._stops_count += 1
         assert self._stops_count <= _ATTEMPTS_MAX, "the victim keeps stopping, and names no remedy"
         output = _output_of(victim, self._started)
-        if "--join-in-place-of" in output:
+        if "directory away" in output:
             assert not self._file.startswith("state"), "the victim does not heal its state"
             assert not self._remedy, "the remedy has not helped"
             self._remedy = "withdrawn" if is_withdrawn else "replaced"
             self._started = victim.log_path.stat().st_size
-            self._cluster.rejoin(victim, self._partner, in_place_of=self._victim_id)
+            self._cluster.rejoin(victim)
             return
         if "copy it from another node" in output:
             self._remedy = "FORMAT copied"

@@ -325,9 +325,7 @@ class Cluster:
         node = self.nodes[node_id] = Node(self, config, identity, self._seed)
         node.clock.ns, node.clock.reference_ns = some.clock.ns, some.clock.reference_ns
 
-    def restart(
-        self, node_id: int, *, port: int = 0, members: tuple[Member, ...] = (), join: str = ""
-    ) -> Node:
+    def restart(self, node_id: int, *, port: int = 0, members: tuple[Member, ...] = ()) -> Node:
         """Stop a node, and start it again with its log and flushed rows, and possibly with other settings."""
         old = self.nodes[node_id]
         config = old.settings._start
@@ -342,7 +340,6 @@ class Cluster:
         config = replace(
             config,
             members=tuple(own if each.node_id == node_id else each for each in others),
-            join=join,
             port=own.port,
             peer_port=own.peer_port,
             announce_port=own.port,

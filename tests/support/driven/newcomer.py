@@ -1,4 +1,4 @@
-"""A node that is joining, like one started with `raftkv serve --join invitation`."""
+"""An empty node that reaches none of its listed members, and so waits for an invitation."""
 
 from __future__ import annotations
 

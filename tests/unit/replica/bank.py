@@ -72,7 +72,7 @@ class Replicas:
         self._path, self._make, self._settings = path, make, settings
 
     async def start(self, number: int, **arguments: Any) -> Any:
-        arguments = self._settings | (arguments if "join" in arguments else {"members": self.addresses[:3]})
+        arguments = self._settings | {"members": self.addresses[:3]} | arguments
         replica = self._make(self._path / str(number), address=self.addresses[number - 1], **arguments)
         self.running[number] = await replica.__aenter__()
         return replica

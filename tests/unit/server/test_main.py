@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from raftkv.engine.config.addresses import Member
-from raftkv.engine.storage.directory import DataDir, Identity
 from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted, StorageFailure
 from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.main import advice_on
@@ -26,26 +25,12 @@ def test_damaged_log_of_a_member_is_replaced_by_a_new_node() -> None:
     advice = advice_on(DAMAGE, OF_THREE)
     assert "`raftkv check /data/2`" in advice
     assert "`mv /data/2 /data/2.damaged`" in advice
-    assert "`raftkv serve --join 127.0.0.1:7001 --join-in-place-of 2 --data-dir /data/2`" in advice
+    assert "start the node again" in advice
 
 
 def test_damaged_log_of_a_single_node_is_restored() -> None:
     """No other node has its data."""
-    assert "`raftkv restore PATH --node-id 1 --data-dir /data/1`" in advice_on(
-        DAMAGE, ServerConfig(data_dir="/data/1")
-    )
-
-
-def test_node_that_joined_is_told_its_own_id(tmp_path: Path) -> None:
-    """Only the directory contains the id."""
-    config = ServerConfig(join="10.0.0.1:7001", data_dir=str(tmp_path / "data"))
-    assert "--join 10.0.0.1:7001 --join-in-place-of ID " in advice_on(DAMAGE, config)
-    data_dir = DataDir.open(tmp_path / "data", 5)
-    data_dir.save_identity(Identity(5, (), bytes(16), cluster_id=bytes(16)))
-    data_dir.close()
-    assert "--join-in-place-of 5 " in advice_on(DAMAGE, config)
-    invited = ServerConfig(join="invitation", data_dir=config.data_dir)
-    assert "--join HOST:PORT --join-in-place-of 5 " in advice_on(DAMAGE, invited)
+    assert "`raftkv restore PATH --data-dir /data/1`" in advice_on(DAMAGE, ServerConfig(data_dir="/data/1"))
 
 
 @pytest.mark.parametrize(

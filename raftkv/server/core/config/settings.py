@@ -7,11 +7,11 @@ environment variables and command-line flags are derived from the fields; see `s
 from __future__ import annotations
 
 import re
+import socket
 from collections.abc import Iterator
 from dataclasses import dataclass
 
 from raftkv.engine.config.addresses import (
-    INVITATION,
     PEER_PORT_OFFSET,
     PORT_MAX,
     Member,
@@ -33,6 +33,7 @@ from raftkv.engine.config.values import (
 )
 from raftkv.engine.config.values import setting_field as _setting
 from raftkv.engine.status import ClientPorts
+from raftkv.raft.types import NOBODY
 from raftkv.server.core.config.memory import MEMORY_MIN, node_sizes, write_sizes
 
 #: The Redis version whose replies raftkv gives. Clients read it to know which commands they can use.
@@ -60,6 +61,9 @@ _MINUTE_MS = 60_000
 _MB = 1 << 20
 _TB = 1 << 40
 _INT64_MAX = (1 << 63) - 1
+
+#: Values of `bind` that stand for all addresses of the machine.
+_WILDCARDS = ("0.0.0.0", "::")
 
 _SECONDS = Integer(0, (1 << 31) - 1)
 _ANY_PORT = Integer(0, 65535)
@@ -114,7 +118,7 @@ class ServerConfig(EngineConfig):
     )
     http_metrics_open: bool = _setting(False, Flag(), "/metrics needs no login", scope=Scope.NODE)
     #: The address that clients and other nodes use for this node. `__init__` replaces "" and 0 by the values
-    #: in `members`, or else by `bind`, `port` and `peer_port`. Invariant: `members` has the same values.
+    #: in `members`, or else by `bind`, `port` and `peer_port`. Its entry in `members` has the same values.
     announce_host: str = _setting(
         "",
         Text(may_be_empty=True),
@@ -328,10 +332,11 @@ class ServerConfig(EngineConfig):
     http_tls: bool = _setting(False, Flag(), "http_port uses TLS, without certificates of clients")
 
     def __post_init__(self) -> None:
-        _check_bind(self)
         _fill_sizes(self)
-        _fill_ports(self)
-        _fill_announced(self)
+        own = _own_entry(self)
+        _fill_ports(self, own)
+        _fill_announced(self, own)
+        _check_bind(self)
         _check_members(self)
         _check_http(self)
         _check_script_time(self)
@@ -407,17 +412,9 @@ class ServerConfig(EngineConfig):
     def tls_client_auth(self) -> str | None:
         return self.tls_auth_clients if self.tls_port or self.tls_standalone_port else None
 
-    def how_to_replace(self, node_id: str) -> str:
-        """Return advice for the end of an error message: the command that replaces this node, `node_id`."""
-        join = self.join if self.join not in ("", INVITATION) else "HOST:PORT"
-        if self.other_members:
-            other = self.other_members[0]
-            has_usual_ports = other.peer_port == other.port + PEER_PORT_OFFSET
-            join = other.address if has_usual_ports else f"{other.address}@{other.peer_port}"
-        return (
-            f"start a new node in its place: `raftkv serve --join {join} --join-in-place-of {node_id}"
-            f" --data-dir {self.data_dir}`, with the same settings except for node_id and members"
-        )
+    @property
+    def announced(self) -> Member:
+        return Member(NOBODY, self.announce_host, self.announce_port, peer_port=self.announce_peer_port)
 
 
 def _fill_sizes(config: ServerConfig) -> None:
@@ -439,12 +436,43 @@ def _fill_sizes(config: ServerConfig) -> None:
             object.__setattr__(config, key, Derived(size_bytes))
 
 
-def _fill_ports(config: ServerConfig) -> None:
+def _own_entry(config: ServerConfig) -> Member | None:
+    """Find this node in `members`, by `node_id` or else by its address. Return None if it is not listed.
+
+    Its host is `announce_host`. If that is not set, it is `bind`, or else the name of this machine. No name
+    is resolved, so the result does not depend on a name server.
+    """
+    members = config.members
+    if members and config.node_id and not config.is_id_assigned:
+        by_id = {member.node_id: member for member in members}
+        if config.node_id not in by_id:
+            listed = ", ".join(map(str, by_id))
+            raise ConfigError(f"{config.node_id} is not among the members' ids ({listed})", key="node_id")
+        return by_id[config.node_id]
+    port = config.announce_port or config.port
+    peer_port = config.announce_peer_port or config.peer_port
+    if port or peer_port:  # a node that serves only TLS may take both from its entry
+        members = tuple(each for each in members if each.port == port or each.peer_port == peer_port)
+    found = [each for each in members if each.host == (config.announce_host or config.bind)]
+    if not found and not config.announce_host:
+        names = {socket.gethostname(), socket.gethostname().partition(".")[0]}
+        if config.bind in ("127.0.0.1", "::1", "localhost", *_WILDCARDS):
+            names |= {"localhost", "::1" if ":" in config.bind else "127.0.0.1"}
+        found = [each for each in members if names & {each.host, each.host.partition(".")[0]}]
+    if len({each.address for each in found}) > 1:
+        raise ConfigError(
+            f"both {found[0].address} and {found[1].address} could be this node:"
+            " set announce_host and announce_port",
+            key="members",
+        )
+    return found[0] if found else None
+
+
+def _fill_ports(config: ServerConfig, own: Member | None) -> None:
     if not config.port and not config.tls_port:
         raise ConfigError("can only be 0 if tls_port is set", key="port")
-    if not config.peer_port and not config.port and config.members:
-        own_ports = [member.peer_port for member in config.members if member.node_id == config.node_id]
-        object.__setattr__(config, "peer_port", own_ports[0] if own_ports else 0)
+    if not config.peer_port and not config.port and own:
+        object.__setattr__(config, "peer_port", own.peer_port)
     if not config.peer_port:
         port = config.port or config.tls_port
         if port + PEER_PORT_OFFSET > PORT_MAX:
@@ -462,11 +490,12 @@ def _fill_ports(config: ServerConfig) -> None:
         taken.append(port)
 
 
-def _fill_announced(config: ServerConfig) -> None:
+def _fill_announced(config: ServerConfig, own: Member | None) -> None:
     """Fill in the unset `announce_*` settings. If `members` is empty, make this node the only member."""
-    own = next((member for member in config.members if member.node_id == config.node_id), None)
+    is_alone_everywhere = config.bind in _WILDCARDS and not config.members
+    host = socket.gethostname() if is_alone_everywhere else config.bind
     derived = {
-        "announce_host": own.host if own else config.bind,
+        "announce_host": own.host if own else host,
         "announce_port": own.port if own else config.port or config.announce_tls_port or config.tls_port,
         "announce_peer_port": own.peer_port if own else config.peer_port,
     }
@@ -480,13 +509,16 @@ def _fill_announced(config: ServerConfig) -> None:
                 "leave it out, or change members on every node",
                 key=key,
             )
+    host = config.announce_host
+    if own is None and host in _WILDCARDS:
+        raise ConfigError(
+            f"must be set, because other machines can't connect to {host!r}."
+            " A voter needs the host that it has in members",
+            key="announce_host",
+        )
     if not config.members:
-        host = config.announce_host
-        port = config.announce_port
-        peer_port = config.announce_peer_port
-        if host in ("0.0.0.0", "::"):
-            raise ConfigError(f"must be set, because clients can't connect to {host!r}", key="announce_host")
-        object.__setattr__(config, "members", (Member(config.node_id, host, port, peer_port=peer_port),))
+        object.__setattr__(config, "node_id", config.node_id or 1)
+        object.__setattr__(config, "members", (config.member,))
 
 
 def _check_members(config: ServerConfig) -> None:
@@ -494,9 +526,6 @@ def _check_members(config: ServerConfig) -> None:
     for node_id in ids:
         if ids.count(node_id) > 1:
             raise ConfigError(f"has two members with id {node_id}", key="members")
-    if config.node_id not in ids:
-        listed = ", ".join(str(node_id) for node_id in sorted(ids))
-        raise ConfigError(f"{config.node_id} is not among the members' ids ({listed})", key="node_id")
     if config.port == config.peer_port:
         raise ConfigError(f"{config.peer_port} is already the port for clients (port)", key="peer_port")
     taken: dict[str, str] = {}
@@ -514,7 +543,7 @@ def _check_bind(config: ServerConfig) -> None:
     needs_certificate = config.tls_auth_clients == "yes" and not (config.port or config.standalone_port)
     is_closed = config.requirepass or config.requirepass_file or needs_certificate
     missing = [] if is_closed else ["requirepass (RAFTKV_REQUIREPASS), the password of clients"]
-    if not config.cluster_secret_file and (config.join or config.other_members):
+    if not config.cluster_secret_file and config.other_members:
         missing.append("cluster_secret_file, the secret of the nodes (`raftkv secret` prints one)")
     if missing:
         raise ConfigError(

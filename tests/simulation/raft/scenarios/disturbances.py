@@ -103,7 +103,7 @@ def directory_is_lost(stage: Stage) -> None:
 
 
 def _lose_directory(stage: Stage, node: Node) -> None:
-    """Empty the node's directory. Start it if it may join peers whose cluster is formed."""
+    """Empty the node's directory. Start it if it may keep its id in the peers' cluster."""
     node.crash()
     node.lose_directory()
     members = tuple((each.node_id, f"host:{each.node_id}") for each in stage.nodes)
@@ -114,7 +114,7 @@ def _lose_directory(stage: Stage, node: Node) -> None:
         for each in stage.others(node)
     }
     own = Identity(node.node_id, members, bytes(NONCE_BYTES))
-    if not isinstance(bootstrap_protocol.decide(own, reports), bootstrap_protocol.Blocked):
+    if isinstance(bootstrap_protocol.decide(own, reports), bootstrap_protocol.Form):
         node.start()
 
 

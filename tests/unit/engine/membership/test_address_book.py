@@ -24,7 +24,9 @@ NEWCOMER = Member(4, "10.0.0.4", 7004, "10.1.0.4", 9004)
 def address_book_of(membership: Membership) -> tuple[AddressBook, list[Membership]]:
     """Return the address book of node 1, and the list whose last element is the current membership."""
     in_force = [membership]
-    return AddressBook(ServerConfig(members=(ONE, TWO, THREE), port=7001), lambda: in_force[-1]), in_force
+    return AddressBook(
+        ServerConfig(node_id=1, members=(ONE, TWO, THREE), port=7001), lambda: in_force[-1]
+    ), in_force
 
 
 def membership_of(*members: Member) -> Membership:
@@ -68,7 +70,7 @@ def test_a_node_shows_its_own_address_as_its_settings_have_it() -> None:
 
 
 def test_a_peer_is_dialed_at_each_of_its_addresses_in_turn() -> None:
-    """It has announced the first one, the log has the second, and the settings have the third."""
+    """It has announced the first one, and the log has the second."""
     address_book, _ = address_book_of(membership_of(ONE, Member(2, "10.0.0.2", 7002), THREE))
     address_book.note_peer_address(2, ("10.0.0.9", 17002))
     dialed = []
@@ -76,7 +78,7 @@ def test_a_peer_is_dialed_at_each_of_its_addresses_in_turn() -> None:
         dialed.append(address_book.peer_addresses(frozenset({2, 3})))
         address_book.note_failure(2)
         address_book.note_failure(3)
-    hosts = ["10.0.0.9", "10.0.0.2", "127.0.0.1", "10.0.0.9"]
+    hosts = ["10.0.0.9", "10.0.0.2", "10.0.0.9", "10.0.0.2"]
     assert dialed == [{2: (host, 17002), 3: ("127.0.0.1", 17003)} for host in hosts]
 
 

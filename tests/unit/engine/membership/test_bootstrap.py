@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import random
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
@@ -12,19 +11,25 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.engine.config.addresses import Member, split_address
+from raftkv.engine.config.settings import EngineConfig
 from raftkv.engine.membership.bootstrap import (
-    BootstrapTiming,
     answers_of_formed,
-    bootstrap_cluster,
+    become_member,
     open_identity,
 )
 from raftkv.engine.membership.bootstrap_protocol import cluster_id_of, decode_report, encode_report
 from raftkv.engine.storage.directory import DataDir, Identity
+from raftkv.engine.transport.handshake import BOOTSTRAP, Address
 from raftkv.engine.transport.limits import TransportLimits
 from raftkv.raft.types import ProtocolError
 from tests.unit.engine.transport.loopback import LOOPS, Net, eventually, run_on, run_with
 
-TIMING = BootstrapTiming(ask_min_ms=5, ask_max_ms=20, log_min_ms=20, log_max_ms=40)
+
+def config_of(node_id: int, members: tuple[tuple[int, str], ...]) -> EngineConfig:
+    listed = tuple(Member(each, *split_address(at), *split_address(at)) for each, at in members)
+    host, port = split_address(dict(members)[node_id])
+    return EngineConfig(members=listed, bind=host, peer_port=port)
 
 
 class PowerLoss(Exception):
@@ -67,6 +72,8 @@ class InitialMembers(Net):
         self.configured: dict[int, tuple[tuple[int, str], ...]] = {}
         #: The newest cluster version that a node supports, if it is not the first.
         self.cluster_versions: dict[int, int] = {}
+        #: What the nodes have said that they wait for.
+        self.reasons: list[str] = []
         self.disks: dict[int, Disk] = {}
         self.tasks: dict[int, asyncio.Task[bytes]] = {}
 
@@ -94,14 +101,16 @@ class InitialMembers(Net):
     async def form(self, node_id: int) -> bytes:
         """Run the steps of a node's start."""
         disk = self.disks[node_id]
-        open_identity(
-            disk,
-            node_id=node_id,
-            members=self.configured.get(node_id, self.members()),
-            nonce=self.random.randbytes(16),
-            cluster_version=self.cluster_versions.get(node_id, 1),
+        config = config_of(node_id, self.configured.get(node_id, self.members()))
+        identity = open_identity(disk, config, nonce=self.random.randbytes(16))
+        if node_id in self.cluster_versions:
+            disk.identity = replace(identity, cluster_version=self.cluster_versions[node_id])
+        transport = self.nodes[node_id].transport
+        identity = await become_member(
+            config, disk, transport, random=self.random, on_waiting=self.reasons.append
         )
-        return await bootstrap_cluster(disk, self.nodes[node_id].transport, random=self.random, timing=TIMING)
+        assert identity.cluster_id is not None
+        return identity.cluster_id
 
     async def stop(self, node_id: int) -> None:
         task = self.tasks.pop(node_id)
@@ -169,24 +178,19 @@ def test_a_single_member_forms_at_once(with_cluster: WithCluster) -> None:
     with_cluster(body)
 
 
-def test_two_of_three_form_nothing_and_say_whom_they_wait_for(
-    with_cluster: WithCluster, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_two_of_three_form_nothing_and_say_whom_they_wait_for(with_cluster: WithCluster) -> None:
     """A majority is not enough, because the third node could belong to another cluster."""
-    caplog.set_level(logging.INFO)
 
     async def body(cluster: InitialMembers) -> None:
         await cluster.prepare()
         await cluster.launch(1, 2)
-        await eventually(lambda: sum("waiting for node 3" in text for text in caplog.messages) >= 4)
+        reason = f"waiting for node 3; {cluster.members()[2][1]}: Connection refused"
+        await eventually(lambda: cluster.reasons.count(reason) >= 4)
         assert [cluster.disks[node_id].saved.agreed for node_id in (1, 2)] == [(), ()]
         await cluster.launch(3)
         await cluster.formed(1, 2, 3)
 
     with_cluster(body)
-    assert any(
-        "; node 3 at 127.0.0.1:" in text and text.endswith("Connection refused") for text in caplog.messages
-    )
 
 
 @pytest.mark.parametrize("is_saved", [False, True])
@@ -227,27 +231,6 @@ def test_a_late_node_joins_what_it_agreed_to_from_one_peer(with_cluster: WithClu
     with_cluster(body)
 
 
-def test_an_emptied_node_stays_out_and_says_how_to_rejoin(
-    with_cluster: WithCluster, caplog: pytest.LogCaptureFixture
-) -> None:
-    """It neither votes nor campaigns. Formed nodes always reply."""
-
-    async def body(cluster: InitialMembers) -> None:
-        await cluster.prepare()
-        await cluster.launch(1, 2, 3)
-        await cluster.formed(1, 2, 3)
-        await cluster.stop(2)
-        cluster.empty(2)
-        await cluster.launch(2)
-        await eventually(
-            lambda: sum("put its original directory back" in text for text in caplog.messages) >= 3
-        )
-        assert cluster.disks[2].saved.agreed == ()
-        assert not cluster.tasks[2].done()
-
-    with_cluster(body)
-
-
 def test_a_restarted_formed_node_asks_nobody(with_cluster: WithCluster) -> None:
     """It has saved the id of its cluster."""
 
@@ -261,42 +244,23 @@ def test_a_restarted_formed_node_asks_nobody(with_cluster: WithCluster) -> None:
         assert await cluster.formed(1) == cluster_id
         await cluster.launch(2)
         question = encode_report(cluster.disks[2].saved)
-        answer = decode_report(await cluster.nodes[2].transport.ask(1, question))
+        answer = decode_report(await cluster.nodes[2].transport.ask_address(cluster.addresses[1], question))
         assert answer == cluster.disks[1].saved
 
     with_cluster(body)
 
 
-def test_another_list_of_members_stops_the_bootstrap_with_the_reason(
-    with_cluster: WithCluster, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_another_list_of_members_stops_the_bootstrap_with_the_reason(with_cluster: WithCluster) -> None:
     """One node was configured with a wrong port."""
 
     async def body(cluster: InitialMembers) -> None:
         await cluster.prepare()
         cluster.configured[3] = ((1, "elsewhere:1"), *cluster.members()[1:])
         await cluster.launch(1, 2, 3)
-        reason = "no cluster yet: node 3 has a different list of members"
-        await eventually(lambda: any(f"{reason} than node 1:" in text for text in caplog.messages))
-        await eventually(lambda: any(f"{reason} than node 2:" in text for text in caplog.messages))
+        reason = "node 3 has a different list of members"
+        await eventually(lambda: any(f"{reason} than node 1:" in text for text in cluster.reasons))
+        await eventually(lambda: any(f"{reason} than node 2:" in text for text in cluster.reasons))
         assert [disk.saved.agreed for disk in cluster.disks.values()] == [(), (), ()]
-
-    with_cluster(body)
-
-
-def test_another_node_at_a_peers_address_is_named(
-    with_cluster: WithCluster, caplog: pytest.LogCaptureFixture
-) -> None:
-    """The address of node 3 belongs to node 2."""
-    caplog.set_level(logging.INFO)
-
-    async def body(cluster: InitialMembers) -> None:
-        await cluster.prepare()
-        cluster.addresses[3] = cluster.addresses[2]
-        await cluster.launch(1, 2)
-        await eventually(
-            lambda: any("the node at this address is node 2" in text for text in caplog.messages)
-        )
 
     with_cluster(body)
 
@@ -307,10 +271,14 @@ class DeafPort:
     def __init__(self) -> None:
         self.answer: Callable[[bytes], bytes] | None = None
 
-    def answer_questions(self, _kind: int, on_question: Callable[[bytes], bytes]) -> None:
-        self.answer = on_question
+    def answer_questions(self, kind: int, on_question: Callable[[bytes], bytes]) -> None:
+        if kind == BOOTSTRAP:
+            self.answer = on_question
 
-    async def ask(self, _node_id: int, _question: bytes) -> bytes:
+    def report_early_hellos(self, _on_hello: object) -> None:
+        pass
+
+    async def ask_address(self, _address: Address, _question: bytes) -> bytes:
         raise ConnectionRefusedError
 
 
@@ -321,16 +289,16 @@ def test_a_node_learns_from_being_asked() -> None:
     peer = Identity(2, members, b"2" * 16)
 
     async def main() -> None:
-        open_identity(disk, node_id=1, members=members, nonce=b"1" * 16, cluster_version=1)
+        open_identity(disk, config_of(1, members), nonce=b"1" * 16)
         forming = asyncio.get_running_loop().create_task(
-            bootstrap_cluster(disk, port, random=random.Random(1), timing=TIMING)
+            become_member(config_of(1, members), disk, port, random=random.Random(1), on_waiting=[].append)
         )
         await eventually(lambda: port.answer is not None)
         assert port.answer is not None
         assert decode_report(port.answer(encode_report(peer))).agreed == ()
         await eventually(lambda: disk.saved.agreed)
         port.answer(encode_report(replace(peer, agreed=disk.saved.agreed)))
-        assert await forming == cluster_id_of(((1, b"1" * 16), (2, b"2" * 16)))
+        assert (await forming).cluster_id == cluster_id_of(((1, b"1" * 16), (2, b"2" * 16)))
 
     run_on("asyncio", main())
 
@@ -339,11 +307,14 @@ def test_a_real_directory_keeps_what_was_formed(tmp_path: Path) -> None:
     """`DataDir` stores the cluster id, the nonce and the members."""
     members = ((1, "a:1"),)
 
-    async def form(nonce: bytes) -> bytes:
+    async def form(nonce: bytes) -> bytes | None:
         data_dir = DataDir.open(tmp_path / "node", 1)
         try:
-            open_identity(data_dir, node_id=1, members=members, nonce=nonce, cluster_version=1)
-            return await bootstrap_cluster(data_dir, DeafPort(), random=random.Random(1))
+            open_identity(data_dir, config_of(1, members), nonce=nonce)
+            identity = await become_member(
+                config_of(1, members), data_dir, DeafPort(), random=random.Random(1), on_waiting=pytest.fail
+            )
+            return identity.cluster_id
         finally:
             data_dir.close()
 
@@ -357,23 +328,17 @@ def test_a_real_directory_keeps_what_was_formed(tmp_path: Path) -> None:
 FORMED = Identity(1, ((1, "a:1"), (2, "b:1")), b"1" * 16, ((1, b"1" * 16), (2, b"2" * 16)), bytes(16))
 
 
-def test_initial_members_may_move_but_stay_who_they_were_once_the_cluster_is_formed() -> None:
-    """The initial members never change. Only the log has the current members."""
+def test_the_list_no_longer_changes_the_identity_of_a_member() -> None:
+    """Only the log has the current members."""
     disk = Disk(FORMED)
-    moved = ((1, "a:2"), (2, "b:2"))
-    assert open_identity(disk, node_id=1, members=moved, nonce=b"", cluster_version=1) == replace(
-        FORMED, members=moved
-    )
-    assert disk.saved.members == moved
-    later = open_identity(disk, node_id=1, members=(*moved, (3, "c:2")), nonce=b"", cluster_version=1)
-    assert later.members == disk.saved.members == moved
+    assert open_identity(disk, config_of(3, ((2, "c:1"), (3, "a:1"))), nonce=b"") == disk.saved == FORMED
 
 
 def test_members_may_change_before_anything_is_agreed() -> None:
     """The operator corrects a list that the nodes have refused."""
     disk = Disk(replace(FORMED, agreed=(), cluster_id=None))
     three = (*FORMED.members, (3, "c:1"))
-    assert open_identity(disk, node_id=1, members=three, nonce=b"", cluster_version=1).members == three
+    assert open_identity(disk, config_of(1, three), nonce=b"").members == three
 
 
 def test_a_formed_node_answers_reports_only() -> None:

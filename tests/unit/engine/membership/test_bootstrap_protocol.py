@@ -7,6 +7,7 @@ import itertools
 import random
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -16,6 +17,7 @@ from raftkv.engine.membership.bootstrap_protocol import (
     Agree,
     Blocked,
     Decision,
+    Enter,
     Form,
     Wait,
     cluster_id_of,
@@ -70,6 +72,8 @@ PEER_STATES = (
 
 def expected(own: str, peers: set[str]) -> type[Decision]:
     """Return the expected decision. The first matching rule counts."""
+    if own == "empty" and len(peers & {"formed", "formed before", "formed, wrong id"}) == 1:
+        return Enter
     if own == "agreed" and "formed" in peers:
         return Form
     if peers & {"formed", "formed before", "formed, wrong id", "other members", "other address"}:
@@ -109,12 +113,23 @@ def test_a_single_member_needs_nobody() -> None:
     assert decide(own, {}) == Form(cluster_id_of(own.agreed))
 
 
-def test_an_emptied_node_is_told_how_to_rejoin() -> None:
-    """It neither votes nor campaigns, and its log says how to rejoin."""
-    decision = decide(identity(1, "empty"), {2: identity(2, "formed")})
-    assert isinstance(decision, Blocked)
-    assert f"node 2 formed cluster {cluster_id_of(AGREED).hex()} without" in decision.reason
-    assert "to rejoin, stop node 1 and put its original directory back" in decision.reason
+@pytest.mark.parametrize(
+    ("changes", "peers", "reason"),
+    [
+        ({}, ("formed", "formed before"), "stop the nodes of the wrong cluster"),
+        ({"restored": bytes(16)}, ("formed", "formed"), "would drop the data that was restored"),
+        ({"heard_of": bytes(16)}, ("empty", "empty"), "but no member answers; start the members"),
+        ({"node_id": 0}, ("empty", "empty"), "this node is not in members"),
+        ({"agreed": AGREED}, ("formed before", "empty"), "has agreed to form another one"),
+    ],
+)
+def test_a_node_that_can_neither_join_nor_bootstrap_says_why(
+    changes: dict[str, Any], peers: tuple[str, str], reason: str
+) -> None:
+    own = dataclasses.replace(identity(1, "empty"), **changes)
+    decision = decide(own, {node_id: identity(node_id, state) for node_id, state in enumerate(peers, 2)})
+    assert isinstance(decision, Wait | Blocked)
+    assert reason in decision.reason
 
 
 def test_a_waiting_node_names_whom_it_waits_for() -> None:
@@ -168,7 +183,7 @@ def test_garbage_raises_nothing_but_protocol_error(body: bytes) -> None:
 @pytest.mark.parametrize(
     "report",
     [
-        Identity(0, MEMBERS, nonce(1)),
+        Identity(-1, MEMBERS, nonce(1)),
         Identity(1, ((-1, "a:1"),), nonce(1)),
         Identity(1, MEMBERS, nonce(1), agreed=((-1, nonce(1)),)),
         Identity(1, MEMBERS, b"short"),

@@ -1,4 +1,4 @@
-"""A node that joins: the nodes that it asks, its pauses, and the end of its attempts."""
+"""A node that joins: the nodes that it asks, and what it makes of their answers."""
 
 from __future__ import annotations
 
@@ -18,93 +18,79 @@ from raftkv.engine.membership.admission import (
     Rejected,
     RetryLater,
 )
-from raftkv.engine.membership.join import Joining, JoinRefused
-from raftkv.engine.transport.handshake import Address, PeerRefusal, RefusalCode
-from raftkv.engine.transport.link import Refused
+from raftkv.engine.membership.join import Joining, WaitLog
+from raftkv.engine.transport.handshake import INVITE, Address
+from raftkv.engine.transport.listener import OnQuestion
 from raftkv.raft.types import ProtocolError
+from raftkv.replica.virtual_time import VirtualLoop
 from raftkv.server.core.config.settings import ServerConfig
 
 FIRST = ("first", 17001)
 SECOND = ("second", 17002)
-THIRD = ("third", 17003)
 CLUSTER_ID = b"c" * 16
 ADMITTED = Admitted(4, CLUSTER_ID, [])
-NOBODY_LEADS = RetryLater("nobody leads")
 
 
-def to(address: Address) -> Redirect:
-    return Redirect(*address)
+class ScriptedMembers:
+    """A transport that returns the answers that the test gives, and records the questions."""
 
-
-class ScriptedJoin:
-    """Returns the replies that the test gives, and records the asked addresses and the pauses."""
-
-    def __init__(self, *answers: Answer | Exception, join: str = "first:7001") -> None:
-        self.events: list[Address | str] = []
+    def __init__(self, *answers: Answer | Exception) -> None:
+        self.asked: list[Address] = []
         self.joins: list[Join] = []
+        self.reasons: list[str] = []
         self._answers = list(answers)
-        config = ServerConfig(port=7009, join=join)
-        self.joining = Joining(
-            config, nonce=b"nonce", ask=self._ask, random=random.Random(1), sleep=self._sleep
-        )
+        self._handlers: dict[int, OnQuestion] = {}
 
-    def run(self) -> Admitted:
-        return asyncio.run(self.joining.run())
+    def answer_questions(self, kind: int, on_question: OnQuestion) -> None:
+        self._handlers[kind] = on_question
 
-    def invite(self, invite: Invite) -> None:
-        answer = self.joining.on_invited(msgspec.msgpack.encode(invite))
-        assert msgspec.msgpack.decode(answer, type=InviteAccepted) == InviteAccepted(b"nonce")
-
-    async def _ask(self, address: Address, question: bytes) -> bytes:
-        self.events.append(address)
+    async def ask_address(self, address: Address, question: bytes, **_: int) -> bytes:
+        self.asked.append(address)
         self.joins.append(msgspec.msgpack.decode(question, type=Join))
         answer = self._answers.pop(0)
         if isinstance(answer, Exception):
             raise answer
         return msgspec.msgpack.encode(answer)
 
-    async def _sleep(self, seconds: float) -> None:
-        assert 0.05 <= seconds <= 1.0
-        self.events.append("pause")
-        await asyncio.sleep(0)
+    def run(self, *contacts: Address, invite: Invite | None = None) -> Admitted:
+        with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+            return runner.run(self._join(list(contacts), invite))
+
+    async def _join(self, contacts: list[Address], invite: Invite | None) -> Admitted:
+        joining = Joining(
+            ServerConfig(),
+            self,
+            nonce=b"nonce",
+            random=random.Random(1),
+            wait_log=WaitLog(self.reasons.append),
+            on_invited=contacts.append,
+        )
+        if invite is not None:
+            answer = self._handlers[INVITE](msgspec.msgpack.encode(invite))
+            assert msgspec.msgpack.decode(answer, type=InviteAccepted) == InviteAccepted(b"nonce")
+        while (admitted := await joining.attempt(CLUSTER_ID, contacts)) is None:
+            pass
+        return admitted
 
 
-def test_who_is_admitted_has_asked_once() -> None:
-    script = ScriptedJoin(ADMITTED)
-    assert script.run() == ADMITTED
-    assert script.events == [FIRST]
+def test_a_redirect_is_followed_at_once() -> None:
+    members = ScriptedMembers(Redirect(*SECOND), ADMITTED)
+    assert members.run(FIRST) == ADMITTED
+    assert (members.asked, members.reasons) == ([FIRST, SECOND], [])
 
 
-def test_it_goes_at_once_where_it_is_sent() -> None:
-    script = ScriptedJoin(to(SECOND), ADMITTED)
-    script.run()
-    assert script.events == [FIRST, SECOND]
-
-
-def test_who_is_sent_back_and_forth_takes_its_time() -> None:
-    """Two nodes that each believe the other to be the leader."""
-    script = ScriptedJoin(to(SECOND), to(FIRST), to(SECOND), ADMITTED)
-    script.run()
-    assert script.events == [FIRST, SECOND, "pause", FIRST, "pause", SECOND]
-
-
-def test_who_is_sent_to_whom_it_has_asked_begins_again_after_a_pause() -> None:
-    script = ScriptedJoin(to(SECOND), to(SECOND), ADMITTED)
-    script.run()
-    assert script.events == [FIRST, SECOND, "pause", FIRST]
-
-
-def test_the_leader_is_asked_until_it_is_done() -> None:
-    script = ScriptedJoin(to(SECOND), NOBODY_LEADS, NOBODY_LEADS, ADMITTED)
-    script.run()
-    assert script.events == [FIRST, SECOND, "pause", SECOND, "pause", SECOND]
+def test_two_redirects_end_the_attempt() -> None:
+    """Two nodes may each believe the other to be the leader."""
+    members = ScriptedMembers(Redirect(*SECOND), Redirect(*FIRST), ADMITTED)
+    members.run(FIRST)
+    assert members.reasons == [f"waiting for admission to cluster {CLUSTER_ID.hex()}: the leader is changing"]
 
 
 @pytest.mark.parametrize("failure", [ConnectionRefusedError("refused"), ProtocolError("garbage")])
-def test_who_finds_nobody_begins_again_with_the_first(failure: Exception) -> None:
-    script = ScriptedJoin(to(SECOND), failure, to(THIRD), ADMITTED)
-    script.run()
-    assert script.events == [FIRST, SECOND, "pause", FIRST, THIRD]
+def test_the_next_member_is_asked_if_one_fails(failure: Exception) -> None:
+    members = ScriptedMembers(failure, ADMITTED)
+    members.run(FIRST, SECOND)
+    assert (sorted(members.asked), members.reasons) == ([FIRST, SECOND], [])
 
 
 @pytest.mark.parametrize(
@@ -119,67 +105,25 @@ def test_who_finds_nobody_begins_again_with_the_first(failure: Exception) -> Non
 )
 def test_an_impossible_answer_is_not_believed(answer: Answer) -> None:
     """Otherwise it would be saved in the data directory, and no start would succeed."""
-    script = ScriptedJoin(answer, ADMITTED)
-    assert script.run() == ADMITTED
-    assert script.events == [FIRST, "pause", FIRST]
+    members = ScriptedMembers(answer, ADMITTED)
+    assert members.run(FIRST) == ADMITTED
+    assert members.asked == [FIRST, FIRST]
 
 
 def test_an_invitation_to_an_impossible_address_is_an_error() -> None:
-    script = ScriptedJoin(join="invitation")
     with pytest.raises(ProtocolError, match="invalid address"):
-        script.invite(Invite("second", 99999))
+        ScriptedMembers().run(invite=Invite("second", 99999))
 
 
-def test_a_reason_is_made_printable_for_the_log(caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level("INFO")
-    ScriptedJoin(RetryLater("no leader\nCRITICAL"), ADMITTED).run()
-    assert "this node is not a member yet: first:17001: no leader?CRITICAL" in caplog.messages
+@pytest.mark.parametrize("kind", [RetryLater, Rejected])
+def test_a_refused_node_waits_with_a_printable_reason(kind: type[RetryLater | Rejected]) -> None:
+    members = ScriptedMembers(kind("no leader\nCRITICAL"), ADMITTED)
+    members.run(FIRST)
+    assert members.reasons[0].endswith(": no leader?CRITICAL")
 
 
-def test_a_refusal_is_the_end() -> None:
-    script = ScriptedJoin(Rejected("the password is wrong"))
-    with pytest.raises(JoinRefused, match="the password is wrong"):
-        script.run()
-
-
-def test_a_node_that_is_told_to_join_itself_refuses() -> None:
-    """For any host name. A redirection to itself is temporary, because the leader had that address before."""
-    itself = Refused("refused", PeerRefusal("", RefusalCode.ITSELF))
-    with pytest.raises(JoinRefused, match="is this node's own address"):
-        ScriptedJoin(itself).run()
-    script = ScriptedJoin(to(SECOND), itself, ADMITTED)
-    script.run()
-    assert script.events == [FIRST, SECOND, "pause", FIRST]
-
-
-def test_who_waits_for_an_invitation_asks_nobody_before() -> None:
-    """It then asks for the role in the invitation."""
-
-    async def body() -> None:
-        running = asyncio.ensure_future(script.joining.run())
-        await asyncio.sleep(0)
-        assert script.events == []
-        script.invite(Invite(*SECOND, replaces=3, is_learner=True))
-        await running
-
-    script = ScriptedJoin(ADMITTED, join="invitation")
-    asyncio.run(body())
-    (join,) = script.joins
-    assert script.events == [SECOND]
-    assert (join.replaces, join.is_learner, join.nonce) == (3, True, b"nonce")
-
-
-def test_another_invitation_takes_the_place_of_the_first() -> None:
-    """The member that sent the first one may be down."""
-    script = ScriptedJoin(NOBODY_LEADS, NOBODY_LEADS, ADMITTED)
-    script.invite(Invite(*SECOND))
-
-    async def body() -> None:
-        task = asyncio.ensure_future(script.joining.run())
-        await asyncio.sleep(0)
-        script.invite(Invite(*THIRD))
-        await task
-
-    asyncio.run(body())
-    assert script.events[0] == SECOND
-    assert script.events[-1] == THIRD
+def test_an_invited_node_asks_to_replace_a_voter_until_that_is_refused() -> None:
+    members = ScriptedMembers(RetryLater("wait"), Rejected("no voter"), ADMITTED)
+    members.run(invite=Invite(*SECOND, replaces=3))
+    assert members.asked == [SECOND] * 3
+    assert [join.replaces for join in members.joins] == [3, 3, 0]

@@ -81,12 +81,12 @@ def test_a_node_that_joined_reaches_a_leader_whose_move_is_not_in_the_log_yet() 
 
 
 def test_a_learner_can_move_before_it_has_heard_of_any_member() -> None:
-    """Its log is empty, and the leader knows its old address alone: `join` in its settings helps."""
+    """Its log is empty, and the leader knows its old address alone: its setting `members` helps."""
     cluster = told_cluster()
     cluster.cut = {(member, 4) for member in (1, 2, 3)}
     assert join(cluster, 7004) == 4
     assert cluster[4].core.last_index == 0
-    cluster.restart(4, port=7009, join="127.0.0.1:7003")
+    cluster.restart(4, port=7009, members=(Member(3, "127.0.0.1", 7003), Member(4, "127.0.0.1", 7009)))
     cluster.heal()
     check_whole(cluster, {1: 7001, 2: 7002, 3: 7003, 4: 7009})
 

@@ -149,7 +149,7 @@ def test_data_without_an_identity_is_refused(tmp_path: Path, data: str) -> None:
     """The node would bootstrap another cluster, or join one as if it had never voted."""
     DataDir.open(tmp_path, 1).close()
     (tmp_path / data).mkdir()
-    assert refusal_of(tmp_path) == (f"it contains {data} but no IDENTITY file; put the file of node 1 back")
+    assert refusal_of(tmp_path) == (f"it contains {data} but no IDENTITY file; put that file back")
 
 
 def test_node_that_failed_before_it_had_an_identity_leaves_room_for_a_restore(

@@ -76,7 +76,7 @@ def test_the_bytes_of_the_handshake_stay_as_they_are() -> None:
     assert decode_struct(Question, b"\x94" + question) == Question(1, b"?", b"22222222")
     ports = b"\x87\xa3tls\0\xaastandalone\0\xaetls_standalone\0\xa8sentinel\0\xactls_sentinel\0"
     ports += b"\xa4http\0\xa5https\0"
-    assert encode_struct(HELLO_OF_2) == b"\x97\x02\x97" + endpoint + ports + b"\0" + hello + b"\xc2\x90"
+    assert encode_struct(HELLO_OF_2) == b"\x98\x02\x97" + endpoint + ports + b"\0" + hello + b"\xc2\x90\xc0"
     assert encode_struct(Question(1, b"?", b"22222222")) == b"\x95" + question + b"\xc2"
     assert encode_struct(PeerRefusal("no", RefusalCode.REMOVED)) == b"\x92\xa2no\x02"
     challenge = new_challenge()
@@ -90,7 +90,7 @@ def test_the_bytes_of_the_handshake_stay_as_they_are() -> None:
 def test_fields_that_a_later_release_adds_are_ignored() -> None:
     """In all frames, so that each of them can be extended."""
     sender = [*msgspec.to_builtins(DIALER, builtin_types=(bytes,)), "more", 5]
-    longer = [2, sender, 1, None, [3, 9], False, [], {"more": 1}]
+    longer = [2, sender, 1, None, [3, 9], False, [], None, {"more": 1}]
     hello = decode_hello(encode_struct(longer))
     assert hello == replace(HELLO_OF_2, versions=(3, 9))
     assert decode_struct(Endpoint, encode_struct(sender)) == DIALER

@@ -239,7 +239,8 @@ def test_a_node_that_joins_belongs_to_the_shard_of_its_group(
     shards = Shards(nodes_count=1, with_sentinel=True)
     shards.move("t", 1, 2)
     first_shard = "127.0.0.1:7101" if setting else ""
-    shards[2][1].set(shard=setting, first_shard=first_shard, join="invitation")
+    shards[2][1].admission.is_initial_member = False  # the newcomer gets this node's settings
+    shards[2][1].set(shard=setting, first_shard=first_shard)
     shards[2].tell_addresses()
     shards[2].add_newcomer(7202)
     shards[2].cut.add((1, 2))

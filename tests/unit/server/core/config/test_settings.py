@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import socket
 from dataclasses import fields
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -71,9 +73,6 @@ OTHER_VALUES = {
     "snapshot_rate_bytes_max": "0",
     "memory": "1gb",
     "debug_sizes": "cache_bytes_max=1mb",
-    "join": "127.0.0.1:7001@17001",
-    "join_in_place_of": "2",
-    "join_as_learner": "yes",
     "flush_commands_max": "1000",
     "flush_bytes_max": "8388608",
     "log_tail_bytes": "4194304",
@@ -104,7 +103,7 @@ def refusal(
 
 def test_every_field_is_described() -> None:
     """All sources use the same description of a setting. Its default must be valid."""
-    keys = [*(each.key for each in SETTINGS), *DERIVED_FROM, "smallest_memory"]
+    keys = [*(each.key for each in SETTINGS), *DERIVED_FROM, "smallest_memory", "is_id_assigned"]
     assert sorted(keys) == sorted(field.name for field in fields(ServerConfig))
     assert set(OTHER_VALUES) == {setting.key for setting in SETTINGS}
     for setting in SETTINGS:
@@ -169,7 +168,7 @@ def test_unknown_key_names_its_source_and_the_nearest() -> None:
         "environment: there is no setting 'RAFTKV_PROT'; did you mean 'RAFTKV_PORT'?"
     )
     far = refusal({"zzz": 1})
-    assert far.startswith("node.toml: there is no setting 'zzz'; allowed are node_id, members, join, ")
+    assert far.startswith("node.toml: there is no setting 'zzz'; allowed are node_id, members, ")
 
 
 @pytest.mark.parametrize(
@@ -189,8 +188,8 @@ def test_unknown_key_names_its_source_and_the_nearest() -> None:
         ("clients_max", None, "a whole number from 1 to 1000000"),
         ("log_tail_bytes", "64 parsecs", "a size from 1024 to "),
         ("log_tail_bytes", 1023, "a size from 1024 to "),
-        ("members", 3, "a [[members]] table"),
-        ("members", [3], "a [[members]] table"),
+        ("members", 3, "[ID=]HOST:PORT"),
+        ("members", [3], "[ID=]HOST:PORT"),
     ],
 )
 def test_wrong_value_says_what_is_allowed(key: str, raw: object, allowed: str) -> None:
@@ -221,7 +220,7 @@ def test_wrong_text_names_the_variable_or_flag() -> None:
         ({"id": 1, "host": "", "port": 1}, "has host = '' in a table: it must be a line of text, not empty"),
         (
             {"id": 1, "host": "a", "port": 60000},
-            "needs peer_port for member 1, because 60000 + 10000 is above 65535",
+            "needs peer_port for a:60000, because 60000 + 10000 is above 65535",
         ),
     ],
 )
@@ -310,7 +309,7 @@ OF_THREE: dict[str, str] = {"members": THREE.replace("127.0.0.1", "10.0.0.1"), "
         (OF_THREE, ["requirepass", "cluster_secret_file"]),
         ({**OF_THREE, "requirepass": "x"}, ["cluster_secret_file"]),
         ({**OF_THREE, "cluster_secret_file": "x"}, ["requirepass"]),
-        ({"bind": "10.0.0.1", "join": "10.0.0.2:7001", "requirepass": "x"}, ["cluster_secret_file"]),
+        ({"bind": "10.0.0.1", "members": "10.0.0.2:7001", "requirepass": "x"}, ["cluster_secret_file"]),
         ({"bind": "10.0.0.1"}, ["requirepass"]),
         ({**OF_THREE, "cluster_secret_file": "x", "requirepass": "x"}, []),
         ({**OF_THREE, "protected_mode": "no"}, []),
@@ -367,9 +366,35 @@ def test_other_addresses_need_protected_mode_off(host: str) -> None:
 
 def test_wildcard_is_never_announced() -> None:
     """Clients can't connect to 0.0.0.0."""
-    assert refusal({"bind": "0.0.0.0", "protected_mode": False}) == (
-        "announce_host: must be set, because clients can't connect to '0.0.0.0'"
+    assert ServerConfig(bind="0.0.0.0", protected_mode=False).announce_host == socket.gethostname()
+    assert refusal({"bind": "0.0.0.0", "protected_mode": False, "members": ["a.invalid:7001"]}).startswith(
+        "announce_host: must be set, because other machines can't connect to '0.0.0.0'"
     )
+
+
+@pytest.mark.parametrize(
+    ("settings", "address"),
+    [
+        ({"announce_host": "b.invalid"}, "b.invalid:7001"),
+        ({"bind": "10.0.0.1"}, "10.0.0.1:7001"),
+        ({"bind": "0.0.0.0"}, "MACHINE.example:7001"),
+        ({"port": 7002}, "localhost:7002"),
+        ({"port": 7003}, None),
+        ({"announce_host": "c.invalid"}, None),
+    ],
+)
+def test_a_node_finds_its_entry_by_its_address(settings: dict[str, Any], address: str | None) -> None:
+    """The entry stays the same, whichever id the cluster assigns."""
+    machine = socket.gethostname().partition(".")[0]
+    members = Members().parse(f"b.invalid:7001,10.0.0.1:7001,{machine}.example:7001,localhost:7002")
+    config = ServerConfig(members=members, protected_mode=False, **settings)
+    for each in (config, config.with_node_id(1), config.with_node_id(9)):
+        assert (each.listed and each.listed.address) == (address and address.replace("MACHINE", machine))
+
+
+def test_members_without_ids_get_the_same_ids_in_any_order() -> None:
+    assert Members().check(["b:1", {"host": "a", "port": 1}]) == Members().parse("1=a:1,2=b:1")
+    assert "give an id to all members, or to none" in refusal({"members": ["1=a:1", "b:1"]})
 
 
 def test_limits_that_contradict_are_refused() -> None:

@@ -21,4 +21,6 @@ def test_the_variables_of_kubernetes_services_are_recognized() -> None:
     }
     assert kubernetes_variables(injected | {"OTHER_SERVICE_HOST": "10.0.0.2"}) == sorted(injected)
     settings = {setting.environment_name: "7001" for setting in SETTINGS}
-    assert kubernetes_variables(settings | {"RAFTKV_JOIN": "tcp://h:1", "RAFTKV_REQUIREPASS": "tcp://"}) == []
+    assert (
+        kubernetes_variables(settings | {"RAFTKV_MEMBERS": "tcp://h:1", "RAFTKV_REQUIREPASS": "tcp://"}) == []
+    )

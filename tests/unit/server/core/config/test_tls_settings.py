@@ -24,7 +24,10 @@ def test_without_a_plain_port_the_other_ports_follow_from_tls_port_or_members() 
     alone = ServerConfig(port=0, tls_port=7301, **FILES)
     assert (alone.member.port, alone.peer_port) == (7301, 17301)
     assert (
-        ServerConfig(port=0, tls_port=7301, members=Members().parse("1=a:7001"), **FILES).peer_port == 17001
+        ServerConfig(
+            port=0, tls_port=7301, announce_host="a", members=Members().parse("a:7001"), **FILES
+        ).peer_port
+        == 17001
     )
     with pytest.raises(ConfigError, match="port: can only be 0 if tls_port is set"):
         ServerConfig(port=0)
