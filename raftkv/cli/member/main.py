@@ -22,7 +22,7 @@ from raftkv.cli.options import (
     with_options,
     write_result,
 )
-from raftkv.engine.config.addresses import Member, parse_address
+from raftkv.engine.config.addresses import Member, Members, parse_address
 from raftkv.engine.config.settings import ConfigError
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ _Address = Annotated[
     str,
     typer.Argument(
         metavar="HOST:PORT[@PEER_PORT]",
-        help="Address of a running node that is empty or was removed. PEER_PORT defaults to PORT + 10000.",
+        help="Address of a running node: empty, a learner, or removed. PEER_PORT defaults to PORT + 10000.",
     ),
 ]
 
@@ -271,8 +271,15 @@ def _name_in(text: str, *, source: str = "MEMBER") -> MemberName:
 
 def _listed_in(texts: list[str]) -> tuple[Member, ...]:
     """Parse addresses in the form of the setting `members`. Raises ConfigError."""
-    parsed = map(_newcomer_of, ",".join(texts).split(","))
-    return tuple(Member(0, each.host, each.port, peer_port=peer_port) for each, peer_port in parsed)
+    try:
+        listed = Members().parse(",".join(texts))
+    except ValueError as refusal:
+        raise ConfigError(str(refusal), source="ADDRESS") from None
+    if not listed:
+        raise ConfigError("must name at least one node", source="ADDRESS")
+    if len({each.address for each in listed}) < len(listed):
+        raise ConfigError("names a node twice", source="ADDRESS")
+    return listed
 
 
 def _newcomer_of(text: str) -> tuple[Address, int]:

@@ -411,6 +411,8 @@ def test_on_a_terminal_a_bar_says_it() -> None:
         (["member", "add", "nowhere"], "HOST:PORT[@PEER_PORT]: 'nowhere' must be HOST:PORT"),
         (["member", "add", "h:60000"], "HOST:PORT[@PEER_PORT]: 'h:60000' needs a peer port from 1 to 65535"),
         (["member", "add", "h:1@x"], "HOST:PORT[@PEER_PORT]: 'h:1@x' must be HOST:PORT"),
+        (["member", "set", ""], "ADDRESS: must name at least one node"),
+        (["member", "set", "a:1,b:1", "a:1"], "ADDRESS: names a node twice"),
         (["member", "promote", "0"], "MEMBER: '0' must be a member's id, or its HOST:PORT"),
         (["member", "list", "--node", "h"], "--node: 'h' must be HOST:PORT"),
         (["transfer-leader", "--node", ":1"], "--node: ':1' must be HOST:PORT"),
