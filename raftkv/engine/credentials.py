@@ -31,8 +31,8 @@ class Contents:
 
     cluster_secrets: tuple[bytes, ...]
     certificates: Certificates
-    #: The password of clients, if a subclass of `Secrets` reads one.
-    password: str = ""
+    #: The passwords of clients, if a subclass of `Secrets` reads any.
+    passwords: tuple[str, ...] = ()
 
 
 def days_left(expiry_s: int) -> int:

@@ -50,12 +50,19 @@ def read_secret_text(path: str) -> str:
         raise ConfigError("is not a text file in UTF-8", source=path) from None
 
 
+def read_passwords(path: str) -> tuple[str, ...]:
+    """Return the lines of a file that are not blank, or nothing if `path` is empty. Raises ConfigError."""
+    if not path:
+        return ()
+    first, *others = (line.removesuffix("\r") for line in read_secret_text(path).split("\n"))
+    if not first:
+        raise ConfigError("has no password in its first line", source=path)
+    return first, *filter(str.strip, others)
+
+
 def read_password(path: str) -> str:
     """Return the first line of a file, or "" if `path` is empty. Raises ConfigError."""
-    password = path and read_secret_text(path).partition("\n")[0].removesuffix("\r")
-    if path and not password:
-        raise ConfigError("has no password in its first line", source=path)
-    return password
+    return path and read_passwords(path)[0]
 
 
 class NodeContext(ssl.SSLContext):

@@ -22,7 +22,7 @@ from raftkv.server.core.acl.users import DELETE_USERS, SET_USER
 from raftkv.server.core.command_table import CommandSpec, check_count, integer_of
 from raftkv.server.core.commands.specs import command, container
 from raftkv.server.core.resp.replies import OK, CommandError, Error, Reply, ReplySet, printable
-from raftkv.server.core.session.auth import find_user, required_digest, with_passwords
+from raftkv.server.core.session.auth import find_user, required_digests, with_passwords
 from raftkv.server.core.session.session import Session
 
 _NAME_BYTES_MAX: Final = 256
@@ -40,7 +40,7 @@ def on_setuser(session: Session, args: list[bytes]) -> Reply:
     _check_names(args[2:3])
     if has_spaces(args[2]):
         return Error("ERR Usernames can't contain spaces or null characters")
-    required = required_digest(session.node) if args[2] == DEFAULT_USER.name else b""
+    required = b" ".join(required_digests(session.node)) if args[2] == DEFAULT_USER.name else b""
     return [SET_USER, args[2], required, *prepare_rules(args[3:], session.node.commands)]
 
 

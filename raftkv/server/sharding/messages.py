@@ -43,8 +43,8 @@ class AskRegistration(Struct, array_like=True, tag=True):
     """Asks shard 1 to register a shard with these nodes. Answered with `Registered`."""
 
     shard: ListedShard
-    #: The digest of the sender's setting `requirepass`. Empty if it has none.
-    password_digest: bytes
+    #: The digests of the passwords in the sender's setting `requirepass`. Empty if it has none.
+    password_digests: list[bytes]
 
 
 class Change(Struct, array_like=True, tag=True):

@@ -10,7 +10,6 @@ Only the version is pushed. So a shard that has missed changes needs nothing but
 
 from __future__ import annotations
 
-import hmac
 import logging
 from functools import partial
 from typing import Final
@@ -29,7 +28,7 @@ from raftkv.server.core.executor.executor import Executor
 from raftkv.server.core.keyspace.layout import USERS_FIRST
 from raftkv.server.core.keyspace.ownership import FIRST_SHARD
 from raftkv.server.core.resp.replies import Error, Reply, cluster_down, unknown_outcome
-from raftkv.server.core.session.auth import default_user, required_digest
+from raftkv.server.core.session.auth import default_user, required_digests
 from raftkv.server.core.session.session import NodeView
 from raftkv.server.sharding.messages import (
     Answer,
@@ -213,17 +212,17 @@ class SettingsSync:
         else:
             answer(make_copy(self._executor.keyspace, version, is_first=request.is_first))
 
-    def fits_password(self, digest: bytes) -> bool:
-        """True if a new shard's `requirepass`, given as `digest`, lets that shard join the cluster.
+    def fits_password(self, digests: list[bytes]) -> bool:
+        """True if a new shard's `requirepass`, given as `digests`, lets that shard join the cluster.
 
-        The setting is not copied between shards, so it normally must equal this node's. If a stored password
+        The setting is not copied between shards, so normally both must share a password. If a stored password
         of the default user overrides the setting, the two may differ. But if this node has a `requirepass`,
         the new shard must have one too, because RAFT CONFIG RESET puts the setting back in force.
         """
-        own = required_digest(self._node)
+        own = required_digests(self._node)
         if default_user(self._node).uses_requirepass:
-            return hmac.compare_digest(own, digest)
-        return bool(digest or not own)
+            return own == digests or not set(own).isdisjoint(digests)
+        return bool(digests or not own)
 
     # -- the other leaders ------------------------------------------------------------------
 

@@ -26,7 +26,7 @@ from raftkv.server.core.clients.other_shards import WritingTask
 from raftkv.server.core.executor.executor import Executor
 from raftkv.server.core.keyspace.ownership import FIRST_SHARD
 from raftkv.server.core.resp.replies import Error, Reply
-from raftkv.server.core.session.auth import required_digest
+from raftkv.server.core.session.auth import required_digests
 from raftkv.server.core.session.session import NodeView, Session
 from raftkv.server.sharding.examiner import Examiner
 from raftkv.server.sharding.messages import (
@@ -367,7 +367,7 @@ class Shards:
             self._change_list(CopyList(newest))
         elif listed != own and (address := self._reports.address_of(FIRST_SHARD)):
             self._listing_ns = NEVER_NS
-            request = AskRegistration(own, required_digest(self._node))
+            request = AskRegistration(own, required_digests(self._node))
             self._links.ask("register", address, request, _REGISTER_MS, self._on_registered)
         elif listed != own:
             failure = self._reports.failure_of(FIRST_SHARD)

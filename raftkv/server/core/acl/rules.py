@@ -88,7 +88,7 @@ def prepare_rules(words: list[bytes], table: CommandTable) -> list[bytes]:
     # An invalid rule may be a mistyped password, so it must not leave this node. Try each on a blank user,
     # which has the digest that the rule may remove.
     for rule in rules:
-        apply_rules(User(b"", digests=[rule[1:65]]), [rule], b"", table)
+        apply_rules(User(b"", digests=[rule[1:65]]), [rule], [], table)
     return rules
 
 
@@ -96,10 +96,12 @@ def _shown(rule: bytes) -> str:
     return printable(re.sub(rb"(?s)([<>]).+", rb"\1(redacted)", rule))
 
 
-def apply_rules(user: User, rules: list[bytes], required: bytes, table: CommandTable | None = None) -> None:
+def apply_rules(
+    user: User, rules: list[bytes], required: list[bytes], table: CommandTable | None = None
+) -> None:
     """Apply rules of ACL SETUSER to `user`, in place.
 
-    `required` is the digest of `requirepass`, or empty. Command names are checked only if there is a `table`.
+    `required` has the digests of `requirepass`. Command names are checked only if there is a `table`.
     Raises CommandError if a rule is invalid, or if the user gets too many rules.
     """
     for rule in rules:
@@ -118,15 +120,15 @@ def apply_rules(user: User, rules: list[bytes], required: bytes, table: CommandT
         raise CommandError(_TOO_MANY)
 
 
-def adopt_requirepass(user: User, required: bytes) -> None:
+def adopt_requirepass(user: User, required: list[bytes]) -> None:
     """If `user` follows the setting `requirepass`, give it that password as its own instead.
 
-    `required` is the digest of the password. If it is empty, the user needs no password.
+    `required` has the digest of each accepted password. If it is empty, the user needs no password.
     """
     if user.uses_requirepass:
         user.uses_requirepass = False
         user.is_nopass = not required
-        user.digests = [required] if required else []
+        user.digests = list(required)
 
 
 def _change_user(user: User, rule: bytes, table: CommandTable | None) -> None:
@@ -143,7 +145,7 @@ def _change_user(user: User, rule: bytes, table: CommandTable | None) -> None:
         del user.selectors[1:]
     elif word == b"reset":
         user.selectors = [Selector()]
-        apply_rules(user, [b"off", b"resetpass", b"sanitize-payload"], b"")
+        apply_rules(user, [b"off", b"resetpass", b"sanitize-payload"], [])
     elif rule.startswith((b"#", b"!")):
         _change_passwords(user, rest, is_added=rule.startswith(b"#"))
     elif rule.startswith(b"("):

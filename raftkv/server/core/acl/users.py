@@ -159,7 +159,7 @@ def _on_set(keyspace: Keyspace, args: list[bytes]) -> Reply:
         if name == DEFAULT_USER.name
         else User(name, first_acl_version=_next_acl_version(keyspace))
     )
-    apply_rules(user, rules, required)
+    apply_rules(user, rules, required.split())
     _replace(keyspace, name, user)
     return OK
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.credentials import Contents, Secrets, check_dates
-from raftkv.engine.transport.certificates import Certificates, load_certificates, read_password
+from raftkv.engine.transport.certificates import Certificates, load_certificates, read_passwords
 from raftkv.server.core.config.runtime import ServerSettings
 from raftkv.server.core.config.settings import ServerConfig
 
@@ -29,8 +29,11 @@ class ServerSecrets(Secrets):
         self._prepared: tuple[ServerConfig, Certificates] | None = None
 
     def with_password(self, config: ServerConfig) -> ServerConfig:
-        """Return the settings with the content of `requirepass_file` as `requirepass`."""
-        return replace(config, requirepass=self._contents.password) if config.requirepass_file else config
+        """Return the settings with the lines of `requirepass_file` as `requirepass` and `extra_passwords`."""
+        passwords = self._contents.passwords
+        return (
+            replace(config, requirepass=passwords[0], extra_passwords=passwords[1:]) if passwords else config
+        )
 
     def follow(self, settings: ServerSettings) -> None:
         """Connect this object to the running server's `settings`.
@@ -55,11 +58,12 @@ class ServerSecrets(Secrets):
             self._exchange(replace(self._contents, certificates=prepared[1]))
 
     def _read_all(self) -> Contents:
-        password = read_password(self._config.requirepass_file)
-        return replace(super()._read_all(), password=password)
+        passwords = read_passwords(self._config.requirepass_file)
+        return replace(super()._read_all(), passwords=passwords)
 
     def _exchange(self, contents: Contents) -> None:
-        has_new_password = contents.password != self._contents.password
+        passwords = contents.passwords
+        has_new_passwords = passwords != self._contents.passwords
         super()._exchange(contents)
-        if self._settings is not None and has_new_password:
-            self._settings.change_start(requirepass=contents.password)
+        if self._settings is not None and has_new_passwords:
+            self._settings.change_start(requirepass=passwords[0], extra_passwords=passwords[1:])

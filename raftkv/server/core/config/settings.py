@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import socket
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from raftkv.engine.config.addresses import (
     PEER_PORT_OFFSET,
@@ -157,10 +157,11 @@ class ServerConfig(EngineConfig):
         scope=Scope.CLUSTER,
         is_secret=True,
     )
-    #: A running node keeps the file's password in `requirepass`.
+    #: A running node keeps the file's first line in `requirepass`, and the others in `extra_passwords`.
     requirepass_file: str = _setting(
-        "", Text(may_be_empty=True), "file whose first line is requirepass; SIGHUP reads it again"
+        "", Text(may_be_empty=True), "file with one accepted password in each line; SIGHUP reads it again"
     )
+    extra_passwords: tuple[str, ...] = field(default=(), repr=False)
     reset_default_user: bool = _setting(
         False, Flag(), "on this node, the default user has all rights and requirepass, whatever ACL has set"
     )

@@ -22,15 +22,16 @@ def find_user(node: NodeView, name: bytes) -> User | None:
     return default_user(node) if name == DEFAULT_USER.name else node.users.by_name.get(name)
 
 
-def required_digest(node: NodeView) -> bytes:
-    """Return the digest of `requirepass`, which is empty if that is not set."""
-    password = node.settings.config.requirepass.encode("utf-8", "surrogateescape")
-    return password and digest_of(password)
+def required_digests(node: NodeView) -> list[bytes]:
+    """Return the digests of the passwords from `requirepass` or its file. Empty if neither is set."""
+    config = node.settings.config
+    passwords = dict.fromkeys((config.requirepass, *config.extra_passwords))
+    return [digest_of(each.encode("utf-8", "surrogateescape")) for each in passwords if each]
 
 
 def with_passwords(node: NodeView, user: User) -> User:
     """Return a copy of `user`, with this node's `requirepass` filled in if that setting is its password."""
-    adopt_requirepass(user := replace(user), required_digest(node))
+    adopt_requirepass(user := replace(user), required_digests(node))
     return user
 
 

@@ -18,7 +18,7 @@ TABLE = build_table()
 
 def user_with(rules: list[bytes]) -> User:
     user = User(b"app")
-    apply_rules(user, rules, b"")
+    apply_rules(user, rules, [])
     return user
 
 
