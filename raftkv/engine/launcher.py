@@ -228,6 +228,7 @@ class Launcher:
             cluster_version=own_cluster_version(config.cluster_version_max),
             client_ports=config.client_ports,
             memory=config.announced_memory,
+            zone=config.announced_zone,
             network=self._environment.network,
         )
         self._secrets.attach(transport)

@@ -78,6 +78,8 @@ class ClientPorts:
 
 
 NO_PORTS = ClientPorts()
+#: The name of an availability zone, which appears in replies. Any label value of Kubernetes fits.
+ZONE_PATTERN = r"\A[ -~]{0,63}\Z"
 
 
 @dataclass(slots=True)
@@ -120,6 +122,8 @@ class MemberStatus:
     clock_error_ms: int | None = None
     #: Its other ports for clients. All are 0 if it has not connected since this node started.
     ports: ClientPorts = NO_PORTS
+    #: Its availability zone. "" if it has none, or while it is not connected.
+    zone: str = ""
     #: Where other nodes reach it.
     peer_host: str = ""
 

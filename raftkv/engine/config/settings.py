@@ -344,6 +344,11 @@ class EngineConfig:
         return 0
 
     @property
+    def announced_zone(self) -> str:
+        """The availability zone that this node reports to its peers. "" if it has none."""
+        return ""
+
+    @property
     def peer_queue_bytes_max(self) -> int:
         """Size of the messages that wait for one node. Further ones are dropped, and Raft repeats them."""
         return max(64 * _MB, self.command_bytes_max + _MB)

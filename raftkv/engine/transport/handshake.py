@@ -43,7 +43,7 @@ from typing import Annotated, Any, Final, TypeVar, overload
 import msgspec
 from msgspec import Meta
 
-from raftkv.engine.status import NO_PORTS, ClientPorts
+from raftkv.engine.status import NO_PORTS, ZONE_PATTERN, ClientPorts
 from raftkv.engine.transport.certificates import PeerTls
 from raftkv.engine.transport.frames import Buffer, encode_frame
 from raftkv.engine.transport.resolver import HostMove
@@ -149,6 +149,8 @@ class Endpoint(msgspec.Struct, frozen=True, array_like=True):
     ports: ClientPorts = NO_PORTS
     #: The bytes of memory that the node may use. 0 if it does not say.
     memory: Annotated[int, Meta(ge=0)] = 0
+    #: The node's availability zone. "" if it does not say.
+    zone: Annotated[str, Meta(pattern=ZONE_PATTERN)] = ""
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True):

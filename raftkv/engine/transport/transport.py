@@ -125,12 +125,13 @@ class Transport:
         cluster_version: int = 1,
         client_ports: ClientPorts = NO_PORTS,
         memory: int = 0,
+        zone: str = "",
         network: Network | None = None,
     ) -> None:
         """`peers` must not include this node. `start` and `ask` read it, until `set_peers` replaces it.
 
         `cluster_version` is the newest cluster version that this node can apply, and `client_ports` are
-        its optional ports for clients. Peers are told both, and its bytes of `memory`.
+        its optional ports for clients. Peers are told both, its bytes of `memory` and its `zone`.
         The default `network` is TCP.
         """
         self.node_id = node_id
@@ -140,6 +141,7 @@ class Transport:
         self._peers = peers
         self._cluster_version = cluster_version
         self._memory = memory
+        self._zone = zone
         #: node id -> its optional ports for clients, as of its last HELLO. Includes this node.
         self.client_ports = {node_id: client_ports}
         self._run_id = random.randbytes(RUN_ID_BYTES)
@@ -199,6 +201,7 @@ class Transport:
             __version__,
             self.client_ports[self.node_id],
             self._memory,
+            self._zone,
         )
         self._listener.callbacks = callbacks
         self._announced = announced

@@ -289,6 +289,7 @@ class CoreServer:
                 status.cluster_version = own_cluster_version(config.cluster_version_max)
                 status.release = __version__
                 status.memory = config.announced_memory
+                status.zone = config.announced_zone
             else:
                 link = self.engine.links.status(node_id)
                 status.is_reachable = link.is_connected
@@ -300,6 +301,7 @@ class CoreServer:
                 status.cluster_version = peer.cluster_version
                 status.release = peer.release
                 status.memory = peer.memory
+                status.zone = peer.zone
             if (follower := followers.get(node_id)) is not None:
                 status.match_index = follower.match_index
                 status.heard_ms_ago = follower.heard_ms_ago

@@ -98,6 +98,7 @@ def _server(report: InfoReport) -> Fields:
     yield "executable", process.executable
     yield "config_file", process.config_file
     yield "io_threads_active", 0
+    yield "availability_zone", config.availability_zone
 
 
 def _clients(report: InfoReport) -> Fields:

@@ -18,6 +18,7 @@ class MemberReport(Struct, array_like=True):
     #: The member's client ports, in the order of `ADDRESS_KINDS`. 0 for a port that it does not have.
     ports: tuple[int, ...]
     suffrage: str
+    zone: str
 
     # Only the leader knows the rest.
 

@@ -50,6 +50,7 @@ def node_report(probe: NodeProbe, asking: Session | None = None) -> NodeReport:
             member.port,
             ports=tuple(getattr(member.ports, kind) for kind in ADDRESS_KINDS),
             suffrage=member.suffrage.value,
+            zone=member.zone,
             is_heard=member in heard,
             is_damaged=member.is_damaged,
             has_other_data=member.has_other_data,

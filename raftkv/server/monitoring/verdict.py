@@ -63,6 +63,7 @@ class NodeSummary:
     damage: str | None = None
 
     # See `MemberReport`.
+    zone: str | None = None
     has_other_data: bool = False
     snapshot_percent: int | None = None
     clock_error_ms: int | None = None
@@ -102,7 +103,7 @@ class GroupStatus:
     serves_reads: bool = False
     #: How many more nodes may fail, whichever they are, without stopping reads or writes.
     survivable_failures: int = 0
-    #: Sentences such as "node 2 does not answer". Notes are harmless, and don't change the health.
+    #: Sentences such as "node 2 does not answer". Notes are advice, and don't change the health.
     problems: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
 
@@ -174,7 +175,7 @@ def judge(answers: Sequence[NodeReport], refusals: Mapping[str, Refusal]) -> Gro
         serves_reads=serves_reads,
         survivable_failures=_survivable_failures(newest, nodes) if is_serving else 0,
         problems=problems,
-        notes=_timing_notes(reports),
+        notes=_zone_notes(newest, voters) + _timing_notes(reports),
         cluster_id=newest.cluster_id,
         shard=max(each.shard for each in reports.values()),  # a damaged node may not know it
         term=newest.term,
@@ -261,6 +262,7 @@ def _summary_of(
         refusal=refusals.get(address),
         suffrage=member.suffrage if is_member else "removed",
         damage="its log has the reason" if member.is_damaged else None,
+        zone=member.zone or None,
         has_other_data=member.has_other_data,
         snapshot_percent=member.snapshot_percent,
         clock_error_ms=member.clock_error_ms,
@@ -318,6 +320,19 @@ def _faults_of(node: NodeSummary) -> list[tuple[str, str]]:
     if node.refusal is not None:
         faults.append((REFUSAL_MARKS[node.refusal], REFUSAL_TEXTS[node.refusal]))
     return faults
+
+
+def _zone_notes(newest: NodeReport, voters: list[int]) -> list[str]:
+    """Name each availability zone whose loss would cost the majority, if the voters are in several zones."""
+    ids_by_zone: dict[str, list[int]] = {}
+    for member in newest.members:
+        if member.zone and member.node_id in voters:
+            ids_by_zone.setdefault(member.zone, []).append(member.node_id)
+    return [
+        f"losing zone {zone} with {name_nodes(ids)} would cost the majority; spread voters over more zones"
+        for zone, ids in sorted(ids_by_zone.items())
+        if len(ids_by_zone) > 1 and _spare_votes(newest, set(voters) - set(ids)) < 0
+    ]
 
 
 def _timing_notes(reports: Mapping[int, NodeReport]) -> list[str]:

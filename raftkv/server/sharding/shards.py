@@ -320,8 +320,8 @@ class Shards:
                 self.settings_sync.on_change(request, answer)
             case AskCopy():
                 self.settings_sync.on_ask_copy(request, answer)
-            case AskRegistration(shard, digest) if not (
-                self.map.shard_list.find(shard.number) or self.settings_sync.fits_password(digest)
+            case AskRegistration(shard, digests) if not (
+                self.map.shard_list.find(shard.number) or self.settings_sync.fits_password(digests)
             ):
                 answer(
                     RequestRefused("its requirepass differs from that of shard 1; give all nodes the same")

@@ -32,7 +32,7 @@ from raftkv.engine.config.values import (
     Text,
 )
 from raftkv.engine.config.values import setting_field as _setting
-from raftkv.engine.status import ClientPorts
+from raftkv.engine.status import ZONE_PATTERN, ClientPorts
 from raftkv.raft.types import NOBODY
 from raftkv.server.core.config.memory import MEMORY_MIN, node_sizes, write_sizes
 
@@ -101,6 +101,9 @@ class ServerConfig(EngineConfig):
     standalone_port: int = _setting(0, _ANY_PORT, "port for clients without cluster support; 0: none")
     sentinel_port: int = _setting(
         0, _ANY_PORT, "port that tells Sentinel clients the leader's standalone port; 0: none"
+    )
+    availability_zone: str = _setting(
+        "", Text(may_be_empty=True), "this node's zone, which clients and the status are told"
     )
     sentinel_name: str = _setting("mymaster", Text(), "name of the master that Sentinel clients ask for")
     sentinel_auth: bool = _setting(False, Flag(), "Sentinel clients must log in, as on the other ports")
@@ -402,6 +405,10 @@ class ServerConfig(EngineConfig):
         return int(self.memory)
 
     @property
+    def announced_zone(self) -> str:
+        return self.availability_zone
+
+    @property
     def peer_queue_bytes_max(self) -> int:
         return self.reply_bytes_max + _MB  # `command_bytes_max` may rise that far while the node runs
 
@@ -577,6 +584,8 @@ def _check_sentinel(config: ServerConfig) -> None:
     # Sentinel's events separate their fields by spaces.
     if " " in config.sentinel_name or not config.sentinel_name.isprintable():
         raise ConfigError("must not contain spaces or control characters", key="sentinel_name")
+    if not re.match(ZONE_PATTERN, config.availability_zone):
+        raise ConfigError("must be at most 63 ASCII characters", key="availability_zone")
 
 
 def _check_shard(config: ServerConfig) -> None:

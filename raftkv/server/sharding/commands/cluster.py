@@ -47,7 +47,7 @@ from raftkv.server.sharding.commands.topology import KnownShard, known_shards, m
 from raftkv.server.sharding.shards import Shards
 from raftkv.server.sharding.state.map import NodeState
 from raftkv.server.sharding.state.removal import removed_text
-from raftkv.server.sharding.state.table import RESTORED, count_slots, slots_text
+from raftkv.server.sharding.state.table import RESTORED, ShardNode, count_slots, slots_text
 
 #: Redis's texts.
 _NOT_A_REPLICA = Error("ERR You should send CLUSTER FAILOVER to a replica")
@@ -159,7 +159,7 @@ def on_slots(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
                     node.host.encode(),
                     node.port_for(is_tls=is_tls),
                     member_name(cluster_id, node.node_id).encode(),
-                    {},
+                    _zone_field(node),
                 ]
                 for node in nodes
             ]
@@ -171,6 +171,11 @@ def on_slots(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
     # All clients ask after an election, and with 128 shards the reply takes 6 ms to build.
     name = f"slots {session.protocol} {is_tls}"
     return Encoded(shards.cached(name, serving, lambda: encode(build(), session.protocol)))
+
+
+def _zone_field(node: ShardNode) -> dict[bytes, Reply]:
+    """Return the node's availability zone as a field of a reply, if it is known (valkey CLUSTER SLOTS)."""
+    return {b"availability-zone": node.zone.encode()} if node.zone else {}
 
 
 def on_shards(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
@@ -200,6 +205,7 @@ def _node_of_shard(session: Session, shard: KnownShard, member: NodeState) -> Re
         b"role": b"master" if member is shard.report.master else b"replica",
         b"replication-offset": member.offset,
         b"health": health,
+        **_zone_field(node),
     }
 
 

@@ -93,6 +93,7 @@ def report_of(status: NodeStatus) -> ShardReport:
             member.peer_port,
             member.ports.tls,
             _http_url_of(member),
+            member.zone,
         )
         offset = member.match_index or (status.raft.commit_index if member is master else 0)
         if member.node_id == status.node_id:

@@ -115,6 +115,8 @@ class ShardNode(Struct, frozen=True, array_like=True):
     tls_port: int = 0
     #: Such as "https://10.0.0.1:8001". "" if it has no HTTP port.
     http_url: str = ""
+    #: The node's availability zone. "" if it is unknown.
+    zone: str = ""
 
     def port_for(self, *, is_tls: bool) -> int:
         """Return the node's TLS port if the client uses TLS and there is one, else its plain port."""

@@ -76,7 +76,9 @@ def test_the_bytes_of_the_handshake_stay_as_they_are() -> None:
     assert decode_struct(Question, b"\x94" + question) == Question(1, b"?", b"22222222")
     ports = b"\x87\xa3tls\0\xaastandalone\0\xaetls_standalone\0\xa8sentinel\0\xactls_sentinel\0"
     ports += b"\xa4http\0\xa5https\0"
-    assert encode_struct(HELLO_OF_2) == b"\x98\x02\x97" + endpoint + ports + b"\0" + hello + b"\xc2\x90\xc0"
+    assert (
+        encode_struct(HELLO_OF_2) == b"\x98\x02\x98" + endpoint + ports + b"\0\xa0" + hello + b"\xc2\x90\xc0"
+    )
     assert encode_struct(Question(1, b"?", b"22222222")) == b"\x95" + question + b"\xc2"
     assert encode_struct(PeerRefusal("no", RefusalCode.REMOVED)) == b"\x92\xa2no\x02"
     challenge = new_challenge()

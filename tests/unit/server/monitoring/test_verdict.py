@@ -168,6 +168,16 @@ def test_a_removed_node_is_shown_as_one() -> None:
     assert status.nodes[2].state == "removed"
 
 
+@pytest.mark.parametrize("zones", ["a,b,c", "a,a,a", "a,,a", "a,b,a"])
+def test_a_majority_in_one_zone_of_several_is_noted(healthy: list[NodeReport], zones: str) -> None:
+    leader = healthy[0]
+    for node_id, zone in enumerate(zones.split(","), 1):
+        leader = with_member(leader, node_id, zone=zone)
+    status = judge([leader, *healthy[1:]], {})
+    note = "losing zone a with nodes 1 and 3 would cost the majority; spread voters over more zones"
+    assert (status.health, status.notes) == ("ok", [note] if zones == "a,b,a" else [])
+
+
 def test_different_timing_is_only_a_note(healthy: list[NodeReport]) -> None:
     status = judge(changed(healthy, {2: {"timing": healthy[1].timing | {"election_timeout_ms": 5000}}}), {})
     usual = healthy[0].timing["election_timeout_ms"]

@@ -108,6 +108,8 @@ def _hello_reply(session: Session) -> Reply:
         is_master = session.is_standalone or session.node.status().is_leader
         fields[b"role"] = b"master" if is_master else b"replica"
     fields[b"modules"] = []
+    if zone := session.node.settings.config.availability_zone:
+        fields[b"availability_zone"] = zone.encode()
     return fields
 
 

@@ -31,6 +31,7 @@ OTHER_VALUES = {
     "announce_host": "localhost",
     "http_port": "8001",
     "sentinel_port": "7400",
+    "availability_zone": "east",
     "sentinel_name": "orders",
     "sentinel_auth": "true",
     "http_bind": "127.0.0.2",
@@ -103,7 +104,13 @@ def refusal(
 
 def test_every_field_is_described() -> None:
     """All sources use the same description of a setting. Its default must be valid."""
-    keys = [*(each.key for each in SETTINGS), *DERIVED_FROM, "smallest_memory", "is_id_assigned"]
+    keys = [
+        *(each.key for each in SETTINGS),
+        *DERIVED_FROM,
+        "smallest_memory",
+        "extra_passwords",
+        "is_id_assigned",
+    ]
     assert sorted(keys) == sorted(field.name for field in fields(ServerConfig))
     assert set(OTHER_VALUES) == {setting.key for setting in SETTINGS}
     for setting in SETTINGS:
