@@ -408,11 +408,10 @@ def check_format_is_known(path: Path) -> None:
         raise DataDirRefused(
             path, "an interrupted restore is incomplete: run `raftkv restore` again, or empty it"
         )
-    if (path / "FORMAT").exists():
+    has_data = (path / "IDENTITY").exists() and (path / "log").exists()
+    if has_data or (path / "FORMAT").exists():
         read_format(path)
         return
-    if (path / "IDENTITY").exists() and (path / "log").exists():
-        raise DataDirRefused(path, "its FORMAT file is missing: copy it from another node")
     foreign = sorted(entry.name for entry in path.iterdir() if entry.name not in _LEFTOVERS)
     if foreign:
         raise DataDirRefused(

@@ -1,63 +1,58 @@
 """Reads and writes the file FORMAT of a data directory, which says which releases can use the directory.
 
-It has one line, "raftkv 10, level <n>, needs raftkv <release>". It is read before anything else, so a release
-that does not know the format or the cluster version leaves the directory unchanged.
+It is read before anything else, so a release that does not know the format or the cluster version leaves the
+directory unchanged. Every release must write it with `files.encode_fields`, and with at least today's fields.
+The checksum tells a file of a newer release from a damaged one, which a node repairs.
 """
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
+from typing import Final
 
 from raftkv import __version__
 from raftkv.engine.storage.errors import DataDirRefused
-from raftkv.engine.storage.files import replace_file
-from raftkv.engine.version import (
-    FIRST_CLUSTER_VERSION,
-    UnknownClusterVersion,
-    newest_cluster_version,
-    release_of,
-)
+from raftkv.engine.storage.files import decode_fields, encode_fields, replace_file
+from raftkv.engine.version import UnknownClusterVersion, newest_cluster_version, release_of
 
-_FORMAT = re.compile(r"raftkv 10, level ([0-9]+), needs raftkv (.+)")
-#: FORMAT before the first release. The cluster versions and releases that it names have other meanings.
-_DEVELOPMENT_FORMAT = re.compile(
-    rb"raftkv ([1-3]|4, level [2-5], needs raftkv 0\.[2-5]\.0|[5-9], level 1, .+)\s*"
-)
-#: A damaged line can look like that of another release, so each refusal ends with this advice.
-_IF_DAMAGED = "If no other release has used the directory, FORMAT is damaged: copy it from another node"
+_FORMAT: Final = 11
 
 
 def refuse_development_format(path: Path) -> None:
     """Raise DataDirRefused if a build from before the first release made the directory. Raises OSError."""
     file = path / "FORMAT"
-    if file.is_file() and _DEVELOPMENT_FORMAT.fullmatch(file.read_bytes()):
+    if file.is_file() and file.read_bytes().startswith(b"raftkv "):
         raise DataDirRefused(
             path,
             "it was written by a development build from before raftkv 0.1.0, whose format no release reads;"
             " nothing was changed. Use an empty directory. To keep the data, run that build on this"
-            f" directory, and copy the keys to a new cluster with a client. {_IF_DAMAGED}",
+            " directory, and copy the keys to a new cluster with a client",
         )
 
 
 def write_format(path: Path, version: int) -> None:
     """Durably replace FORMAT. Raises OSError."""
-    replace_file(path / "FORMAT", f"{_line_of(version)}\n".encode())
+    content = encode_fields({"format": _FORMAT, "level": version, "needs": release_of(version)})
+    replace_file(path / "FORMAT", content)
 
 
 def read_format(path: Path) -> int:
     """Return the cluster version that FORMAT names. Raises OSError, DataDirRefused."""
-    found = (path / "FORMAT").read_bytes().decode(errors="replace").strip()
-    match = _FORMAT.fullmatch(found)
-    version = int(match[1]) if match else 0
-    if match and version > newest_cluster_version():
-        raise DataDirRefused(path, f"{UnknownClusterVersion(version, match[2])}. {_IF_DAMAGED}")
-    if version < FIRST_CLUSTER_VERSION or found != _line_of(version):
-        raise DataDirRefused(
-            path, f"raftkv {__version__} does not support its FORMAT {found[:80]!r}. {_IF_DAMAGED}"
+    try:
+        number, version, release = decode_fields(
+            (path / "FORMAT").read_bytes(),
+            lambda fields: (int(fields["format"]), int(fields["level"]), str(fields["needs"])),
         )
+    except (FileNotFoundError, ValueError) as error:
+        raise DataDirRefused(
+            path,
+            "its FORMAT file is missing or damaged (a copy from another node can replace it)",
+            is_damage=(path / "IDENTITY").exists(),  # otherwise the directory may not be raftkv's
+        ) from error
+    if number != _FORMAT:
+        raise DataDirRefused(
+            path, f"raftkv {__version__} does not support its format {number}; use raftkv {release}"
+        )
+    if version > newest_cluster_version():
+        raise DataDirRefused(path, str(UnknownClusterVersion(version, release)))
     return version
-
-
-def _line_of(version: int) -> str:
-    return f"raftkv 10, level {version}, needs raftkv {release_of(version)}"

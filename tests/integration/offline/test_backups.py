@@ -27,6 +27,7 @@ from raftkv.engine.offline.restore import restore
 from raftkv.engine.storage import directory, rocks
 from raftkv.engine.storage.directory import RESTORING, DataDir
 from raftkv.engine.storage.errors import DataDirRefused, SnapshotRefused
+from raftkv.engine.storage.format_file import read_format
 from raftkv.engine.storage.log.store import LogStore
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.engine.version import encode_cluster_version
@@ -287,7 +288,7 @@ def test_a_restored_directory_is_for_releases_that_know_the_cluster_version(tmp_
         writer.finish(INFO)
     with opened_backup(tmp_path / "known backup") as opened:
         restore(opened, tmp_path / "restored", 1, MEMBERS, nobody)
-    assert (tmp_path / "restored" / "FORMAT").read_text() == "raftkv 10, level 2, needs raftkv 0.2.0\n"
+    assert read_format(tmp_path / "restored") == 2
     with (
         opened_backup(tmp_path / "unknown backup") as opened,
         pytest.raises(BackupDamaged, match=r"needs raftkv 9\.9\.9"),

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 
 from raftkv.engine.storage.directory import DataDir
 from raftkv.engine.storage.errors import DataDirRefused
+from raftkv.engine.storage.format_file import read_format
 from raftkv.engine.storage.state.incoming import IncomingSnapshot
 from raftkv.engine.storage.state.installs import StatePointer, read_pointer, save_pointer
 from raftkv.engine.version import UnknownClusterVersion
@@ -84,11 +85,11 @@ def test_a_snapshot_brings_its_cluster_version_to_the_directory_or_is_not_instal
     assert incoming.finish() == []
     if is_known:
         data_dir.install_state(incoming)
-        assert (node / "FORMAT").read_text() == "raftkv 10, level 2, needs raftkv 0.2.0\n"
+        assert read_format(node) == 2
     else:
         with pytest.raises(UnknownClusterVersion, match=r"needs raftkv 9\.9\.9"):
             data_dir.install_state(incoming)
-        assert (node / "FORMAT").read_text() == "raftkv 10, level 1, needs raftkv 0.1.0\n"
+        assert read_format(node) == 1
     assert (data_dir.installed is not None) is is_known
     data_dir.close()
 

@@ -19,6 +19,7 @@ from raftkv import __version__
 from raftkv.engine.storage import files
 from raftkv.engine.storage.directory import DataDir, Identity
 from raftkv.engine.storage.errors import DataDirRefused, StorageFailure
+from raftkv.engine.storage.format_file import read_format
 from raftkv.engine.storage.log.store import LogStore
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.engine.version import UnknownClusterVersion, encode_cluster_version
@@ -46,7 +47,7 @@ def test_a_new_directory_has_no_identity_and_a_format(tmp_path: Path) -> None:
     path = tmp_path / "some" / "where"
     directory = DataDir.open(path, 1)
     assert directory.identity is None
-    assert (path / "FORMAT").read_text() == "raftkv 10, level 1, needs raftkv 0.1.0\n"
+    assert read_format(path) == 1
     assert (directory.log_path, directory.state_path) == (path / "log", path / "state")
     directory.close()
 
@@ -93,10 +94,10 @@ def test_a_cluster_version_is_in_force_in_the_directory_before_it_is_stored(tmp_
     """So an older release never reads an entry or a row of a cluster version that it does not know."""
     directory = DataDir.open(tmp_path, 1)
     directory.prepare_cluster_version(encode_cluster_version(1))
-    assert (tmp_path / "FORMAT").read_text() == "raftkv 10, level 1, needs raftkv 0.1.0\n"
+    assert read_format(tmp_path) == 1
     directory.prepare_cluster_version(encode_cluster_version(2))
     directory.prepare_cluster_version(encode_cluster_version(1))
-    assert (tmp_path / "FORMAT").read_text() == "raftkv 10, level 2, needs raftkv 0.2.0\n"
+    assert read_format(tmp_path) == 2
     directory.close()
     DataDir.open(tmp_path, 1).close()
 
@@ -105,29 +106,32 @@ def test_a_directory_of_a_newer_cluster_version_is_refused_with_the_release_that
     tmp_path: Path,
 ) -> None:
     """The directory does not change."""
-    (tmp_path / "FORMAT").write_text("raftkv 10, level 99, needs raftkv 9.9.9\n")
+    (tmp_path / "FORMAT").write_bytes(files.encode_fields({"format": 11, "level": 99, "needs": "9.9.9"}))
     (tmp_path / "something-new").write_text("x")
     assert refusal_of(tmp_path).startswith(str(UnknownClusterVersion(99, "9.9.9")))
     assert not (tmp_path / "LOCK").exists()
 
 
-@pytest.mark.parametrize(
-    "content", ["", "raftkv", "raftkv 5", "raftkv 8", "raftkv 40", "other 3", "raftkv -1", "\xff\xfe"]
-)
-def test_a_format_file_of_something_else_is_refused(tmp_path: Path, content: str) -> None:
-    (tmp_path / "FORMAT").write_text(content)
-    assert refusal_of(tmp_path).startswith(f"raftkv {__version__} does not support its FORMAT")
-
-
-def test_a_damaged_or_missing_format_file_is_refused_with_the_remedy(tmp_path: Path) -> None:
-    """One flipped bit can name another release, or a development build."""
+def test_a_damaged_format_file_is_told_from_that_of_a_newer_release(tmp_path: Path) -> None:
+    """A node repairs damage by itself, but must leave the directory of a newer release alone."""
     (tmp_path / "log").mkdir()
     (tmp_path / "IDENTITY").touch()
-    assert refusal_of(tmp_path) == "its FORMAT file is missing: copy it from another node"
-    line = b"raftkv 10, level 1, needs raftkv 0.1.0"
-    for bit in range(8 * len(line)):
-        (tmp_path / "FORMAT").write_bytes((int.from_bytes(line) ^ 1 << bit).to_bytes(len(line)))
-        assert refusal_of(tmp_path).endswith("FORMAT is damaged: copy it from another node")
+
+    def is_damage() -> bool:
+        with pytest.raises(DataDirRefused) as refused:
+            DataDir.open(tmp_path, 1)
+        return refused.value.is_damage
+
+    assert is_damage()
+    newer = files.encode_fields({"format": 12, "level": 1, "needs": "9.9.9"})
+    (tmp_path / "FORMAT").write_bytes(newer)
+    assert refusal_of(tmp_path) == f"raftkv {__version__} does not support its format 12; use raftkv 9.9.9"
+    assert not is_damage()
+    for content in (b"", b"\xff\xfe", newer[:20], newer.replace(b"12", b"13")):
+        (tmp_path / "FORMAT").write_bytes(content)
+        assert is_damage()
+    (tmp_path / "IDENTITY").unlink()
+    assert not is_damage(), "the directory may belong to another program"
 
 
 def test_a_directory_of_something_else_is_refused(tmp_path: Path) -> None:
