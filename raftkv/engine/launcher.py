@@ -1,8 +1,8 @@
 """Takes a node from its data directory to a running `Engine`, and stops it again. The steps are:
 
 launcher = Launcher(config, secrets, stack, on_failure=...)    opens the directory
-await launcher.enter_cluster(on_waiting=...)                   listens; bootstraps or joins the cluster
-resources = launcher.resources(settings)                       checks that log and state fit together
+await launcher.enter_cluster(on_waiting=...)                   listens; bootstraps, joins or repairs
+resources = launcher.resources(settings)                       collects the disks, links and clocks
 engine = Engine(settings, resources, machine, ...)             recovers the group
 launcher.start(engine, on_tick=..., tick_due_ns=...)           connects to the peers, and ticks
 await launcher.hand_over(engine.group)                         before the stack is closed
@@ -13,8 +13,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import threading
 from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack, closing
+from contextlib import AsyncExitStack, ExitStack, closing
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -30,13 +31,15 @@ from raftkv.engine.group.group import Group
 from raftkv.engine.group.ticker import TICK_NS, Ticker
 from raftkv.engine.health.clock_drift import REFERENCES, Reference
 from raftkv.engine.membership.bootstrap import become_member, open_identity
+from raftkv.engine.membership.repair import Rejoining, may_repair, repairs_after
 from raftkv.engine.snapshots.limits import TransferLimits
 from raftkv.engine.snapshots.manager import SnapshotManager
-from raftkv.engine.storage.directory import DataDir, Identity
-from raftkv.engine.storage.errors import DataDirRefused
+from raftkv.engine.storage.directory import DataDir, Identity, locked_for_repair, read_salvage
+from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted, RestartNeeded, StorageFailure
 from raftkv.engine.storage.healing import open_state
 from raftkv.engine.storage.log.protocols import AnyLogStore
 from raftkv.engine.storage.log.store import LogStore
+from raftkv.engine.storage.rocks import is_damage
 from raftkv.engine.storage.space import Disks, DiskSpace, clear_leftovers, room_for_state
 from raftkv.engine.storage.state.recovery import recover_log
 from raftkv.engine.storage.state.store import KvStore
@@ -46,6 +49,7 @@ from raftkv.engine.transport.listener import Callbacks
 from raftkv.engine.transport.network import Network, TcpNetwork
 from raftkv.engine.transport.transport import Transport
 from raftkv.engine.version import own_cluster_version
+from raftkv.raft.core import RaftCore
 from raftkv.raft.types import ProtocolError
 
 log = logging.getLogger(__name__)
@@ -165,32 +169,82 @@ class Launcher:
     ) -> None:
         """Lock the data directory, and open or create the log and the state.
 
-        `on_failure` gets the exception of a callback or a thread, on any thread. The node must stop then.
-        Raises DataDirRefused, StorageFailure.
+        `on_failure` gets the exception of a callback or a thread, on any thread. The node must stop then,
+        and start again if it is RestartNeeded. Raises DataDirRefused and StorageFailure, except for damage
+        that `enter_cluster` repairs.
         """
         #: After `enter_cluster`, it has the id that the cluster has assigned.
         self.config = config
         self._secrets = secrets
         self._stack = stack
         self._environment = environment or Environment()
-        self.loop = self._environment.make_loop(on_failure)
-        data_dir = self._data_dir = DataDir.open(Path(config.data_dir), None)
-        stack.enter_context(closing(data_dir))
+        self.loop = self._environment.make_loop(lambda error: on_failure(self.note_failure(error)))
+        self._path = Path(config.data_dir)
+        self._marking = threading.Lock()
+        self._tick_timer: asyncio.TimerHandle | None = None
+        #: True while files of a former id wait for their deletion.
+        self._has_replaced_files = False
+        #: The open data directory with its databases, or only its lock while it waits for a repair.
+        self._files = stack.enter_context(ExitStack())
+        #: Why the node needs a new id. Empty once its files are open.
+        self._damage = ""
+        try:
+            self._open_files()
+        except (DataDirRefused, StorageFailure) as failure:
+            if not (is_damage(failure) and may_repair(config, read_salvage(self._path))):
+                raise
+            self._damage = failure.reason if isinstance(failure, DataDirRefused) else str(failure)
+            self._files.close()
+            self._files.enter_context(locked_for_repair(self._path))
+
+    def _open_files(self) -> None:
+        """Open the directory, the log and the state, and make them fit together after a crash.
+
+        Raises DataDirRefused, StorageFailure.
+        """
+        config = self.config
+        environment = self._environment
+        files = self._files
+        data_dir = self._data_dir = files.enter_context(closing(DataDir.open(self._path, None)))
         if data_dir.diverged:
             raise DataDirRefused(data_dir.path, data_dir.diverged)
-        identity = open_identity(data_dir, config, nonce=self._environment.random.randbytes(16))
+        identity = open_identity(data_dir, config, nonce=environment.random.randbytes(16))
+        if data_dir.lost and config.auto_repair:
+            raise DataDirRefused(data_dir.path, data_dir.lost, is_damage=True)
         # Once the cluster is formed or a backup restored, log and state exist. A missing one was lost.
-        is_new = identity.cluster_id is None and not identity.restored
+        is_new = data_dir.is_being_replaced or (identity.cluster_id is None and not identity.restored)
         clear_leftovers(data_dir)
-        self._log_store = stack.enter_context(closing(self._environment.open_log(data_dir.log_path, is_new)))
+        self._log_store = files.enter_context(closing(environment.open_log(data_dir.log_path, is_new)))
+        group_log = self._log_store.log()
         self._kv_store = open_state(
             data_dir,
-            self._log_store.log().boundary,
-            lambda path, create: self._environment.open_state(path, create, config),
+            group_log.boundary,
+            lambda path, create: environment.open_state(path, create, config),
             is_new=is_new,
         )
-        stack.callback(self._kv_store.close)
-        self._tick_timer: asyncio.TimerHandle | None = None
+        files.callback(self._kv_store.close)
+        if data_dir.is_being_replaced:
+            if group_log.last_index:
+                raise DataDirRefused(data_dir.path, "its old log is stored elsewhere; move that log away")
+            data_dir.end_replacement()
+        recover_log(group_log, self._kv_store.applied, data_dir.installed)
+        self._has_replaced_files = data_dir.has_replaced_files()
+
+    def note_failure(self, error: BaseException) -> BaseException:
+        """Return the exception with which the node ends after `error`. Any thread may call this.
+
+        If a restart can repair a damaged log, mark the directory for that, and return RestartNeeded.
+        """
+        if not isinstance(error, LogCorrupted):
+            return error
+        try:
+            if not may_repair(self.config, read_salvage(self._path)):
+                return error
+            with self._marking:
+                self._data_dir.mark_lost(str(error))
+        except StorageFailure as failure:
+            return failure
+        return RestartNeeded(str(error))
 
     @property
     def _identity(self) -> Identity:
@@ -206,11 +260,51 @@ class Launcher:
         transport = self._transport = self._make_transport()
         await transport.listen()
         self._stack.push_async_callback(transport.close)
+        if self._damage:
+            await self._repair(on_waiting)
         identity = await become_member(
             self.config, self._data_dir, transport, random=self._environment.random, on_waiting=on_waiting
         )
         self.config = self.config.with_node_id(identity.node_id)
         transport.assign_id(identity.node_id)
+
+    async def _repair(self, on_waiting: Callable[[str], None]) -> None:
+        """Wait for a new id, and open empty files for it. Raises DataDirRefused, StorageFailure."""
+        salvage = read_salvage(self._path)
+        repairs_ms = repairs_after(self._damage, self._path, salvage, self._environment.clock.wall_ms())
+        log.error(
+            "this node can't trust its data, and asks the others to replace it; check its disk: %s",
+            self._damage,
+            extra={"event": "repair"},
+        )
+
+        def report(reason: str) -> None:
+            on_waiting(f"its data is damaged or outdated; {reason}")
+
+        report("asking the other nodes for a new id")
+        rejoining = Rejoining(
+            self.config, salvage, self._transport, random=self._environment.random, on_waiting=report
+        )
+        await rejoining.run(repairs_ms)
+        self._files.close()
+        self._open_files()
+        self._damage = ""
+
+    def _rejoin(self, invitation: bytes) -> bytes:
+        """Accept the invitation of this removed node, and restart it once it has a new id."""
+        salvage = read_salvage(self._path)
+        rejoining = Rejoining(
+            self.config, salvage, self._transport, random=self._environment.random, on_waiting=lambda _: None
+        )
+
+        def on_done(task: asyncio.Task[None]) -> None:
+            if not task.cancelled():
+                self.loop.fail(task.exception() or RestartNeeded("it was added to its cluster again"))
+
+        task = asyncio.create_task(rejoining.run(salvage.repairs_ms))
+        task.add_done_callback(on_done)
+        self._stack.callback(task.cancel)
+        return rejoining.joining.answer_invitation(invitation)
 
     def _make_transport(self) -> Transport:
         config = self.config
@@ -235,16 +329,15 @@ class Launcher:
         return transport
 
     def resources(self, settings: RuntimeSettings) -> Resources:
-        """Make the log fit the state after a crash, and return what an `Engine` is built on.
+        """Return what an `Engine` is built on.
 
-        Call it once, after `enter_cluster`. Raises StorageFailure, LogCorrupted.
+        Call it once, after `enter_cluster`. Raises StorageFailure.
         """
         data_dir = self._data_dir
         environment = self._environment
         transport = self._transport
         group_log = self._log_store.log()
         data_dir.save_members(self._kv_store.applied)
-        recover_log(group_log, self._kv_store.applied, data_dir.installed)
         space = DiskSpace(lambda: room_for_state(data_dir, self._kv_store), settings)
         disks = Disks(data_dir, self._log_store, self._kv_store, space)
         disks.reserve_space()
@@ -288,6 +381,7 @@ class Launcher:
         admission = engine.admission
         own = self.config.member
         self._stack.callback(engine.group.stop)
+        admission.set_rejoin(self._rejoin)
         log.info(
             "cluster %s, term %d, last index %d, applied index %d",
             admission.cluster_id.hex(),
@@ -305,14 +399,19 @@ class Launcher:
         )
         self._transport.start(admission.cluster_id, (own.peer_host, own.peer_port), callbacks)
         ticker.start(
-            partial(self._tick, on_tick),
+            partial(self._tick, engine, on_tick),
             next_due_ns=tick_due_ns,
             set_timer=partial(self._set_tick_timer, ticker),
             run=self.loop.run,
         )
         ticker.tick()
 
-    def _tick(self, on_tick: Callable[[], None]) -> None:
+    def _tick(self, engine: Engine, on_tick: Callable[[], None]) -> None:
+        if engine.lost_state.explanation and self.config.auto_repair:
+            raise RestartNeeded("it has lost acknowledged writes")
+        if self._has_replaced_files and _has_its_place(engine.group.core, self.config.node_id):
+            self._has_replaced_files = False
+            engine.snapshots.remove_replaced_files()
         self._log_store.mark_synced()
         on_tick()
 
@@ -346,6 +445,12 @@ class Launcher:
             log.info("stopping, transferring leadership to node %s", successor)
             await _until(lambda: not group.is_leader, _HANDOVER_SECONDS)
         await _until(lambda: not group.has_pending, _DRAIN_SECONDS)
+
+
+def _has_its_place(core: RaftCore, node_id: int) -> bool:
+    """True if this node has the log up to its admission, and has its vote unless it stays a learner."""
+    membership = core.committed_membership
+    return node_id in membership.member_ids and membership.staging_of(node_id) is None
 
 
 def _as_input(ticker: Ticker, handle: Callable[[int, bytes], None]) -> Callable[[int, bytes], None]:

@@ -23,7 +23,7 @@ from raftkv.engine.group.proposals import NoSpace
 from raftkv.engine.group.ticker import Interval
 from raftkv.engine.launcher import Environment, Launcher
 from raftkv.engine.status import Failed, Operation, Succeeded, Waiting, suffrage_of
-from raftkv.engine.storage.errors import StateDamaged
+from raftkv.engine.storage.errors import LogCorrupted, RestartNeeded
 from raftkv.engine.storage.log.memory import MemoryLog
 from raftkv.engine.storage.log.pluggable import BufferedLog, LogStorage
 from raftkv.engine.storage.log.sqlite import SqliteLog
@@ -197,7 +197,7 @@ class ClusterMember(ABC):
             await asyncio.shield(self._task)
 
     async def _run(self) -> None:
-        """Run the engine until the replica stops. Start it again whenever it has found its state damaged."""
+        """Run the engine until the replica stops. Start it again whenever it has found its data damaged."""
         try:
             while self._end is None:
                 self._ended.clear()
@@ -241,7 +241,10 @@ class ClusterMember(ABC):
             settings = RuntimeSettings(launcher.config)
             resources = launcher.resources(settings)
             machine = self._make_machine(resources)
-            self._engine = Engine(settings, resources, machine, lambda _group: machine)
+            try:
+                self._engine = Engine(settings, resources, machine, lambda _group: machine)
+            except LogCorrupted as damage:
+                raise launcher.note_failure(damage) from None
             resources.links.accept_callers(lambda: RpcServer(self._config.command_bytes_max, self._serve))
             self._second = Interval(resources.clock, 1)
             self._is_started = True
@@ -256,7 +259,7 @@ class ClusterMember(ABC):
             self._fail(error)
 
     def _fail(self, error: BaseException) -> None:
-        if isinstance(error, StateDamaged) and self._directory is not None:  # a log in memory would be lost
+        if isinstance(error, RestartNeeded) and self._directory is not None:  # a log in memory would be lost
             self._start_again(error)
             return
         reason = str(error) or type(error).__name__
@@ -266,8 +269,8 @@ class ClusterMember(ABC):
             self._cause = error
         self._stop(reason)
 
-    def _start_again(self, damage: StateDamaged) -> None:
-        """End the engine, so that `_run` starts one that heals the state. Waits go on with the new engine."""
+    def _start_again(self, damage: RestartNeeded) -> None:
+        """End the engine, so that `_run` starts one that repairs the data. Waits go on with that one."""
         if self._ended.is_set():
             return
         log.error("the replica starts again: %s", damage)

@@ -266,9 +266,16 @@ class ByteReplica(ClusterMember):
         """Pass a new `machine`, in its initial state, at each start. The rest is as for `Replica`."""
         super().__init__(directory, **arguments)
         self._state_machine = machine
+        #: A snapshot of the machine before its first command.
+        self._initial: bytes | None = None
 
     def _make_machine(self, resources: Resources) -> ByteMachine:
-        return ByteMachine(self._state_machine, resources.disks.kv_store, self._config)
+        store = resources.disks.kv_store
+        if self._initial is None:
+            self._initial = self._state_machine.snapshot()
+        elif not (store.applied.index or store.damage):  # after a repair, it applies the log from the start
+            self._state_machine.restore(self._initial)
+        return ByteMachine(self._state_machine, store, self._config)
 
     async def propose(self, command: bytes) -> bytes:
         """Apply a command on all replicas. Return its result once the command is durable on a majority.

@@ -254,7 +254,6 @@ class SimulatedCluster(Generic[_Member]):
             await self._kill(number)
             shutil.rmtree(self._directory / str(number))
             (self._directory / str(number)).mkdir()
-            self._logs[number] = MemoryLog()
 
     def cut(self, *numbers: int) -> None:
         """Separate these replicas from the others until `heal`. Neither side is told."""
@@ -318,12 +317,19 @@ class SimulatedCluster(Generic[_Member]):
             "protected_mode": False,
         }
         replica = self._make(self._directory / str(number), network=network, **self._settings | arguments)
-        replica._environment = simulated_environment(self._new_random(), network, self._logs[number])
+        replica._environment = simulated_environment(
+            self._new_random(), network, partial(self._open_log, number)
+        )
         self._replicas[number] = replica
         await replica.__aenter__()
         assert replica._task is not None, "the replica has started"
         replica._task.add_done_callback(lambda _: self._on_end(number, replica))
         self._tasks[number] = [self._simulation._spawn(program(replica)) for program in self._programs]
+
+    def _open_log(self, number: int, is_new: bool) -> MemoryLog:
+        if is_new:
+            self._logs[number] = MemoryLog()
+        return self._logs[number]
 
     def _on_end(self, number: int, replica: _Member) -> None:
         if replica._cause is not None:

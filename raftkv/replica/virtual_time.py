@@ -140,14 +140,19 @@ class _CrashingStore(KvStore):
         before.rename(self._path)
 
 
-def simulated_environment(random: Random, network: Network, log: MemoryLog) -> Environment:
-    """Return the environment for one run of a member. Its end is a crash, whatever the reason."""
+def simulated_environment(
+    random: Random, network: Network, open_log: Callable[[bool], MemoryLog]
+) -> Environment:
+    """Return the environment for one run of a member. Its end is a crash, whatever the reason.
+
+    `open_log` gets True if the log is to be created.
+    """
     return Environment(
         clock=_VirtualClock(),
         references=(),
         random=random,
         network=network,
         make_loop=partial(_ThreadlessLoop, random),
-        open_log=lambda _path, _is_new: _CrashingLog(log),
+        open_log=lambda _path, is_new: _CrashingLog(open_log(is_new)),
         open_state=lambda path, is_new, _config: _CrashingStore(path, is_new),
     )

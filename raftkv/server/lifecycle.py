@@ -1,7 +1,7 @@
 """Runs one node from start to stop: starts the engine, handles signals, and listens for clients.
 
 A bug or a failed disk ends the process at once, because the node could no longer guarantee its answers.
-After damage of the state, the process starts itself again.
+After damage that it can repair, the process starts itself again.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from raftkv.engine.health.clock_drift import ClockBroken
 from raftkv.engine.health.watchdog import Watchdog
 from raftkv.engine.launcher import Environment, Launcher
 from raftkv.engine.snapshots.backups import Backups
-from raftkv.engine.storage.errors import DataDirRefused, StateDamaged
+from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted, RestartNeeded, StateDamaged
 from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.engine.transport.acceptor import bind_socket
 from raftkv.engine.transport.network import TcpNetwork
@@ -142,14 +142,17 @@ class RunningNode:
         )
         shard_links = PeerLinks(resources.links, resources.loop)
         stack.push_async_callback(shard_links.close)
-        server = Server(
-            settings,
-            resources,
-            backups=backups,
-            shard_links=shard_links,
-            request_stop=self._stop.set,
-            secrets=self.secrets,
-        )
+        try:
+            server = Server(
+                settings,
+                resources,
+                backups=backups,
+                shard_links=shard_links,
+                request_stop=self._stop.set,
+                secrets=self.secrets,
+            )
+        except LogCorrupted as damage:
+            raise launcher.note_failure(damage) from None
         group = server.engine.group
         group.add_transition_listener(lambda: self._show_progress(server, server.clock.now_ns()))
         group.ticker.add_listener(partial(self._show_progress, server))
@@ -207,8 +210,8 @@ class RunningNode:
         return True
 
     def _on_failure(self, loop: asyncio.AbstractEventLoop, error: BaseException) -> None:
-        """Handle an engine failure, on any thread: restart the process if the state is damaged, else exit."""
-        if not isinstance(error, StateDamaged) or self._stop.is_set():
+        """Handle an engine failure, on any thread: restart the process if that repairs it, else exit."""
+        if not isinstance(error, RestartNeeded) or self._stop.is_set():
             _die(error)
         loop.call_soon_threadsafe(start_again, error, self._watchdog)
 
@@ -239,12 +242,15 @@ class RunningNode:
         self._watchdog.on_tick(due_ns, core.current_term, core.leader_id)
 
 
-def start_again(damage: StateDamaged, watchdog: Watchdog) -> NoReturn:
-    """Restart the node by `exec` of the same command line, so that the start heals the damaged state.
+def start_again(reason: RestartNeeded, watchdog: Watchdog) -> NoReturn:
+    """Restart the node by `exec` of the same command line, so that the start repairs its data.
 
     For the data and the clients this is like a crash. The process id stays, so no supervisor is needed.
     """
-    log.error("the node starts again: %s", damage, extra={"event": "state_damaged"})
+    if isinstance(reason, StateDamaged):
+        log.error("the node starts again: %s", reason, extra={"event": "state_damaged"})
+    else:
+        log.warning("the node starts again: %s", reason)
     try:
         watchdog.close()
         os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
@@ -254,9 +260,8 @@ def start_again(damage: StateDamaged, watchdog: Watchdog) -> NoReturn:
 
 def _die(error: BaseException) -> NoReturn:
     """Exit at once, from any thread, without sending anything more. The files on disk stay consistent."""
-    if isinstance(
-        error, RowStoreFailure | DataDirRefused | ClockBroken | UnknownClusterVersion | HistoryDiverged
-    ):
+    is_about_data = isinstance(error, RowStoreFailure | DataDirRefused | RestartNeeded | HistoryDiverged)
+    if is_about_data or isinstance(error, ClockBroken | UnknownClusterVersion):
         log.critical("the node stops: %s", error, extra={"event": "fatal"})
     else:
         log.critical("the node stops because of a bug", exc_info=error, extra={"event": "fatal"})

@@ -13,8 +13,8 @@ from pathlib import Path
 import uvloop
 
 from raftkv.engine.health.watchdog import Watchdog
-from raftkv.engine.storage.errors import DataDirRefused, StateDamaged, StorageFailure
-from raftkv.engine.storage.rocks import is_data_lost
+from raftkv.engine.storage.errors import DataDirRefused, RestartNeeded, StorageFailure
+from raftkv.engine.storage.rocks import is_damage
 from raftkv.engine.storage.threads import SWITCH_INTERVAL_SECONDS
 from raftkv.server.core.clients.listener import room_for_clients
 from raftkv.server.core.config.settings import ServerConfig
@@ -51,8 +51,8 @@ def run_node(
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             return runner.run(RunningNode(config, output, config_path, watchdog).run(serve_http))
-    except StateDamaged as damage:
-        start_again(damage, watchdog)
+    except RestartNeeded as reason:
+        start_again(reason, watchdog)
     except (StorageFailure, DataDirRefused) as failure:
         log.critical("stopped: %s", failure, extra={"event": "fatal"})
         if advice := advice_on(failure, config):
@@ -75,19 +75,17 @@ def _config_that_fits(config: ServerConfig) -> ServerConfig:
 
 def advice_on(failure: StorageFailure | DataDirRefused, config: ServerConfig) -> str:
     """Return advice for an operator whose node can't start; empty if the reason is not damaged data."""
-    is_damage = failure.is_damage if isinstance(failure, DataDirRefused) else is_data_lost(failure)
-    if not is_damage:
+    if not is_damage(failure):
         return ""
     path = config.data_dir
-    aside = (
-        f"`raftkv check {path}` shows the damage. Move the directory away (`mv {path} {path}.damaged`) and"
-    )
+    check = f"This node must not vote with damaged data. `raftkv check {path}` shows the damage."
     if not config.other_members:
         return (
-            f"{aside} restore a backup, because no other node has this data: `raftkv restore PATH"
-            f" --data-dir {path}`"
+            f"{check} If the cluster has other nodes, list them in members. Otherwise move the directory's"
+            f" content away, and restore a backup: `raftkv restore PATH --data-dir {path}`"
         )
     return (
-        f"This node must not vote with damaged data. {aside} start the node again."
-        f" This needs a majority of the nodes; without one, see docs/operate/troubleshooting.md"
+        f"{check} Move the directory's content away{'' if config.auto_repair else ', or set auto_repair'},"
+        " and start the node again. This needs a majority of the nodes; without one, see"
+        " docs/operate/troubleshooting.md"
     )

@@ -28,15 +28,18 @@ def count_up(leader: NodeProcess, key: str) -> None:
     assert [leader.ask("INCR", key) for _ in range(100)] == list(range(1, 101))
 
 
-def test_a_node_on_an_old_copy_never_votes_again_and_can_be_replaced(cluster: Cluster) -> None:
+def test_a_node_on_an_old_copy_stays_out_until_it_may_repair_itself(cluster: Cluster) -> None:
     old = cluster.followers()[0]
+    config = old.directory / "node.toml"
+    defaults = config.read_text()
+    config.write_text("auto_repair = false\n" + defaults)
     copy = copy_of(cluster, old)
     count_up(cluster.wait_for_leader(), "c")
     cluster.wait_for_equal_digests()
     put_back(copy, old)
     old.start()
     wait_until(lambda: old.raft().get("raft_state") == "lost", "the node to notice its loss")
-    wait_until(lambda: "move its data directory away" in old.log_text(), "the advice")
+    wait_until(lambda: "Start it with auto_repair" in old.log_text(), "the advice")
 
     def replicas_for_clients() -> int:
         return len(cluster.wait_for_leader().ask("CLUSTER", "SLOTS")[0][3:])
@@ -58,7 +61,8 @@ def test_a_node_on_an_old_copy_never_votes_again_and_can_be_replaced(cluster: Cl
     )
 
     old.kill()
-    cluster.rejoin(old)
+    config.write_text(defaults)
+    old.start()
     wait_until(lambda: str(old.node_id) not in leader.raft()["raft_voters"], "the new node to take its place")
     assert old.raft()["raft_state"] == "up"
     cluster.wait_for_equal_digests()

@@ -105,12 +105,8 @@ def report_lines(report: Report) -> Iterator[str]:
     for finding in report.findings:
         yield f"DAMAGED {finding.part}: {finding.text}"
     if any(finding.part in ("log", "IDENTITY", "STATE") for finding in report.findings):
-        yield "remedy: move the directory away, and start the node. If it is the only node, restore a backup"
-    yield (
-        "no damage found"
-        if report.is_intact
-        else f"problems found: {len(report.findings)}. Do not start a node with this directory"
-    )
+        yield "remedy: a node with auto_repair replaces itself at its start. If it is alone, restore a backup"
+    yield ("no damage found" if report.is_intact else f"problems found: {len(report.findings)}")
 
 
 def facts_of(report: Report) -> Iterator[str]:

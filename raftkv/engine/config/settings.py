@@ -71,6 +71,9 @@ class EngineConfig:
     )
     #: True once `node_id` is the id in the cluster, and no longer refers to `members`. It is no setting.
     is_id_assigned: bool = False
+    auto_repair: bool = _setting(
+        True, Flag(), "a node with a damaged log or lost writes replaces itself, if the others are a majority"
+    )
     #: The cluster only rises to the lowest version that a member reports, so one node with this setting is
     #: enough. Until the cluster version rises, every node can go back to the previous release.
     cluster_version_max: int = _setting(

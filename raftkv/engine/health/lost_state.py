@@ -46,8 +46,7 @@ class LostStateDetector:
     def _withdraw(self, reason: str) -> None:
         self._group.core.withdraw()
         self._group.wake()
-        self.explanation = (
-            f"{reason}. It no longer votes or serves. Stop it, move its data directory away, and"
-            " start it again"
-        )
+        self.explanation = f"{reason}. It no longer votes or serves under this id"
+        if not self._config.auto_repair:
+            self.explanation += ". Start it with auto_repair, or with an empty data directory"
         log.error("%s", self.explanation, extra={"event": "state_lost"})

@@ -29,6 +29,7 @@ leader in the same way (`Moved`), until the log is up to date. A learner that fi
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -75,7 +76,7 @@ from raftkv.raft.membership import (
     RemoveMember,
     StageLearner,
 )
-from raftkv.raft.types import NOBODY, NotLeader, ProposalDropped, ProtocolError
+from raftkv.raft.types import NOBODY, EntryId, NotLeader, ProposalDropped, ProtocolError
 
 log = logging.getLogger(__name__)
 
@@ -108,6 +109,10 @@ class Join(msgspec.Struct, array_like=True):
     cluster_version: int = FIRST_CLUSTER_VERSION
     #: The cluster that it wants to join. Empty if any will do.
     cluster_id: bytes = b""
+    #: True if it only asks for its own place back (`repair`). So damage does not undo a removal.
+    was_member: bool = False
+    #: An entry in its old files that is known to be committed.
+    committed: EntryId | None = None
 
 
 class Moved(msgspec.Struct, array_like=True):
@@ -178,6 +183,11 @@ class Invite(msgspec.Struct, array_like=True):
     replaces: int = NOBODY
     #: True if the node should stay a learner.
     is_learner: bool = False
+    #: The inviting cluster, and its committed members with the highest id that it has ever used. They tell a
+    #: node that it was removed, if it has missed that.
+    cluster_id: bytes = b""
+    member_ids: tuple[int, ...] = ()
+    newest_id: int = NOBODY
 
 
 class InviteAccepted(msgspec.Struct, array_like=True, tag="coming"):
@@ -246,6 +256,8 @@ class Admission:
         self._removers: set[int] = set()
         #: True once this node knows that it was removed.
         self.is_removed = False
+        #: Answers an invitation after this node's removal; see `set_rejoin`.
+        self._rejoin: Callable[[bytes], bytes] | None = None
 
     # -- current members --------------------------------------------------------------------
 
@@ -464,10 +476,24 @@ class Admission:
         self._answers[join.nonce] = answer
         return msgspec.msgpack.encode(answer)
 
+    def set_rejoin(self, rejoin: Callable[[bytes], bytes]) -> None:
+        """Set the function that answers an invitation from the cluster that has removed this node."""
+        self._rejoin = rejoin
+
     def on_invited(self, question: bytes) -> bytes:
-        """Answer an invitation, which this node does not need. Raises ProtocolError."""
-        decode_struct(Invite, question)
-        return msgspec.msgpack.encode(AlreadyMember(self.cluster_id, self._settings.config.node_id))
+        """Answer an invitation, which this node needs only after its removal. Raises ProtocolError."""
+        invite = decode_struct(Invite, question)
+        check_addresses((invite.host, invite.peer_port))
+        core = self.group.core
+        node_id = self._settings.config.node_id
+        names_removal = node_id <= invite.newest_id and node_id not in invite.member_ids
+        if self._rejoin is not None and invite.cluster_id == self.cluster_id and names_removal:
+            # One message must not take out a working member.
+            hears_leader = self.group.clock.now_ns() - core.leader_message_ns < core.election_timeout_ns
+            if self.is_removed or not (hears_leader or self.group.is_leader):
+                self._become_removed("an invitation of its cluster says so")
+                return self._rejoin(question)
+        return msgspec.msgpack.encode(AlreadyMember(self.cluster_id, node_id))
 
     def last_answer(self, nonce: bytes) -> Answer | None:
         """Return the last answer to this newcomer, or None if it did not ask lately."""
@@ -505,6 +531,13 @@ class Admission:
             return RetryLater("the change is being written to the log")
         if self._address_book.unrecorded():
             return RetryLater("the members' addresses are being written to the log")
+        if join.committed is not None and core.lacks_entry(join.committed):
+            return Rejected(
+                f"the leader lacks entry {join.committed.index}, which this node knows to be committed, so it"
+                " may have the only copy of acknowledged writes. To join without them, move its files away"
+            )
+        if join.was_member and not holders_of(core.membership, newcomer):
+            return Rejected(f"no member has the address {newcomer.address}; add it as a member again")
         return self._add(join, newcomer)
 
     def _add(self, join: Join, newcomer: Member) -> RetryLater | Rejected:

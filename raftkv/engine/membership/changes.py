@@ -50,7 +50,16 @@ def add_member(
     if replaces != NOBODY and replaces not in voters:
         failed = Failed(f"node {replaces} is not a voter and can't be replaced")
         return lambda: failed
-    invite = Invite(own.peer_host, own.peer_port, replaces, is_learner)
+    committed = admission.group.core.committed_membership
+    invite = Invite(
+        own.peer_host,
+        own.peer_port,
+        replaces,
+        is_learner,
+        cluster_id=admission.cluster_id,
+        member_ids=tuple(sorted(committed.member_ids)),
+        newest_id=committed.newest_id,
+    )
     question = msgspec.msgpack.encode(invite)
     addition = _Addition(admission)
     admission.links.send_question((host, peer_port), INVITE, question, addition.on_answer)
@@ -227,7 +236,8 @@ class _Addition:
             self._outcome = Failed("the node at this address is a member of another cluster")
         elif answer.node_id not in self._admission.group.core.membership.member_ids:
             self._outcome = Failed(
-                f"the node at this address was removed as node {answer.node_id}; restart it with empty data"
+                f"the node at this address has not noticed its removal as node {answer.node_id} yet",
+                is_temporary=True,
             )
         else:
             self._outcome = Succeeded(answer.node_id)

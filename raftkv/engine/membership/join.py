@@ -39,7 +39,7 @@ from raftkv.engine.transport.link import Refused
 from raftkv.engine.transport.sockets import failure_text
 from raftkv.engine.transport.transport import Transport
 from raftkv.engine.version import newest_cluster_version
-from raftkv.raft.types import NOBODY, ProtocolError
+from raftkv.raft.types import NOBODY, EntryId, ProtocolError
 
 log = logging.getLogger(__name__)
 
@@ -85,10 +85,13 @@ class Joining:
         random: random.Random,
         wait_log: WaitLog,
         on_invited: Callable[[Address], None],
+        was_member: bool = False,
+        committed: EntryId | None = None,
     ) -> None:
         """Make `transport` answer invitations, and the leader's question for the directory's `nonce`.
 
-        The nonce must already be saved. `on_invited` gets the peer address of an inviting member.
+        `on_invited` gets the peer address of an inviting member. `was_member` and `committed` describe a
+        directory that has old data; see `Join`.
         """
         own = config.member
         self._join = Join(
@@ -99,20 +102,24 @@ class Joining:
             peer_port=own.peer_port,
             is_learner=config.listed is None,
             cluster_version=newest_cluster_version(),
+            was_member=was_member,
+            committed=committed,
         )
         self._transport = transport
         self._random = random
         self._wait_log = wait_log
         self._on_invited = on_invited
         self._pause_seconds = _PAUSE_SECONDS[0]
-        transport.answer_questions(INVITE, self._answer_invitation)
+        transport.answer_questions(INVITE, self.answer_invitation)
         transport.answer_questions(DIRECTORY, lambda _question: nonce)
 
-    def _answer_invitation(self, question: bytes) -> bytes:
+    def answer_invitation(self, question: bytes) -> bytes:
+        """Accept an invitation, and ask for the role that it names from now on. Raises ProtocolError."""
         invite = decode_struct(Invite, question)
         check_addresses((invite.host, invite.peer_port))
         self._join.replaces = invite.replaces
         self._join.is_learner = invite.is_learner
+        self._join.was_member = False
         self._on_invited((invite.host, invite.peer_port))
         return msgspec.msgpack.encode(InviteAccepted(self._join.nonce))
 
@@ -132,7 +139,7 @@ class Joining:
                 reason = f"no leader was reached through {join_address(*address)}: {failure_text(error)}"
                 continue
             if isinstance(answer, Admitted):
-                log.info("joined cluster %s as node %d", cluster_id.hex(), answer.node_id)
+                log.info("joined cluster %s as node %d", answer.cluster_id.hex(), answer.node_id)
                 return answer
             reason = answer.reason
             if isinstance(answer, Rejected):

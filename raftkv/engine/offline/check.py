@@ -19,6 +19,7 @@ from raftkv.engine.offline.state_check import RowsCheck, check_applied, check_ta
 from raftkv.engine.storage.directory import Identity, check_format_is_known, lock_file, read_identity
 from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted
 from raftkv.engine.storage.format_file import refuse_development_format
+from raftkv.engine.storage.replacement import NEXT_IDENTITY
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.state.incoming import files_in, manifest_in
 from raftkv.engine.storage.state.installs import (
@@ -96,7 +97,9 @@ class _DirectoryCheck:
 
     def run(self, check_rows: RowsCheck | None) -> Report:
         report = self._report
-        if self._check_files() and not self._is_empty():
+        if (self._path / NEXT_IDENTITY).exists():
+            report.notes.append("its node has a new id; the next start sets the old files aside")
+        elif self._check_files() and not self._is_empty():
             report.log = check_log(self._path / "log", self._findings, self._on_progress)
             report.applied = check_applied(self._state_path, self._findings)
             if report.log is not None and report.applied is not None:

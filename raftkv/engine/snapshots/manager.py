@@ -306,7 +306,13 @@ class SnapshotManager:
                         reserved_bytes=disks.space.floor_bytes // 2,
                     )
             except NoRoomForSnapshot as refusal:
-                if not disks.kv_store.damage:
+                if disks.data_dir.has_replaced_files():
+                    log.warning(
+                        "deleting the files of this node's former id to make room for a snapshot",
+                        extra={"event": "state_dropped"},
+                    )
+                    disks.data_dir.remove_replaced_files()
+                elif not disks.kv_store.damage:
                     self._loop.call_soon_threadsafe(
                         partial(self._make_room, manifest.entry_id, refusal.lacking_bytes)
                     )
@@ -320,6 +326,10 @@ class SnapshotManager:
                 raise
 
         return open_files
+
+    def remove_replaced_files(self) -> None:
+        """Delete the files of this node's former ids, on the thread that would delete them to make room."""
+        self._incoming.submit(self._disks.data_dir.remove_replaced_files)
 
     def _make_room(self, offered: EntryId, lacking_bytes: int) -> None:
         """Drop this node's data, if the next snapshot will fit then.

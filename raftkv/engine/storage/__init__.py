@@ -6,5 +6,6 @@ the rows and their snapshots. `row_store` is the interface through which a state
 rows on threads while the disk is slow.
 
 A failed write or fsync raises `errors.StorageFailure` and is never retried: the node stops. A damaged state
-raises `errors.StateDamaged`, and `healing` describes how the node recovers.
+raises `errors.StateDamaged`, and `healing` describes how the node recovers. After other damage the node
+needs a new id, and `replacement` sets its files aside.
 """

@@ -15,6 +15,8 @@
     LOST        exists once the node is known to have lost what it acknowledged; says why (`raft.lost_state`)
     DIVERGED    the same, once the other nodes are known to have lost entries that this one has
     RESERVE     disk space that is reserved for a start or a flush on a full disk
+    REPAIRS     JSON: when the node has lately repaired itself (`membership.repair`)
+    NEXT_IDENTITY, replaced-<nonce>/, kept-<nonce>/    the new identity and the old files (`replacement`)
 
 Invariants:
 * A directory that is refused is not changed.
@@ -29,6 +31,8 @@ import logging
 import os
 import shutil
 import stat
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -43,6 +47,7 @@ from raftkv.engine.storage.files import (
     sync_directory,
 )
 from raftkv.engine.storage.format_file import read_format, refuse_development_format, write_format
+from raftkv.engine.storage.replacement import NEXT_IDENTITY, remove_replaced, replaced_in, set_aside
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.state.incoming import IncomingSnapshot
 from raftkv.engine.storage.state.installs import (
@@ -80,8 +85,11 @@ _COMMITTED = "COMMITTED"
 _MEMBERS = "MEMBERS"
 _LOST = "LOST"
 _DIVERGED = "DIVERGED"
+REPAIRS = "REPAIRS"
 #: If any of these, or a state directory, exists without IDENTITY, then IDENTITY was lost.
 _DATA = frozenset({"log", INCOMING, SNAPSHOTS, POINTER_FILE})
+#: These and the state directories belong to one node id. They are set aside when the node gets another.
+_OF_ONE_ID = _DATA | {"IDENTITY", _COMMITTED, _MEMBERS, _LOST, _DIVERGED}
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +122,19 @@ class Identity:
         return dict(self.members).get(self.node_id, "")
 
 
+@dataclass(frozen=True, slots=True)
+class Salvage:
+    """The content of a data directory's small files. The field of a damaged file is None or empty."""
+
+    identity: Identity | None
+    #: The encoded membership in MEMBERS.
+    membership: bytes
+    committed: EntryId | None
+    diverged: str
+    #: The times in REPAIRS, in milliseconds since 1970.
+    repairs_ms: list[int]
+
+
 class DataDir:
     """An open, locked data directory."""
 
@@ -140,8 +161,13 @@ class DataDir:
                 if is_restore:
                     check(path)  # again: it may have changed until it was locked
                     _empty_for_restore(path)
+                next_identity = read_identity(path, NEXT_IDENTITY)
+                #: True from the admission under a new id until `end_replacement`.
+                self.is_being_replaced = next_identity is not None
+                if next_identity is not None:
+                    _set_old_files_aside(path, next_identity)
                 #: The identity that was saved last, None in a new directory.
-                self.identity = _open_locked(path, node_id)
+                self.identity = next_identity or _open_locked(path, node_id)
                 #: The cluster version that FORMAT names.
                 self._cluster_version = read_format(path)
                 self._pointer = read_pointer(path)
@@ -153,6 +179,8 @@ class DataDir:
                 #: is missing or damaged.
                 self.members, self.login_rows = _read_members(path)
                 clean_up(path, self._pointer)
+                if (path / REPAIRS).exists():  # `end_replacement` may have been killed before its sync
+                    sync_directory(path)
                 _keep_others_out(path)
             except BaseException:
                 self.close()
@@ -183,6 +211,22 @@ class DataDir:
             (self.path / RESTORING).unlink()
             sync_directory(self.path)
 
+    def end_replacement(self) -> None:
+        """Durably put the new identity in force, once its log and state exist. Raises StorageFailure."""
+        with disk_failures(f"saving {self.path / 'IDENTITY'}"):
+            os.replace(self.path / NEXT_IDENTITY, self.path / "IDENTITY")
+            sync_directory(self.path)
+        self.is_being_replaced = False
+
+    def has_replaced_files(self) -> bool:
+        """True if files of a former id of this node wait for `remove_replaced_files`."""
+        return bool(replaced_in(self.path))
+
+    def remove_replaced_files(self) -> None:
+        """Delete the files of this node's former ids. Blocks. Raises StorageFailure."""
+        with disk_failures(f"removing the files that were set aside in {self.path}"):
+            remove_replaced(self.path)
+
     @property
     def state_path(self) -> Path:
         """Path of the current state, which is made after an identity was saved."""
@@ -210,18 +254,7 @@ class DataDir:
         with disk_failures(f"saving {self.path / 'IDENTITY'}"):
             if self.identity is None:  # the process that made the directory may have died before this sync
                 sync_directory(self.path.parent)
-            fields = {
-                "node_id": identity.node_id,
-                "members": [[node_id, address] for node_id, address in identity.members],
-                "nonce": identity.nonce.hex(),
-                "agreed": [[node_id, nonce.hex()] for node_id, nonce in identity.agreed],
-                "cluster_id": None if identity.cluster_id is None else identity.cluster_id.hex(),
-                "restored": identity.restored.hex(),
-                "level": identity.cluster_version,
-            }
-            if identity.heard_of:
-                fields["heard_of"] = identity.heard_of.hex()
-            replace_file(self.path / "IDENTITY", encode_fields(fields))
+            replace_file(self.path / "IDENTITY", _encode_identity(identity))
         self.identity = identity
 
     def replace_cluster_id(self, cluster_id: bytes) -> None:
@@ -362,6 +395,61 @@ class DataDir:
         os.close(self._lock)
 
 
+@contextmanager
+def locked_for_repair(path: Path) -> Iterator[None]:
+    """Lock a directory that is too damaged to be opened. Raises DataDirRefused, OSError."""
+    descriptor = os.open(path / "LOCK", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+    try:
+        _lock(path, descriptor)
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def read_salvage(path: Path) -> Salvage:
+    """Read those small files of a data directory that are intact. Raises StorageFailure."""
+    with disk_failures(f"reading the data directory {path}"):
+        identity = None
+        with suppress(DataDirRefused):
+            identity = read_identity(path)
+        repairs_ms = []
+        with suppress(FileNotFoundError, ValueError):
+            repairs_ms = decode_fields((path / REPAIRS).read_bytes(), lambda fields: fields["times_ms"])
+        members, _ = _read_members(path)
+        return Salvage(
+            identity=identity,
+            membership=b"" if members is None else members.membership,
+            committed=_read_committed(path),
+            diverged=_read_mark(path / _DIVERGED),
+            repairs_ms=repairs_ms,
+        )
+
+
+def save_next_identity(path: Path, identity: Identity, repairs_ms: list[int]) -> None:
+    """Durably give a locked directory a new identity, for which the next `DataDir.open` empties it.
+
+    `repairs_ms` is stored for `Salvage.repairs_ms`. Raises StorageFailure.
+    """
+    with disk_failures(f"saving {path / NEXT_IDENTITY}"):
+        replace_file(path / REPAIRS, encode_fields({"times_ms": repairs_ms}))
+        replace_file(path / NEXT_IDENTITY, _encode_identity(identity))
+        try:
+            read_format(path)
+        except DataDirRefused:  # only now, because the old files may be of another format
+            write_format(path, FIRST_CLUSTER_VERSION)
+
+
+def _set_old_files_aside(path: Path, identity: Identity) -> None:
+    """Move the files of the node's former id out of the way of its new `identity`. Raises OSError."""
+
+    def is_of_same_cluster(directory: Path) -> bool:
+        former = read_salvage(directory).identity
+        return former is not None and former.cluster_id == identity.cluster_id
+
+    names = [name for name in sorted(os.listdir(path)) if name in _OF_ONE_ID or state_number(name) >= 0]
+    set_aside(path, identity.nonce, names, may_delete=is_of_same_cluster)
+
+
 def _read_committed(path: Path) -> EntryId | None:
     """Return the entry in COMMITTED. None if the file is missing, or a crash has torn it. Raises OSError."""
     try:
@@ -476,13 +564,28 @@ def _open_locked(path: Path, node_id: int | None) -> Identity | None:
     return identity
 
 
-def read_identity(path: Path) -> Identity | None:
+def read_identity(path: Path, name: str = "IDENTITY") -> Identity | None:
     """Return the identity in a directory, None if it has none. Raises DataDirRefused, OSError."""
-    file = path / "IDENTITY"
+    file = path / name
     try:
         return decode_fields(file.read_bytes(), _identity_of) if file.exists() else None
     except ValueError as error:
-        raise DataDirRefused(path, f"its IDENTITY file is damaged: {error}", is_damage=True) from error
+        raise DataDirRefused(path, f"its {name} file is damaged: {error}", is_damage=True) from error
+
+
+def _encode_identity(identity: Identity) -> bytes:
+    fields = {
+        "node_id": identity.node_id,
+        "members": [[node_id, address] for node_id, address in identity.members],
+        "nonce": identity.nonce.hex(),
+        "agreed": [[node_id, nonce.hex()] for node_id, nonce in identity.agreed],
+        "cluster_id": None if identity.cluster_id is None else identity.cluster_id.hex(),
+        "restored": identity.restored.hex(),
+        "level": identity.cluster_version,
+    }
+    if identity.heard_of:
+        fields["heard_of"] = identity.heard_of.hex()
+    return encode_fields(fields)
 
 
 def _identity_of(fields: dict[str, Any]) -> Identity:

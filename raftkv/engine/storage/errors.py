@@ -29,9 +29,8 @@ class LogCorrupted(StorageFailure):
         where = "" if index is None else f" at entry {index}"
         super().__init__(
             "reading the Raft log",
-            f"the log is damaged{where}: {detail}. Entries that this node acknowledged may be lost, so it"
-            f" must not vote. Check the disk, move the data directory away, and replace the node. If it is"
-            f" the only node, restore a backup",
+            f"the log is damaged{where}: {detail}. The node must not vote with it. If no other node has"
+            " the data, restore a backup",
         )
         #: The damage and its place, without the advice.
         self.summary = detail if index is None else f"entry {index}: {detail}"
@@ -39,7 +38,11 @@ class LogCorrupted(StorageFailure):
         self.detail = detail
 
 
-class StateDamaged(StorageFailure):
+class RestartNeeded(Exception):
+    """The node must start again. Its data directory has a mark that tells the start what to repair."""
+
+
+class StateDamaged(StorageFailure, RestartNeeded):
     """The state is damaged, and is marked as such on the disk. The log and the votes are not affected.
 
     The exception may interrupt any work. So the node starts again, and then heals; see `healing`.

@@ -20,7 +20,13 @@ from rocksdict import (
     ReadOptions,
 )
 
-from raftkv.engine.storage.errors import LogCorrupted, StorageFailure, disk_failures, failure_of
+from raftkv.engine.storage.errors import (
+    DataDirRefused,
+    LogCorrupted,
+    StorageFailure,
+    disk_failures,
+    failure_of,
+)
 from raftkv.engine.storage.files import sync_directory
 
 #: RocksDB writes its own diagnostic log to a file named LOG. Limits its size and the number of old ones kept.
@@ -174,6 +180,11 @@ def is_data_lost(failure: Exception) -> bool:
     cause = str(failure.cause) if isinstance(failure, StorageFailure) else ""
     is_missing = cause.startswith(_NO_DATABASE_TEXT) or _LOST_FILE.match(cause) is not None
     return is_missing or isinstance(failure, LogCorrupted) or cause.startswith(_CORRUPTION_TEXT)
+
+
+def is_damage(failure: DataDirRefused | StorageFailure) -> bool:
+    """True if a node can't start because files of its data directory are damaged or missing."""
+    return failure.is_damage if isinstance(failure, DataDirRefused) else is_data_lost(failure)
 
 
 def directory_bytes(path: Path) -> int:

@@ -8,7 +8,7 @@ The absent node is stopped first, so the next writes are only on the victim and 
     majority   The partner is killed, and then the victim is stopped and damaged. The victim and the absent
                node get the chance to elect a leader without the partner.
 
-The round acts as systemd and an operator would: it restarts the victim, and follows the advice in its log.
+There is no operator and no supervisor: the victim must repair itself, and its process must not end.
 """
 
 from __future__ import annotations
@@ -52,9 +52,9 @@ _LAG_SECONDS = 0.5
 #: The time that a victim with a damaged state gets to pass on its entries, before the partner returns.
 _ELECTION_SECONDS = 5.0
 _WRITES_COUNT = 40
-#: How often the victim may stop, or be found damaged, in one round.
+#: How often the victim may be found damaged in one round.
 _ATTEMPTS_MAX = 4
-_ALARM = re.compile(r".*(\[(state_damaged|state_lost|fatal)\]|Traceback).*")
+_ALARM = re.compile(r".*(\[(state_damaged|state_lost|repair|fatal)\]|Traceback).*")
 
 
 class Round:
@@ -85,13 +85,10 @@ class Round:
         self._role = "leader" if source.random() < 0.7 else "follower"
         self._victim = leader if self._role == "leader" else followers[1]
         self._partner = followers[1] if self._role == "leader" else leader
-        self._victim_id = int(cluster.wait_for(self._victim.raft, "the victim's id")["raft_node_id"])
         #: The size of each node's output before this round, and of the victim's before its last start.
         self._logged = {node: node.log_path.stat().st_size for node in cluster.nodes}
         self._started = self._logged[self._victim]
         self._file = ""
-        self._remedy = ""
-        self._stops_count = 0
         #: How many backups were "refused" and "restored".
         self.backups = Counter[str]()
 
@@ -113,12 +110,21 @@ class Round:
             self._flush_out_damage()
         for node in self._cluster.nodes:
             self._wait_for(partial(clients.maybe_check_all, node), "all keys are read")
-        self._victim.expect_no_end()
         self._cluster.wait_for_equal_digests()
         self._check_others()
         output = _output_of(self._victim, self._logged[self._victim])
         assert "Traceback" not in output, output
-        return self._remedy or ("healed" if "[state_healed]" in output else "unharmed")
+        if "[rejoined]" not in output:
+            return "healed" if "[state_healed]" in output else "unharmed"
+        assert not self._file.startswith("state"), "the victim does not heal its state"
+        assert output.count("[rejoined]") == 1, "the repair has not helped"
+        root = self._victim.data_dir
+        self._wait_for(lambda: not list(root.glob("replaced*")), "the old files are deleted")
+        for kept in root.glob("kept-*"):
+            assert self._file == "IDENTITY", "old files are kept without a reason"
+            shutil.rmtree(kept)  # later rounds would waste their damage on it
+        (root / "REPAIRS").unlink()  # each round stands for another day
+        return "replaced"
 
     def _damage_source_of_copies(self, scenario: str) -> None:
         for node in (self._victim, self._partner):
@@ -126,11 +132,12 @@ class Round:
         self._wait_for_writes()
         if scenario == "stopped":
             self._stop(self._victim)
-        self._victim.expect_end()
         self._damage(scenario)
         if scenario == "stopped":
             self._start_victim()
-            wait_until(lambda: self._victim.raft() or not self._victim.is_running(), "the victim starts")
+            self._wait_for(
+                lambda: self._has_logged("repair") or bool(self._victim.raft()), "the victim starts"
+            )
         # The first copy may reveal the damage, so the backup and the snapshot take turns.
         for step in self._source.sample([self._back_up, self._absent.start], 2):
             step()
@@ -151,10 +158,10 @@ class Round:
             if has_leader and self._clients.maybe_check_all(self._absent):
                 return True
             # A victim with a damaged state can't help if the absent node needs a snapshot.
-            is_damaged = "[state_damaged]" in _output_of(self._victim, self._started)
-            return (is_damaged and time.monotonic() > deadline) or not self._victim.is_running()
+            is_damaged = self._has_logged("state_damaged")
+            return (is_damaged and time.monotonic() > deadline) or self._has_logged("repair")
 
-        self._cluster.wait_for(is_decided, "the two nodes serve, or the victim refuses to start")
+        self._cluster.wait_for(is_decided, "the two nodes serve, or the victim asks for a new id")
         self._partner.start()
 
     def _damage(self, scenario: str) -> None:
@@ -173,18 +180,19 @@ class Round:
 
     def _flush_out_damage(self) -> None:
         """Restart the victim until its directory is sound, so that no damage is left for the next round."""
-        if self._remedy == "replaced":
+        if self._has_logged("repair"):
             return
         for _ in range(_ATTEMPTS_MAX):
             self._victim.close()
             findings = _findings_in(self._victim)
-            remedy = self._remedy
             self._start_victim()
             self._wait_for(self._is_whole, "the victim is back")
             if not findings:
-                assert self._remedy in (remedy, "withdrawn"), "the check has missed what the start found"
+                # Only its leader can notice that it has lost writes within the lag of log/SYNCED.
+                is_sound = self._has_logged("state_lost") or not self._has_logged("repair")
+                assert is_sound, "the check has missed what the start found"
                 return
-            if self._remedy != remedy:
+            if self._has_logged("repair"):
                 return
             assert all(each.part == "state" for each in findings), f"the start has missed {findings}"
             self._back_up()  # reads all tables, sooner than the background check would
@@ -223,11 +231,11 @@ class Round:
         return done
 
     def _wait_for(self, condition: Callable[[], bool], what: str) -> None:
-        """Wait for a condition, and tend to the victim meanwhile."""
+        """Wait for a condition, and check all nodes meanwhile."""
 
         def is_done() -> bool:
             self._check_others()
-            self._tend_victim()
+            assert not self._victim.has_died(), "the victim has stopped"
             return condition()
 
         try:
@@ -245,27 +253,9 @@ class Round:
             assert not alarm, f"a second node is damaged: {node.directory}: {alarm[0]}"
             assert not node.has_died(), f"a second node has stopped: {node.directory}"
 
-    def _tend_victim(self) -> None:
-        victim = self._victim
-        # Its leader may notice that it has lost writes within the lag of log/SYNCED.
-        is_withdrawn = "[state_lost]" in _output_of(victim, self._started)
-        if victim.is_running() and not is_withdrawn:
-            return
-        victim.close()
-        self._stops_count += 1
-        assert self._stops_count <= _ATTEMPTS_MAX, "the victim keeps stopping, and names no remedy"
-        output = _output_of(victim, self._started)
-        if "directory away" in output:
-            assert not self._file.startswith("state"), "the victim does not heal its state"
-            assert not self._remedy, "the remedy has not helped"
-            self._remedy = "withdrawn" if is_withdrawn else "replaced"
-            self._started = victim.log_path.stat().st_size
-            self._cluster.rejoin(victim)
-            return
-        if "copy it from another node" in output:
-            self._remedy = "FORMAT copied"
-            shutil.copy(self._partner.data_dir / "FORMAT", victim.data_dir)
-        self._start_victim()
+    def _has_logged(self, event: str) -> bool:
+        """True if the victim has logged this event since the round last started it."""
+        return f"[{event}]" in _output_of(self._victim, self._started)
 
     def _is_whole(self) -> bool:
         """True if exactly these three nodes vote, and each serves a read."""
@@ -284,7 +274,6 @@ class Round:
     def _start_victim(self) -> None:
         self._started = self._victim.log_path.stat().st_size
         self._victim.start()
-        self._victim.expect_end()
 
 
 def _output_of(node: NodeProcess, offset: int) -> str:

@@ -21,10 +21,10 @@ DAMAGE = LogCorrupted(7, "its row is missing")
 
 
 def test_damaged_log_of_a_member_is_replaced_by_a_new_node() -> None:
-    """The advice has the exact commands."""
+    """The directory itself may be a mount point."""
     advice = advice_on(DAMAGE, OF_THREE)
     assert "`raftkv check /data/2`" in advice
-    assert "`mv /data/2 /data/2.damaged`" in advice
+    assert "Move the directory's content away" in advice
     assert "start the node again" in advice
 
 

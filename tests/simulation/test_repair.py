@@ -1,0 +1,418 @@
+"""A replica that can't trust its log replaces itself, and destroys no only copy. Time is virtual."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import shutil
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv.engine import launcher
+from raftkv.engine.membership import repair
+from raftkv.engine.membership.admission import Admission
+from raftkv.engine.snapshots import manager
+from raftkv.engine.storage import directory, replacement
+from raftkv.engine.storage.errors import LogCorrupted, NoRoomForSnapshot
+from raftkv.engine.storage.state.incoming import IncomingSnapshot
+from raftkv.raft.core import RaftCore
+from raftkv.replica import NotDone, OutcomeUnknown, Replica, State, Stopped, command
+from raftkv.replica.replica import ByteReplica
+from raftkv.replica.testing import SimulatedCluster, Simulation
+from tests.support.broken_rules import BrokenRule, edited, replaced, returning, wrapped
+from tests.unit.replica.bank import until
+
+pytestmark = pytest.mark.raftkv_seeds(1)
+
+#: Virtual seconds that are enough for a repair.
+REPAIR_SECONDS = 5
+
+
+class Counter(State):
+    count: int = 0
+
+    @command
+    def add(self) -> int:
+        self.count += 1
+        return self.count
+
+
+Cluster = SimulatedCluster[Any]
+
+
+async def started(simulation: Simulation, **settings: Any) -> tuple[Cluster, list[int]]:
+    """Return a cluster that has counted to 1, and its numbers with the leader first."""
+    cluster = await simulation.start(Counter, **settings)
+    await asyncio.sleep(2)  # the log gets the addresses
+    leader = await cluster.leader()
+    await cluster[leader].apply(Counter.add)
+    await asyncio.sleep(0.5)
+    return cluster, sorted(cluster.ids, key=lambda number: number != leader)
+
+
+def path_of(cluster: Cluster, number: int) -> Path:
+    return Path(cluster[number]._config.data_dir)
+
+
+def files_of(cluster: Cluster, number: int) -> dict[Path, bytes]:
+    files = path_of(cluster, number).rglob("*")
+    return {file: file.read_bytes() for file in files if file.is_file() and file.name != "RESERVE"}
+
+
+def folders(cluster: Cluster, number: int, kind: str) -> list[Path]:
+    return list(path_of(cluster, number).glob(f"{kind}-*"))
+
+
+def meet_damage(*_: object) -> None:
+    raise LogCorrupted(7, "its row has a wrong checksum")
+
+
+async def damage_log(cluster: Cluster, number: int) -> None:
+    """Kill a replica, and make its log unreadable."""
+    await cluster.crash(number)
+    vars(cluster._logs[number])["load"] = meet_damage
+
+
+def copy_disk(cluster: Cluster, number: int) -> Callable[[], Awaitable[None]]:
+    """Copy the disk of a replica that has no open database. Return a function that puts the copy back."""
+    path = path_of(cluster, number)
+    files = shutil.copytree(path, cluster._directory / "copy", ignore=shutil.ignore_patterns("RESERVE"))
+    log = copy.deepcopy(cluster._logs[number])
+
+    async def put_back() -> None:
+        await cluster.crash(number)
+        shutil.rmtree(path)
+        files.rename(path)
+        cluster._logs[number] = log
+        await cluster.restart(number)
+
+    return put_back
+
+
+async def repaired(cluster: Cluster, number: int, old_id: int) -> int:
+    """Wait until a replica is one of three voters under a new id, and return that id."""
+
+    def votes() -> bool:
+        suffrages = {member.id: member.suffrage for member in cluster[number].members}
+        has_new_id = cluster[number].id in suffrages.keys() - {old_id}
+        return has_new_id and list(suffrages.values()) == ["voter"] * 3
+
+    await until(lambda: votes() and not folders(cluster, number, "replaced"))
+    return int(cluster[number].id)
+
+
+async def count_at(replica: Replica[Counter]) -> int:
+    await replica.ready()
+    return await replica.read(lambda counter: counter.count)
+
+
+async def refusal_at_start(cluster: Cluster, number: int) -> str:
+    """Start a replica, and return why it stops at once. Empty if it runs."""
+    try:
+        await cluster.restart(number)
+    except Stopped as refusal:
+        return str(refusal)
+    return ""
+
+
+@pytest.mark.parametrize("name", ["FORMAT", "STATE"])
+async def test_a_replica_with_a_damaged_file_replaces_itself(simulation: Simulation, name: str) -> None:
+    cluster, (_, victim, _) = await started(simulation)
+    await cluster.crash(victim)
+    (path_of(cluster, victim) / name).write_bytes(bytes(20))
+    await cluster.restart(victim)
+    assert await repaired(cluster, victim, victim) == 4
+    assert await count_at(cluster[victim]) == 1
+    assert not folders(cluster, victim, "kept")
+
+
+async def test_a_leader_that_meets_damage_is_replaced_and_its_watchers_go_on(simulation: Simulation) -> None:
+    cluster, (leader, other, _) = await started(simulation)
+    counts = cluster[leader].watch(lambda counter: counter.count)
+    assert await anext(counts) == 1
+    cluster[leader]._launcher.loop.run(meet_damage)
+    await repaired(cluster, leader, leader)
+    await cluster[other].apply(Counter.add)
+    assert await anext(counts) == 2
+
+
+async def test_a_replica_on_an_old_copy_replaces_itself(simulation: Simulation) -> None:
+    cluster, (leader, victim, _) = await started(simulation)
+    await cluster.crash(victim)
+    put_back = copy_disk(cluster, victim)
+    await cluster.restart(victim)
+    await cluster[leader].apply(Counter.add)
+    await asyncio.sleep(2)
+    await put_back()
+    await repaired(cluster, victim, victim)
+    assert await count_at(cluster[victim]) == 2
+
+
+async def test_without_auto_repair_a_damaged_replica_does_not_start(simulation: Simulation) -> None:
+    cluster, (_, victim, _) = await started(simulation, auto_repair=False)
+    await damage_log(cluster, victim)
+    assert "the log is damaged" in await refusal_at_start(cluster, victim)
+    await cluster.wipe(victim)
+
+
+async def test_a_storage_that_keeps_the_old_log_gets_no_new_id_to_run_with(
+    simulation: Simulation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster, (_, victim, _) = await started(simulation)
+    with monkeypatch.context() as patch:
+        patch.setattr(cluster, "_open_log", lambda number, _is_new: cluster._logs[number])
+        patch.setattr(cluster, "_on_end", lambda *_: None)
+        await cluster.restart(victim)
+        cluster[victim]._launcher.loop.run(meet_damage)
+        with pytest.raises(Stopped, match="its old log is stored elsewhere"):
+            await cluster[victim].serve_forever()
+        await asyncio.sleep(1)
+    await cluster.restart(victim)
+    assert await repaired(cluster, victim, victim) == 4
+
+
+async def test_old_files_make_room_for_the_snapshot(
+    simulation: Simulation, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    cluster, (leader, victim, _) = await started(simulation)
+    for _ in range(20):
+        await cluster[leader].apply(Counter.add)
+    await until(cluster[leader]._engine.compact(0))
+
+    def on_small_disk(*arguments: Any, **options: Any) -> IncomingSnapshot:
+        if folders(cluster, victim, "replaced"):
+            raise NoRoomForSnapshot(missing_bytes=1000, reserved_bytes=0, free_bytes=0)
+        return IncomingSnapshot(*arguments, **options)
+
+    monkeypatch.setattr(manager, "IncomingSnapshot", on_small_disk)
+    await damage_log(cluster, victim)
+    await cluster.restart(victim)
+    await repaired(cluster, victim, victim)
+    assert "former id to make room" in caplog.text
+
+
+async def test_repairs_amid_crashes_and_cuts_lose_no_write(simulation: Simulation) -> None:
+    cluster, (victim, _, _) = await started(simulation)
+    acknowledged = [1]
+
+    async def write(replica: Replica[Counter]) -> None:
+        while True:
+            with suppress(NotDone, OutcomeUnknown):
+                acknowledged.append(await replica.apply(Counter.add))
+            await asyncio.sleep(0.3)
+
+    cluster.run(write)
+    async with cluster.faults():
+        for _ in range(3):
+            await damage_log(cluster, victim)
+            await asyncio.sleep(simulation.random.uniform(1, 12))
+    await repaired(cluster, victim, victim)
+    assert len(set(acknowledged)) == len(acknowledged)
+    assert max(acknowledged) <= await count_at(cluster[victim])
+
+
+# -- the safety rules, each with a broken variant ---------------------------------------------
+
+
+async def no_majority(simulation: Simulation) -> None:
+    """The leader still leads for a moment, and can append the admission. It can't commit it."""
+    cluster, (leader, victim, other) = await started(simulation, election_timeout_ms=2000)
+    await damage_log(cluster, victim)
+    files = files_of(cluster, victim)
+    await cluster.restart(victim)
+    await asyncio.sleep(1.9)  # the leader waits for an election timeout before it replaces a member
+    await cluster.crash(other)
+    await until(lambda: cluster[leader]._engine.group.core.membership.learners)
+    await asyncio.sleep(REPAIR_SECONDS)
+    assert files_of(cluster, victim) == files, "broken: the files are changed without a majority"
+    await cluster.heal()
+    await repaired(cluster, victim, victim)
+
+
+async def two_others_are_empty(simulation: Simulation) -> None:
+    cluster, (victim, *others) = await started(simulation)
+    await damage_log(cluster, victim)
+    files = files_of(cluster, victim)
+    for number in others:
+        await cluster.wipe(number)
+    await cluster.heal()
+    await asyncio.sleep(REPAIR_SECONDS)
+    assert [replica.id for replica in cluster] == [None] * 3, "broken: a second cluster is formed"
+    assert files_of(cluster, victim) == files
+    for number in cluster.ids:
+        await cluster.wipe(number)
+
+
+async def nonce_of_the_old_id(simulation: Simulation) -> None:
+    cluster, (leader, _, _) = await started(simulation)
+    await damage_log(cluster, leader)
+    await cluster.restart(leader)
+    await until(lambda: cluster[leader].id)
+    assert cluster[leader].id == 4, "broken: the old id votes with an empty log"
+
+
+async def copy_from_the_time_of_the_wait(simulation: Simulation) -> None:
+    cluster, (_, victim, _) = await started(simulation)
+    await damage_log(cluster, victim)
+    await cluster.restart(victim)
+    put_back = copy_disk(cluster, victim)
+    assert await repaired(cluster, victim, victim) == 4
+    await put_back()
+    await until(lambda: cluster[victim].id)
+    assert cluster[victim].id == 5, "broken: an id that has voted starts again with an empty log"
+
+
+async def another_cluster_at_the_addresses(simulation: Simulation) -> None:
+    cluster, (_, victim, _) = await started(simulation)
+    await damage_log(cluster, victim)
+    (path_of(cluster, victim) / "COMMITTED").unlink()
+    put_back = copy_disk(cluster, victim)
+    for number in cluster.ids:
+        await cluster.wipe(number)
+    await cluster.heal()
+    await cluster[victim].ready()
+    await put_back()
+    await asyncio.sleep(REPAIR_SECONDS)
+    assert cluster[victim].id is None, "broken: it has joined another cluster"
+    await cluster.wipe(victim)
+
+
+async def unreadable_identity(simulation: Simulation) -> None:
+    cluster, (_, victim, _) = await started(simulation)
+    await cluster.crash(victim)
+    (path_of(cluster, victim) / "IDENTITY").unlink()
+    await cluster.restart(victim)
+    await repaired(cluster, victim, victim)
+    assert folders(cluster, victim, "kept"), "broken: files of an unknown cluster are deleted"
+
+
+async def cut_off_after_the_admission(simulation: Simulation) -> None:
+    cluster, (_, victim, _) = await started(simulation)
+    await damage_log(cluster, victim)
+    await cluster.restart(victim)
+    await until(lambda: cluster[victim].id)
+    cluster.cut(victim)
+    await cluster.restart(victim)
+    await asyncio.sleep(2)
+    assert folders(cluster, victim, "replaced"), "broken: the old files are deleted before the new id votes"
+    await cluster.heal()
+    assert await repaired(cluster, victim, victim) == 4
+
+
+async def only_copy_of_a_write(simulation: Simulation) -> None:
+    """The leader's partner returns on an old copy, and elects the third replica, which was away."""
+    cluster, (leader, partner, away) = await started(simulation)
+    await cluster.crash(partner)
+    put_back = copy_disk(cluster, partner)
+    await cluster.restart(partner)
+    await cluster[partner].ready()
+    await cluster.crash(away)
+    await cluster[leader].apply(Counter.add)
+    await asyncio.sleep(0.5)
+    await damage_log(cluster, leader)
+    files = files_of(cluster, leader)
+    await put_back()
+    await cluster.heal()
+    assert await count_at(cluster[away]) == 1
+    await asyncio.sleep(REPAIR_SECONDS)
+    assert files_of(cluster, leader) == files, "broken: the only copy of a write is given up"
+    await cluster.wipe(leader)
+
+
+async def damage_after_a_divergence(simulation: Simulation) -> None:
+    cluster, (_, victim, _) = await started(simulation)
+    cluster[victim]._engine.disks.data_dir.mark_diverged("it may have the only copy")
+    await cluster.crash(victim)
+    (path_of(cluster, victim) / "FORMAT").write_bytes(b"")
+    assert "the only copy" in await refusal_at_start(cluster, victim), "broken: the mark is ignored"
+    await cluster.wipe(victim)
+
+
+async def damage_after_a_removal(simulation: Simulation) -> None:
+    cluster, (leader, victim, _) = await started(simulation)
+    await damage_log(cluster, victim)
+    await cluster[leader].remove(victim)
+    await cluster.restart(victim)
+    await asyncio.sleep(REPAIR_SECONDS)
+    assert len(cluster[leader].members) == 2, "broken: a removed replica is back"
+    assert await cluster[leader].add(f"replica{victim}:1") == 4
+    await repaired(cluster, victim, victim)
+
+
+async def fourth_damage_in_a_day(simulation: Simulation) -> None:
+    cluster, (_, victim, _) = await started(simulation)
+    node_id = victim
+    for _ in range(3):
+        await damage_log(cluster, victim)
+        await cluster.restart(victim)
+        node_id = await repaired(cluster, victim, node_id)
+    await damage_log(cluster, victim)
+    assert "its disk is suspect" in await refusal_at_start(cluster, victim), "broken: repairs never end"
+    path = path_of(cluster, victim)
+    salvage = directory.read_salvage(path)
+    next_day_ms = salvage.repairs_ms[0] + 24 * 3600 * 1000
+    assert repair.repairs_after("", path, salvage, next_day_ms) == [*salvage.repairs_ms[1:], next_day_ms]
+    (path / "REPAIRS").unlink()
+
+
+class Tape:
+    content = b""
+
+    def apply(self, data: bytes, _time_ms: int) -> None:
+        self.content += data
+
+    def snapshot(self) -> bytes:
+        return self.content
+
+    def restore(self, data: bytes) -> None:
+        self.content = data
+
+
+async def machine_outlives_its_log(simulation: Simulation) -> None:
+    cluster = await simulation.start_bytes(Tape, log_tail_bytes=1 << 20)
+    await cluster[1].propose(b"x")
+    cluster[1]._launcher.loop.run(meet_damage)
+    await repaired(cluster, 1, 1)
+    assert cluster[1]._state_machine.snapshot() == b"x", "broken: commands are applied twice"
+
+
+async def empty_the_directory(self: Any, _on_waiting: object) -> None:
+    self._files.close()
+    shutil.rmtree(self._path)
+    self._open_files()
+
+
+NEW_NONCE = "random.randbytes(NONCE_BYTES)"
+BROKEN_RULES: dict[Callable[[Simulation], Awaitable[None]], BrokenRule] = {
+    no_majority: edited(Admission._answer, "core.committed_membership", "core.membership"),
+    two_others_are_empty: replaced(launcher.Launcher, "_repair", empty_the_directory),
+    nonce_of_the_old_id: edited(repair.Rejoining.__init__, NEW_NONCE, "salvage.identity.nonce"),
+    copy_from_the_time_of_the_wait: edited(
+        repair.Rejoining.__init__, NEW_NONCE, "salvage.identity.nonce[::-1]"
+    ),
+    another_cluster_at_the_addresses: edited(repair.Rejoining.run, "self._cluster_id", 'b""'),
+    unreadable_identity: edited(replacement.set_aside, "may_delete(moving)", "True"),
+    cut_off_after_the_admission: returning(launcher, "_has_its_place", True),
+    only_copy_of_a_write: returning(RaftCore, "lacks_entry", False),
+    damage_after_a_divergence: wrapped(
+        launcher, "read_salvage", lambda read, path: replace(read(path), diverged="")
+    ),
+    damage_after_a_removal: edited(repair.Rejoining.__init__, "was_member=True", "was_member=False"),
+    fourth_damage_in_a_day: replaced(repair, "_REPAIRS_MAX", 4),
+    machine_outlives_its_log: edited(ByteReplica._make_machine, "self._initial is None", "True"),
+}
+
+
+@pytest.mark.parametrize("scenario", BROKEN_RULES)
+def test_scenario_holds_and_catches_its_broken_rule(
+    scenario: Callable[[Simulation], Awaitable[None]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    Simulation(1).run(scenario)
+    BROKEN_RULES[scenario](monkeypatch)
+    with pytest.raises(AssertionError, match=r"^broken: "):
+        Simulation(1).run(scenario)
