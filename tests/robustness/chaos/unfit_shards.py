@@ -47,6 +47,8 @@ class Bench:
             (node.directory / "secret").touch(mode=0o600)
             (node.directory / "secret").write_text(_SECRET)
         stack.enter_context(self.cluster).start_and_wait()
+        # A first move proves that the target has stored all it needs, before its disk is filled.
+        self.cluster.run("move", "0", "--to", "2")
         assert self.source.ask("MSET", *(word for key in _KEYS for word in (key, _VALUE))) == b"OK"
 
     def refused_move(self) -> str:
