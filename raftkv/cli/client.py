@@ -12,6 +12,7 @@ from typing import Any
 import hiredis
 
 from raftkv.engine.config.addresses import join_address
+from raftkv.engine.status import WAITING_PREFIX
 from raftkv.engine.transport.resolver import Resolver
 from raftkv.engine.transport.sockets import failure_text
 
@@ -40,6 +41,10 @@ class ConnectionBroken(NodeUnavailable):
 
 class TooManyClients(ConnectionBroken):
     """The node has refused the connection, because it has reached `maxclients`."""
+
+
+class NotMemberYet(ConnectionBroken):
+    """The node runs, but waits to form or join a cluster."""
 
 
 class UsersNotLoaded(NodeUnavailable):
@@ -190,6 +195,8 @@ class NodeClient:
         address = str(self._address)
         if error.startswith("ERR max number of clients"):
             raise TooManyClients(address, "has reached maxclients, and refuses new connections")
+        if error.startswith(WAITING_PREFIX):
+            raise NotMemberYet(address, f"is not a member yet: {error.removeprefix(WAITING_PREFIX)}")
         if error.startswith(("NOAUTH", "WRONGPASS")):
             verb = "requires a" if error.startswith("NOAUTH") else "refuses the"
             raise PasswordRefused(address, f"{verb} password: {error}")

@@ -12,6 +12,8 @@ from raftkv.raft.types import NOBODY, RaftStatus
 
 #: A time of day that differs by more than this from the majority's is reported as wrong.
 SKEW_MS_MAX: Final = 1000
+#: Starts the error with which a node that has no cluster answers a request for its status.
+WAITING_PREFIX = "LOADING this node is not a member yet: "
 
 
 class Suffrage(Enum):

@@ -13,7 +13,7 @@ import signal
 import socket
 import sys
 from collections.abc import Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, closing
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, closing
 from functools import partial
 from pathlib import Path
 from typing import Final, NoReturn
@@ -41,6 +41,7 @@ from raftkv.server.monitoring.reporter import Reporter
 from raftkv.server.server import Server
 from raftkv.server.sharding.links import PeerLinks
 from raftkv.server.systemd import Notifier
+from raftkv.server.waiting import WaitingPorts
 
 log = logging.getLogger(__name__)
 
@@ -119,9 +120,14 @@ class RunningNode:
                         self.network.resolver, self._config.bind, port, f"bind and {key}"
                     )
                     sockets[port] = stack.enter_context(closing(bound))
-            # The node is ready while it waits, because the other initial members may only be started after
-            # this one.
-            await launcher.enter_cluster(on_waiting=self._notifier.ready)
+            ports = WaitingPorts(self._config, self.secrets, sockets)
+
+            def on_waiting(reason: str) -> None:
+                self._notifier.ready(reason)  # the other members may only be started once this one is ready
+                ports.on_waiting(reason)
+
+            async with aclosing(ports):
+                await launcher.enter_cluster(on_waiting=on_waiting)
 
         if not await self._unless_stopped(enter()):
             return

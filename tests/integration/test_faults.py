@@ -13,6 +13,7 @@ import pytest
 import redis
 import redis.exceptions
 
+from tests.integration.cli.command import raftkv
 from tests.integration.steps import check, put
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.waiting import wait_until
@@ -293,7 +294,15 @@ def test_a_wiped_node_is_replaced_only_by_a_majority_of_the_others(cluster: Clus
     shutil.rmtree(wiped.data_dir)
     other.kill()
     wiped.start()
-    wait_until(lambda: "start a majority of the voters" in wiped.log_text(), "the wiped node's reason")
+    remedy = "start a majority of the voters"
+    wait_until(lambda: remedy in wiped.log_text(), "the reason in the log")
+
+    def status_at(node: NodeProcess) -> str:
+        told = raftkv("status", "--port", str(node.port), cwd=cluster.directory)
+        return told.stdout + told.stderr
+
+    wait_until(lambda: remedy in status_at(wiped), "the reason in the node's status")
+    assert f"127.0.0.1:{wiped.port} is not a member yet" in status_at(leader)
     with request_timeout(leader, 1000):
         for _ in range(2):
             assert error_prefix(_write_anyhow(leader)) in _DEFINITE | {"UNKNOWN"}

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import random
 import re
+import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -246,3 +247,23 @@ def test_a_node_that_may_not_join_says_why(tmp_path: Path) -> None:
         first, second = cluster.nodes
         stranger = cluster.join(second, is_listed=False, announce_port=first.port)
         has_logged(cluster, stranger, f"127.0.0.1:{first.port} is already the address of node 1")
+
+
+def test_a_waiting_node_tells_its_reason_only_with_the_password(tmp_path: Path) -> None:
+    """Other commands close the connection, so that clients try another node."""
+    with Cluster(tmp_path, node_count=2, settings={"requirepass": "sesame"}) as cluster:
+        node = cluster.node(1)
+        node.start()
+
+        def answer(request: bytes) -> bytes:
+            try:
+                with socket.create_connection(("127.0.0.1", node.port), timeout=60) as connection:
+                    connection.sendall(request)
+                    return connection.recv(4096)
+            except ConnectionRefusedError:
+                return b""
+
+        cluster.wait_for(lambda: b"waiting for node 2" in answer(b"AUTH sesame\r\nRAFT INFO\r\n"), "a reason")
+        for login in (b"", b"AUTH wrong\r\n"):
+            assert answer(login + b"RAFT INFO\r\n").endswith(b": its log has the reason\r\n")
+        assert answer(b"GET key\r\n") == b""

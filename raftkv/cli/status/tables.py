@@ -7,7 +7,8 @@ time is reported as unreachable. Earlier answers are never used instead.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
 from ssl import SSLContext
 
 import msgspec
@@ -17,6 +18,7 @@ from raftkv.cli.client import (
     Address,
     Login,
     NodeUnavailable,
+    NotMemberYet,
     PasswordRefused,
     TooManyClients,
     UsersNotLoaded,
@@ -49,7 +51,9 @@ async def ask_cluster(address: Address, *, login: Login) -> GroupStatus:
     All nodes are asked with the same `login`.
     """
     first = await ask_node(address, login=login)
-    return judge(*await ask_group([], login=login, tls=address.tls, first=first))
+    waits: list[str] = []
+    status = judge(*await ask_group([], login=login, tls=address.tls, first=first, on_waiting=waits.append))
+    return replace(status, problems=status.problems + sorted(waits))
 
 
 async def ask_group(
@@ -58,10 +62,11 @@ async def ask_group(
     login: Login,
     tls: SSLContext | None = None,
     first: NodeReport | None = None,
+    on_waiting: Callable[[str], None] = lambda _text: None,
 ) -> tuple[list[NodeReport], dict[str, Refusal]]:
     """Ask these nodes of one group, and then all members that they or the `first` report name.
 
-    Return the arguments for `judge`.
+    Return the arguments for `judge`. `on_waiting` gets a sentence for each node that is not a member yet.
     """
     reports = [] if first is None else [first]
     refusals: dict[str, Refusal] = {}
@@ -75,6 +80,8 @@ async def ask_group(
                 reports.append(reply)
             elif type(reply) in _REFUSALS:
                 refusals[str(address)] = _REFUSALS[type(reply)]
+            elif isinstance(reply, NotMemberYet):
+                on_waiting(str(reply))
             elif not isinstance(reply, NodeUnavailable):
                 raise reply
         asked.update(pending)

@@ -1,0 +1,111 @@
+"""Tells `raftkv status` what a node waits for, while the node is not a member of a cluster.
+
+Such a node has no data and no users. It answers only RAFT INFO, and closes the connection at any other
+command, so that clients go on to another node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import socket
+from typing import Final, cast
+
+from raftkv.engine.config.settings import is_loopback
+from raftkv.engine.status import WAITING_PREFIX
+from raftkv.engine.transport.acceptor import AcceptLimits, Acceptor
+from raftkv.server.core.config.secrets import ServerSecrets
+from raftkv.server.core.config.settings import ServerConfig
+from raftkv.server.core.resp.parser import GuardedParser, RequestLimits
+
+#: The ports stay closed during a shorter wait, which is part of every first start.
+_DELAY_SECONDS: Final = 2.0
+#: Beyond this number, the oldest connection is closed.
+_CONNECTIONS_MAX: Final = 16
+
+
+class WaitingPorts:
+    """Listens on the cluster ports during a long wait. The server takes the sockets over after `aclose`."""
+
+    def __init__(
+        self, config: ServerConfig, secrets: ServerSecrets, sockets: dict[int, socket.socket]
+    ) -> None:
+        """`sockets` has the bound socket of each port for clients."""
+        self._config = config
+        self._secrets = secrets
+        self._sockets = sockets
+        self._reason = ""
+        self._opening_time = asyncio.get_running_loop().time() + _DELAY_SECONDS
+        self._acceptors: list[Acceptor] = []
+        #: The newest connections, open or closed.
+        self._transports: list[asyncio.Transport] = []
+
+    def on_waiting(self, reason: str) -> None:
+        """Note the current reason, and open the ports once the wait is long. Raises OSError."""
+        self._reason = " ".join(reason.split())
+        if not self._acceptors and asyncio.get_running_loop().time() >= self._opening_time:
+            for port in filter(None, (self._config.port, self._config.tls_port)):
+                self._listen(port)
+
+    def _listen(self, port: int) -> None:
+        is_tls = port == self._config.tls_port
+        acceptor = Acceptor(
+            self._sockets[port].dup(),
+            lambda: _Connection(self),
+            lambda: self._secrets.certificates.clients if is_tls else None,
+            AcceptLimits(),
+        )
+        self._acceptors.append(acceptor)
+
+    def add(self, transport: asyncio.Transport) -> None:
+        """Register a new connection."""
+        self._transports.append(transport)
+        if len(self._transports) > _CONNECTIONS_MAX:
+            self._transports.pop(0).abort()
+
+    def reason_for(self, password: bytes, host: str) -> str:
+        """Return the reason for a client. It names other nodes, so the client needs `requirepass`.
+
+        Without that setting the cluster may still have users, so only clients on this machine are told.
+        """
+        config = self._secrets.with_password(self._config)
+        if config.requirepass:
+            passwords = (config.requirepass, *config.extra_passwords)
+            may_know = any(
+                hmac.compare_digest(password, each.encode(errors="surrogateescape")) for each in passwords
+            )
+        else:
+            may_know = is_loopback(host)
+        return self._reason if may_know else "its log has the reason"
+
+    async def aclose(self) -> None:
+        """Stop accepting, and close all connections."""
+        for acceptor in self._acceptors:
+            await acceptor.close()
+        for transport in self._transports:
+            transport.abort()
+
+
+class _Connection(asyncio.Protocol):
+    """Reads one request, which may follow an AUTH."""
+
+    _transport: asyncio.Transport
+
+    def __init__(self, ports: WaitingPorts) -> None:
+        self._ports = ports
+        self._parser = GuardedParser(limits=RequestLimits())
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass
+        self._ports.add(self._transport)
+
+    def data_received(self, data: bytes) -> None:
+        """Answer and close. `raftkv status` does not wait for a reply to its AUTH, as other clients do."""
+        requests = self._parser.read(data)
+        if requests and [word.upper() for word in requests[-1][:2]] == [b"RAFT", b"INFO"]:
+            password = requests[0][-1] if requests[0][0].upper() == b"AUTH" else b""
+            host, *_ = self._transport.get_extra_info("peername") or ("",)
+            reason = self._ports.reason_for(password, host)
+            self._transport.write(f"-{WAITING_PREFIX}{reason}\r\n".encode(errors="replace"))
+        if requests or self._parser.error is not None:
+            self._transport.close()
