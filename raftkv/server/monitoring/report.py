@@ -100,6 +100,8 @@ class NodeReport(Struct):
 
     #: The settings of Raft's timing, by name.
     timing: dict[str, int]
+    #: The ids of the voters that the node's setting `members` lacks.
+    unlisted_voters: list[int]
     sentinel_name: str
     #: True if the node has a cluster_secret, but also accepts peers without that secret.
     is_open: bool

@@ -96,6 +96,7 @@ def node_report(probe: NodeProbe, asking: Session | None = None) -> NodeReport:
         clients_count=probe.clients.connected_count - (asking is not None),
         clients_max=config.clients_max,
         timing={name: getattr(config, name) for name in _TIMING_SETTINGS},
+        unlisted_voters=[each.node_id for each in probe.engine.address_book.unlisted_voters()],
         sentinel_name=config.sentinel_name,
         is_open=status.cluster_secret == "optional",
         plain_links=None if config.tls_cluster == "no" else status.plain_links_count,

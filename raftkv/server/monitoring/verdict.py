@@ -175,7 +175,7 @@ def judge(answers: Sequence[NodeReport], refusals: Mapping[str, Refusal]) -> Gro
         serves_reads=serves_reads,
         survivable_failures=_survivable_failures(newest, nodes) if is_serving else 0,
         problems=problems,
-        notes=_zone_notes(newest, voters) + _timing_notes(reports),
+        notes=_list_notes(reports, voters) + _zone_notes(newest, voters) + _timing_notes(reports),
         cluster_id=newest.cluster_id,
         shard=max(each.shard for each in reports.values()),  # a damaged node may not know it
         term=newest.term,
@@ -332,6 +332,21 @@ def _zone_notes(newest: NodeReport, voters: list[int]) -> list[str]:
         f"losing zone {zone} with {name_nodes(ids)} would cost the majority; spread voters over more zones"
         for zone, ids in sorted(ids_by_zone.items())
         if len(ids_by_zone) > 1 and _spare_votes(newest, set(voters) - set(ids)) < 0
+    ]
+
+
+def _list_notes(reports: Mapping[int, NodeReport], voters: list[int]) -> list[str]:
+    """Return a warning if the setting `members` of some nodes lacks a voter."""
+    lacking = {
+        node_id: unlisted
+        for node_id, report in reports.items()
+        if not report.is_removed and (unlisted := set(report.unlisted_voters).intersection(voters))
+    }
+    if not lacking:
+        return []
+    return [
+        f"the setting members of {name_nodes(lacking)} lacks {name_nodes(set().union(*lacking.values()))}:"
+        " list all voters, or the listed nodes can form a second cluster if they all lose their data"
     ]
 
 

@@ -227,3 +227,13 @@ def test_survivable_failures_need_each_majority_and_a_sound_voter(
     ]
     status = judge(changed(reports, dict.fromkeys(damaged, DAMAGED)), {})
     assert (status.survivable_failures if status.is_serving else None) == survivable
+
+
+def test_a_list_that_lacks_a_voter_is_a_warning() -> None:
+    cluster = three_nodes()
+    cluster.tell_addresses()
+    cluster.restart(2, members=cluster[2].settings.config.members[:2])
+    cluster.run(500)
+    status = judge(reports_of(cluster), {})
+    assert status.health == "ok"
+    assert [note.partition(":")[0] for note in status.notes] == ["the setting members of node 2 lacks node 3"]
