@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import select
+import shutil
 import signal
 import subprocess
 from pathlib import Path
@@ -34,7 +35,7 @@ def wait_for_end(pids: list[int]) -> None:
 
 
 def test_cluster_serves_stops_cleanly_and_recovers(tmp_path: Path) -> None:
-    """Start, run the printed commands, stop with SIGTERM, start again."""
+    """Start, run the printed commands, stop with SIGTERM, start again without the directory of node 1."""
     port = free_port_run(6)
     http_port = port + 3
     with running(tmp_path / "data", port, "--http-port", str(http_port)) as up:
@@ -56,8 +57,11 @@ def test_cluster_serves_stops_cleanly_and_recovers(tmp_path: Path) -> None:
         for node_id in (1, 2, 3):
             assert any(line.endswith(f"node {node_id} stopped (exit code 0)") for line in up.seen), up.seen
         wait_for_end([node["pid"] for node in status["nodes"]])
+    shutil.rmtree(tmp_path / "data" / "node1")
     with running(tmp_path / "data", port) as again:
-        again.line_with("the cluster is ready")
+        again.line_with("Stop with Ctrl-C")
+        wait_until(lambda: again.status()["voters"] == [2, 3, 4], "node 1 has replaced its former self")
+        assert not any("was removed" in line for line in again.seen)
         assert again.client().get("greeting") == b"hello"
         assert again.status()["cluster_id"] == status["cluster_id"]
         assert again.stop() == 0

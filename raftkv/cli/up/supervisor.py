@@ -77,6 +77,8 @@ class Supervisor:
         self._config = config
         self._login = Login(password=config.requirepass or read_password(config.requirepass_file))
         self._screen = screen
+        #: address -> the last printed reason why that node is not a member.
+        self._waits: dict[str, str] = {}
         self._stop_requests = 0
         self._stop = asyncio.Event()
         members = directory.shape.members()
@@ -152,18 +154,37 @@ class Supervisor:
             await asyncio.sleep(POLL_SECONDS)
 
     async def _ask_group(self, addresses: Mapping[int, Address]) -> GroupStatus:
-        """Return the status of a group, with a row for exactly these nodes."""
-        reports, refusals = await ask_group(addresses.values(), login=self._login)
+        """Return the status of a group, with a row for exactly these nodes.
+
+        A node that has replaced its former self has a new id. Its row keeps the number of its files.
+        """
+        reports, refusals = await ask_group(
+            addresses.values(), login=self._login, on_waiting=self._on_waiting
+        )
         status = judge(reports, refusals)
-        known = {node.id: node for node in status.nodes}
+        by_id = {node.id: node for node in status.nodes}
+        by_address = {node.address: node for node in status.nodes}  # the newest member at each
+        leader = status.leader
         nodes = []
         for node_id, address in addresses.items():
             refusal = refusals.get(str(address))
             unknown = NodeSummary(node_id, str(address), suffrage="removed" if status.leader else None)
             if refusal is not None:
                 unknown = replace(unknown, state=REFUSAL_MARKS[refusal], reachable=True, refusal=refusal)
-            nodes.append(known.get(node_id, unknown))
-        return replace(status, nodes=nodes)
+            node = by_address.get(str(address)) or by_id.get(node_id, unknown)
+            if node.id == status.leader:
+                leader = node_id
+            if node.id != node_id:
+                node = replace(node, id=node_id, state=f"{node.state}, id {node.id}")
+            nodes.append(node)
+        return replace(status, nodes=nodes, leader=leader)
+
+    def _on_waiting(self, text: str) -> None:
+        """Print why a node is not a member yet, if the reason is new. The text starts with its address."""
+        address = text.partition(" ")[0]
+        if self._waits.get(address) != text:
+            self._waits[address] = text
+            self._screen.say(text)
 
     async def _maybe_prepare_shards(self, node_id: int, groups: Mapping[int, GroupStatus]) -> bool:
         """Spread the slots of a new cluster, through a node of shard 1. Return True once it is ready."""
