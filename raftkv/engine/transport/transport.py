@@ -128,7 +128,7 @@ class Transport:
         zone: str = "",
         network: Network | None = None,
     ) -> None:
-        """`peers` must not include this node. `start` and `ask` read it, until `set_peers` replaces it.
+        """`peers` must not include this node. `start` reads it, until `set_peers` replaces it.
 
         `cluster_version` is the newest cluster version that this node can apply, and `client_ports` are
         its optional ports for clients. Peers are told both, its bytes of `memory` and its `zone`.
@@ -367,10 +367,6 @@ class Transport:
             dropped=urgent.dropped + bulk.dropped,
             queued_bytes=urgent.queued_bytes + bulk.queued_bytes,
         )
-
-    async def ask(self, node_id: int, question: bytes, *, kind: int = BOOTSTRAP) -> bytes:
-        """Ask the peer with this id, as `ask_address` does. Raises KeyError if it is no peer."""
-        return await self.ask_address(self._peers[node_id], question, kind=kind)
 
     async def ask_address(self, address: Address, question: bytes, *, kind: int = BOOTSTRAP) -> bytes:
         """Ask the node at an address, on a separate connection, and return its answer. Works before `start`.

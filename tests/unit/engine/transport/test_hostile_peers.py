@@ -391,7 +391,7 @@ def test_a_question_is_answered_without_a_hello(with_net: WithNet) -> None:
             await net.listen(node_id)
         first, second = net.start(1), net.start(2)
         second.transport.answer_questions(BOOTSTRAP, lambda question: question + b" yes")
-        assert await first.transport.ask(2, b"are you formed?") == b"are you formed? yes"
+        assert await first.transport.ask_address(first.peers[2], b"are you formed?") == b"are you formed? yes"
 
     with_net(body)
 
@@ -438,6 +438,6 @@ def test_a_question_to_a_busy_node_is_refused(with_net: WithNet) -> None:
             await net.listen(node_id)
         first = net.start(1)
         with pytest.raises(Exception, match="can't answer questions"):
-            await first.transport.ask(2, b"?")
+            await first.transport.ask_address(first.peers[2], b"?")
 
     with_net(body)

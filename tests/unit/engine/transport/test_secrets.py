@@ -77,7 +77,7 @@ def test_nodes_without_a_common_secret_stay_apart(
         await eventually(lambda: "different cluster_secret" in one.transport.status(2).last_error)
         await eventually(lambda: "different cluster_secret" in two.transport.status(1).last_error)
         with pytest.raises(Refused, match="different cluster_secret"):
-            await one.transport.ask(2, b"?", kind=9)
+            await one.transport.ask_address(one.peers[2], b"?", kind=9)
         assert not one.transport.peer_endpoints()
         assert one.refusals == two.refusals == []
 

@@ -97,7 +97,7 @@ def test_required_tls_takes_no_plain_link_in_either_direction(with_net: WithNet,
         await eventually(lambda: "the other side does not use TLS" in one.transport.status(2).last_error)
         one.transport.answer_questions(9, lambda question: question)
         with pytest.raises((Refused, OSError)):
-            await two.transport.ask(1, b"?", kind=9)
+            await two.transport.ask_address(two.peers[1], b"?", kind=9)
 
     with_net(body)
 
@@ -149,7 +149,7 @@ def test_stripped_tls_is_refused_and_logged(
         one = net.start(1, peers={2: address})
         await eventually(lambda: "strips TLS" in one.transport.status(2).last_error)
         with pytest.raises(Refused, match="strips TLS"):
-            await one.transport.ask(2, b"?", kind=9)
+            await one.transport.ask_address(address, b"?", kind=9)
         assert not two.transport._listener._identified
         server.close()
 
