@@ -16,7 +16,7 @@ from raftkv.engine.membership.admission import (
     Redirect,
     Rejected,
 )
-from raftkv.engine.transport.handshake import ADMISSION, INVITE, Address, decode_struct
+from raftkv.engine.transport.handshake import ADMISSION, DIRECTORY, INVITE, Address, decode_struct
 from raftkv.engine.version import newest_cluster_version
 
 if TYPE_CHECKING:
@@ -42,6 +42,8 @@ class Newcomer:
 
     def answer(self, kind: int, question: bytes) -> bytes | str:
         """Answer a question to the peer port."""
+        if kind == DIRECTORY:
+            return self.nonce
         if kind != INVITE:
             return "this kind is not answered"
         self._invite = invite = decode_struct(Invite, question)

@@ -21,6 +21,7 @@ from raftkv.engine.membership.admission import (
 )
 from raftkv.engine.transport.handshake import Address, RefusalCode, decode_struct
 from raftkv.engine.version import newest_cluster_version
+from raftkv.raft.membership import Staged
 from raftkv.raft.types import ProtocolError
 from tests.support.driven.cluster import Cluster, three_nodes
 
@@ -214,3 +215,21 @@ def test_an_invited_member_says_whose_it_is() -> None:
     for garbage in (b"", b"\xc1", b"\x93\x01\x02\x03", b"\x91" * 2000):
         with pytest.raises(ProtocolError):
             admission.on_invited(garbage)
+
+
+def test_a_newcomer_at_the_address_of_a_learner_inherits_the_voter_that_it_was_to_replace() -> None:
+    """One entry does both, so that a new leader can't find the learner gone and its task forgotten."""
+    cluster = told_cluster()
+    address = {"host": "127.0.0.1", "port": 7004, "peer_host": "127.0.0.1", "peer_port": 17004}
+    answer_at(cluster, 1, join(**address, replaces=3))
+    cluster.add_newcomer(7004, nonce=NONCE[::-1])
+    again = join(**address, nonce=NONCE[::-1], is_learner=True)
+    cluster.run_until(lambda: isinstance(answer_at(cluster, 1, again), Admitted))
+    membership = cluster[1].core.membership
+    assert (membership.learners, membership.staged) == ((5,), (Staged(5, replaces=3),))
+
+
+def test_a_request_for_another_cluster_admits_nobody() -> None:
+    """An outdated name can lead a redirected newcomer here."""
+    answer = answer_at(told_cluster(), 1, join(cluster_id=b"x" * 16))
+    assert answer == RetryLater("127.0.0.1:7001 belongs to another cluster")

@@ -392,6 +392,18 @@ def test_an_empty_shard_1_serves_nothing_before_its_repair() -> None:
     assert [each.lost for each in effects_of(surveys_of(shards))] == [minus(ALL_SLOTS, ONLY_SLOT)]
 
 
+@pytest.mark.parametrize("number", [1, 2])
+def test_a_shard_whose_nodes_were_all_wiped_serves_no_slot_until_the_repair(number: int) -> None:
+    """Its nodes form a new group by themselves, at the old addresses."""
+    shards = filled()
+    shards.move("t", 1, 2)
+    restore(shards, number, None, keeps_addresses=True)
+    key = "t" if number == 2 else "other"
+    assert all(isinstance(reply, str) for reply in shards.ask(number, f"GET {key}", f"SET {key} 1"))
+    take_steps(shards)
+    assert shards.ask(number, f"GET {key}", f"SET {key} 1") == [None, b"OK"]
+
+
 def test_an_empty_shard_1_that_the_others_ask_for_refuses_init() -> None:
     shards = filled()
     shards.move("t", 1, 2)
