@@ -18,7 +18,7 @@ x-node: &node
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   ulimits: {nofile: 65536, core: 0}
-  logging: {driver: local}  # unlike the default driver, it rotates
+  logging: {driver: json-file, options: {max-size: 20m, max-file: "5"}}
 
 x-environment: &environment
   RAFTKV_BIND: 0.0.0.0
