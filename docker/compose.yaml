@@ -1,7 +1,7 @@
 # Three nodes on one machine. Create the two secrets first, as docs/operate/install.md shows. Then, from the
 # repository's root: docker compose -f docker/compose.yaml up --build --wait
 #
-# Clients are told RAFTKV_PUBLIC_HOST and the published ports; the nodes reach each other by service name.
+# Cluster and Sentinel clients are sent to the service names. For those outside this network, set RAFTKV_PUBLIC_HOST.
 # Sentinel names the standalone port that a node listens on, so publish each port under its own number.
 # Traffic is not encrypted, so the ports are published on loopback unless RAFTKV_PUBLISH says otherwise.
 name: raftkv
@@ -21,21 +21,20 @@ x-node: &node
   logging: {driver: json-file, options: {max-size: 20m, max-file: "5"}}
 
 x-environment: &environment
-  RAFTKV_BIND: 0.0.0.0
   RAFTKV_MEMORY: 2gb  # otherwise each of the three would count on half of the machine
   RAFTKV_REQUIREPASS_FILE: /run/secrets/requirepass
   RAFTKV_CLUSTER_SECRET_FILE: /run/secrets/cluster.secret
   RAFTKV_MEMBERS: >-
-    1=${RAFTKV_PUBLIC_HOST:-127.0.0.1}:7001@node1:17001,
-    2=${RAFTKV_PUBLIC_HOST:-127.0.0.1}:7002@node2:17002,
-    3=${RAFTKV_PUBLIC_HOST:-127.0.0.1}:7003@node3:17003
+    ${RAFTKV_PUBLIC_HOST:-node1}:7001@node1:17001,
+    ${RAFTKV_PUBLIC_HOST:-node2}:7002@node2:17002,
+    ${RAFTKV_PUBLIC_HOST:-node3}:7003@node3:17003
 
 services:
   node1:
     <<: *node
     environment:
       <<: *environment
-      RAFTKV_NODE_ID: "1"
+      RAFTKV_ANNOUNCE_HOST: ${RAFTKV_PUBLIC_HOST:-node1}
       RAFTKV_PORT: "7001"
       RAFTKV_STANDALONE_PORT: "6379"
       RAFTKV_SENTINEL_PORT: "26379"
@@ -51,7 +50,7 @@ services:
     <<: *node
     environment:
       <<: *environment
-      RAFTKV_NODE_ID: "2"
+      RAFTKV_ANNOUNCE_HOST: ${RAFTKV_PUBLIC_HOST:-node2}
       RAFTKV_PORT: "7002"
       RAFTKV_STANDALONE_PORT: "6380"
       RAFTKV_SENTINEL_PORT: "26380"
@@ -67,7 +66,7 @@ services:
     <<: *node
     environment:
       <<: *environment
-      RAFTKV_NODE_ID: "3"
+      RAFTKV_ANNOUNCE_HOST: ${RAFTKV_PUBLIC_HOST:-node3}
       RAFTKV_PORT: "7003"
       RAFTKV_STANDALONE_PORT: "6381"
       RAFTKV_SENTINEL_PORT: "26381"

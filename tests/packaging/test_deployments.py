@@ -333,9 +333,9 @@ def test_compose_file_runs_a_cluster(request: pytest.FixtureRequest, tmp_path: P
         clients, single, sentinel, web = service["ports"]
         assert all(int(each["published"]) == each["target"] for each in service["ports"])
         sentinel_ports[name] = sentinel["target"]
-        standalone[name] = single["host_ip"], single["target"]
+        standalone[name] = name, single["target"]
         ports[name], http_ports[name] = clients["target"], web["target"]
-        announced[name] = f"{clients['host_ip']}:{clients['published']}"
+        announced[name] = f"{name}:{clients['target']}"
     first, *others = nodes
     assert site.run(first, checks[first]) == 1
     site.start(first, nodes[first])
@@ -346,6 +346,7 @@ def test_compose_file_runs_a_cluster(request: pytest.FixtureRequest, tmp_path: P
     wait_until(lambda: all(site.run(name, checks[name]) == 0 for name in nodes), "healthy containers")
     check_cluster(site, ports, announced)
     check_sentinels(site, sentinel_ports, standalone)
+    assert site.run(others[0], replace(nodes[others[0]], command=["raftkv", "status"])) == 0
     assert [site.stop(name) for name in nodes] == [0, 0, 0]
 
 
