@@ -160,7 +160,7 @@ def test_the_documented_settings_leave_no_plain_port_in_the_example_configuratio
     assert (found["port"], found.get("standalone_port", 0), found.get("sentinel_port", 0)) == (0, 0, 0)
     assert (found["tls_standalone_port"], found["tls_sentinel_port"]) == (6379, 26379)
     assert (found["http_tls"], found["tls_cluster"]) == (True, "yes")
-    assert found["tls_port"] == found["members"][0]["port"]
+    assert found["tls_port"] == int(found["members"][0].partition(":")[2])
 
 
 class Switching(Stage):

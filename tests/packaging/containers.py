@@ -1,6 +1,6 @@
 """Runs programs as a container engine or systemd would, without either of them.
 
-Each program has its own address, process ids and read-only root file system, and a user without privileges.
+Each program has its own address, host name, process ids and read-only root file system, and no privileges.
 It sees the machine's programs, this Python environment as /opt/raftkv, and only the variables and mounts that
 it is given. bubblewrap does this, inside the namespaces of `tests.robustness.chaos.isolation`.
 """
@@ -88,6 +88,7 @@ class Site:
     def _command(self, name: str, container: Container) -> list[str]:
         words = [*self._hosts[name].entry, "bwrap", "--unshare-user", "--uid", "10001", "--gid", "10001"]
         words += ["--unshare-pid", "--as-pid-1", "--proc", "/proc", "--dev", "/dev", "--clearenv"]
+        words += ["--unshare-uts", "--hostname", name.partition(".")[0]]
         shared = ("/usr", "/bin", "/lib", "/lib64", sys.base_prefix, sys.prefix, str(CHECKOUT / "raftkv"))
         # The interpreter of an environment can be a link to a link.
         for path in (*shared, str(Path(sys.executable).resolve().parents[1])):

@@ -198,11 +198,10 @@ def test_units_run_a_cluster_and_its_backup(request: pytest.FixtureRequest, tmp_
         return
     example = (UNITS / "node.toml").read_text()
     config = tomllib.loads(example)
-    names = [member["host"] for member in config["members"]]
+    names = [member.partition(":")[0] for member in config["members"]]
     site = Site(names, tmp_path)
     for node_id, name in enumerate(names, start=1):
-        own = example.replace("node_id = 1", f"node_id = {node_id}")
-        files = {**SECRETS, "backup.password": BACKUP_PASSWORD, "node.toml": own}
+        files = {**SECRETS, "backup.password": BACKUP_PASSWORD, "node.toml": example}
         etc = directory_with(tmp_path / name / "etc", files)
         node = container_of_unit("raftkv@.service", etc, tmp_path / name)
         path = Path(f"/run/notify-{node_id}")  # short enough for a socket
@@ -233,14 +232,13 @@ def test_the_unit_runs_two_shards_on_the_same_machines(
         return
     examples = {instance: (UNITS / f"{instance}.toml").read_text() for instance in ("node", "shard2")}
     first, second = map(tomllib.loads, examples.values())
-    names = [member["host"] for member in first["members"]]
+    names = [member.partition(":")[0] for member in first["members"]]
     site = Site(names, tmp_path)
-    for node_id, name in enumerate(names, start=1):
+    for name in names:
         for instance, example in examples.items():
-            own = example.replace("node_id = 1", f"node_id = {node_id}")
-            etc = directory_with(tmp_path / name / "etc", {**SECRETS, f"{instance}.toml": own})
+            etc = directory_with(tmp_path / name / "etc", {**SECRETS, f"{instance}.toml": example})
             node = container_of_unit("raftkv@.service", etc, tmp_path / name, instance)
-            assert node.environment["RAFTKV_DATA_DIR"] == tomllib.loads(own)["data_dir"]
+            assert node.environment["RAFTKV_DATA_DIR"] == tomllib.loads(example)["data_dir"]
             site.start(name, node, instance)
     wait_until_ready(site, dict.fromkeys(names, first["http_port"]))
     port = first["port"]
