@@ -26,7 +26,9 @@ nav:
       - use/shards.md
   - Operate:
       - operate/install.md
+      - operate/systemd.md
       - operate/kubernetes.md
+      - operate/docker.md
       - operate/security.md
       - operate/members.md
       - operate/shards.md

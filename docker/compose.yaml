@@ -1,4 +1,4 @@
-# Three nodes on one machine. Create the two secrets first, as docs/operate/install.md shows. Then, from the
+# Three nodes on one machine. Create the two secrets first, as docs/operate/docker.md shows. Then, from the
 # repository's root: docker compose -f docker/compose.yaml up --build --wait
 #
 # Cluster and Sentinel clients are sent to the service names. For those outside this network, set RAFTKV_PUBLIC_HOST.
