@@ -38,6 +38,8 @@ class Relay:
     def __init__(self) -> None:
         #: By node id: the port on which the node itself listens.
         self.targets: dict[int, int] = {}
+        #: The id in a HELLO -> the id by which the test knows the node. They differ after a lost directory.
+        self.senders: dict[int, int] = {}
         #: Each short message of an `UNNAMED` connection is delayed by this time.
         self.unnamed_delay_seconds = 0.0
         self._servers: list[asyncio.Server] = []
@@ -102,7 +104,7 @@ class Relay:
             # The listener sends the first message, and the dialer answers it with its HELLO.
             writer.write(await other_reader.read(_READ_BYTES))
             handshake, sender = await _read_handshake(reader)
-            way = Way(sender, to)
+            way = Way(self.senders.get(sender, sender), to)
             if way in self._refused:
                 return
             await self._until_open(way)

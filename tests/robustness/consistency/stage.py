@@ -182,6 +182,30 @@ class _LocalFaults(Faults):
         super().__init__(cluster, relay, *arguments, **options)
         self._relay = relay
         self._kinds["replace"] = self._replace
+        self._kinds["wipe"] = self._wipe
+
+    async def _wipe(self) -> None:
+        """Kill a node, and start it without its directory. Sometimes do so again once it has its new id."""
+        victim, role = await self._victim()
+        await self._wait_until_all_vote()
+        self._begin(f"wipe {role}", [victim])
+        for _ in range(self._source.choice((1, 1, 2))):
+            await asyncio.to_thread(victim.kill)
+            await asyncio.to_thread(self._cluster.rejoin, victim)
+            await asyncio.to_thread(self._cluster.wait_for, victim.raft, "the empty node is admitted")
+        await self._wait_until_all_vote()
+        self._recorder.end_fault()
+
+    async def _wait_until_all_vote(self) -> None:
+        """Wait until all nodes agree that they are the voters, and tell the relay their ids."""
+
+        def agreed_ids() -> dict[int, int] | None:
+            views = {node.node_id: node.raft() for node in self._cluster.nodes}
+            ids = {int(view.get("raft_node_id", 0)): name for name, view in views.items()}
+            voters = ",".join(map(str, sorted(ids)))
+            return ids if all(view.get("raft_voters") == voters for view in views.values()) else None
+
+        self._relay.senders |= await asyncio.to_thread(self._cluster.wait_for, agreed_ids, "all nodes vote")
 
     async def _replace(self) -> None:
         """Replace a running node by a new one."""
@@ -211,6 +235,7 @@ class _LocalFaults(Faults):
         await self._wait_until_taken_in(newcomer, int(old_id))
         await self._terminate(victim)
         self._cluster.nodes.remove(victim)
+        await self._wait_until_all_vote()
         self._recorder.end_fault()
 
 

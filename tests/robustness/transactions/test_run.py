@@ -21,7 +21,9 @@ from tests.support.cluster import Cluster
 
 def test_transactions_under_faults_are_strictly_serializable(tmp_path: Path) -> None:
     """docs/use/differences.md. The run lasts until each of these faults was used once."""
-    kinds = [word for kind in ("kill all", "pause", "cut off", "transfer") for word in ("--only", kind)]
+    kinds = [
+        word for kind in ("kill all", "pause", "cut off", "transfer", "wipe") for word in ("--only", kind)
+    ]
     code, output = run_module("tests.robustness.transactions", tmp_path, "--seconds", "10", *kinds)
     assert code == 0, output
     assert "lists were read again at the end" in output
