@@ -17,7 +17,6 @@ from typing import Annotated, Any, TypeVar
 import typer
 
 from raftkv.cli.client import Address, Login, PasswordRefused
-from raftkv.cli.up.directory import DEFAULT_PORT, HOST
 from raftkv.engine.config.addresses import parse_address
 from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.transport.sockets import failure_text
@@ -34,9 +33,11 @@ _SETTING_VARIABLE = "RAFTKV_REQUIREPASS"
 USER_VARIABLE = "RAFTKV_USER"
 #: The password of the Redis or Valkey server in a URL that has none.
 SOURCE_PASSWORD_VARIABLE = "RAFTKV_SOURCE_PASSWORD"
+#: The first port of `raftkv up`. The other commands look for a node there by default.
+DEFAULT_PORT = 7001
 #: The default of --node. With TLS, a node's certificate may lack 127.0.0.1.
 NODE_VARIABLE = "RAFTKV_NODE"
-ABOUT_DEFAULT_NODE = f"Default: {NODE_VARIABLE}, or {HOST} with RAFTKV_PORT or {DEFAULT_PORT}."
+ABOUT_DEFAULT_NODE = f"Default: {NODE_VARIABLE}, or 127.0.0.1 with RAFTKV_PORT or {DEFAULT_PORT}."
 #: The environment variables that are not settings of a node.
 CLIENT_VARIABLES = (
     NODE_VARIABLE,
@@ -202,7 +203,7 @@ def address_of(text: str | None, tls: ssl.SSLContext | None = None, *, option: s
         port_text = os.environ.get("RAFTKV_PORT", "")
         # Kubernetes sets this variable to a URL if a Service is named raftkv.
         is_port = port_text.isdecimal() and port_text != "0"
-        text = os.environ.get(NODE_VARIABLE) or f"{HOST}:{port_text if is_port else DEFAULT_PORT}"
+        text = os.environ.get(NODE_VARIABLE) or f"127.0.0.1:{port_text if is_port else DEFAULT_PORT}"
         option = "environment"
     if "://" in text:
         raise ConfigError("takes HOST:PORT, not a URL", source=option)

@@ -28,8 +28,6 @@ from raftkv.server.core.config.sources import SETTINGS, config_from, toml_value
 
 #: The address of all nodes.
 HOST = "127.0.0.1"
-#: Node 1's port unless --port is given. The other commands look for a node there by default.
-DEFAULT_PORT = 7001
 
 _CLUSTER_FILE = "cluster.json"
 _UNFINISHED_FILE = "cluster.json.new"

@@ -24,9 +24,10 @@ from rich.live import Live
 
 from raftkv.cli.client import Address, CliFailure, Login
 from raftkv.cli.member.leader import Leader
+from raftkv.cli.options import DEFAULT_PORT
 from raftkv.cli.shard import moves
 from raftkv.cli.status.tables import ask_group, changes, table_of
-from raftkv.cli.up.directory import DEFAULT_PORT, HOST, TLS_PORTS, ClusterDir, ClusterShape, continued_shape
+from raftkv.cli.up.directory import HOST, TLS_PORTS, ClusterDir, ClusterShape, continued_shape
 from raftkv.cli.up.ports import STANDALONE_PORT, refuse_busy_ports, refuse_impossible, with_default_ports
 from raftkv.cli.up.process import NodeProcess
 from raftkv.engine.transport.certificates import read_password
