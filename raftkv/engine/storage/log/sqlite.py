@@ -43,6 +43,8 @@ class SqliteLog:
                 make_directory(path.parent)
             elif not path.exists() or not path.stat().st_size:
                 raise StorageFailure("opening the Raft log", f"there is no database at {path}")
+            elif not Path(f"{path}-synced").exists():
+                raise LogCorrupted(None, f"{path}-synced, which says how far it was synced, is missing")
             self._writer = stack.enter_context(closing(self._connect()))
             self._writer.execute("PRAGMA synchronous = FULL")
             self._writer.execute("PRAGMA fullfsync = ON")  # macOS
