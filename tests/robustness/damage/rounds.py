@@ -8,7 +8,7 @@ The absent node is stopped first, so the next writes are only on the victim and 
     majority   The partner is killed, and then the victim is stopped and damaged. The victim and the absent
                node get the chance to elect a leader without the partner.
 
-There is no operator and no supervisor: the victim must repair itself, and its process must not end.
+There is no operator. The round only acts as systemd would, if a failed write stops the victim.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ _LAG_SECONDS = 0.5
 #: The time that a victim with a damaged state gets to pass on its entries, before the partner returns.
 _ELECTION_SECONDS = 5.0
 _WRITES_COUNT = 40
-#: How often the victim may be found damaged in one round.
+#: How often the victim may stop, or be found damaged, in one round.
 _ATTEMPTS_MAX = 4
 _ALARM = re.compile(r".*(\[(state_damaged|state_lost|repair|fatal)\]|Traceback).*")
 
@@ -89,6 +89,7 @@ class Round:
         self._logged = {node: node.log_path.stat().st_size for node in cluster.nodes}
         self._started = self._logged[self._victim]
         self._file = ""
+        self._stops_count = 0
         #: How many backups were "refused" and "restored".
         self.backups = Counter[str]()
 
@@ -110,6 +111,7 @@ class Round:
             self._flush_out_damage()
         for node in self._cluster.nodes:
             self._wait_for(partial(clients.maybe_check_all, node), "all keys are read")
+        self._victim.expect_no_end()
         self._cluster.wait_for_equal_digests()
         self._check_others()
         output = _output_of(self._victim, self._logged[self._victim])
@@ -132,6 +134,7 @@ class Round:
         self._wait_for_writes()
         if scenario == "stopped":
             self._stop(self._victim)
+        self._victim.expect_end()
         self._damage(scenario)
         if scenario == "stopped":
             self._start_victim()
@@ -235,7 +238,7 @@ class Round:
 
         def is_done() -> bool:
             self._check_others()
-            assert not self._victim.has_died(), "the victim has stopped"
+            self._supervise_victim()
             return condition()
 
         try:
@@ -252,6 +255,15 @@ class Round:
             alarm = _ALARM.search(_output_of(node, self._logged[node]))
             assert not alarm, f"a second node is damaged: {node.directory}: {alarm[0]}"
             assert not node.has_died(), f"a second node has stopped: {node.directory}"
+
+    def _supervise_victim(self) -> None:
+        if self._victim.is_running():
+            return
+        self._victim.close()
+        self._stops_count += 1
+        assert self._stops_count <= _ATTEMPTS_MAX, "the victim keeps stopping"
+        say(f"  the victim has stopped: {_output_of(self._victim, self._started).splitlines()[-1]}")
+        self._start_victim()
 
     def _has_logged(self, event: str) -> bool:
         """True if the victim has logged this event since the round last started it."""
@@ -274,6 +286,7 @@ class Round:
     def _start_victim(self) -> None:
         self._started = self._victim.log_path.stat().st_size
         self._victim.start()
+        self._victim.expect_end()
 
 
 def _output_of(node: NodeProcess, offset: int) -> str:
