@@ -15,11 +15,12 @@ import pytest
 
 from raftkv.engine import launcher
 from raftkv.engine.membership import repair
-from raftkv.engine.membership.admission import Admission
+from raftkv.engine.membership.admission import Admission, Invite
 from raftkv.engine.snapshots import manager
 from raftkv.engine.storage import directory, replacement
 from raftkv.engine.storage.errors import LogCorrupted, NoRoomForSnapshot
 from raftkv.engine.storage.state.incoming import IncomingSnapshot
+from raftkv.engine.transport.handshake import encode_struct
 from raftkv.raft.core import RaftCore
 from raftkv.replica import NotDone, OutcomeUnknown, Replica, State, Stopped, command
 from raftkv.replica.replica import ByteReplica
@@ -344,6 +345,26 @@ async def damage_after_a_removal(simulation: Simulation) -> None:
     await repaired(cluster, victim, victim)
 
 
+def is_taken_out(cluster: Cluster, number: int, cluster_id: bytes) -> bool:
+    """Send an invitation that does not count a replica as a member. Return True if it believes that."""
+    admission = cluster[number]._engine.admission
+    admission.on_invited(encode_struct(Invite("stranger", 1, cluster_id=cluster_id, newest_id=9)))
+    return bool(admission.is_removed)
+
+
+async def invitation_of_a_working_member(simulation: Simulation) -> None:
+    cluster, numbers = await started(simulation)
+    cluster_id = cluster[1]._engine.admission.cluster_id
+    assert not any(is_taken_out(cluster, each, cluster_id) for each in numbers), "broken: a member leaves"
+
+
+async def invitation_of_another_cluster(simulation: Simulation) -> None:
+    cluster, (_, victim, _) = await started(simulation)
+    cluster.cut(victim)
+    await asyncio.sleep(1)
+    assert not is_taken_out(cluster, victim, bytes(16)), "broken: a member leaves"
+
+
 async def fourth_damage_in_a_day(simulation: Simulation) -> None:
     cluster, (_, victim, _) = await started(simulation)
     node_id = victim
@@ -403,6 +424,8 @@ BROKEN_RULES: dict[Callable[[Simulation], Awaitable[None]], BrokenRule] = {
         launcher, "read_salvage", lambda read, path: replace(read(path), diverged="")
     ),
     damage_after_a_removal: edited(repair.Rejoining.__init__, "was_member=True", "was_member=False"),
+    invitation_of_a_working_member: edited(Admission.on_invited, "(hears_leader or ", "("),
+    invitation_of_another_cluster: edited(Admission.on_invited, "invite.cluster_id", "self.cluster_id"),
     fourth_damage_in_a_day: replaced(repair, "_REPAIRS_MAX", 4),
     machine_outlives_its_log: edited(ByteReplica._make_machine, "self._initial is None", "True"),
 }

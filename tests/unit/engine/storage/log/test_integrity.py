@@ -348,12 +348,12 @@ def test_damage_that_a_running_node_finds_is_remembered(tmp_path: Path, finder: 
     (table,) = path.glob("*.sst")
     flip(table, table.stat().st_size // 2)
     if finder == "read":
-        with pytest.raises(LogCorrupted, match="replace the node"):
+        with pytest.raises(LogCorrupted, match="must not vote"):
             group.read(1, 3001, 1 << 30)
     else:
         group.compact(10)
         store.reclaim()
-    with pytest.raises(LogCorrupted, match="replace the node"):
+    with pytest.raises(LogCorrupted, match="must not vote"):
         group.append(HardState(4, 1), [])
     flip(table, table.stat().st_size // 2)
     with pytest.raises(LogCorrupted) if finder == "compaction" else nullcontext():
