@@ -1,7 +1,7 @@
 """Tells `raftkv status` what a node waits for, while the node is not a member of a cluster.
 
-Such a node has no data and no users. It answers only RAFT INFO, and closes the connection at any other
-command, so that clients go on to another node.
+Such a node has no data and no users. It answers only RAFT INFO and RAFT DRAIN, and closes the connection at
+any other command, so that clients go on to another node.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from raftkv.server.core.resp.parser import GuardedParser, RequestLimits
 _DELAY_SECONDS: Final = 2.0
 #: Beyond this number, the oldest connection is closed.
 _CONNECTIONS_MAX: Final = 16
+_ANSWERED: Final = ((b"RAFT", b"INFO"), (b"RAFT", b"DRAIN"))
 
 
 class WaitingPorts:
@@ -102,7 +103,7 @@ class _Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Answer and close. `raftkv status` does not wait for a reply to its AUTH, as other clients do."""
         requests = self._parser.read(data)
-        if requests and [word.upper() for word in requests[-1][:2]] == [b"RAFT", b"INFO"]:
+        if requests and tuple(word.upper() for word in requests[-1][:2]) in _ANSWERED:
             password = requests[0][-1] if requests[0][0].upper() == b"AUTH" else b""
             host, *_ = self._transport.get_extra_info("peername") or ("",)
             reason = self._ports.reason_for(password, host)

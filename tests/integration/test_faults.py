@@ -303,6 +303,7 @@ def test_a_wiped_node_is_replaced_only_by_a_majority_of_the_others(cluster: Clus
 
     wait_until(lambda: remedy in status_at(wiped), "the reason in the node's status")
     assert f"127.0.0.1:{wiped.port} is not a member yet" in status_at(leader)
+    assert raftkv("drain", "--node", f"127.0.0.1:{wiped.port}", cwd=cluster.directory).returncode == 0
     with request_timeout(leader, 1000):
         for _ in range(2):
             assert error_prefix(_write_anyhow(leader)) in _DEFINITE | {"UNKNOWN"}

@@ -11,7 +11,15 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from raftkv.cli.client import Address, CliFailure, Login, NodeClient, UsersNotLoaded, encode_request
+from raftkv.cli.client import (
+    Address,
+    CliFailure,
+    Login,
+    NodeClient,
+    NotMemberYet,
+    UsersNotLoaded,
+    encode_request,
+)
 
 _POLL_SECONDS: Final = 0.25
 #: How long a node may be unable to check the login. Without a leader, that would never end.
@@ -32,6 +40,8 @@ async def drain(
             seconds_max = max(timeout_seconds - waited_s, 2.0)
             try:
                 (reply,) = await client.ask(encode_request("RAFT", "DRAIN"), seconds_max=seconds_max)
+            except NotMemberYet:
+                return "it is not a member yet"
             except UsersNotLoaded as failure:
                 if waited_s > _LOGIN_SECONDS_MAX:
                     raise
