@@ -88,7 +88,7 @@ def test_a_node_starts_beside_a_kubernetes_service_of_its_name(tmp_path: Path) -
     with Cluster(tmp_path, node_count=1) as cluster:
         cluster.node(1).environment = {"RAFTKV_PORT": "tcp://10.0.0.1:1", "RAFTKV_SERVICE_HOST": "10.0.0.1"}
         warning = cluster.start_and_wait().log_text().splitlines()[0]
-        assert " WARNING node 1 " in warning
+        assert " WARNING node ? " in warning
         assert warning.endswith("enableServiceLinks: false): RAFTKV_PORT, RAFTKV_SERVICE_HOST")
 
 

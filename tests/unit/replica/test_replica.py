@@ -268,7 +268,7 @@ async def test_a_replica_refuses_calls_after_a_fork() -> None:
         ({"address": "10.0.0.1:7000"}, "set cluster_secret_file"),
         ({"address": "127.0.0.1"}, "address: '127.0.0.1'"),
         ({"address": "127.0.0.1:1", "members": "127.0.0.1:1"}, "not one string"),
-        ({"address": "127.0.0.1:1", "members": ["127.0.0.1:2"]}, "must include this replica's address"),
+        ({"address": "127.0.0.1:1", "members": ["127.0.0.1:2"] * 2}, "an address twice"),
         ({"members": ["127.0.0.1:1"]}, "needs its own address"),
         ({"storage": "paper"}, "storage: 'paper'"),
         ({"election_timeout": 5}, "did you mean 'election_timeout_ms'"),
@@ -284,9 +284,9 @@ async def test_wrong_arguments_are_named(tmp_path: Path, arguments: dict[str, An
 @pytest.mark.parametrize(
     ("name", "text"),
     [
-        ("a.toml", 'directory = "D"\naddress = "A"\nmembers = ["A"]\nlearner = false\nbatch_wait_ms = 3'),
-        ("a.yaml", "replica:\n directory: D\n address: A\n members: ['A']\n learner: no\n batch_wait_ms: 3"),
-        ("a.ini", "[replica]\ndirectory = D\naddress = A\nmembers = A,\nlearner = no\nbatch_wait_ms = 3"),
+        ("a.toml", 'directory = "D"\naddress = "A"\nmembers = ["A"]\nauto_repair = false\nbatch_wait_ms = 3'),
+        ("a.yaml", "replica:\n directory: D\n address: A\n members: ['A']\n auto_repair: no\n batch_wait_ms: 3"),
+        ("a.ini", "[replica]\ndirectory = D\naddress = A\nmembers = A,\nauto_repair = no\nbatch_wait_ms = 3"),
     ],
 )
 @on_a_loop
