@@ -322,7 +322,7 @@ async def _watch(parent_id: int, config: EngineConfig, memory: mmap.mmap, setups
                 (Clock.now_ns() - due_ns) / 1e9,
                 f" in or after the script {name}" if name else "",
                 setting,
-                extra={"event": "fatal"},
+                extra={"event": "fatal", "node": config.node_id},  # the fork came before the id was known
             )
             if os.getppid() == parent_id:
                 os.kill(parent_id, signal.SIGKILL)

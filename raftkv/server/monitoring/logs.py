@@ -50,7 +50,8 @@ class LogFormatter(logging.Formatter):
             return json.dumps(own | {"message": message} | fields, default=str)
         event = f" [{fields['event']}]" if "event" in fields else ""
         shard = f"shard {self.shard} " if self.shard else ""
-        line = f"{time} {record.levelname} {shard}node {self.node_id or '?'} {module}{event}: {message}"
+        node_id = fields.get("node", self.node_id)
+        line = f"{time} {record.levelname} {shard}node {node_id or '?'} {module}{event}: {message}"
         return "\n    ".join(map(_escaped, [line, *fields.get("traceback", "").splitlines()]))
 
 
