@@ -55,7 +55,7 @@ def test_survivor_of_a_lost_majority_goes_on_alone(cluster: Cluster, tmp_path: P
 
 
 def test_node_with_a_damaged_log_says_how_to_go_on(cluster: Cluster) -> None:
-    """It does not start. The exact message is tested."""
+    """Without `auto_repair` it does not start."""
     node = cluster.followers()[0]
     assert ask(cluster.wait_for_leader().port, "SET", "k", "v") == b"OK"
     node.terminate()
@@ -64,6 +64,7 @@ def test_node_with_a_damaged_log_says_how_to_go_on(cluster: Cluster) -> None:
             content = bytearray(file.read_bytes())
             content[10] ^= 1
             file.write_bytes(content)
+    node.environment = {"RAFTKV_AUTO_REPAIR": "no"}
     node.start()
     node.expect_end()
     assert node.wait_for_end() == 1

@@ -125,7 +125,7 @@ def decide(own: Identity, reports: Mapping[int, Identity], unlisted: Sequence[Id
     if formed:
         return _decide_beside_formed(own, formed)
     if own.node_id == NO_ID:
-        return Wait("this node is not in members, so it waits for a cluster that it can join as a learner")
+        return Wait("waiting for a cluster to join as a learner, because this node is not in members")
     for report in [own, *known]:
         if report.heard_of:
             return Blocked(

@@ -285,7 +285,10 @@ async def test_wrong_arguments_are_named(tmp_path: Path, arguments: dict[str, An
     ("name", "text"),
     [
         ("a.toml", 'directory = "D"\naddress = "A"\nmembers = ["A"]\nauto_repair = false\nbatch_wait_ms = 3'),
-        ("a.yaml", "replica:\n directory: D\n address: A\n members: ['A']\n auto_repair: no\n batch_wait_ms: 3"),
+        (
+            "a.yaml",
+            "replica:\n directory: D\n address: A\n members: ['A']\n auto_repair: no\n batch_wait_ms: 3",
+        ),
         ("a.ini", "[replica]\ndirectory = D\naddress = A\nmembers = A,\nauto_repair = no\nbatch_wait_ms = 3"),
     ],
 )

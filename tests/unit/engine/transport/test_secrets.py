@@ -158,7 +158,7 @@ def test_a_later_release_is_understood_if_it_speaks_a_known_version(
                 while data := await reader.read(1 << 14):
                     for frame in frames.feed(data):
                         assert seal.read(frame.kind, frame.body) is not None
-                        later = [2, CLUSTER, b"later...", 7, "9.0.0", {}, 0, {"more": 1}]
+                        later = [2, CLUSTER, b"later...", 7, "9.0.0", {}, 0, "", {"more": 1}]
                         writer.write(seal.write(WELCOME, encode_struct(later)))
             writer.close()
 
