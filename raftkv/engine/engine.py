@@ -225,7 +225,7 @@ class Engine:
     # -- changes of the cluster, which only the leader can make ------------------------------
 
     def add_member(self, host: str, peer_port: int, *, replaces: int, is_learner: bool) -> Operation:
-        """Admit the node that is waiting to join at this address. The result is its id, once it is a member.
+        """Add the empty, removed or learner node at an address. The result is its id, once it is a member.
 
         `replaces` is the voter that is removed once the new node has caught up, or NOBODY.
         """

@@ -448,7 +448,7 @@ class Launcher:
 
 
 def _has_its_place(core: RaftCore, node_id: int) -> bool:
-    """True if this node has the log up to its admission, and has its vote unless it stays a learner."""
+    """True if this node's own log shows it as a committed voter, or as a learner that stays one."""
     membership = core.committed_membership
     return node_id in membership.member_ids and membership.staging_of(node_id) is None
 

@@ -81,7 +81,7 @@ def advice_on(failure: StorageFailure | DataDirRefused, config: ServerConfig) ->
     check = f"This node must not vote with damaged data. `raftkv check {path}` shows the damage."
     if not config.other_members:
         return (
-            f"{check} If the cluster has other nodes, list them in members. Otherwise move the directory's"
+            f"{check} If the cluster has other nodes, list them in `members`. Otherwise move the directory's"
             f" content away, and restore a backup: `raftkv restore PATH --data-dir {path}`"
         )
     return (

@@ -155,7 +155,7 @@ def run_restore(path: Path, config: ServerConfig) -> None:
     if path.suffix == ".rdb":
         raise CliFailure(f"{path} is a file of Redis; start a cluster, and then use `raftkv import`")
     if config.listed is None:
-        raise CliFailure(f"{config.member.address} is not in members; correct them, or set announce_host")
+        raise CliFailure(f"{config.member.address} is not in `members`; add it, or set announce_host")
     members = tuple((member.node_id, member.peer_address) for member in config.members)
     shards = read_shards(path)
     if shards is not None and config.shard not in shards:

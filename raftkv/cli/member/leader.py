@@ -268,7 +268,7 @@ async def add(
     is_learner: bool = False,
     replaced_id: int | None = None,
 ) -> MemberRow:
-    """Add the node that waits at `address`, in place of the voter `replaced_id` if that is given.
+    """Add the node at `address`, in place of the voter `replaced_id` if that is given.
 
     Return once it votes or, as a learner, has caught up, and the replaced member is removed.
     """

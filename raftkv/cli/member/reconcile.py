@@ -21,7 +21,7 @@ _POLL_SECONDS = 0.5
 class Plan:
     """The differences between a cluster's members and a list."""
 
-    #: The listed nodes that are no members.
+    #: The listed nodes that are not members.
     to_add: list[Member]
     #: The listed members that do not vote yet.
     to_promote: list[MemberRow]

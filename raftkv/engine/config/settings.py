@@ -69,7 +69,7 @@ class EngineConfig:
     members: tuple[Member, ...] = _setting(
         (), Members(), "addresses of the nodes that should vote; the same on every node"
     )
-    #: True once `node_id` is the id in the cluster, and no longer refers to `members`. It is no setting.
+    #: True once `node_id` is the id in the cluster, and no longer refers to `members`. Not a setting.
     is_id_assigned: bool = False
     auto_repair: bool = _setting(
         True, Flag(), "a node with a damaged log or lost writes replaces itself, if the others are a majority"

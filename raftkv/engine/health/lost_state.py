@@ -13,7 +13,7 @@ log = logging.getLogger(__name__)
 
 
 class LostStateDetector:
-    """Keeps a node that has lost its state out of the group, permanently."""
+    """Keeps a node that has lost its state out of the group, until it has a new id."""
 
     def __init__(self, group: Group, data_dir: DataDir, config: EngineConfig) -> None:
         self._group = group

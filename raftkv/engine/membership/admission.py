@@ -13,7 +13,7 @@ The nonce identifies the newcomer's data directory, so asking twice has the same
 If a member has the newcomer's address, that member has lost its directory, and the newcomer replaces it under
 a new id. The leader first makes sure that the member is silent, and that the address leads to the newcomer.
 So a process with copied settings can't push out a member. A replacement is an ordinary change of the members:
-it needs a majority of the old voters, to which the newcomer does not count, so it loses no write.
+it needs a majority of the old voters without the newcomer, so it loses no write.
 
 A member can also invite a node (`changes.add_member`). The node must still be admitted:
 
@@ -84,7 +84,7 @@ log = logging.getLogger(__name__)
 _ANSWERS_MAX: Final = 64
 #: Ids have four bytes in messages and in the log.
 _NODE_ID_MAX: Final = (1 << 32) - 1
-#: For how long the leader trusts the answer to its question which directory is at an address.
+#: How long the leader trusts the nonce that `_probe` has found at an address.
 _PROBE_NS: Final = 5_000_000_000
 _NO_LEADER: Final = (
     "no leader is known; start a majority of the voters with their data. If that data is lost, use"
@@ -109,7 +109,7 @@ class Join(msgspec.Struct, array_like=True):
     cluster_version: int = FIRST_CLUSTER_VERSION
     #: The cluster that it wants to join. Empty if any will do.
     cluster_id: bytes = b""
-    #: True if it only asks for its own place back (`repair`). So damage does not undo a removal.
+    #: True if it may only replace the member at its address (`repair`). So damage does not undo a removal.
     was_member: bool = False
     #: An entry in its old files that is known to be committed.
     committed: EntryId | None = None
@@ -579,9 +579,10 @@ class Admission:
         )
 
     def _probe(self, holder: Member, nonce: bytes) -> str:
-        """Dial the address of a member, which the directory with this nonce claims.
+        """Check that `holder` is silent, and that the newcomer with this nonce answers at its address.
 
-        Return why that directory can't replace the member yet, judging by earlier calls. Empty if it can.
+        Each call dials that address, and a later call uses the answer. Return "" if the newcomer may replace
+        `holder`. Otherwise return the reason, as a clause that follows "... the address of node N".
         """
         if self._is_running(holder.node_id):
             self._vacancies.pop(holder.node_id, None)
@@ -598,7 +599,7 @@ class Admission:
             return "which is replaced if it stays silent"
         if vacancy.found != nonce or clock.now_ns() - vacancy.found_ns > _PROBE_NS:
             failure = f" ({vacancy.found})" if isinstance(vacancy.found, str) else ""
-            return f"and does not lead the leader to this node{failure}; check the address and its name"
+            return f"and the leader can't reach this node there{failure}; check the address and its name"
         return ""
 
     def _is_running(self, node_id: int) -> bool:
@@ -606,7 +607,7 @@ class Admission:
         return node_id == self._settings.config.node_id or self.links.is_connected(node_id)
 
     def _cancel_needless_replacements(self) -> None:
-        """Keep members that are back with their directory: remove the learners that had their addresses."""
+        """If a member is back with its old directory, remove the learner that was about to replace it."""
         for node_id in list(self._vacancies):
             if not self.group.is_leader or self._is_running(node_id) or not self._recorded_member(node_id):
                 del self._vacancies[node_id]

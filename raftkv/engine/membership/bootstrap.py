@@ -42,7 +42,7 @@ log = logging.getLogger(__name__)
 
 #: Minimum and maximum seconds between two questions to a node. The pause doubles while nothing changes.
 _PAUSE_SECONDS: Final = (0.05, 1.0)
-#: Maximum seconds for which a node that may be down delays this one's start.
+#: Maximum seconds that a starting node waits for an optional answer, since the other node may be down.
 _PATIENCE_SECONDS: Final = 1.0
 
 
@@ -183,7 +183,10 @@ class _EmptyNode:
         return self._own
 
     async def _take_step(self, *, may_join: bool) -> None:
-        """Carry out one decision. `may_join` is False while a second cluster has had no time to answer."""
+        """Carry out one decision of `decide`.
+
+        `may_join` is False until all listed nodes have had time to answer: they may be in different clusters.
+        """
         self._has_news.clear()
         # A restore is the operator's order to bootstrap, even if nodes of the old cluster still run.
         if self._heard_of and not (self._own.heard_of or self._own.agreed or self._own.restored):
@@ -268,7 +271,7 @@ class _EmptyNode:
             return failure_text(error)
         if _is_from_elsewhere(report, address):
             found = f"announces {report.peer_address!r}" if report.peer_address else "does not list itself"
-            return f"the node there {found}; members must have the addresses that the nodes announce"
+            return f"the node there {found}; `members` must have the addresses that the nodes announce"
         self._on_report(address, report)
         return ""
 

@@ -125,7 +125,7 @@ def decide(own: Identity, reports: Mapping[int, Identity], unlisted: Sequence[Id
     if formed:
         return _decide_beside_formed(own, formed)
     if own.node_id == NO_ID:
-        return Wait("waiting for a cluster to join as a learner, because this node is not in members")
+        return Wait("waiting for a cluster to join as a learner, because this node is not in `members`")
     for report in [own, *known]:
         if report.heard_of:
             return Blocked(
@@ -152,7 +152,7 @@ def _decide_beside_formed(own: Identity, formed: list[Identity]) -> Decision:
         return Form(cluster_id_of(own.agreed))
     found = " and ".join(f"{address} belongs to cluster {each.hex()}" for each, address in clusters.items())
     if len(clusters) > 1:
-        return Blocked(f"{found}; stop the nodes of the wrong cluster, or correct members")
+        return Blocked(f"{found}; stop the nodes of the wrong cluster, or correct `members`")
     if own.restored:
         return Blocked(
             f"{found}, and joining it would drop the data that was restored here; restore the same backup"

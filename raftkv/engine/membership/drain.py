@@ -52,7 +52,7 @@ class GrantRequest(msgspec.Struct, array_like=True):
 
     cluster_id: bytes
     node_id: int
-    #: The request only has an effect while the member's grant has this token, or is NO_GRANT like it.
+    #: The token of the member's current grant, or NO_GRANT. The leader ignores a request with another one.
     old_token: _Token
     #: NO_GRANT ends the grant.
     new_token: _Token
@@ -63,7 +63,7 @@ class GrantAnswer(msgspec.Struct, array_like=True):
 
     #: The token of the member's committed grant, or NO_GRANT.
     token: _Token
-    #: What the request waits for, unless `token` is the requested one.
+    #: Why the request is still pending. Meaningless once `token` is the requested one.
     obstacle: str
 
 
@@ -113,7 +113,7 @@ class Drain:
     def poll(self) -> DrainState:
         """Begin or continue to drain this node. Call this at least once a second until it may stop.
 
-        The node must then stop within `GRANT_SECONDS`. A further call has the leader decide anew.
+        The node must then stop within `GRANT_SECONDS`. A call after that asks for a new grant.
         """
         core = self._group.core
         now_ns = self._group.clock.now_ns()
@@ -258,7 +258,8 @@ class Drain:
         """Return why the majority needs this member. Return "" if it can be spared."""
         core = self._group.core
         membership = core.membership
-        # A fault that the member has too is no reason to wait. Else no node could stop for a larger disk.
+        # A voter with a fault still counts if the draining member's fault is as bad. Otherwise, when all
+        # disks are full, no node could stop to get a larger one.
         handicaps = {peer.node_id: peer.handicap for peer in core.status(self._group.clock.now_ns()).peers}
         responding = self._responding_ids(max(handicaps.get(node_id, core.handicap), Handicap.SLOW_DISK))
         available = {self._node_id, *filter(core.has_caught_up, responding)}

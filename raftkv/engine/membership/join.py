@@ -50,7 +50,7 @@ _LOG_SECONDS: Final = (1.0, 60.0)
 
 
 class WaitLog:
-    """Reports why a node is no member yet: to a callback at once, and to the log if the wait lasts."""
+    """Reports why a node is not a member yet: to a callback at once, and to the log if the wait lasts."""
 
     def __init__(self, on_waiting: Callable[[str], None]) -> None:
         self._on_waiting = on_waiting
@@ -130,7 +130,7 @@ class Joining:
         cut off from its leader does not hold this node up.
         """
         self._join.cluster_id = cluster_id
-        reason = "no member is known; set members"
+        reason = "no member is known; set `members`"
         level = logging.INFO
         for address in self._random.sample(contacts, len(contacts)):
             try:

@@ -1,7 +1,7 @@
 """Gets a new id for a node that can't use its old one, so that it begins anew without an operator.
 
 A node with a damaged log, or on an old copy of its directory, may have forgotten votes and entries. It must
-never vote under its old id again. So it asks the leader to replace it by itself, as an empty node does
+never vote under its old id again. So it asks the leader for a new one, as an empty node does
 (`admission`). A removed node does the same, but only when it is invited. The rules:
 
 * The node changes no data until a leader has committed the admission. The other voters have then shown that

@@ -128,7 +128,7 @@ def _resolved(path: Path) -> Iterator[list[tuple[Path, int]]]:
 
 
 def _shared_part(path: Path) -> Path | None:
-    """Return a directory, a parent or an entry of it that users besides root can change. None if none can."""
+    """Return `path`, a parent or an entry of it, if a user other than root can change it. Else None."""
     with _resolved(path) as steps:
         for step, descriptor in steps:
             found = os.fstat(descriptor)

@@ -426,7 +426,7 @@ def read_salvage(path: Path) -> Salvage:
 
 
 def save_next_identity(path: Path, identity: Identity, repairs_ms: list[int]) -> None:
-    """Durably give a locked directory a new identity, for which the next `DataDir.open` empties it.
+    """Durably give a locked directory a new identity. The next `DataDir.open` sets its old files aside.
 
     `repairs_ms` is stored for `Salvage.repairs_ms`. Raises StorageFailure.
     """

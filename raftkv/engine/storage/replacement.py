@@ -1,7 +1,8 @@
 """Sets a node's files aside, after its cluster has admitted it under a new id (`membership.repair`).
 
 The data directory may be a mount point, which can't be renamed. So the files move one by one, into a
-subdirectory. Files that raftkv has not made stay in place. The steps, and the start after a crash in each:
+subdirectory. Files that raftkv has not made stay in place. Each step is listed with what the next start
+does after a crash in that step:
 
     1. save the new identity as NEXT_IDENTITY            without the file, the node asks for another id
     2. move the files into replaced.new/                 moves the remaining files
@@ -14,7 +15,7 @@ Each step is durable before the next one begins. The node uses its new id only a
 never runs with an empty log, and the new id never runs with old files.
 
 If the old IDENTITY is unreadable, the files may belong to another cluster. Step 3 then uses the name
-kept-<nonce>/, which is never deleted. Both kinds are complete data directories, as `raftkv check` needs them.
+kept-<nonce>/, which is never deleted. Both kinds are complete data directories, so `raftkv check` reads them.
 """
 
 from __future__ import annotations

@@ -54,7 +54,7 @@ class WrongBase(RowStoreFailure):
     def __init__(self, row_key: bytes) -> None:
         super().__init__(
             f"the row {row_key[:48].hex()} differs from the leader's, so the next entry can't be applied."
-            " This node's data is damaged: replace the node, see docs/operate/troubleshooting.md"
+            " This node's data is damaged: move its files away, see docs/operate/troubleshooting.md"
         )
 
 

@@ -66,7 +66,7 @@ _Command = Annotated[list[msgspec.Raw], msgspec.Meta(min_length=1, max_length=AR
 
 
 class _NewMember(msgspec.Struct, forbid_unknown_fields=True):
-    #: HOST:PORT[@PEER_PORT] of a node that waits for an invitation.
+    #: HOST:PORT[@PEER_PORT] of a running node: empty, a learner, or removed.
     address: str
     learner: bool = False
 

@@ -345,7 +345,7 @@ def _list_notes(reports: Mapping[int, NodeReport], voters: list[int]) -> list[st
     if not lacking:
         return []
     return [
-        f"the setting members of {name_nodes(lacking)} lacks {name_nodes(set().union(*lacking.values()))}:"
+        f"`members` on {name_nodes(lacking)} lacks {name_nodes(set().union(*lacking.values()))}:"
         " list all voters, or the listed nodes can form a second cluster if they all lose their data"
     ]
 

@@ -114,7 +114,7 @@ volumeMounts:
   - {name: secrets, mountPath: /etc/raftkv, readOnly: true}
 {{- end }}
 
-{{/* The resources of a pod that is no node. It has the nodes' memory limit, because valid settings depend on that. */}}
+{{/* The resources of a job or test pod. It has the nodes' memory limit, because valid settings depend on that. */}}
 {{- define "raftkv.toolResources" -}}
 resources:
   requests: {cpu: 100m, memory: 128Mi}

@@ -77,7 +77,7 @@ spec:
           {{- if .Values.maintenance }}
           command: [tini, --, sleep, infinity]
           {{- else }}
-          # There is no liveness probe: the watchdog kills a node that hangs, and a restart helps no other.
+          # There is no liveness probe: the watchdog kills a node that hangs, and a restart cures no other fault.
           readinessProbe:
             httpGet: {path: /readyz, port: http, scheme: {{ empty .Values.tls.secret | ternary "HTTP" "HTTPS" }}}
             periodSeconds: 2

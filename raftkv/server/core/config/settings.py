@@ -103,7 +103,7 @@ class ServerConfig(EngineConfig):
         0, _ANY_PORT, "port that tells Sentinel clients the leader's standalone port; 0: none"
     )
     availability_zone: str = _setting(
-        "", Text(may_be_empty=True), "this node's zone, which clients and the status are told"
+        "", Text(may_be_empty=True), "this node's zone, as shown to clients and in the status"
     )
     sentinel_name: str = _setting("mymaster", Text(), "name of the master that Sentinel clients ask for")
     sentinel_auth: bool = _setting(False, Flag(), "Sentinel clients must log in, as on the other ports")

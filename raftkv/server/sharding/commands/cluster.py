@@ -64,7 +64,7 @@ _FORMER_IDS_MAX = 4096
 
 
 async def on_meet(engine: Engine, session: Session, args: list[bytes]) -> Reply:
-    """Answer CLUSTER MEET: add the node that waits to join at the given address, as a voter.
+    """Answer CLUSTER MEET: add the node at the given address, as a voter.
 
     Unlike Redis, reply only once the node is a member. Raises CommandError if it can't be added.
     """

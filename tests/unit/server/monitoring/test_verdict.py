@@ -236,4 +236,4 @@ def test_a_list_that_lacks_a_voter_is_a_warning() -> None:
     cluster.run(500)
     status = judge(reports_of(cluster), {})
     assert status.health == "ok"
-    assert [note.partition(":")[0] for note in status.notes] == ["the setting members of node 2 lacks node 3"]
+    assert [note.partition(":")[0] for note in status.notes] == ["`members` on node 2 lacks node 3"]
