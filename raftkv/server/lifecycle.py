@@ -95,6 +95,8 @@ class RunningNode:
             config.data_dir,
             extra={"event": "start", "release": __version__},
         )
+        if config.bind_warning:
+            log.warning("%s", config.bind_warning)
         loop = asyncio.get_running_loop()
         for signal_number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(signal_number, self._stop.set)

@@ -405,6 +405,20 @@ class ServerConfig(EngineConfig):
         return int(self.memory)
 
     @property
+    def bind_warning(self) -> str:
+        """A warning if the other members probably can't reach this node, or else "".
+
+        It is no error, because a proxy on this machine may forward their connections.
+        """
+        hosts = [member.peer_host or member.host for member in self.other_members]
+        if not hosts or not is_loopback(self.bind) or any(map(is_loopback, hosts)):
+            return ""
+        return (
+            f"this node listens only on {self.bind}, where {hosts[0]} can't reach it from another machine;"
+            " set bind, for example to 0.0.0.0"
+        )
+
+    @property
     def announced_zone(self) -> str:
         return self.availability_zone
 

@@ -440,3 +440,16 @@ def test_raft_config_holds_the_shared_settings() -> None:
     for field in fields(raft):
         if field.name in {setting.key for setting in SETTINGS}:
             assert getattr(raft, field.name) == getattr(config, field.name), field.name
+
+
+@pytest.mark.parametrize(
+    ("members", "bind", "is_warned"),
+    [
+        ("a:7001,b:7001,c:7001", "127.0.0.1", True),
+        ("a:7001,b:7001,c:7001", "a", False),
+        ("127.0.0.1:7001,127.0.0.1:7002", "127.0.0.1", False),
+    ],
+)
+def test_a_node_that_other_machines_cannot_reach_is_warned(members: str, bind: str, is_warned: bool) -> None:
+    config = ServerConfig(members=Members().parse(members), bind=bind, protected_mode=False)
+    assert ("set bind" in config.bind_warning) == is_warned
