@@ -35,7 +35,7 @@ PYTEST := -m pytest -n $(WORKERS) --dist worksteal $(PYTEST_ARGS)
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help run test test-integration test-compat test-apps test-robustness test-packaging test-large coverage \
-	soak static check fix docs bench apps-pauses lock clean
+	test-kubernetes soak static check fix docs bench apps-pauses lock clean
 
 help:
 	@echo "make run               a three-node cluster on this machine"
@@ -45,6 +45,7 @@ help:
 	@echo "make test-apps         real applications with backlogs and faults; needs npm, Sidekiq and HAProxy"
 	@echo "make test-robustness   short versions of the long runs, and the limits of memory"
 	@echo "make test-packaging    the wheel, containers, alerts and documentation"
+	@echo "make test-kubernetes   the Helm chart with IMAGE, in the cluster that KUBECONFIG names"
 	@echo "make test-large        import, export, expiry and a move with millions of keys and elements"
 	@echo "make soak              the long runs, SECONDS=$(SECONDS) each, from SEED"
 	@echo "make coverage          branch coverage of tests/unit, also in htmlcov/"
@@ -67,6 +68,13 @@ test-integration test-packaging: $(VENV)/.installed-ops
 
 test-compat test-robustness: $(VENV)/.installed-dev
 	$(BIN)/python $(PYTEST) tests/$(@:test-%=%)
+
+# make test-kubernetes KUBECONFIG=kind.yaml IMAGE=raftkv:test HELM_ARGS="--set storage.className=fast"
+test-kubernetes: WORKERS = 2
+test-kubernetes: $(VENV)/.installed-dev
+	$(if $(KUBECONFIG),,$(error set KUBECONFIG to the file of a cluster in which the tests may create namespaces))
+	$(if $(IMAGE),,$(error set IMAGE to an image of raftkv that the cluster can run))
+	$(BIN)/python $(PYTEST) tests/kubernetes
 
 test-large: $(VENV)/.installed-dev tests/compat/apps/node_modules/.installed
 	KEYS=1000000 FIELDS=1000000 ELEMENTS=2000000 FULL_SIZE=1 SNAPSHOT_MB=2048 $(BIN)/python -m pytest -s \

@@ -22,6 +22,26 @@ jobs:
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run
 
+  kubernetes:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    env:
+      KUBECONFIG: /tmp/kind.yaml
+      IMAGE: raftkv:test
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - uses: azure/setup-helm@v4
+        with:
+          version: v4.2.0
+      # The runner has kind and kubectl.
+      - run: kind create cluster --image kindest/node:v1.34.0 --wait 5m
+      - run: docker build -f docker/Dockerfile -t "$IMAGE" .
+      - run: kind load docker-image "$IMAGE"
+      - run: make test-kubernetes
+
   image:
     runs-on: ubuntu-24.04
     timeout-minutes: 20

@@ -45,4 +45,5 @@ def test_every_test_is_in_a_folder_that_ci_runs() -> None:
     planned = subprocess.check_output(["make", "--dry-run", *targets], cwd=ROOT, text=True).split()
     tests = ROOT / "tests"
     folders = {f"tests/{path.relative_to(tests).parts[0]}" for path in tests.rglob("test_*.py")}
-    assert folders <= set(planned)
+    assert folders - set(planned) == {"tests/kubernetes"}
+    assert "make test-kubernetes" in (ROOT / ".github/workflows/ci.yml").read_text()

@@ -31,9 +31,11 @@ class Authority:
         self._ca = trustme.CA()
         self.path = write_private(directory / "ca.crt", self._ca.cert_pem.bytes())
 
-    def issue(self, name: str = "node", **options: Any) -> dict[str, str]:
-        """Write a certificate for 127.0.0.1 with this common name. Return the settings of a node with it."""
-        issued = self._ca.issue_cert("127.0.0.1", common_name=name, **options)
+    def issue(
+        self, name: str = "node", *, hosts: tuple[str, ...] = ("127.0.0.1",), **options: Any
+    ) -> dict[str, str]:
+        """Write a certificate for `hosts` with this common name. Return the settings of a node with it."""
+        issued = self._ca.issue_cert(*hosts, common_name=name, **options)
         return {
             "tls_cert_file": write_private(self.directory / f"{name}.crt", issued.cert_chain_pems[0].bytes()),
             "tls_key_file": write_private(self.directory / f"{name}.key", issued.private_key_pem.bytes()),

@@ -14,7 +14,13 @@ SECONDS_MAX = 120.0
 _LOOK_SECONDS = 0.02
 
 
-def wait_until(condition: Callable[[], _Found], what: str, *, seconds_max: float = SECONDS_MAX) -> _Found:
+def wait_until(
+    condition: Callable[[], _Found],
+    what: str,
+    *,
+    seconds_max: float = SECONDS_MAX,
+    interval_seconds: float = _LOOK_SECONDS,
+) -> _Found:
     """Wait until `condition` returns a true value, and return it. After the time limit, fail with `what`."""
     deadline = time.monotonic() + seconds_max
     while True:
@@ -23,4 +29,4 @@ def wait_until(condition: Callable[[], _Found], what: str, *, seconds_max: float
             return found
         if time.monotonic() >= deadline:
             raise AssertionError(f"not within {seconds_max:g} s: {what}; last seen: {found!r}")
-        time.sleep(_LOOK_SECONDS)
+        time.sleep(interval_seconds)
