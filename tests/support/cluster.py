@@ -412,7 +412,10 @@ class Cluster:
             own.setdefault("memory", "2gb")  # the limits must not depend on this machine
             if sizes := [f"{key}={own.pop(key)}" for key in DERIVED_FROM if key in own]:
                 own["debug_sizes"] = " ".join(sizes)
-        lines = "".join(f"{key} = {value!r}\n" for key, value in own.items())
+        lines = "".join(
+            f"{key} = {str(value).lower() if isinstance(value, bool) else repr(value)}\n"
+            for key, value in own.items()
+        )
         directory.mkdir(parents=True)
         (directory / "node.toml").write_text(lines + members)
         self.nodes.append(node)

@@ -49,6 +49,7 @@ SETTINGS: Mapping[str, int | str] = {
     "flush_bytes_max": 32 << 10,
     "log_tail_bytes": 32 << 10,
     "log_cache_bytes_max": 32 << 10,
+    "auto_repair": False,  # a repair would hide that a crash has cost synced writes
 }
 ELECTION_TIMEOUT_SECONDS = 0.3
 #: Clients: their name, their commands, their face, and their number.

@@ -167,7 +167,8 @@ async def _run(role: Role) -> None:
     else:
         place = {"address": role.addresses[role.position], "members": role.addresses}
         settings = {"storage": role.storage, "network": role.network, **place, **_TIMEOUTS, **_SMALL_LOG}
-        target = Replica(Ledger, directory / f"data-{role.position}", **settings)
+        # A repair would hide that a crash has damaged the log.
+        target = Replica(Ledger, directory / f"data-{role.position}", auto_repair=False, **settings)
 
     async def note_leader(_term: int) -> None:
         with (directory / "leaders").open("a") as file:
