@@ -28,8 +28,12 @@ def test_a_node_with_a_damaged_log_waits_for_a_majority_and_replaces_itself(clus
     files = {file: file.read_bytes() for file in log.iterdir()}
     victim.start()
     cluster.wait_for(lambda: "start a majority of the voters" in victim.log_text(), "the reason to wait")
-    status = raftkv("status", "--port", str(victim.port), cwd=cluster.directory)
-    assert "its data is damaged" in status.stdout + status.stderr
+    cluster.wait_for(
+        lambda: (
+            "its data is damaged" in str(raftkv("status", "--port", str(victim.port), cwd=cluster.directory))
+        ),
+        "the reason in the status",
+    )
     assert victim.terminate() == 0
     assert {file: file.read_bytes() for file in log.iterdir()} == files
 
