@@ -305,8 +305,11 @@ async def cut_off_after_the_admission(simulation: Simulation) -> None:
     assert await repaired(cluster, victim, victim) == 4
 
 
-async def only_copy_of_a_write(simulation: Simulation) -> None:
-    """The leader's partner returns on an old copy, and elects the third replica, which was away."""
+async def lose_a_write(simulation: Simulation) -> tuple[Cluster, int]:
+    """Return a cluster that has lost a write, and the damaged replica that has it and is down.
+
+    The leader's partner returns on an old copy, and elects the third replica, which was away.
+    """
     cluster, (leader, partner, away) = await started(simulation)
     await cluster.crash(partner)
     put_back = copy_disk(cluster, partner)
@@ -316,13 +319,48 @@ async def only_copy_of_a_write(simulation: Simulation) -> None:
     await cluster[leader].apply(Counter.add)
     await asyncio.sleep(0.5)
     await damage_log(cluster, leader)
-    files = files_of(cluster, leader)
     await put_back()
-    await cluster.heal()
+    await cluster.restart(away)
     assert await count_at(cluster[away]) == 1
+    vars(cluster)["_on_end"] = lambda *_: None  # the damaged replica is expected to stop
+    return cluster, leader
+
+
+async def drop_entries(cluster: Cluster) -> None:
+    leader = cluster[await cluster.leader()]
+    for _ in range(5):
+        await leader.apply(Counter.add)
+    await until(leader._engine.compact(0))
+
+
+async def check_start_keeps_files(cluster: Cluster, number: int) -> None:
+    files = files_of(cluster, number)
+    await refusal_at_start(cluster, number)
     await asyncio.sleep(REPAIR_SECONDS)
-    assert files_of(cluster, leader) == files, "broken: the only copy of a write is given up"
-    await cluster.wipe(leader)
+    assert files.items() <= files_of(cluster, number).items(), "broken: the only copy of a write is given up"
+
+
+async def only_copy_of_a_write(simulation: Simulation) -> None:
+    cluster, victim = await lose_a_write(simulation)
+    await cluster[await cluster.leader()].transfer_leadership()
+    await check_start_keeps_files(cluster, victim)
+    await cluster.wipe(victim)
+
+
+async def only_copy_after_the_leader_dropped_entries(simulation: Simulation) -> None:
+    cluster, victim = await lose_a_write(simulation)
+    await drop_entries(cluster)
+    await check_start_keeps_files(cluster, victim)
+    await cluster.wipe(victim)
+
+
+async def only_copy_when_no_leader_can_tell_any_more(simulation: Simulation) -> None:
+    cluster, victim = await lose_a_write(simulation)
+    await check_start_keeps_files(cluster, victim)
+    await cluster[await cluster.leader()].transfer_leadership()
+    await drop_entries(cluster)
+    await check_start_keeps_files(cluster, victim)
+    await cluster.wipe(victim)
 
 
 async def damage_after_a_divergence(simulation: Simulation) -> None:
@@ -420,6 +458,8 @@ BROKEN_RULES: dict[Callable[[Simulation], Awaitable[None]], BrokenRule] = {
     unreadable_identity: edited(replacement.set_aside, "may_delete(moving)", "True"),
     cut_off_after_the_admission: returning(launcher, "_has_its_place", True),
     only_copy_of_a_write: returning(RaftCore, "lacks_entry", False),
+    only_copy_after_the_leader_dropped_entries: edited(RaftCore.lacks_entry, "return True", "pass"),
+    only_copy_when_no_leader_can_tell_any_more: returning(repair, "save_divergence", None),
     damage_after_a_divergence: wrapped(
         launcher, "read_salvage", lambda read, path: replace(read(path), diverged="")
     ),

@@ -152,6 +152,8 @@ class Rejected(msgspec.Struct, array_like=True, tag="never"):
     """Answer: the request is refused."""
 
     reason: str
+    #: The leader's id, if it has committed another entry in place of `Join.committed`. Otherwise NOBODY.
+    diverged_from: int = NOBODY
 
 
 Answer = Admitted | Redirect | RetryLater | Rejected
@@ -532,9 +534,12 @@ class Admission:
         if self._address_book.unrecorded():
             return RetryLater("the members' addresses are being written to the log")
         if join.committed is not None and core.lacks_entry(join.committed):
+            # A deposed leader may lack the entry too, but has not committed that far.
+            is_proven = join.cluster_id and join.committed.index <= core.commit_index
             return Rejected(
                 f"the leader lacks entry {join.committed.index}, which this node knows to be committed, so it"
-                " may have the only copy of acknowledged writes. To join without them, move its files away"
+                " may have the only copy of acknowledged writes. To join without them, move its files away",
+                diverged_from=config.node_id if is_proven else NOBODY,
             )
         if join.was_member and not holders_of(core.membership, newcomer):
             return Rejected(f"no member has the address {newcomer.address}; add it as a member again")

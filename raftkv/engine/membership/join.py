@@ -1,7 +1,7 @@
 """Joins a node to a running cluster: asks the members until the leader admits it.
 
-This is the newcomer's side of `admission`. A refusal is never final, because an operator can remove its
-cause while the node waits.
+This is the newcomer's side of `admission`. The node asks again after a refusal, because an operator can
+remove its cause meanwhile.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from raftkv.engine.transport.link import Refused
 from raftkv.engine.transport.sockets import failure_text
 from raftkv.engine.transport.transport import Transport
 from raftkv.engine.version import newest_cluster_version
-from raftkv.raft.types import NOBODY, EntryId, ProtocolError
+from raftkv.raft.types import NOBODY, EntryId, HistoryDiverged, ProtocolError
 
 log = logging.getLogger(__name__)
 
@@ -127,7 +127,8 @@ class Joining:
         """Ask once for admission to this cluster. If that fails, report why, pause, and return None.
 
         `contacts` are peer addresses. They are tried in random order until one answers, so a member that is
-        cut off from its leader does not hold this node up.
+        cut off from its leader does not hold this node up. Raises HistoryDiverged if the cluster has lost the
+        entry `committed`.
         """
         self._join.cluster_id = cluster_id
         reason = "no member is known; set `members`"
@@ -143,6 +144,8 @@ class Joining:
                 return answer
             reason = answer.reason
             if isinstance(answer, Rejected):
+                if answer.diverged_from != NOBODY and self._join.committed is not None:
+                    raise HistoryDiverged(answer.diverged_from, self._join.committed.index)
                 level = logging.WARNING
                 self._join.replaces = NOBODY  # the invitation has failed
             break

@@ -7,7 +7,8 @@ never vote under its old id again. So it asks the leader for a new one, as an em
 * The node changes no data until a leader has committed the admission. The other voters have then shown that
   they are a majority with all committed entries. Until then, this directory may be the best copy.
 * It joins only its own cluster, and does not answer the questions of a bootstrap.
-* It is not replaced if the leader lacks an entry that the node knows to be committed.
+* It is not replaced if the leader lacks an entry that the node knows to be committed. The node saves that
+  finding and stops, because a later leader can't compare an entry that it has dropped from its log.
 * It asks with a new nonce. For a known nonce the leader would return an id that may have voted already.
 * That nonce is saved only with the admission. Otherwise a copy of the waiting directory could ask with it
   later. After a crash the node asks with another nonce, and the leader drops the unused learner.
@@ -28,11 +29,12 @@ from raftkv.engine.config.settings import EngineConfig
 from raftkv.engine.membership.address_book import decode_address
 from raftkv.engine.membership.bootstrap_protocol import NONCE_BYTES
 from raftkv.engine.membership.join import Joining, WaitLog, admitted_identity
-from raftkv.engine.storage.directory import REPAIRS, Salvage, save_next_identity
+from raftkv.engine.storage.directory import REPAIRS, Salvage, save_divergence, save_next_identity
 from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.transport.handshake import Address
 from raftkv.engine.transport.transport import Transport
 from raftkv.raft.membership import decode_membership
+from raftkv.raft.types import HistoryDiverged
 
 log = logging.getLogger(__name__)
 
@@ -108,11 +110,16 @@ class Rejoining:
     async def run(self, repairs_ms: list[int]) -> None:
         """Ask until the node is admitted. Then save its new identity, and the times of its repairs.
 
-        The next `DataDir.open` sets the old files aside. Raises StorageFailure.
+        The next `DataDir.open` sets the old files aside. Raises StorageFailure, and DataDirRefused if the
+        cluster has lost entries that this directory has.
         """
         admitted = None
-        while admitted is None:
-            admitted = await self.joining.attempt(self._cluster_id, sorted(self._contacts))
+        try:
+            while admitted is None:
+                admitted = await self.joining.attempt(self._cluster_id, sorted(self._contacts))
+        except HistoryDiverged as divergence:
+            save_divergence(self._path, str(divergence))
+            raise DataDirRefused(self._path, str(divergence)) from None
         save_next_identity(self._path, admitted_identity(self._nonce, admitted), repairs_ms)
         log.warning(
             "this node sets its files aside, and begins anew as node %d",

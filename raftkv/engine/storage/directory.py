@@ -321,15 +321,11 @@ class DataDir:
 
     def mark_lost(self, reason: str) -> None:
         """Durably note that the node must never vote again. Raises StorageFailure."""
-        self._mark(_LOST, reason)
+        _write_mark(self.path / _LOST, reason)
 
     def mark_diverged(self, reason: str) -> None:
         """Durably note that the node must not start again in its cluster. Raises StorageFailure."""
-        self._mark(_DIVERGED, reason)
-
-    def _mark(self, name: str, reason: str) -> None:
-        with disk_failures(f"saving {self.path / name}"):
-            replace_file(self.path / name, f"{reason}\n".encode())
+        save_divergence(self.path, reason)
 
     def prepare_cluster_version(self, payload: bytes | None) -> None:
         """Raise the version in FORMAT before an entry or row with it is stored, to keep out older releases.
@@ -425,6 +421,11 @@ def read_salvage(path: Path) -> Salvage:
         )
 
 
+def save_divergence(path: Path, reason: str) -> None:
+    """Durably note in a locked directory that its node must not start again. Raises StorageFailure."""
+    _write_mark(path / _DIVERGED, reason)
+
+
 def save_next_identity(path: Path, identity: Identity, repairs_ms: list[int]) -> None:
     """Durably give a locked directory a new identity. The next `DataDir.open` sets its old files aside.
 
@@ -467,6 +468,11 @@ def _read_members(path: Path) -> tuple[AppliedState | None, dict[bytes, bytes]]:
         return None, {}
     applied = AppliedState(fields["index"], fields["term"], membership=bytes.fromhex(fields["membership"]))
     return applied, {bytes.fromhex(key): bytes.fromhex(row) for key, row in fields["login_rows"].items()}
+
+
+def _write_mark(file: Path, reason: str) -> None:
+    with disk_failures(f"saving {file}"):
+        replace_file(file, f"{reason}\n".encode())
 
 
 def _read_mark(file: Path) -> str:
