@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import random
 import re
+import shutil
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -14,6 +15,7 @@ from pathlib import Path
 
 import pytest
 import redis
+from redis.cluster import ClusterNode
 
 from tests.support.cluster import Cluster, Host, NodeProcess
 from tests.support.ports import free_ports
@@ -134,6 +136,20 @@ def test_a_snapshot_on_its_way_survives_kill_9_of_either_end(tmp_path: Path) -> 
         has_logged(cluster, absent, "installed snapshot")
         cluster.wait_for_equal_digests()
         assert key_count(absent) == 4000
+
+
+def test_a_node_that_waits_for_its_first_snapshot_gives_no_slot_map(tmp_path: Path) -> None:
+    """It knows only itself. A cluster client would forget the other nodes, and wait for the snapshot."""
+    with Cluster(tmp_path, settings={**SETTINGS, "snapshot_rate_bytes_max": 256 << 10}) as cluster:
+        leader, wiped = leave_one_behind(cluster, 10_000)
+        shutil.rmtree(wiped.data_dir)
+        wiped.start()
+        cluster.wait_for(lambda: wiped.raft() or None, "the node has joined")
+        for name in ("SLOTS", "SHARDS", "NODES", "INFO"):
+            assert "ask another node" in str(wiped.ask("CLUSTER", name))
+        seeds = [ClusterNode("127.0.0.1", node.port) for node in (wiped, leader)]
+        with redis.RedisCluster(startup_nodes=seeds) as client:
+            assert client.set("key", "value")
 
 
 def test_a_wiped_node_is_replaced_by_a_new_one(tmp_path: Path) -> None:

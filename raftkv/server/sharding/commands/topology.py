@@ -10,12 +10,16 @@ from raftkv.server.core.keyspace.ownership import ALL_SLOTS, SlotRanges
 from raftkv.server.core.resp.replies import (
     CommandError,
     Error,
+    loading,
     printable_at_end,
 )
 from raftkv.server.core.session.session import Session
 from raftkv.server.core.status import member_name
 from raftkv.server.sharding.shards import Shards
 from raftkv.server.sharding.state.map import NodeState, ShardReport, report_of
+
+#: A map with only this node would make clients forget the nodes that serve.
+_NO_MEMBERS = loading("this node has no data yet, and does not know the slots; ask another node")
 
 
 @dataclass(slots=True)
@@ -38,11 +42,14 @@ class KnownShard:
 def known_shards(shards: Shards, session: Session) -> list[KnownShard]:
     """Return all shards, sorted by number. A cluster that is not sharded counts as one shard.
 
-    Raises CommandError if this node's state is damaged.
+    Raises CommandError if this node's state is damaged, or it has not received the members yet.
     """
     if session.node.is_damaged:
         raise CommandError(TABLE_DAMAGED)
-    own = report_of(session.node.status())
+    status = session.node.status()
+    if not status.membership.voters:
+        raise CommandError(_NO_MEMBERS)
+    own = report_of(status)
     if session.node.keyspace.ownership is None:
         return [KnownShard(0, own, ALL_SLOTS)]
     slot_map = shards.map
