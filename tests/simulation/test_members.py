@@ -33,7 +33,11 @@ NO_MAJORITY = "start a majority of the voters"
 
 
 @pytest.fixture
-def run(raftkv_seed: int, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Run:
+def run(
+    raftkv_seed: int, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> Run:
+    # With their real reserves, the directories of one seed would take 9 GB.
+    monkeypatch.setattr("raftkv.engine.storage.directory._RESERVE_BYTES", 4096)
     caplog.set_level("INFO")
 
     async def play(scenario: Scenario, simulation: Simulation) -> None:
@@ -277,6 +281,24 @@ async def unlisted_node_is_a_learner_until_it_is_listed(machines: Machines) -> N
     await machines.check_whole("abcd")
 
 
+async def copy_of_a_waiting_directory_returns(machines: Machines) -> None:
+    """It has none of the votes and entries of the id that its original has got since."""
+    _, victim, _ = await machines.form()
+    await machines.wipe(victim)
+    await machines.start(victim)
+    await machines.crash(victim)
+    machines.copy_disk(victim, "z")
+    await machines.start(victim)
+    await machines.check_whole("abc")
+    used_id = machines.running[victim].id
+    await machines.crash(victim)
+    machines.disks[victim] = machines.disks["z"]
+    await machines.start(victim)
+    await machines.until(lambda: machines.identity(victim).cluster_id, "the copy is admitted")
+    assert machines.identity(victim).node_id != used_id, "the copy has entered a cluster with a used id"
+    await machines.check_whole("abc")
+
+
 async def empty_nodes_have_different_lists(machines: Machines) -> None:
     await machines.start("ab")
     await machines.start("cde", "abcde")
@@ -303,6 +325,7 @@ async def empty_nodes_have_different_lists(machines: Machines) -> None:
         list_grows_to_five_and_shrinks_again,
         unlisted_node_is_a_learner_until_it_is_listed,
         empty_nodes_have_different_lists,
+        copy_of_a_waiting_directory_returns,
     ],
 )
 def test_scenario_holds(run: Run, scenario: Scenario) -> None:

@@ -18,6 +18,7 @@ from typing import Final
 from raftkv.engine.config.addresses import join_address, split_address
 from raftkv.engine.config.settings import EngineConfig
 from raftkv.engine.membership.bootstrap_protocol import (
+    NONCE_BYTES,
     Agree,
     Blocked,
     Enter,
@@ -142,10 +143,13 @@ class _EmptyNode:
         self._transport = transport
         self._random = random
         self._wait_log = wait_log
+        #: Saved only with the admission. If the node asked with its saved nonce, a copy of the waiting
+        #: directory could later get the same id, without that id's votes and entries.
+        self._join_nonce = random.randbytes(NONCE_BYTES)
         self._joining = Joining(
             config,
             transport,
-            nonce=own.nonce,
+            nonce=self._join_nonce,
             random=random,
             wait_log=wait_log,
             on_invited=self._start_asking,
@@ -212,7 +216,7 @@ class _EmptyNode:
         elif may_join:
             contacts = [split_address(address) for address, report in reports if report.cluster_id]
             if admitted := await self._joining.attempt(decision.cluster_id, contacts):
-                self._save(admitted_identity(own.nonce, admitted))
+                self._save(admitted_identity(self._join_nonce, admitted))
         else:
             await _wait(self._has_news, _PAUSE_SECONDS[0])
 
