@@ -17,6 +17,7 @@ import pytest
 import redis
 from redis.cluster import ClusterNode
 
+from tests.integration.cli.command import raftkv
 from tests.support.cluster import Cluster, Host, NodeProcess
 from tests.support.ports import free_ports
 
@@ -147,6 +148,7 @@ def test_a_node_that_waits_for_its_first_snapshot_gives_no_slot_map(tmp_path: Pa
         cluster.wait_for(lambda: wiped.raft() or None, "the node has joined")
         for name in ("SLOTS", "SHARDS", "NODES", "INFO"):
             assert "ask another node" in str(wiped.ask("CLUSTER", name))
+        assert "waits for its data" in raftkv("status", "--port", str(wiped.port), cwd=tmp_path).stdout
         seeds = [ClusterNode("127.0.0.1", node.port) for node in (wiped, leader)]
         with redis.RedisCluster(startup_nodes=seeds) as client:
             assert client.set("key", "value")

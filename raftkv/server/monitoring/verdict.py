@@ -138,6 +138,8 @@ def judge(answers: Sequence[NodeReport], refusals: Mapping[str, Refusal]) -> Gro
         return GroupStatus(f"does not serve: {reasons[0]}") if reasons else GroupStatus()
     reports = {each.node_id: each for each in answers if each.cluster_id == answers[0].cluster_id}
     newest = max(reports.values(), key=_authority)
+    if not any(newest.quorums):
+        return GroupStatus(f"does not serve: node {newest.node_id} waits for its data; ask another node")
     # A removed node may still run, and believe that it is a member.
     members = {each.node_id: each.myself for each in reports.values()}
     members |= {each.node_id: each for each in newest.members}
