@@ -133,6 +133,20 @@ def test_changing_the_replicas_leaves_no_dead_voter(release: Release) -> None:
         assert len(release.get("pvc")["items"]) == 5
 
 
+def test_the_job_of_a_failed_upgrade_removes_no_voter(release: Release) -> None:
+    """One pod of three is no majority, so its job still waits when the other two return."""
+    ids = {node["id"] for node in release.wait_for_voters(3).values()}
+    release.upgrade("--set=replicas=0")
+    wait_for(lambda: not release.processes(), "all nodes have stopped")
+    with pytest.raises(CommandFailed):
+        release.upgrade("--set=replicas=1", "--timeout=60s")
+    release.upgrade("--set=replicas=3")
+    wait_for(
+        lambda: not any(job["status"].get("active") for job in release.get("jobs")["items"]), "all jobs end"
+    )
+    assert {node["id"] for node in release.wait_for_voters(3).values()} == ids
+
+
 def test_tls_certificates_are_renewed_without_a_restart(
     new_release: Callable[[], Release], tmp_path: Path
 ) -> None:

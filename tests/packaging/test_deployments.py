@@ -374,10 +374,12 @@ def pod_of(workload: Any) -> Any:
     return pod_of(inner) if inner else workload
 
 
-def container_of_pod(workload: Any, name: str, installed: Objects, root: Path) -> Container:
+def container_of_pod(
+    workload: Any, name: str, installed: Objects, root: Path, key: str = "containers"
+) -> Container:
     """Return what the kubelet would run as the pod `name`, with the installed Secrets and ConfigMaps."""
     pod = pod_of(workload)["spec"]
-    (container,) = pod["containers"]
+    (container,) = pod[key]
     assert "{runAsUser}:{runAsGroup}".format(**pod["securityContext"]) == instruction("USER")
     fields = {"metadata.name": name, "metadata.labels['topology.kubernetes.io/zone']": ""}
     environment: dict[str, str] = {}
@@ -433,8 +435,13 @@ class Release:
         return True
 
     def run_job(self, kind: str, name: str) -> int:
-        job = container_of_pod(self.installed[kind, name], name, self.installed, self._root)
-        return self.site.run("job", job)
+        workload = self.installed[kind, name]
+        for key in ("initContainers", "containers"):
+            if key in pod_of(workload)["spec"]:
+                container = container_of_pod(workload, name, self.installed, self._root, key)
+                if code := self.site.run("job", container):
+                    return code
+        return 0
 
     def start(self, pod: str) -> None:
         self.site.start(f"{pod}.{DOMAIN}", self._node(pod))

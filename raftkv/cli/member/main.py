@@ -70,6 +70,7 @@ def set_members(
         typer.Argument(metavar="ADDRESS...", help="All nodes that shall vote, as in the setting members."),
     ],
     is_dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would change.")] = False,
+    keeps_others: Annotated[bool, typer.Option("--keep-others", help="Remove no member.")] = False,
 ) -> None:
     """Make the listed nodes the voters, and then remove all other members, including learners.
 
@@ -86,11 +87,17 @@ def set_members(
     if is_dry_run:
         rows = _ask_leader(options, lambda leader: leader.members(), connect)
         changes = reconcile.plan_for(rows, listed, {}).addresses()
+        if keeps_others:
+            changes["remove"] = []
         lines = [f"would {verb} {each}" for verb, addresses in changes.items() for each in addresses]
         write_result("\n".join(lines) or "nothing would change", changes, is_json=options.is_json)
         return
-    rows = _ask_leader(options, lambda leader: reconcile.set_members(leader, listed, _reporter()), connect)
-    text = "\n".join(f"node {row.id} at {row.address} is a voter" for row in rows)
+    rows = _ask_leader(
+        options,
+        lambda leader: reconcile.set_members(leader, listed, _reporter(), keeps_others=keeps_others),
+        connect,
+    )
+    text = "\n".join(f"node {row.id} at {row.address} is a voter" for row in rows if row.is_voting)
     write_result(text, [row.as_json() for row in rows], is_json=options.is_json)
 
 

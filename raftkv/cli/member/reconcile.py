@@ -67,9 +67,9 @@ def plan_for(rows: Sequence[MemberRow], listed: Sequence[Member], ids: Mapping[M
 
 
 async def set_members(
-    leader: Leader, listed: Sequence[Member], on_step: Callable[[str], None]
+    leader: Leader, listed: Sequence[Member], on_step: Callable[[str], None], *, keeps_others: bool
 ) -> list[MemberRow]:
-    """Make the listed nodes the voters, remove all other members, and return the members.
+    """Make the listed nodes the voters, remove the others unless `keeps_others`, and return the members.
 
     It waits for listed nodes that do not run yet. Raises CliFailure if the leader refuses a change, or after
     the deadline of `leader`.
@@ -97,7 +97,7 @@ async def set_members(
 
         if plan.to_add or plan.to_promote:
             await leader.pause("; ".join(awaited) or "the members are changing", seconds=_POLL_SECONDS)
-        elif plan.to_remove:
+        elif plan.to_remove and not keeps_others:
             row = plan.to_remove[0]
             await remove(leader, row.id)
             on_step(f"node {row.id} at {row.address} was removed")

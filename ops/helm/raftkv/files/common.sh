@@ -1,12 +1,12 @@
 # Precedes each of the other scripts.
 set -euo pipefail
 
-# Makes the first $REPLICAS pods of shard $1 its members.
+# Makes the first $REPLICAS pods of shard $1 its members. Further arguments are options of `member set`.
 set_members() {
     local group=$NAME members=() number
     if (($1 > 1)); then group=$NAME-shard$1; fi
     for ((number = 1; number <= REPLICAS; number++)); do members+=("$group-$number.$DOMAIN:7001"); done
-    raftkv member set --timeout 200 --node "${members[0]}" "${members[@]}"
+    raftkv member set "${@:2}" --node "${members[0]}" "${members[@]}"
 }
 
 # Runs redis-cli as the default user, with any ready node of shard 1.

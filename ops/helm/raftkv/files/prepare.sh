@@ -24,6 +24,6 @@ fi
 
 if ((0 < REPLICAS && REPLICAS < INSTALLED_REPLICAS)); then
     for shard in $INSTALLED_SHARDS; do
-        if [[ " $SHARDS " == *" $shard "* ]]; then set_members "$shard"; fi
+        if [[ " $SHARDS " == *" $shard "* ]]; then set_members "$shard" --timeout 200; fi
     done
 fi

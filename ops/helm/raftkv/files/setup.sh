@@ -1,4 +1,4 @@
-# Runs while the pods start. It makes them the members, and creates the chart's users. It can be repeated.
+# Runs once all pods vote. It removes other members, and creates the chart's users. It can be repeated.
 
 # Creates or resets the user $1, with the passwords in the Secret's key $2, and the rights that follow.
 set_user() {
@@ -16,6 +16,7 @@ set_user() {
 }
 
 if ((REPLICAS == 0)); then exit 0; fi
-for shard in $SHARDS; do set_members "$shard"; done
+# The timeout is short, so that $REPLICAS does not get old. The next attempt reads it again.
+for shard in $SHARDS; do set_members "$shard" --timeout 10; done
 if [[ $METRICS == true ]]; then set_user prometheus metrics.password +info; fi
 if [[ $BACKUP == true ]]; then set_user backup backup.password '+raft|backup' '+raft|shards'; fi

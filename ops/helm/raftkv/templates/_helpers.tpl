@@ -150,6 +150,12 @@ resources:
     - {name: TLS, value: "{{ not (empty $root.Values.tls.secret) }}"}
 {{- end }}
 
+{{/* The replicas and shards that are installed when a container starts. */}}
+{{- define "raftkv.installedSizeEnv" -}}
+- {name: REPLICAS, valueFrom: {configMapKeyRef: {name: {{ include "raftkv.name" . }}, key: replicas}}}
+- {name: SHARDS, valueFrom: {configMapKeyRef: {name: {{ include "raftkv.name" . }}, key: shards}}}
+{{- end }}
+
 {{/* The settings of a shard's nodes that the chart decides. */}}
 {{- define "raftkv.fixedSettings" -}}
 {{- $root := first . -}}

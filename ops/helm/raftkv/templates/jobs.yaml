@@ -61,15 +61,16 @@ spec:
     spec:
       {{- include "raftkv.pod" . | nindent 6 }}
       restartPolicy: OnFailure
+      # Helm can leave the job of a failed upgrade behind. It must not restore an older size, so each container
+      # reads the size when it starts.
+      initContainers:
+        {{- include "raftkv.script" (list . "join") | nindent 8 }}
+            {{- include "raftkv.installedSizeEnv" . | nindent 12 }}
       containers:
         {{- include "raftkv.script" (list . "setup") | nindent 8 }}
+            {{- include "raftkv.installedSizeEnv" . | nindent 12 }}
             - {name: METRICS, value: {{ quote .Values.metrics.enabled }}}
             - {name: BACKUP, value: {{ quote .Values.backup.enabled }}}
-            # Helm can leave the job of a failed upgrade behind. Its next attempt must not restore an older size.
-            {{- range list "replicas" "shards" }}
-            - name: {{ upper . }}
-              valueFrom: {configMapKeyRef: {name: {{ $name }}, key: {{ . }}}}
-            {{- end }}
 {{- end }}
 ---
 apiVersion: v1
