@@ -76,7 +76,6 @@ class ServerContext:
         "_address_book",
         "_client_ports",
         "_deferred",
-        "_is_removed",
         "_served_ns",
         "_slowlog",
         "_turn_end_ns",
@@ -94,6 +93,7 @@ class ServerContext:
         "executor",
         "group",
         "input_bytes",
+        "is_removed",
         "is_unavailable",
         "long_bytes",
         "monitoring",
@@ -163,7 +163,7 @@ class ServerContext:
         self.stall_end_ns = 0
         #: True once this node has been unable to serve for `leader_wait_ms`, until it serves again.
         self.is_unavailable = False
-        self._is_removed = False
+        self.is_removed = False
         #: When this node was last able to serve, by the group's `DeadlineClock`.
         self._served_ns = 0
         #: Running total of the memory of EXEC replies and parsed arguments, except those of short chunks.
@@ -311,7 +311,7 @@ class ServerContext:
 
     def on_removed(self) -> None:
         """Become unavailable at the next tick. A node that was removed would wait for a leader in vain."""
-        self._is_removed = True
+        self.is_removed = True
 
     def maybe_change_availability(self) -> bool:
         """Check whether the node has been unable to serve for `leader_wait_ms`, and set `is_unavailable`.
@@ -324,7 +324,7 @@ class ServerContext:
         if group.leader_id != NOBODY and group.is_current and not group.applier.is_stalled:
             self._served_ns = now_ns
         has_waited = now_ns - self._served_ns > self.config.leader_wait_ms * 1_000_000
-        self.is_unavailable = has_waited or self._is_removed
+        self.is_unavailable = has_waited or self.is_removed
         return self.is_unavailable is not was_unavailable
 
     def refusal(self) -> Error:

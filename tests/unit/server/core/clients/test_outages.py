@@ -311,3 +311,13 @@ def test_a_removed_node_does_not_let_its_clients_wait_for_a_leader() -> None:
     client = cluster[1].connect_standalone()
     client.send("INCR n")
     assert client.take() == LOADING
+
+
+def test_a_removed_node_keeps_no_sentinel_client() -> None:
+    """Behind a load balancer, only a new connection can lead to another node."""
+    cluster = three_nodes(with_sentinel=True)
+    cluster[1].ask("RAFT REMOVE 3")
+    cluster.run_seconds(6)
+    clients = [cluster[node_id].connect_sentinel() for node_id in (2, 3)]
+    cluster.run_seconds(2)
+    assert [client.is_closed for client in clients] == [False, True]
