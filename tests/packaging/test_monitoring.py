@@ -8,6 +8,7 @@ import shutil
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.error import URLError
@@ -111,6 +112,12 @@ def scraping(nodes: list[NodeProcess], directory: Path) -> Iterator[Callable[[st
             prometheus.kill()
 
 
+def wait_for_data(ask: Callable[[str], Any], panels: list[Any]) -> None:
+    """Wait until each query has a result. On a busy machine a scrape can time out, which hides its series."""
+    for query in queries_of(panels):
+        wait_until(partial(ask, query), f"data for {query}")
+
+
 @pytest.mark.needs_tool("prometheus")
 def test_prometheus_logs_in_and_has_data_for_each_query_of_the_dashboard(tmp_path: Path) -> None:
     with Cluster(tmp_path / "nodes", with_http=True) as cluster:
@@ -122,7 +129,7 @@ def test_prometheus_logs_in_and_has_data_for_each_query_of_the_dashboard(tmp_pat
         assert leader.ask("ACL", "SETUSER", "prometheus", "on", ">a-password", "+info") == b"OK"
         assert leader.ask("ACL", "SETUSER", "default", "resetpass", ">another") == b"OK"
         with scraping(cluster.nodes, tmp_path) as ask:
-            assert [query for query in queries_of(PANELS) if not ask(query)] == []
+            wait_for_data(ask, PANELS)
             assert [query for query in queries_of(SHARDS_ROW["panels"]) if ask(query)] == []
             assert isinstance(ask(ELECTIONS), list)
             assert ask('ALERTS{alertstate="firing"}') == []
@@ -142,7 +149,7 @@ def test_the_dashboard_and_the_alerts_tell_shards_apart(tmp_path: Path) -> None:
                 panels = [each for each in PANELS + SHARDS_ROW["panels"] if each["title"] == title]
                 return [series["value"][1] for series in ask(queries_of(panels, shard)[0])]
 
-            assert [query for query in queries_of(SHARDS_ROW["panels"]) if not ask(query)] == []
+            wait_for_data(ask, SHARDS_ROW["panels"])
             assert (shown("Slots"), shown("Slots", "2")) == (["8192", "8192"], ["8192"])
             assert (shown("Keys"), shown("Keys", "2"), shown("Cluster")) == (["2"], ["1"], ["2"])
             cluster.nodes[1].kill()

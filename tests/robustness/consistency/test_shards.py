@@ -37,7 +37,7 @@ def test_no_fault_at_a_step_of_a_move_breaks_a_guarantee(
     ("name", "findings"),
     [
         ("consistency", ("violation-1.svg", "the balances add up to")),
-        ("transactions", ("round-",)),
+        ("transactions", ("round-", "lost append: ")),
     ],
     ids=["consistency", "transactions"],
 )
