@@ -30,16 +30,18 @@ PIP_INSTALL := -m pip install --quiet --disable-pip-version-check
 INSTALL := $(BIN)/python $(PIP_INSTALL) $(addprefix --constraint ,$(LOCK))
 INSTALL_APPS := $(APPS)/bin/python $(PIP_INSTALL) $(addprefix --constraint ,$(APPS_LOCK))
 # Tests often wait for elections and disks, so there is one process more than there are cores.
-PYTEST := -m pytest -n $(WORKERS) --dist worksteal $(PYTEST_ARGS)
+PYTEST_OPTIONS := -n $(WORKERS) --dist worksteal $(PYTEST_ARGS)
+PYTEST := -m pytest $(PYTEST_OPTIONS)
 # With this variable, each of the hundreds of nodes would compile the code again.
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help run test test-integration test-compat test-apps test-robustness test-packaging test-large coverage \
-	test-kubernetes soak static check fix docs bench apps-pauses lock clean
+	test-broken-rules test-kubernetes soak static check fix docs bench apps-pauses lock clean
 
 help:
 	@echo "make run               a three-node cluster on this machine"
 	@echo "make test              tests/unit, tests/simulation and tests/smoke, in five minutes"
+	@echo "make test-broken-rules the scenarios that also run with a safety rule broken"
 	@echo "make test-integration  real processes: members, backups, TLS, HTTP, the command line, the library"
 	@echo "make test-compat       the comparison with real servers: Redis 7.2 and 8.8, and Valkey 9.1"
 	@echo "make test-apps         real applications with backlogs and faults; needs npm, Sidekiq and HAProxy"
@@ -61,7 +63,10 @@ run: $(VENV)/.installed
 	@exec $(BIN)/raftkv up $(UP_ARGS)
 
 test: $(VENV)/.installed-dev
-	$(BIN)/python $(PYTEST) tests/smoke tests/simulation tests/unit
+	$(BIN)/python -m pytest -k "not broken_rule" $(PYTEST_OPTIONS) tests/smoke tests/simulation tests/unit
+
+test-broken-rules: $(VENV)/.installed-dev
+	$(BIN)/python -m pytest -k broken_rule $(PYTEST_OPTIONS) tests/simulation tests/unit
 
 test-integration test-packaging: $(VENV)/.installed-ops
 	$(BIN)/python $(PYTEST) tests/$(@:test-%=%)
