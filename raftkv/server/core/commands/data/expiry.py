@@ -83,7 +83,7 @@ def _read_conditions(words: list[bytes]) -> frozenset[bytes]:
 
 
 def may_change(options: frozenset[bytes], before_ms: int, after_ms: int) -> bool:
-    """True if the `options` NX, XX, GT and LT allow changing an expiry from `before_ms` to `after_ms`.
+    """True if the conditions in `options` let an expiry change from `before_ms` to `after_ms`.
 
     `before_ms` is 0 if there is no expiry yet, which GT and LT treat as infinitely late.
     """
