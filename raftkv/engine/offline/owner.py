@@ -11,6 +11,7 @@ Both follow only root's own links. For any caller but root, this module changes 
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import os
 import pwd
@@ -82,18 +83,35 @@ def as_owner_of_data(path: Path, *, create: bool = False) -> Iterator[None]:
 def open_as_caller(path: Path) -> IO[bytes]:
     """Open a file for reading with the rights of the user who started this process, also within `as_owner`.
 
-    No other thread may use files meanwhile. Raises OSError; for root, PermissionError if the path has another
-    user's symbolic link.
+    Raises OSError; for root, PermissionError if the path has another user's symbolic link.
+    """
+    with _as_caller(path) as checked:
+        return open(checked, "rb")
+
+
+def list_as_caller(path: Path) -> Iterator[tuple[str, bool]]:
+    """Yield each name in a directory, and whether it is a directory. See `open_as_caller` for the rights."""
+    with _as_caller(path) as checked, os.scandir(checked) as entries:
+        found = {entry.name: entry.is_dir(follow_symlinks=False) for entry in entries}
+    yield from found.items()
+
+
+@contextmanager
+def _as_caller(path: Path) -> Iterator[Path]:
+    """Give this thread root's rights for files back, and yield a name for `path` that can't be swapped.
+
+    `os.seteuid` would change all threads, while those of RocksDB may be making files in the user's directory.
     """
     if os.getuid() != 0:
-        return open(path, "rb")
-    user_id = os.geteuid()
-    os.seteuid(0)
+        yield path
+        return
+    set_user_for_files = ctypes.CDLL(None).setfsuid
+    set_user_for_files(0)
     try:
         with _resolved(path) as steps:
-            return open(f"/proc/self/fd/{steps[-1][1]}", "rb")
+            yield Path(f"/proc/self/fd/{steps[-1][1]}")
     finally:
-        os.seteuid(user_id)
+        set_user_for_files(os.geteuid())
 
 
 @contextmanager
