@@ -1,0 +1,279 @@
+"""Tells from the names of snapshots and segments which moments an archive can restore. It does no I/O.
+
+A *history* is one chain of log entries, with snapshots of states along it. The copier begins another history
+whenever it can't prove that the cluster's log continues the chain. A *period* is a part of a history in which
+every entry can be restored, and in which the time never goes back:
+
+    history 1   S-------S-------           -------S-----        S: a snapshot, -: an entry
+                [    period    ]  missing         [    ]
+    history 2                                              S-------
+                                                       gap [      ]
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from collections import defaultdict, deque
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from functools import cached_property
+from typing import Final
+
+import xxhash
+
+from raftkv.engine.group.batch import decode_payload
+from raftkv.engine.storage.state.manifest import Manifest
+from raftkv.raft.types import COMMAND, Entry
+
+_EPOCH: Final = datetime.fromtimestamp(0, UTC)
+_NUMBER: Final = r"(\d{1,19})"
+_HISTORY: Final = r"(\d{8}-[0-9a-f]{8})"
+_SNAPSHOT: Final = re.compile(f"{_HISTORY}/snapshots/{'-'.join([_NUMBER] * 4)}", re.ASCII)
+_SEGMENT: Final = re.compile(f"{_HISTORY}/log/{'-'.join([_NUMBER] * 5)}(-flush)?(-reset)?", re.ASCII)
+#: The fields of a `Segment`. Packed segments sort by their first index.
+_PACKED: Final = struct.Struct(">5Q??")
+
+
+def format_time(time_ms: int) -> str:
+    """Return a Unix time as `parse_target` reads it."""
+    try:
+        moment = _EPOCH + timedelta(milliseconds=time_ms)
+    except OverflowError:
+        return f"{time_ms} ms"
+    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+@dataclass(frozen=True, slots=True)
+class Point:
+    """The index of an entry, and the log time after that entry. The time is 0 before the first write."""
+
+    index: int
+    time_ms: int
+
+    def __str__(self) -> str:
+        return f"entry {self.index} ({format_time(self.time_ms) if self.time_ms else 'before any write'})"
+
+
+@dataclass(frozen=True, slots=True)
+class Position:
+    """Identifies an entry. Index and term are not enough: both repeat after all volumes were reverted."""
+
+    index: int
+    term: int
+    #: The log time after the entry.
+    time_ms: int
+    #: From `checksum_of`. None if only a snapshot tells of the entry.
+    checksum: int | None = field(default=None, compare=False)
+
+    @classmethod
+    def of(cls, manifest: Manifest) -> Position:
+        """Return the position of a snapshot's last entry."""
+        return cls(manifest.index, manifest.term, manifest.log_time_ms)
+
+    @property
+    def point(self) -> Point:
+        return Point(self.index, self.time_ms)
+
+    def matches(self, other: Position) -> bool:
+        """True if both are equal, also in their checksums if both have one."""
+        return self == other and (None in (self.checksum, other.checksum) or self.checksum == other.checksum)
+
+    def is_at(self, entry: Entry) -> bool:
+        """True if this is the position of `entry`. Raises CorruptEntry."""
+        time_ms = decode_payload(entry.payload).time_ms if entry.kind is COMMAND else self.time_ms
+        return self.matches(Position(entry.index, entry.term, time_ms, checksum_of(entry)))
+
+    def __str__(self) -> str:
+        return str(self.point)
+
+
+def checksum_of(entry: Entry) -> int:
+    """Return 64 bits that depend on the kind and the payload of an entry."""
+    return xxhash.xxh3_64_intdigest(entry.payload, seed=entry.kind)
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """What to restore: the state after an entry, or at a log time. With neither, the latest state."""
+
+    index: int | None = None
+    time_ms: int | None = None
+
+    def distance_to(self, point: Point) -> int:
+        """Return by how many entries or milliseconds `point` is later. Negative if it is earlier."""
+        if self.index is not None:
+            return point.index - self.index
+        assert self.time_ms is not None, "the latest state has no fixed place"
+        return point.time_ms - self.time_ms
+
+    def __str__(self) -> str:
+        if self.index is not None:
+            return f"entry {self.index}"
+        return "the latest state" if self.time_ms is None else format_time(self.time_ms)
+
+
+def parse_target(text: str) -> Target:
+    """Parse an index, a time of ISO 8601 with its zone, or "latest". Raises ValueError."""
+    if text == "latest":
+        return Target()
+    if text.isdecimal():
+        return Target(index=int(text))
+    try:
+        return Target(time_ms=(datetime.fromisoformat(text) - _EPOCH) // timedelta(milliseconds=1))
+    except (ValueError, TypeError):  # the latter without a zone
+        raise ValueError(
+            f"expected an entry's number, or a time with its zone like 2027-01-31T10:41:07Z, not {text!r}"
+        ) from None
+
+
+@dataclass(frozen=True, slots=True)
+class StoredSnapshot:
+    """What the name of a snapshot tells."""
+
+    history: str
+    position: Position
+    #: Unix time of the upload, by the copier's clock.
+    made_ms: int
+
+    @property
+    def name(self) -> str:
+        at = self.position
+        return f"histories/{self.history}/snapshots/{at.index:016}-{at.term}-{at.time_ms}-{self.made_ms}"
+
+
+@dataclass(slots=True)
+class Segment:
+    """What the name of a segment tells. Invariant: the times of its entries never go back."""
+
+    history: str
+    first_index: int
+    last_index: int
+    first_ms: int
+    last_ms: int
+    #: Of the entries, before compression.
+    size_bytes: int
+    #: True if an entry has a FLUSHALL or FLUSHDB.
+    has_flush: bool
+    #: True if the first entry has an earlier time than the entry before it, as after RAFT CLOCK RESET.
+    is_reset: bool
+
+    @property
+    def first(self) -> Point:
+        return Point(self.first_index, self.first_ms)
+
+    @property
+    def last(self) -> Point:
+        return Point(self.last_index, self.last_ms)
+
+    @property
+    def name(self) -> str:
+        return (
+            f"histories/{self.history}/log/{self.first_index:016}-{self.last_index:016}-{self.first_ms}"
+            f"-{self.last_ms}-{self.size_bytes}{'-flush' * self.has_flush}{'-reset' * self.is_reset}"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Period:
+    """Entries that can all be restored, from `first` to `last` inclusive."""
+
+    first: Point
+    last: Point
+
+    def has(self, target: Target) -> bool:
+        return target.distance_to(self.first) <= 0 <= target.distance_to(self.last)
+
+
+class History:
+    """The snapshots and segments of one history, as one listing has found them. There is at least one."""
+
+    def __init__(self, name: str, snapshots: list[StoredSnapshot], packed_segments: list[bytes]) -> None:
+        """Use `histories_of` to make one."""
+        self.name = name
+        #: The oldest first.
+        self.snapshots = sorted(snapshots, key=lambda each: (each.position.index, each.made_ms))
+        # Two weeks have 240,000 segments, which take 10 MB in this form.
+        self._packed = b"".join(sorted(packed_segments))
+
+    def segments(self) -> Iterator[Segment]:
+        """Yield all segments by their first index. Those of two copiers may overlap."""
+        return (Segment(self.name, *fields) for fields in _PACKED.iter_unpack(self._packed))
+
+    def chain(self, index: int) -> Iterator[Segment]:
+        """Yield segments that have the entries after `index`, up to the first missing entry."""
+        for segment in self.segments():
+            if segment.first_index > index + 1:
+                return
+            if segment.last_index > index:
+                index = segment.last_index
+                yield segment
+
+    def log_bytes_after(self, index: int) -> int:
+        """Return about how many bytes of entries follow `index`."""
+        return sum(segment.size_bytes for segment in self.chain(index))
+
+    @cached_property
+    def last_segment(self) -> Segment | None:
+        return max(self.segments(), key=lambda each: each.last_index, default=None)
+
+    @property
+    def end(self) -> Point:
+        """The last entry of any snapshot or segment, even if it can't be restored."""
+        points = [each.position.point for each in self.snapshots[-1:]]
+        if self.last_segment is not None:
+            points.append(self.last_segment.last)
+        return max(points, key=lambda each: each.index)
+
+    @cached_property
+    def periods(self) -> list[Period]:
+        """The periods, by index."""
+        periods = []
+        starts = deque(each.position.point for each in self.snapshots)
+        while starts:
+            first = last = starts[0]
+            for segment in self.chain(first.index):
+                if segment.is_reset and segment.first_index > last.index:
+                    periods.append(Period(first, last))
+                    first = segment.first
+                last = segment.last
+            periods.append(Period(first, last))
+            while starts and starts[0].index <= last.index:
+                starts.popleft()
+        return periods
+
+
+def histories_of(names: Iterable[str]) -> list[History]:
+    """Return the histories in the order of their creation. `names` are relative to "histories/".
+
+    Unknown names are ignored, so pruning leaves such objects alone.
+    """
+    snapshots = defaultdict(list)
+    segments = defaultdict(list)
+    for name in names:
+        if found := _SEGMENT.fullmatch(name):
+            history, *numbers, flush, reset = found.groups()
+            segments[history].append(_PACKED.pack(*map(int, numbers), flush, reset))
+        elif found := _SNAPSHOT.fullmatch(name):
+            index, term, time_ms, made_ms = map(int, found.groups()[1:])
+            snapshots[found[1]].append(StoredSnapshot(found[1], Position(index, term, time_ms), made_ms))
+    return [History(name, snapshots[name], segments[name]) for name in sorted({*snapshots, *segments})]
+
+
+def newest_history(histories: Sequence[History]) -> History | None:
+    """Return the history with the cluster's latest state. None if there is no history.
+
+    Neither indexes nor times decide alone: reverted volumes set the index back, and RAFT CLOCK RESET the
+    time. So the history that began last wins, unless it is behind in both. That is the case for the backup
+    of a stale node, and for a single backup that a running copier has overtaken.
+    """
+    newest = None
+    for history in histories:
+        if (
+            newest is None
+            or history.end.index >= newest.end.index
+            or history.end.time_ms > newest.end.time_ms
+        ):
+            newest = history
+    return newest
