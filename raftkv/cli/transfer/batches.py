@@ -190,8 +190,8 @@ def batches(steps: Iterable[Step]) -> Iterator[list[Step]]:
         yield batch
 
 
-def arguments_of(batch: list[Step]) -> list[bytes | int]:
-    """Return the commands of a batch as arguments of RAFT IMPORT APPLY. Plain SETs are joined to an MSET."""
+def arguments_of(batch: list[Step], *, may_join: bool = True) -> list[bytes | int]:
+    """Return the commands of a batch as arguments of RAFT IMPORT APPLY. Plain SETs may join in an MSET."""
     arguments: list[bytes | int] = []
     db = 0
     #: The index of the number of arguments of an MSET at the end of `arguments`.
@@ -203,7 +203,7 @@ def arguments_of(batch: list[Step]) -> list[bytes | int]:
             db = step.db
             arguments += 2, b"SELECT", db
             mset_index = None
-        if len(command) != 3 or command[0] != b"SET":
+        if len(command) != 3 or command[0] != b"SET" or not may_join:
             arguments.append(len(command))
             arguments += command
             mset_index = None

@@ -80,6 +80,15 @@ class ImportOptions:
     follows: bool = False
     is_merge: bool = False
     skips_unsupported: bool = False
+    keeps_existing: bool = False
+    has_functions: bool = True
+    #: Replaces the name of a temporary file.
+    name: str = ""
+
+    def name_of(self, source: Path | Source) -> str:
+        """Return the name of the import. Only a command with the same name can continue it."""
+        name = self.name or (source.name if isinstance(source, Path) else str(source))
+        return f"{name} --keep-existing" if self.keeps_existing else name
 
 
 def run(
@@ -175,7 +184,7 @@ class _Part:
         self._limits = limits
         self._router = router
         #: All masters of a Redis Cluster have the same functions.
-        self._has_functions = name == _WHOLE or name.startswith("slots-0-")
+        self._has_functions = options.has_functions and (name == _WHOLE or name.startswith("slots-0-"))
         #: As each shard has it. None before its first batch.
         self._positions = running.positions_of(name)
         self.spool: Spool | None = None
@@ -339,7 +348,8 @@ class _Part:
                     return
                 steps = [step for step in steps if (is_stream, step.offset, step.done_count) > before.place]
             client = self.target.clients[number]
-            await client.apply(self._running.id, self._name, before, after, arguments_of(steps))
+            arguments = arguments_of(steps, may_join=not self._options.keeps_existing)
+            await client.apply(self._running.id, self._name, before, after, arguments)
             self._positions[number] = after
 
         # A refusal must not cancel the other requests, because their outcome would be unknown.
@@ -413,8 +423,7 @@ async def copy(source: Path | Source, target: Target, options: ImportOptions) ->
         await _settled_masters(source)  # nothing begins unless the source answers
     found = await target.running_import()
     if found is None:
-        name = source.name if isinstance(source, Path) else str(source)
-        running = RunningImport(_new_id(), name, options.is_merge, options.follows, {})
+        running = RunningImport(_new_id(), options.name_of(source), options.is_merge, options.follows, {})
     elif found.is_ending:
         return await finish(None, target, timeout_seconds=0)
     else:
@@ -422,12 +431,12 @@ async def copy(source: Path | Source, target: Target, options: ImportOptions) ->
         _say(f"continuing the import of {found.source}")
         running = found
     try:
-        running = await _begin(target, running)
+        running = await _begin(target, running, options)
         if isinstance(source, Source):
             await _copy_users(source, target)
         while True:
             try:
-                keys_count = await _copy_parts(source, target, running, options)
+                keys_count, kept_count = await _copy_parts(source, target, running, options)
                 break
             except PositionMoved:
                 running = await _still_running(target, running)
@@ -450,11 +459,12 @@ async def copy(source: Path | Source, target: Target, options: ImportOptions) ->
         _say(_UNFINISHED)
         raise
     else:
-        sys.stdout.write(f"imported {keys_count:,} keys from {running.source}\n")
+        kept = f"; {kept_count:,} others existed, and were kept" if options.keeps_existing else ""
+        sys.stdout.write(f"imported {keys_count - kept_count:,} keys from {running.source}{kept}\n")
 
 
-async def _begin(target: Target, running: RunningImport) -> RunningImport:
-    running = await target.begin(running)
+async def _begin(target: Target, running: RunningImport, options: ImportOptions) -> RunningImport:
+    running = await target.begin(running, keeps_existing=options.keeps_existing)
     for number in target.clients.keys() - running.positions.keys():
         _say(f"shard {number} was added during the import, so it may lack functions of the source")
     return running
@@ -462,7 +472,7 @@ async def _begin(target: Target, running: RunningImport) -> RunningImport:
 
 async def _check_same(source: Path | Source, running: RunningImport, options: ImportOptions) -> None:
     """Raise CliFailure unless this source and these options continue the unfinished import."""
-    is_same = running.source == (source.name if isinstance(source, Path) else str(source))
+    is_same = running.source == options.name_of(source)
     if not is_same and isinstance(source, Source):  # the same data has another address after a failover
         infos = [await _info(master, "replication") for master in await masters_of(source)]
         known = {info.get(field) for info in infos for field in ("master_replid", "master_replid2")}
@@ -486,8 +496,11 @@ def _new_id() -> bytes:
 
 async def _copy_parts(
     source: Path | Source, target: Target, running: RunningImport, options: ImportOptions
-) -> int:
-    """Copy from the positions of `running` on, end the import, and return the number of keys."""
+) -> tuple[int, int]:
+    """Copy from the positions of `running` on, and end the import.
+
+    Return the number of the source's keys, and how many of them were left out because they existed.
+    """
     masters = await _settled_masters(source) if isinstance(source, Source) else {}
     names = list(masters) or [_WHOLE]
     if not running.parts <= set(names):
@@ -506,9 +519,10 @@ async def _copy_parts(
                 if len(masters) > 1 and list(await _settled_masters(source)) != names:
                     raise MustStartOver("slots were migrated in the source")
         await _check_maxmemory(target)
+        kept_count = await target.kept_count() if options.keeps_existing else 0
         await target.end(running)
         has_ended = True
-        return sum(part.position.keys_count for part in parts if part.position)
+        return sum(part.position.keys_count for part in parts if part.position), kept_count
     except ImportEnded:
         has_ended = True
         raise

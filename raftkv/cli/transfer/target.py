@@ -290,7 +290,7 @@ class Target:
         replies = await self._import_states()
         if (first := replies[min(replies)]) is None:
             return None
-        import_id, source, is_merge, follows, _ = first
+        import_id, source, is_merge, follows, *_ = first
         positions = {}
         stale_ids = {}
         for number, reply in sorted(replies.items()):
@@ -299,14 +299,18 @@ class Target:
             elif reply is not None:
                 positions[number] = {
                     part.decode(): msgspec.json.decode(position, type=ImportPosition)
-                    for part, position in zip(reply[4][::2], reply[4][1::2], strict=True)
+                    for part, position in zip(reply[-1][::2], reply[-1][1::2], strict=True)
                 }
         lacks_owner = any(shard.slots and replies[shard.number] is None for shard in self._shards)
         is_ending = lacks_owner and any(positions.values())
         name = source.decode(errors="surrogateescape")
         return RunningImport(import_id, name, bool(is_merge), bool(follows), positions, stale_ids, is_ending)
 
-    async def begin(self, running: RunningImport) -> RunningImport:
+    async def kept_count(self) -> int:
+        """Return how many keys the running import has left out because they existed."""
+        return sum(reply[4] for reply in (await self._import_states()).values() if reply is not None)
+
+    async def begin(self, running: RunningImport, *, keeps_existing: bool = False) -> RunningImport:
         """Bring the import to the shards that lack its id, and return it as it is then."""
         positions = dict(running.positions)
         for number, client in self.clients.items():
@@ -315,7 +319,9 @@ class Target:
             elif number in positions or running.parts:
                 continue
             else:
-                words = ["MERGE"] * running.is_merge + ["FOLLOW"] * running.follows
+                words = (
+                    ["MERGE"] * running.is_merge + ["FOLLOW"] * running.follows + ["KEEP"] * keeps_existing
+                )
                 try:
                     await client.call("RAFT", "IMPORT", "BEGIN", running.id, running.source, *words)
                 except ImportRefused as refusal:
