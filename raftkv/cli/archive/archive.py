@@ -70,7 +70,9 @@ class Archive:
         """Return the groups that took this group's place, whether restored, recovered or empty."""
         return [each for each in self.clusters() if cluster_id in each.info.predecessors]
 
-    def register(self, cluster_id: str, shard: int = 0, first_shard_id: str = "") -> ClusterArchive:
+    def register(
+        self, cluster_id: str, shard: int = 0, first_shard_id: str = "", shards: tuple[int, ...] = ()
+    ) -> ClusterArchive:
         """Return a group's folder for writing, and write its INFO. See `ClusterInfo` for the arguments."""
         if not _CLUSTER_ID.fullmatch(cluster_id):
             raise ArchiveError(f"{cluster_id!r} is not the id of a cluster")
@@ -83,7 +85,9 @@ class Archive:
             # A cluster without shards can become shard 1.
             if max(other.shard, 1) == max(shard, 1) and cluster_id not in other.predecessors:
                 predecessors.update((other.cluster_id, *other.predecessors))
-        info = ClusterInfo(cluster_id, shard, first_shard_id, tuple(sorted(predecessors)), __version__)
+        info = ClusterInfo(
+            cluster_id, shard, first_shard_id, tuple(sorted(predecessors)), __version__, shards
+        )
         if before := known.get(cluster_id):
             info = replace(info, predecessors=before.predecessors)
         for name in _INFO_NAMES:

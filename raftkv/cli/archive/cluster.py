@@ -60,6 +60,8 @@ class ClusterInfo:
     predecessors: tuple[str, ...]
     #: The version of the last copier.
     release: str
+    #: The numbers of all shards, as the last copier has seen them.
+    shards: tuple[int, ...] = ()
 
 
 class _SnapshotContent(Struct):

@@ -33,7 +33,6 @@ from raftkv.engine.offline.backups import (
     verify_backup,
 )
 from raftkv.engine.offline.findings import OnProgress
-from raftkv.engine.offline.restore import restore
 from raftkv.engine.offline.retention import NAME_FORMAT, delete_old_backups, next_backup, origin_of_backup
 from raftkv.engine.snapshots.limits import TokenBucket, TransferLimits
 from raftkv.engine.snapshots.messages import ChunkRequest, Decline, Done, Offer, SnapshotMessage, make_chunk
@@ -43,7 +42,6 @@ from raftkv.engine.storage.state.incoming import IncomingSnapshot
 from raftkv.engine.storage.state.manifest import Manifest
 from raftkv.engine.storage.threads import Worker
 from raftkv.raft.types import ProtocolError
-from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.core.keyspace.ownership import minus
 from raftkv.server.sharding.state.repair import complete_slots, slots_by_newest_owner
 from raftkv.server.sharding.state.table import count_slots
@@ -145,37 +143,6 @@ def _verify(backup: Backup) -> list[str]:
     for fault in faults:
         sys.stdout.write(f"DAMAGED: {fault}\n")
     return faults
-
-
-def run_restore(path: Path, config: ServerConfig) -> None:
-    """Create the data directory of an initial member of a new cluster from a backup.
-
-    Raises CliFailure, BackupDamaged, DataDirRefused, StorageFailure, OSError.
-    """
-    if path.suffix == ".rdb":
-        raise CliFailure(f"{path} is a file of Redis; start a cluster, and then use `raftkv import`")
-    if config.listed is None:
-        raise CliFailure(f"{config.member.address} is not in `members`; add it, or set announce_host")
-    members = tuple((member.node_id, member.peer_address) for member in config.members)
-    shards = read_shards(path)
-    if shards is not None and config.shard not in shards:
-        numbers = ", ".join(map(str, shards))
-        raise CliFailure(f"{path} has the shards {numbers}; name one with the setting shard, or with --shard")
-    opened = opened_backup(path) if shards is None else opened_shard(path, config.shard)
-    with opened as backup, progress_bar(is_in_bytes=True) as on_progress:
-        on_bytes = partial(on_progress, "restoring")
-        restore(backup, Path(config.data_dir), config.member.node_id, members, on_bytes)
-        manifest = backup.manifest
-    if shards is not None:
-        sys.stdout.write(f"restored shard {config.shard}\n")
-    names = ", ".join(str(node_id) for node_id, _ in members)
-    sys.stdout.write(
-        f"{config.data_dir}: node {config.member.node_id} of a new cluster of nodes {names}, with the state"
-        f" after entry {manifest.index} ({time_text(manifest.log_time_ms)})\n"
-        + ("restore the same backup on each of them, then start them\n" if len(members) > 1 else "start it\n")
-    )
-    if shards is not None or config.shard:
-        sys.stdout.write("the shard serves nothing until you run `raftkv shard repair`\n")
 
 
 def _content_of(manifest: Manifest) -> str:

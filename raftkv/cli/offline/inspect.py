@@ -8,9 +8,10 @@ from __future__ import annotations
 import contextlib
 import json
 import sys
+import time
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import TextIO
+from typing import Final, TextIO
 
 from raftkv.cli.offline.rows import change_lines, changes_as_json, time_text
 from raftkv.engine.group.batch import CorruptEntry, decode_payload
@@ -30,6 +31,9 @@ from raftkv.raft.membership import Membership, decode_membership
 from raftkv.raft.types import CLUSTER_VERSION, COMMAND, MEMBERSHIP, Entry, ProtocolError
 from raftkv.server.check.rows import check_rows, shard_notes
 
+#: The pause between two lines of progress, without a terminal.
+_LINE_SECONDS: Final = 10.0
+
 
 def run_check(path: Path, *, is_json: bool) -> int:
     """Check a directory, print the report, and return the exit code. Raises DataDirRefused, OSError."""
@@ -45,10 +49,21 @@ def run_check(path: Path, *, is_json: bool) -> int:
 
 
 @contextlib.contextmanager
-def progress_bar(*, is_in_bytes: bool = False) -> Iterator[OnProgress]:
-    """Show a progress bar for each part of the work, if standard error is a terminal."""
+def progress_bar(*, is_in_bytes: bool = False, is_logged: bool = False) -> Iterator[OnProgress]:
+    """Show a progress bar for each part of the work, if standard error is a terminal.
+
+    Otherwise, `is_logged` writes a line there from time to time.
+    """
     if not sys.stderr.isatty():
-        yield lambda *_: None
+        last_line_s = time.monotonic()
+
+        def write_line(part: str, done: int, total: int) -> None:
+            nonlocal last_line_s
+            if is_logged and time.monotonic() - last_line_s >= _LINE_SECONDS:
+                last_line_s = time.monotonic()
+                sys.stderr.write(f"{part}: {done:,} of {max(total, done):,}\n")
+
+        yield write_line
         return
     from rich import progress
     from rich.console import Console

@@ -1,4 +1,4 @@
-"""`raftkv export`: stores the data of a running node or of a backup as an RDB file for Redis or Valkey.
+"""`raftkv export`: stores the data of a running node or of an archive as an RDB file for Redis or Valkey.
 
 A node writes the file itself, as its answer to SYNC; see `raftkv.server.rdb`. So does one node of each
 shard, and their files are joined. Each says first which slots it has. If a move between their checkpoints has
@@ -10,12 +10,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import secrets
 import shutil
 import signal
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import astuple, dataclass, field
 from functools import partial
 from pathlib import Path
@@ -23,23 +24,22 @@ from typing import Any, BinaryIO, Final
 
 import hiredis
 
-from raftkv.cli.backup.sharded import opened_shard, read_shards
 from raftkv.cli.client import Address, CliFailure, Login, NodeClient, encode_request
 from raftkv.cli.offline.inspect import progress_bar
+from raftkv.cli.restore.main import StoredSlots, describe, read_slots, restored_state, visit_shards
+from raftkv.cli.restore.moments import Selection
 from raftkv.cli.shard.view import ASK_SHARDS
 from raftkv.cli.transfer.shards import (
-    NO_SHARD,
     Shard,
     reachable_node,
     shards_in,
     together,
 )
-from raftkv.engine.offline.backups import Backup, opened_backup
 from raftkv.engine.offline.findings import OnProgress
 from raftkv.engine.offline.owner import as_owner
 from raftkv.engine.storage.files import sync_directory
 from raftkv.engine.transport.sockets import failure_text
-from raftkv.server.core.keyspace.ownership import FIRST_SHARD, SlotRanges
+from raftkv.server.core.keyspace.ownership import FIRST_SHARD
 from raftkv.server.rdb.encoding import Opcode, checksum_of
 from raftkv.server.rdb.file_reader import Limits, RdbReader
 from raftkv.server.rdb.file_writer import ExportProgress, ExportRefused, Loader, Share, write_rdb
@@ -73,8 +73,8 @@ class _Output:
 
     def __init__(self, result: BinaryIO, directory: Path, on_progress: OnProgress) -> None:
         self._result = result
-        self._directory = directory
-        self._on_progress = on_progress
+        self.directory = directory
+        self.on_progress = on_progress
         self.files: list[_ShardFile] = []
 
     @contextlib.contextmanager
@@ -84,7 +84,7 @@ class _Output:
         self._result.truncate()
         with contextlib.ExitStack() as stack:
             others = [
-                stack.enter_context(tempfile.TemporaryFile(dir=self._directory)) for _ in range(1, count)
+                stack.enter_context(tempfile.TemporaryFile(dir=self.directory)) for _ in range(1, count)
             ]
             self.files = [_ShardFile(file) for file in (self._result, *others)]
             yield self.files
@@ -105,7 +105,7 @@ class _Output:
         own.file.write(part)
         own.progress = progress
         total = self.progress
-        self._on_progress("exporting keys", total.written_count, total.total_count)
+        self.on_progress("exporting keys", total.written_count, total.total_count)
 
     @property
     def progress(self) -> ExportProgress:
@@ -134,7 +134,7 @@ class _Output:
         checksum = checksum_of(header)
         while data := result.read(_READ_BYTES):
             checksum = checksum_of(data, checksum)
-            self._on_progress("joining the shards", result.tell(), size_bytes)
+            self.on_progress("joining the shards", result.tell(), size_bytes)
         result.write(checksum)
 
 
@@ -223,37 +223,55 @@ async def _receive(node: Address, reader: asyncio.StreamReader, output: _Output,
                 output.on_part(own, reply[0], ExportProgress(*reply[1:]))
 
 
-def export_backup(path: Path, target: Path, loader: Loader) -> None:
-    """Export the data of a backup. Raises CliFailure, BackupDamaged, StorageFailure."""
+def export_backup(selection: Selection, target: Path, loader: Loader) -> None:
+    """Export a moment of an archive. Raises CliFailure, StorageFailure."""
+    _store(target, partial(_convert, selection, loader, None))
 
-    def convert(backup: Backup, slots: SlotRanges | None, output: _Output, own: _ShardFile) -> None:
-        # Copying verifies the files, and unpacks a tar file.
-        with tempfile.TemporaryDirectory(".part", f"{target.name}.", target.absolute().parent) as state:
-            for file in backup.manifest.files:
-                with open(Path(state) / file.name, "wb") as copy:
-                    copy.writelines(backup.pieces(file))
-            try:
-                write_rdb(
-                    Path(state),
-                    loader,
-                    partial(output.on_share, own),
-                    partial(output.on_part, own),
-                    slots=slots,
-                )
-            except ExportRefused as refusal:
-                raise CliFailure(str(refusal)) from None
 
-    def convert_all(output: _Output) -> None:
-        shards: Mapping[int, SlotRanges | None] = read_shards(path) or {NO_SHARD: None}
-        try:
-            with output.collecting(len(shards)) as files:
-                for (number, slots), own in zip(sorted(shards.items()), files, strict=True):
-                    with opened_backup(path) if number == NO_SHARD else opened_shard(path, number) as backup:
-                        convert(backup, slots, output, own)
-        except _SlotsMoved:
-            raise CliFailure(f"{path} has only one shard; name a backup of the whole cluster") from None
+@contextlib.contextmanager
+def temporary_export(
+    selection: Selection, pattern: re.Pattern[bytes] | None, directory: Path
+) -> Iterator[Path]:
+    """Yield an RDB file in `directory` with the keys of a moment, or with those that match `pattern`.
 
-    _store(target, convert_all)
+    Equal arguments give equal files, so an import can continue with another one. Root acts as the owner of
+    the directory meanwhile. Raises CliFailure, StorageFailure, OSError.
+    """
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the files are deleted
+    with as_owner(directory), contextlib.ExitStack() as stack:
+        if not directory.exists():
+            directory.mkdir(parents=True)
+            stack.callback(directory.rmdir)
+        scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(".part", "raftkv-", directory)))
+        path = scratch / "keys.rdb"
+        with open(path, "xb+") as file, progress_bar(is_logged=True) as on_progress:
+            # Unlike the format of Redis, that of Valkey has room for every expiry time of a field.
+            _convert(selection, "valkey", pattern, _Output(file, scratch, on_progress))
+        yield path
+
+
+def _convert(
+    selection: Selection, loader: Loader, pattern: re.Pattern[bytes] | None, output: _Output
+) -> None:
+    """Restore all shards in the output's directory, and write their keys."""
+    paths = {}
+    with contextlib.ExitStack() as stack:
+
+        def restore(number: int) -> StoredSlots:
+            moment = selection.moment_of(number)
+            sys.stderr.write(f"reading {describe(moment)}\n")
+            paths[number] = stack.enter_context(restored_state(moment, output.directory, output.on_progress))
+            return read_slots(paths[number])
+
+        shards = visit_shards(selection, restore)
+        with output.collecting(len(shards)) as files:
+            for (number, slots), own in zip(shards.items(), files, strict=True):
+                on_share = partial(output.on_share, own)
+                on_part = partial(output.on_part, own)
+                try:
+                    write_rdb(paths[number], loader, on_share, on_part, slots=slots, pattern=pattern)
+                except ExportRefused as refusal:
+                    raise CliFailure(str(refusal)) from None
 
 
 def _store(target: Path, produce: Callable[[_Output], None]) -> None:
@@ -267,7 +285,7 @@ def _store(target: Path, produce: Callable[[_Output], None]) -> None:
     part_path = target.with_name(f"{target.name}.{secrets.token_hex(4)}.part")
     with as_owner(directory):
         try:
-            with open(part_path, "xb+") as file, progress_bar() as on_progress:
+            with open(part_path, "xb+") as file, progress_bar(is_logged=True) as on_progress:
                 output = _Output(file, directory, on_progress)
                 produce(output)
                 file.flush()

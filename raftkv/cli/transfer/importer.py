@@ -2,6 +2,7 @@
 
     master --PSYNC--> `spool` --> `batches` --> `target` --RAFT IMPORT APPLY--> cluster
     file -----------------------> `batches`
+    archive --`export`--> file
 
 An import has a *part* for the file, or for each master. Each shard stores its position in each part together
 with its data, so this process can be killed at any time. The next one continues at the earliest of them, and
@@ -106,6 +107,16 @@ def run(
             return await work(target)
 
     return asyncio.run(connected())
+
+
+def check_login(address: Address | None, *, login: Login) -> None:
+    """Raise CliFailure unless the cluster at `address`, if there is one, answers and allows imports."""
+
+    async def ask(target: Target | None) -> None:
+        if target is not None:
+            await target.running_import()
+
+    run(ask, address, login=login)
 
 
 def _say(text: str) -> None:

@@ -13,6 +13,7 @@ that loads the file drops them. A shard writes only the keys of the slots that i
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -39,6 +40,8 @@ Loader = Literal["both", "redis", "valkey"]
 
 _PART_BYTES: Final = 256 << 10
 _CACHE_BYTES: Final = 8 << 20
+#: The progress is also reported after so many keys that don't match.
+_SKIPPED_PER_PART: Final = 10_000
 
 
 class ExportRefused(Exception):
@@ -75,12 +78,14 @@ def write_rdb(
     *,
     has_keys: bool = True,
     slots: SlotRanges | None = None,
+    pattern: re.Pattern[bytes] | None = None,
 ) -> None:
     """Encode the RocksDB state at `state_path` as an RDB file, and pass it to `on_part` in parts.
 
     `loader` is the kind of server that will load the file. The file has the function libraries, and with
     `has_keys` also the keys. `slots` overrides the slots that the shard serves, because a backup may also
-    have to supply slots that were being handed over. Makes a temporary directory inside `state_path`.
+    have to supply slots that were being handed over. With `pattern`, only keys that match it as a whole are
+    written. Makes a temporary directory inside `state_path`.
 
     `on_share` gets the shard and its slots before the first part. Raises ExportRefused before any callback,
     StorageFailure, and the OSErrors of the callbacks.
@@ -104,7 +109,7 @@ def write_rdb(
             if slots is None:
                 slots = ALL_SLOTS if keyspace.ownership is None else keyspace.ownership.ranges
             on_share(Share(table.shard if table else 0, slots))
-            _FileWriter(keyspace, slots, version, on_part).write_all(counts)
+            _FileWriter(keyspace, slots, version, on_part).write_all(counts, pattern)
             return
     raise ExportRefused(
         f"fields expire in {hashes_count} of the hashes, which Redis and Valkey store in different ways;"
@@ -142,7 +147,7 @@ class _FileWriter(PayloadWriter):
         #: The key whose value is written next.
         self._key = b""
 
-    def write_all(self, counts: dict[int, layout.KeyCount]) -> None:
+    def write_all(self, counts: dict[int, layout.KeyCount], pattern: re.Pattern[bytes] | None) -> None:
         self._progress.total_count = sum(count.keys for count in counts.values())
         self.put((b"VALKEY%03d" if self.is_for_valkey else b"REDIS%04d") % self._version)
         dump_libraries(self._keyspace, self)
@@ -151,22 +156,27 @@ class _FileWriter(PayloadWriter):
             self.lengths(db)
             self.put(Opcode.DB_SIZES.to_bytes())
             self.lengths(count.keys, count.expiring)
-            self._write_keys(db)
+            self._write_keys(db, pattern)
         self.put(Opcode.END.to_bytes())
         self._flush()
         self._on_part(self._checksum, self._progress)
 
-    def _write_keys(self, db: int) -> None:
+    def _write_keys(self, db: int, pattern: re.Pattern[bytes] | None) -> None:
         keyspace = self._keyspace
         keyspace.db = db
         rows = keyspace.rows.scan(*layout.db_range(layout.KEYS, keyspace.database_map.of(db)))
         if self._slots != ALL_SLOTS:
             rows = Ownership(self._slots, keyspace.database_map.of(0)).visible(rows)
         for row_key, row in rows:
+            self._key = layout.key_of(row_key)
+            if pattern is not None and not pattern.fullmatch(self._key):
+                self._progress.total_count -= 1
+                if self._progress.total_count % _SKIPPED_PER_PART == 0:
+                    self._flush()
+                continue
             kind, expires_ms, _ = layout.unpack_value(row)
             if expires_ms:
                 self.put(Opcode.EXPIRES_MS.to_bytes() + expires_ms.to_bytes(8, "little"))
-            self._key = layout.key_of(row_key)
             for _ in dump_value(keyspace, self, self._key, kind, row[layout.VALUE_OFFSET :]):
                 pass
             self._progress.written_count += 1
