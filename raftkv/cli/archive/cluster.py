@@ -156,13 +156,13 @@ class ClusterArchive:
                             copy.seek(offset)
                             self._write(name, self._keys.encrypt(copy.read(PART_BYTES)))
                             new_bytes += copy.tell() - offset
+            on_bytes(done_bytes, manifest.size_bytes)
             lock.renew()
             snapshot = StoredSnapshot(history, Position.of(manifest), self.now_ms())
             self._write(snapshot.name, msgpack.encode(_SnapshotContent(manifest.encode(), node_id, tag)))
             if not self.stored_parts().issuperset(self.parts_of(snapshot)):
                 self.store.delete([f"{self.info.cluster_id}/{snapshot.name}"])
                 raise ArchiveBusy(f"{self.url}: files of the new snapshot were deleted meanwhile; try again")
-        on_bytes(done_bytes, manifest.size_bytes)
         return new_bytes
 
     # -- reading ----------------------------------------------------------------------------
@@ -244,7 +244,7 @@ class ClusterArchive:
                 raise NotRestorable(f"{self.url} can't restore {target}: its first write is later")
             for position, (history, _) in list(places.items()):
                 # A period may end between two entries of the same millisecond.
-                is_cut_short = (position.term, position.time_ms) == (best.term, best.time_ms)
+                is_cut_short = position.time_ms == best.time_ms and history is not places[best][0]
                 # Reverted volumes keep their old time until the next write. That hides no lost write.
                 has_no_write_yet = position.time_ms == history.snapshots[0].position.time_ms
                 if position != best and (is_cut_short or has_no_write_yet):
