@@ -49,5 +49,6 @@ nav:
   - Internals:
       - internals/architecture.md
       - internals/shards.md
+      - internals/backups.md
       - internals/verification.md
       - internals/performance.md
