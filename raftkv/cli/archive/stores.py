@@ -168,9 +168,9 @@ class Bucket:
             raise ArchiveError(f"{url} needs the package obstore; {INSTALL_ADVICE}") from None
         self._errors = (BaseError, OSError, ValueError)
         try:
+            # With `client_options`, obstore would ignore variables such as AWS_ALLOW_HTTP and AWS_TIMEOUT.
             self._store = from_url(
                 self.url,
-                client_options={"timeout": os.environ.get("AWS_TIMEOUT", "60s")},
                 retry_config={
                     "max_retries": 8,
                     "retry_timeout": timedelta(minutes=2),
