@@ -408,7 +408,12 @@ class Proposals:
             answer = self._run_batch(batch, short_turn)
             count = len(answer.replies)
             commands_count += count
-            done = batch.cut(count) if count < batch.count else queue.pop()
+            if count >= batch.count:
+                done = queue.pop()
+            elif count:
+                done = batch.cut(count)
+            else:  # its first command has to begin an entry
+                break
             if answer.origin is None:
                 own.append((done, answer))
             else:
@@ -447,7 +452,7 @@ class Proposals:
         return entry_id
 
     def _run_batch(self, batch: PendingBatch, short_turn: ShortTurn | None) -> Answer:
-        """Run commands from the start of a batch until the entry is full, at least one.
+        """Run commands from the start of a batch until the entry is full; see `StateMachine.execute`.
 
         In a short turn, run them in small steps, and also stop when the turn ends.
         """
@@ -470,6 +475,8 @@ class Proposals:
                 elif done_count > first:
                     rest = SubBatch(sub_batch.context, sub_batch.commands[done_count - first :])
                 machine.execute(rest, answer)
+                if not answer.replies:
+                    return answer
         return answer
 
     def _forward_queued(self, leader_id: int) -> None:

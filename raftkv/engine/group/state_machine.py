@@ -67,7 +67,10 @@ class StateMachine(Protocol):
         """True if the entry should take no further command."""
 
     def execute(self, sub_batch: SubBatch, answer: Answer, /) -> None:
-        """Run the first commands, at least one, and append a reply for each to `answer`."""
+        """Run the first commands, and append a reply for each to `answer`.
+
+        At least one runs, unless it has to begin an entry and this entry has changes. The entry is full then.
+        """
 
     def has_due(self, time_ms: int, /) -> bool:
         """True if `remove_due` has work at this time. It may be called between entries."""

@@ -59,6 +59,16 @@ TOO_SLOW: Final = Error(
 )
 _EXEC_OUT_OF_MEMORY: Final = Error(f"EXECABORT Transaction discarded because of: {OUT_OF_MEMORY.text}")
 
+#: These commands begin a log entry, so that a restore to the entry before has all earlier writes.
+_FLUSHES: Final = frozenset({b"flushall", b"flushdb"})
+_EXEC_OR_FLUSHES: Final = _FLUSHES | {EXEC}
+#: The time limit of an entry that ends before a flush. It has always passed.
+_ENDED_NS: Final = -1
+
+
+class _NeedsNewEntry(Exception):
+    """The next request has a flush, and the log entry has changes already. Nothing of the request has run."""
+
 
 class Runner:
     """Runs the commands of one log entry, or one read-only transaction or script, within their limits."""
@@ -99,15 +109,15 @@ class Runner:
 
     @property
     def is_full(self) -> bool:
-        """True if the log entry being built has reached its size or time limit."""
+        """True if the log entry being built has reached its size or time limit, or ends before a flush."""
         keyspace = self._keyspace
         return keyspace.rows.size_bytes >= FULL_ENTRY_BYTES or keyspace.timer_ns() > self._full_ns
 
     def run(self, sub_batch: SubBatch, eviction: Eviction) -> list[Reply]:
         """Run the commands of one client's `sub_batch` in order, until the log entry is full.
 
-        Return one reply for each command that ran, which is at least one. `eviction` makes room between
-        commands. Raises RowStoreFailure.
+        Return one reply for each command that ran. That is at least one, unless the first is a flush that
+        has to begin the next entry. `eviction` makes room between commands. Raises RowStoreFailure.
         """
         keyspace = self._keyspace
         commands = sub_batch.commands
@@ -149,10 +159,15 @@ class Runner:
                 spec = known(args[0])
                 if spec is None or not spec.args_min <= len(args) <= spec.args_max:
                     spec = self._commands.resolve(args)
-                if spec.name == EXEC:
+                if spec.name not in _EXEC_OR_FLUSHES:
+                    reply = self._run_call(spec, args)
+                elif spec.name == EXEC:
                     reply = self._run_transaction(decode_transaction(args[1]))
                 else:
+                    self._check_may_flush()
                     reply = self._run_call(spec, args)
+            except _NeedsNewEntry:
+                break
             except CommandError as refused:  # the client's node runs a newer release
                 reply = refused.reply
             except LimitExceeded as exceeded:
@@ -173,6 +188,13 @@ class Runner:
         if sizes.total_bytes > limit_bytes:
             eviction.make_room()
         return replies
+
+    def _check_may_flush(self) -> None:
+        """Raise _NeedsNewEntry if the log entry being built has changed any row. Do so once per entry."""
+        rows = self._keyspace.rows
+        if (rows.puts or rows.ranges) and self._full_ns != _ENDED_NS:
+            self._full_ns = _ENDED_NS
+            raise _NeedsNewEntry
 
     def read_transaction(self, transaction: Transaction) -> Reply:
         """Run a transaction of READ commands. Raises ReadsDueKey, LimitExceeded."""
@@ -269,9 +291,13 @@ class Runner:
         """Run the commands of a transaction and return its reply, unless a check or WATCH refuses it.
 
         Raises CommandError, before anything has run, if this release does not know one of the commands.
+        Raises _NeedsNewEntry.
         """
         keyspace = self._keyspace
         specs = [self._commands.resolve(call.args) for call in transaction.calls]
+        for spec in specs:
+            if spec.name in _FLUSHES:
+                self._check_may_flush()
         if (error := self._transaction_refusal(transaction, specs)) is not None:
             return error
         if (refusal := transaction.refusal(keyspace)) is not None:

@@ -1,0 +1,45 @@
+"""A flush begins a log entry, so that a restore to the entry before it loses no other write."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.engine.group.batch import decode_payload
+from raftkv.server.core.executor.runner import Runner
+from tests.support.driven.cluster import three_nodes
+
+
+def flushed_writes_count(writer_id: int, flusher_id: int, flush: list[str]) -> int:
+    """Send a write and a flush at once. Return the number of keys that no entry has, because of the flush."""
+    cluster = three_nodes()
+    cluster.run(500)
+    core = cluster[1].group.core
+    first = core.last_applied + 1
+    writer = cluster[writer_id].connect_standalone()
+    flusher = cluster[flusher_id].connect_standalone()
+    writer.send("INCR before")
+    flusher.send(*flush, "INCR after")
+    cluster.run(100)
+    assert writer.replies() == [1]
+    assert flusher.replies()[len(flush) :] == [1]
+    assert writer.ask("KEYS *") == [[b"after"]]
+    changes = [decode_payload(entry.payload).changes for entry in core.applied_entries(first, 1 << 20)]
+    return sum(len(each.set_and_removed) for each in changes)
+
+
+@pytest.mark.parametrize(("writer_id", "flusher_id"), [(1, 1), (2, 2), (2, 3)])
+@pytest.mark.parametrize(
+    "flush", [["FLUSHALL"], ["SET a 1", "FLUSHDB", "SET b 1", "FLUSHDB"], ["MULTI", "FLUSHALL", "EXEC"]]
+)
+def test_each_write_before_a_flush_is_in_an_earlier_entry(
+    writer_id: int, flusher_id: int, flush: list[str]
+) -> None:
+    assert flushed_writes_count(writer_id, flusher_id, flush) == 0
+
+
+@pytest.mark.parametrize(("writer_id", "flusher_id"), [(1, 1), (2, 3)])
+def test_a_flush_in_the_middle_of_an_entry_is_caught(
+    writer_id: int, flusher_id: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Runner, "_check_may_flush", lambda _runner: None)
+    assert flushed_writes_count(writer_id, flusher_id, ["FLUSHALL"]) == 1
