@@ -165,7 +165,6 @@ class Server(CoreServer):
         )
 
         parts: dict[type, object] = {
-            Backups: self.backups,
             CoreServer: self,
             Engine: self.engine,
             Executor: self.executor,

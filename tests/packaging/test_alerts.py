@@ -33,6 +33,7 @@ REQUESTS = "raftkv_request_duration_seconds"
 UNKNOWN = 'raftkv_server_proposals_failed_total{reason="unknown"}'
 CHANGES = "raftkv_server_leader_changes_seen_total"
 BACKUP = "raftkv_backup_last_success_timestamp_seconds"
+BACKUP_LAG = "raftkv_backup_lag_seconds"
 EXPIRY = 'raftkv_tls_certificate_expiry_timestamp_seconds{file="node.pem"}'
 BUILD = 'raftkv_build_info{version="%d"}'
 CONNECTED = 'raftkv_network_peer_connected{To="%d"}'
@@ -86,6 +87,7 @@ def healthy(node_id: int, minute: int) -> dict[str, float]:
         UNKNOWN: 0,
         TIME_LEAD: 0,
         EXPIRY: 90 * DAY_MINUTES * 60,
+        BACKUP_LAG: 3,
         BACKUP: (minute - minute % DAY_MINUTES) * 60 if node_id == 2 else 0,
         **histogram(FSYNCS, 1000 * minute),
         **histogram(REQUESTS, 1000 * minute),
@@ -190,6 +192,9 @@ FAULTS: dict[str, tuple[Fault, dict[str, int]]] = {
         lambda _id, minutes: {BACKUP: FAULT_MINUTE * 60 if minutes == 0 else 0},
         {"BackupTooOld": DAY_MINUTES + 121},
     ),
+    "copier stopped": (lambda _id, minutes: {BACKUP_LAG: 61 + 60 * minutes}, {"BackupLags": 5}),
+    "copier stopped, and nodes restarted": (lambda _id, _: {BACKUP_LAG: STALE}, {"BackupLags": 5}),
+    "copier does not reach a node": (lambda node_id, _: {BACKUP_LAG: 900} if node_id == 1 else {}, {}),
     "unfinished upgrade": (
         lambda node_id, _: {BUILD % 1: STALE, BUILD % 2: 1} if node_id == 1 else {},
         {"MixedVersions": DAY_MINUTES},

@@ -54,5 +54,7 @@ def _show_verdict(console: Console, fields: dict[str, Any]) -> None:
     if fields["is_serving"]:
         count = fields["survivable_failures"]
         console.print(f"survives {count or 'no'} more {'failure' if count == 1 else 'failures'}")
+    if (lag_ms := fields["backup_lag_ms"]) is not None:
+        console.print(f"the backup lags by {lag_ms // 1000} s")
     for line in (*fields["problems"], *fields.get("moves", ()), *fields["notes"]):
         console.print(line, soft_wrap=True)

@@ -7,6 +7,9 @@ A follower that is being sent a snapshot needs all entries written since the sna
 need another one. The log is kept for it up to `Disks.kept_log_bytes_max`, which can shrink as the disk fills
 up. The entries are dropped within a second after the log exceeds that limit or the follower has caught up.
 
+The log is also kept for `raftkv backup` (`LogHolds`), but only up to half of that limit. So a slow archive
+loses its entries before it can cost a follower another snapshot.
+
 While the disk is short of space, no later writes would cause the flushes and compactions that free it. So
 once a second the state is flushed and compacted if it has changed, and the log is dropped with its tail.
 RocksDB starts no compactions meanwhile, because it would not check if there is room for them.
@@ -28,6 +31,7 @@ from typing import Final
 
 from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.group.clock import Clock
+from raftkv.engine.group.log_holds import LogHolds
 from raftkv.engine.group.ticker import Interval
 from raftkv.engine.storage.log.protocols import AnyGroupLog
 from raftkv.engine.storage.space import Disks
@@ -60,6 +64,7 @@ class Compactor:
         self._settings = settings
         self._log = group_log
         self._disks = disks
+        self.holds = LogHolds(clock)
         #: Followers that were sent a snapshot need the entries after this index. None if there are none.
         self._needed_index = needed_index
         #: True while a snapshot arrives. It needs the free space, and will replace the state.
@@ -176,6 +181,9 @@ class Compactor:
     def _droppable_index(self, index: int) -> int:
         """Return the last index that may be dropped, at most `index`."""
         index = min(index, self._disks.kv_store.durable_index, self._log.last_index)
+        held = self.holds.first_held(self._log.first_index)
+        if held is not None and 2 * self._disks.log_store.size_bytes() <= self._disks.kept_log_bytes_max():
+            index = min(index, held - 1)
         needed_index = self._needed_index()
         # If the follower needs entries that are already dropped, it needs another snapshot anyway.
         if needed_index is None or not self._log.first_index <= needed_index + 1 <= index:

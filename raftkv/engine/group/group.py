@@ -350,6 +350,13 @@ class Group:
         self.wake()
         return entry_id
 
+    def maybe_log_time(self) -> EntryId | None:
+        """As the leader, propose an entry that only carries the log time. Return its id. None if refused."""
+        if self.applier.is_stalled or not self.proposals.may_make_entry():
+            return None
+        self.wake()
+        return self.proposals.make_entry()
+
     # -- events -----------------------------------------------------------------------------
 
     def offer_snapshot(self, entry_id: EntryId, membership: bytes) -> bool:

@@ -1,32 +1,88 @@
-"""RAFT BACKUP: the server's side of `raftkv backup`, on top of the engine's `Backups`."""
+"""RAFT BACKUP: the server's side of `raftkv backup`, on top of the engine's `Backups` and `LogHolds`."""
 
 from __future__ import annotations
 
+import logging
 from typing import Final
 
+from msgspec import Struct, json
+
+from raftkv.engine.engine import Engine
 from raftkv.engine.snapshots.backups import READ_BYTES_MAX, BackupError, BackupInUse, Backups
+from raftkv.engine.storage.errors import LogCorrupted
+from raftkv.raft.codec import encode_entry
+from raftkv.raft.types import Compacted
 from raftkv.server.core.checks import NO_TABLE, refusal_of_all
 from raftkv.server.core.clients.tasks import wait_until
 from raftkv.server.core.command_table import integer_of
-from raftkv.server.core.resp.replies import OK, SYNTAX_ERROR, Error, Reply, cluster_down
+from raftkv.server.core.resp.replies import OK, SYNTAX_ERROR, Error, Reply, cluster_down, try_again
 from raftkv.server.core.session.session import Session
+from raftkv.server.monitoring.probe import NodeProbe
+
+log = logging.getLogger(__name__)
 
 _CANCELLED: Final = Error("ERR the backup was cancelled")
+_NAME_BYTES_MAX: Final = 64
 
 
-async def on_backup(backups: Backups, session: Session, args: list[bytes]) -> Reply:
-    """Let a client copy a consistent state of this node, file by file, while the node serves.
+class SourceState(Struct):
+    """The reply to RAFT BACKUP STATE: what `raftkv backup` needs to choose the node that it reads from."""
+
+    #: The id of the node's Raft group, in hex digits.
+    cluster_id: str
+    node_id: int
+    #: 0 in a cluster without shards.
+    shard: int
+    term: int
+    has_leader: bool
+    #: True if the node leads, and has applied all entries of earlier terms.
+    is_leader: bool
+    applied_index: int
+    #: The hosts and ports of the members, for clients.
+    members: list[tuple[str, int]]
+    #: The members whose data is damaged, or differs from the majority's. Only the leader knows them.
+    unsound_ids: list[int]
+
+
+async def on_backup(probe: NodeProbe, session: Session, args: list[bytes]) -> Reply:
+    """Let a client copy a consistent state of this node, file by file, and its log, while the node serves.
 
         RAFT BACKUP BEGIN [STALE]                  ->  [id, manifest, cluster id, node id]
         RAFT BACKUP READ id file offset length     ->  the bytes
         RAFT BACKUP END id [COMPLETE]              ->  OK
+        RAFT BACKUP STATE [cluster]                ->  a `SourceState` as JSON
+        RAFT BACKUP LOG cluster first max-bytes    ->  applied entries, or null if `first` is not in the log
+        RAFT BACKUP HOLD cluster name first [time] ->  OK
+        RAFT BACKUP MARK cluster                   ->  the index of a new entry without changes
 
     A node keeps one backup at a time. It removes a backup that no client has read for 90 s. If the client
     has left, the next BEGIN removes its backup. A node without a leader refuses BEGIN, because it may have
     been removed from the cluster long ago, and its data would be old. With STALE it makes the backup anyway.
     COMPLETE tells the node that the client has verified and stored the backup. The metrics show when.
+
+    HOLD keeps the log from `first` on; see `LogHolds`. With `time`, it also reports that the archive ends
+    with that entry, which has this log time. MARK lets an idle leader show that its log has reached the
+    present. `cluster` is the expected cluster id, because another cluster may have taken over the address.
     """
+    backups = probe.backups
     word = args[2].lower()
+    if (word, len(args)) in (
+        (b"state", 3),
+        (b"state", 4),
+        (b"log", 6),
+        (b"hold", 6),
+        (b"hold", 7),
+        (b"mark", 4),
+    ):
+        engine = probe.engine
+        if len(args) > 3 and args[3] != engine.admission.cluster_id.hex().encode():
+            return Error("ERR this node belongs to another cluster")
+        if word == b"state":
+            return json.encode(_state_of(probe, session))
+        if word == b"mark":
+            entry_id = engine.group.maybe_log_time()
+            return try_again("this node can't log an entry now") if entry_id is None else entry_id.index
+        return _read_log(engine, args) if word == b"log" else _hold(engine, args)
     try:
         if word == b"begin" and [arg.lower() for arg in args[3:]] in ([], [b"stale"]):
             return await _begin(backups, session, may_be_stale=len(args) == 4)
@@ -60,3 +116,45 @@ async def _read(backups: Backups, session: Session, args: list[bytes]) -> Reply:
     if not 0 < length <= READ_BYTES_MAX:
         return Error(f"ERR length must be between 1 and {READ_BYTES_MAX}")
     return await wait_until(backups.read(args[3], name, offset, length, lambda: session.is_closing))
+
+
+def _state_of(probe: NodeProbe, session: Session) -> SourceState:
+    status = session.cluster_status()
+    return SourceState(
+        cluster_id=status.cluster_id.hex(),
+        node_id=status.node_id,
+        shard=session.node.keyspace.shard_number,
+        term=status.raft.current_term,
+        has_leader=status.has_leader,
+        is_leader=probe.engine.group.is_serving,
+        applied_index=status.raft.last_applied,
+        members=[(each.host, each.port) for each in status.members],
+        unsound_ids=[each.node_id for each in status.members if each.is_damaged or each.has_other_data],
+    )
+
+
+def _read_log(engine: Engine, args: list[bytes]) -> Reply:
+    """Return only applied entries. They are committed, and so equal on all nodes."""
+    core = engine.group.core
+    first = integer_of(args[4], least=1)
+    bytes_max = min(integer_of(args[5], least=0), READ_BYTES_MAX)
+    if first > core.last_applied:
+        return []
+    try:
+        return [encode_entry(entry) for entry in core.applied_entries(first, bytes_max)]
+    except Compacted:
+        return None
+    except LogCorrupted as damage:  # the node itself no longer needs this entry
+        log.warning("backup: %s", damage)
+        return None
+
+
+def _hold(engine: Engine, args: list[bytes]) -> Reply:
+    holds = engine.compactor.holds
+    first = integer_of(args[5], least=0)
+    if len(args[4]) > _NAME_BYTES_MAX:
+        return Error(f"ERR the name must have at most {_NAME_BYTES_MAX} bytes")
+    if len(args) == 7:
+        holds.on_archived(first, integer_of(args[6], least=0), now_ms=engine.group.now_ms())
+    holds.hold(args[4], first)
+    return OK

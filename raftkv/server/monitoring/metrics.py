@@ -353,6 +353,11 @@ METRICS: Final = {
             "Unix time at which a backup from this node was last completed. 0 if none was since its start.",
             lambda s: s.probe.backups.completed_s,
         ),
+        Metric(
+            "raftkv_backup_lag_seconds", "gauge",
+            "Age of the oldest entry that the archive lacks. Absent unless a backup follows the log.",
+            lambda s: None if (lag_ms := s.probe.backup_lag_ms()) is None else lag_ms / 1000,
+        ),
     ),
     _SHARDS: (
         Metric("raftkv_shard_slots", "gauge", "Slots that this node's shard serves.", _served_slots_count),

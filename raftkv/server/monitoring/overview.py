@@ -58,6 +58,8 @@ class Overview:
     #: How many more nodes may fail. It is the minimum over all shards, because all failures may hit one
     #: shard.
     survivable_failures: int = 0
+    #: The largest lag of a shard's archive. None without `raftkv backup --follow`.
+    backup_lag_ms: int | None = None
     moves: list[str] = field(default_factory=list)
     shards: list[ShardSummary] = field(default_factory=list)
 
@@ -138,6 +140,7 @@ def overview_of(
     else:
         verdict = f"serves: {count}"
     is_serving = not (failed or unlisted_count)
+    lags_ms = [each.backup_lag_ms for each in groups.values() if each.backup_lag_ms is not None]
     return Overview(
         verdict,
         problems,
@@ -146,6 +149,7 @@ def overview_of(
         is_serving=is_serving,
         serves_reads=not (down or unlisted_count),
         survivable_failures=min(each.survivable_failures for each in summaries) if is_serving else 0,
+        backup_lag_ms=max(lags_ms, default=None),
         moves=moves,
         shards=summaries,
     )

@@ -56,10 +56,20 @@ class NodeProbe:
         self._memory_startup_bytes = resident_bytes()
 
     def on_second(self) -> None:
-        """Sample the command and network counters, for INFO's per-second rates."""
+        """Sample the command and network counters, for INFO's per-second rates, and the backup's lag."""
         context = self.clients.context
         totals = Totals(sum(context.calls.values()), context.input_bytes, context.output_bytes)
         self.statistics.rates.sample(self.clock.now_ns(), totals)
+        group = self.engine.group
+        holds = self.engine.compactor.holds
+        if holds.archived_index:
+            holds.on_second(group.core.last_applied, group.now_ms())
+
+    def backup_lag_ms(self) -> int | None:
+        """Return how far `raftkv backup --follow` lags behind this node. None if no copier reports."""
+        group = self.engine.group
+        holds = self.engine.compactor.holds
+        return holds.lag_ms(group.core.last_applied, group.now_ms()) if holds.archived_index else None
 
     def counters(self) -> Counters:
         """Return the counters since the start or the last CONFIG RESETSTAT."""

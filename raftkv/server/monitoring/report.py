@@ -108,6 +108,10 @@ class NodeReport(Struct):
     #: Number of its connections to and from other nodes that have no TLS. None if `tls_cluster` is off.
     plain_links: int | None
 
+    #: The last entry that `raftkv backup --follow` has reported as archived, and the age of the next one.
+    archived_index: int = 0
+    backup_lag_ms: int | None = None
+
     @property
     def myself(self) -> MemberReport:
         return next(member for member in self.members if member.node_id == self.node_id)

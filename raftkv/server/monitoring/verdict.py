@@ -31,6 +31,8 @@ DISK_TEXTS: Final[Mapping[str | None, str]] = {
 REFUSAL_MARKS: Final = {"maxclients": "at maxclients", "password": "password refused", "loading": "loading"}
 #: A node that has not applied this many committed entries is a problem.
 _LAG_MAX: Final = 1000
+#: An archive that lags by more gets a note. It does not change the health, because clients are not affected.
+_BACKUP_LAG_MS_MAX: Final = 60_000
 #: The fields that are copied from a `NodeReport` into its `NodeSummary`.
 _REPEATED: Final = (
     *("role", "term", "commit_index", "applied_index", "last_index", "pid", "release", "is_open"),
@@ -122,6 +124,8 @@ class GroupStatus:
     addresses: dict[str, list[str]] = field(default_factory=dict)
     #: The master name for Sentinel clients. None if no member has a port for them.
     sentinel_name: str | None = None
+    #: The age of the oldest entry that the archive lacks. None without `raftkv backup --follow`.
+    backup_lag_ms: int | None = None
     #: Ordered by id.
     nodes: list[NodeSummary] = field(default_factory=list)
 
@@ -170,6 +174,11 @@ def judge(answers: Sequence[NodeReport], refusals: Mapping[str, Refusal]) -> Gro
     if newest.import_source is not None:
         problems.append(f"clients can't write until the import of {newest.import_source} has ended")
     addresses = _addresses_in(newest)
+    notes = _list_notes(reports, voters) + _zone_notes(newest, voters) + _timing_notes(reports)
+    # The copier may not reach all nodes, and a node that is cut off does not know the newest entries.
+    lag_ms = max(reports.values(), key=lambda each: (each.archived_index, each.applied_index)).backup_lag_ms
+    if lag_ms is not None and lag_ms > _BACKUP_LAG_MS_MAX:
+        notes.append("the backup does not keep up; read the log of `raftkv backup --follow`")
     return GroupStatus(
         verdict=verdict,
         health="failed" if not is_serving else "degraded" if problems else "ok",
@@ -177,7 +186,7 @@ def judge(answers: Sequence[NodeReport], refusals: Mapping[str, Refusal]) -> Gro
         serves_reads=serves_reads,
         survivable_failures=_survivable_failures(newest, nodes) if is_serving else 0,
         problems=problems,
-        notes=_list_notes(reports, voters) + _zone_notes(newest, voters) + _timing_notes(reports),
+        notes=notes,
         cluster_id=newest.cluster_id,
         shard=max(each.shard for each in reports.values()),  # a damaged node may not know it
         term=newest.term,
@@ -188,6 +197,7 @@ def judge(answers: Sequence[NodeReport], refusals: Mapping[str, Refusal]) -> Gro
         cluster_version_held_back_by=newest.cluster_version_held_back_by,
         addresses=addresses,
         sentinel_name=newest.sentinel_name if addresses.keys() & {"sentinel", "tls_sentinel"} else None,
+        backup_lag_ms=lag_ms,
         nodes=nodes,
     )
 

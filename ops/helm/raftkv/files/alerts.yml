@@ -239,6 +239,21 @@ groups:
         annotations:
           summary: "No backup of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} was completed in the last day."
 
+      # A node that is cut off does not know the newest entries. A node that restarts has no lag until the copier
+      # reports again, so a lag that has vanished from all nodes counts too.
+      - alert: RaftkvBackupLags
+        expr: >
+          min by (job, shard) (raftkv_backup_lag_seconds and on (job, instance) raftkv_server_has_leader == 1) > 60
+          or (
+            max by (job, shard) (last_over_time(raftkv_backup_lag_seconds[1d]))
+            unless on (job, shard) raftkv_backup_lag_seconds
+            and on (job, shard) raftkv_server_has_leader == 1
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The archive of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} lacks the newest writes."
+
       # Across shards, because slots only move between shards with the same cluster version.
       - alert: RaftkvMixedVersions
         expr: count by (job) (count by (job, version) (raftkv_build_info)) > 1

@@ -154,7 +154,8 @@ async function refresh() {
   if (error) return showVerdict("failed", "This node does not answer", "The cluster may still serve. Try the console of another node.");
   const count = view.survivable_failures;
   const survives = view.is_serving ? `It survives ${count || "no"} more ${count === 1 ? "failure" : "failures"}.` : "";
-  showVerdict(view.health, `The cluster ${view.verdict}`, sentences(view.problems), survives, sentences(view.notes));
+  const backup = view.backup_lag_ms === null ? "" : ` The backup lags by ${Math.floor(view.backup_lag_ms / 1000)} s.`;
+  showVerdict(view.health, `The cluster ${view.verdict}`, sentences(view.problems), survives + backup, sentences(view.notes));
   const shard = view.shard ? `shard ${view.shard} · ` : "";
   fill(byId("about"), `${shard}cluster ${view.cluster_id.slice(0, 8)} · node ${view.node_id} · user ${view.user}`);
   showShards(view);

@@ -13,6 +13,7 @@ import pytest
 from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.config.settings import EngineConfig
 from raftkv.engine.group.compaction import Compactor
+from raftkv.engine.group.log_holds import HOLD_SECONDS, HOLDS_MAX
 from tests.support.clock import DrivenClock
 
 
@@ -289,3 +290,54 @@ def test_a_quiet_node_compacts_only_after_a_snapshot_transfer(
     setattr(group, name, after)
     group.pass_second()
     assert group.calls == ["compact"]
+
+
+def test_held_entries_stay_until_the_slowest_copier_has_them() -> None:
+    group = Group()
+    group.flush_at(20)
+    group.compactor.holds.hold(b"slow", 5)
+    group.compactor.holds.hold(b"fast", 12)
+    assert group.flush_at(40) == [4]
+    group.compactor.holds.hold(b"slow", 0)
+    assert group.flush_at(60) == [11]
+
+
+def test_a_hold_expires_without_new_writes() -> None:
+    group = Group()
+    group.flush_at(20)
+    group.compactor.holds.hold(b"gone", 5)
+    assert group.flush_at(40) == [4]
+    group.clock.advance(1000 * (HOLD_SECONDS - 2))
+    assert group.pass_second() == []
+    group.clock.advance(1000)
+    assert group.pass_second() == [20]
+
+
+def test_a_slow_archive_loses_its_entries_before_a_follower_does() -> None:
+    """Afterwards its hold has no effect, although the copier repeats it."""
+    group = Group()
+    group.log_bytes_max = 10_000
+    group.flush_at(20)
+    group.needed_index = 18
+    group.compactor.holds.hold(b"slow", 5)
+    assert group.flush_at(40) == [4]
+    assert group.flush_at(60) == [18]
+    group.needed_index = None
+    group.compactor.holds.hold(b"slow", 5)
+    assert group.pass_second() == [40]
+
+
+def test_a_hold_gives_way_when_the_disk_fills_up() -> None:
+    group = Group()
+    group.compactor.holds.hold(b"slow", 1)
+    assert group.flush_at(20) + group.flush_at(40) == []
+    group.log_bytes_max = -1
+    group.is_short = True
+    assert group.pass_second() == [40]
+
+
+def test_a_hold_too_many_ends_the_oldest() -> None:
+    holds = Group().compactor.holds
+    for first in range(1, HOLDS_MAX + 2):
+        holds.hold(b"%d" % first, first)
+    assert holds.first_held(1) == 2

@@ -1,14 +1,23 @@
-"""RAFT BACKUP: the refused requests. `tests.integration.test_backup` makes real backups."""
+"""RAFT BACKUP: the log, the lag, and refused requests. The integration tests make real backups."""
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
+from raftkv.engine.group.batch import Payload, decode_payload
+from raftkv.engine.group.log_holds import REPORT_SECONDS
 from raftkv.engine.snapshots.backups import READ_BYTES_MAX
+from raftkv.raft.codec import decode_entry
 from raftkv.server.core.resp.replies import NOT_AN_INTEGER, SYNTAX_ERROR, Error
+from raftkv.server.monitoring.reporter import node_report
+from raftkv.server.monitoring.verdict import GroupStatus, judge
 from tests.support.driven.cluster import (
+    Node,
     node_without_leader,
     single_node,
+    three_nodes,
 )
 
 
@@ -27,6 +36,8 @@ def test_a_node_without_a_leader_gives_no_backup_unless_it_may_be_stale() -> Non
         (("x",), SYNTAX_ERROR),
         (("begin", "x"), SYNTAX_ERROR),
         (("read", "1234", "CURRENT", "0"), SYNTAX_ERROR),
+        (("log", "ab", "1"), SYNTAX_ERROR),
+        (("log", "ab", "1", "1"), Error("ERR this node belongs to another cluster")),
         (("end",), SYNTAX_ERROR),
         (("end", "1234", "x"), SYNTAX_ERROR),
         (("read", "1234", "CURRENT", "x", "1"), NOT_AN_INTEGER),
@@ -40,3 +51,68 @@ def test_a_node_without_a_leader_gives_no_backup_unless_it_may_be_stale() -> Non
 def test_what_it_does_not_understand_is_refused(words: tuple[str, ...], error: Error) -> None:
     """Every size has a maximum."""
     assert str(single_node().ask(f"RAFT BACKUP {' '.join(words)}")[0]) == error.text
+
+
+def ask(node: Node, word: str, *words: object) -> Any:
+    """Send a subcommand with the node's cluster id."""
+    cluster_id = node.server.status().cluster_id.hex()
+    return node.ask(" ".join(map(str, ("RAFT BACKUP", word, cluster_id, *words))))[0]
+
+
+def payloads_after(node: Node, index: int) -> list[Payload]:
+    return [decode_payload(decode_entry(each).payload) for each in ask(node, "LOG", index + 1, 1 << 20)]
+
+
+def test_the_log_has_only_committed_entries() -> None:
+    """The entry of a leader that is cut off may be replaced, so it must never reach an archive."""
+    cluster = three_nodes()
+    leader = cluster[1]
+    index = leader.group.core.last_applied
+    leader.ask("SET a 1")
+    cluster.isolate(1)
+    assert leader.ask("SET b 1") == []
+    assert leader.group.core.last_index == index + 2
+    assert len(payloads_after(leader, index)) == 1
+    assert payloads_after(leader, index + 1) == []
+
+
+def test_only_the_leader_marks_the_time() -> None:
+    cluster = three_nodes()
+    cluster.run(500)
+    assert str(ask(cluster[2], "MARK")) == "TRYAGAIN this node can't log an entry now"
+    (mark,) = payloads_after(cluster[1], ask(cluster[1], "MARK") - 1)
+    assert (mark.time_ms, mark.changes.puts) == (cluster[1].group.now_ms(), {})
+
+
+def test_the_lag_is_the_age_of_the_oldest_entry_that_the_archive_lacks() -> None:
+    """Time without writes does not count. The copier does not reach node 3."""
+    cluster = three_nodes()
+    cluster.tell_addresses()
+    leader = cluster[1]
+
+    def status() -> GroupStatus:
+        return judge([node_report(cluster[each].server.probe) for each in (3, 2, 1)], {})
+
+    def report() -> None:
+        for node in (leader, cluster[2]):
+            ask(node, "HOLD", "name", leader.group.core.last_applied, leader.server.executor.log_time_ms)
+
+    assert status().backup_lag_ms is None
+    report()
+    cluster.run_seconds(3)
+    assert status().backup_lag_ms == 0
+    leader.ask("SET a 1")
+    cluster.run_seconds(61)
+    assert status().backup_lag_ms == pytest.approx(61_000, abs=1000)
+    assert status().notes == ["the backup does not keep up; read the log of `raftkv backup --follow`"]
+    assert status().health == "ok"
+    report()
+    assert (status().backup_lag_ms, status().notes) == (0, [])
+
+
+def test_an_archive_that_was_given_up_is_forgotten() -> None:
+    node = single_node()
+    ask(node, "HOLD", "name", 1, 0)
+    node.clock.advance(1000 * REPORT_SECONDS + 1)
+    node.server.probe.on_second()
+    assert node.server.probe.backup_lag_ms() is None

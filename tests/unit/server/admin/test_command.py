@@ -245,7 +245,10 @@ def test_help_is_written_from_the_docs() -> None:
     assert lines[first : first + 4] + lines[-2:] == [
         Simple("DIGEST"),
         Simple("    Returns a digest of all data, and the log index that it belongs to."),
-        Simple("BACKUP (BEGIN [STALE]|READ <id> <file> <offset> <length>|END <id> [COMPLETE])"),
+        Simple(
+            "BACKUP (BEGIN [STALE]|READ <id> <file> <offset> <length>|END <id> [COMPLETE]|STATE [<cluster>]"
+            "|LOG <cluster> <first> <max-bytes>|HOLD <cluster> <name> <first> [<time>]|MARK <cluster>)"
+        ),
         Simple("    Transfers a consistent copy of the state, file by file."),
         Simple("HELP"),
         Simple("    Lists the subcommands."),
