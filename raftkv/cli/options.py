@@ -6,6 +6,7 @@ import functools
 import inspect
 import json
 import os
+import re
 import ssl
 import sys
 from collections.abc import Callable, Mapping
@@ -214,6 +215,13 @@ def address_of(text: str | None, tls: ssl.SSLContext | None = None, *, option: s
     except ValueError as refusal:
         raise ConfigError(f"{text!r} {refusal}", source=option) from None
     return Address(host, port, tls)
+
+
+def duration_ms_of(text: str, *, option: str) -> int:
+    """Parse a duration such as 14d. Raises ConfigError."""
+    if not (found := re.fullmatch(r"([1-9][0-9]{0,8})([smhd])", text)):
+        raise ConfigError(f"expected a duration such as 90s, 30m, 12h or 14d, not {text!r}", source=option)
+    return int(found[1]) * {"s": 1, "m": 60, "h": 3600, "d": 86_400}[found[2]] * 1000
 
 
 def write_result(text: str, value: object, *, is_json: bool) -> None:

@@ -180,17 +180,6 @@ def test_second_backup_waits_for_its_turn(filled: Cluster) -> None:
     other.close()
 
 
-def test_backup_goes_on_where_it_was_cut_off(filled: Cluster, tmp_path: Path) -> None:
-    """Complete files are not transferred again."""
-    node = filled.node(2)
-    whole = backed_up(node, tmp_path / "whole")
-    part = tmp_path / "again.part" / "0123"
-    shutil.copytree(whole / "files", part / "files")
-    inodes = {file.stat().st_ino for file in (part / "files").glob("*.sst")}
-    again = backed_up(node, tmp_path / "again")
-    assert inodes & {file.stat().st_ino for file in (again / "files").glob("*.sst")}
-
-
 def test_backup_needs_the_password(tmp_path: Path) -> None:
     """It looks for the password as `raftkv status` does."""
     with Cluster(tmp_path, node_count=1, settings={"requirepass": "secret"}) as cluster:

@@ -1,1 +1,4 @@
-"""`raftkv backup` and `raftkv restore`. Start with `main`; `sharded` handles several shards."""
+"""`raftkv backup`: copies a running cluster into an archive.
+
+Start with `main`, which runs a `copier` for each shard. `source` talks to the nodes.
+"""

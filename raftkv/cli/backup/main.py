@@ -1,336 +1,281 @@
-"""`raftkv backup` and `raftkv restore`: download a backup from a running node, verify it, and restore it.
+"""`raftkv backup`: finds the groups of a cluster, and decides when the `Copier` of each one works.
 
-`raftkv.engine.offline.backups` defines the format of backups, and `sharded` that of a sharded cluster's.
+Shards are restored to one common time, and the archive shows that a shard has reached a time only by a later
+entry. So whenever one shard has changed, the idle ones log an entry. Such entries change no rows and cause no
+further ones, so an idle cluster adds nothing to the archive.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
+import os
+import signal
 import sys
+import threading
 import time
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from functools import partial
-from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-import hiredis
-
-from raftkv import __version__
-from raftkv.cli.backup.sharded import SetWriter, opened_shard, origin_of_set, read_shards
-from raftkv.cli.client import Address, CliFailure, ConnectionBroken, Login, NodeClient, encode_request
+from raftkv.cli.archive.archive import Archive
+from raftkv.cli.archive.errors import ArchiveBusy, ArchiveError
+from raftkv.cli.archive.history import format_time
+from raftkv.cli.backup.copier import Copier, Job
+from raftkv.cli.backup.source import Nodes
+from raftkv.cli.client import Address, CliFailure
 from raftkv.cli.offline.inspect import progress_bar
-from raftkv.cli.offline.rows import time_text
-from raftkv.cli.shard.view import ASK_SHARDS, view_in
-from raftkv.engine.offline.backups import (
-    Backup,
-    BackupInfo,
-    BackupWriter,
-    opened_backup,
-    part_of,
-    verify_backup,
-)
-from raftkv.engine.offline.findings import OnProgress
-from raftkv.engine.offline.retention import NAME_FORMAT, delete_old_backups, next_backup, origin_of_backup
-from raftkv.engine.snapshots.limits import TokenBucket, TransferLimits
-from raftkv.engine.snapshots.messages import ChunkRequest, Decline, Done, Offer, SnapshotMessage, make_chunk
-from raftkv.engine.snapshots.receiver import SnapshotReceiver
-from raftkv.engine.storage.errors import SnapshotRefused
-from raftkv.engine.storage.state.incoming import IncomingSnapshot
-from raftkv.engine.storage.state.manifest import Manifest
-from raftkv.engine.storage.threads import Worker
-from raftkv.raft.types import ProtocolError
-from raftkv.server.core.keyspace.ownership import minus
-from raftkv.server.sharding.state.repair import complete_slots, slots_by_newest_owner
-from raftkv.server.sharding.state.table import count_slots
+from raftkv.engine.storage.errors import StorageFailure
+from raftkv.server.core.keyspace.ownership import FIRST_SHARD
 
-_CHUNK_BYTES: Final = 1 << 20
-_WINDOW_CHUNKS: Final = 4
-#: Longest waits for a chunk, and for the node to prepare the backup. Both outlast a long write.
-_ANSWER_SECONDS_MAX: Final = 100.0
-_BEGIN_SECONDS_MAX: Final = 600.0
-#: Number of attempts to repeat a request, and the seconds between two.
-_RETRIES_MAX: Final = 5
+log = logging.getLogger(__name__)
+
+#: The log is copied, and the list of shards is read, this often.
+ROUND_SECONDS: Final = 5.0
+#: Pause until the copier checks again whether work is due. That needs no request.
+_CHECK_SECONDS: Final = 0.25
+#: The first pause after a failure. With --follow it doubles, for snapshots up to the maximum.
 _RETRY_SECONDS: Final = 1.0
-#: Pause until the rate of the download is checked again.
-_PAUSE_SECONDS: Final = 0.005
-#: How often shards are backed up again, because slots have reached them since their backup.
-_REPEATS_MAX: Final = 10
+_SNAPSHOT_RETRY_SECONDS_MAX: Final = 60.0
+#: Without --follow: the attempts for each step, which outlast an election, and for the common time.
+_ATTEMPTS_MAX: Final = 6
+_COMMON_TIME_ATTEMPTS_MAX: Final = 60
+#: A failure that lasts is logged again after this time.
+_WARNING_SECONDS: Final = 60.0
+#: After SIGTERM or SIGINT, the rest of the log may take this long.
+_STOP_SECONDS_MAX: Final = 20.0
 
-#: By number: the hosts and ports of a shard's nodes, the leader first.
-_Shards = dict[int, list[tuple[str, int]]]
 
+def run_backup(archive: Archive, job: Job) -> None:
+    """Copy a snapshot of each shard, or follow the cluster until a signal arrives.
 
-def run_backup(
-    node: Address,
-    target: Path,
-    *,
-    login: Login,
-    rate_bytes_max: int = 0,
-    may_be_stale: bool = False,
-    shard: int | None = None,
-) -> None:
-    """Download a backup, with at most `rate_bytes_max` bytes per second (0: no limit).
-
-    `may_be_stale` accepts the data of a node that has no leader. A sharded cluster is backed up as a whole,
-    unless `shard` is given. Raises CliFailure, StorageFailure, SnapshotRefused, BackupDamaged. The part that
-    has arrived by then is kept.
+    Raises CliFailure, StorageFailure and OSError. While it follows, it logs these and tries again.
     """
-    if target.exists():
-        raise CliFailure(f"{target} already exists; choose another path")
-    if not target.absolute().parent.is_dir():
-        raise CliFailure(f"the directory {target.absolute().parent} does not exist")
-    logging.basicConfig(format="raftkv: %(message)s")  # for the warnings of the receiver
-    with progress_bar(is_in_bytes=True) as on_progress:
-        job = _Job(node, login, TokenBucket(rate_bytes_max), may_be_stale, on_progress)
-        summary = asyncio.run(job.run(target, shard))
-    sys.stdout.write(f"{target}: {summary}\n")
-
-
-def back_up_any(
-    nodes: Sequence[Address], path: Path, keep_count: int | None, back_up: Callable[[Address, Path], None]
-) -> None:
-    """Call `back_up(node, target)` for one node after the other, until it succeeds. Raises the last failure.
-
-    With `keep_count`, `path` is a directory that keeps so many dated backups.
-    """
-    if keep_count and not path.is_dir():
-        raise CliFailure(f"the directory {path} does not exist")
-    name = time.strftime(NAME_FORMAT, time.gmtime())
-    with next_backup(path, name) if keep_count else contextlib.nullcontext(path) as target:
-        for node in nodes[:-1]:
-            try:
-                back_up(node, target)
-                break
-            except (CliFailure, SnapshotRefused) as failure:
-                sys.stderr.write(f"raftkv: {failure}; trying the next node\n")
-        else:
-            back_up(nodes[-1], target)
-        if keep_count:
-            origin_of = origin_of_backup if read_shards(target) is None else origin_of_set
-            for old in delete_old_backups(target, keep_count, origin_of):
-                sys.stdout.write(f"{old}: deleted\n")
-
-
-def run_verify(path: Path) -> int:
-    """Verify a backup, print what it contains, and return the exit code. Raises BackupDamaged, OSError."""
-    faults = []
-    if (shards := read_shards(path)) is None:
-        with opened_backup(path) as backup:
-            faults += _verify(backup)
-    for number, slots in (shards or {}).items():
-        sys.stdout.write(f"shard {number}, with {count_slots(slots)} slots\n")
-        with opened_shard(path, number) as backup:
-            faults += _verify(backup)
-    if not faults:
-        sys.stdout.write("no damage found\n")
-    elif shards:
-        sys.stdout.write("damage found\n")
-    return 1 if faults else 0
-
-
-def _verify(backup: Backup) -> list[str]:
-    with progress_bar(is_in_bytes=True) as on_progress:
-        faults = verify_backup(backup, partial(on_progress, "verifying"))
-    info = backup.info
-    sys.stdout.write(
-        f"backup {backup.path}: {_content_of(backup.manifest)}\n"
-        f"made {time_text(info.made_ms)} from node {info.node_id} of cluster {info.cluster_id},"
-        f" by raftkv {info.version}\n"
-    )
-    for fault in faults:
-        sys.stdout.write(f"DAMAGED: {fault}\n")
-    return faults
-
-
-def _content_of(manifest: Manifest) -> str:
-    return (
-        f"the state after entry {manifest.index} of term {manifest.term}"
-        f" ({time_text(manifest.log_time_ms)}), {manifest.size_bytes} bytes"
-    )
-
-
-@dataclass(frozen=True, slots=True)
-class _Job:
-    """One run of `raftkv backup`. The downloads of all shards share its rate and its progress bars."""
-
-    node: Address
-    login: Login
-    bucket: TokenBucket
-    may_be_stale: bool
-    on_progress: OnProgress
-
-    async def run(self, target: Path, number: int | None) -> str:
-        """Back up the node's cluster, or only the shard with this number. Return a summary."""
-        download = _Download(self, self.node, "backup")
-        with contextlib.closing(download):
-            shards = await download.ask_shards()
-            if not shards and number is not None:
-                raise CliFailure(f"{self.node} is not a node of a sharded cluster; leave out --shard")
-            if not shards:
-                return await download.run(target)
-        if number is not None:
-            return await self._back_up_shard(shards, number, target)
-        return await self._back_up_all(shards, target)
-
-    async def _back_up_all(self, shards: _Shards, target: Path) -> str:
-        """Back up all shards at once. Repeat that for each one whose backup lacks slots that others sent."""
-        writer = SetWriter(target)
-        stored = {}
-        due = set(shards)
-        for _ in range(_REPEATS_MAX + 1):
-            backups = [self._back_up_shard(shards, number, writer.prepare(number)) for number in sorted(due)]
-            for outcome in await asyncio.gather(*backups, return_exceptions=True):
-                if isinstance(outcome, BaseException):
-                    raise outcome
-            stored.update({number: writer.read_slots(number) for number in due})
-            owners = slots_by_newest_owner([table for table, _ in stored.values()])
-            complete = {number: complete_slots(*each) for number, each in stored.items()}
-            lacking = {each: minus(slots, complete.get(each, ())) for each, slots in owners.items()}
-            with contextlib.closing(_Download(self, self.node, "")) as download:
-                shards = await download.ask_shards()
-            due = {number for number, slots in lacking.items() if slots} | (shards.keys() - stored.keys())
-            if not due:
-                writer.finish(owners)
-                return f"all slots, in the backups of the shards {', '.join(map(str, owners))}"
-            for number in sorted(due):
-                sys.stderr.write(
-                    f"raftkv: shard {number} is new or has got slots meanwhile; copying it now\n"
-                )
-        raise CliFailure(
-            "slots move faster than the shards can be copied; try again when the moves have ended"
+    with progress_bar(is_in_bytes=True, is_logged=True) as on_progress, archive.as_owner():
+        # Only now, because a progress bar replaces standard error, to keep the lines above itself.
+        logging.basicConfig(
+            format="%(asctime)s %(levelname)s %(message)s" if job.is_following else "raftkv: %(message)s"
         )
-
-    async def _back_up_shard(self, shards: _Shards, number: int, target: Path) -> str:
-        if number not in shards:
-            raise CliFailure(f"{self.node} knows no shard {number}, only {', '.join(map(str, shards))}")
-        failures = []
-        for host, port in shards[number]:
-            node = Address(host, port, self.node.tls)
-            try:
-                with contextlib.closing(_Download(self, node, f"shard {number}: backup")) as download:
-                    return await download.run(target)
-            except (CliFailure, SnapshotRefused) as failure:
-                failures.append(str(failure))
-        raise CliFailure(f"shard {number} can't be backed up: {'; '.join(failures)}")
+        logging.getLogger(__package__).setLevel(logging.INFO)
+        asyncio.run(_Run(archive, replace(job, on_progress=on_progress)).run())
 
 
-class _Download:
-    """Carries the messages of a `SnapshotReceiver` as RAFT BACKUP, over another connection if one breaks."""
+class _Run:
+    """One run of `raftkv backup`."""
 
-    def __init__(self, job: _Job, node: Address, title: str) -> None:
-        """`title` is for the progress bar."""
+    def __init__(self, archive: Archive, job: Job) -> None:
+        self._archive = archive
         self._job = job
-        self._node = node
-        self._title = title
-        self._client = NodeClient(node, login=job.login, encoding=None)
-        #: Identifies the backup that the node holds ready.
-        self._backup_id = b""
+        self._nodes = Nodes(job.login)
+        #: By the number of the shard. A cluster without shards counts as shard 1, which it may become.
+        self._copiers: dict[int, Copier] = {}
+        #: The endless tasks of each copier.
+        self._tasks: dict[Copier, list[asyncio.Task[None]]] = {}
+        self._task_group = asyncio.TaskGroup()
 
-    def close(self) -> None:
-        self._client.close()
-
-    async def ask_shards(self) -> _Shards:
-        """Return the shards of the node's cluster. Empty if it has none."""
-        (reply,) = await self._client.ask(encode_request(*ASK_SHARDS), seconds_max=_ANSWER_SECONDS_MAX)
-        view = view_in(reply, self._node)
-        return {} if view is None else {shard.number: shard.nodes for shard in view.shards}
-
-    async def run(self, target: Path) -> str:
-        """Download a backup, and return a summary."""
-        manifest, info = await self._begin(may_be_stale=self._job.may_be_stale)
-        outcome = []
+    async def run(self) -> None:
         try:
-            writer = BackupWriter(target, manifest)
-            await self._receive(writer.incoming, info.node_id, self._job.bucket)
-            writer.finish(info)
-            outcome = ["COMPLETE"]
-        except (CliFailure, SnapshotRefused):
-            part = part_of(target)
-            sys.stderr.write(f"raftkv: {part} has the received part; run the same command to resume\n")
-            raise
+            async with self._task_group:
+                await (self._follow() if self._job.is_following else self._copy_once())
+                for copier in list(self._tasks):
+                    self._stop(copier)
+        except ExceptionGroup as failures:
+            raise failures.exceptions[0] from None
         finally:
-            # If this fails, the node deletes its copy later by itself.
-            with contextlib.suppress(CliFailure):
-                await self._ask("END", self._backup_id, *outcome, seconds_max=2.0)
-        return f"{_content_of(manifest)}, from node {info.node_id} of cluster {info.cluster_id}"
+            self._nodes.close()
 
-    async def _begin(self, *, may_be_stale: bool) -> tuple[Manifest, BackupInfo]:
-        """Make the node prepare the backup."""
-        words = ("BEGIN", "STALE") if may_be_stale else ("BEGIN",)
-        for attempt in range(_RETRIES_MAX + 1):
-            try:
-                reply = await self._ask(*words, seconds_max=_BEGIN_SECONDS_MAX)
+    async def _copy_once(self) -> None:
+        await self._discover()
+        moment_ms = 0
+        for _ in range(_COMMON_TIME_ATTEMPTS_MAX):
+            for copier in self._copiers.values():
+                if copier.needs_first_snapshot:
+                    await self._retry(copier, copier.copy_snapshot)
+                    moment_ms = max(moment_ms, copier.changed_ms)
+            if not self._needs_common_time:
                 break
-            except CliFailure as refusal:
-                if "CLUSTERDOWN" not in str(refusal):
-                    raise
-                if attempt == _RETRIES_MAX:
-                    raise CliFailure(f"{refusal}; use --stale to back it up anyway") from None
-            await asyncio.sleep(_RETRY_SECONDS)  # there may be an election
-        try:
-            self._backup_id, manifest, cluster_id, node_id = reply
-            made_ms = time.time_ns() // 1_000_000
-            info = BackupInfo(cluster_id.decode(), int(node_id), made_ms, __version__)
-            return Manifest.decode(manifest), info
-        except (TypeError, ValueError, AttributeError, ProtocolError) as error:
-            raise CliFailure(f"{self._node} sent an invalid backup: {error}") from None
-
-    async def _receive(self, files: IncomingSnapshot, node_id: int, bucket: TokenBucket) -> None:
-        """Run a receiver until the files are verified. It needs no ticks, because `_read` loses no chunk."""
-        loop = asyncio.get_running_loop()
-        events = asyncio.Queue[object]()
-
-        def tell(event: SnapshotMessage | Callable[[], None] | BaseException) -> bool:
-            loop.call_soon_threadsafe(events.put_nowait, event)
-            return True
-
-        worker = Worker(on_failure=tell, call_soon_threadsafe=tell, name="backup")
-        receiver = SnapshotReceiver(
-            limits=TransferLimits(_WINDOW_CHUNKS, _CHUNK_BYTES),
-            send=lambda _to, message: tell(message),
-            worker=worker,
-            now_ns=time.monotonic_ns,
-            check_offer=lambda _offer: lambda: files,
-            on_complete=lambda _files: None,
-        )
-        snapshot_id = files.manifest.snapshot_id
-        size_bytes = files.manifest.size_bytes
-        receiver.on_message(node_id, Offer(snapshot_id, 0, node_id, 1, 0, _WINDOW_CHUNKS, _CHUNK_BYTES, b""))
-        title = f"{self._title} of node {node_id}"
-        with contextlib.closing(worker):
-            while not isinstance(event := await events.get(), Done):
-                if isinstance(event, ChunkRequest):
-                    data = await self._read(event, bucket)
-                    receiver.on_message(node_id, make_chunk(snapshot_id, event.name, event.offset, data))
-                elif isinstance(event, Decline):
-                    raise SnapshotRefused(event.reason)
-                elif isinstance(event, BaseException):
-                    raise event
-                elif callable(event):
-                    event()
-                self._job.on_progress(title, size_bytes - files.missing_bytes, size_bytes)
-
-    async def _read(self, want: ChunkRequest, bucket: TokenBucket) -> bytes:
-        while not bucket.is_open(time.monotonic_ns()):
-            await asyncio.sleep(_PAUSE_SECONDS)
-        bucket.take(want.length)
-        for attempt in range(_RETRIES_MAX + 1):
-            try:
-                data = await self._ask("READ", self._backup_id, want.name, want.offset, want.length)
+            for copier in self._copiers.values():
+                await self._retry(copier, partial(copier.copy_log, beyond_ms=moment_ms))
+            await self._retry("the cluster", self._discover)  # slots may have moved to a new shard
+            if all(copier.has_passed(moment_ms) for copier in self._copiers.values()):
                 break
-            except ConnectionBroken:
-                if attempt == _RETRIES_MAX:
-                    raise
             await asyncio.sleep(_RETRY_SECONDS)
-        if not isinstance(data, bytes) or len(data) != want.length:
-            raise CliFailure(f"{self._node} did not send the requested {want.length} bytes of {want.name}")
-        return data
+        else:
+            raise CliFailure(f"not all shards have reached {format_time(moment_ms)}; check their clocks")
+        for copier in self._copiers.values():
+            self._stop(copier)
+            await copier.release_log()
+        sys.stdout.write(f"{self._archive.url}: can be restored at {format_time(moment_ms)}\n")
+        for copier in self._copiers.values():
+            await self._retry(copier, copier.prune)
 
-    async def _ask(self, *words: str | bytes | int, seconds_max: float = _ANSWER_SECONDS_MAX) -> Any:
-        (reply,) = await self._client.ask(encode_request("RAFT", "BACKUP", *words), seconds_max=seconds_max)
-        if isinstance(reply, hiredis.ReplyError):
-            raise CliFailure(f"{self._node} answers: {reply}")
-        return reply
+    async def _follow(self) -> None:
+        stopping = asyncio.Event()
+        for number in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(number, stopping.set)
+        discovery = self._task_group.create_task(self._repeat("the cluster", self._discover))
+        await stopping.wait()
+        # A thread that waits for the store can't be cancelled. The archive is sound after a kill at any time.
+        timer = threading.Timer(_STOP_SECONDS_MAX, _give_up)
+        timer.daemon = True
+        timer.start()
+        discovery.cancel()
+        for _ in range(2 if self._needs_common_time else 1):  # the first pass finds the last change
+            await asyncio.gather(*map(self._copy_rest, self._copiers.values()))
+
+    @property
+    def _needs_common_time(self) -> bool:
+        return self._job.shard is None and any(each.folder.info.shard for each in self._copiers.values())
+
+    @property
+    def _changed_ms(self) -> int:
+        """The time that the logs of all shards have to pass. -1 without shards."""
+        return max(each.changed_ms for each in self._copiers.values()) if self._needs_common_time else -1
+
+    # -- the groups ---------------------------------------------------------------------------
+
+    async def _discover(self) -> None:
+        """Start a copier for each new group, and stop those of replaced and removed groups."""
+        job = self._job
+        known_ids = {each.folder.info.cluster_id for each in self._copiers.values()}
+        first = self._copiers.get(FIRST_SHARD)
+        answers = await self._nodes.states([*job.seeds, *(first.members if first else ())])
+        # Only the addresses that the user has named can lead to another cluster.
+        usable = [each for each in answers.items() if each[0] in job.seeds or each[1].cluster_id in known_ids]
+        if not usable:
+            raise CliFailure(f"{job.seeds[0]} does not answer")
+        node, state = max(
+            usable,
+            key=lambda each: (
+                each[1].has_leader,
+                each[1].cluster_id in known_ids,
+                each[1].shard == FIRST_SHARD,
+            ),
+        )
+        view = await self._nodes.shards(node) if state.shard else None
+        if view is None:
+            if job.shard is not None:
+                raise CliFailure(f"{node} is not a node of a sharded cluster; leave out --shard")
+            groups = {0: (state.cluster_id, state.members)}
+        else:
+            groups = {each.number: (each.cluster_id, each.nodes) for each in view.shards}
+            if missing := {FIRST_SHARD, job.shard or FIRST_SHARD} - groups.keys():
+                raise CliFailure(f"{node} knows no shard {min(missing)}, only {', '.join(map(str, groups))}")
+        first_id = "" if view is None else groups[FIRST_SHARD][0]
+        numbers = () if view is None else tuple(sorted(groups))
+
+        for key, copier in list(self._copiers.items()):
+            info = copier.folder.info
+            if any(cluster_id == info.cluster_id for cluster_id, _ in groups.values()):
+                continue
+            # Otherwise the node has not heard of this shard yet.
+            if view is None or key in groups or key in view.removed or info.first_shard_id != first_id:
+                log.warning("%s was replaced or removed; its backups stay in the archive", copier)
+                await self._copy_rest(copier)
+                self._stop(self._copiers.pop(key))
+
+        for number, (cluster_id, addresses) in groups.items():
+            if job.shard in (None, number):
+                members = [Address(host, port, node.tls) for host, port in addresses]
+                await self._adopt(number, cluster_id, members, first_id, numbers)
+
+    async def _adopt(
+        self, number: int, cluster_id: str, members: list[Address], first_id: str, numbers: tuple[int, ...]
+    ) -> None:
+        """Describe a group in the archive, and start its copier unless it has one.
+
+        `first_id` is the id of shard 1, and `numbers` are those of all shards. Both are empty without shards.
+        """
+        copier = self._copiers.get(number or FIRST_SHARD)
+        folder = None if copier is None else copier.folder
+        if folder is None or (folder.info.first_shard_id, folder.info.shards) != (first_id, numbers):
+            register = partial(
+                self._archive.register, cluster_id, shard=number, first_shard_id=first_id, shards=numbers
+            )
+            folder = await asyncio.to_thread(register)
+        if copier is not None:
+            copier.update(folder, members)
+            return
+        copier = Copier(self._job, self._nodes, folder, members)
+        work = []
+        if self._job.is_following:
+            await asyncio.to_thread(copier.resume)
+            work.append(self._copy_snapshots(copier))
+        self._copiers[number or FIRST_SHARD] = copier
+        if self._job.is_following or self._needs_common_time:
+            # The hold has a task of its own, because it must not expire while the archive hangs.
+            work += [self._copy_log(copier), self._repeat(copier, copier.hold_log)]
+        self._tasks[copier] = [self._task_group.create_task(each) for each in work]
+
+    def _stop(self, copier: Copier) -> None:
+        for task in self._tasks.pop(copier):
+            task.cancel()
+
+    # -- the work of one group ----------------------------------------------------------------
+
+    async def _copy_log(self, copier: Copier) -> None:
+        """Copy the log once per round. An idle shard also does so as soon as another one has changed."""
+        while True:
+            due_s = time.monotonic() + ROUND_SECONDS
+            own_ms = copier.changed_ms
+            target_ms = self._changed_ms
+            await self._retry(copier, partial(copier.copy_log, beyond_ms=target_ms))
+            is_idle = copier.changed_ms == own_ms
+            while time.monotonic() < due_s:
+                await asyncio.sleep(_CHECK_SECONDS)
+                if is_idle and self._changed_ms != target_ms:
+                    break
+
+    async def _copy_snapshots(self, copier: Copier) -> None:
+        while True:
+            while not copier.is_snapshot_due:
+                await asyncio.sleep(_CHECK_SECONDS)
+            await self._retry(copier, copier.copy_snapshot, pause_s_max=_SNAPSHOT_RETRY_SECONDS_MAX)
+            await self._retry(copier, copier.copy_log)
+            try:
+                await copier.prune()
+            except (CliFailure, StorageFailure, OSError) as failure:
+                log.warning("%s: old backups stay until the next snapshot: %s", copier, failure)
+
+    async def _copy_rest(self, copier: Copier) -> None:
+        try:
+            await copier.copy_log(beyond_ms=self._changed_ms)
+        except CliFailure as failure:
+            log.warning("%s: the archive may lack the last entries: %s", copier, failure)
+
+    async def _repeat(self, subject: object, step: Callable[[], Awaitable[None]]) -> None:
+        while True:
+            await self._retry(subject, step)
+            await asyncio.sleep(ROUND_SECONDS)
+
+    async def _retry(
+        self, subject: object, step: Callable[[], Awaitable[None]], *, pause_s_max: float = ROUND_SECONDS
+    ) -> None:
+        """Run `step` until it succeeds. Without --follow, raise CliFailure after a few attempts."""
+        pause_s = _RETRY_SECONDS
+        failures_count = 0
+        warn_at_s = time.monotonic()
+        while True:
+            try:
+                await step()
+                break
+            except (CliFailure, StorageFailure, OSError) as failure:
+                failures_count += 1
+                # The store's client has repeated its request already.
+                is_final = isinstance(failure, ArchiveError) and not isinstance(failure, ArchiveBusy)
+                if not self._job.is_following and (is_final or failures_count == _ATTEMPTS_MAX):
+                    raise CliFailure(f"{subject} can't be backed up: {failure}") from None
+                if time.monotonic() >= warn_at_s:
+                    warn_at_s = time.monotonic() + _WARNING_SECONDS
+                    log.warning("%s: %s; trying again", subject, failure)
+            await asyncio.sleep(pause_s)
+            if self._job.is_following:
+                pause_s = min(2 * pause_s, pause_s_max)
+        if failures_count:
+            log.info("%s: succeeded at attempt %d", subject, failures_count + 1)
+
+
+def _give_up() -> None:
+    log.warning("stopping although a node or the archive has not answered")
+    os._exit(0)

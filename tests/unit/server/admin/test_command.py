@@ -249,7 +249,7 @@ def test_help_is_written_from_the_docs() -> None:
             "BACKUP (BEGIN [STALE]|READ <id> <file> <offset> <length>|END <id> [COMPLETE]|STATE [<cluster>]"
             "|LOG <cluster> <first> <max-bytes>|HOLD <cluster> <name> <first> [<time>]|MARK <cluster>)"
         ),
-        Simple("    Transfers a consistent copy of the state, file by file."),
+        Simple("    Transfers a consistent copy of the state, and the log."),
         Simple("HELP"),
         Simple("    Lists the subcommands."),
     ]

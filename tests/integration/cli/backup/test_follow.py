@@ -1,0 +1,193 @@
+"""`raftkv backup` with real nodes: failovers, gaps, reverted disks, replaced clusters and shards."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import pytest
+
+from raftkv.cli.archive.archive import Archive
+from raftkv.cli.archive.cluster import ClusterArchive
+from raftkv.cli.archive.history import Position, Target, parse_target
+from raftkv.cli.backup.copier import Copier, Job
+from raftkv.cli.backup.source import Nodes
+from raftkv.cli.client import Address, Login
+from raftkv.engine.group.batch import decode_payload
+from raftkv.engine.snapshots.limits import TokenBucket
+from tests.integration.cli.command import environment, raftkv
+from tests.support.cluster import Cluster, NodeProcess
+from tests.support.shards import ShardedCluster
+from tests.support.waiting import SECONDS_MAX, wait_until
+
+
+@contextmanager
+def following(node: NodeProcess, path: Path, *options: str) -> Iterator[None]:
+    """Run a copier, and end it with SIGTERM."""
+    words = ["backup", str(path), "--follow", "--node", f"127.0.0.1:{node.port}", *options]
+    with subprocess.Popen([sys.executable, "-m", "raftkv", *words], env=environment()) as process:
+        try:
+            yield
+            process.terminate()
+            assert process.wait(SECONDS_MAX) == 0
+        finally:
+            process.kill()
+
+
+def wait_until_archived(node: NodeProcess) -> None:
+    def is_archived() -> bool:
+        fields = node.fields("RAFT", "INFO")
+        return fields["log_archived_index"] == fields["log_applied_index"]
+
+    wait_until(is_archived, "the archive to have all entries")
+
+
+def folders(path: Path) -> list[ClusterArchive]:
+    return Archive(str(path)).clusters()
+
+
+def replayed(folder: ClusterArchive) -> bytes:
+    """Return the payloads that a restore of the latest state replays."""
+    return b"".join(entry.payload for entry in folder.locate(Target()).entries())
+
+
+def copy_round(node: NodeProcess, path: Path) -> None:
+    """Do what a restarted copier does first."""
+    seeds = [Address("127.0.0.1", node.port)]
+    job = Job(
+        seeds=seeds, login=Login(), is_following=True, snapshot_interval_ms=10**9, bucket=TokenBucket(0)
+    )
+    folder = Archive(str(path)).register(json.loads(node.ask("RAFT", "BACKUP", "STATE"))["cluster_id"])
+
+    async def work() -> None:
+        with closing(Nodes(job.login)) as nodes:
+            copier = Copier(job, nodes, folder, seeds)
+            copier.resume()
+            await copier.copy_log()
+            if copier.is_snapshot_due:
+                await copier.copy_snapshot()
+            await copier.hold_log()
+
+    asyncio.run(work())
+
+
+def test_the_log_is_copied_through_the_loss_of_the_only_named_node(tmp_path: Path) -> None:
+    """The last write, which is larger than a segment, is copied when the copier stops."""
+    path = tmp_path / "archive"
+    with Cluster(tmp_path / "nodes") as cluster:
+        first = cluster.start_and_wait()
+        assert first.ask("ACL", "SETUSER", "backup", "on", ">secret", "+raft|backup") == b"OK"
+        with following(first, path, "--user", "backup", "--password", "secret"):
+            wait_until_archived(first)
+            assert first.ask("SET", "before-failover", 1) == b"OK"
+            first.kill()
+            leader = cluster.wait_for_leader()
+            wait_until_archived(leader)
+            told = raftkv("status", "--node", f"127.0.0.1:{leader.port}", cwd=tmp_path)
+            assert "\nthe backup lags by " in told.stdout
+            assert leader.ask("SET", "before-stop", b"x" * (5 << 20)) == b"OK"
+    (folder,) = folders(path)
+    assert len(folder.histories()) == 1
+    assert b"before-failover" in replayed(folder)
+    assert b"before-stop" in replayed(folder)
+
+
+def test_the_log_is_kept_for_an_absent_copier_and_its_loss_is_a_gap(tmp_path: Path) -> None:
+    path = tmp_path / "archive"
+    with Cluster(tmp_path / "nodes", node_count=1) as cluster:
+        node = cluster.start_and_wait()
+        copy_round(node, path)
+        assert node.ask("SET", "held", 1) == b"OK"
+        node.ask("RAFT", "COMPACT")
+        copy_round(node, path)
+        (folder,) = folders(path)
+        assert b"held" in replayed(folder)
+
+        node.kill()  # it forgets the hold
+        cluster.start_and_wait()
+        assert node.ask("SET", "dropped", 1) == b"OK"
+        node.ask("RAFT", "COMPACT")
+        copy_round(node, path)
+        old, new = folder.histories()
+        assert new.periods[0].first.index > old.end.index + 1
+
+
+@pytest.mark.parametrize(("writes_count", "is_broken"), [(1, False), (10, False), (10, True)])
+def test_a_reverted_disk_begins_a_new_history(
+    tmp_path: Path, writes_count: int, is_broken: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Indexes and terms repeat. A copier that compares only those mixes the two histories."""
+    if is_broken:
+        monkeypatch.setattr(Position, "is_at", lambda position, entry: position.term == entry.term)
+    path = tmp_path / "archive"
+    with Cluster(tmp_path / "nodes", node_count=1) as cluster:
+        node = cluster.start_and_wait()
+        copy_round(node, path)
+        node.terminate()
+        node.data_dir.rename(tmp_path / "volume")
+        for key, count in (("first", 10), ("second", writes_count)):
+            shutil.copytree(tmp_path / "volume", node.data_dir)
+            cluster.start_and_wait()
+            for number in range(count):
+                assert node.ask("SET", key, number) == b"OK"
+            node.kill()
+            cluster.start_and_wait()  # both logs now end with the same empty entry
+            if key == "second":
+                assert node.ask("SET", key, "last") == b"OK"
+            copy_round(node, path)
+            node.kill()
+            shutil.rmtree(node.data_dir)
+    (folder,) = folders(path)
+    assert len(folder.histories()) == (1 if is_broken else 2)
+
+
+def test_old_snapshots_are_pruned_but_not_those_of_a_replaced_cluster(tmp_path: Path) -> None:
+    """The copier starts before the cluster."""
+    path = tmp_path / "archive"
+
+    def wait_until_pruned(folder: ClusterArchive) -> None:
+        oldest = folder.histories()[0].snapshots[0]
+        wait_until(lambda: oldest not in folder.histories()[0].snapshots, "the oldest snapshot to go")
+
+    with Cluster(tmp_path / "nodes", node_count=1) as cluster:
+        node = cluster.node(1)
+        with following(node, path, "--snapshot-every", "1s", "--keep", "1s"):
+            wait_until_archived(cluster.start_and_wait())
+            node.kill()
+            shutil.rmtree(node.data_dir)
+            wait_until_archived(cluster.start_and_wait())
+            old, new = folders(path)
+            wait_until_pruned(new)
+    assert old.histories()[0].snapshots
+    assert [*old.faults(), *new.faults()] == []
+
+
+def test_all_shards_pass_a_common_time_although_one_is_idle(tmp_path: Path) -> None:
+    with ShardedCluster(tmp_path / "nodes", 2, node_count=1) as cluster:
+        cluster.start_and_wait()
+        first, second = cluster.nodes
+        told = raftkv("backup", "once", "--node", f"127.0.0.1:{second.port}", cwd=tmp_path)
+        assert told.returncode == 0, told.stderr
+        target = parse_target(told.stdout.split()[-1])
+        assert [each.locate(target).is_last for each in folders(tmp_path / "once")] == [False, False]
+
+        with following(second, tmp_path / "archive"):
+            wait_until_archived(first)
+            wait_until_archived(second)
+            busy, idle = folders(tmp_path / "archive")
+            assert first.ask("SET", "newest", 1) == b"OK"
+
+            def is_restorable() -> bool:
+                common_ms = min(each.histories()[0].end.time_ms for each in (busy, idle))
+                payloads = [each.payload for each in busy.locate(Target()).entries()]
+                return any(
+                    b"newest" in each and decode_payload(each).time_ms < common_ms for each in payloads
+                )
+
+            wait_until(is_restorable, "both shards to pass the write")
