@@ -61,9 +61,7 @@ def test_a_backup_while_slots_move_becomes_a_copy_beside_the_original(
     cluster: ShardedCluster, tmp_path: Path
 ) -> None:
     first, second = cluster.nodes
-    backup = tmp_path / "backup.tar"
-    series = tmp_path / "series"
-    series.mkdir()
+    backup = tmp_path / "backup"
     must_stop = Event()
 
     def move() -> None:
@@ -75,18 +73,21 @@ def test_a_backup_while_slots_move_becomes_a_copy_beside_the_original(
         moves = pool.submit(move)
         try:
             wait_until(lambda: json.loads(first.ask("RAFT", "SHARDS"))["shards"][0]["ended"][1:], "moves")
-            assert "all slots" in run(first, "backup", backup, "--node", address(second))
-            run(first, "backup", series / "raftkv-19700101T000000Z", "--node", address(first))
+            assert "can be restored at" in run(first, "backup", backup, "--node", address(second))
         finally:
             must_stop.set()
         moves.result(SECONDS_MAX)
-    assert "19700101T000000Z: deleted" in run(
-        first, "backup", series, "--keep", "1", "--node", address(first)
-    )
     assert run(first, "backup", "--verify", backup).endswith("no damage found\n")
-    (newest,) = series.glob("raftkv-*")
-    (newest / "shard-2" / "files" / "CURRENT").write_text("damaged")
-    assert "DAMAGED: CURRENT" in run(first, "backup", "--verify", newest, code=1)
+    damaged = Path(shutil.copytree(backup, tmp_path / "damaged"))
+    victim = min(damaged.glob(f"{second.raft()['raft_cluster_id']}/files/*"))
+    victim.write_text("damaged")
+    assert f"DAMAGED: {victim}" in run(first, "backup", "--verify", damaged, code=1)
+    cluster.run("move", "0-999", "--to", "2")
+    with client_of(cluster) as client:
+        client.delete(*KEYS[100:])
+    merged = run(first, "import", backup, "--to", address(second), "--merge", "--keep-existing")
+    assert "imported 500 keys" in merged
+    assert values_of(cluster) == dict.fromkeys(KEYS, b"old")
     set_all(cluster, "new")
 
     with ShardedCluster(tmp_path / "copy", 2, node_count=1) as copy:

@@ -54,6 +54,8 @@ def restore_node(moment: Moment, config: ServerConfig) -> None:
     info = moment.cluster.info
     names = ", ".join(str(each) for each, _ in members)
     _say(f"{config.data_dir}: node {node_id} of a new cluster of nodes {names}, with {describe(moment)}")
+    if not moment.is_last:
+        notes.append(f"the archive goes on to {moment.history.end}")
     if info.predecessors:
         notes.append(f"the archive also has earlier clusters, for --cluster: {', '.join(info.predecessors)}")
     for note in notes:

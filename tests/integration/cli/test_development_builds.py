@@ -1,4 +1,4 @@
-"""Directories and backups from before the first release are refused with advice, and stay unchanged."""
+"""Directories from before the first release are refused with advice, and stay unchanged."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.engine.storage.files import encode_fields
 from tests.integration.cli.command import raftkv
 from tests.integration.offline.closed_node import fingerprint, make_closed_node
 
@@ -37,17 +36,3 @@ def test_a_data_directory_is_refused(tmp_path: Path, command: str, content: str)
     assert "Use an empty directory" in told.stderr
     assert "Traceback" not in told.stderr
     assert fingerprint(tmp_path) == before
-
-
-@pytest.mark.parametrize("number", [1, 2, 3])
-def test_a_backup_is_refused_before_a_directory_is_made(tmp_path: Path, number: int) -> None:
-    fields = {"format": number, "cluster_id": "ab" * 16, "node_id": 1, "made_ms": 0, "version": "0.1.0"}
-    (tmp_path / "backup").mkdir()
-    (tmp_path / "backup/BACKUP").write_bytes(encode_fields(fields))
-    before = fingerprint(tmp_path)
-    told = raftkv(*f"restore backup {NODE} --data-dir data".split(), cwd=tmp_path)
-    assert told.returncode == 1
-    assert "made by a development build" in told.stderr
-    assert "restore it with that build" in told.stderr
-    assert fingerprint(tmp_path) == before
-    assert not (tmp_path / "data").exists()

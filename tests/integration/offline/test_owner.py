@@ -10,15 +10,19 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from raftkv.cli.backup.main import run_restore
+from raftkv.cli.archive.archive import Archive
+from raftkv.cli.archive.errors import AccessDenied
+from raftkv.cli.archive.history import Target
 from raftkv.cli.offline.inspect import run_check
 from raftkv.cli.offline.recover import run_recover
-from raftkv.engine.offline.backups import BackupDamaged, BackupInfo, BackupWriter
+from raftkv.cli.restore.main import restore_node
+from raftkv.cli.restore.moments import choose_moment
 from raftkv.engine.storage.errors import DataDirRefused, StorageFailure
 from raftkv.server.core.config.settings import ServerConfig
 from tests.integration.cli.command import raftkv
+from tests.integration.cli.restore.groups import small_archive
 from tests.integration.offline.closed_node import fingerprint, make_closed_node
-from tests.unit.engine.storage.states import send, snapshot_at
+from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
 
@@ -68,16 +72,12 @@ def owners_in(path: Path) -> set[tuple[int, int]]:
 
 
 def make_backup(target: Path) -> Path:
-    snapshot = snapshot_at(target.with_name("source"), 10, 20)
-    writer = BackupWriter(target, snapshot.manifest)
-    send(snapshot, writer.incoming)
-    assert writer.incoming.finish() == []
-    writer.finish(BackupInfo("ab" * 16, 2, 1_700_000_000_000, "0.1.0"))
+    small_archive(target)
     return target
 
 
 def restore(backup: Path, path: Path) -> None:
-    run_restore(backup, ServerConfig(data_dir=str(path)))
+    restore_node(choose_moment(Archive(str(backup)), Target()), ServerConfig(data_dir=str(path)))
 
 
 def test_recovery_leaves_all_files_to_the_owner(public: Path) -> None:
@@ -89,12 +89,10 @@ def test_recovery_leaves_all_files_to_the_owner(public: Path) -> None:
     assert owners_in(path) == {(USER, USER)}
 
 
-@pytest.mark.parametrize(("name", "below"), [("backup", ""), ("backup.tar", "new/node")])
-def test_restore_reads_as_root_and_writes_as_the_owner(
-    public: Path, tmp_path: Path, name: str, below: str
-) -> None:
+@pytest.mark.parametrize("below", ["", "new/node"])
+def test_restore_reads_as_root_and_writes_as_the_owner(public: Path, tmp_path: Path, below: str) -> None:
     path = given_to_user(public / "data")
-    restore(make_backup(tmp_path / name), path / below)
+    restore(make_backup(tmp_path / "backup"), path / below)
     assert (path / below / "IDENTITY").exists()
     assert owners_in(path) == {(USER, USER)}
 
@@ -115,18 +113,30 @@ def test_restore_writes_through_no_link(public: Path, secret: Path, name: str) -
         restore(make_backup(public / "backup"), path)
 
 
-def test_backup_creates_no_file_through_a_link(public: Path) -> None:
+def test_backup_creates_no_file_through_a_link(public: Path, tmp_path: Path, shared: Cluster) -> None:
     path = given_to_user(public / "backups")
-    plant_link(path / ".lock", public / "nologin")
-    assert "Permission denied" in raftkv("backup", "--keep", "1", str(path), cwd=public).stderr
-    assert not (public / "nologin").exists()
+    node = shared.node(1)
+    plant_link(path / node.raft()["raft_cluster_id"], tmp_path)
+    told = raftkv("backup", str(path), "--node", f"127.0.0.1:{node.port}", cwd=public)
+    assert "Permission denied" in told.stderr
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize("line", ["export dump.rdb --backup", "import --check", "backup --verify"])
+def test_temporary_states_are_read_as_root_and_leave_no_file_of_root(
+    public: Path, tmp_path: Path, line: str
+) -> None:
+    home = given_to_user(public / "home")
+    told = raftkv(*line.split(), str(make_backup(tmp_path / "backup")), cwd=home, TMPDIR=str(home))
+    assert "2 keys" in told.stdout, told.stderr
+    assert owners_in(home) == {(USER, USER)}
 
 
 def test_restore_copies_no_file_that_a_backup_links_to(public: Path, secret: Path) -> None:
     """The digest would refuse the file only after it was copied to where the user can read it."""
     backup = given_to_user(make_backup(public / "backup"))
-    plant_link(next(backup.glob("files/*.sst")), secret)
-    with pytest.raises(BackupDamaged, match="symbolic link of user 10001"):
+    plant_link(next(backup.glob("*/files/*")), secret)
+    with pytest.raises(AccessDenied, match="symbolic link of user 10001"):
         restore(backup, given_to_user(public / "data"))
 
 
@@ -136,7 +146,7 @@ def test_link_of_the_user_leads_to_no_directory_of_root(public: Path, tmp_path: 
     link = plant_link(home / "link", tmp_path)
     before = fingerprint(tmp_path)
     for source, path in ((backup, link), (backup, link / "new"), (link / "backup", home / "data")):
-        with pytest.raises(PermissionError, match="symbolic link of user 10001"):
+        with pytest.raises((PermissionError, AccessDenied), match="symbolic link of user 10001"):
             restore(source, path)
     assert fingerprint(tmp_path) == before
 

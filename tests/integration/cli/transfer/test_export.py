@@ -164,12 +164,11 @@ def test_a_node_without_a_majority_exports_nothing(cluster: Cluster, tmp_path: P
     assert "this node can't export now: CLUSTERDOWN" in done.stderr
 
 
-@pytest.mark.parametrize("name", ["backup", "backup.tar"])
-def test_a_backup_is_exported_without_a_cluster(node: NodeProcess, tmp_path: Path, name: str) -> None:
+def test_a_backup_is_exported_without_a_cluster(node: NodeProcess, tmp_path: Path) -> None:
     write(node.standalone_port, all_types())
-    assert raftkv("backup", name, "--node", f"127.0.0.1:{node.port}", cwd=tmp_path).returncode == 0
-    assert raftkv("export", "dump.rdb", "--backup", name, cwd=tmp_path).returncode == 0
-    assert sorted(os.listdir(tmp_path)) == [name, "dump.rdb"]
+    assert raftkv("backup", "archive", "--node", f"127.0.0.1:{node.port}", cwd=tmp_path).returncode == 0
+    assert raftkv("export", "dump.rdb", "--backup", "archive", cwd=tmp_path).returncode == 0
+    assert sorted(os.listdir(tmp_path)) == ["archive", "dump.rdb"]
     assert_loads_equal(node, tmp_path, "valkey-server")
 
 

@@ -281,11 +281,11 @@ def test_a_file_is_imported_and_exported_while_slots_move(
     assert _digest_of(home) == ask(source, "DEBUG", "DIGEST")
 
     (home := tmp_path / "old").mkdir()
-    assert raftkv("backup", "all.tar", "--node", node, cwd=home).returncode == 0
-    assert raftkv("export", "dump.rdb", "--backup", "all.tar", "--for", "redis", cwd=home).returncode == 0
+    assert raftkv("backup", "all", "--node", node, cwd=home).returncode == 0
+    assert raftkv("export", "dump.rdb", "--backup", "all", "--for", "redis", cwd=home).returncode == 0
     assert _digest_of(home) == ask(source, "DEBUG", "DIGEST")
-    assert raftkv("backup", "one.tar", "--node", node, "--shard", "1", cwd=home).returncode == 0
-    assert "has only one shard" in raftkv("export", "one.rdb", "--backup", "one.tar", cwd=home).stderr
+    assert raftkv("backup", "one", "--node", node, "--shard", "1", cwd=home).returncode == 0
+    assert "no backup of shard 2" in raftkv("export", "one.rdb", "--backup", "one", cwd=home).stderr
 
     (home := tmp_path / "parts").mkdir()
     command = ["redis-cli", "--cluster", "backup", f"127.0.0.1:{port}", str(home)]

@@ -1,0 +1,1 @@
+"""Tests of restoring, verifying, exporting and importing an archive."""

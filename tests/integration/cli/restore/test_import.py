@@ -1,0 +1,74 @@
+"""`raftkv import` brings the keys of an archive back into a running cluster."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from raftkv.cli.archive.archive import Archive
+from tests.integration.cli.command import raftkv
+from tests.integration.cli.restore.groups import CLUSTER_ID, archived_group
+from tests.integration.cli.transfer.samples import EXPIRING_FIELDS, LATE_MS, all_types, write
+from tests.support.cluster import Cluster, NodeProcess
+from tests.support.wire import Wire
+
+
+@pytest.fixture
+def node(shared: Cluster) -> NodeProcess:
+    """A follower of a cluster without data."""
+    follower = shared.followers()[0]
+    write(follower.standalone_port, ["FLUSHALL", "FUNCTION FLUSH"])
+    return follower
+
+
+def merge(node: NodeProcess, directory: Path, *options: str, code: int = 0) -> str:
+    told = raftkv("import", "archive", "--merge", *options, "--to", f"127.0.0.1:{node.port}", cwd=directory)
+    assert told.returncode == code, told.stderr
+    assert not (directory / "raftkv-import").exists()
+    return told.stderr if code else told.stdout
+
+
+def test_matching_keys_come_back_and_newer_ones_can_stay(node: NodeProcess, tmp_path: Path) -> None:
+    """The long list takes several batches."""
+    with archived_group(Archive(str(tmp_path / "archive")).register(CLUSTER_ID)) as group:
+        group.write("MSET user:1 old other old cart old carts old", f"SET user:2 old PXAT {LATE_MS}")
+        group.write("RPUSH user:list" + " element" * 10_000)
+        group.write("SET user:2 old", db=3)
+        group.write("FLUSHALL")
+    options = "--at", "4", "--match", "user:*", "--match", "cart"
+    with Wire(node.standalone_port) as wire:
+        wire.call("MSET", "user:2", "new", "user:3", "new")
+        assert merge(node, tmp_path, *options, "--keep-existing") == (
+            "imported 4 keys from archive --at 4 --match 'user:*' --match cart --keep-existing;"
+            " 1 others existed, and were kept\n"
+        )
+        assert wire.call("MGET", "user:1", "user:2", "cart", "carts") == [b"old", b"new", b"old", None]
+        assert (wire.call("LLEN", "user:list"), wire.call("PEXPIRETIME", "user:2")) == (10_000, -1)
+        assert merge(node, tmp_path, *options).startswith("imported 5 keys")
+        assert wire.call("MGET", "user:2", "user:3", "other") == [b"old", b"new", None]
+        assert (wire.call("LLEN", "user:list"), wire.call("PEXPIRETIME", "user:2")) == (10_000, LATE_MS)
+        wire.call("SELECT", 3)
+        assert wire.call("GETDEL", "user:2") == b"old"
+    assert os.listdir(tmp_path) == ["archive"]
+
+
+def test_all_types_come_back_and_only_the_same_options_continue(node: NodeProcess, tmp_path: Path) -> None:
+    address = f"127.0.0.1:{node.port}"
+
+    def exported(name: str) -> bytes:
+        assert raftkv("export", name, "--from", address, "--for", "valkey", cwd=tmp_path).returncode == 0
+        return (tmp_path / name).read_bytes()
+
+    write(node.standalone_port, [*all_types(), *EXPIRING_FIELDS, "JSON.SET document $ [1]"])
+    before = exported("before.rdb")
+    assert raftkv("backup", "archive", "--node", address, cwd=tmp_path).returncode == 0
+    write(node.standalone_port, ["FLUSHALL", "CONFIG SET maxmemory 1"])
+    try:
+        assert "The import is unfinished" in merge(node, tmp_path, "--keep-existing", code=1)
+    finally:
+        write(node.standalone_port, ["CONFIG SET maxmemory 0"])
+    assert "--keep-existing is unfinished" in merge(node, tmp_path, code=1)
+    assert "; 0 others existed" in merge(node, tmp_path, "--keep-existing")
+    assert exported("after.rdb") == before

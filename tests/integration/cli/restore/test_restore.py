@@ -1,0 +1,323 @@
+"""A restore gives exactly the rows after one entry, or leaves no directory that a node would start on."""
+
+from __future__ import annotations
+
+import fcntl
+from collections.abc import Iterator
+from contextlib import closing
+from itertools import groupby
+from pathlib import Path
+
+import pytest
+from pyrage import x25519
+
+from raftkv.cli.archive.archive import Archive
+from raftkv.cli.archive.cluster import Moment
+from raftkv.cli.archive.errors import ArchiveError, HistoryMismatch, NotRestorable
+from raftkv.cli.archive.history import Target
+from raftkv.cli.restore import replay
+from raftkv.cli.restore.main import restore_node
+from raftkv.cli.restore.moments import choose_moment
+from raftkv.engine.group.batch import decode_payload
+from raftkv.engine.storage import directory
+from raftkv.engine.storage.directory import RESTORING, DataDir, read_identity
+from raftkv.engine.storage.errors import DataDirRefused
+from raftkv.engine.storage.format_file import read_format
+from raftkv.engine.storage.log.store import LogStore
+from raftkv.engine.storage.row_store import AppliedState
+from raftkv.engine.storage.state.store import KvStore
+from raftkv.engine.version import encode_cluster_version
+from raftkv.raft.types import CLUSTER_VERSION, NOBODY, EntryId, HardState
+from raftkv.server.core.config.settings import ServerConfig
+from raftkv.server.core.keyspace.layout import key_row
+from tests.integration.cli.command import raftkv
+from tests.integration.cli.restore.groups import (
+    CLUSTER_ID,
+    ArchivedGroup,
+    archived_group,
+    rows_at,
+    small_archive,
+)
+from tests.support.executor import Replica
+from tests.unit.engine.storage.durable_calls import recorded, replaced
+from tests.unit.engine.storage.installing import end_after
+from tests.unit.engine.storage.states import flip_bit
+
+MANY = " ".join(f"element{number} {number}" for number in range(600))
+
+
+class _Crash(BaseException):
+    """Simulates the end of the process."""
+
+
+def crash() -> None:
+    raise _Crash
+
+
+@pytest.fixture(scope="module")
+def moment(tmp_path_factory: pytest.TempPathFactory) -> Moment:
+    return small_archive(tmp_path_factory.mktemp("archive"))
+
+
+@pytest.fixture
+def group(tmp_path: Path) -> Iterator[ArchivedGroup]:
+    with archived_group(Archive(str(tmp_path / "archive")).register(CLUSTER_ID)) as group:
+        yield group
+
+
+def restore(moment: Moment, path: Path) -> None:
+    restore_node(moment, ServerConfig(data_dir=str(path)))
+
+
+def assert_is_restored(path: Path) -> None:
+    """Assert that the keys of `small_archive` exist, without members, and that an empty log follows them."""
+    with closing(DataDir.open(path, 1)) as data_dir:
+        assert data_dir.identity is not None
+        assert (data_dir.identity.cluster_id, len(data_dir.identity.restored)) == (None, 16)
+        with closing(KvStore(data_dir.state_path, create=False)) as store:
+            assert store.applied == AppliedState(3, 1, 30)
+            assert Replica(store).read(b"MGET", b"a", b"b") == [b"1", b"2"]
+        with closing(LogStore(data_dir.log_path, create=False)) as log_store:
+            log = log_store.log()
+            assert (log.boundary, log.last_index, log.hard_state) == (EntryId(1, 3), 3, HardState(1, NOBODY))
+
+
+def assert_no_node_starts(path: Path) -> None:
+    with pytest.raises(DataDirRefused, match="interrupted restore"):
+        DataDir.open(path, 1)
+
+
+@pytest.mark.parametrize("limit", ["", "_BATCH_BYTES", "_RANGES_MAX"])
+def test_each_entry_is_restored_exactly(
+    group: ArchivedGroup, monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    """The base of a splice may be in the snapshot, in a stored batch, or in the current batch."""
+    if limit:
+        monkeypatch.setattr(replay, limit, 1)
+    fill = (f"HSET hash {MANY}", f"RPUSH list {MANY}", f"MSET {MANY}", "SET short 1 PX 15")
+    edit = ("HINCRBY hash element7 1", "RPUSH list x")
+    expected = {}
+    changes = []
+    for requests in (fill, edit, edit, (), ("FLUSHALL",), fill, edit, ("SWAPDB 0 3",)):
+        group.write(*requests)
+        expected[group.position.index] = group.replica.all_rows()
+        changes.append(decode_payload(group.replica.last_entry).changes)
+        if group.position.index == 3:
+            group.add_snapshot()
+    assert any(each.splices for each in changes)
+    assert any(each.ranges for each in changes)
+    for index, rows in expected.items():
+        assert rows_at(group.folder.locate(Target(index=index))) == rows
+
+
+def test_a_replay_outlasts_full_write_buffers(group: ArchivedGroup, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replay, "_BUFFER_BYTES", 64 << 10)
+    monkeypatch.setattr(replay, "_BATCH_BYTES", 1)
+    for number in range(60):
+        group.write(f"SET {number} {'x' * 70_000}")
+    assert rows_at(group.folder.locate(Target())) == group.replica.all_rows()
+
+
+def test_a_snapshot_of_a_node_with_other_rows_is_noticed(group: ArchivedGroup, tmp_path: Path) -> None:
+    """All checksums are right. A splice shows the fault, and so does the check of the rows."""
+    group.write(f"HSET hash a {'x' * 2000}")
+    row_key = key_row(0, b"hash")
+    row = group.store.get(row_key)
+    group.store.write({row_key: None}, [], group.store.applied)
+    group.add_snapshot()
+    told = raftkv("backup", "archive", "--verify", cwd=tmp_path)
+    assert (told.returncode, told.stdout.count("DAMAGED: ") > 0) == (1, True)
+    group.store.write({row_key: row}, [], group.store.applied)
+    group.write("HSET hash b 1")
+    with pytest.raises(HistoryMismatch, match="entry 3 does not fit the rows of the snapshot at entry 2"):
+        restore(group.folder.locate(Target()), tmp_path / "data")
+    assert_no_node_starts(tmp_path / "data")
+
+
+def test_nodes_agree_on_an_entry_whichever_snapshot_they_use(group: ArchivedGroup, tmp_path: Path) -> None:
+    group.write("SET a 1")
+    restore(group.folder.locate(Target()), tmp_path / "replayed")
+    group.add_snapshot()
+    restore(group.folder.locate(Target()), tmp_path / "copied")
+    restore(group.folder.locate(Target(index=1)), tmp_path / "earlier")
+    names = "replayed", "copied", "earlier"
+    replayed, copied, earlier = filter(None, (read_identity(tmp_path / name) for name in names))
+    assert replayed.restored == copied.restored != earlier.restored
+    assert replayed.nonce != copied.nonce
+
+
+def test_a_restore_names_its_entry_and_what_may_surprise(group: ArchivedGroup, tmp_path: Path) -> None:
+    group.write("SET a 1 PX 100", "SET b 1 PXAT 4000000000000", "RAFT IMPORT BEGIN id file MERGE")
+    group.write("RAFT IMPORT END id")
+    node = "--data-dir", "data", "--port", "7001", "--members", "127.0.0.1:7001,127.0.0.1:7002"
+    told = raftkv("restore", "archive", "--at", "1970-01-01T01:00:00.029+01:00", *node, cwd=tmp_path)
+    assert told.stdout.splitlines() == [
+        (
+            "data: node 1 of a new cluster of nodes 1, 2, with the state after entry 2 of term 1"
+            f" (1970-01-01T00:00:00.020Z) of cluster {CLUSTER_ID}"
+        ),
+        "note: users, passwords and cluster settings are also those of that moment",
+        "note: an import was running, so clients can only read until `raftkv import --finish --force`",
+        "note: 1 of the keys have expired since, and will be deleted",
+        "note: the archive goes on to entry 3 (1970-01-01T00:00:00.030Z)",
+        f"restore each of them with --cluster {CLUSTER_ID} --at 2, then start them",
+    ], told.stderr
+
+
+@pytest.mark.parametrize(
+    ("line", "code", "text"),
+    [
+        ("restore . --at 2027-01-31T10:41:07", 2, "a time with its zone"),
+        ("restore missing", 1, "missing has no backups"),
+        ("restore dump.rdb", 1, "use `raftkv import`"),
+        ("export dump.rdb --from h:1 --at 5", 2, "--at: needs --backup"),
+        ("import redis://h:1 --to h:2 --match a*", 2, "--match: needs an archive"),
+        ("import . --to h:2 --keep-existing", 2, "--keep-existing: needs --merge"),
+        ("import . --to h:2 --follow", 2, "not an archive"),
+    ],
+)
+def test_a_wrong_command_gets_advice_and_makes_no_file(
+    tmp_path: Path, line: str, code: int, text: str
+) -> None:
+    told = raftkv(*line.split(), cwd=tmp_path)
+    assert text in told.stderr
+    assert (told.returncode, list(tmp_path.iterdir())) == (code, [])
+
+
+def test_an_encrypted_archive_needs_its_key(tmp_path: Path) -> None:
+    key = x25519.Identity.generate()
+    (tmp_path / "right").write_text(f"{key}\n")
+    (tmp_path / "wrong").write_text(f"{x25519.Identity.generate()}\n")
+    archive = Archive(str(tmp_path / "archive"), encrypt_to=[str(key.to_public())])
+    with archived_group(archive.register(CLUSTER_ID)) as group:
+        group.write("SET a 1")
+        group.write("SET b 2")
+    command = "restore", "archive", "--data-dir", "data"
+    told = raftkv(*command, "--key-file", "wrong", cwd=tmp_path)
+    assert (told.returncode, "no key in wrong decrypts" in told.stderr) == (1, True)
+    assert_no_node_starts(tmp_path / "data")
+    assert raftkv(*command, cwd=tmp_path, RAFTKV_KEY_FILE="right").returncode == 0
+    assert_is_restored(tmp_path / "data")
+
+
+def test_a_mount_point_is_filled_and_not_replaced(moment: Moment, tmp_path: Path) -> None:
+    """It can't be renamed or deleted, and its parent may be read-only."""
+    volume = tmp_path / "volume"
+    (volume / "lost+found").mkdir(parents=True)
+    before = volume.stat().st_ino, tmp_path.stat().st_mtime_ns
+    restore(moment, volume)
+    assert (volume.stat().st_ino, tmp_path.stat().st_mtime_ns) == before
+    assert (volume / "lost+found").is_dir()
+    assert_is_restored(volume)
+
+
+@pytest.mark.usefixtures("next_release")
+def test_a_restored_directory_is_for_releases_that_know_the_cluster_version(
+    group: ArchivedGroup, tmp_path: Path
+) -> None:
+    for payload in (encode_cluster_version(2), encode_cluster_version(1), b"\0\x639.9.9"):
+        group.add_entry(CLUSTER_VERSION, payload)
+    restore(group.folder.locate(Target(index=3)), tmp_path / "known")
+    assert read_format(tmp_path / "known") == 2
+    with pytest.raises(NotRestorable, match=r"needs raftkv 9\.9\.9"):
+        restore(group.folder.locate(Target()), tmp_path / "unknown")
+
+
+def test_each_step_of_a_restore_outlives_a_loss_of_power_before_the_next(
+    moment: Moment, tmp_path: Path
+) -> None:
+    """No node can use the directory before everything is durable."""
+    with recorded(tmp_path / "new") as calls:
+        restore(moment, tmp_path / "new")
+    names = [file.name for file in moment.manifest.files]
+    begun = calls.index(f"fsync state/{names[0]}")
+    assert [call for call, _ in groupby(calls[begun:])] == [
+        *(f"fsync state/{name}" for name in names),
+        "fsync state",
+        "fsync .",
+        "KvStore.flush",
+        "fsync .",  # for the log's directory
+        *replaced("log/SYNCED"),
+        "LogStore.sync",
+        "fsync log/SYNCED",
+        "fsync ..",  # for the new directory itself
+        *replaced("IDENTITY"),
+        "unlink RESTORING",
+        "fsync .",
+    ]
+    assert "unlink RESTORING" not in calls[:begun]
+
+
+def test_directory_that_holds_anything_is_left_alone(moment: Moment, tmp_path: Path) -> None:
+    """It could contain the data of a node."""
+    held = tmp_path / "held"
+    held.mkdir()
+    (held / "notes").write_text("mine")
+    with pytest.raises(DataDirRefused, match="it contains 'notes'"):
+        restore(moment, held)
+    assert [path.name for path in held.iterdir()] == ["notes"]
+    restore(moment, tmp_path / "node")
+    with pytest.raises(DataDirRefused, match="needs an empty directory"):
+        restore(moment, tmp_path / "node")
+
+
+@pytest.mark.parametrize("is_under_way", [False, True])
+def test_directory_that_another_restore_has_just_finished_is_left_alone(
+    moment: Moment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_under_way: bool
+) -> None:
+    """The other restore ended between the first check and the lock."""
+    path = tmp_path / "data"
+    path.mkdir()
+    if is_under_way:
+        (path / RESTORING).write_bytes(b"")
+
+    def restore_before(*args: int) -> None:
+        monkeypatch.undo()
+        restore(moment, path)
+        fcntl.flock(*args)
+
+    monkeypatch.setattr(directory.fcntl, "flock", restore_before)
+    with pytest.raises(DataDirRefused, match="needs an empty directory"):
+        restore(moment, path)
+    assert_is_restored(path)
+
+
+def test_restore_that_was_cut_off_is_no_node_and_begins_anew(moment: Moment, tmp_path: Path) -> None:
+    """Interrupted at each call that changes a directory or makes something durable."""
+    unfinished = 0
+    for calls_before in range(200):
+        path = tmp_path / str(calls_before)
+        with end_after(calls_before, crash):
+            try:
+                restore(moment, path)
+            except _Crash:
+                pass
+            else:
+                break
+        if (path / RESTORING).exists():
+            unfinished += 1
+            assert_no_node_starts(path)
+        if not (path / "IDENTITY").exists() or (path / RESTORING).exists():
+            restore(moment, path)
+        assert_is_restored(path)
+    assert unfinished > 5
+
+
+@pytest.mark.parametrize("is_missing", [False, True])
+@pytest.mark.parametrize("objects", ["files/*", "histories/*/snapshots/*", "histories/*/log/*"])
+def test_a_damaged_archive_leaves_no_node_behind(tmp_path: Path, objects: str, is_missing: bool) -> None:
+    small_archive(tmp_path / "archive")
+    archive = Archive(str(tmp_path / "archive"))
+    victim = min((tmp_path / "archive" / CLUSTER_ID).glob(objects))
+    content = victim.read_bytes()
+    if is_missing:
+        victim.unlink()
+    else:
+        flip_bit(victim)
+    with pytest.raises(ArchiveError, match="is missing|no complete snapshot" if is_missing else victim.name):
+        restore(choose_moment(archive, Target()), tmp_path / "data")
+    if (tmp_path / "data").exists():
+        assert_no_node_starts(tmp_path / "data")
+    victim.write_bytes(content)
+    restore(choose_moment(archive, Target()), tmp_path / "data")
+    assert_is_restored(tmp_path / "data")
