@@ -238,15 +238,18 @@ def temporary_export(
     the directory meanwhile. Raises CliFailure, StorageFailure, OSError.
     """
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the files are deleted
-    with as_owner(directory), contextlib.ExitStack() as stack:
+    with contextlib.ExitStack() as stack, contextlib.ExitStack() as bar:
+        on_progress = bar.enter_context(progress_bar(is_logged=True))
+        stack.enter_context(as_owner(directory))
         if not directory.exists():
             directory.mkdir(parents=True)
             stack.callback(directory.rmdir)
         scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(".part", "raftkv-", directory)))
         path = scratch / "keys.rdb"
-        with open(path, "xb+") as file, progress_bar(is_logged=True) as on_progress:
+        with open(path, "xb+") as file:
             # Unlike the format of Redis, that of Valkey has room for every expiry time of a field.
             _convert(selection, "valkey", pattern, _Output(file, scratch, on_progress))
+        bar.close()
         yield path
 
 
@@ -283,9 +286,9 @@ def _store(target: Path, produce: Callable[[_Output], None]) -> None:
         raise CliFailure(f"the directory {directory} does not exist")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the unfinished file is deleted
     part_path = target.with_name(f"{target.name}.{secrets.token_hex(4)}.part")
-    with as_owner(directory):
+    with progress_bar(is_logged=True) as on_progress, as_owner(directory):
         try:
-            with open(part_path, "xb+") as file, progress_bar(is_logged=True) as on_progress:
+            with open(part_path, "xb+") as file:
                 output = _Output(file, directory, on_progress)
                 produce(output)
                 file.flush()

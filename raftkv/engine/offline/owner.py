@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import ctypes
 import errno
+import importlib
 import os
 import pwd
 import stat
@@ -26,6 +27,9 @@ from raftkv.engine.storage.files import make_directory
 
 #: Number of symbolic links in one path, as in Linux.
 _LINKS_MAX: Final = 40
+#: rocksdict, sockets and asyncio import these at their first use. The owner may be unable to read them, as
+#: with a Python that is installed in root's home.
+_LATE_MODULES: Final = ("pickle", "encodings.idna", "concurrent.futures.thread")
 
 
 @contextmanager
@@ -42,6 +46,8 @@ def as_owner(directory: Path) -> Iterator[None]:
             with _resolved(existing) as steps:
                 found = os.fstat(steps[-1][1])
             if not _belongs_to_root(found):
+                for name in _LATE_MODULES:
+                    importlib.import_module(name)
                 groups = _groups_of(found)
                 stack.callback(os.setgroups, os.getgroups())
                 os.setgroups(groups)
