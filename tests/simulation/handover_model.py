@@ -22,6 +22,10 @@ slots that the group held may lose writes. They continue from a state that they 
 of the repair are those of `sharding.state.repair`, and moves go on between them. Any plan that was ever
 made may arrive at any time. The model omits expiry, versions, counters, the cache, and the map for clients.
 
+A *cut* restores all groups to one log time. Their clocks may differ by any amount, so only two rules order
+their entries: a last piece is no earlier than its release, and a finish no earlier than its last piece. In
+each cut that these rules allow, the repair must give every slot to its last writer, with all keys.
+
 A group stops if a state of another one proves that it must (`sharding.state.proofs`). No state that any
 group ever had may be such a proof, unless an operator has made a *mistake*: put a group back without a new
 incarnation, or initialized a second first group. The promises above end with that. But once the groups have
@@ -35,6 +39,7 @@ import random
 import sys
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import product
 from typing import NamedTuple, TypeVar
 
 #: The rules that can be broken, by the name that functions get as `bug`. "" breaks none.
@@ -87,6 +92,8 @@ BROKEN = {
     "replacement_ignored": "an old incarnation serves although it has seen the list that replaces it",
     "duplicate_goes_on": "a second first group serves although the others expect another one",
     "stop_gives_slots_up": "a group that stops lets the purge delete its keys, before any repair",
+    "target_keeps_its_time": "the last piece may have an earlier log time than the release",
+    "source_keeps_its_time": "a finish may have an earlier log time than the last piece",
 }
 KEYS_PER_SLOT = 2
 OVERLAY_MAX = 2
@@ -812,6 +819,51 @@ def check_revived(world: World, rows: Rows, slot: int) -> None:
         raise Violation(f"a slot comes back with {values}, which it never had")
 
 
+def cuts(world: World, bug: str) -> Iterator[list[Rows]]:
+    """Yield the states that the groups can have at one log time. No group may have been restored.
+
+    Of the successive states with the same slots and outgoing move, only the last one is used.
+    """
+    #: By step and move: the group that has logged the step, and the length of its log with that entry.
+    steps: dict[tuple[str, Move], tuple[int, int]] = {}
+    lengths = [[len(group.log)] for group in world.groups]
+    for own, group in enumerate(world.groups):
+        for length in range(2, len(group.log) + 1):
+            before = group.log[length - 2].rows
+            rows = group.log[length - 1].rows
+            if arrived := sorted(rows.owned - before.owned):
+                steps["last piece", Move(rows.epochs[arrived[0]], tuple(arrived))] = own, length
+            elif rows.outgoing == before.outgoing:
+                continue
+            elif rows.outgoing and rows.outgoing.is_released:
+                steps["release", rows.outgoing.move] = own, length
+            elif before.outgoing and before.outgoing.is_released:
+                steps["finish", before.outgoing.move] = own, length
+            lengths[own].append(length - 1)
+    causes = {}
+    if bug != "target_keeps_its_time":
+        causes["last piece"] = "release"
+    if bug != "source_keeps_its_time":
+        causes["finish"] = "last piece"
+    for cut in product(*lengths):
+        taken = {step for step, (own, length) in steps.items() if length <= cut[own]}
+        if all((causes[name], move) in taken for name, move in taken if name in causes):
+            yield [group.log[length - 1].rows for group, length in zip(world.groups, cut, strict=True)]
+
+
+def check_cuts(world: World, bug: str) -> None:
+    """After a restore of all groups to one time, the repair must give each slot to its last writer."""
+    if any(group.lost_logs for group in world.groups):
+        return
+    for states in cuts(world, bug):
+        claims = decide([rows._replace(is_restored=True) for rows in states], 0, bug)
+        for slot, claim in enumerate(claims):
+            if slot not in states[claim.owner].complete:
+                raise Violation("a cut loses a slot")
+            if any(slot in rows.owned and rows.number != claim.owner for rows in states):
+                raise Violation("the repair of a cut takes a slot from a group that has served it then")
+
+
 def check_progress(world: World, bug: str) -> World:
     """Without further faults, all repairs and moves must end, and all garbage must go. Return that world."""
     world = world._replace(budget=Budget())
@@ -885,7 +937,7 @@ def exhaustive(world: World) -> int:
                             check_no_proof(after, "")
                         queue.append(after)
         if is_end:
-            check_progress(world, "")
+            check_cuts(check_progress(world, ""), "")
     return len(seen)
 
 
@@ -930,6 +982,7 @@ def random_run(seed: int, bug: str = "") -> Counter[str]:
         return check_progress(world, bug)
 
     world = walk(world, chosen)
+    check_cuts(world, bug)
     culprit = chance.randrange(len(world.groups))
     world = chance.choice(list(mistakes(world, culprit)))._replace(budget=Budget(write=3, start=2, cancel=1))
     check_no_proof(world, bug, culprit)

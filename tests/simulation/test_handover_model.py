@@ -58,6 +58,8 @@ SEEDS = {
     "replacement_ignored": 1,
     "duplicate_goes_on": 1,
     "stop_gives_slots_up": 1,
+    "target_keeps_its_time": 0,
+    "source_keeps_its_time": 0,
 }
 
 

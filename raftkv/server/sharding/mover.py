@@ -38,6 +38,9 @@ _RESTARTS_MAX: Final = 3
 _SILENCE_NS_MAX: Final = 15_000_000_000
 #: A move is cancelled if the clocks of its two shards differ by more than this.
 _CLOCK_ERROR_MS_MAX: Final = 2000
+#: At the end of a move, the source raises its log time to the target's, unless that is further ahead than
+#: this. A target with a wrong clock must not make all keys of the source expire.
+_RAISE_MS_MAX: Final = 10_000
 #: The longest pause between two pieces. The pause grows with the time that the last piece took, but that time
 #: may be due to an election at the target rather than to load.
 _PAUSE_NS_MAX: Final = 2_000_000_000
@@ -206,7 +209,10 @@ class Mover:
         progress.resume_ns = now_ns + _RETRY_NS
         if receipt.state == "done":
             self.sent_rows_count += len(sent.piece.rows)
-            return Finish(move)
+            if receipt.time_ms - self._group.now_ms() > _RAISE_MS_MAX:
+                return Finish(move)
+            self._group.log_clock.raise_to(receipt.time_ms + 1)
+            return Finish(move, receipt.time_ms)
         if receipt.state == "busy":
             progress.position = None
             progress.obstacle = f"shard {move.target} receives other slots, or deletes old keys of these"

@@ -50,7 +50,7 @@ class Receiver:
         if self._shard.table and piece.move == self._shard.table.incoming:
             self._active_ns = group.deadline_clock.now_ns
         if piece.is_last:
-            group.log_clock.raise_to(piece.time_ms)
+            group.log_clock.raise_to(piece.time_ms + 1)
 
         def on_reply(reply: Reply) -> None:
             if isinstance(reply, bytes):

@@ -153,6 +153,8 @@ class Finish(Struct, array_like=True, tag=True):
     """At the source: ends a slot move, after the target has confirmed that it owns the slots."""
 
     move: Move
+    #: The step needs an entry with a later log time; see `finish`.
+    time_ms: int = 0
 
 
 class Drop(Struct, array_like=True, tag=True):
@@ -200,6 +202,8 @@ class Receipt(Struct, array_like=True):
     #: purging these slots.
     state: Literal["copying", "busy", "done"]
     position: CopyPosition | None = None
+    #: With "done": a log time of the target at which the slots had arrived.
+    time_ms: int = 0
 
 
 _decode_step: Final = msgpack.Decoder(Step).decode
@@ -247,8 +251,8 @@ def _on_step(keyspace: Keyspace, args: list[bytes]) -> Reply:
             release(keyspace, table, move)
         case Cancel(move, reason):
             return cancel(keyspace, table, move, reason)
-        case Finish(move):
-            finish(keyspace, table, move)
+        case Finish(move, time_ms):
+            return finish(keyspace, table, move, time_ms)
         case Drop(move) if move == table.incoming:
             write_table(keyspace, replace(table, incoming=None))
         case Piece():
@@ -390,9 +394,20 @@ def cancel(keyspace: Keyspace, table: SlotTable, move: Move, reason: str) -> Rep
     return OK
 
 
-def finish(keyspace: Keyspace, table: SlotTable, move: Move) -> None:
+def finish(keyspace: Keyspace, table: SlotTable, move: Move, arrived_ms: int) -> Reply:
+    """At the source shard, end `move`, whose slots had reached the target by the log time `arrived_ms`.
+
+    Return TRYAGAIN unless this entry has a later time. Otherwise a restore could lose the slots:
+
+    1. The target's clock is ahead. It logs the last piece at 10:00:02.
+    2. The source finishes at 10:00:00, and purges the rows.
+    3. Both shards are restored to 10:00:01, when neither had all rows.
+    """
+    if keyspace.now_ms <= arrived_ms:
+        return try_again("the time of this shard has not passed that of the target")
     if table.outgoing is not None and table.outgoing.move == move and table.outgoing.is_released:
         write_table(keyspace, _ended(table.with_claim(move, move.target), Ended(move, "")))
+    return OK
 
 
 def _ended(table: SlotTable, ended: Ended) -> SlotTable:
@@ -406,16 +421,16 @@ def take_piece(keyspace: Keyspace, table: SlotTable, piece: Piece) -> Receipt:
     """At the target shard of a slot move, store the batch of rows `piece`. Return the copy's progress.
 
     A batch is ignored unless it begins where the previous one ended. With the last batch, the shard begins to
-    serve the slots. That batch is only accepted once this shard's time has reached the source's, so that no
+    serve the slots. That batch is only accepted once this shard's time has passed the source's, so that no
     expired key comes back.
     """
     move = piece.move
     if is_done(table, move):
-        return Receipt("done")
+        return Receipt("done", time_ms=keyspace.now_ms)
     if table.incoming != move and _is_busy(keyspace, table, move):
         return Receipt("busy")
     position = read_position(keyspace)
-    is_too_early = piece.is_last and keyspace.now_ms < piece.time_ms  # an expired key would come back
+    is_too_early = piece.is_last and keyspace.now_ms <= piece.time_ms  # an expired key would come back
     if piece.start != position or is_too_early:
         return Receipt("copying", position)
     if piece.end is None:
@@ -431,7 +446,7 @@ def take_piece(keyspace: Keyspace, table: SlotTable, piece: Piece) -> Receipt:
         keyspace.continue_after(piece.version)
         table = replace(table.with_claim(move, table.shard), incoming=None)
         write_table(keyspace, table, union(owned_slots(keyspace), move.slots))
-        return Receipt("done")
+        return Receipt("done", time_ms=keyspace.now_ms)
     if table.incoming is None:
         write_table(keyspace, replace(table, incoming=move))
     keyspace.rows.put(layout.POSITION_ROW, msgpack.encode(piece.end))

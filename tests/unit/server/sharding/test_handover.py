@@ -480,6 +480,31 @@ def an_expired_key_does_not_come_back_at_a_target_with_a_late_clock() -> None:
     assert shards.leader(2).executor.log_time_ms >= expires_ms
 
 
+def the_source_finishes_after_the_slots_have_arrived_by_log_time() -> None:
+    shards, gate = released()
+    shards[2][1].clock.wall_offset_ms += 1500
+    gate.let_pass()
+    assert shards.table(1).outgoing is None
+    assert shards.leader(1).executor.log_time_ms > shards.leader(2).executor.log_time_ms
+
+
+def a_leader_that_has_not_raised_its_time_does_not_finish() -> None:
+    """A deposed leader forwards the step to its successor."""
+    shards, _ = released()
+    submit(shards, 1, Finish(outgoing(shards), shards.leader(1).group.now_ms() + 1500))
+    shards.run(50)
+    assert shards.table(1).outgoing is not None
+
+
+def a_target_with_a_wrong_clock_expires_no_keys_of_the_source() -> None:
+    shards, gate = released()
+    shards.ask(1, "SET {u}0 old EX 600")
+    shards[2][1].clock.wall_offset_ms += 3_600_000
+    gate.let_pass()
+    assert shards.end_move(1) == ""
+    assert shards.ask(1, "GET {u}0") == [b"old"]
+
+
 def a_copied_key_does_not_expire_before_its_slot_has_arrived() -> None:
     shards = Shards(nodes_count=1)
     shards[2][1].clock.wall_offset_ms += 1500
@@ -706,6 +731,15 @@ VARIANTS: list[tuple[Scenario, BrokenRule]] = [
         an_expired_key_does_not_come_back_at_a_target_with_a_late_clock,
         wrapped(mover, "make_piece", _omit_time),
     ),
+    (
+        the_source_finishes_after_the_slots_have_arrived_by_log_time,
+        replaced(mover, "_RAISE_MS_MAX", 0),
+    ),
+    (
+        a_leader_that_has_not_raised_its_time_does_not_finish,
+        edited(handover.finish, "keyspace.now_ms <= arrived_ms", "False"),
+    ),
+    (a_target_with_a_wrong_clock_expires_no_keys_of_the_source, replaced(mover, "_RAISE_MS_MAX", 1 << 60)),
     (
         a_copied_key_does_not_expire_before_its_slot_has_arrived,
         edited(Expiries.due, "if ownership and", "if False and"),
