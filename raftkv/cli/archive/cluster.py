@@ -247,7 +247,7 @@ class ClusterArchive:
                 is_cut_short = position.time_ms == best.time_ms and history is not places[best][0]
                 # Reverted volumes keep their old time until the next write. That hides no lost write.
                 has_no_write_yet = position.time_ms == history.snapshots[0].position.time_ms
-                if position != best and (is_cut_short or has_no_write_yet):
+                if is_cut_short or (has_no_write_yet and history.name > places[best][0].name):
                     del places[position]
         if len(places) > 1:
             raise NotRestorable(

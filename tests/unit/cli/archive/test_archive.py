@@ -142,6 +142,14 @@ def test_time_that_occurs_twice_needs_an_entry(sample: Sample) -> None:
         sample.restore(time_ms=130)
 
 
+def test_time_also_occurs_twice_if_the_clock_jumped_right_after_the_snapshot(sample: Sample) -> None:
+    sample.snapshot(10)
+    entries = [entry_at(11, shift_ms=500), entry_at(12), entry_at(13)]
+    sample.cluster.add_entries(sample.history, position_at(10), entries)
+    with pytest.raises(NotRestorable, match=r"entry 10 .* and entry 12 "):
+        sample.restore(time_ms=125)
+
+
 def test_entries_with_a_hole_are_not_stored(sample: Sample) -> None:
     with pytest.raises(HistoryMismatch, match="entry 13 of term 2 does not continue entry 11 "):
         sample.cluster.add_entries(sample.history, position_at(10), [entry_at(11), entry_at(13)])
