@@ -257,7 +257,7 @@ class Launcher:
         While that needs other nodes, `on_waiting` is called again and again with the reason. Raises OSError,
         DataDirRefused, StorageFailure.
         """
-        transport = self._transport = self._make_transport()
+        transport = self._transport = make_transport(self.config, self._secrets, self._environment)
         await transport.listen()
         self._stack.push_async_callback(transport.close)
         if self._damage:
@@ -305,28 +305,6 @@ class Launcher:
         task.add_done_callback(on_done)
         self._stack.callback(task.cancel)
         return rejoining.joining.answer_invitation(invitation)
-
-    def _make_transport(self) -> Transport:
-        config = self.config
-        transport = Transport(
-            node_id=config.node_id,
-            bind=(config.peer_bind, config.peer_port),
-            peers={},
-            limits=TransportLimits(
-                frame_bytes_max=MESSAGE_BYTES_MAX,
-                busy_ms_max=config.busy_ms_max,  # if it is raised later, a busy peer is only dialed again
-                queue_bytes_max=config.peer_queue_bytes_max,
-            ),
-            random=self._environment.random,
-            clock_ns=self._environment.clock.now_ns,
-            cluster_version=own_cluster_version(config.cluster_version_max),
-            client_ports=config.client_ports,
-            memory=config.announced_memory,
-            zone=config.announced_zone,
-            network=self._environment.network,
-        )
-        self._secrets.attach(transport)
-        return transport
 
     def resources(self, settings: RuntimeSettings) -> Resources:
         """Return what an `Engine` is built on.
@@ -445,6 +423,29 @@ class Launcher:
             log.info("stopping, transferring leadership to node %s", successor)
             await _until(lambda: not group.is_leader, _HANDOVER_SECONDS)
         await _until(lambda: not group.has_pending, _DRAIN_SECONDS)
+
+
+def make_transport(config: EngineConfig, secrets: Secrets, environment: Environment) -> Transport:
+    """Return the transport of a node. It does not listen yet."""
+    transport = Transport(
+        node_id=config.node_id,
+        bind=(config.peer_bind, config.peer_port),
+        peers={},
+        limits=TransportLimits(
+            frame_bytes_max=MESSAGE_BYTES_MAX,
+            busy_ms_max=config.busy_ms_max,  # if it is raised later, a busy peer is only dialed again
+            queue_bytes_max=config.peer_queue_bytes_max,
+        ),
+        random=environment.random,
+        clock_ns=environment.clock.now_ns,
+        cluster_version=own_cluster_version(config.cluster_version_max),
+        client_ports=config.client_ports,
+        memory=config.announced_memory,
+        zone=config.announced_zone,
+        network=environment.network,
+    )
+    secrets.attach(transport)
+    return transport
 
 
 def _has_its_place(core: RaftCore, node_id: int) -> bool:

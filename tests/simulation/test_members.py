@@ -344,7 +344,7 @@ BROKEN_RULES: dict[str, tuple[object, str, Callable[..., Any], Scenario]] = {
         wiped_node_had_one_of_two_copies,
     ),
     "a dialing member is ignored": (
-        bootstrap._EmptyNode,
+        bootstrap.Survey,
         "_on_hello",
         lambda *_: None,
         all_nodes_of_an_outdated_list_are_wiped,
@@ -374,7 +374,7 @@ BROKEN_RULES: dict[str, tuple[object, str, Callable[..., Any], Scenario]] = {
         names_lead_from_one_cluster_into_another,
     ),
     "a dial for another address counts": (
-        bootstrap._EmptyNode,
+        bootstrap.Survey,
         "_on_hello",
         lambda on_hello, node, hello: on_hello(
             node, msgspec.structs.replace(hello, dialed=node._own_address)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
@@ -21,9 +21,12 @@ from raftkv.engine.membership.bootstrap_protocol import (
     NONCE_BYTES,
     Agree,
     Blocked,
+    Choose,
     Enter,
     Form,
+    Restore,
     decide,
+    decide_restore,
     decode_report,
     encode_report,
 )
@@ -124,8 +127,38 @@ async def _runs_at_former_address(identity: Identity, transport: Transport) -> b
     return nonce == identity.nonce
 
 
+async def agree_on_restore(
+    survey: Survey,
+    choose: Callable[[int | None], Awaitable[tuple[int, bytes] | None]],
+    *,
+    wants_newest: bool,
+    on_waiting: Callable[[str], None],
+) -> bool:
+    """Wait until this empty node may restore the entry that it chose last. Return False if it must not.
+
+    `choose` gets `Choose.index`. It returns the entry's index and its value for `Identity.restored`, or None
+    if there is nothing to restore. Its exceptions pass through. Keep `survey` open during the restore, so
+    that slower nodes learn the choice.
+    """
+    while not survey.heard_of:
+        survey.has_news.clear()
+        decision = decide_restore(survey.own, survey.listed_reports(), wants_newest=wants_newest)
+        if isinstance(decision, Restore):
+            return True
+        if isinstance(decision, Choose):
+            chosen = await choose(decision.index)
+            if chosen is None:
+                break
+            index, restored = chosen
+            survey.report(replace(survey.own, restoring=index, restored=restored))
+        else:
+            on_waiting(decision.reason + survey.failures_text())
+            await _wait(survey.has_news, _PAUSE_SECONDS[1])
+    return False
+
+
 class _EmptyNode:
-    """A node without a cluster, and the reports of the others. They are known by their "host:peer port"."""
+    """A node without a cluster. It reports only identities that it has saved."""
 
     def __init__(
         self,
@@ -137,11 +170,7 @@ class _EmptyNode:
     ) -> None:
         assert data_dir.identity is not None, "the node has no identity"
         self._data_dir = data_dir
-        #: The identity that was saved last. Only saved identities are reported to peers.
-        own = self._own = data_dir.identity
-        self._own_address = (config.member.peer_host, config.member.peer_port)
-        self._transport = transport
-        self._random = random
+        self._survey = Survey(config, data_dir.identity, transport, random)
         self._wait_log = wait_log
         #: Saved only with the admission. If the node asked with its saved nonce, a copy of the waiting
         #: directory could later get the same id, without that id's votes and entries.
@@ -152,56 +181,30 @@ class _EmptyNode:
             nonce=self._join_nonce,
             random=random,
             wait_log=wait_log,
-            on_invited=self._start_asking,
+            on_invited=self._survey.start_asking,
         )
-        #: address -> id in `members`, for the other listed nodes.
-        self._listed = {address: node_id for node_id, address in own.members if node_id != own.node_id}
-        #: The newest report of each node.
-        self._reports: dict[str, Identity] = {}
-        #: Why the last question to a node failed; empty if it succeeded.
-        self._failures: dict[str, str] = {}
-        #: The id of a cluster that has answered or dialed this node. `run` saves it before it decides.
-        self._heard_of = b""
-        #: Set when there may be something new to decide on.
-        self._has_news = asyncio.Event()
-        #: For each node that is asked regularly: the event that triggers the next question at once.
-        self._ask_now: dict[str, asyncio.Event] = {}
-        self._tasks: list[asyncio.Task[None]] = []
 
     async def run(self) -> Identity:
         """Return the saved identity once it has a cluster."""
-        self._transport.answer_questions(BOOTSTRAP, self._on_question)
-        self._transport.report_early_hellos(self._on_hello)
         loop = asyncio.get_running_loop()
         deadline = loop.time() + _PATIENCE_SECONDS
-        for address in self._listed:
-            self._start_asking(split_address(address))
-        try:
-            while self._own.cluster_id is None:
-                has_asked_all = self._failures.keys() >= self._listed.keys()
-                await self._take_step(may_join=has_asked_all or loop.time() >= deadline)
-        finally:
-            for task in self._tasks:
-                task.cancel()
-            await asyncio.gather(*self._tasks, return_exceptions=True)
-        return self._own
+        async with self._survey as survey:
+            while survey.own.cluster_id is None:
+                await self._take_step(may_join=survey.has_asked_all or loop.time() >= deadline)
+        return survey.own
 
     async def _take_step(self, *, may_join: bool) -> None:
         """Carry out one decision of `decide`.
 
         `may_join` is False until all listed nodes have had time to answer: they may be in different clusters.
         """
-        self._has_news.clear()
+        survey = self._survey
+        survey.has_news.clear()
         # A restore is the operator's order to bootstrap, even if nodes of the old cluster still run.
-        if self._heard_of and not (self._own.heard_of or self._own.agreed or self._own.restored):
-            self._save(replace(self._own, heard_of=self._heard_of))
-        own = self._own
-        reports = self._reports.items()
-        decision = decide(
-            own,
-            {self._listed[address]: report for address, report in reports if address in self._listed},
-            [report for address, report in reports if address not in self._listed],
-        )
+        if survey.heard_of and not (survey.own.heard_of or survey.own.agreed or survey.own.restored):
+            self._save(replace(survey.own, heard_of=survey.heard_of))
+        own = survey.own
+        decision = decide(own, survey.listed_reports(), survey.unlisted_reports())
         if isinstance(decision, Agree):
             self._save(replace(own, agreed=decision.agreed, cluster_version=decision.cluster_version))
             log.info("all members have reported, agreeing to form a cluster")
@@ -209,48 +212,110 @@ class _EmptyNode:
             self._save(replace(own, cluster_id=decision.cluster_id))
             log.info("cluster %s is formed", decision.cluster_id.hex())
         elif not isinstance(decision, Enter):
-            failures = "".join(f"; {at}: {text}" for at, text in sorted(self._failures.items()) if text)
             level = logging.WARNING if isinstance(decision, Blocked) else logging.INFO
-            self._wait_log.note(decision.reason + failures, level)
-            await _wait(self._has_news, _PAUSE_SECONDS[1])
+            self._wait_log.note(decision.reason + survey.failures_text(), level)
+            await _wait(survey.has_news, _PAUSE_SECONDS[1])
         elif may_join:
-            contacts = [split_address(address) for address, report in reports if report.cluster_id]
-            if admitted := await self._joining.attempt(decision.cluster_id, contacts):
+            if admitted := await self._joining.attempt(decision.cluster_id, survey.member_addresses()):
                 self._save(admitted_identity(self._join_nonce, admitted))
         else:
-            await _wait(self._has_news, _PAUSE_SECONDS[0])
+            await _wait(survey.has_news, _PAUSE_SECONDS[0])
 
     def _save(self, identity: Identity) -> None:
         self._data_dir.save_identity(identity)
-        self._own = identity
+        self._survey.report(identity)
+
+
+class Survey:
+    """Exchanges reports with the other nodes while its context lasts. It knows them by "host:peer port"."""
+
+    def __init__(
+        self, config: EngineConfig, own: Identity, transport: Transport, random: random.Random
+    ) -> None:
+        #: This node's report.
+        self.own = own
+        #: The id of a cluster that has answered or dialed this node.
+        self.heard_of = b""
+        #: Set when there may be something new to decide on.
+        self.has_news = asyncio.Event()
+        self._own_address = (config.member.peer_host, config.member.peer_port)
+        self._transport = transport
+        self._random = random
+        #: address -> id in `members`, for the other listed nodes.
+        self._listed = {address: node_id for node_id, address in own.members if node_id != own.node_id}
+        #: The newest report of each node.
+        self._reports: dict[str, Identity] = {}
+        #: Why the last question to a node failed; empty if it succeeded.
+        self._failures: dict[str, str] = {}
+        #: For each node that is asked regularly: the event that triggers the next question at once.
+        self._ask_now: dict[str, asyncio.Event] = {}
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def __aenter__(self) -> Survey:
+        self._transport.answer_questions(BOOTSTRAP, self._on_question)
+        self._transport.report_early_hellos(self._on_hello)
+        for address in self._listed:
+            self.start_asking(split_address(address))
+        return self
+
+    async def __aexit__(self, *_exception: object) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    @property
+    def has_asked_all(self) -> bool:
+        """True once a question to each listed node has succeeded or failed."""
+        return self._failures.keys() >= self._listed.keys()
+
+    def listed_reports(self) -> dict[int, Identity]:
+        """Return the reports of the listed nodes, by their ids in `members`."""
+        return {self._listed[at]: report for at, report in self._reports.items() if at in self._listed}
+
+    def unlisted_reports(self) -> list[Identity]:
+        """Return the reports of other nodes, which have dialed or invited this one."""
+        return [report for at, report in self._reports.items() if at not in self._listed]
+
+    def member_addresses(self) -> list[Address]:
+        """Return the addresses of the nodes that belong to a cluster."""
+        return [split_address(at) for at, report in self._reports.items() if report.cluster_id]
+
+    def failures_text(self) -> str:
+        """Return why nodes do not answer, as a suffix for the reason of a wait."""
+        return "".join(f"; {at}: {text}" for at, text in sorted(self._failures.items()) if text)
+
+    def report(self, own: Identity) -> None:
+        """Replace this node's report, and send it to the other nodes."""
+        self.own = own
         for ask_now in self._ask_now.values():
             ask_now.set()
 
     def _on_hello(self, hello: Hello) -> None:
         """Note that a cluster has a member at this node's address. The dialer need not be listed."""
         if hello.dialed == self._own_address and hello.address is not None:
-            self._heard_of = hello.sender.cluster_id
-            self._has_news.set()
-            self._start_asking(hello.address)
+            self.heard_of = hello.sender.cluster_id
+            self.has_news.set()
+            self.start_asking(hello.address)
 
     def _on_question(self, question: bytes) -> bytes:
         """Answer another empty node. Its question contains its own report."""
         report = decode_report(question)
         if report.peer_address in self._listed:
             self._on_report(report.peer_address, report)
-        return encode_report(self._own)
+        return encode_report(self.own)
 
     def _on_report(self, address: str, report: Identity) -> None:
         if self._reports.get(address) != report:
             self._reports[address] = report
-            self._heard_of = report.cluster_id or self._heard_of
-            self._has_news.set()
+            self.heard_of = report.cluster_id or self.heard_of
+            self.has_news.set()
             self._ask_now[address].set()
 
-    def _start_asking(self, peer: Address) -> None:
+    def start_asking(self, peer: Address) -> None:
+        """Ask this node for its report regularly, also if it is not listed."""
         address = join_address(*peer)
         has_room = len(self._ask_now) < len(self._listed) + MEMBERS_MAX
-        if address not in self._ask_now and has_room and self._own.cluster_id is None:
+        if address not in self._ask_now and has_room and self.own.cluster_id is None:
             self._ask_now[address] = asyncio.Event()
             self._tasks.append(asyncio.create_task(self._keep_asking(address)))
 
@@ -262,14 +327,14 @@ class _EmptyNode:
             failure = self._failures[address] = await self._ask(address)
             if failure and address in self._reports and self._reports[address].cluster_id:
                 del self._reports[address]  # only a cluster that answers can be joined
-            self._has_news.set()
+            self.has_news.set()
             await _wait(ask_now, pause * self._random.uniform(0.5, 1.0))
             pause = _PAUSE_SECONDS[0] if ask_now.is_set() else min(2 * pause, _PAUSE_SECONDS[1])
 
     async def _ask(self, address: str) -> str:
         """Ask one node for its report. Return why that failed, or an empty text."""
         try:
-            answer = await self._transport.ask_address(split_address(address), encode_report(self._own))
+            answer = await self._transport.ask_address(split_address(address), encode_report(self.own))
             report = decode_report(answer)
         except (OSError, Refused, ProtocolError) as error:
             return failure_text(error)

@@ -18,6 +18,7 @@ The result is two clusters of the same members, and both may accept data. With t
 only once 1 and 2 have saved that they agree to {a, b, c}, and a directory agrees only once.
 
 The directories may hold data that was restored from a backup, if it is the same backup in all of them.
+`decide_restore` tells an empty node when it may restore one without an operator.
 
 Invariants: a directory agrees to at most one set of nonces. A cluster is formed only from nonces whose
 directories have all agreed to exactly this set. So no directory belongs to two clusters, and two formed
@@ -82,6 +83,19 @@ class Enter:
     cluster_id: bytes
 
 
+@dataclass(frozen=True, slots=True)
+class Choose:
+    """Look up an entry in the backup, and report it."""
+
+    #: None for the moment that the operator has asked for.
+    index: int | None
+
+
+@dataclass(frozen=True, slots=True)
+class Restore:
+    """Restore the chosen entry."""
+
+
 Decision = Wait | Agree | Form | Enter | Blocked
 
 
@@ -97,6 +111,8 @@ def decode_report(body: bytes) -> Identity:
         raise ProtocolError("bootstrap report with a nonce of the wrong length")
     if len(report.restored) not in (0, DIGEST_BYTES):
         raise ProtocolError("bootstrap report with a backup digest of the wrong length")
+    if report.restoring is not None and report.restoring < 0:
+        raise ProtocolError("bootstrap report with a negative index")
     if report.cluster_id is not None and len(report.cluster_id) != CLUSTER_ID_BYTES:
         raise ProtocolError("bootstrap report with a cluster id of the wrong length")
     return report
@@ -126,16 +142,11 @@ def decide(own: Identity, reports: Mapping[int, Identity], unlisted: Sequence[Id
         return _decide_beside_formed(own, formed)
     if own.node_id == NO_ID:
         return Wait("waiting for a cluster to join as a learner, because this node is not in `members`")
-    for report in [own, *known]:
-        if report.heard_of:
-            return Blocked(
-                f"{report.peer_address} has heard of cluster {report.heard_of.hex()}, but no member answers;"
-                " start the members. If all have lost their data, stop all nodes, empty their directories,"
-                " and restore a backup or start them again"
-            )
-    for report in known:
-        if report.members != own.members:
-            return Blocked(_other_members(own, report))
+    if blocked := _obstacle(own, known):
+        return blocked
+    # The nonce of a node that still restores is not saved, so nobody may agree to it.
+    if restoring := [report.node_id for report in known if report.restoring is not None]:
+        return Wait(f"waiting for {name_nodes(restoring)} to restore a backup")
     for report in known:
         if report.restored != own.restored:
             return Blocked(_other_data(own, report))
@@ -143,6 +154,56 @@ def decide(own: Identity, reports: Mapping[int, Identity], unlisted: Sequence[Id
     if missing:
         return Wait(f"waiting for {name_nodes(missing)}")
     return _decide_among_unformed(own, known)
+
+
+def decide_restore(
+    own: Identity, reports: Mapping[int, Identity], *, wants_newest: bool
+) -> Wait | Blocked | Choose | Restore:
+    """Return the next step of an empty, listed node that has a backup, and has not heard of a cluster.
+
+    The node restores once all listed nodes have chosen or restored the same entry. A majority is not enough:
+    the silent node may be the last one with newer data.
+
+    With `wants_newest`, the operator has named no moment. The nodes may then find different newest entries in
+    a growing archive, and all take the earliest of these. They do not follow a finished restore, which may be
+    left from an attempt with another moment.
+    """
+    peers = [node_id for node_id, _ in own.members if node_id != own.node_id]
+    known = [reports[node_id] for node_id in peers if node_id in reports]
+    if blocked := _obstacle(own, known):
+        return blocked
+    if missing := [node_id for node_id in peers if node_id not in reports]:
+        return Wait(f"waiting for {name_nodes(missing)}, because a restore needs all nodes to be empty")
+    if not own.restoring:
+        return Choose(None)
+    earliest = min(report.restoring for report in [own, *known] if report.restoring)
+    if wants_newest and earliest < own.restoring:
+        return Choose(earliest)
+    for report in known:
+        if report.restored == own.restored:
+            continue
+        if report.restoring is not None:
+            return Wait(f"waiting for node {report.node_id} to choose entry {own.restoring} of this backup")
+        found = "has restored another moment" if report.restored else "has started without a restore"
+        return Blocked(
+            f"node {report.node_id} {found}; empty its directory, and give all nodes the same moment"
+        )
+    return Restore()
+
+
+def _obstacle(own: Identity, peers: list[Identity]) -> Blocked | None:
+    """Return why these nodes must not begin a new cluster, whatever data they have. None if they may."""
+    for report in [own, *peers]:
+        if report.heard_of:
+            return Blocked(
+                f"{report.peer_address} has heard of cluster {report.heard_of.hex()}, but no member answers;"
+                " start the members. If all have lost their data, stop all nodes, empty their directories,"
+                " and restore a backup or start them again"
+            )
+    for report in peers:
+        if report.members != own.members:
+            return Blocked(_other_members(own, report))
+    return None
 
 
 def _decide_beside_formed(own: Identity, formed: list[Identity]) -> Decision:

@@ -115,6 +115,9 @@ class Identity:
     cluster_version: int = FIRST_CLUSTER_VERSION
     #: Id of a cluster that the node heard of while it was empty. It never agrees to a bootstrap afterwards.
     heard_of: bytes = b""
+    #: Never saved. A node that has yet to restore its directory reports the index of the entry that it has
+    #: chosen, or 0 before that choice. `restored` then has the value that the restore will save.
+    restoring: int | None = None
 
     @property
     def peer_address(self) -> str:
@@ -516,13 +519,16 @@ def check_format_is_known(path: Path) -> None:
         )
 
 
+def may_be_restored_into(path: Path) -> bool:
+    """True if the directory is missing or empty, or holds an interrupted restore. Raises OSError."""
+    return not path.exists() or (path / RESTORING).exists() or _EMPTY.issuperset(os.listdir(path))
+
+
 def _check_may_be_restored_into(path: Path) -> None:
     """Refuse a directory unless it is empty or holds an interrupted restore."""
-    if (path / RESTORING).exists():
-        return
-    held = sorted(entry.name for entry in path.iterdir() if entry.name not in _EMPTY)
-    if held:
-        raise DataDirRefused(path, f"it contains {held[0]!r}; a restore needs an empty directory")
+    if not may_be_restored_into(path):
+        held = min(set(os.listdir(path)) - _EMPTY)
+        raise DataDirRefused(path, f"it contains {held!r}; a restore needs an empty directory")
 
 
 def _empty_for_restore(path: Path) -> None:

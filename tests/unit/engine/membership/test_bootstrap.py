@@ -8,12 +8,16 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from raftkv.engine.config.addresses import Member, split_address
 from raftkv.engine.config.settings import EngineConfig
+from raftkv.engine.membership import bootstrap
 from raftkv.engine.membership.bootstrap import (
+    Survey,
+    agree_on_restore,
     answers_of_formed,
     become_member,
     open_identity,
@@ -347,3 +351,98 @@ def test_a_formed_node_answers_reports_only() -> None:
     assert decode_report(answer(encode_report(FORMED))) == FORMED
     with pytest.raises(ProtocolError):
         answer(b"garbage")
+
+
+# -- restoring at the start --
+
+
+class RestoringMembers(InitialMembers):
+    """Each empty node first agrees on a restore. The archive grows whenever a node looks at it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.newest_index = 0
+        #: The nodes whose restore never ends.
+        self.stuck: set[int] = set()
+        #: What `agree_on_restore` has returned at each node.
+        self.may_restore: dict[int, bool] = {}
+
+    async def choose(self, index: int | None) -> tuple[int, bytes]:
+        self.newest_index += 1
+        index = index or self.newest_index
+        return index, index.to_bytes(16)
+
+    async def form(self, node_id: int) -> bytes:
+        if self.disks[node_id].identity is None:
+            own = Identity(node_id, self.members(), self.random.randbytes(16), restoring=0)
+            config = config_of(node_id, self.members())
+            async with Survey(config, own, self.nodes[node_id].transport, self.random) as survey:
+                self.may_restore[node_id] = await agree_on_restore(
+                    survey, self.choose, wants_newest=True, on_waiting=self.reasons.append
+                )
+                await eventually(lambda: self.may_restore[node_id] and node_id not in self.stuck)
+            self.disks[node_id].save_identity(replace(survey.own, restoring=None))
+        return await super().form(node_id)
+
+    def has_said(self, text: str) -> bool:
+        return any(text in reason for reason in self.reasons)
+
+
+async def the_archive_grows(cluster: RestoringMembers) -> None:
+    await cluster.prepare()
+    await cluster.launch(1, 2, 3)
+    await eventually(lambda: all(disk.identity for disk in cluster.disks.values()))
+    assert {disk.saved.restored for disk in cluster.disks.values()} == {(1).to_bytes(16)}, "unsafe restore"
+    await cluster.formed(1, 2, 3)
+
+
+async def the_last_member_is_down(cluster: RestoringMembers) -> None:
+    await cluster.prepare()
+    cluster.disks[3] = Disk(Identity(3, cluster.members(), bytes(16), cluster_id=bytes(16)))
+    await cluster.launch(1, 2)
+    await eventually(lambda: cluster.may_restore or cluster.has_said("waiting for node 3, because"))
+    assert not cluster.may_restore, "unsafe restore"
+    await cluster.launch(3)
+    await eventually(lambda: len(cluster.may_restore) == 2)
+    assert cluster.may_restore == {1: False, 2: False}
+    assert cluster.newest_index == 0, "the archive was read"
+
+
+async def a_node_crashes_during_its_restore(cluster: RestoringMembers) -> None:
+    await cluster.prepare(2)
+    cluster.stuck = {2}
+    await cluster.launch(1, 2)
+    await eventually(lambda: cluster.has_said("node 2 to restore") or cluster.has_said("node 2 to agree"))
+    assert not cluster.disks[1].saved.agreed, "unsafe restore"
+    await cluster.stop(2)
+    cluster.stuck = set()
+    cluster.newest_index = 0
+    await cluster.launch(2)
+    await cluster.formed(1, 2)
+
+
+#: For each scenario: a function of `bootstrap`, and how a broken variant changes the reports that it gets.
+BROKEN_RESTORES: dict[Any, tuple[str, Callable[..., dict[int, Identity]]]] = {
+    the_archive_grows: ("decide_restore", lambda own, reports: dict.fromkeys(reports, own)),
+    the_last_member_is_down: ("decide_restore", lambda own, reports: {3: own} | reports),
+    a_node_crashes_during_its_restore: (
+        "decide",
+        lambda _, reports: {node_id: replace(each, restoring=None) for node_id, each in reports.items()},
+    ),
+}
+
+
+@pytest.mark.parametrize("scenario", BROKEN_RESTORES)
+def test_nodes_restore_one_entry_and_only_if_all_are_empty(scenario: Any) -> None:
+    run_with("asyncio", RestoringMembers, scenario)
+
+
+@pytest.mark.parametrize("scenario", BROKEN_RESTORES)
+def test_a_broken_rule_of_restoring_is_caught(scenario: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    name, distort = BROKEN_RESTORES[scenario]
+    rule = getattr(bootstrap, name)
+    monkeypatch.setattr(
+        bootstrap, name, lambda own, reports, *rest, **named: rule(own, distort(own, reports), *rest, **named)
+    )
+    with pytest.raises(AssertionError, match="unsafe restore"):
+        run_with("asyncio", RestoringMembers, scenario)

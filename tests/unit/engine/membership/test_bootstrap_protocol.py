@@ -16,12 +16,15 @@ from hypothesis import strategies as st
 from raftkv.engine.membership.bootstrap_protocol import (
     Agree,
     Blocked,
+    Choose,
     Decision,
     Enter,
     Form,
+    Restore,
     Wait,
     cluster_id_of,
     decide,
+    decide_restore,
     decode_report,
     encode_report,
 )
@@ -190,6 +193,7 @@ def test_garbage_raises_nothing_but_protocol_error(body: bytes) -> None:
         Identity(1, MEMBERS, nonce(1), agreed=((1, b"short"),)),
         Identity(1, MEMBERS, nonce(1), cluster_id=b"short"),
         Identity(1, MEMBERS, nonce(1), restored=b"short"),
+        Identity(1, MEMBERS, nonce(1), restoring=-1),
     ],
 )
 def test_a_report_that_no_node_makes_is_refused(report: Identity) -> None:
@@ -392,3 +396,38 @@ def test_initial_members_of_one_backup_form_a_cluster() -> None:
     }
     assert decide(directories[1], {2: directories[2], 3: directories[3]}) == Agree(AGREED, 1)
     assert decode_report(encode_report(directories[1])) == directories[1]
+
+
+# -- restoring at the start --
+
+
+def restoring(node_id: int, index: int = 0) -> Identity:
+    """Return the report of a node that has chosen this entry, or none yet."""
+    digest = index.to_bytes(16) if index else b""
+    return dataclasses.replace(identity(node_id, "empty"), restoring=index, restored=digest)
+
+
+def restored(node_id: int, index: int) -> Identity:
+    return dataclasses.replace(restoring(node_id, index), restoring=None)
+
+
+@pytest.mark.parametrize(
+    ("third", "wants_newest", "outcome"),
+    [
+        (restoring(3, 7), True, Restore()),
+        (restored(3, 7), False, Restore()),
+        (restoring(3, 6), True, Choose(6)),
+        (restoring(3, 6), False, "waiting for node 3 to choose entry 7"),
+        (restoring(3, 8), True, "waiting for node 3 to choose entry 7"),
+        (restoring(3), True, "waiting for node 3 to choose entry 7"),
+        (restored(3, 6), True, "node 3 has restored another moment"),
+        (identity(3, "empty"), True, "node 3 has started without a restore"),
+        (identity(3, "other members"), True, "a different list of members"),
+        (dataclasses.replace(identity(3, "empty"), heard_of=bytes(16)), True, "has heard of cluster"),
+    ],
+)
+def test_a_node_restores_only_the_entry_of_all_nodes(
+    third: Identity, wants_newest: bool, outcome: Restore | Choose | str
+) -> None:
+    decision = decide_restore(restoring(1, 7), {2: restoring(2, 7), 3: third}, wants_newest=wants_newest)
+    assert outcome in decision.reason if isinstance(outcome, str) else decision == outcome
