@@ -3,7 +3,8 @@ FROM python:3.13-slim AS build
 WORKDIR /src
 # The dependencies come first, so that a change of the source reuses their layer.
 COPY pyproject.toml requirements.lock ./
-RUN python -c 'import sys, tomllib; print(*tomllib.load(sys.stdin.buffer)["project"]["dependencies"], sep="\n")' \
+RUN python -c 'import sys, tomllib; project = tomllib.load(sys.stdin.buffer)["project"]; \
+        print(*project["dependencies"], *project["optional-dependencies"]["backup"], sep="\n")' \
         <pyproject.toml >dependencies.txt \
     && python -m venv /opt/raftkv \
     && /opt/raftkv/bin/pip install --no-cache-dir --constraint requirements.lock --requirement dependencies.txt

@@ -78,7 +78,21 @@ services:
       - "${RAFTKV_PUBLISH:-127.0.0.1}:8003:8003"
     volumes: ["node3:/data"]
 
+  # Copies each change to an archive. It starts only with `--profile backup`.
+  backup:
+    <<: *node
+    profiles: [backup]
+    command: >-
+      backup ${ARCHIVE:-/backups} --follow --keep 14d --user backup --password-file /run/secrets/backup.password
+      --node node1:7001 --node node2:7002 --node node3:7003
+    # The credentials of the object storage.
+    env_file: [{path: secrets/backup.env, required: false}]
+    secrets: [backup.password]
+    healthcheck: {disable: true}
+    volumes: ["./backups:/backups", /tmp]
+
 secrets:
+  backup.password: {file: secrets/backup.password}
   requirepass: {file: secrets/requirepass}
   cluster.secret: {file: secrets/cluster.secret}
 

@@ -9,6 +9,7 @@ import json
 import os
 import secrets
 import shlex
+import shutil
 import subprocess
 import tarfile
 import tempfile
@@ -40,6 +41,10 @@ def wait_for(condition: Callable[[], Any], what: str) -> Any:
     return wait_until(condition, what, seconds_max=_SECONDS_MAX, interval_seconds=2)
 
 
+def _in_pod(name: str) -> tuple[str, ...]:
+    return ("exec", "--stdin", name, "--", "env", "--chdir=/tmp")
+
+
 class Release(contextlib.ExitStack):
     """The release `raftkv` in a new namespace. Leaving the context deletes the namespace."""
 
@@ -51,8 +56,17 @@ class Release(contextlib.ExitStack):
         self.service = f"raftkv-client.{self.namespace}.svc"
         self._record = record
         self._clients: subprocess.Popen[str] | None = None
-        self.apply("Namespace", self.namespace, labels={"pod-security.kubernetes.io/enforce": "restricted"})
+        self._create()
         self.callback(self._delete)
+
+    def _create(self) -> None:
+        self.apply("Namespace", self.namespace, labels={"pod-security.kubernetes.io/enforce": "restricted"})
+
+    def lose_namespace(self) -> None:
+        """Delete the namespace with its pods, claims and Secrets. Then create an empty one of that name."""
+        self.kubectl("delete", "namespace", self.namespace, _TIMEOUT)
+        self._clients = None
+        self._create()
 
     def _delete(self) -> None:
         """Print the state, which pytest shows if the test has failed. Then delete everything."""
@@ -85,6 +99,11 @@ class Release(contextlib.ExitStack):
     def raftkv(self, *words: str) -> str:
         """Run the command line in the first pod, and return its output. Raises CommandFailed."""
         return self.kubectl("exec", "raftkv-1", "--", "raftkv", *words)
+
+    def redis(self, *words: str) -> str:
+        """Send a command to the first pod's standalone port, and return the reply. Raises CommandFailed."""
+        script = 'REDISCLI_AUTH=$(cat /etc/raftkv/requirepass) redis-cli -e "$@"'
+        return self.kubectl("exec", "raftkv-1", "--", "sh", "-c", script, "sh", *words)
 
     def get(self, *words: str) -> Any:
         return json.loads(self.kubectl("get", "--output=json", *words))
@@ -171,36 +190,53 @@ class Release(contextlib.ExitStack):
             running = running | {pod} if started and kind != "DELETED" else running - {pod}
             assert len(running) >= 2, f"only {running} ran:\n{events}"
 
-    # Clients
+    # Other pods
 
-    def start_clients(self, authority: Authority | None = None) -> None:
-        """Start `clients.py` in a pod. With an `authority`, the clients use TLS.
-
-        The pod runs raftkv's image, and gets redis-py from this process, so it needs no access to a registry.
-        """
+    def _start_pod(self, name: str, labels: dict[str, str], paths: list[Path]) -> None:
+        """Start an idle pod of raftkv's image, and copy these files to its /tmp. That needs no registry."""
         security = {
             "runAsNonRoot": True,
             "allowPrivilegeEscalation": False,
             "capabilities": {"drop": ["ALL"]},
             "seccompProfile": {"type": "RuntimeDefault"},
         }
-        container = {"name": "clients", "image": self.image, "imagePullPolicy": "IfNotPresent"}
+        container = {"name": name, "image": self.image, "imagePullPolicy": "IfNotPresent"}
         container |= {"command": ["tini", "--", "sleep", "infinity"], "securityContext": security}
         spec = {"containers": [container], "automountServiceAccountToken": False}
-        self.apply("Pod", "clients", labels={"raftkv-client": "true"}, spec=spec)
-        self.kubectl("wait", "pod/clients", "--for=condition=Ready", _TIMEOUT)
+        self.apply("Pod", name, labels=labels, spec=spec)
+        self.kubectl("wait", f"pod/{name}", "--for=condition=Ready", _TIMEOUT)
 
-        paths = [Path(__file__).with_name("clients.py"), Path(redis.__file__).parent]
-        if authority:
-            paths += map(Path, authority.issue("app").values())
         packed = io.BytesIO()
         with tarfile.open(fileobj=packed, mode="w") as archive:
             for path in paths:
                 archive.add(path, path.name, filter=lambda file: None if "__pycache__" in file.name else file)
-        in_pod = ("exec", "--stdin", "clients", "--", "env", "--chdir=/tmp")
-        self.kubectl(*in_pod, "tar", "--extract", stdin=packed.getvalue())
+        self.kubectl(*_in_pod(name), "tar", "--extract", stdin=packed.getvalue())
 
-        command = ["kubectl", "-n", self.namespace, *in_pod, "python", "clients.py"]
+    def start_s3(self) -> dict[str, str]:
+        """Start this machine's SeaweedFS in a pod. Return the variables with which other pods reach it."""
+        self._start_pod("s3", {}, [Path(shutil.which("weed")).resolve()])
+        variables = {
+            "AWS_ENDPOINT_URL": f"http://{self.get('pod/s3')['status']['podIP']}:8333",
+            "AWS_ALLOW_HTTP": "true",
+            "AWS_ACCESS_KEY_ID": "test",
+            "AWS_SECRET_ACCESS_KEY": secrets.token_hex(16),
+        }
+        server = "./weed server -dir=. -s3 -master.peers=none -master.volumeSizeLimitMB=1024 -volume.max=64"
+        # The first object creates the bucket.
+        put = "import obstore.store; obstore.store.S3Store('backups').put('probe', bytes(4096))"
+        script = f'setsid {server} &>weed.log & until python -c "{put}"; do kill -0 $!; sleep 1; done'
+        self.kubectl(*_in_pod("s3"), *map("=".join, variables.items()), "bash", "-ec", script)
+        return variables
+
+    # Clients
+
+    def start_clients(self, authority: Authority | None = None) -> None:
+        """Start `clients.py` in a pod. With an `authority`, the clients use TLS."""
+        paths = [Path(__file__).with_name("clients.py"), Path(redis.__file__).parent]
+        if authority:
+            paths += map(Path, authority.issue("app").values())
+        self._start_pod("clients", {"raftkv-client": "true"}, paths)
+        command = ["kubectl", "-n", self.namespace, *_in_pod("clients"), "python", "clients.py"]
         self._clients = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         self.enter_context(self._clients)
         self.callback(self._clients.kill)

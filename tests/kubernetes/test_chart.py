@@ -6,11 +6,13 @@ Each test has its own namespace, so it can run alone, or beside the others.
 from __future__ import annotations
 
 import json
+import re
 import shlex
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from pyrage import x25519
 
 from tests.kubernetes.release import NODES, CommandFailed, Release, wait_for
 from tests.support.certificates import Authority
@@ -206,3 +208,43 @@ def test_a_reinstall_finds_the_data_and_the_secrets(release: Release) -> None:
         release.install()
         assert release.secret() == secret
         assert ids_of(release.wait_for_voters(3)) == ids
+
+
+def wait_until_archived(release: Release) -> None:
+    """Wait until the archive has all entries that the first pod has applied by now."""
+
+    def index(kind: str) -> int:
+        return int(re.findall(rf"log_{kind}_index:(\d+)", release.redis("RAFT", "INFO"))[0])
+
+    applied = index("applied")
+    wait_for(lambda: index("archived") >= applied, f"entry {applied} is archived")
+
+
+@pytest.mark.needs_tool("weed")
+def test_one_install_restores_a_deleted_namespace(new_release: Callable[[], Release]) -> None:
+    """Only the bucket and its keys survive. Afterwards `restore.url` stays set, and does no harm."""
+    credentials = new_release().start_s3()
+    key = x25519.Identity.generate()
+    url = "s3://backups/prod"
+    values = f"--set=backup.url={url},backup.encryptTo={{{key.to_public()}}},archive.secret=bucket"
+    release = new_release()
+    release.apply("Secret", "bucket", stringData=credentials)
+    release.install(values)
+    wait_until_archived(release)
+    release.start_clients()
+    release.wait_for_writes(20)
+    keys = release.redis("KEYS", "*").split()
+    wait_until_archived(release)
+
+    release.lose_namespace()
+    release.apply("Secret", "bucket", stringData=credentials)
+    release.apply("Secret", "key", stringData={"age.key": str(key)})
+    with release.step("install from the archive"):
+        release.install(values, f"--set=restore.url={url},restore.keySecret=key")
+        assert release.redis("MGET", *keys).split() == keys
+        release.redis("FLUSHALL")  # the new clients use the same keys
+        release.start_clients()
+    release.kubectl("delete", "secret/key")
+    with release.step("delete a leader with its claim, after a restore"), release.keeping_majority():
+        lose_volume(release, "leader")
+    wait_until_archived(release)

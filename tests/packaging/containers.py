@@ -75,6 +75,10 @@ class Site:
         """Run another program on a host, and return its exit code."""
         return subprocess.run(self._command(name, container), timeout=SECONDS_MAX).returncode
 
+    def wait(self, name: str, instance: str = "") -> int:
+        """Wait until a main program ends by itself, and return its exit code."""
+        return self._running.pop((name, instance)).wait(SECONDS_MAX)
+
     def stop(self, name: str, instance: str = "") -> int:
         """Send SIGTERM to the first process of the main program, and return its exit code."""
         process = self._running.pop((name, instance))
@@ -89,14 +93,16 @@ class Site:
         words = [*self._hosts[name].entry, "bwrap", "--unshare-user", "--uid", "10001", "--gid", "10001"]
         words += ["--unshare-pid", "--as-pid-1", "--proc", "/proc", "--dev", "/dev", "--clearenv"]
         words += ["--unshare-uts", "--hostname", name.partition(".")[0]]
+        # First, because the checkout may be below a volume such as /tmp.
+        for inside, outside in container.volumes.items():
+            words += ["--bind", str(outside), inside]
         shared = ("/usr", "/bin", "/lib", "/lib64", sys.base_prefix, sys.prefix, str(CHECKOUT / "raftkv"))
         # The interpreter of an environment can be a link to a link.
         for path in (*shared, str(Path(sys.executable).resolve().parents[1])):
             words += ["--ro-bind-try", path, path]
         read_only = {"/opt/raftkv": sys.prefix, "/etc/hosts": self._hosts_file, **container.read_only}
-        for option, mounts in (("--ro-bind", read_only), ("--bind", container.volumes)):
-            for inside, outside in mounts.items():
-                words += [option, str(outside), inside]
+        for inside, outside in read_only.items():
+            words += ["--ro-bind", str(outside), inside]
         for variable, text in container.environment.items():
             words += ["--setenv", variable, text]
         return [*words, "--remount-ro", "/", "--chdir", "/", *container.command]

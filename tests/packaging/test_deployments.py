@@ -29,8 +29,8 @@ import trustme
 import yaml
 
 from raftkv import __version__
-from raftkv.cli.backup.sharded import read_shards
-from raftkv.engine.offline.backups import opened_backup
+from raftkv.cli.archive.archive import Archive
+from raftkv.engine.storage.directory import read_identity
 from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.core.config.sources import config_from
 from raftkv.server.core.keyspace.slots import slot_of
@@ -122,9 +122,9 @@ def check_sentinels(site: Site, ports: Mapping[str, int], standalone: Mapping[st
 
 
 def add_backup_user(site: Site, name: str, port: int) -> None:
-    """Create the user with the rules of docs/operate/members.md, and check that it can't do more."""
+    """Create the user with the rules of docs/operate/systemd.md, and check that it can't do more."""
     (rules,) = re.findall(
-        r"ACL SETUSER backup (.*) \| redis-cli", (CHECKOUT / "docs/operate/members.md").read_text()
+        r"ACL SETUSER backup (.*) \| redis-cli", (CHECKOUT / "docs/operate/systemd.md").read_text()
     )
     words = shlex.split(re.sub(r"\$\(.*?\)", BACKUP_PASSWORD, rules))
     with logged_in(site, name, port) as wire:
@@ -134,11 +134,15 @@ def add_backup_user(site: Site, name: str, port: int) -> None:
             assert error_prefix(wire.call(*command)) == "NOPERM"
 
 
-def node_of_backup(directory: Path) -> int:
-    """Return the node from which the only backup in a directory was made."""
-    (path,) = directory.glob("raftkv-*")
-    with opened_backup(path) as backup:
-        return backup.info.node_id
+def wait_for_snapshots(site: Site, archive: Path, count: int = 1) -> None:
+    """Wait until an archive has a snapshot of this many clusters or shards."""
+
+    def has_snapshots() -> bool:
+        site.check_running()
+        groups = Archive(str(archive)).clusters()
+        return sum(any(history.snapshots for history in group.histories()) for group in groups) == count
+
+    wait_until(has_snapshots, f"snapshots of {count} groups", interval_seconds=0.2)
 
 
 def check_two_shards(site: Site, first: tuple[str, int], second: Mapping[str, int], tool: Container) -> None:
@@ -172,6 +176,8 @@ def container_of_unit(name: str, etc: Path, root: Path, instance: str = "node") 
     for credential, path in (line.split(":") for line in unit["LoadCredential"]):
         read_only[f"/run/credentials/{credential}"] = etc / Path(path).relative_to("/etc/raftkv")
     volumes = {f"/var/lib/{state}": directory_with(root / state, {}) for state in unit["StateDirectory"]}
+    if unit["PrivateTmp"] == ["yes"]:
+        volumes["/tmp"] = directory_with(root / "tmp", {})
     return Container(shlex.split(command), environment, volumes, read_only)
 
 
@@ -218,8 +224,9 @@ def test_units_run_a_cluster_and_its_backup(request: pytest.FixtureRequest, tmp_
     standalone = {name: (name, config["standalone_port"]) for name in names}
     check_sentinels(site, dict.fromkeys(names, config["sentinel_port"]), standalone)
     add_backup_user(site, names[0], port)
-    assert site.run(names[2], container_of_unit("raftkv-backup.service", etc, tmp_path)) == 0
-    assert node_of_backup(tmp_path / "raftkv-backups") == 3
+    site.start(names[2], container_of_unit("raftkv-backup.service", etc, tmp_path), "backup")
+    wait_for_snapshots(site, tmp_path / "raftkv-backups")
+    assert site.stop(names[2], "backup") == 0
     assert [site.stop(name) for name in names] == [0, 0, 0]
 
 
@@ -313,8 +320,10 @@ def test_compose_file_runs_a_cluster(request: pytest.FixtureRequest, tmp_path: P
     if has_passed_in_namespaces(request, tmp_path):
         return
     shutil.copy(CHECKOUT / "docker/compose.yaml", tmp_path)
-    directory_with(tmp_path / "secrets", SECRETS, 0o640)
-    compose = json.loads(output_of("docker-compose", "config", "--format=json", cwd=tmp_path))
+    directory_with(tmp_path / "secrets", {**SECRETS, "backup.password": BACKUP_PASSWORD}, 0o640)
+    compose = json.loads(
+        output_of("docker-compose", "--profile=backup", "config", "--format=json", cwd=tmp_path)
+    )
     site = Site(list(compose["services"]), tmp_path)
     check = json.loads(instruction("HEALTHCHECK").partition("CMD")[2])
     nodes, checks, ports, http_ports, announced = {}, {}, {}, {}, {}
@@ -323,10 +332,15 @@ def test_compose_file_runs_a_cluster(request: pytest.FixtureRequest, tmp_path: P
     for name, service in compose["services"].items():
         nodes[name] = container_of_image(
             service.get("command"),
-            service["environment"],
-            volumes={v["target"]: directory_with(tmp_path / v["source"], {}) for v in service["volumes"]},
+            service.get("environment", {}),
+            volumes={
+                v["target"]: directory_with(tmp_path / v.get("source", "tmp"), {}) for v in service["volumes"]
+            },
             read_only={s["target"]: compose["secrets"][s["source"]]["file"] for s in service["secrets"]},
         )
+        if name == "backup":
+            copier = nodes.pop(name)
+            continue
         checks[name] = replace(nodes[name], command=check)
         clients, single, sentinel, web = service["ports"]
         assert all(int(each["published"]) == each["target"] for each in service["ports"])
@@ -345,7 +359,10 @@ def test_compose_file_runs_a_cluster(request: pytest.FixtureRequest, tmp_path: P
     check_cluster(site, ports, announced)
     check_sentinels(site, sentinel_ports, standalone)
     assert site.run(others[0], replace(nodes[others[0]], command=["raftkv", "status"])) == 0
-    assert [site.stop(name) for name in nodes] == [0, 0, 0]
+    add_backup_user(site, first, ports[first])
+    site.start("backup", copier)
+    wait_for_snapshots(site, tmp_path / "backups")
+    assert [site.stop(name) for name in ("backup", *nodes)] == [0, 0, 0, 0]
 
 
 # --- Kubernetes ---------------------------------------------------------------------------------
@@ -353,7 +370,9 @@ def test_compose_file_runs_a_cluster(request: pytest.FixtureRequest, tmp_path: P
 CHART = CHECKOUT / "ops/helm/raftkv"
 DOMAIN = "raftkv.shop.svc"
 SERVICE = "raftkv-client.shop.svc"
-WITH_USERS = ("metrics.enabled=true", "backup.enabled=true")
+#: `container_of_pod` replaces this archive by the directory `bucket`.
+BUCKET = "s3://bucket"
+WITH_USERS = ("metrics.enabled=true", f"backup.url={BUCKET}")
 #: Objects by kind and name. The name of a Job lacks its hash.
 Objects = dict[tuple[str, str], Any]
 
@@ -369,9 +388,8 @@ def rendered(*values: str) -> Objects:
 
 
 def pod_of(workload: Any) -> Any:
-    """Return the pod, or the template of the pods, of a Pod, Job, CronJob or StatefulSet."""
-    inner = workload["spec"].get("jobTemplate") or workload["spec"].get("template")
-    return pod_of(inner) if inner else workload
+    """Return the pod, or the template of the pods, of a Pod, Job, Deployment or StatefulSet."""
+    return workload["spec"].get("template", workload)
 
 
 def container_of_pod(
@@ -404,7 +422,9 @@ def container_of_pod(
             files = {key: base64.b64decode(value).decode() for key, value in data.items()}
             directory_with(folder, files, secret["defaultMode"])
         (read_only if mount.get("readOnly") else volumes)[mount["mountPath"]] = directory_with(folder, {})
-    result = container_of_image(container.get("args"), environment, volumes=volumes, read_only=read_only)
+    arguments = ["/bucket" if word == BUCKET else word for word in container.get("args", ())]
+    volumes["/bucket"] = directory_with(root / "bucket", {})
+    result = container_of_image(arguments, environment, volumes=volumes, read_only=read_only)
     if "command" in container:
         return replace(result, command=container["command"] + container["args"])
     return result
@@ -446,12 +466,30 @@ class Release:
     def start(self, pod: str) -> None:
         self.site.start(f"{pod}.{DOMAIN}", self._node(pod))
 
+    def initialize(self, *pods: str) -> set[int]:
+        """Run the init containers of these nodes at the same time, and return their exit codes."""
+        for pod in pods:
+            self.site.start(f"{pod}.{DOMAIN}", self._node(pod, "initContainers"))
+        return {self.site.wait(f"{pod}.{DOMAIN}") for pod in pods}
+
+    def back_up(self, groups_count: int) -> None:
+        """Run the copier until the archive has this many clusters or shards."""
+        workload = self.installed["Deployment", "raftkv-backup"]
+        self.site.start("job", container_of_pod(workload, "backup", self.installed, self._root))
+        wait_for_snapshots(self.site, self._root / "bucket", groups_count)
+        assert self.site.stop("job") == 0
+
+    def lose_volumes(self, *pods: str) -> None:
+        for pod in pods:
+            assert self.site.stop(f"{pod}.{DOMAIN}") == 0
+            shutil.rmtree(self._root / pod / "data")
+
     def execute(self, pod: str, *command: str) -> int:
         return self.site.run(f"{pod}.{DOMAIN}", replace(self._node(pod), command=command))
 
-    def _node(self, pod: str) -> Container:
+    def _node(self, pod: str, key: str = "containers") -> Container:
         group = self.installed["StatefulSet", pod.rpartition("-")[0]]
-        return container_of_pod(group, pod, self.installed, self._root)
+        return container_of_pod(group, pod, self.installed, self._root, key)
 
 
 @pytest.mark.needs_tool("helm")
@@ -459,8 +497,10 @@ class Release:
     "values",
     [
         "replicas=3",
-        "shards=2,tls.secret=tls,metrics.enabled=true,backup.enabled=true,spread.machines=preferred",
-        "maintenance=true,backup.enabled=true,storage.className=fast,podLabels.a=b,nodeSelector.a=b",
+        "shards=2,tls.secret=tls,metrics.enabled=true,backup.url=gs://b,spread.machines=preferred",
+        "maintenance=true,backup.url=gs://b,storage.className=fast,podLabels.a=b,nodeSelector.a=b",
+        "backup.url=s3://b,backup.encryptTo={age1a},archive.secret=s,archive.serviceAccountName=a,shards=2,"
+        "restore.url=s3://b,restore.at=12345678,restore.cluster=c,restore.supersede={d},restore.keySecret=k",
     ],
 )
 def test_chart_is_valid(values: str, tmp_path: Path) -> None:
@@ -490,7 +530,7 @@ def test_chart_refuses_wrong_values(value: str, complaint: str) -> None:
 @pytest.mark.needs_tool("helm")
 def test_objects_of_the_chart_refer_to_each_other() -> None:
     objects = rendered("shards=3", "removedShards={2}", *WITH_USERS)
-    workloads = ("Pod", "Job", "CronJob", "StatefulSet")
+    workloads = ("Pod", "Job", "Deployment", "StatefulSet")
     pods = {name: pod_of(each) for (kind, name), each in objects.items() if kind in workloads}
 
     def selected_by(selector: dict[str, Any]) -> set[str]:
@@ -555,10 +595,8 @@ def test_chart_runs_a_cluster_and_its_jobs(request: pytest.FixtureRequest, tmp_p
 
     (node,) = pod_of(release.installed["StatefulSet", "raftkv"])["spec"]["containers"]
     assert release.execute("raftkv-3", *node["lifecycle"]["preStop"]["exec"]["command"]) == 0
-    assert site.stop(hosts[2]) == 0
-    shutil.rmtree(tmp_path / "raftkv-3/data")
-    assert release.run_job("CronJob", "raftkv-backup") == 0
-    assert node_of_backup(tmp_path / "raftkv-backup/backups") == 2
+    release.lose_volumes("raftkv-3")
+    release.back_up(1)
     release.start("raftkv-3")
     wait_until_ready(site, dict.fromkeys(hosts, 8001), node["readinessProbe"]["httpGet"]["path"])
     check_cluster(site, dict.fromkeys(hosts, 7001), {host: f"{host}:7001" for host in hosts})
@@ -574,7 +612,9 @@ def test_chart_runs_a_cluster_and_its_jobs(request: pytest.FixtureRequest, tmp_p
 @pytest.mark.needs_tool("tini")
 @pytest.mark.needs_tool("helm")
 @pytest.mark.needs_tool("redis-cli")
-def test_chart_adds_and_removes_a_shard_with_tls(request: pytest.FixtureRequest, tmp_path: Path) -> None:
+def test_chart_adds_restores_and_removes_a_shard_with_tls(
+    request: pytest.FixtureRequest, tmp_path: Path
+) -> None:
     """The hook refuses each step until the cluster is prepared. The certificate lacks 127.0.0.1."""
     if has_passed_in_namespaces(request, tmp_path):
         return
@@ -592,18 +632,78 @@ def test_chart_adds_and_removes_a_shard_with_tls(request: pytest.FixtureRequest,
 
     assert not release.maybe_upgrade("shards=2")
     assert shard("init", "--yes") == 0
-    assert release.maybe_upgrade("shards=2")
+    release.back_up(1)
+    assert release.maybe_upgrade("shards=2", f"restore.url={BUCKET}")
     assert release.site.stop(f"raftkv-1.{DOMAIN}") == 0
+    assert release.initialize(*pods) == {0}, "a shard that the archive lacks begins empty"
     for pod in pods:
         release.start(pod)
     assert release.run_job("Job", "raftkv-setup") == 0
     wait_until(lambda: shard("move", "0-16383", "--to", "2") == 0, "a move to shard 2")
     assert release.run_job("Pod", "raftkv-test") == 0
-    assert release.run_job("CronJob", "raftkv-backup") == 0
-    (path,) = (tmp_path / "raftkv-backup/backups").glob("raftkv-*")
-    assert list(read_shards(path) or ()) == [1, 2]
+    release.back_up(2)
+
+    release.lose_volumes(*pods)
+    assert release.maybe_upgrade("shards=2", f"restore.url={BUCKET}")
+    assert release.initialize(*pods) == {0}
+    for pod in pods:
+        release.start(pod)
+    others = f"raftkv-shard2-1.{DOMAIN}:7001"
+    wait_until(lambda: shard("repair", "--whole-cluster", others) == 0, "the repair of the restored shards")
+    assert release.run_job("Job", "raftkv-setup") == 0
 
     assert not release.maybe_upgrade("shards=1")
     assert shard("remove", "2") == 0
     assert release.maybe_upgrade("shards=1")
     assert [release.site.stop(f"{pod}.{DOMAIN}") for pod in pods] == [0, 0]
+
+
+@pytest.mark.needs_tool("bwrap")
+@pytest.mark.needs_tool("tini")
+@pytest.mark.needs_tool("helm")
+@pytest.mark.needs_tool("redis-cli")
+def test_the_same_values_restore_only_once(
+    request: pytest.FixtureRequest, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    """After that a new pod joins, and the loss of all volumes needs a person."""
+    if has_passed_in_namespaces(request, tmp_path):
+        return
+    pods = ["raftkv-1", "raftkv-2"]
+    release = Release(pods, tmp_path, "replicas=1", f"backup.url={BUCKET}", f"restore.url={BUCKET}")
+
+    def initialize(*values: str) -> tuple[set[int], str]:
+        assert release.maybe_upgrade("replicas=2", *values)
+        capfd.readouterr()
+        return release.initialize(*pods), capfd.readouterr().err
+
+    def start_and_count(*started: str) -> int:
+        for pod in started:
+            release.start(pod)
+        assert release.run_job("Job", "raftkv-setup") == 0
+        with logged_in(release.site, f"raftkv-1.{DOMAIN}", 6379) as wire:
+            return wire.call("INCR", "starts")
+
+    assert release.maybe_upgrade()
+    assert release.initialize("raftkv-1") == {1}, "a wrong URL must not give an empty cluster"
+    assert start_and_count("raftkv-1") == 1
+    release.back_up(1)
+    release.lose_volumes("raftkv-1")
+    assert release.initialize("raftkv-1") == {0}
+    assert start_and_count("raftkv-1") == 2
+
+    assert release.maybe_upgrade("replicas=2")
+    directory_with(tmp_path / "raftkv-2/data/raftkv", {"RESTORING": ""})
+    assert release.initialize("raftkv-2") == {0}
+    assert read_identity(tmp_path / "raftkv-2/data/raftkv").heard_of
+    assert start_and_count("raftkv-2") == 3
+    release.back_up(2)
+
+    release.lose_volumes(*pods)
+    first, second = (each.info.cluster_id for each in Archive(str(tmp_path / "bucket")).clusters())
+    for cluster, advice in (("", f"add --cluster {second}"), (first, f"add --supersede {second}")):
+        codes, errors = initialize(f"restore.cluster={cluster}")
+        assert codes == {1}
+        assert advice in errors
+    codes, errors = initialize(f"restore.cluster={first}", f"restore.supersede={{{second}}}")
+    assert codes == {0}, errors
+    assert start_and_count(*pods) == 2

@@ -57,18 +57,35 @@ metrics:
   # The labels by which your Prometheus selects PodMonitors and PrometheusRules.
   labels: {}
 
+# docs/operate/backups.md explains the next three sections.
 backup:
-  # Creates the user `backup`, a CronJob and a volume.
-  enabled: false
-  # In UTC.
-  schedule: "0 3 * * *"
-  keep: 14
-  # Room for one more backup than you keep. Choose a class that does not fail together with that of the nodes.
-  storage:
-    size: 50Gi
-    className: ""
+  # An archive, such as s3://bucket/prod. Creates the user `backup`, and a pod that copies each change there.
+  url: ""
+  # How far back a restore can go.
+  keep: 14d
+  # Public keys of age, such as [age1...].
+  encryptTo: []
 
-# The pods mount their volumes, but run no node. This is for `raftkv recover` and `raftkv restore`.
+restore:
+  # A new cluster begins with the data of this archive. The value may stay set: a pod that finds a cluster joins it.
+  url: ""
+  # A time such as 2027-01-31T10:41:07Z, or the number of an entry. Empty for the newest moment.
+  at: ""
+  # The id of the cluster to restore, if the archive has several.
+  cluster: ""
+  # The ids of later clusters in the archive, whose writes you give up.
+  supersede: []
+  # For an encrypted archive: a Secret with the private key as age.key. You can delete it after the restore.
+  keySecret: ""
+
+# How a backup and a restore log in to the object storage.
+archive:
+  # A Secret whose keys become variables, such as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION.
+  secret: ""
+  # Or a ServiceAccount with an identity in your cloud. While restore.url is set, the nodes' pods have it too.
+  serviceAccountName: ""
+
+# The pods mount their volumes, but run no node. This is for `raftkv recover`.
 maintenance: false
 
 # A pod that is deleted goes on running while the majority needs it, but at most for this time.

@@ -66,16 +66,6 @@ labels:
   {{- include "raftkv.labels" . | nindent 2 }}
 {{- end }}
 
-{{/* The spec of a claim. It takes a value `storage`. */}}
-{{- define "raftkv.claim" -}}
-accessModes: [ReadWriteOnce]
-{{- with .className }}
-storageClassName: {{ quote . }}
-{{- end }}
-resources:
-  requests: {storage: {{ .size }}}
-{{- end }}
-
 {{/* The fields that all pods have. More volumes may follow. */}}
 {{- define "raftkv.pod" -}}
 {{- /* Otherwise each Service named raftkv... adds variables that look like settings. */ -}}
@@ -204,4 +194,22 @@ first_shard: {{ include "raftkv.members" (list $root 1) }}
 {{- /* Without toJson, a large number would get an exponent. */}}
 - {name: RAFTKV_{{ upper $key }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}}
 {{- end }}
+{{- end }}
+
+{{/* The resources and variables of a container that reads the settings of a shard's node. */}}
+{{- define "raftkv.nodeSettings" -}}
+{{- $root := first . -}}
+resources: {{ toJson $root.Values.resources }}
+env:
+  - name: POD
+    valueFrom: {fieldRef: {fieldPath: metadata.name}}
+  # Empty unless Kubernetes copies this label from the machine to the pod.
+  - name: ZONE
+    valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+  {{- include "raftkv.settingsEnv" . | trim | nindent 2 }}
+  {{- include "raftkv.loginEnv" $root | nindent 2 }}
+  {{- if $root.Values.tls.secret }}
+  # For commands in the pod, because the certificate need not have 127.0.0.1.
+  - {name: RAFTKV_NODE, value: "$(RAFTKV_ANNOUNCE_HOST):7001"}
+  {{- end }}
 {{- end }}

@@ -70,7 +70,7 @@ spec:
         {{- include "raftkv.script" (list . "setup") | nindent 8 }}
             {{- include "raftkv.installedSizeEnv" . | nindent 12 }}
             - {name: METRICS, value: {{ quote .Values.metrics.enabled }}}
-            - {name: BACKUP, value: {{ quote .Values.backup.enabled }}}
+            - {name: BACKUP, value: "{{ not (empty .Values.backup.url) }}"}
 {{- end }}
 ---
 apiVersion: v1

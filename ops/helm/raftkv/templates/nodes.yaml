@@ -25,6 +25,44 @@ spec:
       {{- end }}
     spec:
       {{- include "raftkv.pod" . | nindent 6 }}
+      {{- if and .Values.restore.url (not .Values.maintenance) }}
+        {{- /* Both Secrets are optional, so that a node with data starts without them. */}}
+        {{- with .Values.restore.keySecret }}
+        - name: archive-key
+          secret: {secretName: {{ quote . }}, defaultMode: 0440, optional: true}
+        {{- end }}
+      {{- with .Values.archive.serviceAccountName }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
+      # A container of its own, so that the node gets neither the archive's Secret nor its key.
+      initContainers:
+        - name: restore
+          {{- include "raftkv.container" . | nindent 10 }}
+            - {name: data, mountPath: /data}
+            {{- if .Values.restore.keySecret }}
+            - {name: archive-key, mountPath: /etc/raftkv-archive, readOnly: true}
+            {{- end }}
+          {{- include "raftkv.nodeSettings" (list . $shard) | nindent 10 }}
+          {{- with .Values.archive.secret }}
+          envFrom: [{secretRef: {name: {{ quote . }}, optional: true}}]
+          {{- end }}
+          args:
+            - restore
+            - {{ quote .Values.restore.url }}
+            - --if-new
+            {{- with .Values.restore.at }}
+            - {{ kindIs "string" . | ternary . (toJson .) | print "--at=" | quote }}
+            {{- end }}
+            {{- with .Values.restore.cluster }}
+            - --cluster={{ . }}
+            {{- end }}
+            {{- range .Values.restore.supersede }}
+            - --supersede={{ . }}
+            {{- end }}
+            {{- if .Values.restore.keySecret }}
+            - --key-file=/etc/raftkv-archive/age.key
+            {{- end }}
+      {{- end }}
       {{- $grace := int .Values.terminationGracePeriodSeconds }}
       terminationGracePeriodSeconds: {{ $grace }}
       {{- with .Values.priorityClassName }}
@@ -53,19 +91,7 @@ spec:
         - name: raftkv
           {{- include "raftkv.container" . | nindent 10 }}
             - {name: data, mountPath: /data}
-          resources: {{ toJson .Values.resources }}
-          env:
-            - name: POD
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            # Empty unless Kubernetes copies this label from the machine to the pod.
-            - name: ZONE
-              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
-            {{- include "raftkv.settingsEnv" (list . $shard) | trim | nindent 12 }}
-            {{- include "raftkv.loginEnv" . | nindent 12 }}
-            {{- if .Values.tls.secret }}
-            # For commands in the pod, because the certificate need not have 127.0.0.1.
-            - {name: RAFTKV_NODE, value: "$(RAFTKV_ANNOUNCE_HOST):7001"}
-            {{- end }}
+          {{- include "raftkv.nodeSettings" (list . $shard) | nindent 10 }}
           ports:
             {{- if eq $shard "1" }}
             - {name: standalone, containerPort: 6379}
@@ -93,7 +119,12 @@ spec:
     - metadata:
         name: data
       spec:
-        {{- include "raftkv.claim" .Values.storage | nindent 8 }}
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ .Values.storage.size }}}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
