@@ -31,6 +31,7 @@ nav:
       - operate/docker.md
       - operate/security.md
       - operate/members.md
+      - operate/backups.md
       - operate/shards.md
       - operate/import.md
       - operate/export.md

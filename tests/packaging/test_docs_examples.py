@@ -15,7 +15,7 @@ Any other block needs one of these comments in the line before it:
 
 The cluster is a `raftkv up` in a network namespace of its own, where the default ports are free.
 The examples in docs/library need no server, and test_library_reference.py runs them. Those of the pages
-"Switch from Redis" and "Grow to four shards" need more servers; test_switch.py and test_grow.py run them.
+"Switch from Redis", "Grow to four shards" and "Backups" need other servers, and have tests of their own.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ import pytest
 
 from raftkv.server.core.config.sources import config_from
 from tests.packaging.examples import (
+    BACKUPS_PAGE,
     GROW_PAGE,
     RUN_LANGUAGES,
     SWITCH_PAGE,
@@ -44,7 +45,6 @@ SERVER_PAGES = [page for page in PAGES if page.parent.name != "library"]
 
 #: Commands that create the files which a page expects its reader to have.
 PREPARATIONS = {
-    "docs/operate/members.md": """echo 'data_dir = "restored"' > node.toml""",
     "docs/operate/troubleshooting.md": "raftkv backup copy && raftkv restore copy --data-dir DIR",
 }
 
@@ -95,7 +95,7 @@ def test_each_block_is_run_or_says_why_not(page: Path) -> None:
     [
         page
         for page in SERVER_PAGES
-        if page not in (SWITCH_PAGE, GROW_PAGE) and examples_of(page, *RUN_LANGUAGES)
+        if page not in (SWITCH_PAGE, GROW_PAGE, BACKUPS_PAGE) and examples_of(page, *RUN_LANGUAGES)
     ],
     ids=name_of,
 )

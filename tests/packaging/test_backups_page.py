@@ -1,0 +1,55 @@
+"""Runs the page "Backups", block by block."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import subprocess
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from tests.packaging.examples import (
+    BACKUPS_PAGE,
+    RUN_LANGUAGES,
+    SECONDS_MAX,
+    Shell,
+    examples_of,
+    running_cluster,
+    variables,
+)
+from tests.support.waiting import wait_until
+
+#: The reader replaces this by the option in their own list.
+SHOWN_OPTION = "--at 1155"
+
+
+def wait_for_listed(shell: Shell, pattern: str) -> str:
+    """Wait until the archive's list has a match, and return that match."""
+
+    def matches() -> list[str]:
+        return re.findall(pattern, shell.attempt("raftkv", "backup", "backups", "--list").stdout)
+
+    return wait_until(matches, f"{pattern} is listed", interval_seconds=1)[0]
+
+
+@pytest.mark.needs_tool("redis-cli")
+def test_deleted_keys_and_a_lost_cluster_come_back(tmp_path: Path) -> None:
+    follow, verify, mistake, *bring_back, restore, restart, read = examples_of(BACKUPS_PAGE, *RUN_LANGUAGES)
+    with contextlib.ExitStack() as stack:
+        shell = Shell(stack.enter_context(running_cluster(tmp_path)), tmp_path, stack)
+        copier = shell.start(follow.code)
+        wait_for_listed(shell, "restorable")
+        shell.check(verify)
+        shell.check(mistake)
+        option = wait_for_listed(shell, r"--at \d+")
+        for block in bring_back:
+            shell.check(replace(block, code=block.code.replace(SHOWN_OPTION, option)))
+        copier.terminate()
+        assert copier.wait(SECONDS_MAX) == 0
+    subprocess.run(
+        ["bash", "-ec", restore.code], cwd=tmp_path, env=variables(), timeout=SECONDS_MAX, check=True
+    )
+    with running_cluster(tmp_path, restart.code) as pid, contextlib.ExitStack() as stack:
+        Shell(pid, tmp_path, stack).check(read)
