@@ -2,7 +2,7 @@
 
 Shards are restored to one common time, and the archive shows that a shard has reached a time only by a later
 entry. So whenever one shard has changed, the idle ones log an entry. Such entries change no rows and cause no
-further ones, so an idle cluster adds nothing to the archive.
+further ones, so an idle cluster stays idle.
 """
 
 from __future__ import annotations

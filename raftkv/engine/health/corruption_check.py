@@ -71,6 +71,8 @@ class CorruptionCheck:
         #: The last digest that was taken from the state machine, and the same while it is being computed.
         self._taken: PendingDigest | None = None
         self._work: PendingDigest | None = None
+        #: The state machine's number of changes when that digest was taken.
+        self._changes_count = 0
         #: When its computation began, and when the next step is due.
         self._began_ns = 0
         self._resume_ns = 0
@@ -82,7 +84,7 @@ class CorruptionCheck:
         #: For the leader: when to ask again for missing digests, when to compare without them, and when to
         #: start the next comparison.
         self._look_ns = self._give_up_ns = self._next_ns = 0
-        #: Without new entries, the next comparison starts no earlier than this.
+        #: Without writes, the next comparison starts no earlier than this.
         self._idle_next_ns = 0
         self._differing: set[int] = set()
         #: The index at which a majority has contradicted this node's digest, or 0.
@@ -118,6 +120,7 @@ class CorruptionCheck:
             # Drop an older digest that is not finished. The other nodes do the same.
             self._taken = self._work = digest
             self._began_ns = now_ns
+            self._changes_count = self._group.machine.changes_count
         if self._work is not None and now_ns >= self._resume_ns:
             self._compute_step(self._work, now_ns)
         if now_ns >= self._look_ns and self._group.is_serving and self._group.has_peers:
@@ -160,7 +163,10 @@ class CorruptionCheck:
                         addresses[node_id], DIGEST, b"", partial(self._on_answer, node_id)
                     )
         elif self._taken is not None and self._work is None and now_ns >= self._next_ns:
-            if self._group.core.last_index == index and now_ns < self._idle_next_ns:
+            # A backup answers each EMPTY entry with one that only carries the time. That is no write.
+            has_few_entries = self._group.core.last_index <= index + 1
+            is_idle = has_few_entries and self._group.machine.changes_count == self._changes_count
+            if is_idle and now_ns < self._idle_next_ns:
                 return
             self._next_ns = now_ns + _PAUSE_NS
             self._group.maybe_propose(b"", EMPTY)

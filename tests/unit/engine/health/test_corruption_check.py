@@ -136,8 +136,9 @@ def test_a_leader_without_answers_does_not_clear_its_own_mark() -> None:
     assert set(check.differing) == {1, 2, 3}
 
 
+@pytest.mark.parametrize("has_backup", [False, True])
 def test_a_long_comparison_is_repeated_rarely_until_something_is_written(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, has_backup: bool
 ) -> None:
     """With much data, an idle node computed digests most of the time."""
     monkeypatch.setattr(corruption_check, "_PAUSE_NS", 100_000_000)
@@ -148,8 +149,10 @@ def test_a_long_comparison_is_repeated_rarely_until_something_is_written(
     check = leader.engine.corruption_check
     written_index = leader.core.last_index
     cluster.run_until(lambda: check._compared_index > written_index)
+    if has_backup:
+        leader.group.maybe_log_time()
     cluster.run(300)
-    assert leader.core.last_index == check._compared_index
+    assert leader.core.last_index == check._compared_index + has_backup
     leader.ask("SET k w")
     cluster.run(20)
-    assert leader.core.last_index == check._compared_index + 2
+    assert leader.core.last_index == check._compared_index + has_backup + 2
