@@ -60,17 +60,13 @@ def test_a_leader_heals_without_a_supervisor(cluster: Cluster, tmp_path: Path, r
     assert raftkv("check", str(node.data_dir), cwd=tmp_path).returncode == 0
 
 
-def test_a_damaged_node_does_not_displace_the_good_backup(cluster: Cluster, tmp_path: Path) -> None:
+def test_the_backup_of_a_damaged_node_comes_from_another_one(cluster: Cluster, tmp_path: Path) -> None:
     fill(cluster)
     node = cluster.followers()[0]
-    backups = tmp_path / "backups"
-    backups.mkdir()
-    arguments = ("backup", "--node", f"127.0.0.1:{node.port}", "--keep", "1", str(backups))
-    assert raftkv(*arguments, cwd=tmp_path).returncode == 0
-    good = next(backups.glob("raftkv-*Z")).rename(backups / "raftkv-20200101T000000Z")
     damage(node)
-    assert raftkv(*arguments, cwd=tmp_path).returncode == 1
-    assert list(backups.glob("raftkv-*Z")) == [good]
+    told = raftkv("backup", "archive", "--node", f"127.0.0.1:{node.port}", cwd=tmp_path)
+    assert told.returncode == 0, told.stderr
+    assert raftkv("backup", "archive", "--verify", cwd=tmp_path).returncode == 0
     wait_until_healed(cluster, node)
 
 

@@ -107,7 +107,7 @@ def test_commands_and_joining(secured: Cluster) -> None:
 
     nodes = json.loads(output("status", "--json", "--port", str(follower.port)))["nodes"]
     assert [(node["reachable"], node["plain_links"]) for node in nodes] == [(True, 0)] * 3
-    output("backup", "backup.tar", "--node", address)
+    output("backup", "archive", "--node", address)
     output("transfer-leader", "--node", address, "--to", str(follower.node_id))
     newcomer = secured.join(secured.followers()[0])
     secured.wait_for(lambda: newcomer.raft().get("raft_is_voting") == "yes", "the new node votes")

@@ -120,7 +120,7 @@ def test_flag_wins_over_environment_and_file(tmp_path: Path) -> None:
     [
         ("status", {"RAFTKV_PORT": "1"}, "127.0.0.1:1"),
         ("status --port 3", {"RAFTKV_NODE": "127.0.0.2:2"}, "127.0.0.2:3"),
-        ("backup backup.tar", {"RAFTKV_PORT": "1", "RAFTKV_NODE": "127.0.0.2:2"}, "127.0.0.2:2"),
+        ("backup archive", {"RAFTKV_PORT": "1", "RAFTKV_NODE": "127.0.0.2:2"}, "127.0.0.2:2"),
     ],
 )
 def test_environment_names_the_default_node(

@@ -191,3 +191,7 @@ def test_all_shards_pass_a_common_time_although_one_is_idle(tmp_path: Path) -> N
                 )
 
             wait_until(is_restorable, "both shards to pass the write")
+
+            cluster.run("remove", "2")
+            second.kill()  # the only named node
+            wait_until(lambda: folders(tmp_path / "archive")[0].info.shards == (1,), "the removal")
