@@ -210,14 +210,15 @@ def test_a_reinstall_finds_the_data_and_the_secrets(release: Release) -> None:
         assert ids_of(release.wait_for_voters(3)) == ids
 
 
-def wait_until_archived(release: Release) -> None:
-    """Wait until the archive has all entries that the first pod has applied by now."""
+def wait_until_archived(release: Release) -> int:
+    """Wait until the archive has the last entry that the first pod has applied by now. Return its index."""
 
     def index(kind: str) -> int:
         return int(re.findall(rf"log_{kind}_index:(\d+)", release.redis("RAFT", "INFO"))[0])
 
     applied = index("applied")
     wait_for(lambda: index("archived") >= applied, f"entry {applied} is archived")
+    return applied
 
 
 @pytest.mark.needs_tool("weed")
@@ -232,8 +233,17 @@ def test_one_install_restores_a_deleted_namespace(new_release: Callable[[], Rele
     release.install(values)
     wait_until_archived(release)
     release.start_clients()
-    release.wait_for_writes(20)
-    keys = release.redis("KEYS", "*").split()
+    with release.step("bring back a deleted key"):
+        release.redis("SET", "deleted", "value")
+        at = f"--at={wait_until_archived(release)}"
+        release.redis("DEL", "deleted")
+        in_copier = ("exec", "--stdin", "deploy/raftkv-backup", "--")
+        release.kubectl(*in_copier, "tee", "/tmp/age.key", stdin=str(key).encode())
+        command = f"raftkv import {url} {at} --merge --to {release.service}:7001 --dir /tmp"
+        command += " --password-file /dev/stdin --key-file /tmp/age.key"
+        release.kubectl(*in_copier, *command.split(), stdin=release.secret()["requirepass"].encode())
+        assert release.redis("GET", "deleted") == "value\n"
+    keys = release.redis("KEYS", "cluster:*").split()
     wait_until_archived(release)
 
     release.lose_namespace()
