@@ -82,7 +82,7 @@ def advice_on(failure: StorageFailure | DataDirRefused, config: ServerConfig) ->
     if not config.other_members:
         return (
             f"{check} If the cluster has other nodes, list them in `members`. Otherwise move the directory's"
-            f" content away, and restore a backup: `raftkv restore PATH --data-dir {path}`"
+            f" content away, and restore a backup: `raftkv restore URL --data-dir {path}`"
         )
     return (
         f"{check} Move the directory's content away{'' if config.auto_repair else ', or set auto_repair'},"

@@ -30,7 +30,7 @@ def test_damaged_log_of_a_member_is_replaced_by_a_new_node() -> None:
 
 def test_damaged_log_of_a_single_node_is_restored() -> None:
     """No other node has its data."""
-    assert "`raftkv restore PATH --data-dir /data/1`" in advice_on(DAMAGE, ServerConfig(data_dir="/data/1"))
+    assert "`raftkv restore URL --data-dir /data/1`" in advice_on(DAMAGE, ServerConfig(data_dir="/data/1"))
 
 
 @pytest.mark.parametrize(
