@@ -203,12 +203,14 @@ class Round:
         raise AssertionError(f"the victim stays damaged: {findings}")
 
     def _back_up(self) -> None:
-        """Ask the victim for a backup. If one is accepted, it must restore with all earlier writes."""
-        directory = self._cluster.directory / "backup"
-        directory.mkdir()
-        backup = str(directory / "copy")
+        """Ask the victim for a backup. If one is accepted, it must restore with all earlier writes.
+
+        All rounds share one archive, so later snapshots reuse the files of earlier and of failed ones.
+        """
+        backup = str(self._cluster.directory / "archive")
         versions = list(self._clients.acknowledged)
-        done = self._command("backup", "--node", f"{self._victim.host.address}:{self._victim.port}", backup)
+        address = f"{self._victim.host.address}:{self._victim.port}"
+        done = self._command("backup", backup, "--node", address, "--keep", "60s")
         if done.returncode == 0:
             try:
                 with self._spare as restored:
@@ -223,7 +225,6 @@ class Round:
             except AssertionError as failure:
                 raise AssertionError(f"an accepted backup does not restore: {failure}") from None
         self.backups["refused" if done.returncode else "restored"] += 1
-        shutil.rmtree(directory)
 
     def _command(self, *words: str) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, "-m", self._victim.module, *words]
