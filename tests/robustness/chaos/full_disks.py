@@ -294,6 +294,35 @@ def start_on_full_disks(bench: Bench) -> str:
     return "all nodes serve reads"
 
 
+def outlast_an_archive(bench: Bench) -> str:
+    """The archive fails, and its copier has the nodes keep their logs. The writes would fill each disk."""
+    cluster = bench.cluster
+    leader = cluster.wait_for_leader()
+    archive = cluster.directory / "archive"
+    command = [sys.executable, "-m", "raftkv", "backup", str(archive)]
+
+    def is_archived() -> bool:
+        fields = leader.fields("RAFT", "INFO")
+        return bool(fields) and fields["log_archived_index"] == fields["log_applied_index"]
+
+    with ExitStack() as stack:
+        copier = stack.enter_context(
+            subprocess.Popen([*command, "--follow", f"--node=127.0.0.1:{leader.port}"])
+        )
+        stack.callback(copier.kill)
+        cluster.wait_for(is_archived, "the first snapshot")
+        subprocess.run(["mount", "--bind", "--read-only", archive, archive], check=True)
+        log_mb = 0
+        for _ in range(bench.disk_mb // 8):
+            assert bench.ballast.write(range(8 * _KEYS_PER_MB)), "the archive has filled the disks"
+            log_mb = max(log_mb, _mb_in(leader, "log"))
+        subprocess.run(["umount", "--lazy", archive], check=True)
+        cluster.wait_for(is_archived, "the copier catches up")
+    subprocess.run([*command, "--verify"], check=True)
+    bench.check_data()
+    return f"no write was refused, and the log had at most {log_mb} MB"
+
+
 CASES: dict[str, Callable[[Bench], str]] = {
     "del": delete_half,
     "flushall": flush_all,
@@ -304,6 +333,7 @@ CASES: dict[str, Callable[[Bench], str]] = {
     "outdated": replace_outdated_state,
     "crash": crash_without_state,
     "start": start_on_full_disks,
+    "archive": outlast_an_archive,
 }
 
 
