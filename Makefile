@@ -124,6 +124,8 @@ soak: $(VENV)/.installed-dev
 	$(BIN)/python -m tests.robustness transactions --seed $(SEED) --seconds $(SECONDS) --shards 3
 	$(BIN)/python -m tests.robustness power --seed $(SEED) --seconds $(SECONDS) || test $$? -eq 77  # 77: not on this machine
 	$(BIN)/python -m tests.robustness damage --seed $(SEED) --seconds $(SECONDS)
+	$(BIN)/python -m tests.robustness archive --seed $(SEED) --seconds $(SECONDS) || test $$? -eq 77
+	$(BIN)/python -m tests.robustness archive --seed $(SEED) --seconds $(SECONDS) --only faults --shards 3 || test $$? -eq 77
 	$(BIN)/python -m tests.robustness hostile --seed $(SEED) --seconds $(SECONDS)
 	$(BIN)/python -m tests.robustness mix --seed $(SEED) --seconds $(SECONDS) || test $$? -eq 77
 	for storage in rocksdb sqlite; do for network in tcp grpc; do \

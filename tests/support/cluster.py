@@ -67,7 +67,7 @@ class Host:
         return self.name or self.address
 
 
-class _ForkedProcess:
+class ForkedProcess:
     """A process of the fork server, with the methods of `subprocess.Popen` that are used here."""
 
     def __init__(self, arguments: Sequence[str], environment: Mapping[str, str], output: Path) -> None:
@@ -149,7 +149,7 @@ class NodeProcess:
         self._checkout = checkout
         #: The program of the next start.
         self.module = module
-        self._process: subprocess.Popen[bytes] | _ForkedProcess | None = None
+        self._process: subprocess.Popen[bytes] | ForkedProcess | None = None
         self._was_ended = False
         #: True while the process is stopped by SIGSTOP.
         self.is_paused = False
@@ -196,7 +196,7 @@ class NodeProcess:
         arguments = ["serve", "--config", str(self.directory / "node.toml")]
         is_plain = self.module == "raftkv" and not self.host.entry and not self.environment
         if self.may_be_forked and is_plain:
-            self._process = _ForkedProcess(arguments, environment, self.log_path)
+            self._process = ForkedProcess(arguments, environment, self.log_path)
         else:
             with self.log_path.open("ab") as output:
                 self._process = subprocess.Popen(

@@ -1,0 +1,47 @@
+"""A node that writes a journal for `oracle` into its working directory. It takes the arguments of `raftkv`.
+
+Its time of day is ahead by the variable CLOCK_LEAD_MS.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+from typing import Any
+
+from raftkv.cli.main import main
+from raftkv.engine.group.applier import Applier
+from raftkv.engine.group.clock import Clock
+from raftkv.engine.storage.overlay import Overlay
+from raftkv.raft.types import COMMAND, Entry
+from tests.robustness.archive.oracle import Applied, Journal, Made
+
+
+def _install() -> None:
+    journal = Journal(Path.cwd())
+    lead_ns = int(os.environ["CLOCK_LEAD_MS"]) * 1_000_000
+    real_seal = Overlay.seal
+    real_apply = Applier._apply
+
+    def seal(overlay: Overlay, term: int, index: int) -> Any:
+        journal.append(Made(term, index, list(overlay.pending.ranges), overlay.pending.puts))
+        return real_seal(overlay, term, index)
+
+    def apply(applier: Applier, entry: Entry) -> None:
+        real_apply(applier, entry)
+        time_ms = applier._machine.applied.log_time_ms
+        journal.append(Applied(entry.term, entry.index, time_ms, entry.kind is COMMAND))
+
+    for owner, name, method in (
+        (Overlay, "seal", seal),
+        (Applier, "_apply", apply),
+        (Clock, "wall_us", lambda _: (time.time_ns() + lead_ns) // 1000),
+        (Clock, "wall_ms", lambda _: (time.time_ns() + lead_ns) // 1_000_000),
+    ):
+        setattr(owner, name, method)
+
+
+if __name__ == "__main__":
+    _install()
+    main()

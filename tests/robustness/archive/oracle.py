@@ -1,0 +1,128 @@
+"""Tells the rows after any log entry, from journals that the nodes write. It imports nothing from raftkv.
+
+A leader journals the whole rows that its commands have changed, before they are spliced and encoded as an
+entry. Every node journals which entries it applies. The oracle puts the changes of those entries into a dict.
+So it shares no code with the log, snapshots, the copier, the archive or the replay.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+from msgspec import Struct, msgpack
+from rocksdict import AccessType, Options, Rdict
+
+Rows = dict[bytes, bytes]
+
+#: The store's own row. It begins with the index, the term and the log time of the last entry.
+_APPLIED_ROW = b"\x00applied"
+#: No command writes the cluster version.
+_VERSION_ROW = b"\x00level"
+_SIZE_BYTES = 4
+
+
+class Made(Struct, array_like=True, tag=True):
+    """The changes of an entry that a leader has made. It may never be committed."""
+
+    term: int
+    index: int
+    #: These are deleted first.
+    ranges: list[tuple[bytes, bytes]]
+    #: None deletes a row.
+    puts: dict[bytes, bytes | None]
+
+
+class Applied(Struct, array_like=True, tag=True):
+    """A committed entry."""
+
+    term: int
+    index: int
+    time_ms: int
+    has_commands: bool
+
+
+class Journal:
+    """The journal of one process. Each start has its own file, because a kill may tear the last record."""
+
+    def __init__(self, directory: Path) -> None:
+        self._descriptor = os.open(directory / f"journal-{time.time_ns()}", os.O_WRONLY | os.O_CREAT, 0o600)
+
+    def append(self, record: Made | Applied) -> None:
+        data = msgpack.encode(record)
+        written_bytes = os.write(self._descriptor, len(data).to_bytes(_SIZE_BYTES) + data)
+        assert written_bytes == _SIZE_BYTES + len(data), "the disk is full"
+
+
+def _records_in(path: Path) -> Iterator[Made | Applied]:
+    decode = msgpack.Decoder(Made | Applied).decode
+    with path.open("rb") as file:
+        while (size := int.from_bytes(file.read(_SIZE_BYTES))) and len(data := file.read(size)) == size:
+            yield decode(data)
+
+
+class Oracle:
+    """The history of one Raft group."""
+
+    def __init__(self, directories: Iterable[Path]) -> None:
+        """Read the journals in the directories of all the group's nodes, which must be stopped."""
+        self._made: dict[tuple[int, int], Made] = {}
+        #: The committed entries by index.
+        self.entries: dict[int, Applied] = {}
+        for path in sorted(path for each in directories for path in each.glob("journal-*")):
+            for record in _records_in(path):
+                if isinstance(record, Made):
+                    self._made[record.term, record.index] = record
+                else:
+                    known = self.entries.setdefault(record.index, record)
+                    assert known == record, f"nodes have applied {known} and {record}"
+
+    def index_at(self, time_ms: int) -> int:
+        """Return the last entry whose log time is not after `time_ms`."""
+        return max(index for index, entry in self.entries.items() if entry.time_ms <= time_ms)
+
+    def changes(self, last_index: int) -> Iterator[Made]:
+        """Yield the changes of the committed entries up to `last_index`."""
+        for index in range(min(self.entries), last_index + 1):
+            if self.entries[index].has_commands:
+                yield self._made[self.entries[index].term, index]
+
+    def rows_after(self, index: int) -> Rows:
+        rows: Rows = {}
+        for made in self.changes(index):
+            for first, end in made.ranges:
+                rows = {key: row for key, row in rows.items() if not first <= key < end}
+            for key, row in made.puts.items():
+                if row is None:
+                    rows.pop(key, None)
+                else:
+                    rows[key] = row
+        return rows
+
+    def difference(self, data_dir: Path, index: int | None = None) -> str:
+        """Return how a stopped node's state differs from that after entry `index`, or "" if it does not.
+
+        By default, that is the entry which the state itself names.
+        """
+        found = stored_rows(data_dir)
+        found.pop(_VERSION_ROW, None)
+        head = found.pop(_APPLIED_ROW)
+        named = [int.from_bytes(head[first : first + 8]) for first in (0, 8, 16)]
+        entry = self.entries.get(index or named[0])
+        if entry is None or named != [entry.index, entry.term, entry.time_ms]:
+            return f"its index, term and time are {named}, instead of those of {entry}"
+        expected = self.rows_after(entry.index)
+        wrong = sorted(key for key in found.keys() | expected.keys() if found.get(key) != expected.get(key))
+        return f"{len(wrong)} rows differ from those after entry {entry.index}: {wrong[:3]}" if wrong else ""
+
+
+def stored_rows(data_dir: Path) -> Rows:
+    """Return all rows of a stopped node."""
+    (current,) = data_dir.glob("state*/CURRENT")
+    database = Rdict(str(current.parent), Options(raw_mode=True), access_type=AccessType.read_only())
+    try:
+        return {key: row for key, row in database.items() if isinstance(key, bytes)}
+    finally:
+        database.close()

@@ -1,0 +1,270 @@
+"""Each scenario writes an archive, and then restores moments from it. No restore may give a wrong state."""
+
+from __future__ import annotations
+
+import shutil
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from raftkv.server.core.keyspace.layout import OWNED_SLOTS_ROW
+from raftkv.server.core.keyspace.ownership import decode_ranges
+from raftkv.server.core.keyspace.slots import SLOT_COUNT
+from tests.robustness.archive.oracle import Oracle, stored_rows
+from tests.robustness.archive.stage import CLOCK_LEAD_MS_MAX, Stage, Tool, address_of, groups_of, time_text
+from tests.support.file_damage import KINDS, damage_file
+from tests.support.long_run import say
+
+_FAULTS = ("kill leader", "kill all nodes", "kill copier", "second copier", "kill S3", "pause S3")
+_SNAPSHOTS = "--snapshot-every=4s"
+_KEEP_SECONDS = 2
+
+
+def faults(stage: Stage) -> None:
+    """Nodes, the copier and the S3 server are killed. Every moment must be restorable."""
+    copier = stage.start_copier(_SNAPSHOTS)
+    firsts = stage.wait_until_archived(copier)
+    deadline = time.monotonic() + stage.plan.seconds
+    with stage.clients.running():
+        stage.wait_for_writes()
+        while True:
+            for fault in stage.source.sample(_FAULTS, len(_FAULTS)):
+                say(f"{time.strftime('%X')} {fault}")
+                copier = _inject(stage, fault, copier)
+                stage.counts["faults"] += 1
+                stage.wait_for_writes(stage.source.randrange(10, 60))
+            # Nodes keep only a tail of the log across a restart, so a copier that never catches up has gaps.
+            lasts = stage.wait_until_archived(copier)
+            if time.monotonic() >= deadline:
+                break
+    stage.cluster.wait_until_whole()
+    copier.terminate()
+    oracles = stage.stop()
+    stage.counts["entries"] = sum(lasts) - sum(firsts)
+    if len(oracles) == 1:
+        for _ in range(stage.plan.moments_count):
+            at, index = stage.draw(oracles[0], firsts[0], lasts[0])
+            stage.must_restore(at, oracles[0], index)
+    else:
+        for time_ms in _cut_times(stage, oracles, firsts, lasts):
+            _check_cut(stage, oracles, time_ms)
+    stage.start_tool("backup", stage.url, "--verify").finish()
+
+
+def _inject(stage: Stage, fault: str, copier: Tool) -> Tool:
+    """Cause a fault, and end it. Return the copier that runs afterwards."""
+    assert copier.process.poll() is None, f"the copier has ended: {copier.log_path.read_text()}"
+    group = stage.source.choice(stage.groups)
+    writes_count = stage.source.randrange(10, 120)
+    match fault:
+        case "kill leader":
+            group.wait_for_leader().kill()
+            group.wait_for_leader()
+            stage.wait_for_writes(writes_count)
+            group.start_and_wait()
+        case "kill all nodes":
+            for node in group.nodes:
+                node.kill()
+            group.start_and_wait()
+        case "kill copier":
+            copier.kill()
+            stage.wait_for_writes(writes_count)
+            return stage.start_copier(_SNAPSHOTS)
+        case "second copier":
+            second = stage.start_copier(_SNAPSHOTS)
+            stage.wait_for_writes(2 * writes_count)
+            second.kill()
+        case "kill S3":
+            stage.s3.pause()  # so that the kill meets open requests
+            stage.wait_for_writes(writes_count)
+            stage.s3.kill()
+            stage.s3.start()
+        case "pause S3":
+            stage.s3.pause()
+            stage.wait_for_writes(2 * writes_count)
+            if stage.source.random() < 0.5:  # the server then stores an object of a dead copier
+                copier.kill()
+                copier = stage.start_copier(_SNAPSHOTS)
+            stage.s3.resume()
+    return copier
+
+
+def _cut_times(stage: Stage, oracles: Sequence[Oracle], firsts: list[int], lasts: list[int]) -> list[int]:
+    """Return times that all shards have archived. Half are within 1 ms of a release or a last piece."""
+    first_ms = max(oracle.entries[index].time_ms for oracle, index in zip(oracles, firsts, strict=True))
+    end_ms = min(oracle.entries[index].time_ms for oracle, index in zip(oracles, lasts, strict=True))
+    steps = sorted(
+        time_ms
+        for oracle, last in zip(oracles, lasts, strict=True)
+        for made in oracle.changes(last)
+        if OWNED_SLOTS_ROW in made.puts
+        and first_ms < (time_ms := oracle.entries[made.index].time_ms) < end_ms
+    )
+    assert steps, "no slot has moved"
+    stage.counts["moves"] = len(steps) // 2
+    return [
+        stage.source.randrange(first_ms, end_ms)
+        if number % 2
+        else stage.source.choice(steps) - stage.source.randrange(2)
+        for number in range(stage.plan.moments_count)
+    ]
+
+
+def _check_cut(stage: Stage, oracles: Sequence[Oracle], time_ms: int) -> None:
+    """Restore all shards to one time, repair them, and check the owners of the slots and the ledgers."""
+    at = time_text(time_ms)
+    for place, oracle in enumerate(oracles):
+        stage.must_restore(at, oracle, oracle.index_at(time_ms), place=place)
+    with stage.spare as spare:
+        spare.start()
+        for group in groups_of(spare):
+            group.wait_for_leader()
+        repair = "shard", "repair", "--whole-cluster", "--node", *map(address_of, spare.nodes)
+        failure = stage.start_tool(*repair).failure()
+        assert not failure, f"the shards of {at} can't be repaired: {failure}"
+        for tag, acknowledged in stage.clients.acknowledged.items():
+            replies = [node.ask("LRANGE", tag, 0, -1) for node in spare.nodes]
+            ledgers = [list(map(int, reply)) for reply in replies if isinstance(reply, list)]
+            assert len(ledgers) == 1, f"{len(ledgers)} shards serve {tag} at {at}"
+            # No log time is ahead of the fastest clock.
+            due = {
+                number for number, done_ms in acknowledged.items() if done_ms + CLOCK_LEAD_MS_MAX < time_ms
+            }
+            assert not (lost := due.difference(ledgers[0])), f"{tag} lacks the writes {sorted(lost)} at {at}"
+        for node in spare.nodes:
+            assert node.ask("SAVE") == b"OK"
+    ranges = [
+        each
+        for node in spare.nodes
+        for each in decode_ranges(stored_rows(node.data_dir).get(OWNED_SLOTS_ROW, b""))
+    ]
+    owned = sorted(slot for first, end in ranges for slot in range(first, end))
+    assert owned == list(range(SLOT_COUNT)), f"not every slot has one owner at {at}: {sorted(ranges)}"
+    stage.counts["repaired cuts"] += 1
+
+
+def reverted(stage: Stage) -> None:
+    """The node's volume is reverted, so that indexes and terms repeat. The two histories must not mix."""
+    (node,) = stage.cluster.nodes
+    volume = stage.directory / "volume"
+
+    def start_and_write(name: str, writes_count: int) -> None:
+        stage.cluster.start_and_wait()
+        for number in range(writes_count):
+            assert node.ask("SET", f"{name}{number}", stage.source.randbytes(8)) == b"OK"
+
+    for is_log_longer in (True, False):
+        start_and_write("common", 1)
+        first = stage.catch_up()
+        stage.stop()
+        shutil.copytree(node.directory, volume)
+        start_and_write("lost", 10)
+        # The log ends with the entry of a new leader. It has no content that tells the histories apart.
+        node.kill()
+        stage.cluster.start_and_wait()
+        lost_last = stage.catch_up()
+        (lost,) = stage.stop()
+
+        shutil.rmtree(node.directory)
+        volume.rename(node.directory)
+        if is_log_longer:
+            start_and_write("kept", 10)
+            node.kill()
+        start_and_write("later", 3)
+        kept_first = stage.catch_up()
+        start_and_write("last", 3)
+        last = stage.catch_up()
+        (kept,) = stage.stop()
+        shared = min(last, lost_last)
+        assert kept.entries[shared].term == lost.entries[shared].term, "the terms do not repeat"
+
+        stage.must_restore("latest", kept, last)
+        repeated = range(kept_first, shared + 1)
+        for _ in range(stage.plan.moments_count // 4):
+            for oracle, oldest, newest in ((lost, first, lost_last), (kept, kept_first, last)):
+                at, index = stage.draw(oracle, oldest, newest)
+                if at.isdecimal() and index in repeated:
+                    refusal = stage.restore(at, None)
+                    assert "more than once" in refusal, refusal
+                else:
+                    stage.must_restore(at, oracle, index)
+
+
+def gap(stage: Stage) -> None:
+    """The node drops its log while no copier runs. Only the moments in between may be refused."""
+    (node,) = stage.cluster.nodes
+    first = stage.catch_up()
+    stage.write()
+    before = stage.catch_up()
+    node.kill()  # it forgets that it holds the log for the copier
+    stage.cluster.start_and_wait()
+    stage.write()
+    node.ask("RAFT", "COMPACT")
+    after = stage.catch_up()
+    stage.write()
+    last = stage.catch_up()
+    (oracle,) = stage.stop()
+    middle = (before + after) // 2
+    for at in (str(middle), time_text(oracle.entries[middle].time_ms)):
+        refusal = stage.restore(at, None)
+        assert "gap" in refusal, refusal
+    for _ in range(stage.plan.moments_count):
+        at, index = stage.draw(oracle, first, last)
+        refusal = stage.restore(at, (oracle, index))
+        assert not refusal or before <= index < after, f"lost moment {at}: {refusal}"
+
+
+def damage(stage: Stage) -> None:
+    """One object at a time is damaged, deleted, or replaced by its neighbour. A restore may then fail."""
+    first = last = stage.catch_up()
+    for options in ((), ("--snapshot-every=1s",), (), ()):
+        stage.write()
+        last = stage.catch_up(*options)
+    (oracle,) = stage.stop()
+    objects = sorted(path for path in Path(stage.url).rglob("*") if path.is_file())
+    for _ in range(stage.plan.moments_count):
+        path = stage.source.choice(objects)
+        content = path.read_bytes()
+        kind = stage.source.choice([*KINDS, "replace"])
+        if kind == "replace":
+            neighbour = stage.source.choice([each for each in objects if each.parent == path.parent])
+            path.write_bytes(neighbour.read_bytes())
+        else:
+            damage_file(path, kind, stage.source)
+        at, index = stage.draw(oracle, first, last)
+        refusal = stage.restore(at, (oracle, index))
+        path.write_bytes(content)
+        if refusal:
+            stage.must_restore(at, oracle, index)
+
+
+def pruning(stage: Stage) -> None:
+    """Two copiers add snapshots and prune at once, and are killed. The last seconds must stay restorable."""
+    options = "--snapshot-every=1s", f"--keep={_KEEP_SECONDS}s"
+    first = stage.catch_up()
+    (oldest,) = Path(stage.url).glob("**/snapshots/*")
+    steady = stage.start_copier(*options)
+    deadline = time.monotonic() + stage.plan.seconds
+    with stage.clients.running():
+        while time.monotonic() < deadline:
+            other = stage.start_copier(*options)
+            stage.wait_for_writes(stage.source.randrange(10, 200))
+            other.kill()
+            stage.counts["faults"] += 1
+        stage.cluster.wait_for(lambda: not oldest.exists(), "the first snapshot is pruned")
+        (last,) = stage.wait_until_archived(steady)
+    steady.terminate()
+    (oracle,) = stage.stop()
+    refusal = stage.restore(str(first), None)
+    assert "pruned" in refusal, refusal
+    kept = oracle.index_at(oracle.entries[max(oracle.entries)].time_ms - _KEEP_SECONDS * 1000)
+    for _ in range(stage.plan.moments_count):
+        at, index = stage.draw(oracle, stage.source.choice((first, min(kept, last))), last)
+        refusal = stage.restore(at, (oracle, index))
+        assert not refusal or index < kept, f"lost moment {at}: {refusal}"
+    stage.start_tool("backup", stage.url, "--verify").finish()
+
+
+SCENARIOS: dict[str, Callable[[Stage], None]] = {
+    each.__name__: each for each in (faults, reverted, gap, damage, pruning)
+}

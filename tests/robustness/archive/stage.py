@@ -1,0 +1,233 @@
+"""A cluster with clients, its archive, and the commands that write and restore that archive."""
+
+from __future__ import annotations
+
+import os
+import random
+import shutil
+import signal
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from itertools import count
+from pathlib import Path
+
+from pyrage import x25519
+
+from tests.robustness.archive.clients import Clients
+from tests.robustness.archive.oracle import Oracle
+from tests.support.cluster import CHECKOUT, Cluster, ForkedProcess, NodeProcess
+from tests.support.s3 import S3Server
+from tests.support.shards import ShardedCluster
+from tests.support.waiting import SECONDS_MAX
+
+#: The clocks of the last shard are so far ahead of those of the first. Moves tolerate 2 s.
+CLOCK_LEAD_MS_MAX = 1000
+_NODE = "tests.robustness.archive.journaling_node"
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """The options of a run."""
+
+    seconds: float
+    moments_count: int
+    shards_count: int
+    #: The name of a rule in `broken_tool`, or "".
+    broken: str
+
+
+@dataclass(frozen=True, slots=True)
+class Tool:
+    """A process of the command line."""
+
+    process: subprocess.Popen[bytes] | ForkedProcess
+    log_path: Path
+
+    def failure(self) -> str:
+        """Wait for the end. Return the output after an orderly failure, and "" after success."""
+        code = self.process.wait(SECONDS_MAX)
+        output = self.log_path.read_text()
+        assert code in (0, 1), f"exit code {code}: {output}"
+        assert "Traceback" not in output, output
+        return (output or "no output") if code else ""
+
+    def finish(self) -> None:
+        """Wait for the end, which must be a success."""
+        failure = self.failure()
+        assert not failure, failure
+
+    def terminate(self) -> None:
+        self.process.send_signal(signal.SIGTERM)
+        self.finish()
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.process.wait()
+
+
+def time_text(time_ms: int) -> str:
+    return (datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=time_ms)).isoformat()
+
+
+def address_of(node: NodeProcess) -> str:
+    return f"{node.host.address}:{node.port}"
+
+
+def groups_of(cluster: Cluster) -> Sequence[Cluster]:
+    return cluster.shards if isinstance(cluster, ShardedCluster) else [cluster]
+
+
+def _cluster(directory: Path, shards_count: int, node_count: int, module: str) -> Cluster:
+    if shards_count == 1:
+        return Cluster(directory, node_count=node_count, module=module)
+    settings = {"shard": 1, "standalone_port": 0, "sentinel_port": 0}
+    return ShardedCluster(directory, shards_count, node_count=node_count, settings=settings, module=module)
+
+
+class Stage:
+    """All its processes end with `stack`."""
+
+    def __init__(
+        self, stack: ExitStack, directory: Path, plan: Plan, source: random.Random, *, is_full: bool
+    ) -> None:
+        """Start the cluster.
+
+        A full stage has three nodes per shard, and an encrypted archive on an S3 server. Otherwise there is
+        one node, and the archive is a directory.
+        """
+        self._stack = stack
+        self.directory = directory
+        self.plan = plan
+        self.source = source
+        #: What has happened, for the report.
+        self.counts = Counter[str]()
+        self._numbers = count(1)
+        self._environment = {**os.environ, "PYTHONPATH": str(CHECKOUT), "TMPDIR": str(directory)}
+        shards_count = plan.shards_count if is_full else 1
+        self.cluster = stack.enter_context(
+            _cluster(directory / "cluster", shards_count, 3 if is_full else 1, _NODE)
+        )
+        #: One stopped node per shard, into which moments are restored.
+        self.spare = stack.enter_context(_cluster(directory / "restored", shards_count, 1, "raftkv"))
+        self.groups = groups_of(self.cluster)
+        for place, group in enumerate(self.groups):
+            for node in group.nodes:
+                node.environment["CLOCK_LEAD_MS"] = str(CLOCK_LEAD_MS_MAX * place // max(1, shards_count - 1))
+        self.cluster.start()
+        self.s3 = S3Server(directory / "s3")
+        self.url = str(directory / "archive")
+        if is_full:
+            self.url = stack.enter_context(self.s3).url("archive")
+            key = x25519.Identity.generate()
+            (directory / "key").write_text(str(key))
+            self._environment |= self.s3.environment
+            self._environment["RAFTKV_ENCRYPT_TO"] = str(key.to_public())
+            self._environment["RAFTKV_KEY_FILE"] = str(directory / "key")
+        self.cluster.start_and_wait()
+        self.clients = Clients(self.cluster.nodes, source)
+
+    def start_tool(self, *words: str) -> Tool:
+        """Start `raftkv` with these arguments."""
+        log_path = self.directory / f"{next(self._numbers):03}-{words[0]}.log"
+        with log_path.open("ab") as log:
+            if self.plan.broken:
+                command = [sys.executable, "-m", "tests.robustness.archive.broken_tool", self.plan.broken]
+                process = subprocess.Popen([*command, *words], env=self._environment, stdout=log, stderr=log)
+                tool = Tool(process, log_path)
+            else:
+                tool = Tool(ForkedProcess(words, self._environment, log_path), log_path)
+        self._stack.callback(tool.kill)
+        return tool
+
+    def start_copier(self, *options: str) -> Tool:
+        seeds = [f"--node={address_of(node)}" for node in self.groups[0].nodes]
+        return self.start_tool("backup", self.url, "--follow", *seeds, *options)
+
+    def wait_until_archived(self, copier: Tool) -> list[int]:
+        """Wait until the archive has all that is applied now. Return the archive's last entry by group."""
+        goals = [max(_indexes(group, "log_applied_index")) for group in self.groups]
+
+        def archived() -> list[int] | None:
+            assert copier.process.poll() is None, f"the copier has ended: {copier.log_path.read_text()}"
+            found = [max(_indexes(group, "log_archived_index")) for group in self.groups]
+            return found if all(index >= goal for index, goal in zip(found, goals, strict=True)) else None
+
+        return self.cluster.wait_for(archived, f"the archive reaches {goals}; see {copier.log_path}")
+
+    def catch_up(self, *options: str) -> int:
+        """Run a copier until the archive has the new entries of the only group. Return the last one."""
+        copier = self.start_copier(*options)
+        (index,) = self.wait_until_archived(copier)
+        copier.terminate()
+        return index
+
+    def wait_for_writes(self, writes_count: int = 40) -> None:
+        goal = self.clients.writes_count + writes_count
+        self.cluster.wait_for(lambda: self.clients.writes_count >= goal, "clients write")
+
+    def write(self) -> None:
+        """Let the clients write for a moment."""
+        with self.clients.running():
+            self.wait_for_writes()
+
+    def stop(self) -> list[Oracle]:
+        """Stop all nodes, and return the oracle of each group. Each oracle must agree with its nodes."""
+        for node in self.cluster.nodes:
+            node.signal(signal.SIGTERM)
+        for node in self.cluster.nodes:
+            assert node.wait_for_end() == 0, node.log_tail()
+        oracles = [Oracle(node.directory for node in group.nodes) for group in self.groups]
+        for oracle, group in zip(oracles, self.groups, strict=True):
+            for node in group.nodes:
+                difference = oracle.difference(node.data_dir)
+                assert not difference, f"the oracle disagrees with {node.directory}: {difference}"
+        return oracles
+
+    def restore(self, at: str, expected: tuple[Oracle, int] | None, *, place: int = 0) -> str:
+        """Restore the group at `place`, and return the error, or "" if there is none.
+
+        The restored state must be that after the `expected` entry. With None, the restore must fail. A
+        failure must leave nothing on which a node would start.
+        """
+        node = self.spare.nodes[place]
+        if node.data_dir.exists():
+            shutil.rmtree(node.data_dir)
+        config = f"--config={node.directory / 'node.toml'}"
+        if failure := self.start_tool("restore", self.url, f"--at={at}", config).failure():
+            left = {path.name for path in node.data_dir.glob("*")}
+            assert "RESTORING" in left or left <= {"LOCK"}, f"a failed restore has left {left}: {failure}"
+            self.counts["refusals"] += 1
+            return failure
+        assert expected is not None, f"wrong state at {at}: that moment had to be refused"
+        oracle, index = expected
+        difference = oracle.difference(node.data_dir, index)
+        assert not difference, f"wrong state at {at}, in {node.data_dir}: {difference}"
+        self.counts["exact restores"] += 1
+        return ""
+
+    def must_restore(self, at: str, oracle: Oracle, index: int, *, place: int = 0) -> None:
+        """Restore the group at `place`, which must give the state after entry `index`."""
+        failure = self.restore(at, (oracle, index), place=place)
+        assert not failure, f"lost moment {at}: {failure}"
+
+    def draw(self, oracle: Oracle, first: int, last: int) -> tuple[str, int]:
+        """Return a value of --at from entry `first` to `last`, and the entry that it means.
+
+        It is an entry, the time of an entry, or the millisecond before that time.
+        """
+        index = self.source.randint(first, last)
+        time_ms = oracle.entries[index].time_ms - self.source.randrange(2)
+        is_inside = oracle.entries[first].time_ms <= time_ms < oracle.entries[last].time_ms
+        if is_inside and self.source.random() < 0.6:
+            return time_text(time_ms), oracle.index_at(time_ms)
+        return str(index), index
+
+
+def _indexes(group: Cluster, name: str) -> list[int]:
+    """Return a field of RAFT INFO for each node, 0 if the node does not tell it."""
+    return [int(node.fields("RAFT", "INFO").get(name) or 0) for node in group.nodes]
