@@ -11,7 +11,15 @@ from raftkv.server.core.keyspace.layout import OWNED_SLOTS_ROW
 from raftkv.server.core.keyspace.ownership import decode_ranges
 from raftkv.server.core.keyspace.slots import SLOT_COUNT
 from tests.robustness.archive.oracle import Oracle, stored_rows
-from tests.robustness.archive.stage import CLOCK_LEAD_MS_MAX, Stage, Tool, address_of, groups_of, time_text
+from tests.robustness.archive.stage import (
+    CLOCK_LEAD_MS_MAX,
+    Stage,
+    Tool,
+    address_of,
+    groups_of,
+    terminate,
+    time_text,
+)
 from tests.support.file_damage import KINDS, damage_file
 from tests.support.long_run import say
 
@@ -131,8 +139,7 @@ def _check_cut(stage: Stage, oracles: Sequence[Oracle], time_ms: int) -> None:
                 number for number, done_ms in acknowledged.items() if done_ms + CLOCK_LEAD_MS_MAX < time_ms
             }
             assert not (lost := due.difference(ledgers[0])), f"{tag} lacks the writes {sorted(lost)} at {at}"
-        for node in spare.nodes:
-            assert node.ask("SAVE") == b"OK"
+        terminate(spare)
     ranges = [
         each
         for node in spare.nodes

@@ -82,6 +82,14 @@ def groups_of(cluster: Cluster) -> Sequence[Cluster]:
     return cluster.shards if isinstance(cluster, ShardedCluster) else [cluster]
 
 
+def terminate(cluster: Cluster) -> None:
+    """Stop all nodes at once. They flush their rows."""
+    for node in cluster.nodes:
+        node.signal(signal.SIGTERM)
+    for node in cluster.nodes:
+        assert node.wait_for_end() == 0, node.log_tail()
+
+
 def _cluster(directory: Path, shards_count: int, node_count: int, module: str) -> Cluster:
     if shards_count == 1:
         return Cluster(directory, node_count=node_count, module=module)
@@ -177,10 +185,7 @@ class Stage:
 
     def stop(self) -> list[Oracle]:
         """Stop all nodes, and return the oracle of each group. Each oracle must agree with its nodes."""
-        for node in self.cluster.nodes:
-            node.signal(signal.SIGTERM)
-        for node in self.cluster.nodes:
-            assert node.wait_for_end() == 0, node.log_tail()
+        terminate(self.cluster)
         oracles = [Oracle(node.directory for node in group.nodes) for group in self.groups]
         for oracle, group in zip(oracles, self.groups, strict=True):
             for node in group.nodes:
