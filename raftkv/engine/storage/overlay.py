@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain, islice
 from typing import Any, Final
 
-from raftkv.engine.storage.row_store import AppliedState, RowReader, RowStore
+from raftkv.engine.storage.row_store import AppliedState, LimitExceeded, RowReader, RowStore
 from raftkv.engine.storage.splices import (
     SPLICED_BYTES_MIN,
     SPLICED_PAGE_BYTES_MIN,
@@ -52,10 +52,6 @@ Undo = dict[bytes, Any]
 _UNCHANGED: Final[Any] = object()
 #: No row has this key.
 _RANGES: Final = b""
-
-
-class LimitExceeded(Exception):
-    """The outermost running write has exceeded a limit, and has to be undone as a whole."""
 
 
 class TooLarge(LimitExceeded):

@@ -27,6 +27,10 @@ class RowStoreFailure(Exception):
     """Rows can't be read or written. The node must stop, because later replies could be wrong."""
 
 
+class LimitExceeded(Exception):
+    """The outermost running write has exceeded a limit, and has to be undone as a whole."""
+
+
 class RowReader(Protocol):
     """An ordered map from bytes to bytes."""
 

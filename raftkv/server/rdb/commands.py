@@ -33,15 +33,8 @@ from raftkv.server.core.types.collections import (
     by_page,
 )
 from raftkv.server.core.types.producers import Producers
-from raftkv.server.core.types.streams import (
-    GROUPS_TAG,
-    ID,
-    ID_BYTES,
-    Consumer,
-    ConsumerGroup,
-    Delivery,
-    Stream,
-)
+from raftkv.server.core.types.stream_records import ID, ID_BYTES, Consumer, ConsumerGroup, Delivery
+from raftkv.server.core.types.streams import GROUPS_TAG, Stream
 from raftkv.server.json import documents
 from raftkv.server.rdb import json_values
 from raftkv.server.rdb.encoding import (

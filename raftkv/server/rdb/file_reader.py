@@ -29,9 +29,10 @@ from raftkv.server.core.keyspace import layout
 from raftkv.server.core.keyspace.cache import RecordCache
 from raftkv.server.core.keyspace.databases import DATABASE_COUNT
 from raftkv.server.core.keyspace.errors import StringTooLong
-from raftkv.server.core.keyspace.keyspace import CallRules, Keyspace, Lookups
+from raftkv.server.core.keyspace.keyspace import Keyspace, Lookups
+from raftkv.server.core.keyspace.records import CallRules
 from raftkv.server.core.resp.replies import CommandError, quoted
-from raftkv.server.core.types.streams import ID_BYTES
+from raftkv.server.core.types.stream_records import ID_BYTES
 from raftkv.server.rdb.commands import entries_in, on_restore
 from raftkv.server.rdb.encoding import (
     COLLECTION_KINDS,

@@ -29,7 +29,7 @@ from raftkv.server.core.config.runtime import ServerSettings
 from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.core.executor import runner
 from raftkv.server.core.keyspace import layout
-from raftkv.server.core.keyspace.cache import Record
+from raftkv.server.core.keyspace.records import Record
 from raftkv.server.sentinel.sentinel import Sentinel
 from raftkv.server.server import Server
 from tests.support.clock import DrivenClock

@@ -5,8 +5,7 @@ from __future__ import annotations
 import logging
 from typing import Any, Final
 
-from raftkv.engine.storage.overlay import LimitExceeded
-from raftkv.engine.storage.row_store import RowStoreFailure
+from raftkv.engine.storage.row_store import LimitExceeded, RowStoreFailure
 from raftkv.server.core.command_table import READ, CommandSpec, Sliced, keys_of
 from raftkv.server.core.executor.interfaces import ScriptAborted
 from raftkv.server.core.keyspace.errors import ReadsDueKey, StringTooLong, WrongType

@@ -19,8 +19,9 @@ from typing import Final
 from raftkv.engine.group.batch import FULL_ENTRY_BYTES
 from raftkv.server.core.config.runtime import ServerSettings
 from raftkv.server.core.keyspace import layout
-from raftkv.server.core.keyspace.keyspace import UNLIMITED, Keyspace
+from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.keyspace.layout import ABSENT, ONCE_MARK, STRING, VALUE_OFFSET
+from raftkv.server.core.keyspace.records import UNLIMITED
 
 NO_LIMIT: Final = sys.maxsize
 

@@ -29,10 +29,11 @@ from typing import Any, Final
 
 from raftkv.engine.group.batch import FULL_ENTRY_BYTES, Answer, Changes, Payload, SubBatch, memory_of
 from raftkv.engine.storage.digest import PendingDigest, digest_in_steps
-from raftkv.engine.storage.overlay import Layer, LimitExceeded, Overlay, WriteBatch
+from raftkv.engine.storage.overlay import Layer, Overlay, WriteBatch
 from raftkv.engine.storage.row_store import (
     CLUSTER_VERSION_ROW,
     AppliedState,
+    LimitExceeded,
     RowReader,
     RowStore,
     RowStoreFailure,
@@ -63,8 +64,9 @@ from raftkv.server.core.keyspace import layout
 from raftkv.server.core.keyspace.cache import RecordCache
 from raftkv.server.core.keyspace.errors import ReadsDueKey, WrongType
 from raftkv.server.core.keyspace.events import messages_of
-from raftkv.server.core.keyspace.keyspace import UNLIMITED, UNSHARDED, Keyspace, Lookups, ShardStorage
+from raftkv.server.core.keyspace.keyspace import UNSHARDED, Keyspace, Lookups, ShardStorage
 from raftkv.server.core.keyspace.ownership import SlotRanges, decode_ranges, minus, union
+from raftkv.server.core.keyspace.records import UNLIMITED
 from raftkv.server.core.keyspace.watch import KeyListeners, MovedSlots
 from raftkv.server.core.resp.replies import CommandError, Error, Reply
 from raftkv.server.core.session.session import Session, split_context

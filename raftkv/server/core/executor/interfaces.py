@@ -15,7 +15,8 @@ from raftkv.server.core.acl.permissions import DEFAULT_USER, User
 from raftkv.server.core.acl.users import Users
 from raftkv.server.core.checks import Checks
 from raftkv.server.core.command_table import CommandSpec, CommandTable
-from raftkv.server.core.keyspace.keyspace import CallRules, Keyspace
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace.records import CallRules
 from raftkv.server.core.resp.replies import RESP2, Error, Reply
 from raftkv.server.core.stats import CallCounts
 

@@ -20,8 +20,8 @@ from typing import Final
 
 from raftkv.engine.group.batch import SubBatch, decode_payload
 from raftkv.engine.storage.loader import Loader, Search
-from raftkv.engine.storage.overlay import LimitExceeded, WriteBatch
-from raftkv.engine.storage.row_store import RowStore
+from raftkv.engine.storage.overlay import WriteBatch
+from raftkv.engine.storage.row_store import LimitExceeded, RowStore
 from raftkv.engine.storage.splices import SPLICED_PAGE_BYTES_MIN
 from raftkv.server.core.command_table import READ, WRAPPED_AT, WRITE, CommandSpec, CommandTable, keys_of
 from raftkv.server.core.executor.calls import run_call
@@ -30,8 +30,9 @@ from raftkv.server.core.executor.transactions import EXEC, decode_transaction
 from raftkv.server.core.executor.waiting_read import WaitingRead
 from raftkv.server.core.keyspace import layout
 from raftkv.server.core.keyspace.cache import RecordCache
-from raftkv.server.core.keyspace.keyspace import CallRules, Keyspace, Lookups
+from raftkv.server.core.keyspace.keyspace import Keyspace, Lookups
 from raftkv.server.core.keyspace.pages import has_pages
+from raftkv.server.core.keyspace.records import CallRules
 from raftkv.server.core.session.session import split_context
 
 #: Maximum number of dry runs of one command. Moving a member of a large sorted set takes three paths through

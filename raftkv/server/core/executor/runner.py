@@ -11,8 +11,8 @@ import sys
 from typing import Any, Final
 
 from raftkv.engine.group.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS, SubBatch, memory_of
-from raftkv.engine.storage.overlay import LimitExceeded, TooLarge
-from raftkv.engine.storage.row_store import RowStoreFailure
+from raftkv.engine.storage.overlay import TooLarge
+from raftkv.engine.storage.row_store import LimitExceeded, RowStoreFailure
 from raftkv.server.core.acl.permissions import DEFAULT_USER, User
 from raftkv.server.core.acl.users import RIGHTS_CHANGED, Users
 from raftkv.server.core.checks import ONLY_FIRST_SHARD, Checks, first_refusal

@@ -2,7 +2,9 @@
 
 Start with `Keyspace` in `keyspace`, through which command handlers get, set and delete keys. A key expires in
 `Keyspace.find`, and `expiry` finds the expired keys that nobody reads. `layout` draws the rows, and `pages`
-the stored form of collections. `cache` keeps keys in memory, and `opened` the collections that a script uses.
+the stored form of collections. `cache` keeps the `records` of keys in memory, and `opened` the collections
+that a script uses.
+
 `scan` iterates over keys, `glob` matches their names, and `databases` maps database numbers for SWAPDB.
 `watch` and `events` report changes, for WATCH and for keyspace notifications. `sizes` measures the data for
 `maxmemory`. `slots` computes hash slots, and `ownership` tells which of them a shard serves.

@@ -18,9 +18,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from msgspec import Struct
-
-from raftkv.server.core.keyspace.layout import ABSENT, ELEMENTS, KEY_OFFSET, KEYS, pack_value
+from raftkv.server.core.keyspace.layout import ELEMENTS, KEY_OFFSET, KEYS
+from raftkv.server.core.keyspace.records import Record
 
 #: Approximate memory of a cached record besides its key, which is held twice, and its value.
 _OVERHEAD_BYTES: Final = 300
@@ -34,41 +33,6 @@ CHANCES_MAX: Final = 16
 
 #: A client's key, or a page key as a str, which no client's key equals.
 CacheKey = bytes | str
-
-
-class Record(Struct, gc=False):
-    """A cache item: a key's value and metadata, the fact that a key is missing, or a collection's page.
-
-    Only the keyspace changes the content of records.
-    """
-
-    row_key: bytes
-    #: The type byte of the row. `layout.ABSENT` if there is no row; the value is empty then, the rest unused.
-    kind: int
-    #: Log time in milliseconds of the Unix epoch; 0: never.
-    expires_ms: int
-    #: Log index of the last change plus the version offset, see `layout`.
-    version: int
-    value: bytes
-    #: The record is valid in the state after this log entry, and in later ones.
-    index: int = 0
-    #: When this node last used the key, by `Keyspace.clock_ms`.
-    used_ms: int = 0
-    #: `used_ms` when the record was loaded or last got a second chance. It gets another one if they differ.
-    spared_ms: int = 0
-
-    def row(self) -> bytes | None:
-        """Return this cached key or page as the bytes that RocksDB stores for it. None for a missing key."""
-        if not self.row_key:  # a page
-            return self.value
-        return (
-            None if self.kind == ABSENT else pack_value(self.kind, self.expires_ms, self.version, self.value)
-        )
-
-
-# Struct's own methods keep the interpreter from specializing assignments to fields: 30 ns instead of 6.
-for _name in ("__setattr__", "__delattr__"):
-    setattr(Record, _name, getattr(object, _name))
 
 
 class DatabaseCache:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftkv.engine.storage.overlay import LimitExceeded
+from raftkv.engine.storage.row_store import LimitExceeded
 
 
 class ReadsDueKey(Exception):

@@ -11,9 +11,9 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv.engine.storage.overlay import WriteBatch
-from raftkv.server.core.keyspace.cache import Record
 from raftkv.server.core.keyspace.databases import DatabaseMap
 from raftkv.server.core.keyspace.layout import ABSENT, KEY_OFFSET, KEYS
+from raftkv.server.core.keyspace.records import Record
 
 NEW: Final = b"n:new"
 DEL: Final = b"g:del"

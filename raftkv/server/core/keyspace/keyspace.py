@@ -21,11 +21,9 @@ from dataclasses import dataclass
 from random import Random
 from typing import Final, Protocol, TypeVar
 
-from msgspec import Struct
-
 from raftkv.engine.storage.overlay import Undo, WriteBatch
 from raftkv.server.core.keyspace import layout
-from raftkv.server.core.keyspace.cache import BUCKET_MASK, Record, RecordCache
+from raftkv.server.core.keyspace.cache import BUCKET_MASK, RecordCache
 from raftkv.server.core.keyspace.databases import DATABASE_COUNT, DatabaseMap
 from raftkv.server.core.keyspace.errors import ReadsDueKey, StringTooLong, TooSlow, WrongType
 from raftkv.server.core.keyspace.events import Event, Events
@@ -52,6 +50,7 @@ from raftkv.server.core.keyspace.pages import (
     paged_bytes_of,
     unpack,
 )
+from raftkv.server.core.keyspace.records import UNLIMITED, CallRules, Record
 from raftkv.server.core.keyspace.scan import KeyScans
 from raftkv.server.core.keyspace.sizes import EXPIRY_BYTES, DataSizes, Split, size_of
 
@@ -81,23 +80,6 @@ class Lookups:
 
     count: int = 0
     missed_count: int = 0
-
-
-class CallRules(Struct, frozen=True):
-    """The rules for the running commands: deadline, maximum string size, and standalone or cluster mode."""
-
-    #: The deadline, on the clock `Keyspace.timer_ns`. After this time, reading a row raises TooSlow.
-    deadline_ns: int = sys.maxsize
-    #: Longest string that a command may build from others.
-    string_bytes_max: int = sys.maxsize
-    #: Raises ScriptAborted if a script is running, and has used up its time.
-    check_script_time: Callable[[], None] = lambda: None
-    #: The client's `Session.is_standalone`. In a shard, its `Session.uses_standalone_rules`.
-    is_standalone: bool = False
-
-
-#: The rules for plain reads, and for the node's own work such as expiry and eviction.
-UNLIMITED: Final = CallRules()
 
 
 class History:

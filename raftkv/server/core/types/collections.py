@@ -22,7 +22,6 @@ from typing import Any, ClassVar, Final, Generic, Self, TypeVar
 
 from raftkv.engine.storage.overlay import ROW_BYTES
 from raftkv.server.core.keyspace import layout
-from raftkv.server.core.keyspace.cache import Record
 from raftkv.server.core.keyspace.errors import ReadsDueKey, WrongType
 from raftkv.server.core.keyspace.events import DEL
 from raftkv.server.core.keyspace.keyspace import KEEP_EXPIRY, ROW_WORK, Keyspace
@@ -47,6 +46,7 @@ from raftkv.server.core.keyspace.pages import (
     unpack_node,
     with_head,
 )
+from raftkv.server.core.keyspace.records import Record
 from raftkv.server.core.resp.integers import parse_integer
 from raftkv.server.core.types.btree import (
     BY_BYTES,

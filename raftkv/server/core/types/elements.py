@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from raftkv.server.core.keyspace import layout
-from raftkv.server.core.keyspace.cache import Record
 from raftkv.server.core.keyspace.errors import WrongType
 from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.keyspace.pages import EXPIRING, INTSET, LARGE, LISTPACK, pack, unpack
+from raftkv.server.core.keyspace.records import Record
 from raftkv.server.core.resp.integers import parse_integer
 from raftkv.server.core.types import btree
 from raftkv.server.core.types.collections import (

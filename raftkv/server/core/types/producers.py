@@ -18,7 +18,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from raftkv.server.core.keyspace.pages import unpack
-from raftkv.server.core.types.streams import BEHIND, ID, ID_BYTES, Stream, name_key
+from raftkv.server.core.types.stream_records import ID, ID_BYTES
+from raftkv.server.core.types.streams import BEHIND, Stream, name_key
 
 _SERIAL_BYTES: Final = 8
 #: Expired messages that a new one removes. Any number above 1 makes them disappear in the end.

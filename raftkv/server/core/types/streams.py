@@ -24,14 +24,10 @@ tree's inner nodes hold no part of an array. Replacing an array never moves its 
 
 from __future__ import annotations
 
-import struct
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
-from functools import cached_property
 from itertools import chain
 from typing import Final, Self
-
-from msgspec import Struct
 
 from raftkv.server.core.keyspace import layout
 from raftkv.server.core.keyspace.keyspace import KEEP_EXPIRY, Keyspace
@@ -39,80 +35,22 @@ from raftkv.server.core.keyspace.pages import LARGE, STREAM_ENCODING, Head, pack
 from raftkv.server.core.resp.integers import INT64_MAX
 from raftkv.server.core.types.btree import BY_BYTES, PAGE_BYTES_MAX, Tree
 from raftkv.server.core.types.collections import List
+from raftkv.server.core.types.stream_records import (
+    ID_BYTES,
+    MAX_ID,
+    RELEASED,
+    TIME_KEY,
+    ZERO_ID,
+    Consumer,
+    ConsumerGroup,
+    Delivery,
+    StreamCounters,
+)
 
-ID: Final = struct.Struct(">QQ")
-ID_BYTES: Final = ID.size
-ZERO_ID: Final = bytes(ID_BYTES)
-MAX_ID: Final = b"\xff" * ID_BYTES
 #: `key + BEHIND` sorts directly after the key's element, because no array begins with this byte.
 BEHIND: Final = b"\xff"
 #: The tag under which the groups are listed.
 GROUPS_TAG: Final = pack(0)
-#: The `time_ms` of a pending entry that XNACK has released.
-RELEASED: Final = -1
-#: Sorts deliveries: their time, counted from RELEASED, and their serial number.
-_TIME_KEY: Final = struct.Struct(">QQ")
-
-
-class StreamCounters(Struct, array_like=True, omit_defaults=True, gc=False):
-    #: The highest id so far, even if its entry was deleted. New entries get higher ids.
-    last_id: bytes = ZERO_ID
-    #: The highest id that XDEL has deleted. Trimming does not count.
-    deleted_id: bytes = ZERO_ID
-    added_count: int = 0
-    tags_count: int = 0
-    serials_count: int = 0
-    #: For XADD IDMP: how long messages are remembered, and how many for each producer.
-    message_duration_s: int = 100
-    messages_max: int = 100
-    #: Number of messages that were ever remembered, and of retries that were detected.
-    messages_count: int = 0
-    duplicates_count: int = 0
-
-
-class ConsumerGroup(Struct, array_like=True, gc=False):
-    name: bytes
-    tag: bytes
-    #: Entries after this id are new to the group.
-    last_id: bytes
-    #: Number of entries that were ever added up to `last_id`. None if that is not known.
-    read_count: int | None
-    #: True if `by_time` has its pending entries. Only groups that use XREADGROUP CLAIM pay for that tree.
-    is_sorted_by_time: bool = False
-
-    @property
-    def nobody(self) -> Consumer:
-        """The placeholder consumer that owns the entries released by XNACK. The group does not list it."""
-        return Consumer(b"", self.tag + pack(0), 0)
-
-
-class Consumer(Struct, array_like=True, gc=False):
-    name: bytes
-    tag: bytes
-    #: When it last asked for entries, and when it last got some (-1: never).
-    seen_ms: int
-    active_ms: int = -1
-
-
-class Delivery(Struct, array_like=True, gc=False):
-    """The state of an entry that a consumer has received and not acknowledged."""
-
-    consumer_name: bytes
-    consumer_tag: bytes
-    time_ms: int
-    count: int
-    #: Orders the deliveries of one millisecond. `Stream.deliver` sets it.
-    serial: int = 0
-
-    def idle_ms(self, now_ms: int) -> int:
-        """Return the milliseconds since this pending entry was delivered, or INT64_MAX if XNACK released it.
-
-        The result is 0 if the delivery time is after `now_ms`, which can happen in a restored stream.
-        """
-        return INT64_MAX if self.time_ms == RELEASED else max(0, now_ms - self.time_ms)
-
-    def time_key(self, entry_id: bytes) -> bytes:
-        return _TIME_KEY.pack(self.time_ms - RELEASED, self.serial) + entry_id
 
 
 class OrderedMap:
@@ -208,33 +146,35 @@ class Stream(List):
         counters = self._rows.head.roots[-1]
         assert isinstance(counters, bytes), "a stream has no counters"
         self.counters = StreamCounters(*unpack(counters))
-        #: The trees that this command has opened, by the positions of their roots.
-        self._trees = {0: self.tree}
+        #: The maps that this command has opened, by the positions of their roots.
+        self._maps = {0: self.entries}
+        self._first_id = b""
 
     def _open(self, position: int) -> OrderedMap:
-        roots = self._rows.head.roots
-        while position >= len(roots) - 1:
-            roots.insert(-1, pack([]))
-        self._trees[position] = Tree(self._keyspace, BY_BYTES, roots[position], self._rows)
-        return OrderedMap(self._trees[position])
+        if position not in self._maps:
+            roots = self._rows.head.roots
+            while position >= len(roots) - 1:
+                roots.insert(-1, pack([]))
+            self._maps[position] = OrderedMap(Tree(self._keyspace, BY_BYTES, roots[position], self._rows))
+        return self._maps[position]
 
-    @cached_property
+    @property
     def names(self) -> OrderedMap:
         return self._open(1)
 
-    @cached_property
+    @property
     def pending(self) -> OrderedMap:
         return self._open(2)
 
-    @cached_property
+    @property
     def owned(self) -> OrderedMap:
         return self._open(3)
 
-    @cached_property
+    @property
     def by_time(self) -> OrderedMap:
         return self._open(4)
 
-    @cached_property
+    @property
     def messages(self) -> OrderedMap:
         return self._open(5)
 
@@ -243,14 +183,15 @@ class Stream(List):
 
         Unlike `size_bytes`, this always includes the consumer groups.
         """
-        trees = self._trees.values()
+        trees = [each.tree for each in self._maps.values()]
         for tree in trees:
             tree.flush()
         return self._rows.head.size_bytes + sum([len(tree.row) for tree in trees if tree.root is None])
 
     def _write(self) -> None:
         head = self._rows.head
-        for position, tree in self._trees.items():
+        for position, opened in self._maps.items():
+            tree = opened.tree
             tree.flush()
             head.roots[position] = tree.root or tree.row
         head.roots[-1] = pack(self.counters)
@@ -300,13 +241,15 @@ class Stream(List):
             return range(0)
         return range(self.entries.rank_of(entry_id + BEHIND), len(self))
 
-    @cached_property
+    @property
     def first_id(self) -> bytes:
         """The id of the first entry, or ZERO_ID if the stream is empty.
 
         The value is cached, so commands that add or delete entries must not use it.
         """
-        return self.entries.at(0)[:ID_BYTES] if self else ZERO_ID
+        if not self._first_id:
+            self._first_id = self.entries.at(0)[:ID_BYTES] if self else ZERO_ID
+        return self._first_id
 
     # -- groups and consumers ---------------------------------------------------------------
 
@@ -446,7 +389,7 @@ class Stream(List):
         """
         if time_ms < 0:
             return range(0)
-        end = group.tag + _TIME_KEY.pack(time_ms + 1 - RELEASED, 0)
+        end = group.tag + TIME_KEY.pack(time_ms + 1 - RELEASED, 0)
         return range(self.by_time.rank_of(group.tag), self.by_time.rank_of(end))
 
     def idle_ids(self, group: ConsumerGroup, time_ms: int, count: int) -> list[bytes]:

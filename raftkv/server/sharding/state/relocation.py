@@ -28,9 +28,9 @@ from typing import Final
 from msgspec import Struct, msgpack
 
 from raftkv.server.core.keyspace import layout
-from raftkv.server.core.keyspace.cache import Record
 from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.keyspace.pages import CHUNK_BYTES, Head, head_of, pack, page_row, unpack, with_head
+from raftkv.server.core.keyspace.records import Record
 
 #: A step takes no further row once it has done the work of writing this many bytes.
 STEP_BYTES: Final = 256 << 10

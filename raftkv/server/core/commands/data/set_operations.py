@@ -7,11 +7,11 @@ from typing import Any
 
 from raftkv.server.core.command_table import integer_of
 from raftkv.server.core.commands.data.steps import ReplyBuilder, Steps
-from raftkv.server.core.keyspace.cache import Record
 from raftkv.server.core.keyspace.errors import WrongType
 from raftkv.server.core.keyspace.events import DEL
 from raftkv.server.core.keyspace.keyspace import ROW_WORK, Keyspace
 from raftkv.server.core.keyspace.layout import ABSENT, Found
+from raftkv.server.core.keyspace.records import Record
 from raftkv.server.core.resp.replies import SYNTAX_ERROR, CommandError, Error
 from raftkv.server.core.types.btree import hash_of
 from raftkv.server.core.types.collections import Collection, NamedElements, Set

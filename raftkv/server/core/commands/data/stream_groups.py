@@ -55,16 +55,15 @@ from raftkv.server.core.resp.replies import (
     printable,
 )
 from raftkv.server.core.types.btree import PAGE_BYTES_MAX
-from raftkv.server.core.types.streams import (
-    BEHIND,
+from raftkv.server.core.types.stream_records import (
     ID_BYTES,
     MAX_ID,
     ZERO_ID,
     Consumer,
     ConsumerGroup,
     Delivery,
-    Stream,
 )
+from raftkv.server.core.types.streams import BEHIND, Stream
 
 #: Memory of an open stream with a few pages. XREAD and XREADGROUP have all of theirs open at once.
 _OPEN_STREAM_BYTES: Final = 16 << 10

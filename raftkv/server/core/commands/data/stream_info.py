@@ -20,14 +20,8 @@ from raftkv.server.core.resp.integers import INT64_MAX
 from raftkv.server.core.resp.replies import NO_SUCH_KEY, NULL_ARRAY, SYNTAX_ERROR, CommandError
 from raftkv.server.core.types.btree import PAGE_BYTES_MAX
 from raftkv.server.core.types.producers import Producers
-from raftkv.server.core.types.streams import (
-    GROUPS_TAG,
-    RELEASED,
-    Consumer,
-    ConsumerGroup,
-    Stream,
-    StreamCounters,
-)
+from raftkv.server.core.types.stream_records import RELEASED, Consumer, ConsumerGroup, StreamCounters
+from raftkv.server.core.types.streams import GROUPS_TAG, Stream
 
 #: The default COUNT of XINFO STREAM FULL.
 _FULL_COUNT: Final = 10

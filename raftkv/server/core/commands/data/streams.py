@@ -38,7 +38,8 @@ from raftkv.server.core.resp.replies import (
     Reply,
 )
 from raftkv.server.core.types.producers import Producers
-from raftkv.server.core.types.streams import BEHIND, ID, ID_BYTES, MAX_ID, ZERO_ID, Stream
+from raftkv.server.core.types.stream_records import ID, ID_BYTES, MAX_ID, ZERO_ID
+from raftkv.server.core.types.streams import BEHIND, Stream
 
 #: Maximum length of a group name, consumer name, producer ID or idempotent ID. These are keys in the stream's
 #: B-trees, and each pending entry stores the name of its consumer.

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import weakref
 
-from raftkv.server.core.keyspace.cache import CHANCES_MAX, Record, RecordCache, cost_bytes
+from raftkv.server.core.keyspace.cache import CHANCES_MAX, RecordCache, cost_bytes
+from raftkv.server.core.keyspace.records import Record
 from tests.support.executor import Replica
 
 

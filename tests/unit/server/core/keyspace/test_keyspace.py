@@ -11,10 +11,11 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.server.core.keyspace import expiry as expiries
-from raftkv.server.core.keyspace.cache import Record, RecordCache, cost_bytes
+from raftkv.server.core.keyspace.cache import RecordCache, cost_bytes
 from raftkv.server.core.keyspace.errors import ReadsDueKey
 from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.keyspace.layout import EXPIRES, STRING, VERSION_OFFSET_ROW, key_row, unpack_value
+from raftkv.server.core.keyspace.records import Record
 from raftkv.server.core.keyspace.slots import slot_of
 from raftkv.server.core.resp.replies import OK, Reply
 from tests.support.executor import Replica, check_cache, check_rows

@@ -1,0 +1,66 @@
+"""The two values that every command uses: the cached record of a key, and the rules of the call.
+
+They are msgspec Structs, which are quick to construct, but which a compiled module can't define.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from typing import Final
+
+from msgspec import Struct
+
+from raftkv.server.core.keyspace.layout import ABSENT, pack_value
+
+
+class Record(Struct, gc=False):
+    """A cache item: a key's value and metadata, the fact that a key is missing, or a collection's page.
+
+    Only the keyspace changes the content of records.
+    """
+
+    row_key: bytes
+    #: The type byte of the row. `layout.ABSENT` if there is no row; the value is empty then, the rest unused.
+    kind: int
+    #: Log time in milliseconds of the Unix epoch; 0: never.
+    expires_ms: int
+    #: Log index of the last change plus the version offset, see `layout`.
+    version: int
+    value: bytes
+    #: The record is valid in the state after this log entry, and in later ones.
+    index: int = 0
+    #: When this node last used the key, by `Keyspace.clock_ms`.
+    used_ms: int = 0
+    #: `used_ms` when the record was loaded or last got a second chance. It gets another one if they differ.
+    spared_ms: int = 0
+
+    def row(self) -> bytes | None:
+        """Return this cached key or page as the bytes that RocksDB stores for it. None for a missing key."""
+        if not self.row_key:  # a page
+            return self.value
+        return (
+            None if self.kind == ABSENT else pack_value(self.kind, self.expires_ms, self.version, self.value)
+        )
+
+
+# Struct's own methods keep the interpreter from specializing assignments to fields: 30 ns instead of 6.
+for _name in ("__setattr__", "__delattr__"):
+    setattr(Record, _name, getattr(object, _name))
+
+
+class CallRules(Struct, frozen=True):
+    """The rules for the running commands: deadline, maximum string size, and standalone or cluster mode."""
+
+    #: The deadline, on the clock `Keyspace.timer_ns`. After this time, reading a row raises TooSlow.
+    deadline_ns: int = sys.maxsize
+    #: Longest string that a command may build from others.
+    string_bytes_max: int = sys.maxsize
+    #: Raises ScriptAborted if a script is running, and has used up its time.
+    check_script_time: Callable[[], None] = lambda: None
+    #: The client's `Session.is_standalone`. In a shard, its `Session.uses_standalone_rules`.
+    is_standalone: bool = False
+
+
+#: The rules for plain reads, and for the node's own work such as expiry and eviction.
+UNLIMITED: Final = CallRules()
