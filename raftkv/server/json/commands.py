@@ -25,6 +25,7 @@ from raftkv.server.core.commands.data.steps import (
     read_command,
     refusal,
     split_options,
+    stepwise,
     write_command,
     wrong_arity,
 )
@@ -727,14 +728,14 @@ def _write(name: str, arity: int, handler: Handler, flags: str = "", *, event: b
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    _read("get", -2, on_get),
-    _read("type", -2, on_type),
-    _read("strlen", -2, on_strlen),
-    _read("arrlen", -2, on_arrlen),
-    _read("arrindex", -4, on_arrindex),
-    _read("objlen", -2, on_objlen),
-    _read("objkeys", -2, on_objkeys),
-    _read("resp", -2, on_resp),
+    _read("get", -2, stepwise(on_get)),
+    _read("type", -2, stepwise(on_type)),
+    _read("strlen", -2, stepwise(on_strlen)),
+    _read("arrlen", -2, stepwise(on_arrlen)),
+    _read("arrindex", -4, stepwise(on_arrindex)),
+    _read("objlen", -2, stepwise(on_objlen)),
+    _read("objkeys", -2, stepwise(on_objkeys)),
+    _read("resp", -2, stepwise(on_resp)),
     read_command("json", "json.mget", -3, on_mget, keys=KeySpec(1, -2, 1, ("RO", "access"))),
     container(
         "json.debug",

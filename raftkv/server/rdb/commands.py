@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from raftkv.server.core.command_table import CommandSpec, KeySpec, integer_of
 from raftkv.server.core.commands.data.sorted_sets import MEMBER_BYTES_MAX, MEMBER_TOO_LONG, read_score
-from raftkv.server.core.commands.data.steps import Steps, read_command, refusal, write_command
+from raftkv.server.core.commands.data.steps import Steps, read_command, refusal, stepwise, write_command
 from raftkv.server.core.commands.data.streams import MESSAGE_DURATION_S_MAX, MESSAGES_MAX, NAME_BYTES_MAX
 from raftkv.server.core.keyspace import layout
 from raftkv.server.core.keyspace.events import DEL, NEW
@@ -517,7 +517,7 @@ def _restoring(name: str, flags: str) -> CommandSpec:
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    read_command("keyspace", "dump", 2, on_dump, traits=["shares_replies"]),
+    read_command("keyspace", "dump", 2, stepwise(on_dump), traits=["shares_replies"]),
     _restoring("restore", "denyoom"),
     _restoring("restore-asking", "denyoom asking"),
 )

@@ -16,6 +16,7 @@ from raftkv.server.core.commands.data.steps import (
     read_command,
     refusal,
     split_options,
+    stepwise,
 )
 from raftkv.server.core.commands.specs import RW_ACCESS_UPDATE_KEY, command
 from raftkv.server.core.keyspace.keyspace import Keyspace
@@ -270,8 +271,8 @@ _write: Final = partial(command, flags="write denyoom", categories="bitmap")
 
 COMMANDS: tuple[CommandSpec, ...] = (
     _read("getbit", 3, on_getbit, "fast"),
-    read_command("bitmap", "bitcount", -2, on_bitcount, traits=["shares_replies"]),
-    read_command("bitmap", "bitpos", -3, on_bitpos, traits=["shares_replies"]),
+    read_command("bitmap", "bitcount", -2, stepwise(on_bitcount), traits=["shares_replies"]),
+    read_command("bitmap", "bitpos", -3, stepwise(on_bitpos), traits=["shares_replies"]),
     _read("bitfield_ro", -2, on_bitfield, "fast"),
     _write("setbit", 4, on_setbit, keys=RW_ACCESS_UPDATE_KEY, event=b"$:setbit"),
     _write("bitfield", -2, on_bitfield, keys=_FIELD_KEY, event=b"$:setbit"),

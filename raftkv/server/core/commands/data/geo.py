@@ -21,6 +21,7 @@ from raftkv.server.core.commands.data.steps import (
     read_pages,
     refusal,
     split_options,
+    stepwise,
     storing_keys,
     with_read_form,
     write_command,
@@ -304,7 +305,7 @@ def _radius_forms(name: str, args_min: int, center: bytes) -> tuple[CommandSpec,
         _write(
             name, -args_min, partial(on_georadius, center), storing_keys(args_min), event=b"z:georadiusstore"
         ),
-        _read(f"{name}_ro", -args_min, partial(on_georadius_ro, center), traits=["shares_replies"]),
+        _read(f"{name}_ro", -args_min, stepwise(partial(on_georadius_ro, center)), traits=["shares_replies"]),
     )
 
 
@@ -319,5 +320,5 @@ COMMANDS: tuple[CommandSpec, ...] = (
     _read("geopos", -2, partial(on_locate, _coordinates), traits=["shares_replies"]),
     _read("geohash", -2, partial(on_locate, _geohash), traits=["shares_replies"]),
     _read("geodist", -4, on_geodist, traits=["shares_replies"]),
-    _read("geosearch", -7, on_geosearch, traits=["shares_replies"]),
+    _read("geosearch", -7, stepwise(on_geosearch), traits=["shares_replies"]),
 )

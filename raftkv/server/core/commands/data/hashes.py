@@ -20,6 +20,7 @@ from raftkv.server.core.commands.data.steps import (
     read_command,
     read_pages,
     refusal,
+    stepwise,
     write_command,
     wrong_arity,
 )
@@ -352,6 +353,6 @@ COMMANDS: tuple[CommandSpec, ...] = (
     _read("hgetall", 2, on_hgetall, traits=["shares_replies"]),
     _read("hkeys", 2, on_hkeys, traits=["shares_replies"]),
     _read("hvals", 2, on_hvals, traits=["shares_replies"]),
-    _read("hrandfield", -2, partial(on_random, Hash, b"withvalues")),
-    _read("hscan", -3, partial(on_scan, Hash), traits=["shares_replies"]),
+    _read("hrandfield", -2, stepwise(partial(on_random, Hash, b"withvalues"))),
+    _read("hscan", -3, stepwise(partial(on_scan, Hash)), traits=["shares_replies"]),
 )

@@ -21,6 +21,7 @@ from raftkv.server.core.commands.data.steps import (
     read_command,
     read_multi_pop,
     read_pages,
+    stepwise,
     write_command,
     wrong_arity,
 )
@@ -277,5 +278,5 @@ COMMANDS: tuple[CommandSpec, ...] = (
     _read("llen", 2, partial(on_count, List), "fast", RO_KEY, traits=["keeps_open"]),
     _read("lindex", 3, on_lindex, traits=["keeps_open", "shares_replies"]),
     _read("lrange", 4, on_lrange, traits=["shares_replies"]),
-    _read("lpos", -3, on_lpos, traits=["shares_replies"]),
+    _read("lpos", -3, stepwise(on_lpos), traits=["shares_replies"]),
 )

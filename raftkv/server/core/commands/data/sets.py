@@ -37,6 +37,7 @@ from raftkv.server.core.commands.data.steps import (
     Steps,
     read_command,
     read_pages,
+    stepwise,
     write_command,
 )
 from raftkv.server.core.commands.specs import RO_KEY
@@ -167,10 +168,10 @@ COMMANDS: tuple[CommandSpec, ...] = (
     _read("smismember", -3, partial(on_get_many, Set), "fast", traits=["keeps_open"]),
     _read("scard", 2, partial(on_count, Set), "fast", RO_KEY, traits=["keeps_open"]),
     _read("smembers", 2, on_smembers, traits=["shares_replies"]),
-    _read("srandmember", -2, partial(on_random, Set, None)),
-    _read("sscan", -3, partial(on_scan, Set), traits=["shares_replies"]),
-    _read("sunion", -2, partial(on_combine, union), "", _SOURCES),
-    _read("sinter", -2, partial(on_combine, intersection), "", _SOURCES),
-    _read("sdiff", -2, partial(on_combine, difference), "", _SOURCES),
-    _read("sintercard", -3, on_sintercard, "movablekeys", COUNTED_SOURCES),
+    _read("srandmember", -2, stepwise(partial(on_random, Set, None))),
+    _read("sscan", -3, stepwise(partial(on_scan, Set)), traits=["shares_replies"]),
+    _read("sunion", -2, stepwise(partial(on_combine, union)), "", _SOURCES),
+    _read("sinter", -2, stepwise(partial(on_combine, intersection)), "", _SOURCES),
+    _read("sdiff", -2, stepwise(partial(on_combine, difference)), "", _SOURCES),
+    _read("sintercard", -3, stepwise(on_sintercard), "movablekeys", COUNTED_SOURCES),
 )

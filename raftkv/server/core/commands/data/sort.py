@@ -18,7 +18,7 @@ from raftkv.server.core.commands.data.steps import (
     Steps,
     read_command,
     refusal,
-    start_steps,
+    stepwise,
     storing_keys,
     with_read_form,
     write_command,
@@ -213,7 +213,9 @@ _CATEGORIES: Final = "set sortedset list dangerous"
 _WRITE: Final = write_command(
     _CATEGORIES, "sort", -2, on_sort, "denyoom movablekeys", storing_keys(2), event=b"l:sortstore"
 )
-_READ: Final = read_command(_CATEGORIES, "sort_ro", -2, on_sort_ro, "movablekeys", traits=["shares_replies"])
+_READ: Final = read_command(
+    _CATEGORIES, "sort_ro", -2, stepwise(on_sort_ro), "movablekeys", traits=["shares_replies"]
+)
 
 
 def _with_patterns(spec: CommandSpec, in_script: Handler) -> CommandSpec:
@@ -223,5 +225,5 @@ def _with_patterns(spec: CommandSpec, in_script: Handler) -> CommandSpec:
 
 COMMANDS: tuple[CommandSpec, ...] = with_read_form(
     _with_patterns(_WRITE, partial(on_sort, is_in_script=True)),
-    _with_patterns(_READ, partial(start_steps, partial(on_sort_ro, is_in_script=True))),
+    _with_patterns(_READ, stepwise(partial(on_sort_ro, is_in_script=True))),
 )

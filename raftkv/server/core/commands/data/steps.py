@@ -19,9 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from dataclasses import replace
-from functools import partial
-from inspect import isgeneratorfunction
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar
 
 from raftkv.server.core.command_table import (
     BulkHandler,
@@ -46,8 +44,8 @@ from raftkv.server.core.resp.replies import (
 )
 
 Steps = Generator[None, None, Reply]
-#: A read that needs only a few pages is a plain function.
-ReadHandler = Callable[[Keyspace, list[bytes]], Steps | Reply | Sliced]
+#: A read that needs only a few pages is a plain function. A generator needs `stepwise`.
+ReadHandler = Callable[[Keyspace, list[bytes]], Reply | Sliced]
 _Result = TypeVar("_Result")
 
 #: In units of `Keyspace.work`: the budget of one step, and the cost that is counted for each yield.
@@ -299,21 +297,15 @@ def read_command(
     traits: Iterable[Trait] = (),
 ) -> CommandSpec:
     """Return the spec of a command that reads collections."""
-    if isgeneratorfunction(handler):
-        handler = partial(start_steps, handler)
-    return command(
-        name, arity, cast(Handler, handler), f"readonly {flags}", category, keys=keys, traits=traits
-    )
+    return command(name, arity, handler, f"readonly {flags}", category, keys=keys, traits=traits)
 
 
-def start_steps(
-    handler: Callable[[Keyspace, list[bytes]], Steps], keyspace: Keyspace, args: list[bytes]
-) -> Reply | Sliced:
-    """Start a read command whose `handler` is a generator, and return its reply if it finishes quickly.
+def stepwise(read: Callable[[Keyspace, list[bytes]], Steps]) -> ReadHandler:
+    """Return a handler that starts the generator function `read`, and returns its reply if it ends quickly.
 
-    Otherwise return a `Sliced`: a task that continues the read on a snapshot, between other commands.
+    Otherwise the handler returns a `Sliced`, which continues the read on a snapshot, between other commands.
     """
-    return in_steps(keyspace, args[1], handler(keyspace, args))
+    return lambda keyspace, args: in_steps(keyspace, args[1], read(keyspace, args))
 
 
 def write_command(

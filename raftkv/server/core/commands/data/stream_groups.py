@@ -22,6 +22,7 @@ from raftkv.server.core.commands.data.steps import (
     Steps,
     read_command,
     refusal,
+    stepwise,
     write_command,
 )
 from raftkv.server.core.commands.data.streams import (
@@ -646,7 +647,7 @@ _XGROUP: Final = container(
 )
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    read_command("stream blocking", "xread", -4, on_xread, _BLOCKING, _READ_KEYS),
+    read_command("stream blocking", "xread", -4, stepwise(on_xread), _BLOCKING, _READ_KEYS),
     write_command("stream blocking", "xreadgroup", -7, on_xreadgroup, _BLOCKING, _GROUP_KEYS, event=None),
     stream_write("xclaim", -6, on_xclaim, "fast", RW_UPDATE_KEY, event=None),
     stream_write("xautoclaim", -6, on_xautoclaim, "fast", DELETE_KEY, event=None),

@@ -11,7 +11,7 @@ from itertools import islice
 from typing import Any, Final
 
 from raftkv.server.core.command_table import CommandSpec, KeySpec, check_count, integer_of
-from raftkv.server.core.commands.data.steps import ReadHandler, ReplyBuilder, Steps, read_command
+from raftkv.server.core.commands.data.steps import ReadHandler, ReplyBuilder, Steps, read_command, stepwise
 from raftkv.server.core.commands.data.stream_groups import NO_GROUP, find_group, read_name
 from raftkv.server.core.commands.data.streams import EntryReplies, format_id, read_bound
 from raftkv.server.core.commands.specs import RO_ACCESS_KEY, container
@@ -226,12 +226,12 @@ def _read(name: str, arity: int, handler: ReadHandler, keys: KeySpec) -> Command
 _SECOND: Final = KeySpec(2, 2, 1, RO_ACCESS_KEY.flags)
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    _read("xpending", -3, on_xpending, RO_ACCESS_KEY),
+    _read("xpending", -3, stepwise(on_xpending), RO_ACCESS_KEY),
     container(
         "xinfo",
-        _read("xinfo|consumers", 4, on_consumers, _SECOND),
-        _read("xinfo|groups", 3, on_groups, _SECOND),
-        _read("xinfo|stream", -3, on_stream, _SECOND),
+        _read("xinfo|consumers", 4, stepwise(on_consumers), _SECOND),
+        _read("xinfo|groups", 3, stepwise(on_groups), _SECOND),
+        _read("xinfo|stream", -3, stepwise(on_stream), _SECOND),
         categories="stream",
     ),
 )

@@ -21,6 +21,7 @@ from raftkv.server.core.commands.data.steps import (
     Steps,
     read_command,
     refusal,
+    stepwise,
     write_command,
     wrong_arity,
 )
@@ -587,6 +588,8 @@ COMMANDS: tuple[CommandSpec, ...] = (
     stream_write("xcfgset", -2, on_xcfgset, "fast", RW_UPDATE_KEY, event=None),
     stream_write("xidmprecord", 5, on_xidmprecord, "denyoom fast", RW_UPDATE_KEY, event=None),
     read_command("stream", "xlen", 2, partial(on_count, Stream), "fast", RO_KEY, traits=["keeps_open"]),
-    read_command("stream", "xrange", -4, on_xrange, traits=["shares_replies"]),
-    read_command("stream", "xrevrange", -4, partial(on_xrange, backwards=True), traits=["shares_replies"]),
+    read_command("stream", "xrange", -4, stepwise(on_xrange), traits=["shares_replies"]),
+    read_command(
+        "stream", "xrevrange", -4, stepwise(partial(on_xrange, backwards=True)), traits=["shares_replies"]
+    ),
 )
