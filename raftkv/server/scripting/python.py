@@ -21,6 +21,7 @@ from raftkv.server.core.resp.replies import (
     NULL_ARRAY,
     OK,
     ByProtocol,
+    DoubleText,
     Error,
     PairedMap,
     Pairs,
@@ -132,6 +133,8 @@ def _value_of(reply: Reply) -> Any:
             raise ResponseError(reply.text)
         case Simple() | Verbatim():
             return reply.text
+        case DoubleText():
+            return float(reply.text)
         case ByProtocol():
             return _value_of(reply.resp3)
         case list(items) | tuple(items) | ReplySet(items):

@@ -7,7 +7,7 @@ A reply is a plain Python value where possible:
     None    null                   ReplySet     set (RESP2: array)
     bool    boolean (RESP2: 1, 0)  float        double (RESP2: bulk string)
     Simple  simple string          Error        error
-    Verbatim, NULL_ARRAY, ReplyMap, PairedMap, Pairs, ByProtocol: see there
+    Verbatim, DoubleText, NULL_ARRAY, ReplyMap, PairedMap, Pairs, ByProtocol: see there
 
 For example:
 
@@ -120,19 +120,16 @@ class Encoded:
     data: bytes
 
 
-class FixedDouble(float):
-    """A double that is written with up to 17 digits after the point, as Redis writes coordinates."""
-
-    __slots__ = ()
-
-
-class LongDoubleText(float):
+@dataclass(slots=True)
+class DoubleText:
     """A double that is written as the given text, which may have more digits than a float holds."""
 
-    __slots__ = ("text",)
+    text: bytes
 
-    def __init__(self, text: bytes) -> None:
-        self.text = text
+
+def fixed_double(number: float) -> DoubleText:
+    """Return a double with up to 17 digits after the point, as Redis writes coordinates."""
+    return DoubleText((b"%.17f" % number).rstrip(b"0").rstrip(b"."))
 
 
 class NullArray(Enum):
@@ -156,6 +153,7 @@ Reply = (
     | Simple
     | Error
     | Verbatim
+    | DoubleText
     | ReplySet
     | ReplyMap
     | PairedMap
@@ -417,7 +415,7 @@ def _append_reply(pieces: list[bytes], reply: Reply, protocol: int) -> None:
                 if type(item) is bytes and len(item) < 1024:  # a fifth of the time of a call
                     pieces.append(_SMALL_HEADERS[len(item)] + item + b"\r\n")
                 elif type(item) is float:
-                    pieces.append(_double_bytes(item, protocol))
+                    pieces.append(_double_bytes(format_double(item), protocol))
                 elif type(item) is int:
                     pieces.append(b":%d\r\n" % item)
                 else:
@@ -443,7 +441,9 @@ def _append_reply(pieces: list[bytes], reply: Reply, protocol: int) -> None:
         case Error():
             pieces.append(b"-%b\r\n" % _text_bytes(reply.text))
         case float():
-            pieces.append(_double_bytes(reply, protocol))
+            pieces.append(_double_bytes(format_double(reply), protocol))
+        case DoubleText():
+            pieces.append(_double_bytes(reply.text, protocol))
         case Verbatim() if protocol == RESP3:
             pieces.append(b"=%d\r\ntxt:%b\r\n" % (len(reply.text) + 4, reply.text))
         case Verbatim():
@@ -489,17 +489,12 @@ def _text_bytes(text: str) -> bytes:
     return text.encode("utf-8", "surrogateescape")
 
 
-def _double_bytes(number: float, protocol: int) -> bytes:
-    text = format_double(number)
+def _double_bytes(text: bytes, protocol: int) -> bytes:
     return b",%b\r\n" % text if protocol == RESP3 else b"$%d\r\n%b\r\n" % (len(text), text)
 
 
 def format_double(number: float) -> bytes:
     """Return the shortest text that parses as `number`, in the format of Redis 7.2 (redis d2string)."""
-    if type(number) is LongDoubleText:
-        return number.text
-    if type(number) is FixedDouble:
-        return (b"%.17f" % number).rstrip(b"0").rstrip(b".")
     if number.is_integer() and -_INTEGER_MAX <= number <= _INTEGER_MAX:
         return b"%d" % number if number else b"%.0f" % number  # the latter keeps the sign of -0
     text = b"%r" % number

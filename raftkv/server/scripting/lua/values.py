@@ -10,6 +10,7 @@ from raftkv.server.core.resp.replies import (
     OK,
     RESP3,
     ByProtocol,
+    DoubleText,
     Error,
     PairedMap,
     Pairs,
@@ -44,8 +45,10 @@ def pieces_of(reply: Any, protocol: int) -> Iterator[Piece]:
         yield b"value", reply
     elif kind is bool:
         yield b"value", reply if is_resp3 else int(reply)
-    elif isinstance(reply, float):
-        yield (b"double", float(reply)) if is_resp3 else (b"value", format_double(reply))
+    elif kind is float:
+        yield (b"double", reply) if is_resp3 else (b"value", format_double(reply))
+    elif kind is DoubleText:
+        yield (b"double", float(reply.text)) if is_resp3 else (b"value", reply.text)
     elif kind is Simple or kind is Error:
         yield b"ok" if kind is Simple else b"err", reply.text.encode("utf-8", "surrogateescape")
     elif kind is PairedMap or kind is ByProtocol:

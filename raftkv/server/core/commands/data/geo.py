@@ -28,7 +28,7 @@ from raftkv.server.core.commands.data.steps import (
 )
 from raftkv.server.core.commands.specs import RW_UPDATE_KEY
 from raftkv.server.core.keyspace.keyspace import Keyspace, finish
-from raftkv.server.core.resp.replies import NULL_ARRAY, SYNTAX_ERROR, CommandError, Error, FixedDouble, Reply
+from raftkv.server.core.resp.replies import NULL_ARRAY, SYNTAX_ERROR, CommandError, Error, Reply, fixed_double
 from raftkv.server.core.types.collections import SCORE_BYTES, SortedSet, score_of
 from raftkv.server.core.types.geohash import (
     LATITUDE_MAX,
@@ -77,7 +77,7 @@ def on_geoadd(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def _coordinates(score: float | None) -> Reply:
-    return NULL_ARRAY if score is None else tuple(map(FixedDouble, position_of(score)))
+    return NULL_ARRAY if score is None else tuple(map(fixed_double, position_of(score)))
 
 
 def _geohash(score: float | None) -> Reply:

@@ -14,7 +14,7 @@ from raftkv.server.core.commands.specs import RW_ACCESS_UPDATE_KEY, command
 from raftkv.server.core.keyspace.events import DEL
 from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.resp.integers import INT64_MAX, INT64_MIN
-from raftkv.server.core.resp.replies import SYNTAX_ERROR, CommandError, Error, LongDoubleText, Reply
+from raftkv.server.core.resp.replies import SYNTAX_ERROR, CommandError, DoubleText, Error, Reply
 from raftkv.server.core.types.long_double import (
     INFINITE,
     LARGEST,
@@ -98,12 +98,12 @@ class _FloatIncrement:
         total = after.exact() if after is not INFINITE else inf if self._step.mantissa > 0 else -inf
         if not self._low[0] <= total <= self._high[0]:
             if not saturates:
-                return None, [LongDoubleText(format_long_double(each)) for each in (before, ZERO)]
+                return None, [DoubleText(format_long_double(each)) for each in (before, ZERO)]
             after = (self._low if total < self._low[0] else self._high)[1]
         if (step := add(after, before.negated())) is None:
             raise refusal("applied increment would be Infinity")
         text = format_long_double(after)
-        return text, [LongDoubleText(text), LongDoubleText(format_long_double(step))]
+        return text, [DoubleText(text), DoubleText(format_long_double(step))]
 
 
 def _read_options(words: list[bytes]) -> dict[bytes, bytes]:
