@@ -157,7 +157,7 @@ class Applier:
         if is_due and not self._is_loading:
             entries = list(islice(self._to_apply, _PREFETCHED_ENTRIES_MAX))
             self._prefetched_index = entries[-1].index
-            payloads = (entry.payload for entry in entries if entry.kind is COMMAND)
+            payloads = [entry.payload for entry in entries if entry.kind is COMMAND]
             self._is_loading = self._callbacks.maybe_prefetch_entries(payloads, self._on_rows_loaded)
         return self._is_loading
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from dataclasses import dataclass, field, replace
-from itertools import chain, compress, islice
+from itertools import compress, islice
 from operator import not_
 from typing import Any, Final, Protocol
 
@@ -221,7 +221,7 @@ class PendingBatch:
 
     def move_memory_to(self, part: PendingBatch) -> None:
         """Move the size and memory of the commands in `part`, a result of `take`, from this batch to it."""
-        args = list(chain.from_iterable(chain.from_iterable(each.commands for each in part.sub_batches)))
+        args = [arg for each in part.sub_batches for command in each.commands for arg in command]
         part.size_bytes = min(self.size_bytes, sum(map(len, args)) + len(args))
         part.memory_bytes = min(self.memory_bytes, part.size_bytes + ARG_MEMORY_BYTES * len(args))
         self.size_bytes -= part.size_bytes
@@ -361,7 +361,7 @@ class WriteQueue:
         if batch.left_ids:
             self.drop_clients(added.source, set(batch.left_ids))
         elif not count:  # see `ForwardOutbox.give_up`
-            self._replace(each for each in self._batches if each.source != added.source)
+            self._replace([each for each in self._batches if each.source != added.source])
         self._batches.append(added)
         self.forwarded_bytes += size_bytes
         self.added_count += 1
@@ -404,7 +404,7 @@ class WriteQueue:
         parts = [
             batch.take_clients(client_ids) if batch.source == source else None for batch in self._batches
         ]
-        self._replace(batch for batch, part in zip(self._batches, parts, strict=True) if part is not batch)
+        self._replace([batch for batch, part in zip(self._batches, parts, strict=True) if part is not batch])
         return [part for part in parts if part is not None]
 
     def take_source(self, source: Source, term: int) -> list[PendingBatch]:
@@ -427,7 +427,7 @@ class WriteQueue:
 
     def _replace(self, batches: Iterable[PendingBatch]) -> None:
         self._batches = deque(batches)
-        self._own = deque(batch for batch in self._batches if batch.origin is None)
+        self._own = deque([batch for batch in self._batches if batch.origin is None])
         self.forwarded_bytes = sum(batch.size_bytes for batch in self._batches if batch.origin is not None)
 
     def first(self, term: int) -> PendingBatch | None:
@@ -474,7 +474,7 @@ class WriteQueue:
         """Take out all batches of this node's clients, in order."""
         own = list(self._own)
         self._own.clear()
-        self._batches = deque(batch for batch in self._batches if batch.origin is not None)
+        self._batches = deque([batch for batch in self._batches if batch.origin is not None])
         return own
 
 

@@ -113,7 +113,7 @@ class Loader:
         now_ns = self._now_ns()
         if now_ns >= max(self._active_until_ns, self._inactive_until_ns):
             self._active_until_ns = now_ns + _ACTIVE_NS
-            self._average_ns = 2 * _SLOW_READ_NS
+            self._average_ns = 2.0 * _SLOW_READ_NS
 
     def scan(self, first: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
         """See `RowReader`."""

@@ -33,7 +33,7 @@ class OpenPort(Protocol):
 
 
 class Network(Protocol):
-    """Connects asyncio protocols. A stream delivers its bytes in order, or ends."""
+    """Connects asyncio protocols. A stream delivers its data in order, as `bytes`, or ends."""
 
     #: If False, `connect` never gets a TLS context, and `listen` can ignore the keyring.
     supports_tls: bool

@@ -277,7 +277,8 @@ class BufferedLog:
                     entry = next(stored, None)
                     if entry is None or entry.index != index:
                         raise LogCorrupted(index, "its row is missing")
-                    yield entry
+                    # A database's driver may return a memoryview, which compiled code would refuse.
+                    yield Entry(entry.term, index, entry.kind, bytes(entry.payload))
         yield from buffered
 
     def _verify_newest(self) -> None:

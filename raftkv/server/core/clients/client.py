@@ -169,7 +169,8 @@ class Client:
         if self.session.is_closing:
             return
         queue = self.request_queue
-        if self.blocked_reason is not None:
+        was_blocked = self.blocked_reason is not None
+        if was_blocked:
             queue.postpone(data)
             return
         # Requests that have to wait take much less memory while they are not parsed.

@@ -398,10 +398,8 @@ class Connection(asyncio.Protocol):
     def _output_limits(self) -> tuple[int, int, int]:
         """Return the hard and the soft limit of unsent bytes (0: none), and the seconds of the soft one."""
         config = self._context.config
-        hard, soft = (
-            limit and max(limit, _OUTPUT_BYTES_MIN)
-            for limit in (config.output_buffer_bytes_max, config.output_buffer_soft_bytes_max)
-        )
+        limits = (config.output_buffer_bytes_max, config.output_buffer_soft_bytes_max)
+        hard, soft = [limit and max(limit, _OUTPUT_BYTES_MIN) for limit in limits]
         soft_s = config.output_buffer_soft_s
         if self.session.is_subscribed:
             hard = min(hard or _SUBSCRIBER_BYTES_MAX, _SUBSCRIBER_BYTES_MAX)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from itertools import chain, groupby, pairwise
+from operator import itemgetter
 from typing import Final
 
 from raftkv.server.core.command_table import CommandSpec, keys_of
@@ -45,7 +46,7 @@ def cluster_refusal(spec: CommandSpec, args: list[bytes]) -> Error | None:
     has_more_keys = places.count_at or places.streams_from or places.store_from or spec.wrapped
     if places.first != places.last or has_more_keys:
         # Many keys in one request mostly share a hash tag. Comparing tags takes a quarter of the time.
-        tags = (tag for tag, _ in groupby(map(hash_tag_of, keys_of(spec, args))))
+        tags = map(itemgetter(0), groupby(map(hash_tag_of, keys_of(spec, args))))
         if any(slot != other for slot, other in pairwise(map(slot_of, tags))):
             return CROSS_SLOT
     return None if spec.cluster_refusal is None else spec.cluster_refusal(args)

@@ -74,6 +74,8 @@ class Router:
     It never blocks the client. Its methods return how many requests have started, and what to wait for.
     """
 
+    __deletable__ = ("_client",)
+
     def __init__(
         self, context: ServerContext, client: RoutedClient, replies: ReplyQueue, timer: ClusterTimer
     ) -> None:

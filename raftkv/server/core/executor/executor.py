@@ -238,11 +238,12 @@ class Executor:
     # -- making entries ---------------------------------------------------------------------
 
     def _open_newest(self) -> Keyspace:
-        if self._newest is None:
-            self._newest = self._make_keyspace(self._overlay.pending, None)
-            self._eviction = Eviction(self._newest, self._settings)
-            load_events(self._settings, self._newest)
-        return self._newest
+        newest = self._newest
+        if newest is None:
+            newest = self._newest = self._make_keyspace(self._overlay.pending, None)
+            self._eviction = Eviction(newest, self._settings)
+            load_events(self._settings, newest)
+        return newest
 
     def begin_entry(self, index: int, time_ms: int, *, may_add: bool) -> None:
         keyspace = self._open_newest()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
-from itertools import accumulate, cycle, pairwise, repeat
+from itertools import accumulate, cycle, pairwise, repeat, starmap
 from operator import length_hint
 from typing import Final
 
@@ -106,7 +106,7 @@ class ReadRunner:
                     left = alike[alike.index(read) + 1 :]
                     for other in left:
                         other.avoids_bulk = True
-                    unrun = {*left, *(other for _, later in remaining for other in later)}
+                    unrun = {*left, *[other for _, later in remaining for other in later]}
                     return [other for other in reads if other in unrun] + reads[_READERS_MAX:]
         return reads[_READERS_MAX:]
 
@@ -124,7 +124,7 @@ class ReadRunner:
         if len(alike) == len(replies) and max(map(length_hint, replies)) < LONG_BYTES:
             return encode_many(replies, protocol)
         ends = accumulate([len(read.requests) for read in alike], initial=0)
-        return (encode_run(replies[first:end], protocol) for first, end in pairwise(ends))
+        return starmap(lambda first, end: encode_run(replies[first:end], protocol), pairwise(ends))
 
     def _run_one_by_one(self, read: WaitingRead, clock_ms: int, end_ns: int) -> None:
         """Run and answer the requests of `read`, until the deadline `end_ns` or a size limit for replies.

@@ -314,10 +314,11 @@ class Runner:
         """Check all commands of a transaction before the first one runs. Return the error, or None."""
         if not (self._checks.are_needed or self._is_out_of_memory):
             return None
-        error = first_refusal(
+        refusals = [
             self._checks.refusal(spec, call.args, call.db, is_out_of_memory=self._is_out_of_memory)
             for spec, call in zip(specs, transaction.calls, strict=True)
-        )
+        ]
+        error = first_refusal(refusals)
         return _EXEC_OUT_OF_MEMORY if error is OUT_OF_MEMORY and transaction.is_array else error
 
     def _run_in_bulk(self, commands: list[list[bytes]]) -> list[Reply]:

@@ -410,7 +410,7 @@ class Keyspace:
         """Raise TooSlow if the request's deadline has passed, or ScriptAborted if a script has timed out."""
         if self.timer_ns() > self.rules.deadline_ns:
             raise TooSlow
-        self.rules.check_script_time()
+        self.rules.check_script_time()  # interpreted in both builds, so other threads get their turn here
 
     # -- one key ----------------------------------------------------------------------------
 
@@ -768,11 +768,17 @@ class Keyspace:
         """Return an object that iterates over the keys of the selected database, as for SCAN or KEYS."""
         return KeyScans(self.rows, self._physical_db, self.due_ms, self.ownership)
 
+    def _expiring_dbs(self, *, of_fields: bool) -> Iterator[int]:
+        """Yield the physical databases that have keys with an expiry, or hashes with such fields."""
+        for physical_db, count in self._counts_by_physical_db():
+            if count.expiring_hashes if of_fields else count.expiring:
+                yield physical_db
+
     def due_keys(self, time_ms: int, count_max: int) -> dict[int, list[bytes]]:
         """Return up to `count_max` keys that have expired by `time_ms`, by database, earliest first."""
         if self.is_importing:
             return {}
-        physical_dbs = (physical_db for physical_db, count in self._counts_by_physical_db() if count.expiring)
+        physical_dbs = self._expiring_dbs(of_fields=False)
         due = self._expiries.due(physical_dbs, time_ms, count_max)
         return {self.database_map.database_at(physical_db): keys for physical_db, keys in due.items()}
 
@@ -780,9 +786,7 @@ class Keyspace:
         """Return up to `count_max` keys of hashes with a field that has expired by `time_ms`, by database."""
         if self.is_importing:
             return {}
-        physical_dbs = (
-            physical_db for physical_db, count in self._counts_by_physical_db() if count.expiring_hashes
-        )
+        physical_dbs = self._expiring_dbs(of_fields=True)
         due = self._field_expiries.due(physical_dbs, time_ms, count_max)
         return {self.database_map.database_at(physical_db): keys for physical_db, keys in due.items()}
 

@@ -157,9 +157,8 @@ class RequestParser:
     def feed(self, data: bytes) -> None:
         """Parse a chunk. Does nothing after an error."""
         if not self.is_between:
-            if self.error is not None:
-                return
-            data = self._finish_request(data)
+            if self.error is None:
+                data = self._finish_request(data)
             if self.error is not None or not data:
                 return
         if data and (data[0] != _STAR or _needs_exact_reader(data) or not self._read_fast(data)):

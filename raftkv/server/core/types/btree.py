@@ -26,15 +26,16 @@ from raftkv.engine.storage.overlay import ROW_BYTES
 from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.keyspace.pages import Head, Node, pack, page_row, unpack, unpack_node
 
+# The next six limits are not Final, so that tests can lower them in the compiled build too.
 #: Limits of a small collection, whose only page is stored in the key's row.
-SMALL_BYTES_MAX: Final = 4096
-SMALL_COUNT_MAX: Final = 128
+SMALL_BYTES_MAX = 4096
+SMALL_COUNT_MAX = 128
 #: Limits of other pages. A longer element gets a page of its own.
-PAGE_BYTES_MAX: Final = 1024
-PAGE_COUNT_MAX: Final = 64
+PAGE_BYTES_MAX = 1024
+PAGE_COUNT_MAX = 64
 #: Maximum number of children of a node, and of the root. The root is smaller, because every change writes it.
-NODE_COUNT_MAX: Final = 64
-ROOT_COUNT_MAX: Final = 16
+NODE_COUNT_MAX = 64
+ROOT_COUNT_MAX = 16
 #: A node is also cut if its separators exceed this size times its limit of children.
 _SEPARATOR_BYTES: Final = 64
 

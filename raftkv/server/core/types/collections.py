@@ -301,7 +301,7 @@ class NamedElements(Collection, Generic[_V]):
         A cursor is a hash. So it stays valid when pages are cut or joined, and on every node.
         """
         if self.tree.root is None or self._encoding in (LISTPACK, LISTPACK_EX, INTSET):  # as in Redis
-            return dict(chain.from_iterable(page.items() for page in self.pages())), 0
+            return dict(chain.from_iterable(map(dict.items, self.pages()))), 0
         found = {name: value for name, value in self.tree.seek(cursor).items() if hash_of(name) >= cursor}
         return found, self.tree.next_separator() or 0
 
@@ -471,8 +471,8 @@ class Hash(NamedElements[bytes]):
         before = self._stored(name)
         self._forget_expiry(name, before)
         if expires_ms:
-            if not self.first_expiry_ms and self.tree.rows is not None:
-                self._entries = Tree(self._keyspace, BY_BYTES, pack([]), self.tree.rows)
+            if not self.first_expiry_ms and (rows := self.tree.rows) is not None:
+                self._entries = Tree(self._keyspace, BY_BYTES, pack([]), rows)
             if self._entries is not None:
                 self._toggled.append(expiry_entry(expires_ms, name))
             self.first_expiry_ms = min(expires_ms, self.first_expiry_ms or expires_ms)
@@ -715,7 +715,7 @@ class SortedSet(NamedElements[float]):
         #: Entries to remove from the second tree if they are in it, and to add otherwise.
         self._toggled: list[bytes] = []
 
-    def replace(self, name: bytes, before: float | None, value: float) -> None:
+    def replace(self, name: bytes, before: float | None, value: Any) -> None:
         NamedElements.replace(self, name, before, value + 0.0)  # turns -0 into 0
         if len(name) > LISTPACK_ELEMENT_BYTES_MAX or self.tree.count > _LISTPACK_MEMBERS_MAX:
             self._encoding = SKIPLIST

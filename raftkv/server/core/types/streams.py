@@ -274,10 +274,12 @@ class Stream(List):
         return bool(self.names.tree.count)
 
     def groups(self) -> Iterator[ConsumerGroup]:
-        return (ConsumerGroup(*unpack(array)) for array in self._named(GROUPS_TAG))
+        for array in self._named(GROUPS_TAG):
+            yield ConsumerGroup(*unpack(array))
 
     def consumers(self, group: ConsumerGroup) -> Iterator[Consumer]:
-        return (Consumer(*unpack(array)) for array in self._named(group.tag))
+        for array in self._named(group.tag):
+            yield Consumer(*unpack(array))
 
     def _named(self, tag: bytes) -> Iterator[bytes]:
         for element in self.names.elements(self.names.tagged(tag)):
@@ -331,7 +333,9 @@ class Stream(List):
 
     def deliveries(self, group: ConsumerGroup, ids: Iterator[bytes]) -> Iterator[tuple[bytes, Delivery]]:
         """Return (id, delivery state) for each of `ids` that is pending in `group`."""
-        return ((entry_id, found) for entry_id in ids if (found := self.delivery(group, entry_id)))
+        for entry_id in ids:
+            if found := self.delivery(group, entry_id):
+                yield entry_id, found
 
     def deliver(self, group: ConsumerGroup, entry_id: bytes, delivery: Delivery) -> None:
         """Record `entry_id` as pending in `group`, for the consumer that `delivery` names.

@@ -306,7 +306,7 @@ def on_hkeys(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
 
 
 def on_hvals(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
-    return read_pages(keyspace, args[1], (list(page.values()) for page in Hash(keyspace, args[1]).pages()))
+    return read_pages(keyspace, args[1], map(list, map(dict.values, Hash(keyspace, args[1]).pages())))
 
 
 _read: Final = partial(read_command, "hash")

@@ -263,8 +263,8 @@ class _Selection:
     with_scores: bool = True
 
     def pages(self) -> Iterable[list[Any]]:
-        pages = self.members.entries(self.first, self.end, backwards=self.backwards)
-        return (_items_of(page, self.with_scores) for page in pages)
+        for page in self.members.entries(self.first, self.end, backwards=self.backwards):
+            yield _items_of(page, self.with_scores)
 
     def read(self, keyspace: Keyspace) -> list[Any]:
         """Return the selected members, each followed by its score if `with_scores`.

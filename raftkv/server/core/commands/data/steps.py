@@ -49,7 +49,7 @@ ReadHandler = Callable[[Keyspace, list[bytes]], Reply | Sliced]
 _Result = TypeVar("_Result")
 
 #: In units of `Keyspace.work`: the budget of one step, and the cost that is counted for each yield.
-WORK_PER_STEP: Final = 512 << 10
+WORK_PER_STEP = 512 << 10  # not Final, so that tests can lower it in the compiled build too
 _YIELD_WORK: Final = 512
 #: Memory overhead of one item in a read's reply, and of one element that is held with a score for sorting.
 ITEM_BYTES: Final = 32

@@ -7,6 +7,7 @@ from collections.abc import Generator, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import groupby, islice
+from operator import itemgetter
 from typing import Any, Final
 
 from xxhash import xxh3_128_intdigest
@@ -292,7 +293,7 @@ def _trim(stream: Stream, options: _AddOptions) -> Stream:
         stream.remove_unreferenced(count, end_id=None if isinstance(threshold, int) else threshold)
         return stream
     if options.policy == DELREF:
-        stream.forget_deliveries(entry[:ID_BYTES] for entry in stream.entries.elements(range(count)))
+        stream.forget_deliveries(map(itemgetter(slice(ID_BYTES)), stream.entries.elements(range(count))))
     return stream.trimmed(count, len(stream))
 
 

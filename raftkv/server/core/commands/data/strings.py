@@ -364,7 +364,7 @@ def on_getrange(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if last < first < 0:
         return b""
     # As in Redis 7.2, an end before the first byte means the first byte, not an empty range.
-    first, last = (max(0, pos + string.length if pos < 0 else pos) for pos in (first, last))
+    first, last = [max(0, pos + string.length if pos < 0 else pos) for pos in (first, last)]
     return string.read(first, last + 1)
 
 
