@@ -23,6 +23,18 @@ WORKERS ?= $(shell $(PYTHON) -c 'import os; print(len(os.sched_getaffinity(0)) +
 LOCK ?= requirements.lock
 APPS_LOCK := $(if $(LOCK),tests/compat/apps/requirements.lock)
 
+# make test-compat BUILD=compiled: also test-smoke, test-integration, test-apps and test-limits
+BUILD ?= interpreted
+$(if $(filter compiled interpreted,$(BUILD)),,$(error BUILD must be compiled or interpreted))
+# A checkout whose raftkv/ is the compiled wheel. The rest are links to this one.
+COMPILED := build/compiled
+IN_COMPILED := cd $(COMPILED) && PYTHONPATH="$$PWD"
+ifeq ($(BUILD),compiled)
+BUILT := $(COMPILED)/.made
+IN_BUILD := $(IN_COMPILED)
+endif
+TEST_PYTHON := $(IN_BUILD) "$(abspath $(BIN))/python"
+
 # make bench BENCH_ARGS="--section applications"
 BENCH_ARGS ?=
 
@@ -30,13 +42,14 @@ PIP_INSTALL := -m pip install --quiet --disable-pip-version-check
 INSTALL := $(BIN)/python $(PIP_INSTALL) $(addprefix --constraint ,$(LOCK))
 INSTALL_APPS := $(APPS)/bin/python $(PIP_INSTALL) $(addprefix --constraint ,$(APPS_LOCK))
 # Tests often wait for elections and disks, so there is one process more than there are cores.
-PYTEST_OPTIONS := -n $(WORKERS) --dist worksteal $(PYTEST_ARGS)
-PYTEST := -m pytest $(PYTEST_OPTIONS)
+PYTEST_OPTIONS = -n $(WORKERS) --dist worksteal $(PYTEST_ARGS)
+PYTEST = -m pytest $(PYTEST_OPTIONS)
 # With this variable, each of the hundreds of nodes would compile the code again.
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help run test test-integration test-compat test-apps test-robustness test-packaging test-large coverage \
-	test-broken-rules test-kubernetes soak static check fix docs bench apps-pauses lock clean
+	test-broken-rules test-kubernetes test-smoke test-limits soak soak-mixed static check fix docs bench apps-pauses \
+	wheel compiled lock clean
 
 help:
 	@echo "make run               a three-node cluster on this machine"
@@ -46,12 +59,16 @@ help:
 	@echo "make test-compat       the comparison with real servers: Redis 7.2 and 8.8, and Valkey 9.1"
 	@echo "make test-apps         real applications with backlogs and faults; needs npm, Sidekiq and HAProxy"
 	@echo "make test-robustness   short versions of the long runs, and the limits of memory"
+	@echo "make test-limits       only the limits of memory, and hostile clients and peers"
 	@echo "make test-packaging    the wheel, containers, alerts and documentation"
 	@echo "make test-kubernetes   the Helm chart with IMAGE, in the cluster that KUBECONFIG names"
 	@echo "make test-large        import, export, expiry and a move with millions of keys and elements"
 	@echo "make soak              the long runs, SECONDS=$(SECONDS) each, from SEED"
+	@echo "make soak-mixed        the long run of transactions, on compiled and interpreted nodes"
+	@echo "make wheel             a compiled wheel in dist/; needs a C compiler"
+	@echo "make compiled          that build in build/compiled, where BUILD=compiled runs the tests"
 	@echo "make coverage          branch coverage of tests/unit, also in htmlcov/"
-	@echo "make static            format, lint, types and layers; changes nothing"
+	@echo "make static            format, lint, types, layers and traps of the compiler; changes nothing"
 	@echo "make check             static and test"
 	@echo "make fix               rewrites what format and lint can"
 	@echo "make docs              the documentation as a web site, in site/"
@@ -68,11 +85,20 @@ test: $(VENV)/.installed-dev
 test-broken-rules: $(VENV)/.installed-dev
 	$(BIN)/python -m pytest -k broken_rule $(PYTEST_OPTIONS) tests/simulation tests/unit
 
-test-integration test-packaging: $(VENV)/.installed-ops
-	$(BIN)/python $(PYTEST) tests/$(@:test-%=%)
+test-smoke test-compat: $(VENV)/.installed-dev $(BUILT)
+	$(TEST_PYTHON) $(PYTEST) tests/$(@:test-%=%)
 
-test-compat test-robustness: $(VENV)/.installed-dev
-	$(BIN)/python $(PYTEST) tests/$(@:test-%=%)
+test-integration: $(VENV)/.installed-ops $(BUILT)
+	$(TEST_PYTHON) $(PYTEST) tests/integration
+
+test-limits: $(VENV)/.installed-dev $(BUILT)
+	$(TEST_PYTHON) $(PYTEST) tests/robustness/hostile tests/robustness/test_client_limits.py
+
+test-robustness: $(VENV)/.installed-dev
+	$(BIN)/python $(PYTEST) tests/robustness
+
+test-packaging: $(VENV)/.installed-ops
+	$(BIN)/python $(PYTEST) tests/packaging
 
 # make test-kubernetes KUBECONFIG=kind.yaml IMAGE=raftkv:test HELM_ARGS="--set storage.className=fast"
 test-kubernetes: WORKERS = 2
@@ -94,10 +120,10 @@ docs: $(VENV)/.installed-docs
 	$(BIN)/zensical build --clean --strict
 
 # The later runs use the newest redis-py.
-test-apps: $(VENV)/.installed-dev $(APPS)/.installed tests/compat/apps/node_modules/.installed $(REDIS_PY)/.unpacked
-	$(APPS)/bin/python $(PYTEST) tests/compat/apps --ignore tests/compat/apps/test_redis_py_json.py
-	$(BIN)/python -m pytest tests/compat/apps/test_redis_py.py -k cache
-	$(BIN)/python -m pytest tests/compat/apps/test_redis_py_json.py
+test-apps: $(VENV)/.installed-dev $(APPS)/.installed tests/compat/apps/node_modules/.installed $(REDIS_PY)/.unpacked $(BUILT)
+	$(IN_BUILD) "$(abspath $(APPS))/bin/python" $(PYTEST) tests/compat/apps --ignore tests/compat/apps/test_redis_py_json.py
+	$(TEST_PYTHON) -m pytest tests/compat/apps/test_redis_py.py -k cache
+	$(TEST_PYTHON) -m pytest tests/compat/apps/test_redis_py_json.py
 
 apps-pauses: $(APPS)/.installed tests/compat/apps/node_modules/.installed
 	$(APPS)/bin/python -m tests.compat.apps.failover
@@ -107,6 +133,7 @@ static: $(VENV)/.installed-dev
 	$(BIN)/ruff check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-cache
+	$(BIN)/python -m tests.packaging.compiler_traps
 
 check: static test
 
@@ -132,6 +159,15 @@ soak: $(VENV)/.installed-dev
 		$(BIN)/python -m tests.robustness library --seed $(SEED) --seconds $(SECONDS) --storage $$storage --network $$network || exit; \
 	done; done
 	$(BIN)/python -m tests.robustness chaos --seed $(SEED) --seconds $(SECONDS) || test $$? -eq 77
+
+soak-mixed: $(VENV)/.installed-dev $(COMPILED)/.made
+	$(IN_COMPILED) MIXED_BUILDS=1 "$(abspath $(BIN))/python" -m tests.robustness transactions --seed $(SEED) --seconds $(SECONDS)
+
+BUILD_WHEEL := RAFTKV_COMPILE=1 $(BIN)/python -m pip wheel --quiet --disable-pip-version-check --no-deps . --wheel-dir
+wheel: $(VENV)/.made
+	$(BUILD_WHEEL) dist
+
+compiled: $(COMPILED)/.made
 
 # A job queue that can't be installed leaves its row empty. .ci/run puts Redis 7.2 into .tools/bin.
 bench: export PATH := $(CURDIR)/.tools/bin:$(PATH)
@@ -170,6 +206,13 @@ $(VENV)/.installed-ops: $(VENV)/.installed-dev
 
 $(VENV)/.installed-docs: $(VENV)/.made pyproject.toml $(LOCK)
 	$(INSTALL) --editable '.[docs]'
+	@touch $@
+
+$(COMPILED)/.made: $(VENV)/.made setup.py pyproject.toml $(shell find raftkv -type f -not -path '*/__pycache__/*')
+	rm -rf $(COMPILED)
+	$(BUILD_WHEEL) $(COMPILED)
+	$(BIN)/python $(PIP_INSTALL) --no-deps --target $(COMPILED) $(COMPILED)/*.whl
+	ln -s $(addprefix ../../,.venv README.md benchmarks docs examples ops pyproject.toml tests) $(COMPILED)
 	@touch $@
 
 # arq asks for redis-py 5, and Celery for 6.4 or newer. arq works with the newer one.

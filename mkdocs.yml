@@ -51,5 +51,6 @@ nav:
       - internals/architecture.md
       - internals/shards.md
       - internals/backups.md
+      - internals/compiled.md
       - internals/verification.md
       - internals/performance.md

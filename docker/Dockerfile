@@ -1,6 +1,8 @@
 # Build from the repository's root: docker build -f docker/Dockerfile -t raftkv .
 FROM python:3.13-slim AS build
 WORKDIR /src
+# hadolint ignore=DL3008
+RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev && rm -rf /var/lib/apt/lists/*
 # The dependencies come first, so that a change of the source reuses their layer.
 COPY pyproject.toml requirements.lock ./
 RUN python -c 'import sys, tomllib; project = tomllib.load(sys.stdin.buffer)["project"]; \
@@ -8,9 +10,9 @@ RUN python -c 'import sys, tomllib; project = tomllib.load(sys.stdin.buffer)["pr
         <pyproject.toml >dependencies.txt \
     && python -m venv /opt/raftkv \
     && /opt/raftkv/bin/pip install --no-cache-dir --constraint requirements.lock --requirement dependencies.txt
-COPY README.md LICENSE ./
+COPY setup.py README.md LICENSE ./
 COPY raftkv ./raftkv
-RUN /opt/raftkv/bin/pip install --no-cache-dir --no-deps .
+RUN RAFTKV_COMPILE=1 /opt/raftkv/bin/pip install --no-cache-dir --no-deps .
 
 FROM python:3.13-slim
 # The base has no bytecode, and a node can't write any, so each start would compile the standard library.

@@ -1,15 +1,17 @@
-"""For all tests: the `needs_tool` marker, settings of hypothesis, garbage collection, a next release."""
+"""For all tests: markers, checked patches, settings of hypothesis, garbage collection, a next release."""
 
 from __future__ import annotations
 
 import gc
 import os
 import shutil
+from collections.abc import Iterator
 
 import pytest
 from hypothesis import settings
 
 from raftkv.engine import version
+from tests.support.builds import CheckedPatch
 
 # A time limit would fail on a busy machine.
 settings.register_profile("raftkv", deadline=None, print_blob=True)
@@ -28,12 +30,21 @@ def pytest_collection_finish() -> None:
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Skip a test if its program is missing. If CI is set, fail instead, so that the gap is noticed."""
+    if version.BUILD == "compiled" and item.get_closest_marker("needs_source"):
+        pytest.skip("patches code that is compiled")
     for name in (name for marker in item.iter_markers("needs_tool") for name in marker.args):
         if shutil.which(name) is None:
             reason = f"needs the program {name}"
             if os.environ.get("CI"):
                 pytest.fail(f"{reason}, which CI must have", pytrace=False)
             pytest.skip(reason)
+
+
+@pytest.fixture
+def monkeypatch() -> Iterator[pytest.MonkeyPatch]:
+    """Like pytest's own, but a patch that would have no effect on the compiled build fails."""
+    with CheckedPatch.context() as patch:
+        yield patch
 
 
 @pytest.fixture

@@ -16,10 +16,14 @@ row have the same format:
 
 from __future__ import annotations
 
+from importlib.util import find_spec
 from types import MappingProxyType
 from typing import Final
 
 from raftkv import __version__
+
+#: Whether setup.py has compiled this installation. Nodes of both builds can form one cluster.
+BUILD: Final = "compiled" if find_spec("raftkv._compiled__mypyc") else "interpreted"
 
 #: The cluster version of a state without CLUSTER_VERSION_ROW.
 FIRST_CLUSTER_VERSION: Final = 1

@@ -502,6 +502,7 @@ _REQUESTS: list[str | list[bytes]] = [
 
 
 @pytest.mark.parametrize("seed", range(30))
+@pytest.mark.needs_source
 def test_all_requests_are_answered_in_order_however_a_client_sends_and_takes(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from raftkv.engine.version import BUILD
 from tests.integration.steps import check, put
 from tests.support.cluster import Cluster
 
@@ -11,6 +12,7 @@ from tests.support.cluster import Cluster
 def test_writes_survive_the_leader_and_then_all_nodes_being_killed(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         leader = cluster.start_and_wait()
+        assert leader.fields("INFO", "server")["raftkv_build"] == BUILD
         put(leader, 100)
         leader.kill()
         check(cluster.wait_for_leader(), 100)

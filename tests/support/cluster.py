@@ -33,6 +33,8 @@ from tests.support.wire import ANSWER_SECONDS_MAX, LOOPBACK, NoAnswer, Wire
 _Found = TypeVar("_Found")
 
 CHECKOUT = Path(__file__).parents[2]
+#: The interpreted source. It differs from CHECKOUT while the compiled build is tested; see `builds`.
+SOURCE = CHECKOUT.joinpath("tests").resolve().parent
 #: Maximum seconds for the answer of a running node about itself.
 _STATUS_SECONDS = 3.0
 _LOG_BYTES_SHOWN = 6_000
@@ -192,9 +194,12 @@ class NodeProcess:
         """Start the process. Return before it serves."""
         assert not self.is_running(), f"node {self.node_id} runs already"
         environment = {name: text for name, text in os.environ.items() if not name.startswith("RAFTKV_")}
-        environment |= {**self.environment, "PYTHONPATH": str(self._checkout), "PYTHONFAULTHANDLER": "1"}
+        # Other modules patch the code. With MIXED_BUILDS, every second node is interpreted.
+        needs_source = self.module != "raftkv" or ("MIXED_BUILDS" in os.environ and self.node_id % 2 == 0)
+        checkout = SOURCE if needs_source else self._checkout
+        environment |= {**self.environment, "PYTHONPATH": str(checkout), "PYTHONFAULTHANDLER": "1"}
         arguments = ["serve", "--config", str(self.directory / "node.toml")]
-        is_plain = self.module == "raftkv" and not self.host.entry and not self.environment
+        is_plain = not needs_source and not self.host.entry and not self.environment
         if self.may_be_forked and is_plain:
             self._process = ForkedProcess(arguments, environment, self.log_path)
         else:

@@ -23,8 +23,13 @@ _SHARE_COUNT = 16
 
 
 def _share_of(ports: Sequence[int]) -> Sequence[int]:
-    """Return the part of the range for this process. xdist names its workers gw0, gw1 and so on."""
+    """Return the part of the range for this process. xdist names its workers gw0, gw1 and so on.
+
+    A suite that runs beside another one sets SECOND_SUITE, and takes the parts from the other end.
+    """
     number = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % _SHARE_COUNT
+    if "SECOND_SUITE" in os.environ:
+        number = _SHARE_COUNT - 1 - number
     size = len(ports) // _SHARE_COUNT
     return ports[number * size : (number + 1) * size]
 

@@ -13,6 +13,7 @@ from typing import Final
 
 from raftkv import __version__
 from raftkv.engine.status import VOTER, MemberStatus, NodeStatus
+from raftkv.engine.version import BUILD
 from raftkv.raft.types import NOBODY
 from raftkv.server.core.command_table import CommandSpec, Needs
 from raftkv.server.core.commands.specs import command
@@ -74,6 +75,7 @@ def _server(report: InfoReport) -> Fields:
     yield "redis_git_sha1", "00000000"
     yield "redis_git_dirty", 0
     yield "raftkv_version", __version__
+    yield "raftkv_build", BUILD
     yield "redis_mode", "standalone" if report.is_standalone else "cluster"
     yield "os", process.os_name
     yield "arch_bits", 64

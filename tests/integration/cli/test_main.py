@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftkv import __version__
+from raftkv.engine.version import BUILD
 from raftkv.server.core.config.sources import SETTINGS
 from tests.integration.cli.command import python, raftkv
 
@@ -29,7 +30,7 @@ def words_in_boxes(text: str) -> str:
 def test_version_is_the_packages(tmp_path: Path) -> None:
     """raftkv --version."""
     done = raftkv("--version", cwd=tmp_path)
-    assert (done.returncode, done.stdout) == (0, f"raftkv {__version__}\n")
+    assert (done.returncode, done.stdout) == (0, f"raftkv {__version__} ({BUILD})\n")
 
 
 def test_ctrl_c_during_the_imports_prints_no_traceback(tmp_path: Path) -> None:

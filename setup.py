@@ -1,0 +1,89 @@
+"""Compiles the modules that pyproject.toml lists with mypyc, if the variable RAFTKV_COMPILE is 1.
+
+Without it, the package is plain Python, and building it needs only setuptools.
+"""
+
+import os
+import re
+import shutil
+import tomllib
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from setuptools import Distribution, setup
+from setuptools.command.build import build
+from setuptools.command.build_ext import build_ext
+
+PYPROJECT = tomllib.loads(Path("pyproject.toml").read_text(encoding="utf-8"))
+CORES_COUNT = min(os.cpu_count() or 1, 8)
+
+
+def compiled_paths() -> list[str]:
+    """Return the source files to compile."""
+    folders = PYPROJECT["tool"]["raftkv"]["compiled"]
+    return [f"raftkv/{folder}/{name}.py" for folder, names in folders.items() for name in names.split()]
+
+
+def build_requirements() -> list[str]:
+    """Return mypy, and the packages whose types it reads. Other versions might generate other code."""
+    names = {"mypy", *(re.split("[<=>]", each)[0] for each in PYPROJECT["project"]["dependencies"])}
+    pins = Path("requirements.lock").read_text(encoding="utf-8").splitlines()
+    return [pin for pin in pins if pin.partition("==")[0] in names]
+
+
+class CompiledDistribution(Distribution):
+    """Has extension modules, although only `GeneratingBuild` names them."""
+
+    def has_ext_modules(self) -> bool:
+        return True
+
+
+class GeneratingBuild(build):
+    """Generates the C code. That is too slow for the top of this file, which pip runs three times."""
+
+    def run(self) -> None:
+        from mypyc.build import mypycify
+
+        if Path(self.build_lib).exists():  # an extension of an earlier build would hide its module's source
+            shutil.rmtree(self.build_lib)
+        self.distribution.ext_modules = mypycify(
+            ["--follow-imports=silent", "--no-warn-unused-configs", *compiled_paths()],
+            opt_level="1",
+            debug_level="0",
+            multi_file=True,
+            group_name="raftkv._compiled",
+            target_dir="build/mypyc",
+        )
+        super().run()
+
+
+class ParallelBuildExt(build_ext):
+    """Compiles the C files of one extension on several cores. Nearly all code is in a single extension."""
+
+    def build_extensions(self) -> None:
+        compile_files = self.compiler.compile
+        for extension in self.extensions:
+            extension.extra_compile_args = [*extension.extra_compile_args, "-Wno-error"]
+            extension.include_dirs.append("build/mypyc/raftkv")  # mypyc forgets the folder of its headers
+        with ThreadPoolExecutor(CORES_COUNT) as pool:
+
+            def compile_in_parallel(sources: list[str], **options: object) -> list[str]:
+                return list(pool.map(lambda source: compile_files([source], **options)[0], sources))
+
+            self.compiler.compile = compile_in_parallel
+            self.parallel = CORES_COUNT
+            super().build_extensions()
+
+
+match os.environ.get("RAFTKV_COMPILE", ""):
+    case "1":
+        setup(
+            distclass=CompiledDistribution,
+            cmdclass={"build": GeneratingBuild, "build_ext": ParallelBuildExt},
+            ext_modules=[],
+            setup_requires=build_requirements(),
+        )
+    case "" | "0":
+        setup()
+    case other:
+        raise SystemExit(f"RAFTKV_COMPILE is {other!r}; set it to 1 to compile, or leave it unset")

@@ -1,0 +1,238 @@
+"""Finds code that would behave differently once mypyc has compiled it. `make static` runs this module.
+
+It needs no C compiler: it reads mypy's types, mypyc's intermediate code, and the imported classes.
+docs/internals/compiled.md explains each rule.
+"""
+
+from __future__ import annotations
+
+import ast
+import dataclasses
+import enum
+import functools
+import importlib
+import pkgutil
+import sys
+import tomllib
+import typing
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator
+from pathlib import Path
+from types import ModuleType
+
+import msgspec
+from mypy import nodes
+from mypy.build import BuildResult
+from mypy.errors import CompileError
+from mypy.server.subexpr import get_subexpressions
+from mypy.subtypes import find_member
+from mypy.types import Instance, get_proper_type
+from mypyc.build import get_mypy_config
+from mypyc.codegen.emitmodule import parse_and_typecheck
+from mypyc.common import GENERATOR_HELPER_NAME
+from mypyc.errors import Errors
+from mypyc.ir import ops
+from mypyc.ir.module_ir import ModuleIRs
+from mypyc.irbuild.main import build_ir
+from mypyc.irbuild.mapper import Mapper
+from mypyc.options import CompilerOptions
+from mypyc.subtype import is_subtype
+
+import raftkv
+
+#: The compiled functions that may call themselves, by what bounds their depth.
+BOUNDED_RECURSION = {
+    "one more call": "Executor.read ReplyQueue.reserve Router._submit Tree.seek _cuts _header_and_items",
+    "the height of a tree": "Tree._walk _cut_node",
+    # Lua and JSON limit their depth. Python commands and msgspec raise RecursionError.
+    "the depth of a reply": "_append_reply encode_in_steps encode_many held_bytes_of",
+    "the depth of a logged reply": "pack_replies unpack_replies",
+}
+#: Calls of these change no attribute.
+_PURE = {"bool", "isinstance", "len", "max", "min", "type"}
+_FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
+
+
+def traps_in_code(paths: list[str], bounded: Collection[str] = ()) -> list[str]:
+    """Return the complaints about the functions in these files. Those named in `bounded` may be recursive."""
+    compiler_options = CompilerOptions()
+    # mypyc omits the code that mypy takes for unreachable.
+    flags = ["--follow-imports=silent", "--no-warn-unused-configs", "--warn-unreachable"]
+    sources, _, options = get_mypy_config([*flags, *paths], None, compiler_options, None)
+    try:
+        result = parse_and_typecheck(sources, options, compiler_options, [(sources, None)])
+    except CompileError as error:
+        return error.messages
+    result.manager.metastore.close()
+    trees = [result.files[source.module] for source in sources]
+    mapper = Mapper({source.module: None for source in sources})
+    errors = Errors(options)
+    modules = build_ir(trees, result.graph, result.types, mapper, compiler_options, errors)
+    # Among the warnings is each generator expression that becomes a list.
+    found = [*errors.new_messages(), *_recursion(modules, bounded)]
+    for tree in trees:
+        narrowed = _narrowed_attributes(tree, result, mapper)
+        for function in ast.walk(ast.parse(Path(tree.path).read_bytes())):
+            if isinstance(function, _FUNCTIONS):
+                traps = [*_stale_narrowings(function, narrowed), *_function_traps(function)]
+                found += [f"{tree.path}:{node.lineno}: {text}" for node, text in traps]
+    return sorted(set(found))
+
+
+def _narrowed_attributes(tree: nodes.MypyFile, result: BuildResult, mapper: Mapper) -> set[tuple[int, int]]:
+    """Return where each attribute ends whose type is narrower than declared, also at run time."""
+    found = set()
+    for node in get_subexpressions(tree):
+        if isinstance(node, nodes.MemberExpr) and node in result.types:
+            owner = get_proper_type(result.types.get(node.expr))
+            is_mutable = isinstance(owner, Instance) and not owner.type.is_enum
+            declared = find_member(node.name, owner, owner) if is_mutable else None
+            checked = mapper.type_to_rtype(result.types[node])
+            if declared is not None and not is_subtype(mapper.type_to_rtype(declared), checked):
+                found.add((node.end_line, node.end_column))
+    return found
+
+
+def _end(node: ast.AST) -> tuple[int, int]:
+    return node.end_lineno, node.end_col_offset
+
+
+def _stale_narrowings(function: ast.AST, narrowed: set[tuple[int, int]]) -> Iterator[tuple[ast.AST, str]]:
+    """Find the attributes whose type mypy still narrows after a call that may have changed them."""
+    parents = {child: node for node in ast.walk(function) for child in ast.iter_child_nodes(node)}
+
+    def enclosing(node: ast.AST) -> list[ast.AST]:
+        return [node, *enclosing(parents[node])] if node in parents else []
+
+    def may_precede(call: ast.AST, use: ast.AST) -> bool:
+        """False if the call is in a branch that excludes the use, or that leaves the function."""
+        around_use = set(enclosing(use))
+        for node in enclosing(call):
+            branch = parents[node]
+            if isinstance(branch, ast.If) and node in branch.body and around_use.isdisjoint(branch.body):
+                leaves = isinstance(branch.body[-1], ast.Return | ast.Raise)
+                if leaves or not around_use.isdisjoint(branch.orelse):
+                    return False
+        return True
+
+    attributes = [node for node in parents if isinstance(node, ast.Attribute)]
+    calls = [node for node in parents if isinstance(node, ast.Call) and ast.unparse(node.func) not in _PURE]
+    calls += [node for node in parents if isinstance(node, ast.Await | ast.Yield | ast.YieldFrom)]
+    for use in attributes:
+        if _end(use) not in narrowed or not isinstance(use.ctx, ast.Load):
+            continue
+        if isinstance(parents[use], ast.Attribute | ast.Subscript | ast.BinOp):
+            continue  # the interpreter relies on the type too
+        name = ast.unparse(use)
+        fresh = [each for each in attributes if _end(each) < _end(use) and ast.unparse(each) == name]
+        tests = [
+            _end(each) for each in fresh if isinstance(each.ctx, ast.Load) and _end(each) not in narrowed
+        ]
+        stores = [_end(parents[each]) for each in fresh if isinstance(each.ctx, ast.Store)]
+        first = max([*tests, *stores], default=(0, 0))
+        loops = [each for each in enclosing(use) if isinstance(each, ast.For | ast.While)]
+        last = max(_end(each) for each in (use, *loops) if each is use or each.lineno > first[0])
+        if any(first < _end(call) <= last and may_precede(call, use) for call in calls):
+            yield use, f"a call may have changed {name} since its type was narrowed; use a local variable"
+
+
+def _function_traps(function: ast.FunctionDef | ast.AsyncFunctionDef) -> Iterator[tuple[ast.AST, str]]:
+    """Find the clean-up that a dropped generator would skip, and recursion that `_recursion` can't see."""
+    is_always_finished = "contextmanager" in map(ast.unparse, function.decorator_list)
+    for node in ast.walk(function):
+        cleans_up = isinstance(node, ast.With) or (isinstance(node, ast.Try) and node.finalbody)
+        if cleans_up and not is_always_finished:
+            for each in ast.walk(node):
+                if isinstance(each, ast.Yield | ast.YieldFrom):
+                    yield each, "a generator that is dropped here would not clean up"
+        if isinstance(node, _FUNCTIONS) and node is not function:
+            for each in ast.walk(node):
+                if isinstance(each, ast.Name) and each.id == node.name:
+                    yield each, f"the nested function {node.name} is recursive"
+
+
+def _recursion(modules: ModuleIRs, bounded: Collection[str]) -> Iterator[str]:
+    """Find the cycles of calls in C, which overflow the stack instead of raising RecursionError."""
+    callees = defaultdict(set)
+    for module in modules.values():
+        for function in module.functions:
+            for op in (op for block in function.blocks for op in block.ops):
+                called = []
+                if isinstance(op, ops.Call):
+                    called = [op.fn]
+                elif isinstance(op, ops.MethodCall | ops.GetAttr):
+                    owner = op.obj.type.class_ir
+                    name = op.method if isinstance(op, ops.MethodCall) else op.attr
+                    owners = [owner, *(owner.subclasses() or ())]
+                    called = [each.method_decl(name) for each in owners if each.has_method(name)]
+                callees[function.decl].update(called)
+            # A generator function only makes an object, one of whose methods has the body.
+            made = getattr(function.decl.sig.ret_type, "class_ir", None)
+            if made is not None and GENERATOR_HELPER_NAME in made.method_decls:
+                callees[function.decl].add(made.method_decls[GENERATOR_HELPER_NAME])
+    for function in list(callees):
+        reached = set()
+        pending = [function]
+        while pending:
+            new = {each for each in callees[pending.pop()] - reached if each.shortname not in bounded}
+            reached |= new
+            pending += new
+        if function in reached and function.name != GENERATOR_HELPER_NAME:
+            yield f"{function.fullname} is recursive; bound its depth, and add it to BOUNDED_RECURSION"
+
+
+def traps_in_classes(modules: list[ModuleType], compiled: Collection[str]) -> Iterator[str]:
+    """Yield the complaints about the classes of `modules`. `compiled` has the names of compiled modules."""
+    for module in modules:
+        for kind in vars(module).values():
+            if not isinstance(kind, type) or kind.__module__ != module.__name__:
+                continue
+            name = f"{module.__name__}.{kind.__name__}"
+            if issubclass(kind, int | float | bytes | str | list | set) and not issubclass(kind, enum.Enum):
+                users = {each.__name__ for each in modules if vars(each).get(kind.__name__) is kind}
+                if issubclass(kind, float) or not users.isdisjoint(compiled):
+                    yield f"{name} would be treated as its built-in base class"
+            if module.__name__ not in compiled:
+                is_protocol = typing.Protocol in kind.__bases__
+                if not is_protocol and any(base.__module__ in compiled for base in kind.__mro__):
+                    yield f"{name} is interpreted, and can't inherit from a compiled class"
+                if issubclass(kind, msgspec.Struct):
+                    for part in _records_in(kind, set()):
+                        if part.__module__ in compiled:
+                            yield f"{name} contains {part.__name__}, which would lose the types of its fields"
+            elif issubclass(kind, msgspec.Struct):
+                yield f"{name} is a Struct, and would lose its options and the types of its fields"
+            elif any(isinstance(each, functools.cached_property) for each in vars(kind).values()):
+                yield f"{name} would have no __dict__ for its cached_property"
+            elif "__weakref__" in getattr(kind, "__slots__", ()):
+                yield f"{name} would not support weak references"
+
+
+def _records_in(hint: object, found: set[type]) -> set[type]:
+    """Add the Structs and dataclasses that a type consists of to `found`, and return it."""
+    parts = () if typing.get_origin(hint) is Callable else typing.get_args(hint)
+    is_record = isinstance(hint, type) and (
+        dataclasses.is_dataclass(hint) or issubclass(hint, msgspec.Struct)
+    )
+    if is_record and hint not in found:
+        found.add(hint)
+        parts = typing.get_type_hints(hint).values()
+    for part in parts:
+        _records_in(part, found)
+    return found
+
+
+def main() -> int:
+    """Print all complaints, and return the exit code."""
+    folders = tomllib.loads(Path("pyproject.toml").read_text())["tool"]["raftkv"]["compiled"]
+    stems = [f"raftkv/{folder}/{name}" for folder, names in folders.items() for name in names.split()]
+    found = traps_in_code([f"{stem}.py" for stem in stems], " ".join(BOUNDED_RECURSION.values()).split())
+    names = [each.name for each in pkgutil.walk_packages(raftkv.__path__, "raftkv.")]
+    modules = list(map(importlib.import_module, names))
+    found += traps_in_classes(modules, {stem.replace("/", ".") for stem in stems})
+    print("\n".join(found) or f"No traps in {len(stems)} compiled modules")
+    return int(bool(found))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,40 @@
+"""Lets the tests run on the compiled build.
+
+`make compiled` makes a second checkout in build/compiled. Its raftkv/ is the compiled wheel, and its other
+folders are links to the source's. So tests that are started there import and run the compiled build.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+import sys
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import pytest
+
+from tests.support.cluster import SOURCE
+
+
+class CheckedPatch(pytest.MonkeyPatch):
+    """Refuses the patches that compiled code would ignore, with which a test could pass in vain."""
+
+    def setattr(self, target: Any, name: Any, *value: Any, **options: Any) -> None:
+        owner, attribute = target, name
+        if isinstance(target, str):
+            path, _, attribute = target.rpartition(".")
+            owner = sys.modules.get(path)
+        module = sys.modules[owner.__module__] if isinstance(owner, type) else owner
+        is_ours = isinstance(module, ModuleType) and module.__name__.startswith("raftkv.")
+        if is_ours and Path(module.__file__).suffix == ".so" and attribute not in _variables():
+            pytest.fail(f"compiled code ignores a patch of {attribute}; mark the test with needs_source")
+        super().setattr(target, name, *value, **options)
+
+
+@functools.cache
+def _variables() -> set[str]:
+    """Return the names of the globals that are not Final. Compiled code looks them up at each use."""
+    texts = map(Path.read_text, SOURCE.glob("raftkv/**/*.py"))
+    return {name for text in texts for name in re.findall(r"^(\w+) = ", text, re.MULTILINE)}
