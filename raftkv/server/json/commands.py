@@ -46,6 +46,7 @@ from raftkv.server.core.resp.replies import (
 )
 from raftkv.server.json.documents import (
     CONTAINERS,
+    Unparsed,
     Value,
     decode,
     encode,
@@ -55,7 +56,7 @@ from raftkv.server.json.documents import (
     save,
     text_in,
 )
-from raftkv.server.json.path import Match, Path, Search
+from raftkv.server.json.path import Match, Path, Search, decode_along
 
 _NO_KEY: Final = Error("ERR could not perform this operation on a key that doesn't exist")
 _NO_PATH: Final = Error("ERR Path does not exist")
@@ -75,6 +76,8 @@ _NUMBERS: Final = (int, float)
 _ROOTS: Final = {b"$": Path((), is_legacy=False), b".": Path((), is_legacy=True)}
 #: Longer paths are parsed each time, which bounds the memory of the cache.
 _CACHED_PATH_BYTES_MAX: Final = 128
+#: JSON.GET parses the whole document if its paths together are longer, so that it holds only one at a time.
+_HELD_PATHS_BYTES_MAX: Final = 1024
 #: Cost of parsing one byte of a path, in units of `Keyspace.work`.
 _PATH_BYTE_WORK: Final = 512
 
@@ -131,21 +134,23 @@ def _check_size(keyspace: Keyspace, size_bytes: int) -> None:
         raise CommandError(REPLY_TOO_LONG)
 
 
-def _open_to_read(keyspace: Keyspace, text: bytes) -> Generator[None, None, Search]:
-    """Parse a document's JSON `text`, and return an object that evaluates paths on the document.
+def _open_to_read(
+    keyspace: Keyspace, text: bytes, paths: list[Path], *, is_deep: bool
+) -> Generator[None, None, Search]:
+    """Parse a document's JSON `text` as `decode_along` does, and return an object that evaluates `paths`.
 
     This generator yields before parsing, so that the read of a large document pauses there. While that read
     is queued, it holds only the text, and not the much larger parsed form.
     """
-    keyspace.work += min(parsed_bytes(text), WORK_PER_STEP)
+    keyspace.work += min(parsed_bytes(text), WORK_PER_STEP) if len(text) < WORK_PER_STEP else WORK_PER_STEP
     yield
-    return Search(keyspace, decode(text))
+    return Search(keyspace, decode_along(text, paths, is_deep=is_deep))
 
 
-def _open_to_write(keyspace: Keyspace, key: bytes) -> Search:
+def _existing_text(keyspace: Keyspace, key: bytes) -> bytes:
     if (text := find_text(keyspace, key)) is None:
         raise CommandError(_NO_KEY)
-    return Search(keyspace, decode(text))
+    return text
 
 
 # -- reading values -----------------------------------------------------------------------------
@@ -216,7 +221,11 @@ def _text_at(keyspace: Keyspace, text: bytes, names: list[bytes], white_space: _
     """
     if len(names) == 1 and names[0] in _ROOTS and white_space is _COMPACT:
         return text if names[0] == b"." else b"[%b]" % text
-    search = yield from _open_to_read(keyspace, text)
+    if sum(map(len, names)) <= _HELD_PATHS_BYTES_MAX:
+        paths = [_path_of(name) for name in names]
+        search = yield from _open_to_read(keyspace, text, paths, is_deep=white_space is not _COMPACT)
+    else:
+        search = yield from _open_to_read(keyspace, text, [_ROOTS[b"$"]], is_deep=True)
     is_legacy = True
     for name in names:
         is_legacy &= _path_of(name).is_legacy
@@ -276,13 +285,15 @@ def _describe(
     *,
     no_match: Reply,
     other_type: Reply = None,
+    is_deep: bool = False,
 ) -> Steps:
     """Return `describe(value)` for each value that `path` selects in the document `text`.
 
     `describe` returns None for a value of the wrong type. A legacy path (without `$`) gives only the first
-    result: `no_match` if nothing is selected, and `other_type` if the value has the wrong type.
+    result: `no_match` if nothing is selected, and `other_type` if the value has the wrong type. Without
+    `is_deep`, the children of a value may be unparsed.
     """
-    search = yield from _open_to_read(keyspace, text)
+    search = yield from _open_to_read(keyspace, text, [path], is_deep=is_deep)
     results = ReplyBuilder(keyspace)
     for match in (yield from _find(keyspace, search, path, only_first=path.is_legacy)):
         result = describe(match.value)
@@ -365,7 +376,8 @@ def on_objkeys(keyspace: Keyspace, args: list[bytes]) -> Steps:
 def on_resp(keyspace: Keyspace, args: list[bytes]) -> Steps:
     if (text := find_text(keyspace, args[1])) is None:
         return None
-    return (yield from _describe(keyspace, text, _optional_path(args), _resp_of, no_match=_NO_PATH))
+    path = _optional_path(args)
+    return (yield from _describe(keyspace, text, path, _resp_of, no_match=_NO_PATH, is_deep=True))
 
 
 def _resp_of(value: Value) -> Reply:
@@ -403,7 +415,7 @@ def on_arrindex(keyspace: Keyspace, args: list[bytes]) -> Steps:
     if (text := find_text(keyspace, args[1])) is None:
         return _NO_PATH
     keyspace.work += min(parsed_bytes(args[3]), WORK_PER_STEP)
-    search = yield from _open_to_read(keyspace, text)
+    search = yield from _open_to_read(keyspace, text, [path], is_deep=True)
     _check_size(keyspace, parsed_bytes(args[3]))
     wanted = parse(keyspace, args[3])
     indexes: list[int | None] = []
@@ -482,7 +494,7 @@ def _put(
             return False
         save(keyspace, key, value)
         return True
-    search = Search(keyspace, decode(text))
+    search = Search(keyspace, decode_along(text, [path]))
     matches = [] if condition == b"nx" else finish(keyspace, _find(keyspace, search, path))
     keyspace.rows.check_room(len(matches) * parsed_bytes(json))
     for match in matches:
@@ -517,6 +529,8 @@ def _merged(target: Value, patch: Value) -> Value:
     """Apply a merge patch (RFC 7396). An object is changed in place, and never shared with the patch."""
     if type(patch) is not dict:
         return patch
+    if type(target) is Unparsed:
+        target = decode(target)
     members = target if type(target) is dict else {}
     for name, value in patch.items():
         if value is None:
@@ -536,7 +550,7 @@ def on_del(keyspace: Keyspace, args: list[bytes]) -> Reply:
     path = _optional_path(args)
     if not path.segments:
         return int(keyspace.delete(args[1]))
-    search = Search(keyspace, decode(text))
+    search = Search(keyspace, decode_along(text, [path]))
     matches = finish(keyspace, _find(keyspace, search, path))
     deleted_ids = _ids_of_containers([match.value for match in matches])
     # By the id of a container: the container, and its keys that are deleted.
@@ -571,9 +585,11 @@ def _ids_of_containers(values: list[Value]) -> set[int]:
 def on_clear(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if len(args) > 3:
         return wrong_arity(args)
-    search = _open_to_write(keyspace, args[1])
+    text = _existing_text(keyspace, args[1])
+    path = _optional_path(args)
+    search = Search(keyspace, decode_along(text, [path]))
     count = 0
-    for match in finish(keyspace, _find(keyspace, search, _optional_path(args))):
+    for match in finish(keyspace, _find(keyspace, search, path)):
         kind = type(match.value)
         if match.value and kind in (*CONTAINERS, *_NUMBERS):
             match.container[match.key] = 0 if kind in _NUMBERS else kind()
@@ -600,7 +616,7 @@ def _change(
     Return one result per match, which is None for a value of another type. The document is saved unless all
     results are None. `added` has the JSON texts that `change` adds to each match, for the memory check.
     """
-    search = _open_to_write(keyspace, key)
+    search = Search(keyspace, decode_along(_existing_text(keyspace, key), [path]))
     matches = finish(keyspace, _find(keyspace, search, path))
     changed = [(position, match) for position, match in enumerate(matches) if type(match.value) in kinds]
     added_bytes = sum(parsed_bytes(text) + HELD_ITEM_BYTES for text in added)

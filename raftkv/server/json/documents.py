@@ -2,8 +2,9 @@
 
     RAW 1 | the JSON text, without white space
 
-So a read of a whole document parses nothing. Other commands parse the text, and writes encode it again. The
-log carries only the changed part of a long row.
+So a read of a whole document parses nothing. Other commands parse the arrays and objects along their path,
+and keep the other values as text (`Unparsed`), which `encode` copies. The log carries only the changed part
+of a long row.
 
 A parsed document needs many times the memory of its text. A write may store only a document that it could
 parse within `command_bytes_max`, so a stored one is parsed without a check.
@@ -23,8 +24,10 @@ from raftkv.server.core.keyspace.pages import RAW
 from raftkv.server.core.resp.integers import INT64_MIN
 from raftkv.server.core.resp.replies import HELD_ITEM_BYTES, CommandError, Error, printable
 
-#: None, bool, int, float, str, or a list or dict of these.
+#: None, bool, int, float, str, or a list or dict of these and of `Unparsed` values.
 Value = Any
+#: The JSON text of a value, as a view of its document's text.
+Unparsed = msgspec.Raw
 CONTAINERS: Final = (list, dict)
 
 #: Maximum nesting of arrays and objects. RedisJSON refuses the 128th level, also when it loads a file.
@@ -38,6 +41,8 @@ _LONG_NUMBER: Final = re.compile(rb"\d{19}")
 
 encode: Final = msgspec.json.Encoder().encode
 decode: Final = msgspec.json.Decoder().decode
+#: Parses an array or object, but not its children. Skipping them is about ten times as fast.
+decode_level: Final = msgspec.json.Decoder(dict[str, Unparsed] | list[Unparsed]).decode
 
 
 def parsed_bytes(text: bytes) -> int:
@@ -45,11 +50,12 @@ def parsed_bytes(text: bytes) -> int:
 
     The estimate counts commas and opening brackets, even those inside strings.
     """
-    return len(text) + HELD_ITEM_BYTES * (text.count(b",") + _count_brackets(text))
+    return len(text) + HELD_ITEM_BYTES * _count(text, b",[{")
 
 
-def _count_brackets(text: bytes) -> int:
-    return text.count(b"[") + text.count(b"{")
+def _count(text: bytes, characters: bytes) -> int:
+    """Return how often any of the `characters` occurs. This takes as long as `count` does for one."""
+    return len(text) - len(text.translate(None, characters))
 
 
 def parse(keyspace: Keyspace, text: bytes) -> Value:
@@ -70,7 +76,8 @@ def parse(keyspace: Keyspace, text: bytes) -> Value:
 
 
 def _check_depth(value: Value, text: bytes) -> None:
-    if _count_brackets(text) <= DEPTH_MAX:
+    """Raise CommandError if `value` is nested too deeply. Its unparsed parts were checked when stored."""
+    if _count(text, b"[{") <= DEPTH_MAX:
         return
     level = [[value]]
     for _ in range(DEPTH_MAX + 1):
@@ -80,8 +87,9 @@ def _check_depth(value: Value, text: bytes) -> None:
             for child in (container.values() if isinstance(container, dict) else container)
             if type(child) in CONTAINERS
         ]
-    if level:
-        raise CommandError(TOO_DEEP)
+        if not level:
+            return
+    raise CommandError(TOO_DEEP)
 
 
 def _with_short_integers(value: Value) -> Value:

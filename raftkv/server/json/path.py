@@ -16,10 +16,15 @@ import msgspec
 
 from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.resp.replies import CommandError, Error
-from raftkv.server.json.documents import CONTAINERS, Value
+from raftkv.server.json.documents import CONTAINERS, Unparsed, Value, decode, decode_level
 
 #: Maximum length of a path, and of a regular expression in a filter.
 PATH_BYTES_MAX: Final = 4096
+
+#: A shorter value is parsed as a whole, which is faster than following a path through it.
+_PARTLY_PARSED_BYTES_MIN = 1024
+#: Each level that is parsed alone reads the text below it again. So deeper values are parsed as a whole.
+_PARTLY_PARSED_LEVELS_MAX: Final = 6
 
 #: RE2 does not backtrack. At worst it takes a step of about 10 ns for each instruction and byte of text.
 _REGEX_STEPS_MAX: Final = 1 << 28
@@ -70,6 +75,11 @@ class Segment:
     selectors: tuple[Selector, ...]
     is_recursive: bool
 
+    @property
+    def is_static(self) -> bool:
+        """True if the segment is a single name or index."""
+        return not self.is_recursive and len(self.selectors) == 1 and type(self.selectors[0]) in (str, int)
+
 
 @dataclass(frozen=True, slots=True)
 class Path:
@@ -78,14 +88,42 @@ class Path:
     segments: tuple[Segment, ...]
     #: True for the older syntax without `$`. Commands then reply with one result instead of an array.
     is_legacy: bool
+    #: False if it is certain that no filter refers to the root, as `[?(@.price < $.limit)]` does.
+    may_revisit_root: bool = False
 
     @property
     def is_static(self) -> bool:
         """True if each segment is a single name or index, so that the path selects at most one value."""
-        return all(
-            not each.is_recursive and len(each.selectors) == 1 and isinstance(each.selectors[0], str | int)
-            for each in self.segments
-        )
+        return all(each.is_static for each in self.segments)
+
+
+def decode_along(
+    text: bytes | Unparsed, paths: list[Path], *, is_deep: bool = False, depth: int = 0
+) -> Value:
+    """Parse as much of a stored document as a search for `paths` needs. The rest stays `Unparsed`.
+
+    A selected value is always parsed, but its children only with `is_deep`. Everything is parsed from the
+    first segment on that is not a single name or index. `depth` is the number of segments that led to `text`.
+    """
+    if (
+        len(text) < _PARTLY_PARSED_BYTES_MIN
+        or depth == _PARTLY_PARSED_LEVELS_MAX
+        or memoryview(text)[0] not in b"[{"
+    ):
+        return decode(text)
+    for path in paths:
+        needs_all = is_deep if depth == len(path.segments) else not path.segments[depth].is_static
+        if needs_all or path.may_revisit_root:
+            return decode(text)
+    container: Value = decode_level(text)
+    paths_by_key: dict[str | int, list[Path]] = {}
+    for path in paths:
+        if depth < len(path.segments):
+            for key in _keys_of(container, path.segments[depth].selectors[0]):
+                paths_by_key.setdefault(key, []).append(path)
+    for key, onward in paths_by_key.items():
+        container[key] = decode_along(container[key], onward, is_deep=is_deep, depth=depth + 1)
+    return container
 
 
 class Match(msgspec.Struct, gc=False):
@@ -97,7 +135,7 @@ class Match(msgspec.Struct, gc=False):
 
 
 class Search:
-    """Evaluates JSON paths on one parsed document.
+    """Evaluates JSON paths on one document, which must be parsed along these paths.
 
     Costly operations, such as regex matches, add to `keyspace.work`, so that the caller knows when to pause.
     """

@@ -61,7 +61,8 @@ def parse_path(text: bytes) -> Path:
         rooted = text.decode()
         if is_legacy:
             rooted = "$" if rooted == "." else f"${rooted}" if rooted.startswith(".") else f"$.{rooted}"
-        return Path(_segments_of(_ENVIRONMENT.compile(_PARTS.sub(_rewritten, rooted))), is_legacy)
+        segments = _segments_of(_ENVIRONMENT.compile(_PARTS.sub(_rewritten, rooted)))
+        return Path(segments, is_legacy, may_revisit_root="$" in rooted[1:])
     except (RecursionError, JSONPathRecursionError):
         reason = "it has too many conditions"
     except jsonpath.JSONPathError as fault:

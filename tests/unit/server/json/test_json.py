@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import struct
 import subprocess
 import sys
@@ -24,7 +25,9 @@ from raftkv.server.core.resp.replies import (
     Simple,
     encode,
 )
-from raftkv.server.json.documents import TOO_DEEP, fault_of
+from raftkv.server.json import path as json_path
+from raftkv.server.json.documents import TOO_DEEP, Unparsed, Value, fault_of
+from raftkv.server.json.path_parser import parse_path
 from raftkv.server.rdb.encoding import BAD_FORMAT, PayloadWriter
 from tests.support.executor import Replica, check_cache, check_rows, transaction
 
@@ -151,6 +154,77 @@ def test_the_libraries_for_paths_are_not_loaded_at_the_start() -> None:
     modules = subprocess.run([sys.executable, "-c", code], capture_output=True, check=True).stdout.split()
     assert b"raftkv.server.json.commands" in modules
     assert {b"jsonpath", b"re2"}.isdisjoint(modules)
+
+
+# -- parsing along a path -----------------------------------------------------------------------
+
+SCALARS = (None, True, False, 0, 1, -7, 1.0, -0.0, 1e300, 1e-7, 2**63, 2**64, "", "a", 'é"\\]},\n')
+NAMES = ("a", "b", "c", "0", "é", '"')
+#: Segments that select several values, or often none.
+OTHER_SEGMENTS = ".* ..a ..* [0,0] [1:] ['a','b'] [?(@.a)] [?(@==$.a)] [?($.b.*)] [?(@>0)] [-9] [9] .new"
+#: P stands for a path, V for a value, and I for an index.
+REQUESTS = """GET P, GET P P P, GET INDENT _ P P, MGET P, TYPE P, STRLEN P, ARRLEN P, OBJLEN P, OBJKEYS P,
+    RESP P, ARRINDEX P V, SET P V, SET P V NX, SET P V XX, MSET P V k P V, MERGE P V, DEL P, CLEAR P,
+    NUMINCRBY P I, NUMMULTBY P I, TOGGLE P, STRAPPEND P "x", ARRAPPEND P V V, ARRINSERT P I V, ARRPOP P I,
+    ARRTRIM P I I"""
+
+
+def random_value(random: Random, depth: int) -> Value:
+    if not depth or random.random() < 0.2:
+        return random.choice(SCALARS)
+    members = {name: random_value(random, depth - 1) for name in random.sample(NAMES, random.randrange(5))}
+    return members if random.random() < 0.6 else list(members.values())
+
+
+def random_path(random: Random, value: Value) -> str:
+    """Return a path that mostly exists in `value`."""
+    path = ""
+    while type(value) in (list, dict) and value and random.random() < 0.7:
+        key = random.choice(list(value) if type(value) is dict else range(-len(value), len(value)))
+        path += f"[{key!r}]"
+        value = value[key]
+    while random.random() < 0.3:
+        path += random.choice(OTHER_SEGMENTS.split())
+    return random.choice(("$", "")) + path or "."
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_parsing_along_a_path_gives_the_same_replies_and_rows_as_whole_parsing(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    random = Random(seed)
+    replicas = {bytes_min: Replica() for bytes_min in (0, 40, sys.maxsize)}
+    for request in REQUESTS.split(",") * 15:
+        document = random_value(random, 4)
+        name, *words = request.split()
+        args = [f"JSON.{name}".encode(), b"k"]
+        for word in words:
+            drawn = {
+                "P": random_path(random, document),
+                "V": json.dumps(random_value(random, random.randrange(4))),
+                "I": str(random.randint(-3, 3)),
+            }
+            args.append(drawn.get(word, word).encode())
+        outcomes = []
+        for bytes_min, replica in replicas.items():
+            monkeypatch.setattr(json_path, "_PARTLY_PARSED_BYTES_MIN", bytes_min)
+            assert replica.write(b"JSON.SET", b"k", b"$", json.dumps(document).encode()) is OK
+            run = replica.write if replica.commands.resolve(args).may_write else replica.read
+            reply = run(*args)
+            outcomes.append((encode(reply, RESP2), encode(reply, RESP3), replica.all_rows()))
+        assert outcomes[0] == outcomes[1] == outcomes[2], (document, args)
+
+
+def test_values_beside_and_below_a_path_are_not_parsed() -> None:
+    long = b'"%b"' % (b"x" * 2000)
+    root = json_path.decode_along(b'{"a":[1],"b":[[2],[[3],%b]]}' % long, [parse_path(b"$.b[-1]")])
+    assert root == {"a": Unparsed(b"[1]"), "b": [Unparsed(b"[2]"), [Unparsed(b"[3]"), Unparsed(long)]]}
+
+
+def test_the_depth_of_a_partly_parsed_document_is_limited() -> None:
+    replica = holding(b'{"a":[%b,"%b"]}' % (nested(125), b"x" * 2000))
+    assert replica.write(b"JSON.ARRAPPEND", b"k", b".a", nested(125)) == 3
+    assert replica.write(b"JSON.ARRAPPEND", b"k", b".a", nested(126)) == TOO_DEEP
 
 
 # -- values and replies -------------------------------------------------------------------------
