@@ -26,6 +26,8 @@ EXPIRIES_END: Final = b"\x22"
 TABLE_MARK: Final = "[]"
 #: Length of an expiry row's key before the entry's row key.
 EXPIRY_PREFIX_BYTES: Final = 9
+#: How far a scan of the expiry rows looks into the future at first.
+_AHEAD_MS_MIN: Final = 100
 
 #: New rows by key. An empty one deletes the row.
 Changes = dict[bytes, bytes]
@@ -53,20 +55,25 @@ class StoredRows:
         self.store = store
         #: Invariant: no stored expiry row comes before this. Scans begin here, behind the tombstones.
         self._first_expiry = EXPIRIES_FIRST
+        #: How far the next scan looks into the future, where renewed entries have left tombstones. It doubles
+        #: while nothing is found.
+        self._ahead_ms = _AHEAD_MS_MIN
 
     def note_stored(self, row_keys: Iterable[bytes]) -> None:
         """Take note of rows that were written, so that `due` finds the expiry rows among them."""
         for row_key in row_keys:
             if EXPIRIES_FIRST < row_key < self._first_expiry:
                 self._first_expiry = row_key
+                self._ahead_ms = _AHEAD_MS_MIN
 
     def due(self, time_ms: int) -> Iterator[bytes]:
         """Yield the keys of the expiry rows that are due at this time, oldest first."""
         end = expiry_row(time_ms + 1, b"")
         if self._first_expiry < end:
-            self._first_expiry, _ = next(
-                self.store.scan(self._first_expiry, EXPIRIES_END), (EXPIRIES_END, b"")
-            )
+            horizon = expiry_row(time_ms + self._ahead_ms, b"")
+            self._first_expiry, _ = next(self.store.scan(self._first_expiry, horizon), (horizon, b""))
+            if self._first_expiry == horizon:
+                self._ahead_ms *= 2
         if self._first_expiry < end:
             yield from (row_key for row_key, _ in self.store.scan(self._first_expiry, end))
 

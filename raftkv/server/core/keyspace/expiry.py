@@ -17,6 +17,9 @@ from raftkv.server.core.keyspace.ownership import Ownership
 #: Limit for the total length of the keys that `Expiries.due` returns. The last key may exceed it.
 DUE_BYTES_MAX: Final = 256 << 10
 
+#: How far a scan of the index looks into the future at first.
+_AHEAD_MS_MIN: Final = 100
+
 _ROW_KEY: Final = itemgetter(0)
 
 #: Sort key of `expires` rows: the row key without table and database, which begins with the expiry time.
@@ -37,6 +40,7 @@ class Expiries:
         self._ownership = ownership
         #: Invariant: no row of a served slot comes before this in `_due_order`.
         self._first = b""
+        self._ahead_ms = _AHEAD_MS_MIN
 
     def move(self, row_key: bytes, before_ms: int, expires_ms: int) -> None:
         """Update the index for the key at `row_key`, whose expiry changes from `before_ms` to `expires_ms`.
@@ -50,19 +54,25 @@ class Expiries:
             self._rows.put(expires_key, b"")
             if (order := expires_key[2:]) < self._first:
                 self._first = order
+                self._ahead_ms = _AHEAD_MS_MIN
 
     def due(self, physical_dbs: Iterable[int], time_ms: int, count_max: int) -> dict[int, list[bytes]]:
         """Return up to `count_max` keys that have expired by `time_ms`, grouped by physical database.
 
-        `physical_dbs` must name all databases that have rows in this index. The scan begins at the earliest
-        known expiry, because RocksDB would visit the tombstones before it one by one.
+        `physical_dbs` must name all databases that have rows in this index.
+
+        RocksDB visits tombstones one by one, so the scan is bounded on both sides. It begins at the earliest
+        known expiry. It ends soon after `time_ms`, because each renewed key has left a tombstone in the
+        future, and each short-lived key would cause another visit. A scan that finds nothing doubles the
+        distance, so an idle node scans ever more rarely.
         """
         due: dict[int, list[bytes]] = {}
         if time_ms.to_bytes(8, "big") < self._first[:8]:
             return due
-        ranges = [layout.db_range(self._table, physical_db) for physical_db in physical_dbs]
-        scans = [map(_ROW_KEY, self._rows.scan(first + self._first, end)) for first, end in ranges]
-        earliest = _NEVER
+        prefixes = [layout.db_range(self._table, physical_db)[0] for physical_db in physical_dbs]
+        end = (time_ms + self._ahead_ms).to_bytes(8, "big") if prefixes else _NEVER
+        scans = [map(_ROW_KEY, self._rows.scan(prefix + self._first, prefix + end)) for prefix in prefixes]
+        earliest = end
         size_bytes = 0
         position = 0
         ownership = self._ownership
@@ -77,4 +87,6 @@ class Expiries:
             size_bytes += len(key)
             due.setdefault(physical_db, []).append(key)
         self._first = earliest
+        if earliest == end:
+            self._ahead_ms *= 2
         return due

@@ -377,6 +377,24 @@ def test_due_keys_does_not_look_again_where_it_found_nothing() -> None:
     assert keyspace.due_keys(95, 10) == {0: [b"l"]}
 
 
+def test_due_keys_are_looked_for_only_a_little_ahead_and_ever_more_rarely() -> None:
+    """Each lock that expired caused a scan over the tombstones of all renewed sessions."""
+    store = ScanRecorder()
+    replica = Replica(store)
+    replica.write(b"SET", b"session", b"v", b"PXAT", b"100000")
+    keyspace = newest_state(replica)
+
+    def scan_ends_ms(times_ms: range) -> list[int]:
+        store.scanned.clear()
+        assert not any(keyspace.due_keys(time_ms, 10) for time_ms in times_ms)
+        return [int.from_bytes(end[2:]) for first, end in store.scanned if first[0] == EXPIRES]
+
+    assert len(scan_ends_ms(range(0, 60_000, 100))) <= 10
+    replica.apply([b"SET", b"lock", b"v", b"PX", b"5"], [b"DEL", b"lock"], time_ms=60_000)
+    assert scan_ends_ms(range(60_010, 60_200, 10)) == [60_110, 60_310]
+    assert keyspace.due_keys(100_000, 10) == {0: [b"session"]}
+
+
 def test_due_keys_of_one_time_are_not_looked_for_where_they_were_removed() -> None:
     """A million keys can be due at once. Each scan would walk over the rows that were removed before."""
     store = ScanRecorder()
