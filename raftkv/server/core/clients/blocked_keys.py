@@ -3,6 +3,7 @@
 A woken client has a "turn": one attempt to pop, during which its element is offered to no other client.
 
 When this node stores a change of a key, `_on_change` notes it, and `_serve` gives its clients turns.
+Time alone can make a pending stream entry idle enough for XREADGROUP CLAIM, so such a queue also has a timer.
 
 The queues are not replicated. Each node proposes pops for its own clients, so none is proposed for a client
 or a node that is gone, and waiting costs no log entries. If nodes compete for an element, the log decides.
@@ -17,7 +18,9 @@ from itertools import islice
 from typing import Final, Protocol
 
 from raftkv.engine.group.group import Group
+from raftkv.engine.group.ticker import NEVER_NS
 from raftkv.server.core.clients.waiting import FOR_UNBLOCK
+from raftkv.server.core.commands.data.stream_groups import EntriesForGroup
 from raftkv.server.core.executor.executor import Executor
 from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.keyspace.watch import KEY_BYTES
@@ -92,6 +95,10 @@ class BlockedKeys:
         #: Queues that may have something to pop.
         self._to_serve: OrderedDict[_Name, None] = OrderedDict()
         self._is_scheduled = False
+        #: When to check a queue although its key has not changed. That is the cluster's time, which may jump.
+        self._timers_ms: dict[_Name, int] = {}
+        #: Invariant: no timer is earlier.
+        self._earliest_ms = 0
         #: Ids of the blocked clients of the cluster port that must be redirected when another node leads.
         self.redirectable: set[int] = set()
         #: By id of a blocked client: its session, and the hash slot of its first key. The client is unblocked
@@ -132,9 +139,34 @@ class BlockedKeys:
                 db, key, _ = name
                 del self._queues[name], self._by_key[db, key][name]
                 self._to_serve.pop(name, None)
+                self._timers_ms.pop(name, None)
                 if not self._by_key[db, key]:
                     del self._by_key[db, key]
                     self._listeners.remove(db, key, self._on_change)
+
+    @property
+    def tick_due_ns(self) -> int:
+        """The monotonic time at which `on_tick` must next run."""
+        if not self._timers_ms:
+            return NEVER_NS
+        return self._group.clock.now_ns() + (self._earliest_ms - self._group.now_ms()) * 1_000_000
+
+    def on_tick(self) -> None:
+        """Check the queues whose timers have run out."""
+        if not self._timers_ms or (now_ms := self._group.now_ms()) < self._earliest_ms:
+            return
+        for name in [name for name, due_ms in self._timers_ms.items() if due_ms <= now_ms]:
+            del self._timers_ms[name]
+            self._check(name)
+        self._earliest_ms = min(self._timers_ms.values(), default=0)
+
+    def _set_timer(self, name: _Name, due_ms: int | None) -> None:
+        if due_ms is None:
+            self._timers_ms.pop(name, None)
+            return
+        self._earliest_ms = min(self._earliest_ms, due_ms) if self._timers_ms else due_ms
+        self._timers_ms[name] = due_ms
+        self._group.ticker.tick_by(self.tick_due_ns)
 
     def _on_change(self, db: int, key: bytes, _was_set: bool) -> None:
         self._changed[db, key] = None  # even after a deletion, which ends the wait of a consumer group
@@ -171,7 +203,10 @@ class BlockedKeys:
                 keyspace = self._executor.begin_read(db)
                 if not keyspace.serves(db, key):
                     continue
-                free_count = wanted.available(keyspace, key) - queue.turns_count
+                available_count = wanted.available(keyspace, key)
+                if not available_count and isinstance(wanted, EntriesForGroup):
+                    self._set_timer(name, wanted.due_ms(keyspace, key))
+                free_count = available_count - queue.turns_count
                 sleeping = (client for client in queue.clients if client.is_asleep)
                 for count, client in enumerate(
                     list(islice(sleeping, max(0, min(free_count, _TURNS_MAX)))), 1

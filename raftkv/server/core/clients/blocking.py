@@ -86,9 +86,9 @@ async def read_or_wait(task: Task, spec: CommandSpec, args: list[bytes], read: S
         return reply
     wanted = list(zip(read.keys, kinds, strict=True))
     rest = args[: -2 * len(kinds)]
-    polls = read.idle_ms_min is not None
+    claims = read.idle_ms_min is not None
     timeout_ms = read.timeout_ms or 0
-    return await _wait(task, wanted, rest, timeout_ms, attempt, is_write=spec.may_write, polls=polls)
+    return await _wait(task, wanted, rest, timeout_ms, attempt, is_write=spec.may_write, claims=claims)
 
 
 async def _wait(
@@ -99,13 +99,12 @@ async def _wait(
     attempt: Callable[[], Work],
     *,
     is_write: bool = True,
-    polls: bool = False,
+    claims: bool = False,
 ) -> Reply:
     """Block the client on the `wanted` keys, and call `attempt` whenever one of them may have data.
 
     Return the first reply that is not empty, or NULL_ARRAY after `timeout_ms` (0: no limit). `rest` are the
-    request's other arguments, whose memory is counted. With `polls`, the keys are also checked at each tick,
-    because time alone can make a pending stream entry idle enough to be claimed.
+    request's other arguments, whose memory is counted. `claims` is True for XREADGROUP with CLAIM.
     """
     context = task.context
     session = task.session
@@ -128,7 +127,7 @@ async def _wait(
     context.blocking.add(
         session.client_id,
         timeout_ms,
-        "tick" if polls else "demand",
+        "demand",
         on_check=partial(context.blocked_keys.check_keys, client),
         on_end=end_wait,
     )
@@ -155,7 +154,7 @@ async def _wait(
             reply = await attempt()
             if is_last or not (reply is NULL_ARRAY or reply in _TEMPORARY):
                 return reply
-            if polls or reply is not NULL_ARRAY:  # the leader's clock may be behind this node's
+            if claims or reply is not NULL_ARRAY:  # the leader's clock may be behind this node's
                 await task.wait_for_tick()  # or refusal and retry would alternate without a pause
             context.blocked_keys.end_turn(client)
     finally:

@@ -372,7 +372,7 @@ class ServerContext:
         """The monotonic time at which the node's tick must next run, to check or resume a waiting client."""
         if self._watched or self._deferred:
             return NOW_NS
-        return min(self.blocking.tick_due_ns, self.pause.end_ns or NEVER_NS)
+        return min(self.blocking.tick_due_ns, self.blocked_keys.tick_due_ns, self.pause.end_ns or NEVER_NS)
 
     def on_tick(self) -> None:
         """Resume the clients whose wait is over, and then those that called `defer` to let others run."""
@@ -383,6 +383,7 @@ class ServerContext:
         self.tick_ns = now_ns
         self.pause.on_tick(now_ns)
         self.blocking.on_tick(now_ns)
+        self.blocked_keys.on_tick()
         if self.blocked_keys.redirectable and self.other_leader() is not None:
             for client_id in list(self.blocked_keys.redirectable):
                 self.blocking.unblock(client_id, errors.LEADER_CHANGED)  # usually it gets MOVED instead

@@ -396,6 +396,13 @@ class Stream(List):
         end = group.tag + TIME_KEY.pack(time_ms + 1 - RELEASED, 0)
         return range(self.by_time.rank_of(group.tag), self.by_time.rank_of(end))
 
+    def oldest_delivery_ms(self, group: ConsumerGroup) -> int | None:
+        """Return the earliest time in the group's index by delivery time. None if the index is empty."""
+        if not (ranks := self.delivered_until(group, INT64_MAX)):
+            return None
+        shifted_ms: int = TIME_KEY.unpack_from(self.by_time.at(ranks.start), len(group.tag))[0]
+        return max(0, shifted_ms + RELEASED)
+
     def idle_ids(self, group: ConsumerGroup, time_ms: int, count: int) -> list[bytes]:
         """Return up to `count` ids of pending entries that were delivered by `time_ms`, oldest first.
 

@@ -248,6 +248,17 @@ class EntriesForGroup:
             return count + 1
         return count + len(stream.delivered_until(group, self.now_ms() - self.idle_ms_min))
 
+    def due_ms(self, keyspace: Keyspace, key: bytes) -> int | None:
+        """Return the time at which a pending entry can be claimed. None if only a write can end the wait.
+
+        Call this only if nothing is `available`, which implies that the group exists.
+        """
+        if self.idle_ms_min is None:
+            return None
+        stream = Stream(keyspace, key)
+        oldest_ms = stream.oldest_delivery_ms(find_group(stream, key, self.name))
+        return None if oldest_ms is None else oldest_ms + self.idle_ms_min
+
 
 def open_streams(keyspace: Keyspace, read: StreamRead) -> list[tuple[Stream, bytes]]:
     """Return each stream of an XREAD, with the id after which reading begins.

@@ -151,6 +151,25 @@ def test_a_consumer_with_claim_wakes_when_an_entry_is_idle_or_released(node_id: 
     assert idle_ms >= 500
 
 
+def test_consumers_with_claim_cost_nothing_until_an_entry_is_idle(monkeypatch: pytest.MonkeyPatch) -> None:
+    """500 of them took a quarter of a core, because each tick checked their streams."""
+    node = single_node()
+    node.ask(CREATE, "XADD s 1 f v", "XREADGROUP GROUP g c STREAMS s >")
+    late, early = (blocked(node, f"XREADGROUP GROUP g d BLOCK 0 CLAIM {ms} STREAMS s >") for ms in (900, 600))
+    checked = []
+    available = EntriesForGroup.available
+    monkeypatch.setattr(EntriesForGroup, "available", lambda *args: checked.append(args) or available(*args))
+    node.cluster.run(500)
+    assert checked == []
+    assert node.group.ticker.is_resting
+    node.cluster.run(130)
+    assert len(early.replies()) == 1
+    node.cluster.run(800)
+    assert late.replies() == [], "the claim has restarted the idle time"
+    node.cluster.run(130)
+    assert len(late.replies()) == 1
+
+
 def test_a_deleted_pending_entry_does_not_keep_a_consumer_with_claim_busy() -> None:
     node = single_node()
     node.ask(CREATE, "XADD s 1 f v", "XREADGROUP GROUP g c STREAMS s >", "XDEL s 1")
