@@ -66,6 +66,8 @@ _STORABLE: Mapping[str, Setting] = {
 _DERIVED: Mapping[str, str] = {key.replace("_", "-"): key for key in DERIVED_FROM}
 _OUTPUT_LIMITS = "client-output-buffer-limit"
 _OUTPUT_LIMIT_KEYS = ("output_buffer_bytes_max", "output_buffer_soft_bytes_max", "output_buffer_soft_s")
+#: The names of all parameters that CONFIG GET shows, in order.
+SHOWN_NAMES = tuple(sorted({*TUNING, *OLDER_NAMES, *_FIXED, *_BY_NAME, *_DERIVED, _OUTPUT_LIMITS}))
 _REDIS_LOG_LEVELS: Mapping[str, str] = {
     "debug": "debug",
     "verbose": "info",
@@ -328,23 +330,25 @@ class ServerSettings(RuntimeSettings):
                 document[setting.key] = tomlkit.value(toml_value(value))
         return tomlkit.dumps(document).encode()
 
-    def shown(self) -> dict[str, str]:
-        """Return the values of all parameters by name, ordered by name (redis CONFIG GET)."""
-        shown = {**self._tuning, **_FIXED}
-        shown |= {older: shown[name] for older, name in OLDER_NAMES.items()}
-        for name, setting in _BY_NAME.items():
-            value = getattr(self.config, setting.key)
+    def shown(self, name: str) -> str:
+        """Return the value of a parameter in `SHOWN_NAMES` (redis CONFIG GET)."""
+        config = self.config
+        if name == "requirepass":
+            return config.requirepass and "(hidden)"
+        if name == "loglevel" and config.log_level == "info":
+            return "notice"
+        if name == _OUTPUT_LIMITS:
+            normal = " ".join([str(getattr(config, key)) for key in _OUTPUT_LIMIT_KEYS])
+            return f"normal {normal} slave 0 0 0 pubsub {32 << 20} {8 << 20} 60"
+        if name in _DERIVED:
+            return str(getattr(config, _DERIVED[name]))
+        if (setting := _BY_NAME.get(name)) is not None:
+            value = getattr(config, setting.key)
             if isinstance(setting.kind, Flag):
-                shown[name] = "yes" if value else "no"
-            else:
-                shown[name] = setting.kind.show(value)
-        shown |= {name: str(getattr(self.config, key)) for name, key in _DERIVED.items()}
-        shown["requirepass"] = self.config.requirepass and "(hidden)"
-        if self.config.log_level == "info":
-            shown["loglevel"] = "notice"
-        normal = " ".join(str(getattr(self.config, key)) for key in _OUTPUT_LIMIT_KEYS)
-        shown[_OUTPUT_LIMITS] = f"normal {normal} slave 0 0 0 pubsub {32 << 20} {8 << 20} 60"
-        return dict(sorted(shown.items()))
+                return "yes" if value else "no"
+            return setting.kind.show(value)
+        name = OLDER_NAMES.get(name, name)
+        return _FIXED[name] if name in _FIXED else self._tuning[name]
 
 
 def _smallest_in(stored: Mapping[str, str]) -> SmallestNode | None:

@@ -12,7 +12,13 @@ from typing import Final, TypeVar
 from raftkv.server.core.acl.rules import digest_of
 from raftkv.server.core.command_table import CommandSpec, decode_text
 from raftkv.server.core.commands.specs import command, container
-from raftkv.server.core.config.runtime import HIDDEN_NAMES, SECRET_NAMES, SettingRefused, stored_names
+from raftkv.server.core.config.runtime import (
+    HIDDEN_NAMES,
+    SECRET_NAMES,
+    SHOWN_NAMES,
+    SettingRefused,
+    stored_names,
+)
 from raftkv.server.core.config.sources import SETTINGS
 from raftkv.server.core.keyspace.databases import DATABASE_COUNT
 from raftkv.server.core.keyspace.glob import GLOB_BYTES_MAX, compile_glob
@@ -31,20 +37,23 @@ _GLOB_BYTES = b"*?[\\"
 
 _Value = TypeVar("_Value")
 
+_NAMES: Final = {name.encode(): name for name in SHOWN_NAMES}
 #: The parameters that CONFIG GET shows differently on the standalone port.
-_STANDALONE: Final = {b"cluster-enabled": b"no", b"databases": b"%d" % DATABASE_COUNT}
+_STANDALONE: Final = {"cluster-enabled": b"no", "databases": b"%d" % DATABASE_COUNT}
 
 
 def on_get(session: Session, args: list[bytes]) -> Reply:
     """Return the parameters whose names match any of the glob patterns."""
-    return _matching(_all_values(session), args[2:])
+    return {word: _value_of(session, name) for word, name in _matching(_NAMES, args[2:]).items()}
 
 
-def _all_values(session: Session) -> dict[bytes, bytes]:
+def _value_of(session: Session, name: str) -> bytes:
     node = session.node
-    values = {name.encode(): _encoded(value) for name, value in node.settings.shown().items()}
-    values[b"requirepass"] = b"(hidden)" if with_passwords(node, default_user(node)).digests else b""
-    return values | _STANDALONE if session.is_standalone else values
+    if name == "requirepass":
+        return b"(hidden)" if with_passwords(node, default_user(node)).digests else b""
+    if session.is_standalone and name in _STANDALONE:
+        return _STANDALONE[name]
+    return _encoded(node.settings.shown(name))
 
 
 def _matching(values: dict[bytes, _Value], args: list[bytes]) -> dict[bytes, _Value]:
@@ -57,10 +66,10 @@ def _matching(values: dict[bytes, _Value], args: list[bytes]) -> dict[bytes, _Va
     patterns = [word for word in words if any(byte in word for byte in _GLOB_BYTES)]
     if sum(map(len, patterns)) > GLOB_BYTES_MAX:
         raise CommandError(_PATTERNS_TOO_LONG)
-    listed = {name: value for name, value in values.items() if decode_text(name) not in HIDDEN_NAMES}
     for pattern in patterns:
-        matches = compile_glob(pattern).fullmatch
-        found.update((name, value) for name, value in listed.items() if matches(name))
+        for name in filter(compile_glob(pattern).fullmatch, values):
+            if decode_text(name) not in HIDDEN_NAMES:
+                found[name] = values[name]
     return found
 
 
@@ -143,7 +152,6 @@ def _described(session: Session) -> dict[bytes, dict[bytes, bytes]]:
     If this node ignores a value that the cluster has stored, the field `ignored` gives the reason.
     """
     settings = session.node.settings
-    values = _all_values(session)
     described = {}
     for setting in SETTINGS:
         name = setting.redis_name
@@ -151,7 +159,7 @@ def _described(session: Session) -> dict[bytes, dict[bytes, bytes]]:
         described[name] = {
             b"name": name.encode(),
             b"scope": setting.scope.encode(),
-            b"value": values[name.encode()],
+            b"value": _value_of(session, name),
             b"source": b"cluster" if is_stored_password else settings.source_of(setting).encode(),
         }
     for name, reason in settings.ignored.items():

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.engine.config.settings import ConfigError
-from raftkv.server.core.config.runtime import ServerSettings, SettingRefused
+from raftkv.server.core.config.runtime import SHOWN_NAMES, ServerSettings, SettingRefused
 from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.core.config.sources import SETTINGS, config_from, read_toml, toml_value
 
@@ -19,7 +19,7 @@ from raftkv.server.core.config.sources import SETTINGS, config_from, read_toml, 
 def test_config_get_shows_redis_names() -> None:
     """redis-benchmark reads save and appendonly, and cluster tools read cluster-enabled."""
     settings = ServerSettings(ServerConfig())
-    shown = settings.shown()
+    shown = {name: settings.shown(name) for name in SHOWN_NAMES}
     assert (shown["save"], shown["appendonly"]) == ("", "yes")
     assert (shown["maxclients"], shown["protected-mode"]) == ("10000", "yes")
     assert shown["proto-max-bulk-len"] == str(64 << 20)
@@ -30,7 +30,8 @@ def test_config_get_shows_redis_names() -> None:
 
 def test_config_get_shows_every_setting() -> None:
     """Each setting has its Redis name, or its own name with dashes."""
-    shown = ServerSettings(ServerConfig()).shown()
+    settings = ServerSettings(ServerConfig())
+    shown = {name: settings.shown(name) for name in SHOWN_NAMES}
     assert {setting.redis_name for setting in SETTINGS} <= set(shown)
     assert list(shown) == sorted(shown)
 
@@ -42,7 +43,7 @@ def test_config_set_changes_what_runs() -> None:
     settings.watchers.append(lambda config: told.append(config.clients_max))
     settings.set("MaxClients", "12")
     assert settings.config.clients_max == 12
-    assert settings.shown()["maxclients"] == "12"
+    assert settings.shown("maxclients") == "12"
     assert told == [12]
 
 
@@ -53,7 +54,7 @@ def test_config_set_takes_units_and_classes() -> None:
     settings.set("client-output-buffer-limit", "")
     assert settings.config.output_buffer_bytes_max == 256 << 20
     settings.set("client-output-buffer-limit", "NORMAL 4mb 1kb 60 pubsub 1mb 0 0 replica 2mb 0 0")
-    shown = settings.shown()["client-output-buffer-limit"]
+    shown = settings.shown("client-output-buffer-limit")
     assert shown == "normal 4194304 1024 60 slave 0 0 0 pubsub 33554432 8388608 60"
     settings.set("loglevel", "warning")
     config = settings.config

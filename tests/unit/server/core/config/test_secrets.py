@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.engine.config.settings import ConfigError
-from raftkv.server.core.config.runtime import ServerSettings, SettingRefused
+from raftkv.server.core.config.runtime import SHOWN_NAMES, ServerSettings, SettingRefused
 from raftkv.server.core.config.secrets import ServerSecrets
 from raftkv.server.core.config.settings import ServerConfig
 from tests.support.certificates import Authority, write_private
@@ -121,7 +121,8 @@ def test_config_set_loads_certificates_or_changes_nothing(tmp_path: Path) -> Non
 
 def test_a_password_from_a_file_is_in_no_config_command(tmp_path: Path) -> None:
     _, settings = running(Authority(tmp_path))
-    assert "first password" not in f"{settings.shown()} {settings.rewritten(b'', name='')} {settings.config}"
+    shown = list(map(settings.shown, SHOWN_NAMES))
+    assert "first password" not in f"{shown} {settings.rewritten(b'', name='')} {settings.config}"
     with pytest.raises(SettingRefused, match=f"it comes from {tmp_path}/password"):
         settings.set("requirepass", "other")
     for name in ("requirepass-file", "cluster-secret-file", "tls-key-password-file"):

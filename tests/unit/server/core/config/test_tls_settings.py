@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.engine.config.addresses import Members
 from raftkv.engine.config.settings import ConfigError
-from raftkv.server.core.config.runtime import ServerSettings, SettingRefused
+from raftkv.server.core.config.runtime import SHOWN_NAMES, ServerSettings, SettingRefused
 from raftkv.server.core.config.settings import ServerConfig
 from tests.unit.server.core.config.tls_values import FILES, TLS_NEEDS, TLS_VALUES
 
@@ -53,4 +53,4 @@ def test_rewrite_writes_no_password() -> None:
     """One from the environment or from requirepass_file stays out of the configuration file."""
     settings = ServerSettings(ServerConfig(requirepass="from elsewhere"))
     assert settings.rewritten(b"", name="node.toml") == b""
-    assert "from elsewhere" not in settings.shown().values()
+    assert "from elsewhere" not in map(settings.shown, SHOWN_NAMES)
