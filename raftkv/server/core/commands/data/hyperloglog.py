@@ -19,7 +19,7 @@ import re
 import struct
 from base64 import b64decode, b64encode
 from collections.abc import Iterable
-from functools import partial
+from functools import lru_cache, partial
 from itertools import islice
 from string import ascii_lowercase, ascii_uppercase, digits
 from typing import Final
@@ -32,7 +32,8 @@ from raftkv.server.core.keyspace.layout import ABSENT, STRING, Found
 from raftkv.server.core.resp.integers import INT64_MAX, INT64_MIN
 from raftkv.server.core.resp.replies import OK, WRONG_TYPE, CommandError, Error, Reply
 
-_REGISTERS: Final = 1 << 14
+_REGISTER_BITS: Final = 14
+_REGISTERS: Final = 1 << _REGISTER_BITS
 _RANK_MAX: Final = 51
 _HEADER_BYTES: Final = 16
 _DENSE_BYTES: Final = _HEADER_BYTES + _REGISTERS * 6 // 8
@@ -44,7 +45,7 @@ _SPARSE_RANK_MAX: Final = 32
 _EMPTY: Final = b"HYLL\1".ljust(_HEADER_BYTES, b"\0") + b"\x7f\xff"
 
 #: Matches one run of two bytes, or several runs of one byte.
-_SOME_RUNS: Final = re.compile(rb"([\x40-\x7f].)|[^\x40-\x7f]{1,32}", re.DOTALL)
+_SOME_RUNS: Final = re.compile(rb"([\x40-\x7f].)|[^\x40-\x7f]{1,96}", re.DOTALL)
 #: Redis uses two bytes only for more than 64 registers, so its values have fewer matches than this. A forged
 #: value can have sixteen times as many, and is refused because it takes too long to search.
 _MATCHES_MAX: Final = 1024
@@ -61,62 +62,55 @@ _FROM_BASE64: Final = bytes.maketrans(_BASE64, bytes(range(64)))
 _TO_BASE64: Final = bytes.maketrans(bytes(range(64)), _BASE64)
 _TOP_BITS: Final = int.from_bytes(b"\x80" * _REGISTERS)
 
-#: Costs in units of `Keyspace.work`: of one match of `_SOME_RUNS`, and of merging one HyperLogLog.
-_MATCH_WORK: Final = 64
+#: Cost of merging one HyperLogLog, in units of `Keyspace.work`.
 _MERGE_WORK: Final = 64 << 10
 #: With more keys or bytes than this, PFCOUNT runs in steps on a snapshot, so that other commands can run.
 _KEYS_AT_ONCE_MAX: Final = 64
 _BYTES_AT_ONCE_MAX: Final = 64 << 10
+#: Number of remembered estimates. Each keeps its values in memory: usually 12 KB, at most the limit above.
+_ESTIMATES_MAX: Final = 128
 
 #: These replies have the same wording as in Redis.
 _NOT_VALID: Final = Error("WRONGTYPE Key is not a valid HyperLogLog string value.")
 _CORRUPT: Final = Error("INVALIDOBJ Corrupted HLL object detected")
 
 
-def _unpack_ranks(data: bytes | bytearray) -> tuple[bytes, int]:
-    """Decode a stored HyperLogLog into one byte per register.
-
-    Return these bytes, and the number of regex matches that decoding took, as a measure of its cost. For a
-    corrupt value, the number of bytes is not 16384.
-    """
+def _unpack_ranks(data: bytes | bytearray) -> bytes:
+    """Decode a stored HyperLogLog into one byte per register. A corrupt value does not give 16384 bytes."""
     if not data[4]:
-        return b64encode(data[_HEADER_BYTES:][::-1]).translate(_FROM_BASE64)[::-1], 0
+        return b64encode(data[_HEADER_BYTES:][::-1]).translate(_FROM_BASE64)[::-1]
     ranks = bytearray()
     end = 0
-    matches_count = 0
     for runs in islice(_SOME_RUNS.finditer(data, _HEADER_BYTES), _MATCHES_MAX):
         if runs[1]:
             ranks += bytes(int.from_bytes(runs[1]) - _LONG_RUN_BASE)
         else:
             ranks += b"".join([_EXPANDED[code] for code in runs[0]])
         end = runs.end()
-        matches_count += 1
         if len(ranks) > _REGISTERS:
             break
-    return bytes(ranks) if end == len(data) else b"", matches_count
+    return bytes(ranks) if end == len(data) else b""
 
 
 def have_same_registers(first: bytes, second: bytes) -> bool:
     """True if two strings are the same HyperLogLog. Their encodings and cached estimates may differ."""
     if not all(value.startswith((b"HYLL\0", b"HYLL\1")) for value in (first, second)):
         return False
-    ranks, _ = _unpack_ranks(first)
-    return len(ranks) == _REGISTERS and ranks == _unpack_ranks(second)[0]
+    ranks = _unpack_ranks(first)
+    return len(ranks) == _REGISTERS and ranks == _unpack_ranks(second)
 
 
 class _Sketch:
     """A HyperLogLog in its stored form. Methods raise CommandError if they find it corrupt."""
 
-    __slots__ = ("_finger", "_keyspace", "data", "is_changed")
+    __slots__ = ("_finger", "data", "is_changed")
 
-    def __init__(self, keyspace: Keyspace, value: bytes | None) -> None:
+    def __init__(self, value: bytes | None) -> None:
         """Load the string `value`, or start empty if None.
 
         Raises CommandError if it is no valid HyperLogLog.
         """
-        self._keyspace = keyspace
         self.data = data = bytearray(_EMPTY if value is None else value)
-        keyspace.work += len(data)
         is_sparse = data.startswith(b"HYLL\1") and len(data) >= _HEADER_BYTES
         if not is_sparse and not (data.startswith(b"HYLL\0") and len(data) == _DENSE_BYTES):
             raise CommandError(_NOT_VALID)
@@ -132,8 +126,7 @@ class _Sketch:
 
     def ranks(self) -> bytes:
         """Return the values of all registers, one byte each. Raises CommandError if they are corrupt."""
-        ranks, matches_count = _unpack_ranks(self.data)
-        self._keyspace.work += _MATCH_WORK * matches_count
+        ranks = _unpack_ranks(self.data)
         if len(ranks) != _REGISTERS:
             raise CommandError(_CORRUPT)
         return ranks
@@ -151,9 +144,10 @@ class _Sketch:
         # Three bytes hold four registers.
         position = _HEADER_BYTES + register // 4 * 3
         shift = register % 4 * 6
-        four = int.from_bytes(self.data[position : position + 3], "little")
+        data = self.data
+        four = data[position] | data[position + 1] << 8 | data[position + 2] << 16
         if (gain := rank - (four >> shift & 63)) > 0:
-            self.data[position : position + 3] = (four + (gain << shift)).to_bytes(3, "little")
+            data[position : position + 3] = (four + (gain << shift)).to_bytes(3, "little")
             self.is_changed = True
 
     def _maybe_raise_sparse(self, register: int, rank: int) -> bool:
@@ -192,24 +186,18 @@ class _Sketch:
         if register < self._finger[1] + self._run_at(self._finger[0])[0]:
             self._finger = _HEADER_BYTES, 0
         position, first = self._finger
-        reached = first
-        is_found = False
-        for runs in islice(_SOME_RUNS.finditer(self.data, position), _MATCHES_MAX):  # many runs at a time
-            length = int.from_bytes(runs[1]) - _LONG_RUN_BASE if runs[1] else sum(runs[0].translate(_LENGTHS))
-            if is_found := reached + length > register:
-                break
-            position = runs.start()
-            first = reached
-            reached = reached + length
-        if not is_found:
-            raise CommandError(_CORRUPT)
-        while True:
-            length, end = self._run_at(position)
-            if first + length > register:
-                return position, first
-            self._finger = position, first
-            position = end
-            first = first + length
+        for runs in islice(_SOME_RUNS.finditer(self.data, position), _MATCHES_MAX):
+            lengths = [int.from_bytes(runs[1]) - _LONG_RUN_BASE] if runs[1] else runs[0].translate(_LENGTHS)
+            if (end := first + sum(lengths)) <= register:
+                self._finger = runs.start() + len(lengths) - 1, end - lengths[-1]
+                first = end
+                continue
+            for position, length in enumerate(lengths, runs.start()):
+                if first + length > register:
+                    return position, first
+                self._finger = position, first
+                first += length
+        raise CommandError(_CORRUPT)
 
     def _run_at(self, position: int) -> tuple[int, int]:
         """Decode the sparse run at byte `position`. Return its register count, and the next run's offset."""
@@ -220,13 +208,13 @@ class _Sketch:
             raise CommandError(_CORRUPT) from None
         return _LENGTHS[code], position + 1
 
-    def save(self, key: bytes) -> None:
+    def save(self, keyspace: Keyspace, key: bytes) -> None:
         self.data[_HEADER_BYTES - 1] |= 0x80  # the cached estimate is stale
-        self._keyspace.set_string(key, bytes(self.data), KEEP_EXPIRY, is_edit=True)
+        keyspace.set_string(key, bytes(self.data), KEEP_EXPIRY, is_edit=True)
 
 
 def _open(keyspace: Keyspace, key: bytes) -> _Sketch:
-    return _Sketch(keyspace, keyspace.get_string(key, _VALUE_BYTES_MAX))
+    return _Sketch(keyspace.get_string(key, _VALUE_BYTES_MAX))
 
 
 def _run(rank: int, length: int) -> bytes:
@@ -242,11 +230,12 @@ def _hash(keyspace: Keyspace, element: bytes) -> int:
     mask = (1 << 64) - 1
     end = len(element) & ~7
     state = 0xADC83B19 ^ (len(element) * factor & mask)
-    for count, (word,) in enumerate(struct.iter_unpack("<Q", element[:end]), 1):
-        mixed = word * factor & mask
-        state = (state ^ (mixed ^ mixed >> 47) * factor) * factor & mask
-        if not count & 0xFFFF:
-            keyspace.check_time()
+    if end:
+        for count, (word,) in enumerate(struct.iter_unpack("<Q", element[:end]), 1):
+            mixed = word * factor & mask
+            state = (state ^ (mixed ^ mixed >> 47) * factor) * factor & mask
+            if not count & 0x3FF:
+                keyspace.check_time()
     if end < len(element):
         state = (state ^ int.from_bytes(element[end:], "little")) * factor & mask
     state = (state ^ state >> 47) * factor & mask
@@ -290,13 +279,15 @@ def _estimate(ranks: bytes) -> int:
 
 def on_pfadd(keyspace: Keyspace, args: list[bytes]) -> Reply:
     sketch = _open(keyspace, args[1])
-    for element in dict.fromkeys(args[2:]):
-        rest, register = divmod(_hash(keyspace, element), _REGISTERS)
+    for count, element in enumerate(dict.fromkeys(args[2:])):
+        hashed = _hash(keyspace, element)
+        rest = hashed >> _REGISTER_BITS
         rank = (rest & -rest).bit_length() or _RANK_MAX  # the position of the lowest bit that is set
-        sketch.raise_rank(register, rank)
-        keyspace.check_time()
+        sketch.raise_rank(hashed & (_REGISTERS - 1), rank)
+        if not count & 0xF:
+            keyspace.check_time()
     if sketch.is_changed:
-        sketch.save(args[1])
+        sketch.save(keyspace, args[1])
     return int(sketch.is_changed)
 
 
@@ -311,12 +302,25 @@ def on_pfcount(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
             found = [(record.value, record.kind, len(record.value)) for record in records if record]
             is_short = sum(size_bytes for _, _, size_bytes in found) <= _BYTES_AT_ONCE_MAX
             if is_short and all(kind == STRING for _, kind, _ in found):
-                return Sliced(_count_union(keyspace, found)).run()
+                keyspace.work += _MERGE_WORK * (len(found) + 1)
+                return _estimate_union(*[value for value, _, _ in found])
         return Sliced(_count_union(keyspace, keyspace.find_many(args[1:])))
-    sketch = _open(keyspace, args[1])
+    if (value := keyspace.get_string(args[1], _VALUE_BYTES_MAX)) is None:
+        return 0
     keyspace.work += _MERGE_WORK
-    cached = int.from_bytes(sketch.data[8:_HEADER_BYTES], "little", signed=True)
-    return _estimate(sketch.ranks()) if cached < 0 else cached  # negative means stale
+    cached = int.from_bytes(_Sketch(value).data[8:_HEADER_BYTES], "little", signed=True)
+    return _estimate_union(value) if cached < 0 else cached  # negative means stale
+
+
+@lru_cache(maxsize=_ESTIMATES_MAX)
+def _estimate_union(*values: bytes) -> int:
+    """Estimate the cardinality of the union of stored HyperLogLogs. Raises CommandError if one is invalid."""
+    if len(values) == 1:
+        return _estimate(_Sketch(values[0]).ranks())
+    union = 0
+    for value in values:
+        union = _highest(union, _Sketch(value).ranks())
+    return _estimate(union.to_bytes(_REGISTERS))
 
 
 def _count_union(keyspace: Keyspace, found: Iterable[Found]) -> Steps:
@@ -325,7 +329,7 @@ def _count_union(keyspace: Keyspace, found: Iterable[Found]) -> Steps:
     for value, kind, _ in found:
         if kind == STRING:
             try:
-                union = _highest(union, _Sketch(keyspace, value).ranks())
+                union = _highest(union, _Sketch(value).ranks())
             except CommandError as refused:
                 return refused.reply
         elif kind != ABSENT:
@@ -353,7 +357,7 @@ def on_pfmerge(keyspace: Keyspace, args: list[bytes]) -> Reply:
         target.raise_rank(raised.start(), ranks[raised.start()])
     if is_dense or target.is_dense:
         target.set_dense(ranks)
-    target.save(args[1])
+    target.save(keyspace, args[1])
     return OK
 
 
