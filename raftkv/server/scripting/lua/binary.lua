@@ -3,7 +3,8 @@ local shared = ...
 local check, bad_argument, host, python = shared.check, shared.bad_argument, shared.host, shared.python
 local byte, char, sub, reverse, floor, type =
   string.byte, string.char, string.sub, string.reverse, math.floor, type
-local globals, concat, rep = shared.globals, table.concat, shared.string.rep
+local globals, concat, rep = shared.globals, table.concat, string.rep
+local frexp, ldexp, gmatch, next = math.frexp, math.ldexp, string.gmatch, next
 local bit, struct, cmsgpack = {}, {}, {_NAME = "cmsgpack", _VERSION = "lua-cmsgpack 0.4.0"}
 globals.bit, globals.struct = shared.read_only(bit), shared.read_only(struct)
 globals.cmsgpack = shared.read_only(cmsgpack)
@@ -11,30 +12,48 @@ globals.cmsgpack = shared.read_only(cmsgpack)
 -- Numbers as bytes, most significant first
 
 local function pack_integer(number, size)
-  local bytes = ""
-  for _ = 1, size do bytes, number = char(number % 256) .. bytes, floor(number / 256) end
-  return bytes
+  if size > 4 then return pack_integer(floor(number / 2 ^ 32), size - 4) .. pack_integer(number, 4) end
+  local four, three, two, one = number % 2 ^ 32, number % 2 ^ 24, number % 2 ^ 16, number % 2 ^ 8
+  local bytes = char((four - three) / 2 ^ 24, (three - two) / 2 ^ 16, (two - one) / 2 ^ 8, one)
+  return size == 4 and bytes or sub(bytes, 5 - size)
 end
 
 local function unpack_integer(bytes, is_signed)
-  local high, low = is_signed and #bytes > 0 and byte(bytes) > 127 and -1 or 0, 0
-  for i = 1, #bytes do -- two halves, so that the result is rounded only once
-    if i > #bytes - 4 then
-      high, low = high * 256, low * 256 + byte(bytes, i)
-    else
-      high = high * 256 + byte(bytes, i)
-    end
-  end
-  return high + low
+  local fill = is_signed and #bytes > 0 and byte(bytes) > 127 and "\255\255\255\255\255\255\255\255"
+  local a, b, c, d, e, f, g, h = byte(#bytes < 8 and (fill or "\0\0\0\0\0\0\0\0") .. bytes or bytes, -8, -1)
+  if fill then a = a - 256 end
+  -- Two halves, so that the result is rounded only once.
+  return (((a * 256 + b) * 256 + c) * 256 + d) * 2 ^ 32 + (((e * 256 + f) * 256 + g) * 256 + h)
 end
 
+-- The formats of IEEE 754 by size: the bias of the exponent, and its unit within the first four bytes.
+-- Normal numbers that need no rounding are converted here, which is faster than a call of Python.
+local BIASES, UNITS = {[4] = 127, [8] = 1023}, {[4] = 2 ^ 23, [8] = 2 ^ 20}
+
 local function pack_float(number, size)
+  if number == 0 then return (1 / number < 0 and "\128" or "\0") .. rep("\0", size - 1) end
+  local bias, unit = BIASES[size], UNITS[size]
+  local fraction, exponent = frexp(number < 0 and -number or number)
+  fraction, exponent = (2 * fraction - 1) * unit, exponent - 1 + bias
+  local rest = fraction % 1 -- NaN unless the number is finite
+  if exponent > 0 and exponent <= 2 * bias and (rest == 0 or size == 8 and rest > 0) then
+    local first = pack_integer((number < 0 and 2 ^ 31 or 0) + exponent * unit + (fraction - rest), 4)
+    return size == 4 and first or first .. pack_integer(rest * 2 ^ 32, 4)
+  end
   if size == 4 and math.abs(number) >= 2 ^ 128 - 2 ^ 103 then number = number * math.huge end
-  if 1 / number == -math.huge and number == 0 then return "\128" .. rep("\0", size - 1) end
   return host(python.pack_float, size == 4 and ">f" or ">d", number)
 end
 
-local function unpack_float(bytes) return host(python.unpack_float, #bytes == 4 and ">f" or ">d", bytes) end
+local function unpack_float(bytes)
+  local bias, unit = BIASES[#bytes], UNITS[#bytes]
+  local a, b, c, d, e, f, g, h = byte(bytes, 1, 8)
+  local first = ((a % 128 * 256 + b) * 256 + c) * 256 + d
+  local rest = e and (((e * 256 + f) * 256 + g) * 256 + h) / 2 ^ 32 or 0
+  local exponent, sign = (first - first % unit) / unit, a > 127 and -1 or 1
+  if exponent > 2 * bias then return host(python.unpack_float, #bytes == 4 and ">f" or ">d", bytes) end
+  local fraction = (first % unit + rest) / unit
+  return sign * ldexp(exponent == 0 and 2 * fraction or 1 + fraction, exponent - bias)
+end
 
 -- bit
 
@@ -96,24 +115,40 @@ end
 local SIZES =
   {b = 1, B = 1, h = 2, H = 2, i = 4, I = 4, l = 8, L = 8, T = 8, f = 4, d = 8, x = 1, c = 1, s = 0}
 
+-- The parsed options of up to three characters, by their text. There are only a few hundred valid ones.
+local options = {}
+
+-- Returns the letter and the size of an option such as "i2". `name` is the function, for errors.
+local function parse_option(text, name)
+  local letter, digits = sub(text, 1, 1), sub(text, 2)
+  local size = tonumber(digits) or SIZES[letter] or 8
+  local invalid = not SIZES[letter] and string.match(letter, "[^ <>!]")
+    or digits ~= "" and not string.find(letter, "[iIc!]") and sub(digits, 1, 1)
+  if invalid then bad_argument(1, name, "invalid format option '" .. invalid .. "'") end
+  if size >= 2 ^ 31 then error("integral size overflow") end
+  if letter == "!" then
+    if frexp(size) ~= 0.5 then error("alignment " .. size .. " is not a power of 2") end
+  elseif letter ~= "c" and size > 32 then
+    error("integral size " .. size .. " is larger than limit of 32")
+  end
+  local option = {letter = letter, size = size}
+  if #text <= 3 then options[text] = option end
+  return option
+end
+
 -- Calls `visit(letter, size, offset, padding, reorder)` for each field, which returns its actual size.
 -- Returns the offset behind the last field.
 local function each_field(layout, name, offset, visit)
   local reorder, alignment = reverse, 1
-  for letter, digits in string.gmatch(check("string", layout, 1, name), "(.)(%d*)") do
-    local size = tonumber(digits) or SIZES[letter]
-    local invalid = not SIZES[letter] and string.match(letter, "[^ <>!]")
-      or digits ~= "" and not string.find(letter, "[iIc!]") and sub(digits, 1, 1)
-    if invalid then bad_argument(1, name, "invalid format option '" .. invalid .. "'") end
-    if size and size >= 2 ^ 31 then error("integral size overflow") end
+  for text in gmatch(check("string", layout, 1, name), ".%d*") do
+    local option = options[text] or parse_option(text, name)
+    local letter, size = option.letter, option.size
     if letter == "<" or letter == ">" then
       reorder = letter == "<" and reverse or tostring
     elseif letter == "!" then
-      alignment = size or 8
-      if math.frexp(alignment) ~= 0.5 then error("alignment " .. alignment .. " is not a power of 2") end
+      alignment = size
     elseif letter ~= " " then
-      if letter ~= "c" and size > 32 then error("integral size " .. size .. " is larger than limit of 32") end
-      local unit = letter == "c" and 1 or math.min(size, alignment)
+      local unit = letter == "c" and 1 or size < alignment and size or alignment
       local padding = unit > 1 and bit.band(unit - bit.band(offset, unit - 1), unit - 1) or 0
       offset = offset + padding + visit(letter, size, offset + padding, padding, reorder)
     end
@@ -142,9 +177,10 @@ function struct.pack(...)
       bytes = reorder(pack_float(check("number", args[index], index, "pack"), size))
     elseif letter ~= "x" then
       local number = math.modf(check("number", args[index], index, "pack"))
-      bytes = reorder(rep("\0", size - 8) .. pack_integer(number, math.min(size, 8)))
+      bytes = size > 8 and rep("\0", size - 8) .. pack_integer(number, 8) or pack_integer(number, size)
+      bytes = reorder(bytes)
     end
-    parts[#parts + 1] = string.rep("\0", padding) .. bytes
+    parts[#parts + 1] = padding > 0 and rep("\0", padding) .. bytes or bytes
     return #bytes
   end)
   return concat(parts)
@@ -185,39 +221,65 @@ local function header(length, short_code, short_end, code)
   return length < 65536 and char(code) .. pack_integer(length, 2) or char(code + 1) .. pack_integer(length, 4)
 end
 
-local function pack(value, depth)
-  local kind = type(value)
-  if kind == "string" then return header(#value, 0xA0, 32, 0xDA) .. value end
-  if kind == "boolean" then return value and "\195" or "\194" end
-  if kind == "number" then
-    if value % 1 ~= 0 or value >= 2 ^ 63 or value < -2 ^ 63 then
-      local short = pack_float(value, 4)
-      return unpack_float(short) == value and "\202" .. short or "\203" .. pack_float(value, 8)
-    end
-    if value >= -32 and value < 128 then return char(value % 256) end
-    local code, size = value < 0 and 0xD0 or 0xCC, 1
-    while value >= 256 ^ size or value < -256 ^ size / 2 do code, size = code + 1, size * 2 end
-    return char(code) .. pack_integer(value, size)
+local function pack_number(value)
+  if value % 1 ~= 0 or value >= 2 ^ 63 or value < -2 ^ 63 then
+    local has_many_digits = frexp(value) * 2 ^ 24 % 1 > 0
+    local short = not has_many_digits and pack_float(value, 4)
+    return short and unpack_float(short) == value and "\202" .. short or "\203" .. pack_float(value, 8)
   end
-  if kind ~= "table" or depth == PACK_DEPTH_MAX then return "\192" end
-  local parts, count, length = {}, 0, 0
-  for key in next, value do
-    count = count + 1
-    length = math.max(length, type(key) == "number" and key > 0 and key % 1 == 0 and key or math.huge)
-  end
-  if count == length then
-    for i = 1, count do parts[i] = pack(value[i], depth + 1) end
-    return header(count, 0x90, 16, 0xDC) .. concat(parts)
-  end
-  for key, item in next, value do parts[#parts + 1] = pack(key, depth + 1) .. pack(item, depth + 1) end
-  return header(count, 0x80, 16, 0xDE) .. concat(parts)
+  if value >= -32 and value < 128 then return char(value % 256) end
+  local code, size = value < 0 and 0xD0 or 0xCC, 1
+  while value >= 256 ^ size or value < -256 ^ size / 2 do code, size = code + 1, size * 2 end
+  return char(code) .. pack_integer(value, size)
 end
 
+local PARTS_MAX = 4096
+
+-- All levels append to one list, for the same reason as in `cjson.encode`.
 function cmsgpack.pack(...)
-  local parts, count = {...}, select("#", ...)
-  if count == 0 then bad_argument(0, "pack", "MessagePack pack needs input.") end
-  for i = 1, count do parts[i] = pack(parts[i], 0) end
-  return concat(parts)
+  local values, values_count = {...}, select("#", ...)
+  if values_count == 0 then bad_argument(0, "pack", "MessagePack pack needs input.") end
+  local parts, count, chunks = {}, 0, nil
+
+  local function pack(value, depth)
+    if count > PARTS_MAX then
+      chunks = chunks or {}
+      chunks[#chunks + 1], count = concat(parts, "", 1, count), 0
+    end
+    local kind = type(value)
+    count = count + 1
+    if kind == "string" then
+      parts[count] = header(#value, 0xA0, 32, 0xDA)
+      parts[count + 1], count = value, count + 1
+    elseif kind == "number" then
+      parts[count] = pack_number(value)
+    elseif kind ~= "table" or depth == PACK_DEPTH_MAX then
+      parts[count] = value == true and "\195" or value == false and "\194" or "\192"
+    else
+      local keys_count, length = 0, 0 -- the length is false once a key is no index
+      for key in next, value do
+        keys_count = keys_count + 1
+        local is_index = length and type(key) == "number" and key > 0 and key % 1 == 0
+        length = is_index and (key > length and key or length)
+      end
+      if keys_count == length then
+        parts[count] = header(length, 0x90, 16, 0xDC)
+        for i = 1, length do pack(value[i], depth + 1) end
+      else
+        parts[count] = header(keys_count, 0x80, 16, 0xDE)
+        for key, item in next, value do
+          pack(key, depth + 1)
+          pack(item, depth + 1)
+        end
+      end
+    end
+  end
+
+  for i = 1, values_count do pack(values[i], 0) end
+  local rest = concat(parts, "", 1, count)
+  if not chunks then return rest end
+  chunks[#chunks + 1] = rest
+  return concat(chunks)
 end
 
 local function take(data, pos, size)
