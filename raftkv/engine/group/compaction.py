@@ -17,7 +17,11 @@ While the group refuses writes, a node with enough space compacts its state too,
 log. Equal disks fill up together, so it would be the next one to be short.
 
 Scans visit each deleted row until a compaction has dropped it, and only writes make RocksDB compact. So a
-quiet node flushes and compacts its state too, if it has many deleted rows for its size.
+node also flushes and compacts its state in two more cases, each of which bounds the cost:
+
+* Scans have spent as long on deleted rows as the compaction will take.
+* The node is quiet, has many deleted rows for its size, and has stored several times as much as its last
+  compaction wrote. Without the last condition, a slow job queue would rewrite the state every few seconds.
 
 Invariant: only entries that are durable in the state are dropped.
 """
@@ -42,6 +46,11 @@ log = logging.getLogger(__name__)
 _LOG_WARNING_BYTES = 4 << 30
 #: A node is quiet if it has stored fewer bytes in the last second.
 _QUIET_BYTES: Final = 256 << 10
+#: A quiet node compacts again once it has stored so many times the size of the last compaction's result.
+_STORED_PER_REWRITTEN: Final = 8
+#: About how long a flush and a compaction take: at least, and for each byte of the state.
+_COMPACTION_NS_MIN: Final = 50_000_000
+_COMPACTION_NS_PER_BYTE: Final = 4
 
 
 class Compactor:
@@ -79,6 +88,12 @@ class Compactor:
         self._warned_bytes = 0
         #: The bytes that were stored until the last second, and the size of the tables at their last check.
         self._written_bytes = self._checked_bytes = 0
+        #: A quiet node does not compact until it has stored so many bytes in all.
+        self._rewrite_at_bytes = 0
+        #: Time that scans have spent on deleted rows since the last compaction.
+        self._skipping_ns = 0
+        #: The entry that must be flushed before the state is compacted for the sake of scans. 0 if none.
+        self._awaited_index = 0
         #: The last entry that arrived during disk pressure, and the last one that a compaction has covered.
         self._pressure_index = self._compacted_index = 0
         # The sizes of single entries aren't known without reading them, so assume that all are equal.
@@ -129,19 +144,30 @@ class Compactor:
                 self._request_flush()
             if not (self._is_compacting or self._is_receiving()):
                 self._compact_state()
-        elif self._disks.kv_store.written_bytes - self._written_bytes < _QUIET_BYTES:
+        else:
             self._drop_tombstones()
         self._written_bytes = self._disks.kv_store.written_bytes
 
     def _drop_tombstones(self) -> None:
         """Take the next step to remove many deleted rows: first a flush, then a compaction."""
         store = self._disks.kv_store
+        self._skipping_ns += store.take_skipping_ns()
         # A snapshot that is being sent keeps the old tables on the disk.
         if self._is_compacting or self._is_receiving() or self._needed_index() is not None:
             return
-        if store.is_worth_flushing():
+        table_bytes = store.table_bytes()
+        cost_ns = _COMPACTION_NS_MIN + _COMPACTION_NS_PER_BYTE * (table_bytes + store.unflushed_bytes())
+        is_quiet = store.written_bytes - self._written_bytes < _QUIET_BYTES
+        may_rewrite = is_quiet and store.written_bytes >= self._rewrite_at_bytes
+        if self._awaited_index:
+            if store.durable_index >= self._awaited_index:
+                self._compact_state()
+        elif self._skipping_ns > cost_ns:
+            self._awaited_index = store.applied.index
             self._request_flush()
-        elif (table_bytes := store.table_bytes()) != self._checked_bytes:
+        elif (is_quiet and store.has_unflushed_range) or (may_rewrite and store.is_worth_flushing()):
+            self._request_flush()
+        elif may_rewrite and table_bytes != self._checked_bytes:
             self._checked_bytes = table_bytes
             if store.is_worth_compacting():
                 self._compact_state()
@@ -156,7 +182,10 @@ class Compactor:
             self._unneeded_index = self._log.last_index
 
     def _on_compacted(self, _result: None) -> None:
+        store = self._disks.kv_store
         self._is_compacting = False
+        self._rewrite_at_bytes = store.written_bytes + _STORED_PER_REWRITTEN * store.table_bytes()
+        self._skipping_ns = self._awaited_index = 0
 
     @property
     def first_index(self) -> int:

@@ -197,6 +197,11 @@ class StallingRows(MemoryRows):
     def unflushed_bytes(self) -> int:
         return 0
 
+    has_unflushed_range = False
+
+    def take_skipping_ns(self) -> int:
+        return 0
+
     def is_worth_flushing(self) -> bool:
         return False
 

@@ -30,6 +30,7 @@ from functools import partial
 from itertools import pairwise
 from operator import itemgetter
 from pathlib import Path
+from time import monotonic_ns
 from typing import Any
 
 from rocksdict import (
@@ -81,6 +82,10 @@ _TOMBSTONE_WINDOW = 144 << 10
 _TOMBSTONES_MIN = 2000
 #: Bytes of tables that may be rewritten to remove one tombstone. That costs about as much as the deletion.
 _BYTES_PER_TOMBSTONE = 2 << 10
+#: A scan that takes so long to reach its next row is slow. The cause is deleted rows if it skips so many.
+_SLOW_STEP_NS = 100_000
+_SKIPPED_ROWS_MIN = 128
+_SKIPPED_TEXT = "Too many internal keys skipped"
 #: RocksDB cuts tables so that a compaction into the last level reads about this much at most (its default).
 _COMPACTION_BYTES = 1600 << 20
 #: Pause between two checks for disk space.
@@ -130,6 +135,9 @@ class KvStore:
         self._loads: list[Rdict] = []
         self._load_ended = threading.Condition()
         self.written_bytes = 0
+        #: The time of the slow steps of scans since `take_skipping_ns`, and the slowest one with its range.
+        self._slow_ns = self._slowest_ns = 0
+        self._slowest_range: tuple[bytes, bytes | None] = b"", None
         self._scans: weakref.WeakSet[Scan | RowView] = weakref.WeakSet()
         self._is_stopping = threading.Event()
         self._failure: StorageFailure | None = None
@@ -206,9 +214,37 @@ class KvStore:
         until it is closed or garbage-collected. This method and the iterator raise StorageFailure.
         """
         with disk_failures("reading the state"):
-            scan = Scan(self._database, self.recorder, max(first, _OWN_TABLE_END), end)
+            scan = Scan(self._database, self.recorder, max(first, _OWN_TABLE_END), end, self._on_slow_step)
         self._scans.add(scan)
         return scan
+
+    def _on_slow_step(self, first: bytes, end: bytes | None, took_ns: int) -> None:
+        self._slow_ns += took_ns
+        if took_ns > self._slowest_ns:
+            self._slowest_ns = took_ns
+            self._slowest_range = first, end
+
+    def take_skipping_ns(self) -> int:
+        """Return about how long scans have skipped deleted rows since the last call. Raises StorageFailure.
+
+        A slow disk or a busy machine must not count, because a compaction would not help. RocksDB does not
+        tell how many rows it has skipped, so this repeats the slowest step with a limit for them.
+        """
+        if not (slow_ns := self._slow_ns):
+            return 0
+        self._slow_ns = self._slowest_ns = 0
+        first, end = self._slowest_range
+        options = _read_options(first, end)
+        options.set_max_skippable_internal_keys(_SKIPPED_ROWS_MIN)
+        try:
+            iterator = self._database.iter(options)
+            iterator.seek(first)
+            iterator.status()
+        except Exception as error:
+            if _SKIPPED_TEXT not in str(error):  # rocksdict has no type for it
+                raise self.recorder.on_error("reading the state", error) from error
+            return slow_ns
+        return 0
 
     def view(self) -> Callable[[bytes], bytes | None]:
         """Return a `get` for the rows as they are now. This method and the function raise StorageFailure."""
@@ -315,14 +351,19 @@ class KvStore:
         """True if nothing was written since the last `flush` began."""
         return self._flushed_sequence == self._database.latest_sequence_number()
 
+    @property
+    def has_unflushed_range(self) -> bool:
+        """True if the rows in memory include a deleted range, which slows all reads down."""
+        return self._range_index > self.durable_index
+
     def is_worth_flushing(self) -> bool:
-        """True if the rows in memory include a deleted range, or enough tombstones to pay for a flush.
+        """True if the rows in memory include enough tombstones to pay for a flush.
 
         The cost is the compaction into level 1 that follows.
         """
         count = self._database.property_int_value("rocksdb.num-deletes-active-mem-table") or 0
         level_1_bytes = min(self.table_bytes(), _LEVEL_1_BYTES)
-        return self._range_index > self.durable_index or _is_worth_rewriting(count, level_1_bytes)
+        return _is_worth_rewriting(count, level_1_bytes)
 
     def is_worth_compacting(self) -> bool:
         """True if the tables have enough tombstones to pay for `compact`. Raises StorageFailure."""
@@ -511,6 +552,13 @@ def _step_borders(database: Rdict) -> Iterator[bytes]:
             yield table["end_key"]
 
 
+def _read_options(first: bytes, end: bytes | None) -> ReadOptions:
+    options = ReadOptions()
+    if end is not None:
+        options.set_iterate_upper_bound(max(first, end))
+    return options
+
+
 class Scan(Iterator[tuple[bytes, bytes]]):
     """Iterates over the rows as they were when the scan was made.
 
@@ -518,17 +566,30 @@ class Scan(Iterator[tuple[bytes, bytes]]):
     wrong: iterators of rocksdict's snapshots show later writes, and `items()` ends at a damaged block.
     """
 
-    __slots__ = ("__weakref__", "_is_cut_off", "_iterator", "_options", "_recorder")
+    __slots__ = ("__weakref__", "_end", "_is_cut_off", "_iterator", "_on_slow_step", "_options", "_recorder")
 
-    def __init__(self, database: Rdict, recorder: DamageRecorder, first: bytes, end: bytes | None) -> None:
-        """Begin the scan. Raises rocksdict's exceptions."""
+    def __init__(
+        self,
+        database: Rdict,
+        recorder: DamageRecorder,
+        first: bytes,
+        end: bytes | None,
+        on_slow_step: Callable[[bytes, bytes | None, int], None],
+    ) -> None:
+        """Begin the scan. Raises rocksdict's exceptions.
+
+        If it takes long to reach a row, `on_slow_step` gets the range that was left, and the nanoseconds.
+        """
         self._recorder = recorder
-        self._options = ReadOptions()
-        if end is not None:
-            self._options.set_iterate_upper_bound(max(first, end))
+        self._end = end
+        self._on_slow_step = on_slow_step
+        self._options = _read_options(first, end)
         self._iterator: RdictIter | None = database.iter(self._options)
         self._is_cut_off = False
+        began_ns = monotonic_ns()
         self._iterator.seek(first)
+        if (took_ns := monotonic_ns() - began_ns) > _SLOW_STEP_NS:
+            on_slow_step(first, end, took_ns)
 
     def __next__(self) -> tuple[bytes, bytes]:
         """Return the next row. Raises StorageFailure."""
@@ -544,7 +605,10 @@ class Scan(Iterator[tuple[bytes, bytes]]):
                 iterator.status()
             raise StopIteration
         row = row_key, iterator.value()
+        began_ns = monotonic_ns()
         iterator.next()
+        if (took_ns := monotonic_ns() - began_ns) > _SLOW_STEP_NS:
+            self._on_slow_step(row_key + b"\0", self._end, took_ns)
         return row
 
     def cut_off(self) -> None:

@@ -14,6 +14,7 @@ from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.config.settings import EngineConfig
 from raftkv.engine.group.compaction import Compactor
 from raftkv.engine.group.log_holds import HOLD_SECONDS, HOLDS_MAX
+from raftkv.engine.storage.row_store import AppliedState
 from tests.support.clock import DrivenClock
 
 
@@ -49,6 +50,8 @@ class Group:
         self.written_bytes = 0
         #: Numbers of deleted rows in memory, and in the tables.
         self.unflushed_count = self.tombstones_count = 0
+        self.has_unflushed_range = False
+        self.skipping_ns_per_second = 0
         #: What was done to the state.
         self.calls: list[str] = []
         self.settings = RuntimeSettings(EngineConfig(log_tail_bytes=1 << 10))
@@ -67,9 +70,9 @@ class Group:
 
     log_store = kv_store = space = data_dir = property(lambda self: self)
     damage = ""
-    applied = None
+    applied = property(lambda self: AppliedState(self.log.last_index))
 
-    def save_members(self, _applied: None) -> None:
+    def save_members(self, _applied: AppliedState) -> None:
         """Do nothing: the members don't change."""
 
     def allow_compactions(self, is_allowed: bool) -> None:
@@ -77,6 +80,12 @@ class Group:
 
     def compact_state(self) -> None:
         self.calls.append("compact")
+
+    def take_skipping_ns(self) -> int:
+        return self.skipping_ns_per_second
+
+    def unflushed_bytes(self) -> int:
+        return self.unflushed_count
 
     def is_worth_flushing(self) -> bool:
         return self.unflushed_count > 0
@@ -274,6 +283,42 @@ def test_deleted_rows_are_flushed_and_compacted_away_once_the_node_is_quiet() ->
     for _ in range(3):
         group.pass_second()
     assert group.calls == ["flush", "compact"], "not again, even if it has found no room"
+
+
+def test_a_quiet_node_compacts_again_only_after_it_has_stored_much_more() -> None:
+    """A slow job queue wrote up to 74 times its payload."""
+    group = Group()
+    group.tombstones_count = 5000
+    group.pass_second()
+    group.unflushed_count = group.tombstones_count = 6000
+    group.written_bytes = 39_999
+    group.pass_second()
+    assert group.calls == ["compact"]
+    group.has_unflushed_range = True
+    group.pass_second()
+    group.has_unflushed_range = False
+    group.unflushed_count = 0
+    group.written_bytes += 1
+    group.pass_second()
+    assert group.calls == ["compact", "flush", "compact"]
+
+
+def test_a_busy_node_compacts_once_scans_have_lost_as_much_time_as_that_takes() -> None:
+    group = Group()
+    group.unflushed_count = 100_000_000
+    group.skipping_ns_per_second = 200_000_000
+
+    def calls_after(seconds: int) -> list[str]:
+        for _ in range(seconds):
+            group.written_bytes += 1 << 20
+            group.log.last_index += 1
+            group.pass_second()
+        return group.calls
+
+    assert calls_after(2) == []
+    assert calls_after(3) == ["flush"]
+    group.durable_index = 3
+    assert calls_after(3) == ["flush", "compact"]
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -90,10 +91,28 @@ def test_tombstones_are_worth_work_in_proportion_to_the_tables(path: Path) -> No
     store.compact(keep_free_bytes=0)
     assert not store.is_worth_compacting()
     store.write({}, [(b"\x02", b"\x03")], AppliedState(4, 1))
-    assert store.is_worth_flushing()
+    assert store.has_unflushed_range
     store.flush()
-    assert not store.is_worth_flushing()
+    assert not store.has_unflushed_range
     store.close()
+
+
+@pytest.mark.parametrize("first", [ROWS[-1][0], b"\x02"])
+def test_the_time_of_a_scan_counts_only_if_it_has_skipped_deleted_rows(
+    store: KvStore, first: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    times_ns = (seconds**2 * 10**9 for seconds in count())  # each step is slower than the one before
+    monkeypatch.setattr(kv_store, "monotonic_ns", times_ns.__next__)
+    store.write(dict.fromkeys(b"\x02%d" % number for number in range(500)), [], AppliedState(2, 1))
+    list(store.scan(first, b"\x02"))
+    assert store.take_skipping_ns() == 0
+    list(store.scan(first, None))
+    assert store.take_skipping_ns() > 0
+    assert store.take_skipping_ns() == 0
+    store.flush()
+    store.compact(keep_free_bytes=0)
+    list(store.scan(first, None))
+    assert store.take_skipping_ns() == 0
 
 
 def test_scan_shows_the_moment_of_its_call(store: KvStore) -> None:
