@@ -59,7 +59,9 @@ def _get_bits(string: StringValue, first: int, end: int) -> int:
     """Return the bits of [first, end) as a number. Bits beyond the end of the string are 0."""
     low = first >> 3
     high = (end + 7) >> 3
-    number = int.from_bytes(string.read(low, high).ljust(high - low, b"\0")) >> (-end & 7)
+    number = int.from_bytes(string.read(low, high).ljust(high - low, b"\0"))
+    if end & 7:  # even a shift by 0 copies the number
+        number >>= -end & 7
     return number & ((1 << (end - first)) - 1) if first & 7 else number
 
 
@@ -211,6 +213,8 @@ class _FieldOperation:
         count = 1 << (self.end - self.first)
         least = -count // 2 if self.is_signed else 0
         before = (_get_bits(string, self.first, self.end) - least) % count + least
+        if self.name == b"get":
+            return before, 0
         after = before + self.operand
         if self.name == b"set":  # to Redis, a negative value for an unsigned field is a huge one
             after = self.operand if self.is_signed else self.operand % (1 << 64)
