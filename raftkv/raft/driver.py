@@ -6,7 +6,8 @@ The safety of Raft depends on the order of these steps:
 2. If there is a snapshot: sync the log, durably replace the state, then reset the log unless it is kept.
    The term is synced first, because the log must not begin after an entry of a later term than the hard
    state's.
-3. Send `messages`.
+3. Send `messages`. They never depend on the write of entries. So if there is nothing else to write, this step
+   comes first, and the followers store the entries while the leader does (thesis §10.2.1).
 4. Request an fsync. After an fsync that STARTED after the write: report the hard state and entries to the
    core as durable, and send `messages_after_persist`.
 
@@ -23,7 +24,9 @@ from raftkv.raft.core import RaftCore
 from raftkv.raft.types import Entry, EntryId, HardState, Message, Ready
 
 #: What was done last. The process can stop or crash after each step; the simulator lets it happen there.
-Step = Literal["log written", "log synced", "state installed", "log reset", "messages sent"]
+Step = Literal[
+    "sent before write", "log written", "log synced", "state installed", "log reset", "messages sent"
+]
 
 
 class DurableLog(Protocol):
@@ -72,6 +75,10 @@ class Driver:
         Exhaust the iterator before the next call into the core, and call `request_sync` afterwards.
         Exceptions of the log and of the callbacks pass through.
         """
+        if ready.entries and ready.messages and ready.hard_state is None and ready.snapshot is None:
+            self._send(ready.messages)
+            ready.messages = []
+            yield "sent before write"
         if ready.hard_state is not None or ready.entries:
             self._log.append(ready.hard_state, ready.entries)
             self._written += 1
@@ -91,7 +98,8 @@ class Driver:
             # If a crash undoes this, the next start does it again: the state knows what was installed.
             self._log.reset(ready.snapshot)
             yield "log reset"
-        self._send(ready.messages)
+        if ready.messages:
+            self._send(ready.messages)
         yield "messages sent"
 
     @property
@@ -114,12 +122,15 @@ class Driver:
         core = self._core
         unsynced = self._unsynced
         last = None
+        messages: list[Message] = []
         while unsynced and unsynced[0][0] <= ticket:
             ready = unsynced.popleft()[1]
             if ready.entries:
                 last = ready.entries[-1]
             if ready.hard_state is not None:
                 core.hard_state_persisted(ready.hard_state)
-            self._send(ready.messages_after_persist)
+            messages += ready.messages_after_persist
+        if messages:
+            self._send(messages)
         if last is not None:
             core.persisted(EntryId(last.term, last.index))

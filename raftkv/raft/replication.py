@@ -133,7 +133,8 @@ def on_append_entries_reply(state: RaftState, msg: AppendEntriesReply) -> None:
     if msg.is_success:
         if progress.maybe_match(msg.match_index, state.now_ns):
             maybe_leave_snapshot(state, progress)
-            maybe_commit(state)
+            if msg.match_index > state.log.commit_index:
+                maybe_commit(state)
             maybe_send_timeout_now(state)
             if state.leader is leader and progress.sent_commit < progress.awaited_commit:
                 _maybe_send_commit(state, leader, progress)

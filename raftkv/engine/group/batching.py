@@ -10,6 +10,7 @@ Waiting briefly for more commands therefore makes each of them cheaper. There ar
   just answered usually send again within that time. Their commands join the queued ones instead of always
   following in a separate entry. With 50 clients that wait for each reply, this saved a third of the CPU per
   command on every node, and throughput rose 1.3 times; with 16 commands per client, 1.15 times.
+  A client that writes alone does not wait for others.
 
 The one rule of back pressure is here too: the leader runs no command while its entries that are not stored
 yet hold `HELD_BYTES_MAX`. That bounds its memory, whether the followers, its disk or RocksDB are slow.
@@ -22,6 +23,8 @@ from typing import Final
 
 #: The longest time that queued commands wait for more, while every turn brings some.
 _WAIT_NS_MAX: Final = 1_000_000
+#: A client counts as alone after so many batches in a row that no second write has joined.
+LONE_BATCHES_MIN: Final = 8
 #: Whole rows and replies count, not the entry: a small change of a long row is logged as a few bytes.
 HELD_BYTES_MAX: Final = 16 << 20
 #: After an entry that took longer, no command runs until it is stored. Otherwise its acknowledgements, its
@@ -33,8 +36,8 @@ class Batcher:
     """Decides when one group's next entry is proposed on this node."""
 
     __slots__ = (
-        "_added_count", "_added_turn", "_held", "_held_bytes", "_in_flight", "_proposed_ns", "_turn",
-        "_waiting_since_ns",
+        "_added_count", "_added_turn", "_held", "_held_bytes", "_in_flight", "_lone_count", "_proposed_ns",
+        "_sent_count", "_turn", "_waiting_since_ns",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -51,6 +54,10 @@ class Batcher:
         self._added_turn = 0
         #: When the wait for more commands began; 0 if there is none.
         self._waiting_since_ns = 0
+        #: `added_count` at the end of the last wait.
+        self._sent_count = 0
+        #: Number of waits in a row that have ended with a single addition.
+        self._lone_count = 0
 
     def begin_turn(self) -> None:
         """Count a turn of the event loop."""
@@ -79,10 +86,11 @@ class Batcher:
         """Record that the oldest queued commands were proposed."""
         self._in_flight.append(index)
         self._proposed_ns = now_ns
-        self._waiting_since_ns = 0
 
-    def end_wait(self) -> None:
-        """Record that the queued commands were forwarded to the leader instead."""
+    def end_wait(self, added_count: int) -> None:
+        """Record that queued commands were proposed or forwarded. For `added_count`, see `expects_more`."""
+        self._lone_count = self._lone_count + 1 if added_count == self._sent_count + 1 else 0
+        self._sent_count = added_count
         self._waiting_since_ns = 0
 
     def on_new_term(self) -> None:
@@ -105,6 +113,8 @@ class Batcher:
 
         `added_count` counts all additions to the queue since the start.
         """
+        if self._lone_count >= LONE_BATCHES_MIN and added_count == self._sent_count + 1:
+            return False
         if added_count != self._added_count:
             self._added_count = added_count
             self._added_turn = self._turn

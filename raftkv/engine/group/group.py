@@ -2,6 +2,7 @@
 
 Everything between two waits of the event loop is one turn. Clients' commands and peers' messages are
 collected and processed together at its end: send messages, write the log, apply committed entries, reply.
+A write takes two turns at the leader: one proposes it, and one applies it.
 
 Invariant: entries are applied in order, and only after this node has synced them to its own log (the core
 ensures it).
@@ -198,7 +199,7 @@ class Group:
         self._transition_listeners.append(listener)
 
     def add_turn_listener(self, listener: Callable[[], None]) -> None:
-        """Call `listener` at the end of each turn, except for those that only run reads."""
+        """Call `listener` after each turn that does more than reads, and after acknowledgements."""
         self._turn_listeners.append(listener)
 
     # -- requests from the application -------------------------------------------------------
@@ -388,25 +389,43 @@ class Group:
             return
         now_ns = self.clock.now_ns()
         self.transitions.on_heard(messages[0].sender, now_ns)
-        if not self.ticker.is_resting:
-            self.wake()
         for message in messages:
             if type(message) is AppendEntriesReply or type(message) is HeartbeatReply:
                 self.log_clock.on_follower_clock(message.sender, message.clock_us, now_ns)
-            elif type(message) is ReadIndexReply:
+            elif not self.ticker.is_resting:
+                self.wake()
+            if type(message) is ReadIndexReply:
                 if message.read_index:
                     self.log_clock.on_leader_time(message.time_ms)
             elif type(message) is Heartbeat and message.time_ms and message.term >= self.core.current_term:
                 self.log_clock.on_leader_time(message.time_ms)
             self.core.step(message, now_ns)
-        if self.ticker.is_resting and self.core.has_ready():  # most replies to heartbeats need no turn
-            self.wake()
+        self._on_progress()
 
     def on_synced(self, ticket: int) -> None:
         """Handle the end of an fsync that began after `ticket` was requested."""
         if not self._is_stopped:
             self._driver.on_synced(ticket)
+            self._on_progress()
+
+    def _on_progress(self) -> None:
+        """Schedule a turn if a message or a finished fsync has left work for one.
+
+        In a group of three, an entry brings the leader two acknowledgements and one fsync. Only one of these
+        lets it apply the entry. Work that this check misses is done after the next tick.
+        """
+        core = self.core
+        if (
+            self._is_turn_scheduled
+            or self._has_deferred_apply
+            or core.has_ready()
+            or core.role is not self._transition[0]
+        ):
             self.wake()
+        elif self._transition[0] is LEADER:
+            self.proposals.note_progress()
+            for listener in self._turn_listeners:
+                listener()
 
     def on_tick(self) -> None:
         """Run timers and check deadlines. See `Ticker` for when it is called."""
@@ -522,11 +541,16 @@ class Group:
                 self._carry_out(self.core.ready())
 
         # Apply committed entries, store their rows, and reply.
-        is_following = self.core.role is not LEADER
-        if is_following:
-            self._links.flush()  # acknowledgements need not wait until entries are applied
-        self._has_deferred_apply = is_following and not self._has_deferred_apply and self._may_apply_later()
-        applies_later = self._has_deferred_apply or (is_following and self._may_collect())
+        applies_later = False
+        was_deferred = self._has_deferred_apply
+        self._has_deferred_apply = False
+        if self.core.role is not LEADER:
+            self._links.flush()  # forwarded writes need not wait until entries are applied
+            if self._may_collect():
+                applies_later = True
+            elif not was_deferred and self._may_apply_later():
+                applies_later = True
+                self._has_deferred_apply = True
         if not applies_later and self.applier.run():
             self.reads.release(self.core.last_applied)
 
@@ -538,9 +562,8 @@ class Group:
             self.wake()
 
         # Answered clients may have submitted more. Then send all messages, and start the fsync.
+        self.proposals.announce()
         self._advance()
-        if self.proposals.announce():
-            self._advance()
         self._links.flush()
         # After all other work, because the sync thread needs the GIL for a moment, and an event loop that is
         # about to wait releases it anyway. This takes 10 instead of 15 context switches per entry.
@@ -581,13 +604,14 @@ class Group:
         self.applier.take(ready.committed_entries)
 
     def _send(self, messages: list[Message]) -> None:
-        """Send the core's messages, with the readings of the clocks that `LogClock` needs."""
+        """Send the core's messages at once, with the readings of the clocks that `LogClock` needs."""
         for message in messages:
             if type(message) is AppendEntriesReply or type(message) is HeartbeatReply:
                 message.clock_us = max(0, self.clock.wall_us())
             elif type(message) is ReadIndexReply or (type(message) is Heartbeat and self.core.is_serving):
                 message.time_ms = self.log_clock.now_ms()
             self._links.send(message.to, [message])
+        self._links.flush()
 
     def _may_apply_later(self) -> bool:
         """True if a follower should sync and acknowledge new entries before it applies older ones.

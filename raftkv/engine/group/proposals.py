@@ -296,10 +296,14 @@ class Proposals:
         """Handle the beginning of a turn. Return True if the last entry has left commands in the queue."""
         self._batcher.begin_turn()
         self._turn_ns = 0
+        self.note_progress()
+        return self._queue.served is not None
+
+    def note_progress(self) -> None:
+        """Record the time in the batches that have just reached this node's disk, or a majority."""
         if self._pending:
             core = self._core
             self._pending.note_progress(core.persisted_index, core.commit_index, self._clock.now_ns())
-        return self._queue.served is not None
 
     def advance(self) -> None:
         """Propose or forward the queued commands that need not wait any longer."""
@@ -351,6 +355,7 @@ class Proposals:
                 return
             entry_id = self.make_entry(run_queued=True)
             batcher.on_proposed(entry_id.index, now_ns)
+            batcher.end_wait(queue.added_count)
 
     def _maybe_wait_for_rows(self, batch: PendingBatch) -> bool:
         """Have the rows of a queued batch prefetched, once. Return True until they are loaded.
@@ -487,7 +492,7 @@ class Proposals:
             now_ns = self._clock.now_ns()
             if len(queue) == 1 and self._maybe_wait_for_more(now_ns):
                 return
-            self._batcher.end_wait()
+            self._batcher.end_wait(queue.added_count)
             batch = queue.pop()
             batch.on_forwarded(now_ns)
             self._send(
@@ -535,13 +540,11 @@ class Proposals:
         """Handle the end of an entry of any kind."""
         self._applied_term = entry_id.term
 
-    def announce(self) -> bool:
-        """Tell the origins of applied commands that these are committed. Return False if there are none."""
-        if not self._origins:
-            return False
-        self._core.announce_commit(self._origins)
-        self._origins.clear()
-        return True
+    def announce(self) -> None:
+        """Tell the origins of applied commands that these are committed."""
+        if self._origins:
+            self._core.announce_commit(self._origins)
+            self._origins.clear()
 
     # -- lost entries, and deadlines --------------------------------------------------------
 

@@ -64,6 +64,11 @@ BY_SCENARIO = (
     ByScenario(
         logs.answers_leave_before_the_sync, scenarios.FOLLOWER_ANSWERS_FROM_A_SLOW_DISK, AcknowledgedWrites
     ),
+    ByScenario(
+        logs.follower_counts_on_the_leaders_copy,
+        scenarios.LEADER_CRASHES_BETWEEN_SEND_AND_WRITE,
+        LeaderCompleteness,
+    ),
     ByScenario(logs.report_names_a_place_of_the_log, scenarios.REPORT_OF_A_CUT_WRITE, AppliedWithinLog),
     ByScenario(
         reads.new_leader_trusts_its_lease_at_once, scenarios.NEW_LEADER_IS_READ_AT_ONCE, LinearizableReads

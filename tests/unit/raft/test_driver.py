@@ -69,6 +69,14 @@ def test_answers_wait_for_the_sync_of_their_write() -> None:
     assert node.take() == [("hard state", 2), ("send", 3), ("persisted", 1)]
 
 
+def test_entries_are_sent_before_they_are_written_but_answers_are_not() -> None:
+    node = Recorder()
+    ready = Ready(entries=entries_of(2), messages=to(2), messages_after_persist=to(3))
+    assert node.carry_out(ready) == [("send", 2), ("write", None, 1), ("request", 1)]
+    node.driver.on_synced(1)
+    assert node.take() == [("send", 3), ("persisted", 1)]
+
+
 def test_answers_without_a_write_wait_for_the_newest_write_before() -> None:
     """These replies may depend on that write. They need no sync of their own."""
     node = Recorder()

@@ -13,6 +13,7 @@ from raftkv.raft.log import RaftLog
 from raftkv.raft.progress import Progress
 from raftkv.raft.state import LeaderState, RaftState
 from raftkv.raft.types import (
+    COMMAND,
     EMPTY,
     LEADER,
     AppendEntries,
@@ -83,6 +84,18 @@ def leader_counts_itself_before_the_sync(monkeypatch: pytest.MonkeyPatch) -> typ
 
     monkeypatch.setattr(replication, "maybe_commit", maybe_commit)
     return Process
+
+
+def follower_counts_on_the_leaders_copy(_: pytest.MonkeyPatch) -> type[Process]:
+    """Thesis §10.2.1: a leader may not have written what it sends. Here a follower counts two copies."""
+
+    class Core(RaftCore):
+        def step(self, msg: Message, now_ns: int) -> None:
+            if isinstance(msg, AppendEntries) and msg.entries and msg.entries[-1].kind is COMMAND:
+                msg.leader_commit = msg.entries[-1].index
+            super().step(msg, now_ns)
+
+    return process_with(Core)
 
 
 def minority_commits(monkeypatch: pytest.MonkeyPatch) -> type[Process]:

@@ -51,6 +51,7 @@ SLOW_DISK_OF_A_SOLE_VOTER = Scenario(elections.disks_are_slower_than_election_ti
 FIGURE_8 = Scenario(replication.figure_8, node_count=5, make_profile=one_entry_profile)
 OLD_APPEND_COMES_AGAIN = Scenario(replication.old_append_comes_again)
 ANSWER_MEETS_THE_NEXT_TERM = Scenario(replication.answer_meets_the_next_term)
+LEADER_CRASHES_BETWEEN_SEND_AND_WRITE = Scenario(replication.leader_crashes_between_send_and_write)
 LEADER_LOSES_WHAT_IT_COUNTED = Scenario(replication.leader_loses_what_it_counted)
 FOLLOWER_ANSWERS_FROM_A_SLOW_DISK = Scenario(replication.follower_answers_from_a_slow_disk)
 REPORT_OF_A_CUT_WRITE = Scenario(replication.report_of_a_cut_write, node_count=5)

@@ -8,6 +8,7 @@ from raftkv.raft.types import AppendEntries, Heartbeat, Message, ReadIndexReply,
 from tests.simulation.raft.node import Node
 from tests.simulation.raft.operations import INDEX_READ, WRITE, Outcome
 from tests.simulation.raft.profile import Profile
+from tests.simulation.raft.recovery import require_recovery
 from tests.simulation.raft.stage import ELECTION_TIMEOUT_MS, Stage
 
 
@@ -144,6 +145,32 @@ def leader_loses_what_it_counted(stage: Stage) -> None:
     stage.separate([follower], [leader, third])
     stage.run_ms(ELECTION_TIMEOUT_MS + 50)
     stage.let_lead(third)
+
+
+def leader_crashes_between_send_and_write(stage: Stage) -> None:
+    """One follower gets an entry that the leader never writes.
+
+    The leader restarts, is elected by the third node, and puts another entry at the same index.
+    """
+    leader = stage.elect()
+    follower, third = stage.others(leader)
+    stage.write(leader)
+    stage.run_ms(50)
+    stage.separate([third], [leader, follower])
+    leader.at_stop_point("sent before write", leader.crash)
+    stage.ask(leader, WRITE)
+    stage.run_ms(50)
+    assert follower.log.last_index == leader.log.last_index + 1, "only the follower has the entry"
+    stage.network.heal()
+    stage.separate([follower], [leader, third])
+    leader.start()
+    stage.network.lets_through = lambda message: (
+        not isinstance(message, RequestVote) or message.sender == leader.node_id
+    )
+    stage.wait_until(stage.is_served, "the old leader leads again", within_ms=10_000)
+    stage.write(leader)
+    stage.network.heal()
+    require_recovery(stage)
 
 
 def follower_answers_from_a_slow_disk(stage: Stage) -> None:

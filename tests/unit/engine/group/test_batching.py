@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftkv.engine.group.batching import HELD_BYTES_MAX, Batcher
+from raftkv.engine.group.batching import HELD_BYTES_MAX, LONE_BATCHES_MIN, Batcher
 
 GATHER_NS = 5_000_000
 
@@ -49,11 +49,23 @@ def test_the_wait_for_more_commands_ends() -> None:
     batcher.begin_turn()
     assert batcher.expects_more(2, 9 + 1_000_000, GATHER_NS)
     assert not batcher.expects_more(3, 10 + 1_000_000, GATHER_NS)
-    batcher.on_proposed(1, 10 + 1_000_000)
+    batcher.end_wait(3)
     batcher.begin_turn()
     assert batcher.expects_more(4, 11 + 1_000_000, GATHER_NS)
     assert not batcher.expects_more(5, 1_000_021, 10)
     assert not Batcher().expects_more(1, 10, 0), "without a window nothing waits"
+
+
+def test_a_lone_client_does_not_wait_until_another_one_writes() -> None:
+    batcher = Batcher()
+    added_count = 0
+    waits = []
+    for writes_count in [1] * LONE_BATCHES_MIN + [1, 1, 2, 1]:
+        added_count += writes_count
+        batcher.begin_turn()
+        waits.append(batcher.expects_more(added_count, 10, GATHER_NS))
+        batcher.end_wait(added_count)
+    assert waits == [True] * LONE_BATCHES_MIN + [False, False, True, True]
 
 
 def test_no_command_runs_while_unstored_entries_hold_too_much() -> None:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Generator
+from itertools import permutations
 
 import pytest
 
 from raftkv.engine.group import proposals
 from raftkv.engine.group.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS
+from raftkv.engine.group.batching import LONE_BATCHES_MIN
 from raftkv.engine.storage import overlay
 from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.raft.codec import decode
@@ -33,6 +35,35 @@ def lose_entries(cluster: Cluster, count: int) -> Node:
 
 
 # -- proposing ----------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("sync_order", list(permutations((1, 2, 3))), ids=str)
+def test_a_lone_write_takes_two_turns_at_the_leader_and_one_at_a_follower(
+    sync_order: tuple[int, ...],
+) -> None:
+    cluster = three_nodes()
+    client = cluster[1].connect()
+    for _ in range(LONE_BATCHES_MIN):
+        client.ask("INCR n")
+    client.send("INCR n")
+    turns = []
+    for synced_id in (None, None, *sync_order):
+        if synced_id is not None:
+            assert cluster[synced_id].writer.finish()
+        cluster.deliver()
+        turns += [node.node_id for node in cluster.nodes.values() if node.loop.run_once()]
+    assert turns == [1, 2, 3, 1]
+    assert client.replies() == [LONE_BATCHES_MIN + 1]
+
+
+def test_wait_ends_with_the_last_acknowledgement_without_a_tick() -> None:
+    cluster = three_nodes()
+    client = cluster[1].connect()
+    cluster[3].disk.is_slow = True
+    assert client.ask("SET a 1", "WAIT 2 0") == [b"OK"]
+    cluster.heal()
+    cluster.settle()
+    assert client.replies() == [2]
 
 
 def test_commands_of_one_turn_become_one_entry() -> None:
