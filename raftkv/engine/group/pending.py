@@ -165,6 +165,22 @@ class PendingBatch:
             sink.time_out(first_seq, commands)
         self._forget()
 
+    def sort(self, sort_keys: Callable[[list[list[bytes]]], list[list[bytes]]]) -> None:
+        """Sort a batch of this node's clients, if each has one command in it, and all have the same context.
+
+        None of these clients has its reply yet, so every order is linearizable. For the argument, see
+        `GroupCallbacks.sort_keys`. The batch is closed, or later commands could overtake one again and again.
+        """
+        if len(self.sub_batches) != 1 or len(set(self.client_ids())) != self.count:
+            return
+        context = self.sub_batches[0].context
+        commands = self.sub_batches[0].commands
+        order = sorted(range(self.count), key=sort_keys(commands).__getitem__)
+        self.sub_batches = [SubBatch(context, [commands[pos] for pos in order])]
+        self.waiters = [self.waiters[pos] for pos in order]
+        self.is_open = False
+        self._describe_oldest()
+
     def cut(self, count: int) -> PendingBatch:
         """Move the first commands to a new batch, and return that. Their memory still counts here."""
         self.is_whole = False
@@ -288,6 +304,7 @@ class WriteQueue:
               b1 c1 a3 a4 a5      the queue when the next entry begins
 
     So a client's next write waits for at most one entry for each other client, whatever the commands cost.
+    `PendingBatch.sort` keeps that bound: it only reorders clients that have one command each in a batch.
 
     Invariant: each client's commands stay in order. So only this node's last batch accepts more commands.
     """

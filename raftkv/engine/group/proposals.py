@@ -69,6 +69,8 @@ log = logging.getLogger(__name__)
 _ENTRIES_IN_FLIGHT_MAX: Final = 64
 #: While the next batch waits for its rows, those of so many queued commands are loaded too.
 _PREFETCHED_COMMANDS_MAX: Final = 256
+#: Smaller batches rarely have commands that can run together, so they are not sorted.
+SORTED_COUNT_MIN: Final = 6
 #: Pipelines may fill a third of the queue. So those of two followers also leave room at the leader.
 _PIPELINES_DIVISOR: Final = 3
 
@@ -410,6 +412,8 @@ class Proposals:
             if batch.count > LONG_PIPELINE_COUNT or self._pipelines.by_client:
                 its_turn = self._pipelines.begin_batch(batch, self._clock.now_ns())
                 short_turn = short_turn or its_turn
+            if batch.count >= SORTED_COUNT_MIN and batch.origin is None and batch.is_whole:
+                batch.sort(self._callbacks.sort_keys)
             answer = self._run_batch(batch, short_turn)
             count = len(answer.replies)
             commands_count += count
@@ -494,6 +498,8 @@ class Proposals:
                 return
             self._batcher.end_wait(queue.added_count)
             batch = queue.pop()
+            if batch.count >= SORTED_COUNT_MIN:  # the leader can't: its replies must have this node's order
+                batch.sort(self._callbacks.sort_keys)
             batch.on_forwarded(now_ns)
             self._send(
                 self._outbox.forward(batch, term=term, to=leader_id, now_ns=self._deadline_clock.now_ns)

@@ -127,6 +127,13 @@ class GroupCallbacks:
         """Return what to keep in `PendingBatch.oldest` about the write that begins a batch."""
         return None
 
+    def sort_keys(self, commands: list[list[bytes]], /) -> list[list[bytes]]:
+        """Return a sort key for each command, so that those that are cheaper together become neighbours.
+
+        The commands are of different clients. Those with equal sort keys keep their order.
+        """
+        return [[] for _ in commands]
+
     def has_left(self, _sink: Any, /) -> bool:
         """True if this caller has given up, so that its writes should not reach a new leader."""
         return False

@@ -368,6 +368,8 @@ class CommandSpec:
     bulk_handler: BulkHandler | None = None
     #: The bulk handler of a write also takes requests with up to this many more arguments.
     bulk_extra_args: int = 0
+    #: The length of the longest request that the bulk handler of a write takes. 0 for all other commands.
+    bulk_args_max: int = field(init=False)
     #: Only for a write with `keys.store_from`: a read that runs instead if the request has no STORE.
     read_form: CommandSpec | None = None
     #: Only for ONCE: the spec of the command that it runs. The table derives a spec of ONCE for each command,
@@ -421,6 +423,10 @@ class CommandSpec:
             or "wraps" in self.traits
         )
         object.__setattr__(self, "has_one_key", has_one_key)
+        writes_in_bulk = self.bulk_handler is not None and self.route is WRITE
+        object.__setattr__(
+            self, "bulk_args_max", self.args_min + self.bulk_extra_args if writes_in_bulk else 0
+        )
         assert self.name == self.name.lower(), f"{self.name!r} is not in lower case"
         assert self.arity != 0, f"{self.name!r} has arity 0"
         if self.bulk_handler is not None:

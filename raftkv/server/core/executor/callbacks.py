@@ -65,6 +65,15 @@ class ServerCallbacks(GroupCallbacks):
     def describe_write(self, sink: ReplySink, command: list[bytes]) -> OldestWrite:
         return sink.session, sink.session.last_command, command
 
+    def sort_keys(self, commands: list[list[bytes]]) -> list[list[bytes]]:
+        """Sort the writes that a bulk handler takes by name and key. A collection is then opened once."""
+        table = self._executor.commands
+        specs = [table.known(args[0]) or table.lookup(args[0]) for args in commands]
+        return [
+            args[:2] if spec is not None and len(args) <= spec.bulk_args_max else []
+            for spec, args in zip(specs, commands, strict=True)
+        ]
+
     def has_left(self, sink: ReplySink) -> bool:
         session = sink.session
         return session.connection.is_lost or session.connection.has_ended

@@ -8,6 +8,9 @@ from __future__ import annotations
 
 import logging
 import sys
+from collections.abc import Iterator
+from itertools import groupby
+from operator import itemgetter
 from typing import Any, Final
 
 from raftkv.engine.group.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS, SubBatch, memory_of
@@ -114,15 +117,14 @@ class Runner:
         return keyspace.rows.size_bytes >= FULL_ENTRY_BYTES or keyspace.timer_ns() > self._full_ns
 
     def run(self, sub_batch: SubBatch, eviction: Eviction) -> list[Reply]:
-        """Run the commands of one client's `sub_batch` in order, until the log entry is full.
+        """Run the commands of `sub_batch` in order, until the log entry is full.
 
         Return one reply for each command that ran. That is at least one, unless the first is a flush that
         has to begin the next entry. `eviction` makes room between commands. Raises RowStoreFailure.
         """
         keyspace = self._keyspace
         commands = sub_batch.commands
-        publications = self.publications
-        publications.clear()
+        self.publications.clear()
         ownership = keyspace.ownership
         db, is_standalone, protocol, acl_version = split_context(
             sub_batch.context, is_sharded=ownership is not None
@@ -137,19 +139,44 @@ class Runner:
             self._enter(user, is_standalone, protocol)
         if keyspace.db != db:
             keyspace.db = db
+
+        replies: list[Reply] = []
+        if len(commands) > 1:
+            for first, end in self._find_runs(commands):
+                if first > len(replies) and not self._run_each(
+                    commands[len(replies) : first], eviction, replies
+                ):
+                    return replies
+                replies += self._run_in_bulk(commands[first:end], eviction.limit_bytes)
+                if len(replies) > first and (len(replies) < end or self.is_full):
+                    return replies
+        if len(replies) < len(commands):
+            self._run_each(commands[len(replies) :], eviction, replies)
+        return replies
+
+    def _find_runs(self, commands: list[list[bytes]]) -> Iterator[tuple[int, int]]:
+        """Yield the ranges [first, end) in which one write that has a bulk handler is repeated."""
+        end = 0
+        for name, alike in groupby(map(itemgetter(0), commands)):
+            first = end
+            end += len(list(alike))
+            if end - first > 1:
+                spec = self._commands.known(name)
+                if spec is not None and spec.args_min <= len(commands[first]) <= spec.bulk_args_max:
+                    yield first, end
+
+    def _run_each(self, commands: list[list[bytes]], eviction: Eviction, replies: list[Reply]) -> bool:
+        """Run commands one by one, and append their replies. Return False as soon as the entry is full."""
+        keyspace = self._keyspace
+        db = keyspace.db
         sizes = keyspace.sizes
         limit_bytes = eviction.limit_bytes
-        # In bulk, the size can't be checked after each command. No command adds twice its own memory.
-        is_far_from_limit = (
-            limit_bytes == NO_LIMIT or sizes.total_bytes + 2 * sum(map(memory_of, commands)) <= limit_bytes
-        )
-        replies = self._run_in_bulk(commands) if len(commands) > 1 and is_far_from_limit else []
-        if replies:
-            return replies
+        publications = self.publications
         rows = keyspace.rows
         known = self._commands.known
         timer_ns = keyspace.timer_ns
-        published_count = 0
+        published_count = len(publications)
+        has_room = False
         for args in commands:
             self._is_out_of_memory = sizes.total_bytes > limit_bytes and not eviction.make_room()
             savepoint = keyspace.begin_outermost()
@@ -184,10 +211,12 @@ class Runner:
                 keyspace.db = db
             if rows.size_bytes >= FULL_ENTRY_BYTES or timer_ns() > self._full_ns:
                 break
+        else:
+            has_room = True
         rows.size_bytes_max = sys.maxsize
         if sizes.total_bytes > limit_bytes:
             eviction.make_room()
-        return replies
+        return has_room
 
     def _check_may_flush(self) -> None:
         """Raise _NeedsNewEntry if the log entry being built has changed any row. Do so once per entry."""
@@ -321,25 +350,23 @@ class Runner:
         error = first_refusal(refusals)
         return _EXEC_OUT_OF_MEMORY if error is OUT_OF_MEMORY and transaction.is_array else error
 
-    def _run_in_bulk(self, commands: list[list[bytes]]) -> list[Reply]:
-        """Run a pipeline of one write command, such as SET, with a single call of its bulk handler.
+    def _run_in_bulk(self, commands: list[list[bytes]], limit_bytes: int) -> list[Reply]:
+        """Run several requests of one write command, such as SET, with a single call of its bulk handler.
 
         Return the replies to the leading `commands` that ran. Return [] if nothing was done, and the commands
-        must run one by one.
+        must run one by one. `limit_bytes` is the size that the data must not exceed.
         """
         keyspace = self._keyspace
-        first = commands[0]
-        spec = self._commands.known(first[0])
-        if spec is None or spec.bulk_handler is None or spec.route is not WRITE or first[0] != commands[1][0]:
+        spec = self._commands.known(commands[0][0])
+        if spec is None or spec.bulk_handler is None or keyspace.events:
             return []
-        has_plain_args = 0 <= len(first) - spec.args_min <= spec.bulk_extra_args
-        if keyspace.events or not has_plain_args:
+        # In bulk, the size can't be checked after each command. No command adds twice its own memory.
+        room_bytes = limit_bytes - keyspace.sizes.total_bytes
+        if limit_bytes != NO_LIMIT and 2 * sum(map(memory_of, commands)) > room_bytes:
             return []
         try:
-            names, *columns = zip(*commands, strict=True)
+            _, *columns = zip(*commands, strict=True)
         except ValueError:
-            return []
-        if names.count(first[0]) != len(names):
             return []
         if self._checks.are_needed and not self._checks.allows_bulk(columns[0]):
             return []
