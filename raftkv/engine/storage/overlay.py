@@ -281,7 +281,7 @@ class Overlay:
         splices = []
         # Sorted, so that the pages of a tree are together; see `with_short_keys`.
         for row_key, is_page in sorted(pending.edited.items()):
-            # The base must not come from a cache. A committed splice with a wrong base stops every node.
+            # The base must not come from the record cache. A splice with a wrong base stops every node.
             base = pending.below.get(row_key)
             if base and (row := puts.get(row_key)) and (splice := splice_of(row_key, base, row, is_page)):
                 splices.append(splice)

@@ -27,7 +27,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import pairwise
+from itertools import chain, pairwise
 from operator import itemgetter
 from pathlib import Path
 from time import monotonic_ns
@@ -58,6 +58,7 @@ from raftkv.engine.storage.rocks import (
     table_names,
 )
 from raftkv.engine.storage.row_store import AppliedState
+from raftkv.engine.storage.splices import SPLICED_PAGE_BYTES_MIN
 from raftkv.engine.storage.state.damage import DamageRecorder, read_damage
 from raftkv.engine.storage.state.verify import verify_table
 
@@ -90,6 +91,13 @@ _SKIPPED_TEXT = "Too many internal keys skipped"
 _COMPACTION_BYTES = 1600 << 20
 #: Pause between two checks for disk space.
 _ROOM_SECONDS = 0.5
+#: Rows of these sizes stay in memory after they are written, because the next splice needs them as its base.
+_RECENT_ROW_BYTES_MIN = SPLICED_PAGE_BYTES_MIN
+_RECENT_ROW_BYTES_MAX = 32 << 10
+#: Together they take at most this much, or a quarter of the size of the block cache.
+_RECENT_BYTES_MAX = 16 << 20
+#: Memory of such a row besides its key and value.
+_RECENT_OVERHEAD_BYTES = 128
 
 _OWN_TABLE = b"\x00"
 _OWN_TABLE_END = b"\x01"
@@ -119,6 +127,10 @@ class KvStore:
         """
         self._options = options
         self._sizes = block_cache_bytes, write_buffer_bytes
+        #: Long rows that were written lately. Invariant: each equals its row in the database.
+        self._recent: dict[bytes, bytes] = {}
+        self._recent_bytes = 0
+        self._recent_bytes_max = min(block_cache_bytes // 4, _RECENT_BYTES_MAX)
         #: False if RocksDB must not start compactions by itself. It takes effect before the next flush.
         self._may_compact = True
         self._open(path, create=create)
@@ -157,6 +169,7 @@ class KvStore:
         recorder = DamageRecorder(path)
         with recorder.watching("opening the state"):
             self._database = open_database(path, options, create=create, what="the state")
+        self._forget_recent()
         self.recorder = recorder
         #: Empty, unless this store is the placeholder of a damaged state: then the reason for the damage.
         self.damage = ""
@@ -179,17 +192,19 @@ class KvStore:
     def get(self, row_key: bytes) -> bytes | None:
         """Return a row's value, None if it doesn't exist. Raises StorageFailure."""
         try:
-            value: bytes | None = self._database.get(row_key)
+            value: bytes | None = self._recent.get(row_key) or self._database.get(row_key)
         except Exception as error:
             raise self.recorder.on_error("reading the state", error) from error
         return value
 
     def is_in_memory(self, row_key: bytes) -> bool:
-        """True if `get` would find the row, or its absence, in the write buffers and the block cache.
+        """True if `get` would find the row, or its absence, without reading a file.
 
         The value that RocksDB fetches here is no substitute for `get`: it reports a damaged block as a
         missing row, and may report an index that is not cached as an empty value.
         """
+        if row_key in self._recent:
+            return True
         found: Any = self._database.key_may_exist(row_key, fetch=True)
         may_exist, value = found
         return bool(value) or not may_exist
@@ -272,11 +287,14 @@ class KvStore:
             batch.delete_range(first, end)
         put = batch.put
         delete = batch.delete
+        long_rows: dict[bytes, bytes] = {}
         for row_key in sorted(puts):  # the memtable then takes them 5 % faster
             if (value := puts[row_key]) is None:
                 delete(row_key)
             else:
                 put(row_key, value)
+                if _RECENT_ROW_BYTES_MIN <= len(value) <= _RECENT_ROW_BYTES_MAX:
+                    long_rows[row_key] = value
         head = _APPLIED.pack(applied.index, applied.term, applied.log_time_ms)
         put(APPLIED_KEY, head + applied.membership)
         size_bytes = batch.size_in_bytes()
@@ -291,6 +309,24 @@ class KvStore:
         self.written_bytes += size_bytes
         if range_deletes:
             self._range_index = applied.index
+            self._forget_recent()
+        if long_rows or self._recent:
+            self._update_recent(puts, long_rows)
+
+    def _update_recent(self, puts: Mapping[bytes, bytes | None], long_rows: dict[bytes, bytes]) -> None:
+        """Forget the rows that `puts` has replaced or deleted, and keep its `long_rows`."""
+        recent = self._recent
+        old_keys = recent.keys() & puts.keys()
+        old_bytes = sum(map(len, chain(old_keys, map(recent.pop, old_keys))))
+        new_bytes = sum(map(len, chain(long_rows, long_rows.values())))
+        recent.update(long_rows)
+        self._recent_bytes += new_bytes - old_bytes
+        if self._recent_bytes + len(recent) * _RECENT_OVERHEAD_BYTES > self._recent_bytes_max:
+            self._forget_recent()
+
+    def _forget_recent(self) -> None:
+        self._recent.clear()
+        self._recent_bytes = 0
 
     def drop_rows(self, first: bytes, end: bytes) -> None:
         """Delete the rows of [first, end) on this node only, and mark the state as incomplete, atomically.
@@ -523,6 +559,7 @@ class KvStore:
     def close(self) -> None:
         """Flush and close the database. No other thread may be using it. Raises StorageFailure."""
         self._cut_scans_off()
+        self._forget_recent()
         try:
             with self.recorder.watching("closing the state"):
                 self._database.close()
