@@ -56,31 +56,44 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return self.create_task(run())
 
 
-class _VirtualClock(Clock):
+class VirtualClock(Clock):
+    """Reads the time of the running `VirtualLoop`."""
+
     def __init__(self) -> None:
         self._time = asyncio.get_running_loop().time
 
     def now_ns(self) -> int:
+        """Return the virtual time since the loop was created."""
         return round(self._time() * 1e9)
 
     def wall_ms(self) -> int:
+        """Return the simulated time of day, in milliseconds of the Unix epoch."""
         return self.wall_us() // 1000
 
     def wall_us(self) -> int:
+        """Like `wall_ms`, in microseconds."""
         return _EPOCH_US + self.now_ns() // 1000
 
 
-class _ThreadlessLoop(GuardedLoop):
+class ThreadlessLoop(GuardedLoop):
     """Does the work of a member's threads on the event loop."""
 
-    def __init__(self, random: Random, on_failure: Callable[[BaseException], object]) -> None:
+    def __init__(
+        self,
+        random: Random,
+        on_failure: Callable[[BaseException], object],
+        sync_seconds: tuple[float, float] = _SYNC_SECONDS,
+    ) -> None:
         super().__init__(on_failure)
+        self.sync_seconds = sync_seconds
         self.random = random
 
     def start_writer(self, _name: str, sync: Callable[[], None], on_synced: Callable[[int], None]) -> Any:
+        """Return a writer whose syncs take a random time in the range `sync_seconds`."""
         return _DelayedWriter(self, sync, on_synced)
 
     def start_worker(self, _name: str) -> Any:
+        """Return this loop, whose `submit` runs each job at once."""
         return self
 
     def submit(self, job: Callable[[], object], on_done: Callable[[object], None] | None = None) -> None:
@@ -98,7 +111,7 @@ class _DelayedWriter:
     """A `SyncWriter` whose syncs take effect at the end of a random time, unless the member crashes first."""
 
     def __init__(
-        self, loop: _ThreadlessLoop, sync: Callable[[], None], on_synced: Callable[[int], None]
+        self, loop: ThreadlessLoop, sync: Callable[[], None], on_synced: Callable[[int], None]
     ) -> None:
         self._loop = loop
         self._sync = sync
@@ -108,7 +121,7 @@ class _DelayedWriter:
 
     def request(self, ticket: int) -> None:
         if not self._ticket:
-            self._loop.call_later(self._loop.random.uniform(*_SYNC_SECONDS), self._finish)
+            self._loop.call_later(self._loop.random.uniform(*self._loop.sync_seconds), self._finish)
         self._ticket = ticket
 
     def _finish(self) -> None:
@@ -148,11 +161,11 @@ def simulated_environment(
     `open_log` gets True if the log is to be created.
     """
     return Environment(
-        clock=_VirtualClock(),
+        clock=VirtualClock(),
         references=(),
         random=random,
         network=network,
-        make_loop=partial(_ThreadlessLoop, random),
+        make_loop=partial(ThreadlessLoop, random),
         open_log=lambda _path, is_new: _CrashingLog(open_log(is_new)),
         open_state=lambda path, is_new, _config: _CrashingStore(path, is_new),
     )

@@ -1,0 +1,18 @@
+"""The count of calls and bytecodes does not depend on the machine's load."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+
+def test_a_lone_set_is_counted_at_each_node_and_the_same_again() -> None:
+    command = [sys.executable, "-m", "benchmarks.calls", "set:1", "set:1", "--keys", "100", "--count", "40"]
+    lines = subprocess.check_output(command, cwd=Path(__file__).parents[3], text=True).splitlines()
+    assert len(lines) == 8
+    for line, again in zip(lines[1:4], lines[5:], strict=True):
+        calls, bytecodes, turns, messages, syncs, _ = map(float, line.split()[1:])
+        assert bytecodes > calls > turns >= 1
+        assert messages >= syncs == 1
+        assert line == again
