@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import pairwise
-from typing import Final, Literal
+from typing import Final
 from zlib import crc32
 
 from msgspec import Struct
@@ -28,8 +28,8 @@ SPLICED_BYTES_MIN: Final = 512
 SPLICED_PAGE_BYTES_MIN: Final = 256
 _HEAD_BYTES: Final = 24
 _PAGE_HEAD_BYTES: Final = 3
-#: Up to this length, XOR finds a difference sooner than a binary search: in half the time for a page.
-_XOR_BYTES: Final = 1024
+#: Up to this length, XOR finds a difference sooner than a binary search.
+_XOR_BYTES: Final = 512
 #: The row keys of one tree's pages usually differ only in so many bytes at their ends.
 _NUMBER_BYTES: Final = 3
 
@@ -64,32 +64,41 @@ def splice_of(row_key: bytes, base: bytes, row: bytes, is_page: bool = False) ->
     head_bytes = _PAGE_HEAD_BYTES if is_page else _HEAD_BYTES
     if shorter_bytes <= head_bytes:
         return None
-    first = head_bytes + _common_bytes(base[head_bytes:shorter_bytes], row[head_bytes:shorter_bytes])
-    rest_bytes = shorter_bytes - first
-    kept = _common_bytes(base[len(base) - rest_bytes :], row[len(row) - rest_bytes :], at_end=True)
+
+    # The rows are equal from the head up to `first`, and in their last `kept` bytes. A binary search brings
+    # both close to the difference.
+    first = head_bytes
+    kept = 0
+    step = shorter_bytes
+    while step > _XOR_BYTES:
+        step >>= 1
+        if first + kept + step <= shorter_bytes and base.startswith(row[first : first + step], first):
+            first += step
+        end = len(row) - kept
+        if first + kept + step <= shorter_bytes and base.endswith(row[end - step : end], 0, len(base) - kept):
+            kept += step
+    if 2 * (len(row) - first - kept - 2 * step) > len(row):
+        return None
+
+    # XOR the rest as numbers. Aligned at their starts, the highest set bit is the first difference. Aligned
+    # at their ends, the lowest set bit is the last one.
+    old = int.from_bytes(base[first : len(base) - kept])
+    new = int.from_bytes(row[first : len(row) - kept])
+    at_end = old ^ new
+    at_start = at_end
+    if grown_bits := 8 * (len(row) - len(base)):
+        at_start = old ^ (new >> grown_bits) if grown_bits > 0 else new ^ (old >> -grown_bits)
+    rest_bytes = (at_start.bit_length() + 7) // 8
+    first = shorter_bytes - kept - rest_bytes
+    zero_bits = (at_end ^ (at_end - 1)).bit_length() - 1
+    kept += min(rest_bytes, zero_bits // 8) if at_end else rest_bytes
+
     middle = row[first : len(row) - kept]
     if 2 * len(middle) > len(row):
         return None
     splice = Splice(row_key, row[:head_bytes], first, middle, len(base) - kept, crc32(row))
     assert _joined(splice, base) == row, "the splice would stop every follower"
     return splice
-
-
-def _common_bytes(left: bytes, right: bytes, *, at_end: bool = False) -> int:
-    """Return the length of the common beginning, or end, of two strings of equal length."""
-    # The range with the outermost difference, if there is any.
-    first = 0
-    end = len(left)
-    while end - first > _XOR_BYTES:
-        half = (first + end) >> 1
-        if at_end:
-            first, end = (first, half) if left.startswith(right[half:end], half) else (half, end)
-        else:
-            first, end = (half, end) if left.startswith(right[first:half], first) else (first, half)
-    order: Literal["little", "big"] = "little" if at_end else "big"
-    difference = int.from_bytes(left[first:end], order) ^ int.from_bytes(right[first:end], order)
-    different_bytes = (difference.bit_length() + 7) >> 3
-    return (len(left) - first if at_end else end) - different_bytes
 
 
 def resolve(splice: Splice, base: bytes | None) -> bytes:

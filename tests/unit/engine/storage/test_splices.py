@@ -55,6 +55,22 @@ def test_a_splice_is_refused_without_a_base_and_a_second_time() -> None:
             resolve(splice, wrong)
 
 
+def test_long_runs_of_equal_bytes_do_not_mislead_the_search() -> None:
+    """Leading zeros vanish in a number, and the common beginning may overlap the common end."""
+    draw = Random(0)
+    for _ in range(2000):
+        left, old, new, right = (
+            draw.choice((b"\0", b"a", b"\0a")) * draw.choice((0, 1, draw.randrange(1500))) for _ in range(4)
+        )
+        base = bytes(30) + left + old + right
+        row = bytes(30) + left + new + right
+        if (splice := splice_of(b"k", base, row)) is None:
+            assert 2 * len(new) > len(row)
+        else:
+            assert resolve(splice, base) == row
+            assert len(splice.middle) <= len(new)
+
+
 def test_a_row_that_is_mostly_new_gets_no_splice() -> None:
     base = Random(0).randbytes(1000)
     assert splice_of(b"k", base, base[:400] + bytes(600)) is None
