@@ -102,7 +102,9 @@ def log_options() -> Options:
     """Return the log database's options. `check_integrity` must run before it is opened with them."""
     options = shared_options(block_cache_bytes=_BLOCK_CACHE_BYTES, open_files_max=_OPEN_FILES_MAX)
     # Recovers the writes before the first damaged record. These may be fewer than were synced: 500 of 1,000
-    # synced entries after one flipped byte. (This mode also rules out `recycle_log_file_num`.)
+    # synced entries after one flipped byte.
+    # Never set `recycle_log_file_num`, although it makes syncs faster. Recovery would read on into the old
+    # contents of the file, where a client's value can pose as a record, and so forge entries and votes.
     options.set_wal_recovery_mode(DBRecoveryMode.point_in_time())
     options.set_write_buffer_size(WRITE_BUFFER_BYTES)
     options.set_target_file_size_base(WRITE_BUFFER_BYTES)
