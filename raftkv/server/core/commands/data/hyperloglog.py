@@ -234,7 +234,7 @@ def _hash(keyspace: Keyspace, element: bytes) -> int:
         for count, (word,) in enumerate(struct.iter_unpack("<Q", element[:end]), 1):
             mixed = word * factor & mask
             state = (state ^ (mixed ^ mixed >> 47) * factor) * factor & mask
-            if not count & 0x3FF:
+            if not count & 0xFFFF:
                 keyspace.check_time()
     if end < len(element):
         state = (state ^ int.from_bytes(element[end:], "little")) * factor & mask
@@ -279,13 +279,12 @@ def _estimate(ranks: bytes) -> int:
 
 def on_pfadd(keyspace: Keyspace, args: list[bytes]) -> Reply:
     sketch = _open(keyspace, args[1])
-    for count, element in enumerate(dict.fromkeys(args[2:])):
+    for element in dict.fromkeys(args[2:]):
         hashed = _hash(keyspace, element)
         rest = hashed >> _REGISTER_BITS
         rank = (rest & -rest).bit_length() or _RANK_MAX  # the position of the lowest bit that is set
         sketch.raise_rank(hashed & (_REGISTERS - 1), rank)
-        if not count & 0xF:
-            keyspace.check_time()
+        keyspace.check_time()
     if sketch.is_changed:
         sketch.save(keyspace, args[1])
     return int(sketch.is_changed)
