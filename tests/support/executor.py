@@ -20,21 +20,21 @@ from raftkv.server.core.keyspace.layout import (
     ABSENT,
     COUNTS,
     DB_MAP,
-    ELEMENTS,
     EXPIRES,
     FIELDS,
     FUNCTIONS,
     KEYS,
     LAZY_FREE,
+    PAGE_TABLES,
     STRING,
     VALUE_OFFSET,
     counts_row,
-    elements_first,
     expires_row,
     key_of,
     key_row,
     pack_counts,
     pack_value,
+    page_row_key,
     unpack_value,
 )
 from raftkv.server.core.keyspace.pages import first_expiry_of, head_of
@@ -142,7 +142,7 @@ def check_cache(replica: Replica) -> None:
     for physical_db, db_cache in replica.executor.keyspace.cache._db_caches.items():
         for key, record in chain.from_iterable(bucket.items() for bucket in db_cache.buckets):
             if isinstance(key, str):  # the pages of deleted collections stay until they are evicted
-                page = replica.store.get(elements_first(physical_db) + key.encode("latin-1"))
+                page = replica.store.get(page_row_key(physical_db, key.encode("latin-1")))
                 assert page in (record.value, None)
             else:
                 row = pack_value(record.kind, record.expires_ms, record.version, record.value)
@@ -196,4 +196,4 @@ def check_all_rows(rows: dict[bytes, bytes]) -> None:
             assert library_fault(rows.get, row_key, value) == ""
         elif row_key[0] == LAZY_FREE:
             assert trees.check_lazy_free(row_key, value) == ""
-    assert trees.reached_count == sum(row_key[0] == ELEMENTS for row_key in rows)
+    assert trees.reached_count == sum(row_key[0] in PAGE_TABLES for row_key in rows)

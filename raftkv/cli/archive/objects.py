@@ -21,7 +21,7 @@ import xxhash
 from raftkv.cli.archive.errors import ArchiveDamaged, ArchiveError, WrongKey
 from raftkv.cli.archive.stores import INSTALL_ADVICE, Store
 
-FORMAT: Final = 5
+FORMAT: Final = 6
 #: The key tag of data that is not encrypted.
 PLAIN: Final = "plain"
 _MAGIC: Final = b"RKVA"

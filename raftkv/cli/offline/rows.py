@@ -18,6 +18,7 @@ from raftkv.server.core.keyspace.pages import LARGE, body_of, unpack
 _VALUE_CHARS_MAX: Final = 120
 
 _TABLE_NAMES: Final = {
+    layout.LONG: "long values",
     layout.KEYS: "keys",
     layout.ELEMENTS: "pages",
     layout.EXPIRES: "expiries",
@@ -87,7 +88,7 @@ def _describe_row_key(row_key: bytes) -> Description:
         return description | {"db": physical_db, "key": _plain(key), "expires": time_text(expires_ms)}
     if table == layout.COUNTS:
         return description | {"db": row_key[1]}
-    if table in (layout.ELEMENTS, layout.LAZY_FREE):
+    if table in (*layout.PAGE_TABLES, layout.LAZY_FREE):
         return description | {"db": row_key[1], "row": row_key[2:].hex()}
     return description | {"name": _plain(row_key[1:])}
 
@@ -98,7 +99,7 @@ def _describe_row(row_key: bytes, row: bytes) -> Description:
         value = row[layout.VALUE_OFFSET :]
         if row[0] == layout.STRING:
             return _describe_head(row) | {"value": _plain(value)}
-        if row[0] == layout.JSON:
+        if row[0] == layout.JSON and not value[0] & LARGE:
             return _describe_head(row) | {"value": _plain(value[1:])}
         if row[0] in (layout.STREAM, layout.LONG_STRING) or value[0] & LARGE:
             return _describe_head(row) | {"bytes": len(value)}

@@ -15,7 +15,7 @@ from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.files import decode_fields, encode_fields, replace_file
 from raftkv.engine.version import UnknownClusterVersion, newest_cluster_version, release_of
 
-_FORMAT: Final = 11
+_FORMAT: Final = 12
 
 
 def refuse_development_format(path: Path) -> None:

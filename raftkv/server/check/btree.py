@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Callable, Iterator
 from itertools import chain, pairwise
 from typing import Any, cast
@@ -12,15 +13,18 @@ from raftkv.server.core.keyspace import layout
 from raftkv.server.core.keyspace.pages import (
     CHUNK_BYTES,
     EXPIRING,
+    WHOLE_NUMBER,
     Head,
     Node,
+    StringHead,
     body_of,
-    children_of,
+    child_row_key,
+    children_in,
     first_expiry_of,
     head_of,
     pack,
     page_row,
-    pages_of_lazy_free,
+    targets_in,
     unpack,
     unpack_node,
 )
@@ -30,7 +34,16 @@ from raftkv.server.core.types.stream_records import ID_BYTES, Delivery, StreamCo
 from raftkv.server.json import documents
 
 #: What rows of the wrong form raise.
-_MALFORMED = (msgspec.DecodeError, ValueError, TypeError, IndexError, OverflowError, AttributeError)
+_MALFORMED = (
+    msgspec.DecodeError,
+    ValueError,
+    TypeError,
+    IndexError,
+    OverflowError,
+    AttributeError,
+    struct.error,
+)
+_NOUNS = {layout.LONG_STRING: "string", layout.JSON: "document"}
 #: Length of a number above 127 in MessagePack, by its first byte.
 _TAG_BYTES = {0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9}
 
@@ -43,11 +56,14 @@ class TreeCheck:
 
     def __init__(self, get: Callable[[bytes], bytes | None]) -> None:
         self._get = get
-        #: Number of `elements` rows that were reached. In the end it must be the number of all of them.
+        #: Number of `elements` and `long` rows that were reached. In the end, all must have been reached.
         self.reached_count = 0
         self._size_bytes = 0
-        #: The beginning of the row keys of the pages in the current collection's database.
-        self._first = b""
+        #: The physical database of the current key.
+        self._physical_db = 0
+
+    def _get_page(self, page_key: bytes) -> bytes:
+        return self._get(layout.page_row_key(self._physical_db, page_key)) or b""
 
     def check_value(self, row_key: bytes, row: bytes) -> str:
         """Check the value of a key that is not a plain string. Describe its damage, or return "" if intact.
@@ -57,26 +73,31 @@ class TreeCheck:
         """
         kind = row[0]
         value = row[layout.VALUE_OFFSET :]
-        if kind == layout.JSON:
-            return documents.fault_of(value)
-        self._first = layout.elements_first(row_key[1])
+        self._physical_db = row_key[1]
         try:
             head = head_of(kind, value) or Head(roots=[body_of(value)])
             self._size_bytes = checksum = 0
             first_times = []
+            targets = []
+            if isinstance(head, StringHead):
+                self._check_string(head)
+            if kind == layout.JSON:
+                return documents.fault_of(value, self._get_page)
             if kind == layout.LONG_STRING:
-                self._check_chunks(head)
                 return ""
             if kind == layout.STREAM:
                 self._check_stream(head)
                 return ""
             for page in self._pages(head, head.roots[0], BY_POSITION if kind == layout.LIST else BY_HASH):
+                if kind == layout.HASH:
+                    targets += targets_in(page)
                 if kind == layout.SORTED_SET and head.prefix:
                     checksum += sum(map(hash, map(entry_of, page.values(), page)))
                 elif kind == layout.HASH and (expiries := field_expiries(page)):
                     first_times.append(min(expiries.values()))
-                    if head.prefix:
+                    if type(head.roots[0]) is Node:
                         checksum += sum(map(hash, map(expiry_entry, expiries.values(), expiries)))
+            self._check_values(head, targets)
             _require(min(first_times, default=0) == first_expiry_of(kind, value), "its first expiry is wrong")
             _require(bool(first_times) == bool(value[0] & EXPIRING), "its flag for expiring fields is wrong")
             for root in head.roots[1:]:
@@ -84,12 +105,25 @@ class TreeCheck:
             _require(checksum == 0, "its members and their order differ")
             _require(self._size_bytes == head.size_bytes, "its size is wrong")
         except _MALFORMED as fault:
-            return f"its {'string' if kind == layout.LONG_STRING else 'collection'} is damaged: {fault}"
+            return f"its {_NOUNS.get(kind, 'collection')} is damaged: {fault}"
         return ""
 
-    def _check_chunks(self, head: Head) -> None:
+    def _check_values(self, head: Head, targets: list[tuple[int, int]]) -> None:
+        """Check the rows of all long values of a key. `targets` has the number and the length of each."""
+        _require(len(targets) == len(dict(targets)) == head.values_count, "its count of long values is wrong")
+        for number, length in targets:
+            row = self._get_page(page_row(head.prefix, number))
+            _require(row and 0 < -number <= head.last_number, f"row {number} is missing")
+            self.reached_count += 1
+            _require(len(row) == length, f"row {number} has a wrong length")
+            self._size_bytes += length
+
+    def _check_string(self, head: StringHead) -> None:
+        if head.values_count:
+            self._check_values(head, [(WHOLE_NUMBER, head.size_bytes)])
+            return
         for _, number in head.children():
-            row = self._get(page_row(self._first + head.prefix, number)) or b""
+            row = self._get_page(page_row(head.prefix, number))
             _require(len(row) == CHUNK_BYTES, f"chunk {number} is missing or has a wrong length")
             self.reached_count += 1
             used_bytes = head.size_bytes - number * CHUNK_BYTES
@@ -123,16 +157,16 @@ class TreeCheck:
         Return a description of its damage, or "" if it is intact.
         """
         try:
-            prefix = pages_of_lazy_free(row_key)
-            children = unpack(row)
+            lowest_height, children = unpack(row)
             while children:
                 height, number = children.pop()
-                if (child := self._get(page_row(prefix, number))) is not None:
+                if (child := self._get(child_row_key(row_key, number))) is not None:
                     self.reached_count += 1
-                    if height:
-                        node = unpack_node(child)
-                        _require(node.height == height, "a node has the wrong height")
-                        children += children_of(node)
+                    _require(
+                        height <= 0 or unpack_node(child).height == height, "a node has the wrong height"
+                    )
+                    if height > lowest_height:
+                        children += children_in(child, height)
         except _MALFORMED as fault:
             return f"its deleted collection is damaged: {fault}"
         return ""
@@ -155,8 +189,8 @@ class TreeCheck:
             return
         bounds = pairwise([low, *root.separators, high])
         for number, count, bound in zip(root.numbers, root.counts, bounds, strict=True):
-            row = self._get(page_row(self._first + head.prefix, number)) or b""
-            _require(row and number <= head.last_number, f"row {number} is missing")
+            row = self._get_page(page_row(head.prefix, number))
+            _require(row and abs(number) <= head.last_number, f"row {number} is missing")
             self.reached_count += 1
             child = unpack_node(row) if root.height > 1 else row
             if isinstance(child, bytes):

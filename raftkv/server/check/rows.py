@@ -123,6 +123,7 @@ class _StateCheck:
         self._has_damaged_key = False
         self._checks: dict[int, Callable[[bytes, bytes], str]] = {
             layout.KEYS: self._check_key,
+            layout.LONG: self._check_element,
             layout.ELEMENTS: self._check_element,
             layout.LAZY_FREE: self._check_lazy_free,
             layout.SLOTS: _check_slots,
@@ -142,7 +143,7 @@ class _StateCheck:
                 check = self._checks.get(row_key[0]) if row_key else None
                 fault = "its kind is unknown" if check is None else check(row_key, row)
                 if fault:
-                    self._has_damaged_key |= row_key[:1] == layout.DATA_FIRST
+                    self._has_damaged_key |= row_key[:1] == layout.KEYS_FIRST
                     self._add(f"the row {_shown(row_key)}: {fault}")
             if count % _LOOKUPS_PER_TURN == 0:
                 self._look_up()

@@ -204,7 +204,7 @@ def on_mget(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
             keyspace.work += size_bytes
             text = None
             if kind == layout.JSON:
-                text = yield from _text_at(keyspace, text_in(stored), args[-1:], _COMPACT)
+                text = yield from _text_at(keyspace, text_in(stored, keyspace.get_page), args[-1:], _COMPACT)
             texts.add([None if text is _NO_PATH else text])
             yield
         return texts.items

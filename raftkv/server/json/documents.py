@@ -1,6 +1,7 @@
-"""Parses and stores JSON documents. A document of any size is stored in the one RocksDB row of its key:
+"""Parses and stores JSON documents. A document is stored as one JSON text without white space:
 
-    RAW 1 | the JSON text, without white space
+    short   RAW 1                 | the text
+    long    RAW 1, with LARGE set | `StringHead`; the text has a row of its own
 
 So a read of a whole document parses nothing. Other commands parse the arrays and objects along their path,
 and keep the other values as text (`Unparsed`), which `encode` copies. The log carries only the changed part
@@ -13,6 +14,7 @@ parse within `command_bytes_max`, so a stored one is parsed without a check.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -20,7 +22,7 @@ import msgspec
 
 from raftkv.server.core.keyspace import layout
 from raftkv.server.core.keyspace.keyspace import KEEP_EXPIRY, Keyspace
-from raftkv.server.core.keyspace.pages import RAW
+from raftkv.server.core.keyspace.pages import LARGE, RAW, SHORT_BYTES_MAX, string_head_of
 from raftkv.server.core.resp.integers import INT64_MIN
 from raftkv.server.core.resp.replies import HELD_ITEM_BYTES, CommandError, Error, printable
 
@@ -101,9 +103,9 @@ def _with_short_integers(value: Value) -> Value:
     return float(value) if type(value) is int and not INT64_MIN <= value <= _UINT64_MAX else value
 
 
-def text_in(stored: bytes) -> bytes:
-    """Return the JSON text of a stored document, without the encoding byte that precedes it."""
-    return stored[len(_HEAD) :]
+def text_in(stored: bytes, get_page: Callable[[bytes], bytes | None]) -> bytes:
+    """Return a document's JSON text, given the value `stored` at its key. `get_page` reads a long text."""
+    return string_head_of(stored).join(get_page) if stored[0] & LARGE else stored[len(_HEAD) :]
 
 
 def find_text(keyspace: Keyspace, key: bytes) -> bytes | None:
@@ -115,7 +117,7 @@ def find_text(keyspace: Keyspace, key: bytes) -> bytes | None:
         return None
     if record.kind != layout.JSON:
         raise CommandError(_WRONG_TYPE)
-    return text_in(record.value)
+    return text_in(record.value, keyspace.get_page)
 
 
 def save(keyspace: Keyspace, key: bytes, root: Value, *, may_grow: bool = True) -> None:
@@ -129,7 +131,11 @@ def save(keyspace: Keyspace, key: bytes, root: Value, *, may_grow: bool = True) 
         keyspace.check_length(len(text))
         keyspace.rows.check_room(parsed_bytes(text))
         _check_depth(root, text)
-    keyspace.set_collection(key, layout.JSON, _HEAD + text, KEEP_EXPIRY)
+    if len(text) > SHORT_BYTES_MAX:
+        keyspace.set_long(key, layout.JSON, text, KEEP_EXPIRY, is_edit=True)
+    else:
+        keyspace.drop_pages_of(key)
+        keyspace.set_collection(key, layout.JSON, _HEAD + text, KEEP_EXPIRY)
 
 
 @dataclass(slots=True)
@@ -144,10 +150,12 @@ class Document:
         save(self.keyspace, self.key, self.root)
 
 
-def fault_of(stored: bytes) -> str:
+def fault_of(stored: bytes, get_page: Callable[[bytes], bytes | None]) -> str:
     """Return a description of the damage in a stored JSON document, or "" if the document is intact."""
+    if not stored or stored[0] & ~LARGE != RAW:
+        return "its document is damaged: its first byte is wrong"
     try:
-        decode(text_in(stored))
+        decode(text_in(stored, get_page))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as fault:
         return f"its document is damaged: {fault}"
-    return "" if stored.startswith(_HEAD) else "its document is damaged: its first byte is wrong"
+    return ""

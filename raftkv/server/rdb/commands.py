@@ -86,7 +86,7 @@ _REDIS_FIELD_EXPIRES_MS_MAX: Final = (1 << 48) - 1
 _SCORE_TEXT_MAX: Final = 127
 #: The cost that is added to `Keyspace.work` for finding the pending entries of a group or consumer.
 _OWNER_WORK: Final = 1024
-#: A string in chunks is written in pieces of this size.
+#: A long string is written in pieces of this size.
 _PIECE_BYTES: Final = 256 << 10
 _TIME: Final = struct.Struct("<q")
 
@@ -130,13 +130,13 @@ def dump_value(
         yield from _dump_valkey_hash(out, fields) if out.is_for_valkey else _dump_expiring_hash(out, fields)
         return VALKEY_9 if out.is_for_valkey else REDIS_7_4
     elif kind == layout.JSON:
-        json_values.write_text(out, documents.text_in(value))
+        json_values.write_text(out, documents.text_in(value, keyspace.get_page))
     else:
         code = _DUMPED[kind]
         source = _CLASSES[kind](keyspace, key, value=value)
         out.begin_value(code)
         out.lengths(len(source))
-        for page in source.tree.slices(0, len(source)):
+        for page in source.pages() if isinstance(source, Hash) else source.tree.slices(0, len(source)):
             for name in page:
                 out.string(name)
                 if code == RdbType.HASH:

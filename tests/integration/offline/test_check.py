@@ -352,18 +352,18 @@ def test_faults_of_a_hash_whose_fields_expire_are_found(copy: Path) -> None:
 @pytest.mark.parametrize(
     ("row_key", "row", "text"),
     [
-        (b"\x02\x00", b"", "1 pages and nodes, but collections have 0"),
+        (b"\x03\x00", b"", "1 pages and nodes, but collections have 0"),
         (b"\x00other", b"", "its kind is unknown"),
         (b"\x09", b"", "its kind is unknown"),
-        (b"\x01\x00", b"", "its key is too short"),
+        (b"\x02\x00", b"", "its key is too short"),
         (layout.key_row(9, b"k"), b"", "it has 0 bytes, expected at least 17"),
         (layout.key_row(9, b"k"), layout.pack_value(99, 0, 1, b""), "its type 99 is unknown"),
         (layout.key_row(9, b"k"), layout.pack_value(1, 0, 10**6, b""), "its version 1000000 is above"),
-        (b"\x03\x00", b"", "its key is too short"),
-        (b"\x04\x00", b"1", "it does not hold four counters"),
-        (b"\x04\x00\x00", b"1", "it has a wrong length"),
-        (b"\x05\x01", b"\x99", "it names a database above 15"),
-        (b"\x05\x01", b"\x02", "several databases use the same physical database"),
+        (b"\x04\x00", b"", "its key is too short"),
+        (b"\x05\x00", b"1", "it does not hold four counters"),
+        (b"\x05\x00\x00", b"1", "it has a wrong length"),
+        (b"\x0d\x01", b"\x99", "it names a database above 15"),
+        (b"\x0d\x01", b"\x02", "several databases use the same physical database"),
     ],
 )
 def test_row_that_nobody_writes_is_found(copy: Path, row_key: bytes, row: bytes, text: str) -> None:

@@ -76,7 +76,7 @@ _OTHER_CLIENTS: Others = (
     ("consumer", QueueConsumer, (CLUSTER, CLUSTER)),
 )
 #: By table: where the slot is in the keys of its rows.
-_SLOT_OFFSETS = dict.fromkeys((layout.KEYS, layout.ELEMENTS, layout.LAZY_FREE), 2) | dict.fromkeys(
+_SLOT_OFFSETS = dict.fromkeys((layout.KEYS, *layout.PAGE_TABLES, layout.LAZY_FREE), 2) | dict.fromkeys(
     (layout.EXPIRES, layout.FIELDS), layout.EXPIRES_SLOT_OFFSET
 )
 

@@ -189,7 +189,7 @@ class Node:
     def evict(self) -> None:
         """Drop all keys and pages from the caches. The node regards its disk as slow from now on."""
         self.executor._cache.clear()
-        self.rows.cold = {key for key in self.rows.rows if key[0] in (layout.KEYS, layout.ELEMENTS)}
+        self.rows.cold = {key for key in self.rows.rows if key[0] in (layout.KEYS, *layout.PAGE_TABLES)}
         self.server.loader._active_until_ns = self.server.loader._sample_at_ns = 1 << 62
 
     def set(self, **changes: Any) -> None:

@@ -35,7 +35,7 @@ def check_cache(node: Node) -> None:
         for key, record in (item for bucket in db_cache.buckets for item in bucket.items()):
             states = [executor._overlay.pending, node.rows][: 1 + (record.index <= executor.keyspace.index)]
             if isinstance(key, str):  # the pages of a deleted collection may stay
-                row_key = layout.elements_first(physical_db) + key.encode("latin-1")
+                row_key = layout.page_row_key(physical_db, key.encode("latin-1"))
                 assert all(state.get(row_key) in (record.value, None) for state in states), "a cached page"
             else:
                 row = layout.pack_value(record.kind, record.expires_ms, record.version, record.value)

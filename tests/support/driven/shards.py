@@ -206,7 +206,7 @@ class Shards:
             assert all(node.rows.rows == rows for node in self[number].nodes.values())
             check_all_rows(rows)
             for row_key in rows:
-                if row_key[0] in (layout.KEYS, layout.ELEMENTS, layout.LAZY_FREE):
+                if row_key[0] in (layout.KEYS, *layout.PAGE_TABLES, layout.LAZY_FREE):
                     assert not ownership.hides(row_key)
                 elif row_key[0] in (layout.EXPIRES, layout.FIELDS):
                     assert not ownership.hides(row_key, layout.EXPIRES_SLOT_OFFSET)

@@ -20,7 +20,8 @@ from raftkv.engine.group.batch import FULL_ENTRY_BYTES
 from raftkv.server.core.config.runtime import ServerSettings
 from raftkv.server.core.keyspace import layout
 from raftkv.server.core.keyspace.keyspace import Keyspace
-from raftkv.server.core.keyspace.layout import ABSENT, ONCE_MARK, STRING, VALUE_OFFSET
+from raftkv.server.core.keyspace.layout import ABSENT, VALUE_OFFSET
+from raftkv.server.core.keyspace.pages import has_once_mark
 from raftkv.server.core.keyspace.records import UNLIMITED
 
 NO_LIMIT: Final = sys.maxsize
@@ -193,14 +194,11 @@ class Eviction:
         return 0 if record is None else record.used_ms
 
     def _rank(self, kind: int, expires_ms: int, version: int, value: bytes, used_ms: int) -> _Rank | None:
-        """Return a key's eviction rank, or None if the key must not be evicted. Lower ranks go first.
-
-        `value` needs to hold only the first bytes of the key's value.
-        """
+        """Return a key's eviction rank, or None if the key must not be evicted. Lower ranks go first."""
         policy = self._policy
         if kind == ABSENT or (not expires_ms and policy.startswith("volatile")):
             return None
-        if expires_ms and kind == STRING and value.startswith(ONCE_MARK):  # a retry would run its write again
+        if expires_ms and has_once_mark(kind, value):  # a retry would run its write again
             return None
         if policy.endswith("lru"):
             return used_ms, version
@@ -234,8 +232,8 @@ class Eviction:
             if self._is_hidden(row_key):
                 continue
             kind, expires_ms, version = layout.unpack_value(row)
-            head = row[VALUE_OFFSET : VALUE_OFFSET + len(ONCE_MARK)]
-            if (rank := self._rank(kind, expires_ms, version, head, self._used_ms(row_key))) is not None:
+            value = row[VALUE_OFFSET:]
+            if (rank := self._rank(kind, expires_ms, version, value, self._used_ms(row_key))) is not None:
                 pool[row_key] = rank, keyspace.random.random()
 
         best = sorted(pool, key=pool.__getitem__)[:_POOL_COUNT_MAX]

@@ -86,7 +86,7 @@ class Executor:
 
     #: The range of rows that a node may discard and get back from a snapshot: the keys with their values. The
     #: users must stay, because a node checks logins without the leader.
-    droppable_rows = (layout.DATA_FIRST, layout.DB_MAP_FIRST)
+    droppable_rows = (layout.DATA_FIRST, layout.SCRIPTS_FIRST)
 
     def __init__(
         self,

@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from raftkv.server.core.keyspace.layout import ELEMENTS, KEY_OFFSET, KEYS
+from raftkv.server.core.keyspace.layout import KEY_OFFSET, KEYS, PAGE_TABLES
 from raftkv.server.core.keyspace.records import Record
 
 #: Approximate memory of a cached record besides its key, which is held twice, and its value.
@@ -124,7 +124,7 @@ class RecordCache:
         """Return the cache item for the RocksDB key `row_key`, or None. Its access time does not change."""
         if row_key[0] == KEYS:
             return self.of(row_key[1]).get(row_key[KEY_OFFSET:])
-        return self.of(row_key[1]).get(row_key[2:].decode("latin-1")) if row_key[0] == ELEMENTS else None
+        return self.of(row_key[1]).get(row_key[2:].decode("latin-1")) if row_key[0] in PAGE_TABLES else None
 
     def drop_rows(self, row_keys: Iterable[bytes]) -> None:
         """Remove the cache items for the RocksDB keys `row_keys`. Keys that are not cached are ignored."""
@@ -133,7 +133,7 @@ class RecordCache:
         for row_key in row_keys:
             if row_key[0] == KEYS:
                 self.of(row_key[1]).drop(row_key[KEY_OFFSET:])
-            elif row_key[0] == ELEMENTS:
+            elif row_key[0] in PAGE_TABLES:
                 self.of(row_key[1]).drop(row_key[2:].decode("latin-1"))
 
     def clear(self) -> None:

@@ -41,13 +41,17 @@ from raftkv.server.core.keyspace.opened import OpenCollections
 from raftkv.server.core.keyspace.ownership import Ownership, SlotRanges, decode_ranges
 from raftkv.server.core.keyspace.pages import (
     EXPIRING,
+    SHORT_BYTES_MAX,
+    WHOLE_NUMBER,
     LazyFreeQueue,
-    chunks_of,
+    StringHead,
     first_expiry_of,
     head_of,
     new_id,
     pack,
+    page_row,
     paged_bytes_of,
+    string_head_of,
     unpack,
 )
 from raftkv.server.core.keyspace.records import UNLIMITED, CallRules, Record
@@ -191,7 +195,6 @@ class Keyspace:
         "_buckets",
         "_counts",
         "_db",
-        "_elements_first",
         "_expiries",
         "_field_expiries",
         "_is_outdated",
@@ -297,7 +300,6 @@ class Keyspace:
         self._db = db
         self._physical_db = self.database_map.of(db)
         self.sizes.select(self._physical_db)
-        self._elements_first = layout.elements_first(self._physical_db)
         #: The cached records of the selected database.
         self.db_cache = self.cache.of(self._physical_db)
         self._buckets = self.db_cache.buckets
@@ -466,7 +468,7 @@ class Keyspace:
             return record.value
         if record.kind != LONG_STRING:
             raise WrongType
-        head = chunks_of(record.value)
+        head = string_head_of(record.value)
         head.size_bytes = min(head.size_bytes, needed_bytes + 1)
         return head.join(self.get_page)
 
@@ -475,7 +477,7 @@ class Keyspace:
 
         This is a fast path: for cached strings without expiry, it takes a third of the time of `get_string`.
         It gives up and returns None if too much must be loaded from storage, or if a key holds another type
-        or a string stored in chunks. The caller must then read the keys one by one. Raises ReadsDueKey.
+        or a long string. The caller must then read the keys one by one. Raises ReadsDueKey.
         """
         buckets = self._buckets
         clock_ms = self.clock_ms
@@ -507,11 +509,30 @@ class Keyspace:
         """
         record = self._buckets[hash(key) & BUCKET_MASK].get(key) or self._load(key)
         record.used_ms = self.clock_ms
-        if record.kind > STRING:
-            self._drop_pages(record)
         if expires_ms == KEEP_EXPIRY:
             expires_ms = record.expires_ms
+        if len(value) > SHORT_BYTES_MAX:
+            self.set_long(key, LONG_STRING, value, expires_ms, is_edit=is_edit)
+            return
+        if record.kind > STRING:
+            self._drop_pages(record)
         self.put(key, record, STRING, expires_ms, value, is_edit)
+
+    def set_long(self, key: bytes, kind: int, value: bytes, expires_ms: int, *, is_edit: bool) -> None:
+        """Set `key` to a long string or JSON text in a row of its own, whatever the key's type was.
+
+        `expires_ms` is a time, 0 for never, or KEEP_EXPIRY. With `is_edit`, the log may carry only the
+        difference from the old value. Raises TooLarge.
+        """
+        record = self.record_of(key)
+        head = head_of(record.kind, record.value)
+        if not (isinstance(head, StringHead) and head.values_count):  # else the old row is overwritten
+            self._drop_pages(record)
+            head = StringHead(self.new_prefix(key), last_number=1, values_count=1)
+        head.size_bytes = len(value)
+        head.has_once_mark = value.startswith(layout.ONCE_MARK)
+        self.set_collection(key, kind, head.packed(), expires_ms)
+        self.put_page(page_row(head.prefix, WHOLE_NUMBER), value, is_edit)
 
     def set_strings(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
         """Set each of `keys` to the matching string of `values`, and remove its expiry, like MSET.
@@ -528,7 +549,7 @@ class Keyspace:
         new_count = 0
         for key, value in zip(keys, values, strict=True):
             record = buckets[hash(key) & BUCKET_MASK].get(key) or self._load(key)
-            if record.kind > STRING or record.expires_ms or self.events:
+            if record.kind > STRING or record.expires_ms or self.events or len(value) > SHORT_BYTES_MAX:
                 self.set_string(key, value)
                 continue
             put(record.row_key, head + value)
@@ -648,7 +669,7 @@ class Keyspace:
         return layout.pages_prefix(key, new_id(self.rows, self.version))
 
     def get_page(self, page_key: bytes) -> bytes:
-        """Return an encoded page or tree node of a large collection in the selected database.
+        """Return an encoded page, a tree node or a long value of a key in the selected database.
 
         The page `page_key` must exist. Raises TooSlow.
         """
@@ -661,7 +682,7 @@ class Keyspace:
                 record.used_ms = self.clock_ms
                 row = record.value
             else:
-                row_key = self._elements_first + page_key
+                row_key = layout.page_row_key(self._physical_db, page_key)
                 row = self._read_row(row_key)
                 if row is not None and record is None and self._may_cache(row_key):
                     self.db_cache.add(name, Record(b"", ABSENT, 0, 0, row, self.index))
@@ -677,17 +698,21 @@ class Keyspace:
         A long read assigns the function to `page_view`, so that it does not see later writes.
         """
         find = self.rows.view()
-        first = self._elements_first
-        return lambda page_key: find(first + page_key)
+        physical_db = self._physical_db
+        return lambda page_key: find(layout.page_row_key(physical_db, page_key))
 
-    def put_page(self, page_key: bytes, row: bytes | None) -> None:
-        """Store a page or tree node of a large collection in the selected database.
+    def put_page(self, page_key: bytes, row: bytes | None, is_edit: bool = True) -> None:
+        """Store a page, a tree node or a long value of a key in the selected database.
 
-        If `row` is None, delete the page. Raises TooLarge.
+        If `row` is None, delete it. With `is_edit`, the log may carry only the difference. Raises TooLarge.
         """
-        self.rows.edit(self._elements_first + page_key, row, is_page=True)
+        row_key = layout.page_row_key(self._physical_db, page_key)
+        if is_edit:
+            self.rows.edit(row_key, row, is_page=True)
+        else:
+            self.rows.put(row_key, row)
         if self.mirror is not None and page_key.startswith(self.mirror[0]):
-            self.rows.put(self._elements_first + self.mirror[1] + page_key[-8:], row)
+            self.rows.put(row_key[:2] + self.mirror[1] + page_key[-8:], row)
         name = page_key.decode("latin-1")
         if row is None:
             self.db_cache.drop(name)
@@ -706,12 +731,15 @@ class Keyspace:
         self._drop_pages(self.record_of(key))
 
     def _drop_pages(self, record: Record) -> None:
-        """If `record` holds a large collection or chunked string, delete its pages, at once or lazily.
+        """If `record` holds a large collection or long value, delete its pages, at once or lazily.
 
-        Cached copies of the pages stay until the cache evicts them.
+        Cached copies of pages stay until the cache evicts them. Long values below the key leave it at once.
         """
         if record.kind > STRING and (head := head_of(record.kind, record.value)):
             self.lazy_free.add(self._physical_db, head)
+            if head.values_count:
+                for _, number in head.children():
+                    self.db_cache.drop(page_row(head.prefix, number).decode("latin-1"))
 
     # -- many keys --------------------------------------------------------------------------
 
@@ -752,8 +780,8 @@ class Keyspace:
     def find_many(self, keys: Iterable[bytes], *, joins: bool = True) -> Iterator[Found]:
         """Return an iterator of (value, type, size) for `keys`, read from a snapshot taken now.
 
-        A missing key has the type ABSENT. The keys do not count as recently used. With `joins`, a string that
-        is stored in chunks is assembled, and returned as a STRING.
+        A missing key has the type ABSENT. The keys do not count as recently used. With `joins`, a long string
+        is read too, and returned as a STRING.
         """
         look_up = self.scans().view(self.db_cache, self.index, joins=joins)
 
@@ -798,7 +826,7 @@ class Keyspace:
         self.db = self._db
 
     def flush_db(self) -> None:
-        tables = (layout.KEYS, layout.ELEMENTS, layout.EXPIRES, layout.FIELDS, layout.LAZY_FREE)
+        tables = (layout.KEYS, *layout.PAGE_TABLES, layout.EXPIRES, layout.FIELDS, layout.LAZY_FREE)
         self._flush([layout.db_range(table, self._physical_db) for table in tables])
         self.rows.put(layout.counts_row(self._physical_db), None)
         self.sizes.clear_selected()
@@ -964,9 +992,9 @@ class Keyspace:
     def put_row(self, row_key: bytes, row: bytes | None) -> None:
         """Store an already encoded row of the selected database, or delete it if `row` is None.
 
-        Slot migration uses this for rows of the tables `keys`, `elements` and `lazy free`. It updates the
-        expiry indexes, the counters, the sizes and the cache. It reports no event, and leaves a key's pages
-        alone.
+        Slot migration uses this for rows of the tables `keys`, `elements`, `long` and `lazy free`. It updates
+        the expiry indexes, the counters, the sizes and the cache. It reports no event, and leaves a key's
+        pages alone.
         """
         assert row_key[1] == self._physical_db, "the row is of another database"
         if row_key[0] == layout.KEYS:

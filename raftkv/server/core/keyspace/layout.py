@@ -2,11 +2,11 @@
 
 All numbers are big-endian, so rows are ordered by their fields:
 
-    keys      01 | db 1 | slot 2 | crc32 of the key 4 | key   ->  type 1 | expires_ms 8 | version 8 | value
-    elements  02 | db 1 | slot 2 | id 12 | number 8           ->  page or node of a large collection
-    expires   03 | db 1 | expires_ms 8 | slot 2 | crc32 4 | key  ->  (empty)
-    counts    04 | db 1                                       ->  a `KeyCount`, as an array in MessagePack
-    db map    05 | database 1                                 ->  db 1
+    long      01 | db 1 | slot 2 | id 12 | number 8           ->  a long value or page; see `pages`
+    keys      02 | db 1 | slot 2 | crc32 of the key 4 | key   ->  type 1 | expires_ms 8 | version 8 | value
+    elements  03 | db 1 | slot 2 | id 12 | number 8           ->  page or node of a large collection
+    expires   04 | db 1 | expires_ms 8 | slot 2 | crc32 4 | key  ->  (empty)
+    counts    05 | db 1                                       ->  a `KeyCount`, as an array in MessagePack
     scripts   06 | kind 1 | digest or cell                    ->  Lua scripts; see `stored_scripts`
     functions 07 | kind 1 | name                              ->  Lua libraries; see `stored_functions`
     fields    08 | db 1 | expires_ms 8 | slot 2 | crc32 4 | key  ->  (empty)
@@ -19,9 +19,14 @@ All numbers are big-endian, so rows are ordered by their fields:
     import    0a | 05                                         ->  the running import; see `rdb.imports`
     lazy free 0b | db 1 | slot 2 | id 12                      ->  rows of a deleted collection; see `pages`
     last id   0c                                              ->  id 12
+    db map    0d | database 1                                 ->  db 1
 
-A renamed collection keeps its `elements` rows, with the slot of its first key. In a sharded database 0,
-`sharding.state.relocation` moves them to the slot of its current key.
+The rows of one id are in `long` if their number is negative, and otherwise in `elements`. RocksDB reads whole
+blocks, and ends a block only after the row that fills it. So a short row directly before a long one is as
+slow to read as the long one. That is why long rows have their own table, and why it comes first.
+
+A renamed key keeps its `long` and `elements` rows, with the slot of its first name. In a sharded database 0,
+`sharding.state.relocation` moves them to the slot of its current name.
 
 `db` is the physical database, which equals the client's database unless that has a `db map` row. So SWAPDB
 moves no keys. No value names a physical database, so rows can be copied to another one. Table 00 belongs to
@@ -49,11 +54,11 @@ from msgspec import msgpack
 
 from raftkv.server.core.keyspace.slots import slot_of
 
-KEYS: Final = 0x01
-ELEMENTS: Final = 0x02
-EXPIRES: Final = 0x03
-COUNTS: Final = 0x04
-DB_MAP: Final = 0x05
+LONG: Final = 0x01
+KEYS: Final = 0x02
+ELEMENTS: Final = 0x03
+EXPIRES: Final = 0x04
+COUNTS: Final = 0x05
 SCRIPTS: Final = 0x06
 FUNCTIONS: Final = 0x07
 FIELDS: Final = 0x08
@@ -61,9 +66,14 @@ SLOTS: Final = 0x09
 USERS: Final = 0x0A
 LAZY_FREE: Final = 0x0B
 LAST_ID: Final = 0x0C
+DB_MAP: Final = 0x0D
+
+#: The tables with the rows that a key has besides its own.
+PAGE_TABLES: Final = (ELEMENTS, LONG)
 
 VERSION_OFFSET_ROW: Final = b"\x00version-offset"
 
+KEYS_FIRST: Final = bytes((KEYS,))
 DB_MAP_FIRST: Final = bytes((DB_MAP,))
 SCRIPTS_FIRST: Final = bytes((SCRIPTS,))
 SCRIPTS_END: Final = bytes((SCRIPTS + 1,))
@@ -86,14 +96,15 @@ LAZY_FREE_END: Final = bytes((LAZY_FREE + 1,))
 LAST_ID_ROW: Final = bytes((LAST_ID,))
 
 #: The range [first, end) of all tables with data. RAFT DIGEST covers it.
-DATA_FIRST: Final = bytes((KEYS,))
-DATA_END: Final = bytes((LAST_ID + 1,))
+DATA_FIRST: Final = bytes((LONG,))
+DATA_END: Final = bytes((DB_MAP + 1,))
 #: What FLUSHALL deletes. The few `db map` rows are deleted one by one, so listeners learn which there were.
 FLUSHED: Final = (
-    (DATA_FIRST, DB_MAP_FIRST),
-    (DB_MAP_FIRST, SCRIPTS_FIRST),
+    (KEYS_FIRST, SCRIPTS_FIRST),
+    (DATA_FIRST, KEYS_FIRST),
     (bytes((FIELDS,)), bytes((FIELDS + 1,))),
-    (LAZY_FREE_FIRST, DATA_END),
+    (LAZY_FREE_FIRST, DB_MAP_FIRST),
+    (DB_MAP_FIRST, DATA_END),
 )
 
 #: Type bytes. ABSENT is never stored: it stands for a missing row. All above STRING may have pages.
@@ -104,9 +115,8 @@ LIST: Final = 3
 SET: Final = 4
 SORTED_SET: Final = 5
 STREAM: Final = 6
-#: A string in chunks. To clients it is a string like any other.
+#: A string in a row of its own, or in chunks. To clients it is a string like any other.
 LONG_STRING: Final = 7
-#: A JSON document. It never has pages.
 JSON: Final = 8
 
 #: The string in which ONCE keeps a reply begins with these bytes.
@@ -137,12 +147,12 @@ def key_row(db: int, key: bytes) -> bytes:
     return _KEY_PREFIX.pack(KEYS, db, slot_of(key), crc32(key)) + key
 
 
-def elements_first(db: int) -> bytes:
-    """Return the row key prefix of all collection pages in the physical database `db`.
+def page_row_key(db: int, page_key: bytes) -> bytes:
+    """Return the RocksDB key of a page, node or long value in the physical database `db`.
 
-    The rest of such a row key is called the page key.
+    `page_key` is the part after the table and the database: the slot, the id and the number.
     """
-    return bytes((ELEMENTS, db))
+    return b"%c%c%b" % (LONG if page_key[-8] else ELEMENTS, db, page_key)
 
 
 def pages_prefix(key: bytes, collection_id: bytes) -> bytes:

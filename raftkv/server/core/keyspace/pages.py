@@ -1,4 +1,4 @@
-"""The stored form of hashes, lists, sets and sorted sets, and the removal of deleted ones.
+"""The stored form of collections and long values, and the removal of deleted ones.
 
 A collection keeps its elements in pages, encoded as MessagePack. A small one has a single page, in the row of
 its key. A large one is a B+ tree (see `types.btree`), whose pages and nodes are `elements` rows:
@@ -14,15 +14,26 @@ its key. A large one is a B+ tree (see `types.btree`), whose pages and nodes are
     sorted set   map of member to score           hash of the member
                  array of score 8 | member        bytes; only large sorted sets store this second tree
     stream       see `streams`
-    long string  see `ChunksHead`
 
 In a hash, a field that expires maps to the array [value, expires_ms]. A hash with such a field has EXPIRING
 set in its first byte, which is followed by the earliest of these times in 8 bytes. If it is large, it has a
 second tree, ordered by bytes. Its pages are arrays of expires_ms 8 | digest of the field 16.
+
+Data above `SHORT_BYTES_MAX` gets a `long` row, so that only the commands that need the data read or write it.
+Such a row has a negative number, and belongs to a `Head` like a page:
+
+    long row                      what refers to it
+    ---------------------------   -----------------------------------------------------
+    a string or JSON text         the `StringHead` in the key's row
+    the value of a hash field     a `Reference` in place of the value, in the field's page
+    a page with one long element  its parent node, as for any page
+
+A hash with a reference has a `Head` even if it has only one page. That page is then its only root.
 """
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
@@ -49,6 +60,17 @@ ENCODINGS: Final = (
     b"listpackex",
 )
 LISTPACK, HASHTABLE, INTSET, QUICKLIST, SKIPLIST, STREAM_ENCODING, RAW, LISTPACK_EX = range(8)
+
+#: A longer value or page gets a `long` row. Up to here, a second row costs more than copying the bytes.
+SHORT_BYTES_MAX: Final = 16 << 10
+#: The number of the row with a whole string or JSON text.
+WHOLE_NUMBER: Final = -1
+#: The height of a long value in a tree. It is below the pages, which have the height 0.
+VALUE_HEIGHT: Final = -1
+
+#: Stands for the long value of a hash field. Its data is the number of the value's row 8 | length 8.
+Reference = msgspec.msgpack.Ext
+_REFERENCE: Final = struct.Struct(">qQ")
 
 CHUNK_BYTES: Final = 4096
 EMPTY_CHUNK: Final = bytes(CHUNK_BYTES)
@@ -80,31 +102,45 @@ class Head(msgspec.Struct, array_like=True, gc=False):
 
     #: The slot and id with which the keys of its pages and nodes begin. Empty until the collection is saved.
     prefix: bytes = b""
-    #: Number of the newest page or node. Numbers begin with 1. A deleted row's number is not reused.
+    #: Number of the newest row, without its sign. Numbers begin with 1. A deleted row's number is not reused.
     last_number: int = 0
-    #: Total size of the pages.
+    #: Total size of the pages and long values.
     size_bytes: int = 0
-    #: Size of the largest page that a single long element has ever filled, or 0.
+    #: Size of the largest row that a single long element has ever filled, or 0.
     longest_bytes: int = 0
     #: For each tree its root, or its only page.
     roots: list[Node | bytes] = msgspec.field(default_factory=list)
+    #: Number of long values, which are rows below the pages.
+    values_count: int = 0
+
+    @property
+    def lowest_height(self) -> int:
+        """The height of the rows that refer to no others."""
+        return VALUE_HEIGHT if self.values_count else 0
 
     def children(self) -> list[tuple[int, int]]:
-        """Return (height, number) for each node or page directly below the roots. Pages have height 0."""
+        """Return (height, number) for each row directly below the roots."""
+        if self.values_count and isinstance(page := self.roots[0], bytes):
+            return children_in(page, 0)
         return children_of(*self.roots)
 
 
-class ChunksHead(Head):
-    """The metadata of a long string that is stored in chunks. `size_bytes` is the string's length.
+class StringHead(Head):
+    """The metadata of a long string or JSON text. `size_bytes` is its length.
 
-    Page n holds exactly `CHUNK_BYTES` of the string, from n * `CHUNK_BYTES` on. Chunks that have never held
-    anything but zeros have no row.
+    If `values_count` is 1, all of it is in the row `WHOLE_NUMBER`. Otherwise it is in chunks: page n holds
+    exactly `CHUNK_BYTES` of the string, from n * `CHUNK_BYTES` on. Chunks that have never held anything but
+    zeros have no row.
     """
 
     #: Bit n of this little-endian number is set if chunk n has a row.
     stored: bytes = b""
+    #: True if the string is whole, and begins with `layout.ONCE_MARK`.
+    has_once_mark: bool = False
 
     def children(self) -> list[tuple[int, int]]:
+        if self.values_count:
+            return [(VALUE_HEIGHT, WHOLE_NUMBER)]
         nonzero = ((offset, byte) for offset, byte in enumerate(self.stored) if byte)
         return [(0, 8 * offset + bit) for offset, byte in nonzero for bit in range(8) if byte >> bit & 1]
 
@@ -126,10 +162,18 @@ class ChunksHead(Head):
         return row
 
     def join(self, get: Callable[[bytes], bytes | None]) -> bytes:
-        """Assemble the whole string from its chunks. `get` reads a chunk by its page key."""
+        """Return the whole string. `get` reads a row by its page key."""
+        if self.values_count:
+            row = get(page_row(self.prefix, WHOLE_NUMBER))
+            assert row is not None, f"the value of {self.prefix.hex()} is missing"
+            return row
         last, rest_bytes = divmod(self.size_bytes, CHUNK_BYTES)
         chunks = [self.chunk(number, get) for number in range(last)]
         return b"".join([*chunks, self.chunk(last, get)[:rest_bytes]])
+
+    def packed(self) -> bytes:
+        """Return the value that the row of the string's key stores."""
+        return b"%c%b" % (LARGE | RAW, pack(self))
 
 
 class _HeadStart(msgspec.Struct, array_like=True, gc=False):
@@ -148,22 +192,48 @@ unpack: Final = msgspec.msgpack.Decoder().decode
 unpack_node: Final = msgspec.msgpack.Decoder(Node).decode
 _unpack_head: Final = msgspec.msgpack.Decoder(Head).decode
 _unpack_head_start: Final = msgspec.msgpack.Decoder(_HeadStart).decode
-_unpack_chunks: Final = msgspec.msgpack.Decoder(ChunksHead).decode
+_unpack_string_head: Final = msgspec.msgpack.Decoder(StringHead).decode
 
 
-def chunks_of(value: bytes) -> ChunksHead:
-    """Decode the metadata of a chunked string from `value`, the stored value of its key."""
-    return _unpack_chunks(value[1:])
+def string_head_of(value: bytes) -> StringHead:
+    """Decode the metadata of a long string or JSON text from `value`, the stored value of its key."""
+    return _unpack_string_head(value[1:])
 
 
 def head_of(kind: int, value: bytes) -> Head | None:
-    """Decode the metadata of a large collection or chunked string from the stored `value` of its key.
+    """Decode the metadata of a large collection or long string from the stored `value` of its key.
 
     `kind` is the key's type. Return None if the value has no separate pages.
     """
     if not has_pages(kind, value):
         return None
-    return chunks_of(value) if kind == layout.LONG_STRING else _unpack_head(body_of(value))
+    return (
+        string_head_of(value) if kind in (layout.LONG_STRING, layout.JSON) else _unpack_head(body_of(value))
+    )
+
+
+def has_once_mark(kind: int, value: bytes) -> bool:
+    """True if a key of the type `kind` with this stored `value` is a string in which ONCE keeps a reply."""
+    if kind == layout.LONG_STRING:
+        return string_head_of(value).has_once_mark
+    return kind == layout.STRING and value.startswith(layout.ONCE_MARK)
+
+
+def reference_to(number: int, length: int) -> Reference:
+    """Return what a hash's page stores for a value of `length` bytes, which is in the row `number`."""
+    return Reference(0, _REFERENCE.pack(number, length))
+
+
+def target_of(reference: Reference) -> tuple[int, int]:
+    """Return the row number and the length of the long value that `reference` stands for."""
+    number, length = _REFERENCE.unpack(reference.data)
+    return number, length
+
+
+def targets_in(page: dict[bytes, Any]) -> list[tuple[int, int]]:
+    """Return the row number and the length of each long value that the `page` of a hash refers to."""
+    values = [stored[0] if type(stored) is list else stored for stored in page.values()]
+    return [target_of(value) for value in values if type(value) is Reference]
 
 
 def paged_bytes_of(kind: int, value: bytes) -> int:
@@ -192,7 +262,7 @@ def first_expiry_of(kind: int, value: bytes) -> int:
 def has_pages(kind: int, value: bytes) -> bool:
     """True if a key of the type `kind` with this stored `value` keeps its data in separate rows.
 
-    Large collections, streams and chunked strings do.
+    Large collections, streams, and keys with long values do.
     """
     return kind == layout.LONG_STRING or (kind > layout.STRING and bool(value[0] & LARGE))
 
@@ -200,14 +270,23 @@ def has_pages(kind: int, value: bytes) -> bool:
 def page_row(prefix: bytes, number: int) -> bytes:
     """Return the key of the page or tree node `number`, in the collection whose keys begin with `prefix`.
 
-    The full row key also has the database's prefix, `layout.elements_first`, in front.
+    `layout.page_row_key` turns it into the full row key.
     """
-    return prefix + number.to_bytes(8)
+    return prefix + number.to_bytes(8, signed=True)
 
 
 def children_of(*nodes: Node | bytes) -> list[tuple[int, int]]:
     """Return (height, number) for each child of the tree `nodes`. Pages have height 0, and no children."""
     return [(node.height - 1, number) for node in nodes if type(node) is Node for number in node.numbers]
+
+
+def children_in(row: bytes, height: int) -> list[tuple[int, int]]:
+    """Return (height, number) for each row that an encoded node, or a page of a hash, refers to."""
+    if height:
+        return children_of(unpack_node(row))
+    page = unpack(row)
+    is_expiry_index = type(page) is list
+    return [] if is_expiry_index else [(VALUE_HEIGHT, number) for number, _ in targets_in(page)]
 
 
 def new_id(pending: WriteBatch, version: int) -> bytes:
@@ -221,9 +300,9 @@ def new_id(pending: WriteBatch, version: int) -> bytes:
     return made
 
 
-def pages_of_lazy_free(row_key: bytes) -> bytes:
-    """Return the row key prefix of a deleted collection's pages, given its row in the lazy free queue."""
-    return bytes((layout.ELEMENTS,)) + row_key[1:]
+def child_row_key(queued_key: bytes, number: int) -> bytes:
+    """Return the key of the row `number` of a deleted collection, given its key in the lazy free queue."""
+    return layout.page_row_key(queued_key[1], page_row(queued_key[2:], number))
 
 
 class LazyFreeQueue:
@@ -231,6 +310,8 @@ class LazyFreeQueue:
 
     DEL only adds a row to the queue. Later entries `clear` a part of the pages each.
     Range deletes would be simpler, but each one slows all later reads.
+
+    A row of the queue has `Head.lowest_height`, and the (height, number) of each subtree that is left.
     """
 
     def __init__(self, pending: WriteBatch, ownership: Ownership | None = None) -> None:
@@ -245,14 +326,15 @@ class LazyFreeQueue:
         If the value has only a few pages or chunks, delete them at once.
         """
         children = head.children()
-        has_many_chunks = type(head) is ChunksHead and len(children) * CHUNK_BYTES > _LOW_TREE_BYTES
-        if has_many_chunks or any(height for height, _ in children):
-            row_key = bytes((layout.LAZY_FREE, physical_db)) + head.prefix
-            self._rows.put(row_key, pack(children))
+        has_many_chunks = type(head) is StringHead and len(children) * CHUNK_BYTES > _LOW_TREE_BYTES
+        row_key = bytes((layout.LAZY_FREE, physical_db)) + head.prefix
+        lowest_height = head.lowest_height
+        if has_many_chunks or any(height > lowest_height for height, _ in children):
+            self._rows.put(row_key, pack((lowest_height, children)))
             self.rewind(row_key)
         else:
             for _, number in children:
-                self._rows.put(page_row(layout.elements_first(physical_db) + head.prefix, number), None)
+                self._rows.put(child_row_key(row_key, number), None)
 
     def rewind(self, row_key: bytes) -> None:
         """Make the next scan of the queue start no later than `row_key`, where a row may have appeared."""
@@ -284,16 +366,15 @@ class LazyFreeQueue:
         if not self.has_any():
             return
         for row_key, row in self._scan():
-            prefix = pages_of_lazy_free(row_key)
-            children = unpack(row)
+            lowest_height, children = unpack(row)
             while children and count > 0:
                 height, number = children.pop()
-                child_key = page_row(prefix, number)
-                if height and (node := self._rows.get(child_key)):
-                    children += children_of(unpack_node(node))
-                    count -= len(node) // _NODE_BYTES
+                child_key = child_row_key(row_key, number)
+                if height > lowest_height and (child := self._rows.get(child_key)):
+                    children += children_in(child, height)
+                    count -= len(child) // _NODE_BYTES
                 self._rows.put(child_key, None)
                 count -= 1
-            self._rows.edit(row_key, pack(children) if children else None)
+            self._rows.edit(row_key, pack((lowest_height, children)) if children else None)
             if count <= 0:
                 return

@@ -11,7 +11,7 @@ from raftkv.server.core.keyspace import layout
 from raftkv.server.core.keyspace.cache import BUCKET_MASK, DatabaseCache
 from raftkv.server.core.keyspace.layout import ABSENT, Found, key_of, slot_and_hash_of, unpack_value
 from raftkv.server.core.keyspace.ownership import Ownership
-from raftkv.server.core.keyspace.pages import chunks_of
+from raftkv.server.core.keyspace.pages import string_head_of
 from raftkv.server.core.keyspace.slots import SLOT_COUNT
 
 
@@ -28,11 +28,13 @@ class KeyScans:
         """Return a function that looks up a key's (value, type, size) in a snapshot taken now.
 
         The function uses the records of `db_cache` that are not newer than the log entry `index`. With
-        `joins`, it assembles strings that are stored in chunks.
+        `joins`, it also reads the rows of long strings.
         """
         find = self.pending.view()
         buckets = db_cache.buckets
-        elements_first = layout.elements_first(self.physical_db)
+
+        def get_page(page_key: bytes) -> bytes | None:
+            return find(layout.page_row_key(self.physical_db, page_key))
 
         def look_up(key: bytes) -> Found:
             record = buckets[hash(key) & BUCKET_MASK].get(key)
@@ -49,7 +51,7 @@ class KeyScans:
                 return b"", ABSENT, len(key) + len(value)
             if kind == layout.LONG_STRING and joins:
                 kind = layout.STRING
-                value = chunks_of(value).join(lambda page_key: find(elements_first + page_key))
+                value = string_head_of(value).join(get_page)
             return value, kind, len(key) + len(value)
 
         return look_up

@@ -24,7 +24,18 @@ from typing import Any, Final
 
 from raftkv.engine.storage.overlay import ROW_BYTES
 from raftkv.server.core.keyspace.keyspace import Keyspace
-from raftkv.server.core.keyspace.pages import Head, Node, pack, page_row, unpack, unpack_node
+from raftkv.server.core.keyspace.pages import (
+    SHORT_BYTES_MAX,
+    Head,
+    Node,
+    Reference,
+    pack,
+    page_row,
+    reference_to,
+    target_of,
+    unpack,
+    unpack_node,
+)
 
 # The next six limits are not Final, so that tests can lower them in the compiled build too.
 #: Limits of a small collection, whose only page is stored in the key's row.
@@ -107,9 +118,24 @@ class TreeRows:
             node = self._decoded[number] = unpack_node(row)
         return node
 
-    def new_number(self) -> int:
+    def new_number(self, size_bytes: int = 0) -> int:
+        """Return an unused number for a node, or for a page or value of `size_bytes`."""
         self.head.last_number += 1
-        return self.head.last_number
+        return -self.head.last_number if size_bytes > SHORT_BYTES_MAX else self.head.last_number
+
+    def add_value(self, value: bytes) -> Reference:
+        """Give the long `value` of a hash field a row, and return its reference. Raises TooLarge, TooSlow."""
+        number = self.new_number(len(value))
+        self.put_page(number, value)
+        self.head.values_count += 1
+        return reference_to(number, len(value))
+
+    def remove_value(self, reference: Reference) -> None:
+        """Delete the row of a hash field's long value, without reading it. Raises TooLarge, TooSlow."""
+        number, length = target_of(reference)
+        self.put_page(number, None)
+        self.head.values_count -= 1
+        self.head.size_bytes -= length
 
     def put_page(self, number: int, row: bytes | None) -> None:
         """Buffer `row` as the new content of the B+ tree page `number`. None deletes the page.
@@ -187,6 +213,12 @@ class Tree:
             self.root = root
             self._number = 0
             self.count = sum(root.counts)
+
+    def open_rows(self) -> TreeRows:
+        """Return `rows`. A collection that has had no rows besides that of its key gets a new `Head`."""
+        if self.rows is None:
+            self.rows = TreeRows(self._keyspace, Head())
+        return self.rows
 
     # -- finding ----------------------------------------------------------------------------
 
@@ -318,6 +350,25 @@ class Tree:
             return SMALL_BYTES_MAX - len(self.row), SMALL_COUNT_MAX - len(self.page)
         return PAGE_BYTES_MAX - len(self.row), PAGE_COUNT_MAX - len(self.page)
 
+    def maybe_push_beside_long(self, element: bytes, separator: bytes | None, is_left: bool) -> bool:
+        """If the page at one end is long, put `element` into a new page beyond it, and return True.
+
+        The long page is not read. `separator` lies between the two pages. Raises TooLarge, TooSlow.
+        """
+        self.flush()
+        rows = self.rows
+        if self.root is None or rows is None:
+            return False
+        path, number, parent, _, _ = self._find_parent(rows, 0 if is_left else self.count, True)
+        position = 0 if is_left else len(parent.separators)
+        if (outermost := parent.numbers[position]) > 0:
+            return False
+        self._path = [*path, (number, parent, position)]
+        self.count += 1
+        pages = [[element], outermost] if is_left else [outermost, [element]]
+        self._replace(rows, position, position + 1, pages, [separator])
+        return True
+
     def remove_some(self, first: int, end: int, *, backwards: bool = False) -> list[bytes]:
         """Remove and return elements of the ranks [first, end), but only from one page.
 
@@ -367,7 +418,7 @@ class Tree:
             child = numbers[position]
             count_before = counts[position]
             # `page_row` without a call.
-            page_key = prefix + child.to_bytes(8)
+            page_key = prefix + child.to_bytes(8, signed=True)
             held = changed.get(child)
             before = held or keyspace.get_page(page_key)
             row, count, result = edit(before, count_before, argument)
@@ -434,9 +485,9 @@ class Tree:
         if self.root is None and len(row) <= SMALL_BYTES_MAX and count <= SMALL_COUNT_MAX:
             self.row = row
             return
-        rows = self.rows = self.rows or TreeRows(self._keyspace, Head())
+        rows = self.rows or self.open_rows()
         if self.root is None:
-            self._number = rows.new_number()
+            self._number = rows.new_number(len(row) if count == 1 else 0)
             self.row = b""
             self.root = Node(1, [self._number], [count], [])
             self._path = [(0, self.root, 0)]
@@ -452,7 +503,12 @@ class Tree:
             self._replace(rows, first, first + 1, [], [])
         elif count > PAGE_COUNT_MAX or (len(row) > PAGE_BYTES_MAX and count > 1):
             pages, between = _cut_page(page, self._order, self._edge())
+            if self._number < 0 and len(long_page := unpack(self.row)) == 1 and long_page in pages:
+                pages[pages.index(long_page)] = self._number  # its row stays as it is
+                rows.head.size_bytes += len(self.row)
             self._replace(rows, first, first + 1, pages, between)
+        elif (len(row) > SHORT_BYTES_MAX) != (self._number < 0):  # it belongs into the other table now
+            self._replace(rows, first, first + 1, [page], [])
         elif not (is_tiny and self._maybe_join(rows, row)):
             self.row = row
             rows.put_page(self._number, row)
@@ -478,7 +534,7 @@ class Tree:
         if self._edge() or not parent.separators:
             return False
         other = position - 1 if position else 1
-        if 4 * (len(self.page) + parent.counts[other]) > 3 * PAGE_COUNT_MAX:
+        if parent.numbers[other] < 0 or 4 * (len(self.page) + parent.counts[other]) > 3 * PAGE_COUNT_MAX:
             return False
         other_row = rows.page(parent.numbers[other])
         if 4 * (len(row) + len(other_row)) > 3 * PAGE_BYTES_MAX:
@@ -492,7 +548,8 @@ class Tree:
     def _replace(self, rows: TreeRows, first: int, end: int, pages: list[Page], between: list[Any]) -> None:
         """Replace the children [first, end) of the current page's parent by `pages`, and rebalance the tree.
 
-        `between` are the separator keys between the new pages.
+        `between` are the separator keys between the new pages. A number among `pages` stands for one of the
+        old children, which has a single element and is kept.
         """
         self._number = 0
         children: list[Any] = pages
@@ -519,7 +576,7 @@ class Tree:
         if not root.numbers:
             self.row = pack(self.page)
             self.root = None
-        elif len(root.numbers) == root.height == 1:
+        elif len(root.numbers) == root.height == 1 and root.numbers[0] > 0:
             row = rows.page(root.numbers[0])
             if 2 * len(row) <= SMALL_BYTES_MAX:
                 rows.put_page(root.numbers[0], None)
@@ -556,20 +613,30 @@ def _splice(
 ) -> None:
     """Replace the children [first, end) of the B+ tree `node` by `children`, and record them in `rows`.
 
-    `between` are the separator keys between the new children.
+    `between` are the separator keys between the new children. A child that is a number keeps its row.
     """
-    numbers = node.numbers[first:end]
-    while len(numbers) > len(children):
-        rows.put_page(numbers.pop(), None)
-    numbers += [rows.new_number() for _ in children[len(numbers) :]]
+    unused = [number for number in reversed(node.numbers[first:end]) if number not in children]
+    numbers = []
+    counts = []
+    for child in children:
+        if type(child) is int:
+            number = child
+            counts.append(1)
+        elif node.height == 1:
+            row = pack(child)
+            may_reuse = bool(unused) and unused[-1] > 0 and len(row) <= SHORT_BYTES_MAX
+            number = unused.pop() if may_reuse else rows.new_number(len(row))
+            rows.put_page(number, row)
+            counts.append(len(child))
+        else:
+            number = unused.pop() if unused else rows.new_number()
+            rows.changed[number] = child
+            counts.append(sum(child.counts))
+        numbers.append(number)
+    for number in unused:
+        rows.put_page(number, None)
     node.numbers[first:end] = numbers
-    if node.height == 1:
-        node.counts[first:end] = map(len, children)
-        for number, page in zip(numbers, children, strict=True):
-            rows.put_page(number, pack(page))
-    else:
-        node.counts[first:end] = [sum(child.counts) for child in children]
-        rows.changed.update(zip(numbers, children, strict=True))
+    node.counts[first:end] = counts
     if children:
         node.separators[first : end - 1] = between
     elif node.separators:

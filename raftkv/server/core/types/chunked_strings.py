@@ -1,20 +1,21 @@
 """Reads and changes parts of strings. A long string is cut into chunks when a part of it first changes.
 
-Later changes write only their chunks and the row of the key; see `pages.ChunksHead` for the format. Commands
-that replace the whole value, such as SET, store it in the row of the key again.
+Later changes write only their chunks and the row of the key; see `pages.StringHead` for the format. Commands
+that replace the whole value, such as SET, store it in one row again.
 """
 
 from __future__ import annotations
 
-from typing import Final
-
 from raftkv.server.core.keyspace.errors import WrongType
 from raftkv.server.core.keyspace.keyspace import KEEP_EXPIRY, Keyspace
 from raftkv.server.core.keyspace.layout import LONG_STRING, STRING
-from raftkv.server.core.keyspace.pages import CHUNK_BYTES, LARGE, RAW, ChunksHead, chunks_of, pack, page_row
-
-#: Longest string that stays in one row when a part of it changes.
-WHOLE_BYTES_MAX: Final = 16 << 10
+from raftkv.server.core.keyspace.pages import (
+    CHUNK_BYTES,
+    SHORT_BYTES_MAX,
+    StringHead,
+    page_row,
+    string_head_of,
+)
 
 
 class StringValue:
@@ -30,9 +31,9 @@ class StringValue:
         self._keyspace = keyspace
         self._key = key
         self.exists = record is not None
-        #: The content of a string that is in one row. A string in chunks has `_head` instead.
-        self._whole = record.value if record else b""
-        self._head = chunks_of(record.value) if record and record.kind == LONG_STRING else None
+        #: The content of a string that is in one row. For a long string, it is empty until it is needed.
+        self._whole = record.value if record and record.kind == STRING else b""
+        self._head = string_head_of(record.value) if record and record.kind == LONG_STRING else None
         self.length = self._head.size_bytes if self._head else len(self._whole)
         #: The chunks that `save` will write, by number.
         self.changed: dict[int, bytes] = {}
@@ -43,8 +44,8 @@ class StringValue:
         if first >= end:
             return b""
         self._keyspace.work += end - first
-        if self._head is None:
-            return self._whole[first:end]
+        if self._head is None or self._head.values_count:
+            return self._read_whole()[first:end]
         number, skipped = divmod(first, CHUNK_BYTES)
         numbers = range(number, (end - 1) // CHUNK_BYTES + 1)
         return b"".join(map(self._chunk, numbers))[skipped : skipped + end - first]
@@ -54,12 +55,13 @@ class StringValue:
         end = offset + len(part)
         self.length = max(self.length, end)
         self._keyspace.check_length(end)
-        if self._head is None:
-            if self.length <= WHOLE_BYTES_MAX:
+        if self._head is None or self._head.values_count:
+            if self.length <= SHORT_BYTES_MAX:
                 self._whole = b"".join((self._whole[:offset].ljust(offset, b"\0"), part, self._whole[end:]))
                 return
-            self._head = ChunksHead()
-            self.write(0, self._whole)
+            whole = self._read_whole()
+            self._head = StringHead()
+            self.write(0, whole)
         done = 0
         while done < len(part):
             number, skipped = divmod(offset + done, CHUNK_BYTES)
@@ -77,12 +79,19 @@ class StringValue:
         if head is None:
             keyspace.set_string(self._key, self._whole, KEEP_EXPIRY, is_edit=True)
             return
-        head.prefix = head.prefix or keyspace.new_prefix(self._key)
+        if not head.prefix:  # it has just been cut into chunks
+            keyspace.drop_pages_of(self._key)
+            head.prefix = keyspace.new_prefix(self._key)
         head.size_bytes = self.length
         keyspace.lazy_free.make_room(head.add(self.changed) * CHUNK_BYTES)
         for number, row in self.changed.items():
             keyspace.put_page(page_row(head.prefix, number), row)
-        keyspace.set_collection(self._key, LONG_STRING, bytes((LARGE | RAW,)) + pack(head), KEEP_EXPIRY)
+        keyspace.set_collection(self._key, LONG_STRING, head.packed(), KEEP_EXPIRY)
+
+    def _read_whole(self) -> bytes:
+        if self._head is not None and not self._whole:
+            self._whole = self._head.join(self._keyspace.get_page)
+        return self._whole
 
     def _chunk(self, number: int) -> bytes:
         assert self._head is not None, "the string is in one row"

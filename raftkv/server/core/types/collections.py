@@ -17,7 +17,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
 from itertools import chain, islice, repeat
-from operator import itemgetter
+from operator import itemgetter, length_hint
 from typing import Any, ClassVar, Final, Generic, Self, TypeVar
 
 from raftkv.engine.storage.overlay import ROW_BYTES
@@ -34,16 +34,18 @@ from raftkv.server.core.keyspace.pages import (
     LISTPACK,
     LISTPACK_EX,
     QUICKLIST,
+    SHORT_BYTES_MAX,
     SKIPLIST,
     Head,
     Node,
+    Reference,
     body_of,
-    children_of,
+    children_in,
     first_expiry_of,
     head_of,
     pack,
     page_row,
-    unpack_node,
+    target_of,
     with_head,
 )
 from raftkv.server.core.keyspace.records import Record
@@ -72,7 +74,7 @@ _INTSET_MEMBERS_MAX: Final = 512
 
 #: Fewer elements than this are not worth a `Tree.patch`.
 _PATCHED_MIN: Final = 4
-#: `Keyspace.work` after which `Hash.remove_due` stops, because values may be long.
+#: `Keyspace.work` after which `Hash.remove_due` stops, because pages may be long.
 _REMOVAL_WORK_MAX: Final = 4 << 20
 
 _V = TypeVar("_V")
@@ -171,10 +173,10 @@ class Collection:
         self.flush()
         if tree.rows is not None:
             tree.rows.save(self._key)
-        if tree.root is None or tree.rows is None:
+        if tree.rows is None or (tree.root is None and not tree.rows.head.values_count):
             value = self._header(0) + tree.row
         else:
-            tree.rows.head.roots = self._roots(tree.root)
+            tree.rows.head.roots = [tree.row] if tree.root is None else self._roots(tree.root)
             value = self._header(LARGE) + pack(tree.rows.head)
         keyspace.set_collection(self._key, self.KIND, value, KEEP_EXPIRY)  # its old pages are deleted already
         if not tree.count:
@@ -221,16 +223,21 @@ class NamedElements(Collection, Generic[_V]):
         page: dict[bytes, _V] = tree.page if tree.root is None else tree.seek(hash_of(name))
         return page.get(name)
 
+    def peek(self, name: bytes) -> Any:
+        """Like `get`, but return the `Reference` of a hash field's long value, instead of reading it."""
+        tree = self.tree
+        return (tree.page if tree.root is None else tree.seek(hash_of(name))).get(name)
+
     def set(self, name: bytes, value: _V) -> bool:
         """Set an element's value. Return True if the element is new."""
-        before = self.get(name)
+        before = self.peek(name)
         self.replace(name, before, value)
         return before is None
 
     def replace(self, name: bytes, before: _V | None, value: _V) -> None:
         """Set the field or member `name` to `value`, without looking it up again.
 
-        Call this directly after `get(name)`, and pass the result of that call as `before`.
+        Call this directly after `get(name)`, or `peek(name)` for a hash, and pass the result as `before`.
         """
         self.tree.page[name] = value
         self.tree.changed(before is None)
@@ -369,12 +376,15 @@ def field_expiries(page: dict[bytes, Any]) -> dict[bytes, int]:
     return {name: stored[1] for name, stored in page.items() if type(stored) is list}
 
 
-class Hash(NamedElements[bytes]):
+class Hash(NamedElements[Any]):
     """A Redis hash: fields with values, which may expire. `keyspace.pages` has their stored form.
 
     A field is due if it had expired when the hash was opened. It stays in its page until `remove_due` or a
     write to it, but all methods except `at` treat it as missing. So no command has to wait for the removal,
     however many fields expire at once. The key exists until its last field is removed.
+
+    A long value has a row of its own. `get`, `at` and the methods that return pages read that row. `peek`,
+    `scan`, and the methods that return old values give its `Reference` instead, which `load` resolves.
     """
 
     __slots__ = (
@@ -382,6 +392,7 @@ class Hash(NamedElements[bytes]):
         "_expired_count",
         "_has_ended",
         "_now_ms",
+        "_skips_long_values",
         "_toggled",
         "due_count",
         "first_expiry_ms",
@@ -409,10 +420,11 @@ class Hash(NamedElements[bytes]):
         #: removes.
         self._entries: Tree | None = None
         self._toggled: list[bytes] = []
+        self._skips_long_values = False
         if not self._value[0] & EXPIRING:
             return
         self.first_expiry_ms = first_expiry_of(layout.HASH, self._value)
-        if (rows := self.tree.rows) is not None:
+        if (rows := self.tree.rows) is not None and self.tree.root is not None:
             self._entries = Tree(keyspace, BY_BYTES, rows.head.roots[1], rows)
         self.due_count = self._count_due(self._now_ms)
         self._has_ended = self.due_count == self.tree.count
@@ -431,6 +443,22 @@ class Hash(NamedElements[bytes]):
     def __len__(self) -> int:
         return self.tree.count - self.due_count
 
+    @property
+    def is_plain(self) -> bool:
+        """True if the pages map each field directly to its value: none expires, and no value is long."""
+        rows = self.tree.rows
+        return not self.first_expiry_ms and (rows is None or not rows.head.values_count)
+
+    def skip_long_values(self) -> None:
+        """Return long values as empty strings from now on, because the caller needs only the names."""
+        self._skips_long_values = True
+
+    def load(self, value: Any) -> Any:
+        """Return the long value if `value` is a `Reference`, and otherwise `value` itself. Raises TooSlow."""
+        if type(value) is not Reference:
+            return value
+        return b"" if self._skips_long_values else self.tree.open_rows().page(target_of(value)[0])
+
     def _is_due(self, stored: Any) -> bool:
         return type(stored) is list and stored[1] <= self._now_ms
 
@@ -442,31 +470,42 @@ class Hash(NamedElements[bytes]):
         return NamedElements.get(self, name)
 
     def get(self, name: bytes) -> bytes | None:
-        if self.first_expiry_ms:
-            return self.get_with_expiry(name)[0]
         tree = self.tree  # `_stored` without a call
-        page: dict[bytes, bytes] = tree.page if tree.root is None else tree.seek(hash_of(name))
-        return page.get(name)
+        stored = (tree.page if tree.root is None else tree.seek(hash_of(name))).get(name)
+        if stored is None or type(stored) is bytes:
+            return stored
+        value: bytes | None = self.load(self.peek(name))
+        return value
 
-    def get_with_expiry(self, name: bytes) -> tuple[bytes | None, int]:
-        """Return a field's value, or None if it is missing, and its expiry, where 0 means never."""
+    def peek(self, name: bytes) -> Any:
+        tree = self.tree  # `_stored` without a call
+        stored = (tree.page if tree.root is None else tree.seek(hash_of(name))).get(name)
+        if type(stored) is not list:
+            return stored
+        return None if self._is_due(stored) else stored[0]
+
+    def peek_with_expiry(self, name: bytes) -> tuple[Any, int]:
+        """Return a field's value or `Reference`, or None if it is missing, and its expiry (0 for never)."""
         stored = self._stored(name)
         if type(stored) is not list:
             return stored, 0
         return (None, 0) if self._is_due(stored) else (stored[0], stored[1])
 
-    def replace(self, name: bytes, before: bytes | None, value: bytes) -> None:
-        """Set a field to `value`, right after `get` has returned `before` for it.
+    def replace(self, name: bytes, before: Any, value: bytes) -> None:
+        """Set a field to `value`, right after `peek` has returned `before` for it.
 
         Like HSET, this removes the field's expiry.
         """
         if self.first_expiry_ms:
             self.set_with_expiry(name, value, 0)
         else:
-            self._put(name, value, value, before is None)
+            self._put(name, before, value, 0)
 
-    def set_with_expiry(self, name: bytes, value: bytes, expires_ms: int) -> None:
-        """Set a field's value and its expiry, which must be in the future, or 0 for never."""
+    def set_with_expiry(self, name: bytes, value: Any, expires_ms: int) -> None:
+        """Set a field's value and its expiry, which must be in the future, or 0 for never.
+
+        To keep a long value, pass the field's own `Reference`.
+        """
         assert not 0 < expires_ms <= self._now_ms, "the field would be due"
         before = self._stored(name)
         self._forget_expiry(name, before)
@@ -478,28 +517,43 @@ class Hash(NamedElements[bytes]):
             self.first_expiry_ms = min(expires_ms, self.first_expiry_ms or expires_ms)
             if self._encoding == LISTPACK:
                 self._encoding = LISTPACK_EX
-        self._put(name, value, [value, expires_ms] if expires_ms else value, before is None)
+        self._put(name, before, value, expires_ms)
 
-    def _put(self, name: bytes, value: bytes, stored: Any, is_new: bool) -> None:
+    def _put(self, name: bytes, before: Any, value: Any, expires_ms: int) -> None:
         """Put the field `name` into the page that was just looked up, and update the hash's encoding.
 
-        `stored` is `value` itself, or [value, expires_ms] if the field expires.
+        `before` is the field's old content in that page, or None if the field is new.
         """
-        self.tree.page[name] = stored
-        self.tree.changed(is_new)
-        is_long = len(name) > LISTPACK_ELEMENT_BYTES_MAX or len(value) > LISTPACK_ELEMENT_BYTES_MAX
-        if is_long or self.tree.count > _LISTPACK_FIELDS_MAX:
+        tree = self.tree
+        if type(value) is not Reference:
+            if before is not None and type(before) is not bytes:
+                self._free_value(before)
+            if len(name) > LISTPACK_ELEMENT_BYTES_MAX or len(value) > LISTPACK_ELEMENT_BYTES_MAX:
+                self._encoding = HASHTABLE
+                if len(value) > SHORT_BYTES_MAX:
+                    value = tree.open_rows().add_value(value)
+        tree.page[name] = [value, expires_ms] if expires_ms else value
+        tree.changed(before is None)
+        if tree.count > _LISTPACK_FIELDS_MAX:
             self._encoding = HASHTABLE
 
-    def remove(self, name: bytes) -> bytes | None:
-        if (value := self.get(name)) is not None:
+    def _free_value(self, stored: Any) -> None:
+        """Delete the row of a field's value, if it has one. `stored` is the field's content in its page."""
+        value = stored[0] if type(stored) is list else stored
+        if type(value) is Reference:
+            self.tree.open_rows().remove_value(value)
+
+    def remove(self, name: bytes) -> Any:
+        if (value := self.peek(name)) is not None:
             self._remove_from_page([name])
         return value
 
     def _remove_from_page(self, names: list[bytes]) -> None:
         """Remove the fields `names`, which must all be in the page that was just looked up."""
         for name in names:
-            self._forget_expiry(name, self.tree.page.pop(name))
+            if type(stored := self.tree.page.pop(name)) is not bytes:
+                self._forget_expiry(name, stored)
+                self._free_value(stored)
         self.tree.changed(-len(names))
 
     def _forget_expiry(self, name: bytes, stored: Any) -> None:
@@ -542,13 +596,13 @@ class Hash(NamedElements[bytes]):
         if names := [name for name, expires_ms in field_expiries(page).items() if expires_ms <= self._now_ms]:
             self._remove_from_page(names)
 
-    def put_all(self, names: Sequence[bytes], values: Sequence[bytes | None]) -> list[bytes | None]:
-        if not self.first_expiry_ms:
+    def put_all(self, names: Sequence[bytes], values: Sequence[bytes | None]) -> list[Any]:
+        if self.is_plain and max(map(length_hint, values), default=0) <= SHORT_BYTES_MAX:
             return NamedElements.put_all(self, names, values)
-        found: list[bytes | None] = [None] * len(names)
+        found: list[Any] = [None] * len(names)
         for position in by_page(names):
             name = names[position]
-            found[position] = before = self.get(name)
+            found[position] = before = self.peek(name)
             if (value := values[position]) is None:
                 self.remove(name)
             else:
@@ -556,27 +610,58 @@ class Hash(NamedElements[bytes]):
         return found
 
     def pages(self) -> Iterator[dict[bytes, bytes]]:
-        return map(self._values_of, super().pages()) if self.first_expiry_ms else super().pages()
+        return super().pages() if self.is_plain else chain.from_iterable(map(self._parts_of, super().pages()))
+
+    def _parts_of(self, page: dict[bytes, Any]) -> Iterator[dict[bytes, bytes]]:
+        """Yield the live fields of a stored `page` with their values, at most one long one at a time."""
+        part: dict[bytes, bytes] = {}
+        for name, value in self._values_of(page).items():
+            if type(value) is Reference:
+                part[name] = self.load(value)
+                yield part
+                part = {}
+            else:
+                part[name] = value
+        yield part
 
     def pages_with_expiries(self) -> Iterator[list[tuple[bytes, bytes, int]]]:
         """Yield the live fields page by page, as (name, value, expiry time). An expiry of 0 means never."""
         for page in super().pages():
             expiries = field_expiries(page)
-            yield [(name, value, expiries.get(name, 0)) for name, value in self._values_of(page).items()]
+            for part in self._parts_of(page):
+                yield [(name, value, expiries.get(name, 0)) for name, value in part.items()]
 
-    def scan(self, cursor: int) -> tuple[dict[bytes, bytes], int]:
-        page, cursor = super().scan(cursor)
-        return self._values_of(page) if self.first_expiry_ms else page, cursor
+    def scan(self, cursor: int) -> tuple[dict[bytes, Any], int]:
+        """Return the fields of one page from `cursor` on, and the next cursor, which is 0 at the end.
+
+        The result ends after the first long value, because all values of a page may be too much for a reply.
+        """
+        tree = self.tree
+        if tree.rows is None or not tree.rows.head.values_count:
+            page, cursor = super().scan(cursor)
+            return self._values_of(page) if self.first_expiry_ms else page, cursor
+        live = self._values_of(tree.seek(cursor))
+        found: dict[bytes, Any] = {}
+        last_order = None
+        for order, name in _by_hash(list(live), live):
+            if last_order is not None and order > last_order:
+                return found, order
+            if order >= cursor:
+                found[name] = live[name]
+                if type(live[name]) is Reference:
+                    last_order = order
+        return found, tree.next_separator() or 0
 
     def at(self, rank: int) -> tuple[bytes, Any]:
         """Return the name and value of the field at position `rank`, in storage order.
 
         Expired fields that are not removed yet have a position too. Their value is returned as None.
         """
-        name, stored = super().at(rank)
-        return name, self._values_of({name: stored}).get(name)
+        page, position = self.tree.at(rank)
+        name = next(islice(page, position, None))
+        return name, self.load(self._values_of({name: page[name]}).get(name))
 
-    def _values_of(self, page: dict[bytes, Any]) -> dict[bytes, bytes]:
+    def _values_of(self, page: dict[bytes, Any]) -> dict[bytes, Any]:
         return {
             name: stored[0] if type(stored) is list else stored
             for name, stored in page.items()
@@ -870,6 +955,11 @@ class List(Collection):
         """Push `items[first:]` until the outermost page is full. Return the position of the next item."""
         tree = self.tree
         end = first + 1
+        has_long = tree.rows is not None and tree.rows.head.longest_bytes > SHORT_BYTES_MAX
+        if has_long and tree.maybe_push_beside_long(
+            items[first], self._separator_before(items[first]), is_left
+        ):
+            return end
         page, _ = tree.at(0 if is_left else tree.count)
         if end < len(items):
             room_bytes, room_count = tree.room()
@@ -884,6 +974,10 @@ class List(Collection):
             page += items[first:end]
         tree.changed(end - first)
         return end
+
+    def _separator_before(self, item: bytes) -> bytes | None:  # noqa: ARG002 - a stream uses it
+        """Return the separator in front of a page that begins with `item`. A list's nodes have none."""
+        return None
 
     def pop(self, count: int, *, is_left: bool) -> list[bytes]:
         """Pop and return up to `count` items from the left or right end.
@@ -946,8 +1040,8 @@ def copy_pages(keyspace: Keyspace, source: Record, new_key: bytes, *, to_db: int
         height, number = children.pop()
         row = keyspace.get_page(page_row(head.prefix, number))
         copied.put_page(number, row)
-        if height:
-            children += children_of(unpack_node(row))
+        if height > head.lowest_height:
+            children += children_in(row, height)
     with keyspace.selecting(to_db):
         keyspace.make_way(new_key, head.size_bytes)
         copied.save(new_key)

@@ -66,18 +66,23 @@ def small_page(kind: type[Collection], keyspace: Keyspace, key: bytes) -> btree.
     return None if record.value[0] >= EXPIRING else unpack(record.value[1:])
 
 
-def get_element(kind: type[NamedElements[Any]], keyspace: Keyspace, key: bytes, name: bytes) -> Any:
+def get_element(
+    kind: type[NamedElements[Any]], keyspace: Keyspace, key: bytes, name: bytes, peeks: bool = False
+) -> Any:
     """Return the value of a field or member, or None if it does not exist.
 
-    `kind` is the class of the collection at `key`. Raises WrongType, ReadsDueKey.
+    `kind` is the class of the collection at `key`. With `peeks`, a long value is not read, and the result is
+    its `Reference`. Raises WrongType, ReadsDueKey.
     """
     if key in keyspace.opened.by_key:
-        return kind.open(keyspace, key, flushes=False).get(name)
-    if (record := find_collection(kind, keyspace, key)) is None:
+        table = kind.open(keyspace, key, flushes=False)
+    elif (record := find_collection(kind, keyspace, key)) is None:
         return None
-    if record.value[0] >= EXPIRING:
-        return kind(keyspace, key, value=record.value).get(name)
-    return unpack(record.value[1:]).get(name)
+    elif record.value[0] >= EXPIRING:
+        table = kind(keyspace, key, value=record.value)
+    else:
+        return unpack(record.value[1:]).get(name)
+    return table.peek(name) if peeks else table.get(name)
 
 
 def set_element(
@@ -88,7 +93,7 @@ def set_element(
     value: Any,
     keeps_expiry: bool = False,
 ) -> Any:
-    """Set the value of a field or member. Return its old value, or None if it is new.
+    """Set the value of a field or member. Return its old value or `Reference`, or None if it is new.
 
     `kind` is the class of the collection at `key`. With `keeps_expiry`, a hash field keeps its expiry time.
     Raises WrongType, TooLarge.
@@ -97,7 +102,7 @@ def set_element(
         if keeps_expiry:
             return _update_field(Hash.open(keyspace, key, flushes=False), name, value)
         table = kind.open(keyspace, key, flushes=False)
-        before = table.get(name)
+        before = table.peek(name)
         if before != value or kind is Hash:
             table.replace(name, before, value)
             table.save()
@@ -126,13 +131,13 @@ def set_element(
     return _set_all(kind(keyspace, key), [name], [value])[0]
 
 
-def _update_field(fields: Hash, name: bytes, value: bytes) -> bytes | None:
-    """Set a field's value and keep its expiry. Return its old value."""
+def _update_field(fields: Hash, name: bytes, value: bytes) -> Any:
+    """Set a field's value and keep its expiry. Return its old value or `Reference`."""
     if fields.first_expiry_ms:
-        before, expires_ms = fields.get_with_expiry(name)
+        before, expires_ms = fields.peek_with_expiry(name)
         fields.set_with_expiry(name, value, expires_ms)
     else:
-        fields.replace(name, before := fields.get(name), value)
+        fields.replace(name, before := fields.peek(name), value)
     fields.save()
     return before
 

@@ -209,6 +209,9 @@ class Stream(List):
         self.counters.last_id = entries[-1][:ID_BYTES]
         self.counters.added_count = min(self.counters.added_count + len(entries), INT64_MAX)
 
+    def _separator_before(self, item: bytes) -> bytes | None:
+        return item[:ID_BYTES]
+
     def delete(self, entry_id: bytes) -> bool:
         """Delete an entry, as XDEL does. Return True if it existed."""
         if self.entries.remove(entry_id) is None:

@@ -31,7 +31,10 @@ _ROW_BYTES: Final = 64
 #: grows.
 LOG_BYTES: Final = 2 << 20
 #: The tables whose rows belong to a slot. The rows of expiry times follow from those of the keys.
-_TABLES: Final = (layout.KEYS, layout.ELEMENTS, layout.LAZY_FREE)
+_TABLES: Final = (layout.KEYS, layout.ELEMENTS, layout.LAZY_FREE, layout.LONG)
+#: Replaces the table `long` in sent row keys, so that long rows sort last. The target checks `maxmemory` when
+#: a key arrives, and must be able to refuse it before it has stored the key's data.
+_SENT_LONG: Final = 0xFE
 #: The value of `CopyPosition.cursor` once the scan has passed the last row of the slots.
 SCANNED: Final = b"\xff"
 
@@ -61,9 +64,9 @@ class _Flushed(Exception):
 
 
 def row_ranges(physical_db: int, slots: SlotRanges) -> list[Range]:
-    """Return the sorted RocksDB key ranges that hold the data of `slots` in the database `physical_db`.
+    """Return the RocksDB key ranges that hold the data of `slots` in the database `physical_db`.
 
-    The rows of the Redis keys come before the pages with their elements.
+    They are in the order of a move: the rows of the Redis keys come before their pages and long values.
     """
     prefixes = [bytes((table, physical_db)) for table in _TABLES]
     return [(each + first.to_bytes(2), each + end.to_bytes(2)) for each in prefixes for first, end in slots]
@@ -71,11 +74,11 @@ def row_ranges(physical_db: int, slots: SlotRanges) -> list[Range]:
 
 def with_db(short_key: bytes, physical_db: int) -> bytes:
     """Return the full row key for `short_key`, by inserting the database byte that a move leaves out."""
-    return short_key[:1] + bytes((physical_db,)) + short_key[1:]
+    return bytes((layout.LONG if short_key[0] == _SENT_LONG else short_key[0], physical_db)) + short_key[1:]
 
 
 def _without_db(row_key: bytes) -> bytes:
-    return row_key[:1] + row_key[2:]
+    return bytes((_SENT_LONG if row_key[0] == layout.LONG else row_key[0],)) + row_key[2:]
 
 
 def make_piece(
@@ -207,7 +210,6 @@ def _changed_keys(
 
 def _rows_from(stored: Keyspace, move: Move, cursor: bytes) -> Iterator[tuple[bytes, bytes]]:
     physical_db = stored.database_map.of(0)
-    lowest = with_db(cursor, physical_db) if cursor else b""
     for first, end in row_ranges(physical_db, move.slots):
-        if lowest < end:
-            yield from stored.rows.scan(max(first, lowest), end)
+        if cursor < _without_db(end):
+            yield from stored.rows.scan(with_db(max(_without_db(first), cursor), physical_db), end)

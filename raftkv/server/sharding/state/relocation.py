@@ -23,6 +23,7 @@ The values of the rows are MessagePack:
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
 from typing import Final
 
 from msgspec import Struct, msgpack
@@ -38,6 +39,7 @@ STEP_BYTES: Final = 256 << 10
 _ROW_BYTES: Final = 128
 #: Reading this many bytes costs as much as writing one.
 _READ_BYTES_PER_BYTE: Final = 16
+_NUMBER_MAX: Final = 1 << 55
 
 
 class Relocation(Struct, array_like=True):
@@ -48,7 +50,8 @@ class Relocation(Struct, array_like=True):
     checked_keys_count: int = 0
     copied_pages_count: int = 0
     #: The pages [next_number, end_number) of the current collection remain to be copied. Later pages reach
-    #: the copy through `Keyspace.mirror`, so a client that appends can't outrun the copying.
+    #: the copy through `Keyspace.mirror`, so a client that appends can't outrun the copying. Long rows come
+    #: first, because their numbers are negative.
     next_number: int = 0
     end_number: int = 0
     #: If the collection was deleted meanwhile: the pages of its copy are deleted up to this number.
@@ -118,7 +121,6 @@ class _Step:
         self._rows = keyspace.rows
         self._state = state
         self._physical_db = keyspace.database_map.of(0)
-        self._elements_first = layout.elements_first(self._physical_db)
         self.room_bytes = STEP_BYTES
 
     def scan(self, cursor: bytes) -> None:
@@ -137,8 +139,8 @@ class _Step:
 
     def begin_with(self, prefix: bytes, key: bytes) -> None:
         head = _head_with(prefix, self._keyspace.record_of(key)) or Head()
-        self._state.next_number = 0
-        self._state.deleted_number = 0
+        self._state.next_number = -head.last_number
+        self._state.deleted_number = -_NUMBER_MAX
         # The chunks of a long string are numbered by their offsets.
         self._state.end_number = max(head.last_number, head.size_bytes // CHUNK_BYTES) + 1
         self._rows.put(layout.STRAYS_FIRST + prefix, pack(key))
@@ -170,15 +172,11 @@ class _Step:
         Return True if all pages are copied.
         """
         state = self._state
-        old = self._elements_first + old_prefix
-        new = self._elements_first + new_prefix
-        for row_key, row in self._rows.scan(
-            page_row(old, state.next_number), page_row(old, state.end_number)
-        ):
-            state.next_number = int.from_bytes(row_key.removeprefix(old))
+        for row_key, row in self._rows_of(old_prefix, state.next_number, state.end_number):
+            state.next_number = int.from_bytes(row_key[-8:], signed=True)
             if self.room_bytes <= 0:
                 return False
-            self._rows.put(page_row(new, state.next_number), row)
+            self._rows.put(row_key[:2] + page_row(new_prefix, state.next_number), row)
             state.copied_pages_count += 1
             self.room_bytes -= _ROW_BYTES + len(row)
         return True
@@ -186,14 +184,23 @@ class _Step:
     def _delete_pages(self, prefix: bytes) -> bool:
         """Delete the pages under `prefix`, within this step's work budget. Return True if none are left."""
         state = self._state
-        first = self._elements_first + prefix
-        for row_key, row in self._rows.scan(page_row(first, state.deleted_number), layout.next_prefix(first)):
-            state.deleted_number = int.from_bytes(row_key.removeprefix(first))
+        for row_key, row in self._rows_of(prefix, state.deleted_number, _NUMBER_MAX):
+            state.deleted_number = int.from_bytes(row_key[-8:], signed=True)
             if self.room_bytes <= 0:
                 return False
             self._rows.put(row_key, None)
             self.room_bytes -= _ROW_BYTES + len(row) // _READ_BYTES_PER_BYTE
         return True
+
+    def _rows_of(self, prefix: bytes, first: int, end: int) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows under `prefix` with the numbers [first, end), in that order. `end` is positive."""
+
+        def row_key(number: int) -> bytes:
+            return layout.page_row_key(self._physical_db, page_row(prefix, number))
+
+        if first < 0:
+            yield from self._rows.scan(row_key(first), layout.next_prefix(row_key(-1)))
+        yield from self._rows.scan(row_key(max(first, 0)), row_key(end))
 
 
 def _head_with(prefix: bytes, record: Record) -> Head | None:

@@ -88,6 +88,13 @@ def test_all_three_servers_load_all_types(node: NodeProcess, tmp_path: Path) -> 
     assert "already exists" in export(node, tmp_path).stderr
 
 
+def test_long_values_are_exported(node: NodeProcess, tmp_path: Path) -> None:
+    requests = ["SET string", "HSET hash a 1 b", "RPUSH list a", "SADD set a", "XADD stream 1 a"]
+    write(node.standalone_port, [f"{request} {'x' * 20_000}" for request in requests])
+    assert "5 keys" in export(node, tmp_path).stdout
+    assert_loads_equal(node, tmp_path, "redis-server")
+
+
 def test_entries_that_xnack_has_released_stay_pending(node: NodeProcess, tmp_path: Path) -> None:
     write(node.standalone_port, ["XADD s 1 a b", "XGROUP CREATE s g 0", "XNACK s g FAIL IDS 1 1 FORCE"])
     assert export(node, tmp_path).returncode == 0

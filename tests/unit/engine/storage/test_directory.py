@@ -106,7 +106,7 @@ def test_a_directory_of_a_newer_cluster_version_is_refused_with_the_release_that
     tmp_path: Path,
 ) -> None:
     """The directory does not change."""
-    (tmp_path / "FORMAT").write_bytes(files.encode_fields({"format": 11, "level": 99, "needs": "9.9.9"}))
+    (tmp_path / "FORMAT").write_bytes(files.encode_fields({"format": 12, "level": 99, "needs": "9.9.9"}))
     (tmp_path / "something-new").write_text("x")
     assert refusal_of(tmp_path).startswith(str(UnknownClusterVersion(99, "9.9.9")))
     assert not (tmp_path / "LOCK").exists()
@@ -123,9 +123,9 @@ def test_a_damaged_format_file_is_told_from_that_of_a_newer_release(tmp_path: Pa
         return refused.value.is_damage
 
     assert is_damage()
-    newer = files.encode_fields({"format": 12, "level": 1, "needs": "9.9.9"})
+    newer = files.encode_fields({"format": 13, "level": 1, "needs": "9.9.9"})
     (tmp_path / "FORMAT").write_bytes(newer)
-    assert refusal_of(tmp_path) == f"raftkv {__version__} does not support its format 12; use raftkv 9.9.9"
+    assert refusal_of(tmp_path) == f"raftkv {__version__} does not support its format 13; use raftkv 9.9.9"
     assert not is_damage()
     for content in (b"", b"\xff\xfe", newer[:20], newer.replace(b"12", b"13")):
         (tmp_path / "FORMAT").write_bytes(content)

@@ -88,7 +88,7 @@ def test_keys_of_other_databases_expire_and_are_freed_in_any_slot() -> None:
     shards = without_slot_of_t()
     ask_in(shards, 1, "SET t 1 PX 100", "SETRANGE {t}long 0 " + "x" * 50_000, "DEL {t}long")
     shards.run(300)
-    assert not [row_key for row_key in shards.leader(1).rows.rows if row_key[0] in b"\x01\x02\x03\x0b"]
+    assert not [row_key for row_key in shards.leader(1).rows.rows if row_key[0] in b"\x01\x02\x03\x04\x0b"]
 
 
 def test_keys_of_other_databases_are_evicted_in_any_slot() -> None:

@@ -235,6 +235,15 @@ def test_a_target_evicts_nothing_for_a_collection_that_it_has_no_room_for(
     assert "its data would exceed maxmemory" in shards.end_move(1)
 
 
+def test_long_values_beyond_maxmemory_are_refused_before_they_are_sent() -> None:
+    shards = Shards(nodes_count=1)
+    shards.ask(1, *(f"SET {{t}}{number} {'x' * 300_000}" for number in range(5)))
+    shards[2][1].set(maxmemory=50_000)
+    shards.start_move("t", 1, 2)
+    assert "its data would exceed maxmemory" in shards.end_move(1)
+    assert shards[2][1].rows.written_bytes < 600_000
+
+
 def test_a_collection_that_just_fits_below_maxmemory_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pieces, "PIECE_BYTES", 30_000)
     shards = Shards(nodes_count=1)

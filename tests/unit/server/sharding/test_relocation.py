@@ -28,6 +28,7 @@ from tests.support.driven.cluster import Cluster, single_node
 from tests.support.driven.shards import Shards, texts
 
 _MANY = [f"element{number}" for number in range(400)]
+_LONG = "x" * 17_000
 #: Their scan takes seconds.
 MANY_KEYS = "MSET " + " ".join(f"{{m}}{number} 1" for number in range(3000))
 #: By type: the requests that make the key `old`, and one that changes the key `new` all over.
@@ -45,6 +46,10 @@ TYPES = {
     "stream": ([f"XADD old {n}-1 a {'x' * 500}" for n in range(1, 20)], "XADD new 99-* step STEP"),
     "short stream": (["XADD old 1-1 a b", "XGROUP CREATE old group 0"], "XLEN new"),
     "string": (["SETRANGE old 0 " + "x" * 30_000], "SETRANGE new 10 STEP"),
+    "whole string": ([f"SET old {_LONG}"], f"SET new STEP{_LONG}"),
+    "document": ([f"JSON.SET old $ [{'1,' * 9000}1]"], "JSON.SET new $[7] STEP"),
+    "long fields": ([f"HSET old a {_LONG} b {_LONG} c {_LONG} d 1"], f"HSET new a STEP{_LONG}"),
+    "long items": ([f"RPUSH old a{_LONG} b c{_LONG} d{_LONG}"], "LSET new 1 STEP"),
 }
 
 
@@ -140,6 +145,14 @@ def the_copy_of_a_deleted_collection_is_deleted() -> None:
         twins.assert_moves("t")
 
 
+def the_copied_long_rows_of_a_deleted_key_are_deleted() -> None:
+    twins = Twins("long fields")
+    twins.init()
+    twins.shards.run_until(lambda: twins.state is not None and twins.state.copied_pages_count > 0)
+    twins.write("DEL {t}0")
+    twins.assert_moves("t")
+
+
 def a_new_leader_continues_the_copy() -> None:
     twins = Twins("hash", nodes_count=3)
     twins.run_into_the_copy()
@@ -158,11 +171,15 @@ VARIANTS: list[tuple[Scenario, BrokenRule]] = [
     (a_stray_that_is_renamed_behind_the_scan_is_found, returning(StoredShard, "note_renamed", None)),
     (the_copy_of_a_deleted_collection_is_deleted, returning(relocation._Step, "_delete_pages", True)),
     (
+        the_copied_long_rows_of_a_deleted_key_are_deleted,
+        edited(relocation._Step.begin_with, "-_NUMBER_MAX", "0"),
+    ),
+    (
         a_new_leader_continues_the_copy,
         edited(
             relocation._Step._copy_pages,
-            "page_row(old, state.next_number),",
-            "page_row(old, state.next_number + 1),",
+            "old_prefix, state.next_number,",
+            "old_prefix, state.next_number + 1,",
         ),
     ),
 ]

@@ -90,7 +90,7 @@ def on_hexpire(unit: ExpiryUnit, keyspace: Keyspace, args: list[bytes]) -> Reply
     replies = [_NO_FIELD] * len(names)
     for position in by_page(names):
         name = names[position]
-        value, before_ms = fields.get_with_expiry(name)
+        value, before_ms = fields.peek_with_expiry(name)
         if value is None:
             continue
         if not may_change(conditions, before_ms, expires_ms):
@@ -137,12 +137,12 @@ def on_hpersist(keyspace: Keyspace, args: list[bytes]) -> Reply:
     names = read_field_names(args)
     replies = [_NO_FIELD] * len(names)
     for position in by_page(names):
-        value, expires_ms = fields.get_with_expiry(names[position])
+        value, expires_ms = fields.peek_with_expiry(names[position])
         if value is None:
             continue
         replies[position] = _CHANGED if expires_ms else _NEVER
         if expires_ms:
-            fields.set(names[position], value)
+            fields.set_with_expiry(names[position], value, 0)
     if _CHANGED in replies:
         _save(keyspace, args[1], fields, b"h:hpersist")
     return list(replies)
@@ -155,7 +155,7 @@ def on_httl(unit: ExpiryUnit, keyspace: Keyspace, args: list[bytes]) -> Reply | 
     base_ms = keyspace.clock_ms if is_relative else 0
 
     def time_of(name: bytes) -> list[int]:
-        value, expires_ms = fields.get_with_expiry(name)
+        value, expires_ms = fields.peek_with_expiry(name)
         if value is None:
             return [_NO_FIELD]
         return [(max(0, expires_ms - base_ms) + factor - 1) // factor if expires_ms else _NEVER]
@@ -223,13 +223,13 @@ def on_hgetex(keyspace: Keyspace, args: list[bytes]) -> Reply:
     values = ReplyBuilder(keyspace)
     event = b""
     for name in options.fields:
-        value, before_ms = fields.get_with_expiry(name)
-        values.add([value])
+        value, before_ms = fields.peek_with_expiry(name)
+        values.add([fields.load(value)])
         if value is None or not options.expiry:
             continue
         if options.expires_ms is None:
             if before_ms:
-                fields.set(name, value)
+                fields.set_with_expiry(name, value, 0)
                 event = b"h:hpersist"
         elif options.expires_ms <= keyspace.due_ms:
             fields.remove(name)
@@ -251,7 +251,7 @@ def on_hsetex(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if options.key_condition == (b"nx" if fields else b"xx"):
         return 0
     must_exist = options.fields_condition == b"fxx"
-    if options.fields_condition and any((fields.get(name) is not None) != must_exist for name in names):
+    if options.fields_condition and any((fields.peek(name) is not None) != must_exist for name in names):
         return 0
     events = [b"h:hset"] if fields.tree.count else [NEW, b"h:hset"]
     expires_ms = options.expires_ms
@@ -261,7 +261,7 @@ def on_hsetex(keyspace: Keyspace, args: list[bytes]) -> Reply:
         if is_past:
             fields.remove(name)
         elif options.expiry == b"keepttl":
-            fields.set_with_expiry(name, values[position], fields.get_with_expiry(name)[1])
+            fields.set_with_expiry(name, values[position], fields.peek_with_expiry(name)[1])
         else:
             fields.set_with_expiry(name, values[position], expires_ms or 0)
     if expires_ms is not None:

@@ -28,6 +28,7 @@ from raftkv.server.core.commands.data.strings import NOT_FINITE
 from raftkv.server.core.commands.specs import RO_KEY, RW_ACCESS_UPDATE_KEY, RW_UPDATE_KEY
 from raftkv.server.core.keyspace.glob import compile_glob, matching_work
 from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace.pages import Reference, target_of
 from raftkv.server.core.resp.integers import INT64_MAX, INT64_MIN
 from raftkv.server.core.resp.replies import (
     NOT_A_FLOAT,
@@ -75,14 +76,14 @@ def on_get(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]
 
 def on_exists(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Reply:
     """redis HEXISTS, SISMEMBER"""
-    return int(get_element(kind, keyspace, args[1], args[2]) is not None)
+    return int(get_element(kind, keyspace, args[1], args[2], peeks=True) is not None)
 
 
 def on_get_many(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     """redis HMGET, SMISMEMBER, ZMSCORE"""
     table = kind.open(keyspace, args[1], flushes=False)
     pages = ([int(value is not None) if kind is Set else value] for value in map(table.get, args[2:]))
-    if table.tree.root is None and len(args) <= _NAMES_AT_ONCE_MAX:
+    if table.tree.rows is None and len(args) <= _NAMES_AT_ONCE_MAX:
         return list(chain.from_iterable(pages))
     return read_pages(keyspace, args[1], pages)
 
@@ -113,6 +114,7 @@ def on_scan(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes
     options = read_scan_options(args, 3)
     has_values = kind is not Set and options.has_values
     matches = compile_glob(options.pattern).fullmatch
+    text_of = table.load if isinstance(table, Hash) else format_double
     work_of = matching_work(options.pattern)
     room = PartialReply(keyspace)
     while options.count > 0:
@@ -121,7 +123,7 @@ def on_scan(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes
         for name, value in page.items():
             keyspace.work += work_of(name)
             if matches(name):
-                items += [name, value if kind is Hash else format_double(value)] if has_values else [name]
+                items += [name, text_of(value)] if has_values else [name]
             yield
         if not room.maybe_add(items):
             break
@@ -137,7 +139,7 @@ def on_random(
 ) -> Steps:
     """redis HRANDFIELD, SRANDMEMBER, ZRANDMEMBER. `option` is WITHVALUES, WITHSCORES, or None for sets."""
     if len(args) == 2:
-        table = kind(keyspace, args[1])
+        table = _open(kind, keyspace, args[1], with_values=False)
         if isinstance(table, Hash) and table.due_count and table:
             return (yield from _draw_among_due(keyspace, table, 1, with_values=False))[0]
         return table.at(keyspace.random.randrange(len(table)))[0] if table else None
@@ -151,7 +153,7 @@ def on_random(
         return SYNTAX_ERROR
     if with_values and abs(count) > INT64_MAX // 2:
         return Error("ERR value is out of range")
-    table = kind(keyspace, args[1])
+    table = _open(kind, keyspace, args[1], with_values=with_values)
     if count >= len(table) or not table:
         pages: Iterable[list[Any]] = map(flat if with_values else list, table.pages())
     elif abs(count) * ITEM_BYTES > keyspace.reply_bytes_max:
@@ -164,6 +166,16 @@ def on_random(
         pages = (list(table.at(rank)[: 1 + with_values]) for rank in ranks)
     items = yield from ReplyBuilder(keyspace).add_pages(pages)
     return Pairs(items) if with_values else items
+
+
+def _open(
+    kind: type[NamedElements[Any]], keyspace: Keyspace, key: bytes, *, with_values: bool
+) -> NamedElements[Any]:
+    """Open a collection for a read. Without `with_values`, the long values of a hash are not read."""
+    table = kind(keyspace, key)
+    if isinstance(table, Hash) and not with_values:
+        table.skip_long_values()
+    return table
 
 
 def _draw_among_due(
@@ -233,7 +245,7 @@ def on_hmset(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_hsetnx(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    if get_element(Hash, keyspace, args[1], args[2]) is not None:
+    if get_element(Hash, keyspace, args[1], args[2], peeks=True) is not None:
         return 0
     set_element(Hash, keyspace, args[1], args[2], args[3])
     return 1
@@ -285,14 +297,16 @@ def on_hgetdel(keyspace: Keyspace, args: list[bytes]) -> Reply:
     names = read_field_names(args)
     values = ReplyBuilder(keyspace)
     for name in names:
-        values.add([fields.remove(name)])
+        values.add([fields.get(name)])
+        fields.remove(name)
     if values.items.count(None) < len(names):
         fields.save()
     return values.items
 
 
 def on_hstrlen(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    return len(get_element(Hash, keyspace, args[1], args[2]) or b"")
+    value = get_element(Hash, keyspace, args[1], args[2], peeks=True)
+    return target_of(value)[1] if type(value) is Reference else len(value or b"")
 
 
 def on_hgetall(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
@@ -302,7 +316,7 @@ def on_hgetall(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
 
 
 def on_hkeys(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
-    return read_pages(keyspace, args[1], map(list, Hash(keyspace, args[1]).pages()))
+    return read_pages(keyspace, args[1], map(list, _open(Hash, keyspace, args[1], with_values=False).pages()))
 
 
 def on_hvals(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:

@@ -25,7 +25,8 @@ from raftkv.server.core.commands.data.expiry import ExpiryUnit, read_expiry
 from raftkv.server.core.commands.data.stream_groups import parse_stream_read
 from raftkv.server.core.commands.specs import command
 from raftkv.server.core.keyspace.keyspace import Keyspace
-from raftkv.server.core.keyspace.layout import ONCE_MARK, STRING
+from raftkv.server.core.keyspace.layout import ONCE_MARK
+from raftkv.server.core.keyspace.pages import has_once_mark
 from raftkv.server.core.resp.replies import RESP2, RESP3, CommandError, Encoded, Error, Reply, encode
 
 _HEAD: Final = struct.Struct(f">{len(ONCE_MARK)}s16sI")
@@ -70,7 +71,9 @@ def on_once(once: OnceContext, args: list[bytes]) -> Reply:
     digest = blake2b(msgpack.encode([once.wrapped.name, request[1:]]), digest_size=16).digest()
 
     if (record := keyspace.find(key)) is not None:
-        return _reply_in(record.value, digest, once.protocol) if record.kind == STRING else _NO_RECORD
+        if not has_once_mark(record.kind, record.value):
+            return _NO_RECORD
+        return _reply_in(keyspace.get_string(key) or b"", digest, once.protocol)
 
     reply, has_effect = once.run(once.wrapped, request)
     # An error without an effect, such as NOSCRIPT or OOM, is not kept: the next attempt may succeed.
@@ -93,7 +96,7 @@ def _reply_in(record: bytes, digest: bytes, protocol: int) -> Encoded:
 
     Raises CommandError if `record` is malformed, or was saved for a command with another `digest`.
     """
-    if len(record) < _HEAD.size or not record.startswith(ONCE_MARK):
+    if len(record) < _HEAD.size:
         raise CommandError(_NO_RECORD)
     _, first_digest, resp2_bytes = _HEAD.unpack_from(record)
     if first_digest != digest:

@@ -26,6 +26,7 @@ from raftkv.server.core.commands.specs import (
 )
 from raftkv.server.core.keyspace.keyspace import KEEP_EXPIRY, Keyspace
 from raftkv.server.core.keyspace.layout import LONG_STRING, STRING
+from raftkv.server.core.keyspace.pages import string_head_of
 from raftkv.server.core.resp.integers import INT64_MAX, INT64_MIN, parse_integer
 from raftkv.server.core.resp.replies import (
     NOT_A_FLOAT,
@@ -67,9 +68,17 @@ def on_many_gets(keyspace: Keyspace, keys: Sequence[bytes]) -> list[Reply] | Non
 def on_mget(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     """redis MGET. Keys of other types give null."""
     records = keyspace.find_few(args[1:], touches=True)
-    if records is not None and LONG_STRING not in [record.kind for record in records if record]:
+    if records is not None:
         values = [record.value if record and record.kind == STRING else None for record in records]
-        if sum(map(length_hint, values)) <= _MGET_BYTES_AT_ONCE_MAX:
+        heads = {
+            position: string_head_of(record.value)
+            for position, record in enumerate(records)
+            if record and record.kind == LONG_STRING
+        }
+        long_bytes = sum([head.size_bytes for head in heads.values()]) if heads else 0
+        if sum(map(length_hint, values)) + long_bytes <= _MGET_BYTES_AT_ONCE_MAX:
+            for position, head in heads.items():
+                values[position] = head.join(keyspace.get_page)
             return values
     found = keyspace.find_many(args[1:])
     return in_slices(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftkv.server.core.keyspace.layout import ELEMENTS
+from raftkv.server.core.keyspace.layout import PAGE_TABLES
 from tests.support.executor import Replica
 
 
@@ -21,7 +21,7 @@ def filled(count: int) -> Replica:
 
 
 def pages_count(replica: Replica) -> int:
-    return sum(row_key[0] == ELEMENTS for row_key, _ in replica.all_rows())
+    return sum(row_key[0] in PAGE_TABLES for row_key, _ in replica.all_rows())
 
 
 def clear_all(replica: Replica) -> int:

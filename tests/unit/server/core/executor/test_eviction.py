@@ -13,7 +13,7 @@ from raftkv.server.core.executor.transactions import Call, Transaction
 from raftkv.server.core.executor.used_keys import UsedKeys
 from raftkv.server.core.keyspace.layout import IMPORT_ROW, ONCE_MARK
 from raftkv.server.core.keyspace.sizes import DataSizes
-from raftkv.server.core.resp.replies import OK, OUT_OF_MEMORY
+from raftkv.server.core.resp.replies import OK, OUT_OF_MEMORY, RESP2, encode
 from tests.support.driven.cluster import Node, single_node, three_nodes
 from tests.support.executor import Replica, check_cache, check_rows
 
@@ -125,6 +125,14 @@ def test_records_of_once_do_not_grow_beyond_the_limit() -> None:
     assert size_at(replica) == 620_000
     requests = [[b"ONCE", b"s%04d" % number, b"60", *args] for number, args in enumerate(sets(range(40)))]
     assert replica.apply(*requests)[-20:] == [OUT_OF_MEMORY] * 20
+
+
+def test_a_long_reply_of_once_is_kept_and_repeated() -> None:
+    replica = Replica(maxmemory=100_000, maxmemory_policy="allkeys-lru")
+    request = [b"ONCE", b"record", b"60", b"GETDEL", b"long"]
+    _, first = replica.apply([b"SET", b"long", bytes(20_000)], request)
+    replica.apply(*sets(range(3000)), time_ms=2)
+    assert encode(replica.write(*request, time_ms=3), RESP2) == encode(first, RESP2)
 
 
 def test_candidates_that_the_pool_had_no_room_for_are_not_forgotten() -> None:

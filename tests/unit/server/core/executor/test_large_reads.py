@@ -27,7 +27,6 @@ def replica() -> Iterator[Replica]:
 @pytest.mark.parametrize(
     "args",
     [
-        [b"MGET", *KEYS],
         [b"EXISTS", *KEYS],
         [b"TOUCH", *KEYS],
         [b"KEYS", b"*"],
@@ -36,8 +35,16 @@ def replica() -> Iterator[Replica]:
     ],
     ids=lambda args: args[0].decode(),
 )
-def test_few_keys_with_large_values_are_read_in_slices(replica: Replica, args: list[bytes]) -> None:
+def test_reads_of_names_take_one_step_however_large_the_values_are(
+    replica: Replica, args: list[bytes]
+) -> None:
+    reply = replica.executor.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
+    assert not isinstance(reply, Sliced) or not list(reply.steps())
+
+
+def test_few_keys_with_large_values_are_read_in_slices(replica: Replica) -> None:
     """A step was 256 rows of any size. With values of 16 MB it took longer than an election timeout."""
+    args = [b"MGET", *KEYS]
     reply = replica.executor.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
     assert isinstance(reply, Sliced)
     assert sum(1 for _ in reply.steps()) >= 8

@@ -74,7 +74,7 @@ def stocked(**settings: Any) -> Replica:
     [
         *map(
             words,
-            ["COPY wide new", "COPY long new", "EXPIRE long 9", "SETBIT long 0 1", "BITOP NOT new long"],
+            ["COPY wide new", "COPY long new", "SETBIT long 0 1", "BITOP NOT new long"],
         ),
         *map(words, ["SPOP wide 100", "LPOP l 15000", "ZPOPMIN z 15000", "ZRANGESTORE new z 0 -1"]),
         *map(words, ["SUNIONSTORE new wide", "ZUNIONSTORE new 1 wide", "SORT wide ALPHA STORE new"]),
@@ -293,11 +293,13 @@ def first_entry_count(replica: Replica, commands: list[list[bytes]]) -> int:
     return len(answer.replies)
 
 
-@pytest.mark.parametrize("line", ["EXPIRE %d 9", "COPY 0 new%d", "GET %d"])
+@pytest.mark.parametrize("line", ["JSON.SET j%d $[0] 2", "COPY 0 new%d", "GET %d"])
 def test_an_entry_ends_when_its_whole_rows_and_replies_are_large(line: str) -> None:
-    """The splice of an EXPIRE is tiny, but its row is in memory until it is stored."""
+    """The splice of a JSON.SET is tiny, but its row is in memory until it is stored."""
     replica = Replica()
     replica.apply(*[[b"SET", b"%d" % number, bytes(FULL_ENTRY_BYTES // 4)] for number in range(9)])
+    document = b'[1,"%b"]' % (b"x" * (FULL_ENTRY_BYTES // 4))
+    replica.apply(*[[b"JSON.SET", b"j%d" % number, b"$", document] for number in range(9)])
     assert first_entry_count(replica, [words(line % number) for number in range(9)]) == 4
 
 
@@ -306,12 +308,12 @@ def test_an_entry_ends_when_its_time_is_up() -> None:
 
 
 def test_pipelined_sets_let_their_entry_end_when_they_replace_long_values() -> None:
-    """Replacing a value reads it. 1,000 keys of 1 MB took seconds."""
+    """Replacing a value reads it, if it is in the row of its key."""
     replica, answer = Replica(cache_bytes_max=0), Answer(None)
-    replica.apply(*[[b"SET", name, bytes(100_000)] for name in names(200)])
+    replica.apply(*[[b"SET", name, bytes(16_000)] for name in names(900)])
     replica.executor.begin_entry(replica.next_id().index, 1, may_add=True)
-    replica.executor.execute(SubBatch(0, [[b"SET", name, b""] for name in names(200)]), answer)
-    assert 0 < len(answer.replies) < 200
+    replica.executor.execute(SubBatch(0, [[b"SET", name, b""] for name in names(900)]), answer)
+    assert 0 < len(answer.replies) < 900
 
 
 def test_an_entry_removes_a_limited_number_of_due_keys() -> None:

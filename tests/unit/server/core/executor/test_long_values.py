@@ -1,269 +1,374 @@
-"""Short requests on long or forged values take little memory, and long reads wait in a bounded queue."""
+"""Long values have rows of their own. Only commands that need them touch these, and none is lost or left."""
 
 from __future__ import annotations
 
-import sys
-import tracemalloc
+from copy import deepcopy
+from random import Random
 from typing import Any
 
 import pytest
-from hiredis import ReplyError
 
-from raftkv.server.core.command_table import Sliced
-from raftkv.server.core.commands.data import steps
-from raftkv.server.core.executor import long_reads
-from raftkv.server.core.executor.runner import TOO_LARGE
-from raftkv.server.core.resp.replies import (
-    OK,
-    REPLY_TOO_LONG,
-    Error,
-    encode,
-    encode_in_steps,
-)
-from tests.support.driven.cluster import single_node
-from tests.support.executor import Replica
-from tests.unit.server.core.commands.script import NOW_MS, run
-from tests.unit.server.core.executor.large_streams import filled
-from tests.unit.server.core.executor.limits import peak_bytes
-from tests.unit.server.rdb.payloads import bomb, sealed
+from raftkv.server.check.btree import TreeCheck
+from raftkv.server.core.keyspace import layout, pages
+from raftkv.server.core.keyspace.cache import RecordCache
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace.pages import SHORT_BYTES_MAX
+from raftkv.server.core.resp.replies import RESP2, Error, encode
+from raftkv.server.core.types.collections import Hash
+from tests.support.broken_rules import BrokenRule, edited, returning
+from tests.support.executor import Replica, check_cache, check_rows
+from tests.support.memory_rows import MemoryRows
+from tests.unit.server.core.commands.data.random_commands import use_tiny_pages
 
-LONG = bytes(1 << 20)
-READ = "XREADGROUP GROUP g c STREAMS s >"
-KEYS = " ".join(map(str, range(8)))
+LONG = b"x" * (SHORT_BYTES_MAX + 1)
+_KEYS = [b"a", b"b", b"c"]
+_COMMAND_BYTES_MAX = 4 << 20
+#: Runs the commands in ARGV, each of which is preceded by its length.
+_SCRIPT = b"""
+local first = 1
+while first <= #ARGV do
+    redis.call(unpack(ARGV, first + 1, first + ARGV[first]))
+    first = first + ARGV[first] + 1
+end
+"""
+#: Writes the open collections, and then exceeds the limit of a write, so that the script is undone.
+_TOO_LARGE = b"""
+redis.call('DBSIZE')
+for number = 1, 5 do redis.call('SET', 'filler' .. number, string.rep(string.rep('x', 1000), 1000)) end
+"""
+
+
+def words(request: str) -> list[bytes]:
+    return [word.replace(b"LONG", LONG) for word in request.encode().split()]
+
+
+def long_rows(replica: Replica) -> dict[bytes, bytes]:
+    return {row_key: row for row_key, row in replica.all_rows() if row_key[0] == layout.LONG}
+
+
+class Model:
+    """Draws valid writes, and keeps their results as plain Python values."""
+
+    def __init__(self, seed: int) -> None:
+        self.random = Random(seed)
+        self.now_ms = 1
+        #: By key: its type, its content, and its expiry or 0. A hash maps names to (value, expiry).
+        self.keys: dict[bytes, list[Any]] = {}
+        self._last_id = 0
+
+    def _value(self) -> bytes:
+        length = self.random.choice([1, 1, 30, 3000, SHORT_BYTES_MAX, len(LONG), len(LONG), 20_000])
+        return self.random.choice([b"p", b"q", b"r"]) * length
+
+    def pass_time(self) -> list[bytes]:
+        """Let a millisecond pass. Return the keys of the hashes whose last field has expired."""
+        emptied = []
+        self.now_ms += 1
+        for key, (kind, content, expires_ms) in list(self.keys.items()):
+            if kind == "hash":
+                for name in [name for name in content if content[name][1] == self.now_ms]:
+                    del content[name]
+                if not content:
+                    emptied.append(key)
+            if expires_ms == self.now_ms or key in emptied:
+                del self.keys[key]
+        return emptied
+
+    def draw(self) -> list[bytes]:
+        """Return a write, and apply it to the model."""
+        key, other = self.random.sample(_KEYS, 2)
+        if key not in self.keys:
+            kind = self.random.choice(["string", "json", "hash", "hash", "list", "set", "stream"])
+            self.keys[key] = [kind, {"hash": {}, "list": [], "set": set(), "stream": []}.get(kind, b""), 0]
+        elif self.random.random() < (0.4 if self.keys[key][0] in ("string", "json") else 0.12):
+            return self._on_key(key, other)
+        held = self.keys[key]
+        name, *args = getattr(self, f"_on_{held[0]}")(held)
+        if not held[1] and held[0] != "stream":
+            del self.keys[key]
+        return [name, key, *[b"%d" % arg if isinstance(arg, int) else arg for arg in args]]
+
+    def _on_key(self, key: bytes, other: bytes) -> list[bytes]:
+        match self.random.randrange(7):
+            case 0:
+                self.keys[other] = self.keys.pop(key)
+                return [b"RENAME", key, other]
+            case 1:
+                self.keys[other] = deepcopy(self.keys[key])
+                return [b"COPY", key, other, b"REPLACE"]
+            case 2:
+                self.keys[key][2] = self.now_ms + 3
+                return [b"PEXPIRE", key, b"3"]
+            case 3:
+                self.keys[key] = ["string", self._value(), 0]
+                return [b"MSET", key, self.keys[key][1]]
+            case 4 if self.random.random() < 0.3:
+                self.keys.clear()
+                return [self.random.choice([b"FLUSHALL", b"FLUSHDB"])]
+        del self.keys[key]
+        return [b"DEL", key]
+
+    def _on_string(self, held: list[Any]) -> list[Any]:
+        value = self._value()
+        if self.random.random() < 0.3:
+            held[1] += value
+            return [b"APPEND", value]
+        held[1] = value
+        return [b"SET", value, b"KEEPTTL"]
+
+    def _on_json(self, held: list[Any]) -> list[Any]:
+        path = b"$[0]" if held[1] else b"$"
+        held[1] = b'["%b"]' % self._value()
+        return [b"JSON.SET", path, held[1] if path == b"$" else held[1][1:-1]]
+
+    def _on_hash(self, held: list[Any]) -> list[Any]:
+        fields = held[1]
+        count = self.random.choice([1, 1, 5, 20])
+        if not fields or self.random.random() < 0.5:
+            names = self.random.choices([LONG, *[b"f%d" % number for number in range(30)]], k=count)
+            pairs = [(name, self._value()) for name in names]
+            fields.update({name: (value, 0) for name, value in pairs})
+            return [b"HSET", *[word for pair in pairs for word in pair]]
+        names = self.random.sample(sorted(fields), min(count, len(fields)))
+        listed = [b"FIELDS", len(names), *names]
+        if self.random.random() < 0.4:
+            for name in names:
+                del fields[name]
+            return self.random.choice([[b"HDEL", *names], [b"HGETDEL", *listed]])
+        after_ms = self.random.choice([0, 2, 1000])
+        fields.update({name: (fields[name][0], after_ms and self.now_ms + after_ms) for name in names})
+        return [b"HPEXPIRE", after_ms, *listed] if after_ms else [b"HPERSIST", *listed]
+
+    def _on_list(self, held: list[Any]) -> list[Any]:
+        items = held[1]
+        values = [self._value() for _ in range(self.random.choice([1, 6]))]
+        position = self.random.randrange(len(items) or 1)
+        match self.random.randrange(8) if items else 0:
+            case 1:
+                items[:0] = reversed(values)
+                return [b"LPUSH", *values]
+            case 2:
+                items[position] = values[0]
+                return [b"LSET", position, values[0]]
+            case 3:
+                pivot = items[position]
+                items.insert(items.index(pivot), values[0])
+                return [b"LINSERT", b"BEFORE", pivot, values[0]]
+            case 4:
+                held[1] = [item for item in items if item != items[position]]
+                return [b"LREM", 0, items[position]]
+            case 5:
+                del items[:position]
+                return [b"LTRIM", position, -1]
+            case 6:
+                del items[-2:]
+                return [b"RPOP", 2]
+        items += values
+        return [b"RPUSH", *values]
+
+    def _on_set(self, held: list[Any]) -> list[Any]:
+        members = [self._value() for _ in range(4)]
+        if self.random.random() < 0.5:
+            held[1].difference_update(members)
+            return [b"SREM", *members]
+        held[1].update(members)
+        return [b"SADD", *members]
+
+    def _on_stream(self, held: list[Any]) -> list[Any]:
+        entries = held[1]
+        if entries and self.random.random() < 0.25:
+            return [b"XDEL", entries.pop(self.random.randrange(len(entries)))[0]]
+        self._last_id += 1
+        entries.append([b"%d-0" % self._last_id, [b"f", self._value()]])
+        kept_count = self.random.choice([2, 9, 9, 9])
+        del entries[:-kept_count]
+        return [b"XADD", b"MAXLEN", kept_count, entries[-1][0], *entries[-1][1]]
+
+
+def _reads_as(replica: Replica, key: bytes, kind: str, content: Any) -> bool:
+    """True if all ways to read `key` give the model's `content`."""
+
+    def read(name: bytes, *args: bytes) -> Any:
+        return replica.read(name, key, *args)
+
+    if kind == "hash":
+        values = {name: value for name, (value, _) in content.items()}
+        cursor, scanned = read(b"HSCAN", b"0", b"COUNT", b"1")
+        while cursor != b"0":
+            cursor, more = read(b"HSCAN", cursor, b"COUNT", b"1")
+            scanned += more
+        *whole, drawn = (
+            sorted(zip(items[::2], items[1::2], strict=True))
+            for items in (scanned, read(b"HGETALL").items, read(b"HRANDFIELD", b"-3", b"WITHVALUES").items)
+        )
+        is_listed = whole == [sorted(values.items())] * 2 and set(drawn) <= values.items()
+        return is_listed and read(b"HMGET", *values) == list(values.values())
+    if kind == "stream":
+        return encode(read(b"XRANGE", b"-", b"+"), RESP2) == encode(content, RESP2)
+    if kind == "set":
+        return sorted(read(b"SMEMBERS").items) == sorted(content)
+    if kind == "list":
+        return bool(read(b"LRANGE", b"0", b"-1") == content)
+    if kind == "json":
+        return [read(b"JSON.GET"), *read(b"JSON.MGET", b".")] == [content] * 2
+    return [read(b"GET"), *read(b"MGET"), read(b"GETRANGE", b"0", b"-1")] == [content] * 3
+
+
+def run_model(seed: int) -> None:
+    """After each entry, the leader and a follower must equal the model, and each row must have one owner."""
+    model = Model(seed)
+    leader = Replica(command_bytes_max=_COMMAND_BYTES_MAX, bulk_bytes_max=_COMMAND_BYTES_MAX // 2)
+    leader.due_count = 5
+    follower = Replica()
+
+    def apply(*commands: list[bytes], db: int = 0) -> list[Error]:
+        replies = leader.apply(*commands, time_ms=model.now_ms, db=db)
+        follower.follow(leader)
+        check_rows(leader)
+        return [reply for reply in replies if isinstance(reply, Error)]
+
+    for _ in range(80):
+        if emptied := model.pass_time():  # such a key keeps its type until it is removed
+            apply([b"DEL", *emptied])
+        before = deepcopy(model.keys)
+        commands = [model.draw() for _ in range(model.random.randint(1, 6))]
+        args = [word for command in commands for word in (b"%d" % len(command), *command)]
+        way = model.random.randrange(5)
+        if way == 0:
+            assert "command-bytes-max" in str(apply([b"EVAL", _SCRIPT + _TOO_LARGE, b"0", *args]))
+            model.keys = before
+        else:
+            assert apply(*([[b"EVAL", _SCRIPT, b"0", *args]] if way == 1 else commands)) == []
+        if way == 2:
+            apply()  # a part of expiry and lazy free
+        elif way == 3 and b"a" in model.keys:
+            assert apply([b"MOVE", b"a", b"1"]) == apply([b"MOVE", b"a", b"0"], db=1) == []
+        elif way == 4 and isinstance(dump := leader.read(b"DUMP", b"b"), bytes):
+            assert apply([b"RESTORE", b"b", b"%d" % model.keys[b"b"][2], dump, b"REPLACE", b"ABSTTL"]) == []
+        for replica in leader, follower:
+            check_cache(replica)
+            wrong = [key for key, held in model.keys.items() if not _reads_as(replica, key, *held[:2])]
+            assert wrong == []
+        for row_key, row in leader.all_rows():
+            if row_key[0] in layout.PAGE_TABLES:
+                assert (row_key[0] == layout.LONG) == (len(row) > SHORT_BYTES_MAX)
+    assert leader.digest() == follower.digest()
+    leader.due_count = 100_000
+    apply([b"DEL", *_KEYS])
+    apply()
+    assert {row_key[0] for row_key, _ in leader.all_rows()} <= {layout.SCRIPTS, layout.LAST_ID}
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_no_row_is_ever_orphaned_or_missing(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    if seed % 2:
+        use_tiny_pages(monkeypatch)
+    run_model(seed)
 
 
 @pytest.mark.parametrize(
-    ("line", "copies_count"),
+    "broken_rule",
     [
-        ("XREAD STREAMS s $", 0),
-        ("XREAD STREAMS" + " s" * 8 + " 1-0" * 8, 1),
-        (f"XREADGROUP GROUP g c STREAMS {KEYS}" + " >" * 8, 1),
-        ("XCLAIM s g c 0 1 1 1 JUSTID", 1),
-        ("XAUTOCLAIM s g c 1000 -", 1),
+        returning(Hash, "_free_value", None),
+        returning(Keyspace, "drop_pages_of", None),
+        edited(pages.LazyFreeQueue.clear, "height > lowest_height", "height > 0"),
+        edited(Keyspace.flush_db, "*layout.PAGE_TABLES", "layout.ELEMENTS"),
+        edited(RecordCache.drop_rows, "in PAGE_TABLES", "== PAGE_TABLES[0]"),
     ],
-    ids=lambda value: str(value)[:20],
 )
-def test_a_long_entry_that_is_not_returned_is_decoded_at_most_once_at_a_time(
-    line: str, copies_count: int
-) -> None:
-    replica = filled(1, LONG)
-    for each in (READ, "XSETID s 5", *[f"COPY s {key}" for key in KEYS.split()]):
-        run(replica, each)
-    tracemalloc.start()
-    reply, (_, used_bytes) = run(replica, line), tracemalloc.get_traced_memory()
-    tracemalloc.stop()
-    assert not isinstance(reply, Error)
-    assert used_bytes // len(LONG) <= copies_count
+def test_model_catches_a_broken_rule(broken_rule: BrokenRule, monkeypatch: pytest.MonkeyPatch) -> None:
+    broken_rule(monkeypatch)
+    with pytest.raises(AssertionError):
+        list(map(run_model, range(4)))
 
 
-@pytest.mark.parametrize("line", ["XCLAIM s g c 0 1 1 1", "XREADGROUP GROUP g c STREAMS s s s 0 0 0"])
-def test_a_write_does_not_return_a_wide_entry_many_times(line: str) -> None:
-    replica = Replica(command_bytes_max=5 << 20)
-    replica.apply(
-        [b"XADD", b"s", b"1", *[b"a"] * 20_000], b"XGROUP CREATE s g 0".split(), READ.encode().split()
-    )
-    assert run(replica, line) is TOO_LARGE
+class RecordingRows(MemoryRows):
+    """Notes the length of each row that is read by its key."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.read_lengths: list[int] = []
+
+    def get(self, row_key: bytes) -> bytes | None:
+        row = super().get(row_key)
+        self.read_lengths.append(len(row or b""))
+        return row
 
 
-def test_entries_that_were_delivered_by_a_faster_clock_can_be_listed_and_claimed() -> None:
-    source, replica = filled(2), Replica()
-    source.write(*READ.encode().split(), time_ms=2 * NOW_MS)
-    payload: Any = source.read(b"DUMP", b"s")
-    replica.write(b"RESTORE", b"s", b"0", payload)
-    assert run(replica, "XPENDING s g - + 1") == [(b"1-0", b"c", 0, 1)]
-    assert replica.read(b"XINFO", b"CONSUMERS", b"s", b"g") == [
-        {b"name": b"c", b"pending": 2, b"idle": 0, b"inactive": 0}
-    ]
-    assert run(replica, "XCLAIM s g d 0 1 JUSTID") == [b"1-0"]
-    assert run(replica, "XAUTOCLAIM s g d 0 1-1 JUSTID") == [b"0-0", [b"1-1"], []]
+def restarted_after(request: str) -> tuple[Replica, RecordingRows]:
+    """Return a replica with an empty cache, and its rows, which are those that `request` has made."""
+    first = Replica()
+    first.write(*words(request))
+    rows = RecordingRows()
+    rows.write(dict(first.all_rows()), [], first.store.applied)
+    replica = Replica(rows)
+    rows.read_lengths.clear()
+    rows.written_bytes = 0
+    return replica, rows
 
 
-def test_restore_refuses_a_member_that_zadd_refuses() -> None:
-    reply = Replica().write(b"RESTORE", b"z", b"0", sealed(b"\5\1" + bomb(4000) + bytes(8)))
-    assert reply == Error("ERR a member of a sorted set has at most 1 MB, nothing was done")
+_OF_ANY_KEY = """TYPE k; EXISTS k; TOUCH k; EXPIRE k 9; TTL k; PERSIST k; OBJECT ENCODING k; MEMORY USAGE k;
+    RENAME k j; RENAME j k; SET k v NX"""
+_OF_A_HASH = """HLEN k; HKEYS k; HINCRBY k n 1; HSET k m 1; HGET k n; HMGET k m n; HDEL k m; HSTRLEN k f;
+    HEXISTS k f; HSETNX k f 1; HRANDFIELD k -99; HSCAN k 0 COUNT 999 NOVALUES; HSCAN k 0 COUNT 999 MATCH n;
+    HEXPIRE k 9 FIELDS 2 f n; HTTL k FIELDS 1 f; HPERSIST k FIELDS 1 f; HSET k g 1; HDEL k h"""
+_UNCONCERNED = {
+    "SET k LONG": "STRLEN k",
+    'JSON.SET k $ "LONG"': "DBSIZE",
+    "HSET k f LONG g LONG h LONG": _OF_A_HASH,
+    "HMSET k f LONG g LONG h LONG " + " ".join(map(str, range(400))): _OF_A_HASH,
+    "RPUSH k LONG": "LLEN k; RPUSH k a b; LPUSH k c; LINDEX k 0; LSET k -1 d; LPOP k; RPOP k 2",
+    "XADD k 1 f LONG": "XLEN k; XADD k 2 f v; XRANGE k 2 +; XDEL k 2",
+}
 
 
-def test_pfadd_does_not_write_the_gaps_of_a_forged_value() -> None:
-    replica = Replica()
-    replica.apply([b"SET", b"h", b"HYLL\1"], b"SETBIT h 8000000 1".split())
-    assert run(replica, "PFADD h a") == Error("INVALIDOBJ Corrupted HLL object detected")
+@pytest.mark.parametrize("end", ["DEL k", "SET k v", "PEXPIRE k 1"])
+@pytest.mark.parametrize("first", _UNCONCERNED, ids=lambda first: first.split()[0])
+def test_commands_neither_read_nor_write_a_long_value_that_they_do_not_need(first: str, end: str) -> None:
+    replica, rows = restarted_after(first)
+    for request in f"{_UNCONCERNED[first]}; {_OF_ANY_KEY}; {end}".split(";"):
+        assert long_rows(replica)
+        args = words(request)
+        run = replica.write if replica.commands.resolve(args).may_write else replica.read
+        rows.written_bytes = 0
+        assert not isinstance(run(*args), Error), request
+        assert max(rows.written_bytes, *rows.read_lengths) < SHORT_BYTES_MAX, request
+    for _ in range(2):
+        replica.apply(time_ms=10)
+    assert not long_rows(replica)
+    assert max(rows.read_lengths) < SHORT_BYTES_MAX
 
 
 @pytest.mark.parametrize(
-    "line", ["INCR b", "INCRBYFLOAT b 1", "SET b x IFEQ 1", "DELEX b IFEQ 1", "PFADD b", "PFMERGE a b"]
+    ("first", "second"), [("SADD k LONG", "SADD k a b c"), ("RPUSH k LONG", "LINSERT k BEFORE LONG a")]
 )
-def test_a_write_that_expects_a_short_string_does_not_join_a_long_one(line: str) -> None:
-    replica = Replica()
-    replica.apply(b"SET b 1".split(), b"SETBIT b 8000000 1".split())
-    assert peak_bytes(lambda: run(replica, line)) < 500_000
-    assert run(replica, "STRLEN b") == 1_000_001
+def test_an_insertion_beside_a_long_element_does_not_write_it_again(first: str, second: str) -> None:
+    replica, rows = restarted_after(first)
+    replica.write(*words(second))
+    assert 0 < rows.written_bytes < 1000
 
 
-@pytest.mark.parametrize("line", ["PFADD k a", "PFCOUNT k", "PFCOUNT k k", "PFMERGE k"])
-def test_a_hyperloglog_of_needlessly_many_runs_is_refused(line: str) -> None:
-    """Each search in it took 20 ms, so a short pipeline delayed all writes for minutes."""
-    replica = Replica()
-    replica.write(b"SET", b"k", b"HYLL\1" + b"\xff" * 11 + b"\x40\0" * 16384)
-    assert run(replica, line) == Error("INVALIDOBJ Corrupted HLL object detected")
+@pytest.mark.parametrize(("length", "rows_count"), [(SHORT_BYTES_MAX, 1), (SHORT_BYTES_MAX + 1, 2)])
+def test_get_reads_one_row_for_a_short_value_and_two_for_a_long_one(length: int, rows_count: int) -> None:
+    replica, rows = restarted_after("SET k " + "x" * length)
+    assert replica.read(b"GET", b"k") == replica.read(b"GET", b"k") == LONG[:length]
+    assert len(rows.read_lengths) == rows_count
 
 
-@pytest.mark.parametrize("runs", [b"\x80" * 16384, b"\x40\x40\x80" * 248 + b"\x0f"], ids=["short", "mixed"])
-def test_a_hyperloglog_with_as_many_runs_as_redis_can_make_is_accepted(runs: bytes) -> None:
-    replica = Replica()
-    replica.write(b"SET", b"k", b"HYLL\1" + b"\xff" * 11 + runs)
-    assert run(replica, "PFADD k " + " ".join(map(str, range(20)))) == 1
-    assert run(replica, "PFMERGE k") is OK
+@pytest.mark.parametrize("write", ["SET KEY LONG", 'JSON.SET KEY $ "LONG"', "HSET KEY f LONG"])
+def test_long_values_count_towards_maxmemory_and_are_evicted(write: str) -> None:
+    replica = Replica(maxmemory=100 * len(LONG), maxmemory_policy="allkeys-lru")
+    for number in range(150):
+        replica.write(*words(write.replace("KEY", str(number))))
+    assert 80 < len(long_rows(replica)) <= 101
+    check_rows(replica)
 
 
-@pytest.mark.parametrize("line", ["PFCOUNT h missing", "BITCOUNT b", "BITPOS b 1", "XPENDING s g - + 9999"])
-def test_a_pipeline_does_not_queue_a_long_read_behind_each_write(
-    monkeypatch: pytest.MonkeyPatch, line: str
-) -> None:
-    """Each queued read holds a view of the rows."""
-    monkeypatch.setattr(steps, "WORK_PER_STEP", 5000)
-    monkeypatch.setattr(long_reads, "_WAITING_MAX", 10)
-    client = single_node().connect_standalone()
-    client.ask("PFADD h a", "SETBIT b 1000000 1", *["XADD s * f v"] * 150, "XGROUP CREATE s g 0")
-    client.ask(READ.replace(" c ", f" {'c' * 1000} "), "XTRIM s MAXLEN 0")
-    answers = client.ask(*["SET k v", line] * 25)
-    assert len(answers) == 50
-    assert not any(isinstance(answer, ReplyError) for answer in answers)
-
-
-def test_a_blocked_read_that_is_refused_frees_its_long_entry_at_once() -> None:
-    node = single_node()
-    node.server.callbacks.long_reads._held_bytes_max = 0
-    readers = [node.connect_like_http() for _ in range(20)]
-    for reader in readers:
-        reader.ask("XREAD BLOCK 0 STREAMS s $")
-    tracemalloc.start()
-    node.connect_standalone().ask([b"XADD", b"s", b"1", b"f", LONG])
-    _, used_bytes = tracemalloc.get_traced_memory()
-    tracemalloc.stop()
-    assert str(readers[-1].replies()[0]).startswith("TRYAGAIN")
-    assert used_bytes < len(readers) * len(LONG)
-
-
-def test_xdel_reads_each_page_once() -> None:
-    replica = Replica()
-    replica.apply([b"XADD", b"s", b"10", b"f", LONG], [b"XADD", b"s", b"20", b"f", LONG])
-    store: Any = replica.store
-    replica, store.gets_count = Replica(store, cache_bytes_max=0), 0
-    assert replica.apply([b"XDEL", b"s", *[b"9", b"20-1"] * 15]) == [0]
-    assert store.gets_count < 15
-
-
-def test_a_stream_with_the_highest_count_of_deliveries_can_be_restored() -> None:
-    client = single_node().connect_standalone()
-    client.ask("XADD s 1 f v", "XGROUP CREATE s g 0", READ, f"XCLAIM s g c 0 1 RETRYCOUNT {2**63 - 1}")
-    *_, payload = client.ask("XCLAIM s g c 0 1", "DUMP s")
-    assert client.ask([b"RESTORE", b"copy", b"0", payload]) == [b"OK"]
-
-
-def test_a_list_that_is_too_long_is_refused_before_it_is_copied() -> None:
-    work = Sliced(encode_in_steps([LONG] * 200, 2, 128 << 20))
-    assert peak_bytes(work.run) < len(LONG)
-    assert work.result == encode(REPLY_TOO_LONG, 2)
-
-
-def test_mget_of_long_cached_values_is_a_long_read() -> None:
-    replica = Replica()
-    replica.write(b"SET", b"k", LONG)
-    args = [b"MGET", *[b"k"] * 5]
-    reply = replica.executor.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
-    assert isinstance(reply, Sliced)
-    assert reply.run() == [LONG] * 5
-
-
-@pytest.mark.parametrize("line", ["SCAN 0", "RANDOMKEY", "LCS chunks short LEN"])
-def test_queued_long_reads_do_not_each_hold_a_long_string(monkeypatch: pytest.MonkeyPatch, line: str) -> None:
-    node = single_node()
-    node.server.callbacks.long_reads._held_bytes_max = 0
-    node.ask(
-        *[[b"SET", name * 3 * len(LONG), b""] for name in (b"a", b"b")],
-        "SETRANGE chunks 3000000 x",
-        "SET short x",
-    )
-    clients = [node.connect_standalone() for _ in range(20)]
-    monkeypatch.setattr(node.group.callbacks, "continue_long_reads", lambda: None)
-
-    def queue_all() -> None:
-        for client in clients:
-            client.send(line)
-        node.cluster.turn()
-
-    assert peak_bytes(queue_all) < 20 * len(LONG)
-    assert len(node.group.callbacks.long_reads) == len(clients)
-
-
-def test_long_reads_between_the_writes_of_one_client_are_not_refused() -> None:
-    client = single_node().connect_standalone()
-    client.ask([b"SET", b"k", bytes(130)])
-    assert client.ask(*["SET x 1", "LCS k k LEN"] * 1100) == [b"OK", 130] * 1100
-
-
-def test_a_long_reply_is_copied_in_steps_and_only_once() -> None:
-    """In a virtual machine, the first use of 100 MB of memory can take longer than an election timeout."""
-    work, steps_counts = Sliced(encode_in_steps([LONG] * 20, 2, 128 << 20)), []
-    assert peak_bytes(lambda: steps_counts.append(len([*work.steps()]))) < 25 * len(LONG)
-    assert steps_counts[0] >= 5
-    assert work.result == encode([LONG] * 20, 2)
-
-
-def test_a_queued_long_read_is_refused_after_much_was_written(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its iterator keeps RocksDB's write buffers in memory. EXPIRE writes the whole value again."""
-    node = single_node()
-    node.server.callbacks.long_reads._written_bytes_max = 3 * len(LONG) // 2
-    node.ask([b"SET", b"k", LONG])
-    early, late = node.connect(), node.connect()
-    with monkeypatch.context() as busy:
-        busy.setattr(node.group.callbacks, "continue_long_reads", lambda: None)
-        for client in early, late:
-            client.send("KEYS *")
-            node.connect().send("EXPIRE k 100")
-            for _ in range(10):
-                node.cluster.turn()
-                node.cluster.sync()
-    assert late.ask() == [[b"k"]]
-    assert str(early.replies()[0]).startswith("TRYAGAIN")
-
-
-def test_a_queued_bitcount_counts_the_cached_string_that_it_holds() -> None:
-    replica = Replica()
-    replica.write(b"SET", b"k", LONG * 4)
-    args = [b"BITCOUNT", b"k"]
-    reply = replica.executor.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
-    assert isinstance(reply, Sliced)
-    assert reply.held_bytes >= 4 * len(LONG)
-
-
-@pytest.mark.parametrize("command", [[b"MGET"], [b"EXISTS"], [b"HMGET", b"h"], [b"GEOPOS", b"g"]])
-def test_a_queued_long_read_counts_its_arguments(command: list[bytes]) -> None:
-    replica = Replica()
-    args = [*command, *[b"ab"] * 50_000]
-    reply = replica.executor.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
-    assert isinstance(reply, Sliced)
-    assert reply.held_bytes >= 50_000 * sys.getsizeof(b"ab")
-
-
-def test_long_reads_of_too_many_clients_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(long_reads, "_WAITING_MAX", 2)
-    node = single_node()
-    clients = [node.connect() for _ in range(3)]
-    for client in clients:
-        client.send("KEYS *")
-    first, second, third = (client.ask()[0] for client in clients)
-    assert first == second == []
-    assert str(third).startswith("TRYAGAIN")
-
-
-def test_a_refusal_does_not_wait_for_the_turns_of_other_long_reads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Until it is answered, a blocking read keeps its arguments."""
-    monkeypatch.setattr(long_reads, "_WAITING_MAX", 1)
-    monkeypatch.setattr(long_reads.LongReads, "_choose", lambda _: None)
-    node = single_node()
-    first, second = node.connect(), node.connect()
-    for client in first, second:
-        client.send("KEYS *")
-        node.cluster.turn()
-    assert str(second.replies()[0]).startswith("TRYAGAIN")
+@pytest.mark.parametrize("write", ["SET k LONG", 'JSON.SET k $ "LONG"', "HSET k f LONG", "RPUSH k LONG"])
+@pytest.mark.parametrize("length", [0, SHORT_BYTES_MAX])
+def test_check_finds_a_long_row_that_is_missing_or_cut(write: str, length: int) -> None:
+    replica, rows = restarted_after(write)
+    ((row_key, row),) = long_rows(replica).items()
+    rows.write({row_key: row[:length] or None}, [], rows.applied)
+    key_row = layout.key_row(0, b"k")
+    assert "is damaged" in TreeCheck(rows.get).check_value(key_row, rows.rows[key_row])
