@@ -127,6 +127,8 @@ class Connection(asyncio.Protocol):
         #: Total number of bytes received and written.
         self.input_bytes = 0
         self._output_bytes = 0
+        #: For each long write that may still be in the transport: `_output_bytes` before and after it.
+        self._long_writes: list[tuple[int, int]] = []
 
     # -- the socket -------------------------------------------------------------------------
 
@@ -384,6 +386,11 @@ class Connection(asyncio.Protocol):
         else:
             transport.write(data)
             self._output_bytes += len(data)
+            if len(data) > _CHECK_BYTES:
+                sent_bytes = self._output_bytes - transport.get_write_buffer_size()
+                while self._long_writes and self._long_writes[0][1] <= sent_bytes:
+                    del self._long_writes[0]
+                self._long_writes.append((self._output_bytes - len(data), self._output_bytes))
         self._update_flow()
         self._check_output(transport)
         self._on_buffered(len(data))
@@ -449,7 +456,19 @@ class Connection(asyncio.Protocol):
         if self.session.queued:
             input_bytes += ARG_MEMORY_BYTES * self.session.queued.args_count
         reply_bytes = self.client.reply_bytes + len(self._coalesced)
-        return input_bytes + reply_bytes + self._transport.get_write_buffer_size()
+        return input_bytes + reply_bytes + self._transport_bytes(self._transport)
+
+    def _transport_bytes(self, transport: asyncio.Transport) -> int:
+        """Return the memory of the replies that `transport` holds.
+
+        The transport reports only its unsent bytes, but frees a reply only after the last of them. The kernel
+        takes about 4 MB at once, so an unread reply of 5 MB would count as 1 MB.
+        """
+        sent_bytes = self._output_bytes - transport.get_write_buffer_size()
+        for first, end in self._long_writes:
+            if sent_bytes < end:
+                return self._output_bytes - min(first, sent_bytes)
+        return self._output_bytes - sent_bytes
 
     def updated_session(self) -> Session:
         """Return the session for CLIENT LIST, after updating its idle time, blocked flag and buffer sizes."""
