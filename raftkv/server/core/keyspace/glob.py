@@ -19,6 +19,7 @@ from raftkv.server.core.resp.replies import CommandError, Error
 GLOB_BYTES_MAX: Final = 4096
 #: Comparisons of bytes that one match may need. They take about 0.2 s, without a pause.
 _WORK_MAX: Final = 128 << 20
+_SPECIAL: Final = re.compile(rb"[*?[\\]")
 
 
 def matching_work(pattern: bytes) -> Callable[[bytes], int]:
@@ -34,6 +35,11 @@ def matching_work(pattern: bytes) -> Callable[[bytes], int]:
         return per_byte * len(name)
 
     return work_of
+
+
+def literal_prefix(pattern: bytes) -> bytes:
+    """Return the part of `pattern` before its first special byte. All matching names begin with it."""
+    return _SPECIAL.split(pattern, maxsplit=1)[0]
 
 
 def compile_glob(pattern: bytes) -> re.Pattern[bytes]:

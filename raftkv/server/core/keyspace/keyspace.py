@@ -792,9 +792,9 @@ class Keyspace:
 
         return map(counted, keys)
 
-    def scans(self) -> KeyScans:
-        """Return an object that iterates over the keys of the selected database, as for SCAN or KEYS."""
-        return KeyScans(self.rows, self._physical_db, self.due_ms, self.ownership)
+    def scans(self, prefix: bytes = b"") -> KeyScans:
+        """Return an object that iterates over the selected database's keys that begin with `prefix`."""
+        return KeyScans(self.rows, self._physical_db, self.due_ms, self.ownership, prefix)
 
     def _expiring_dbs(self, *, of_fields: bool) -> Iterator[int]:
         """Yield the physical databases that have keys with an expiry, or hashes with such fields."""

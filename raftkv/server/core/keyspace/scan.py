@@ -4,15 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from itertools import chain
+from itertools import chain, islice
+from typing import Final
 
 from raftkv.engine.storage.overlay import WriteBatch
 from raftkv.server.core.keyspace import layout
 from raftkv.server.core.keyspace.cache import BUCKET_MASK, DatabaseCache
-from raftkv.server.core.keyspace.layout import ABSENT, Found, key_of, slot_and_hash_of, unpack_value
+from raftkv.server.core.keyspace.layout import ABSENT, KEY_OFFSET, Found, slot_and_hash_of, unpack_value
 from raftkv.server.core.keyspace.ownership import Ownership
 from raftkv.server.core.keyspace.pages import string_head_of
 from raftkv.server.core.keyspace.slots import SLOT_COUNT
+
+#: A scan reports keys without the wanted prefix together, once their rows have this size. Each row counts
+#: with `_SKIPPED_ROW_BYTES` more than it has, so that a step of a long read ends after a few hundred.
+_SKIPPED_BYTES_MAX: Final = 128 << 10
+_SKIPPED_ROW_BYTES: Final = 4 << 10
+#: RANDOMKEY holds no longer rows than this while it looks ahead.
+_NEAR_ROW_BYTES_MAX: Final = 64 << 10
 
 
 @dataclass(slots=True)
@@ -23,6 +31,8 @@ class KeyScans:
     physical_db: int
     now_ms: int
     ownership: Ownership | None = None
+    #: Iterators leave out the keys that don't begin with this. One ABSENT item stands for several of them.
+    prefix: bytes = b""
 
     def view(self, db_cache: DatabaseCache, index: int, *, joins: bool) -> Callable[[bytes], Found]:
         """Return a function that looks up a key's (value, type, size) in a snapshot taken now.
@@ -91,8 +101,8 @@ class KeyScans:
         position = ScanCursor()
         return self._keys_in(page_of(self.pending.scan(first, end), count, has_room, position)), position
 
-    def keys_from_anywhere(self, drawn: int) -> Iterator[Found]:
-        """Return all keys of this database and their types, beginning at a random key, as of this call.
+    def keys_from_anywhere(self, drawn: int, count: int) -> Iterator[Found]:
+        """Return keys and their types from a random key on, as of this call: `count` live ones, or else all.
 
         The random number `drawn` selects a slot, and a hash within the next slot that has keys. So the
         probability of a slot or key is proportional to the gap in front of it.
@@ -100,11 +110,20 @@ class KeyScans:
         first, end = layout.db_range(layout.KEYS, self.physical_db)
         slot = drawn % SLOT_COUNT
         key_hash = drawn >> 32
-        nearest = next(self.pending.scan(layout.keys_from(self.physical_db, slot, 0), end), None)
-        nearest = nearest or next(self.pending.scan(first, end), None)
-        if nearest is None:
+        near = []
+        for row_key, row in islice(
+            self.pending.scan(layout.keys_from(self.physical_db, slot, 0), end), count
+        ):
+            near.append((row_key, row))
+            if len(row_key) + len(row) > _NEAR_ROW_BYTES_MAX:
+                break
+        near = near or list(islice(self.pending.scan(first, end), 1))
+        if not near:
             return iter(())
-        slot, _ = layout.slot_and_hash_of(nearest[0])
+        slot, _ = slot_and_hash_of(near[0][0])
+        live = [found for found in self._keys_in(iter(near)) if found[1] != ABSENT]
+        if len(live) == count and slot_and_hash_of(near[-1][0])[0] != slot:  # they include the whole slot
+            return iter(live)
         slot_first, slot_end = layout.slot_range(self.physical_db, slot)
         start = layout.keys_from(self.physical_db, slot, key_hash)
         parts = (start, slot_end), (slot_first, start), (slot_end, end), (first, slot_first)
@@ -123,11 +142,20 @@ class KeyScans:
         """
         now_ms = self.now_ms
         ownership = self.ownership
+        prefix = self.prefix
+        prefix_end = KEY_OFFSET + len(prefix)
+        skipped_bytes = 0
         for row_key, value in stored:
+            if row_key[KEY_OFFSET:prefix_end] != prefix:
+                skipped_bytes += len(row_key) + len(value) + _SKIPPED_ROW_BYTES
+                if skipped_bytes > _SKIPPED_BYTES_MAX:
+                    yield b"", ABSENT, skipped_bytes
+                    skipped_bytes = 0
+                continue
             kind, expires_ms, _ = unpack_value(value)
             if 0 < expires_ms <= now_ms or (ownership is not None and ownership.hides(row_key)):
                 kind = ABSENT
-            yield key_of(row_key), kind, len(row_key) + len(value)
+            yield row_key[KEY_OFFSET:], kind, len(row_key) + len(value)
 
 
 class ScanCursor:
@@ -149,11 +177,12 @@ def page_of(
     and hash stay together, because these two form the cursor. The cursor of a next row is never 0, because a
     row with slot 0 and hash 0 is always in the first reply.
     """
-    last = (-1, -1)
-    for taken, (row_key, value) in enumerate(stored):
-        slot_and_hash = slot_and_hash_of(row_key)
-        if slot_and_hash != last and (taken >= count or not has_room(len(row_key))):
-            position.next = slot_and_hash[0] << 32 | slot_and_hash[1]
+    last = b""
+    for taken, row in enumerate(stored):
+        row_key = row[0]
+        if (taken >= count or not has_room(len(row_key))) and row_key[:KEY_OFFSET] != last[:KEY_OFFSET]:
+            slot, key_hash = slot_and_hash_of(row_key)
+            position.next = slot << 32 | key_hash
             return
-        last = slot_and_hash
-        yield row_key, value
+        last = row_key
+        yield row

@@ -21,10 +21,10 @@ from raftkv.server.core.command_table import (
 )
 from raftkv.server.core.commands.data.steps import PartialReply
 from raftkv.server.core.commands.specs import command
-from raftkv.server.core.keyspace.glob import compile_glob, matching_work
+from raftkv.server.core.keyspace.glob import compile_glob, literal_prefix, matching_work
 from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.keyspace.layout import ABSENT, TYPE_NAMES, Found
-from raftkv.server.core.keyspace.slots import SLOT_COUNT, slot_of, tag_of
+from raftkv.server.core.keyspace.slots import SLOT_COUNT, hash_tag_of, slot_of, tag_of
 from raftkv.server.core.resp.replies import SYNTAX_ERROR, CommandError, Error, Reply
 
 #: Types that the option TYPE of SCAN selects. Expired keys are ABSENT, which is none of them.
@@ -52,7 +52,13 @@ _INVALID_SLOT: Final = Error("ERR Invalid or out of range slot")
 
 
 def on_keys(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
-    return _search(keyspace, keyspace.scans().all_keys(), args[1], _ALL_KINDS, lambda keys: keys)
+    """redis KEYS. It reads only one slot for a plain name, or if a hash tag precedes all wildcards."""
+    prefix = literal_prefix(args[1])
+    scans = keyspace.scans(prefix)
+    slot = slot_of(prefix)
+    has_one_slot = prefix == args[1] or hash_tag_of(prefix) != prefix
+    found = scans.keys_in_slots(range(slot, slot + 1)) if has_one_slot else scans.all_keys()
+    return _search(keyspace, found, args[1], _ALL_KINDS, lambda keys: keys)
 
 
 def on_scan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
@@ -62,7 +68,9 @@ def on_scan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
 
     def page() -> Sliced:
         room = PartialReply(keyspace)
-        found, after = keyspace.scans().scan(cursor, options.count, room.has_room)
+        found, after = keyspace.scans(literal_prefix(options.pattern)).scan(
+            cursor, options.count, room.has_room
+        )
         return _search(
             keyspace, found, options.pattern, options.kinds, lambda keys: [b"%d" % after.next, keys], room.add
         )
@@ -87,7 +95,7 @@ def on_clusterscan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
         return Error("ERR Cursor slot mismatch with SLOT argument")
     slot = cursor >> 32
     last_end = SLOT_COUNT if options.slot is None else slot + 1
-    scans = keyspace.scans()
+    scans = keyspace.scans(literal_prefix(options.pattern))
     end = min(scans.first_hidden_slot(slot), last_end)
     if end == slot < last_end:  # the cursor 0 is routed like a key, and so reaches any shard
         return [_cluster_cursor(cursor), []]
@@ -208,7 +216,7 @@ def on_randomkey(keyspace: Keyspace, _args: list[bytes]) -> Reply | Sliced:
         return keys[drawn % len(keys)] if keys else None
 
     def search() -> Sliced:
-        found = keyspace.scans().keys_from_anywhere(start)
+        found = keyspace.scans().keys_from_anywhere(start, _CANDIDATES_MAX)
         return in_slices(
             found, present_keys, choose, count_max=_CANDIDATES_MAX, bytes_max=keyspace.reply_bytes_max
         )

@@ -7,7 +7,8 @@ from collections import Counter
 import pytest
 
 from raftkv.server.core.command_table import Sliced
-from raftkv.server.core.keyspace.glob import GLOB_BYTES_MAX
+from raftkv.server.core.keyspace.glob import GLOB_BYTES_MAX, compile_glob
+from raftkv.server.core.keyspace.layout import key_row
 from raftkv.server.core.resp.replies import NOT_AN_INTEGER, SYNTAX_ERROR, Error, Reply
 from tests.support.executor import Replica
 
@@ -57,6 +58,18 @@ def test_keys_gives_what_matches_and_lives() -> None:
     assert replica.read(b"KEYS", b"t[a-h]*") == [b"three"]
     assert replica.read(b"KEYS", b"old") == []
     assert replica.read(b"DBSIZE") == 4
+
+
+@pytest.mark.parametrize(
+    "pattern", [b"", b"a", b"a*", b"{t}*", b"a{t}?", b"{t*", b"{}*", b"{}{t}*", b"*{t}1", b"{?}1", b"{\\t}1"]
+)
+def test_a_prefix_or_hash_tag_in_the_pattern_hides_no_matching_key(pattern: bytes) -> None:
+    keys = [b"", b"a", b"ab", b"{t}1", b"{t}2", b"a{t}1", b"{u}1", b"{u}{t}1", b"{tt}", b"{}{t}1", b"{}2"]
+    replica = Replica()
+    replica.apply(*[[b"SET", key, b"v"] for key in (*keys, *[b"%d" % number for number in range(70)])])
+    matching = sorted(filter(compile_glob(pattern).fullmatch, keys), key=lambda key: key_row(0, key))
+    assert replica.read(b"KEYS", pattern) == matching != []
+    assert replica.read(b"SCAN", b"0", b"MATCH", pattern) == [b"0", matching]
 
 
 def test_long_reads_come_in_slices_of_what_there_was() -> None:
