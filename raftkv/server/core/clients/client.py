@@ -405,7 +405,7 @@ class Client:
             return (first,)
         specs: list[CommandSpec] = []
         for args in requests:
-            spec = self._lookup.known(args[0])
+            spec = self._lookup.known(args[0]) or self._lookup.known(args[0].lower())
             if spec is None or spec.route is not first.route or not spec.accepts(len(args)):
                 break
             if spec.route is READ and spec.keys.has_none != first.keys.has_none:  # see `may_read_at_follower`
