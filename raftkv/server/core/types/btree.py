@@ -9,17 +9,26 @@ changes to itself until the collection is saved. So the cache holds only bytes a
 time, and a command that is refused halfway has changed nothing.
 Only `patch` writes pages earlier. After it, a command must either save, or raise to undo them.
 
+Commands on many elements share a few operations, which visit each page once:
+
+    slices          reads a range of ranks
+    pick            reads scattered ranks
+    look_up         reads scattered names
+    spans           decodes the pages of many sort keys, for the caller to change
+    patch           changes a few scattered elements, without decoding their pages
+    remove_ranks    removes a range of ranks
+
 Rows are only read by their keys, never by iterating. Tombstones therefore can't slow a queue down.
 """
 
 from __future__ import annotations
 
 import struct
-from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Collection, Iterable, Iterator
 from enum import Enum
 from hashlib import blake2b
-from itertools import accumulate, pairwise
+from itertools import accumulate, islice, pairwise
 from typing import Any, Final
 
 from raftkv.engine.storage.overlay import ROW_BYTES
@@ -36,6 +45,7 @@ from raftkv.server.core.keyspace.pages import (
     unpack,
     unpack_node,
 )
+from raftkv.server.core.types.page_edits import find_element
 
 # The next six limits are not Final, so that tests can lower them in the compiled build too.
 #: Limits of a small collection, whose only page is stored in the key's row.
@@ -54,6 +64,13 @@ _SEPARATOR_BYTES: Final = 64
 _GROWN_COUNT_MAX: Final = 1024
 #: Size of the unchanged nodes that a command keeps decoded.
 _DECODED_BYTES_MAX: Final = 1 << 20
+#: `look_up` yields its results after reading this much, in units of `Keyspace.work`.
+_PART_WORK: Final = 64 << 10
+#: Decoding and comparing this many elements takes about as long as finding one by its hash.
+_COMPARED_PER_SEARCH: Final = 16
+
+#: `hash_of` is always below this.
+HASH_END: Final = 1 << 52
 
 #: A decoded page: a dict if the order is BY_HASH, else a list of bytes.
 Page = Any
@@ -227,6 +244,10 @@ class Tree:
 
         `order` is an element's hash in a tree sorted by hash, and otherwise the element's bytes.
         """
+        if type(order) is bytes and self.root is not None and self._number:
+            page = self.page
+            if page and page[0] <= order <= page[-1]:  # neighbouring keys need no descent
+                return page
         if self._is_changed and self.root is not None:  # try the parent's separators before a descent
             _, parent, current = self._path[-1]
             if bisect_right(parent.separators, order) != current:
@@ -301,11 +322,92 @@ class Tree:
                 return node.separators[position]
         return None
 
+    def begins_at(self, order: int) -> bool:
+        """True if the range of hashes that belong in the current page begins with `order`."""
+        for _, node, position in reversed(self._path):
+            if position:
+                return bool(node.separators[position - 1] == order)
+        return not order
+
+    def row_for(self, order: int) -> tuple[bytes, int, int]:
+        """Find the page for the hash `order` in a flushed tree, without decoding it or making it current.
+
+        Return its row, its number of elements, and the hash at which the next page begins, or HASH_END.
+        """
+        node = self.root
+        rows = self.rows
+        if node is None or rows is None:
+            return self.row, self.count, HASH_END
+        end = HASH_END
+        while True:
+            position = bisect_right(node.separators, order)
+            if position < len(node.separators):
+                end = node.separators[position]
+            if node.height == 1:
+                return rows.page(node.numbers[position]), node.counts[position], end
+            node = rows.node(node.numbers[position])
+
+    def find(self, name: bytes, is_hash: bool) -> Any:
+        """Return the value of `name` in a tree sorted by hash, or None, mostly without decoding its page.
+
+        `is_hash` is True for the fields of a hash, whose values must all be strings.
+        """
+        if self.root is None:
+            return self.page.get(name)
+        if self._is_changed:
+            return self.seek(hash_of(name)).get(name)
+        row, count, _ = self.row_for(hash_of(name))
+        return find_element(row, count, name, is_hash)
+
+    def look_up(
+        self, names: Collection[bytes], is_hash: bool, first: int, end: int
+    ) -> Iterator[dict[bytes, Any]]:
+        """Yield those of the set `names` that are in a tree sorted by hash, with their values, in any order.
+
+        They come in parts of bounded size, which may be empty. `is_hash` is as in `find`. The hashes of all
+        names must be in [first, end). If the tree has few other elements there, then whole pages are compared
+        with the names, and no name is hashed.
+        """
+        self.flush()
+        if self.root is None or self.rows is None:
+            yield {name: self.page[name] for name in names if name in self.page}
+            return
+        keyspace = self._keyspace
+        work_end = keyspace.work + _PART_WORK
+        found: dict[bytes, Any] = {}
+        is_dense = self.count * (end - first) <= _COMPARED_PER_SEARCH * len(names) * HASH_END
+        if is_dense and self.rows.head.longest_bytes <= SMALL_BYTES_MAX:  # read no unwanted long element
+            while first < end:
+                row, _, first = self.row_for(first)
+                found |= {name: value for name, value in unpack(row).items() if name in names}
+                if keyspace.work > work_end:
+                    yield found
+                    found = {}
+                    work_end = keyspace.work + _PART_WORK
+        else:
+            for name in names:
+                if (value := self.find(name, is_hash)) is not None:
+                    found[name] = value
+                if keyspace.work > work_end:
+                    yield found
+                    found = {}
+                    work_end = keyspace.work + _PART_WORK
+        yield found
+
+    def pick(self, ranks: list[int]) -> Iterator[tuple[Page, list[int]]]:
+        """Yield each page that holds some of the ascending `ranks`, with their positions in that page."""
+        first = 0
+        while first < len(ranks):
+            page, position = self.at(ranks[first])
+            before = ranks[first] - position
+            end = bisect_left(ranks, before + len(page), first)
+            yield page, [rank - before for rank in ranks[first:end]]
+            first = end
+
     def slices(self, first: int, end: int, *, backwards: bool = False) -> Iterator[Page]:
         """Yield the elements at the positions [first, end), in one batch per leaf page.
 
-        Don't change the tree during the iteration. A tree sorted by hash can only be read forwards and as a
-        whole.
+        Don't change the tree during the iteration. A tree sorted by hash can only be read forwards.
         """
         self.flush()
         if first >= end:
@@ -313,7 +415,10 @@ class Tree:
         pages = self._walk(self.root, first, end, backwards) if self.root else [(self.page, first, end)]
         for page, first_there, end_there in pages:
             if first_there > 0 or end_there < len(page):
-                page = page[max(first_there, 0) : end_there]
+                if self._order is BY_HASH:
+                    page = dict(islice(page.items(), max(first_there, 0), end_there))
+                else:
+                    page = page[max(first_there, 0) : end_there]
             yield page[::-1] if backwards else page
 
     def _walk(self, node: Node, first: int, end: int, backwards: bool) -> Iterator[tuple[Page, int, int]]:
@@ -368,6 +473,43 @@ class Tree:
         pages = [[element], outermost] if is_left else [outermost, [element]]
         self._replace(rows, position, position + 1, pages, [separator])
         return True
+
+    def spans(self, orders: list[Any]) -> Iterator[tuple[Page, int, int]]:
+        """Visit the pages for the ascending sort keys `orders`, and make each the current page in turn.
+
+        Yield the page, and the indexes [first, end) of the keys that belong in it. The caller may add or
+        remove these keys, and then calls `changed`. A span is short enough to be added at once.
+        """
+        first = 0
+        while first < len(orders):
+            page = self.seek(orders[first])
+            end = min(len(orders), first + _GROWN_COUNT_MAX)
+            if end > first + 1 and (separator := self.next_separator()) is not None:
+                end = bisect_left(orders, separator, first, end)
+            yield page, first, end
+            first = end
+
+    def remove_ranks(self, first: int, end: int) -> None:
+        """Remove the ranks [first, end) from a tree that is not sorted by hash. Raises TooLarge, TooSlow.
+
+        The whole pages of one parent node are dropped together, and are not decoded.
+        """
+        kept_count = self.count - (end - first)
+        while (left_count := self.count - kept_count) > 0:
+            page, position = self.at(first)
+            rows = self.rows
+            if position or left_count < len(page) or self.root is None or rows is None:
+                count = min(left_count, len(page) - position)
+                del page[position : position + count]
+                self.changed(-count)
+                continue
+            _, parent, child = self._path[-1]
+            child_end = child + bisect_right(list(accumulate(parent.counts[child:])), left_count)
+            for number in parent.numbers[child:child_end]:
+                rows.head.size_bytes -= len(rows.page(number))
+            self.count -= sum(parent.counts[child:child_end])
+            self.page = []
+            self._replace(rows, child, child_end, [], [])
 
     def remove_some(self, first: int, end: int, *, backwards: bool = False) -> list[bytes]:
         """Remove and return elements of the ranks [first, end), but only from one page.
@@ -639,8 +781,10 @@ def _splice(
     node.counts[first:end] = counts
     if children:
         node.separators[first : end - 1] = between
-    elif node.separators:
-        del node.separators[max(first - 1, 0)]
+    elif first:
+        del node.separators[first - 1 : end - 1]
+    else:
+        del node.separators[:end]
 
 
 def _is_wide(node: Node, count_max: int) -> bool:

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import struct
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
 from itertools import chain, islice, repeat
 from operator import itemgetter, length_hint
@@ -46,6 +46,7 @@ from raftkv.server.core.keyspace.pages import (
     pack,
     page_row,
     target_of,
+    unpack,
     with_head,
 )
 from raftkv.server.core.keyspace.records import Record
@@ -54,6 +55,7 @@ from raftkv.server.core.types.btree import (
     BY_BYTES,
     BY_HASH,
     BY_POSITION,
+    HASH_END,
     PAGE_BYTES_MAX,
     SMALL_BYTES_MAX,
     SMALL_COUNT_MAX,
@@ -76,6 +78,8 @@ _INTSET_MEMBERS_MAX: Final = 512
 _PATCHED_MIN: Final = 4
 #: `Keyspace.work` after which `Hash.remove_due` stops, because pages may be long.
 _REMOVAL_WORK_MAX: Final = 4 << 20
+#: A result of `NamedElements.batches` ends once its pages have this size.
+_BATCH_BYTES_MAX: Final = 16 << 10
 
 _V = TypeVar("_V")
 #: For each element its hash, and the argument of `put_element`.
@@ -228,6 +232,52 @@ class NamedElements(Collection, Generic[_V]):
         tree = self.tree
         return (tree.page if tree.root is None else tree.seek(hash_of(name))).get(name)
 
+    def find(self, name: bytes) -> _V | None:
+        """Return the value of `name`, or None. This is faster than `get`, but `replace` can't follow it."""
+        value: _V | None = self.tree.find(name, self.KIND == layout.HASH)
+        return value
+
+    def look_up(
+        self, names: Mapping[bytes, object], first: int = 0, end: int = HASH_END
+    ) -> Iterator[dict[bytes, _V]]:
+        """Yield those of `names` that exist, with their values, in any order and in parts of bounded size.
+
+        The hashes of the names must be in [first, end), as `batches` gives them. A narrow range is faster.
+        """
+        return self.tree.look_up(names, self.KIND == layout.HASH, first, end)
+
+    def batches(self) -> Iterator[tuple[dict[bytes, _V], int, int]]:
+        """Yield the members of a set or sorted set in batches, each with a range [first, end) of its hashes.
+
+        The members have the order of `pages`. The batches begin with one page and grow, because a caller may
+        need only a few members.
+        """
+        self.tree.flush()
+        if self.tree.root is None or self._encoding not in (HASHTABLE, SKIPLIST):
+            for page in self.pages():
+                yield page, 0, HASH_END
+            return
+        end = 0
+        read_bytes = 0
+        while (first := end) < HASH_END:
+            batch: dict[bytes, _V] = {}
+            bytes_max = read_bytes + min(read_bytes, _BATCH_BYTES_MAX)
+            while end < HASH_END and read_bytes <= bytes_max:
+                row, _, end = self.tree.row_for(end)
+                read_bytes += len(row)
+                batch |= unpack(row)
+            yield batch, first, end
+
+    def pick(self, ranks: list[int], *, with_values: bool) -> Iterator[list[Any]]:
+        """Yield the names at the ascending `ranks` in storage order, in one list per page.
+
+        With `with_values`, each name is followed by its value.
+        """
+        for page, positions in self.tree.pick(ranks):
+            names = list(page)
+            picked = [names[position] for position in positions]
+            yield [item for name in picked for item in (name, page[name])] if with_values else picked
+
     def set(self, name: bytes, value: _V) -> bool:
         """Set an element's value. Return True if the element is new."""
         before = self.peek(name)
@@ -288,6 +338,27 @@ class NamedElements(Collection, Generic[_V]):
                 self.replace(name, before, value)
         return found
 
+    def fill(self, members: dict[bytes, _V]) -> None:
+        """Add `members` to a new, empty set or sorted set. Raises TooLarge, TooSlow."""
+        if len(members) <= _INTSET_MEMBERS_MAX:  # the members decide the encoding
+            self.put_all(list(members), list(members.values()))
+            return
+        self._encoding = SKIPLIST if self.KIND == layout.SORTED_SET else HASHTABLE
+        for page, names in self._spans(list(members)):
+            for name in names:
+                page[name] = members[name]
+            self.tree.changed(len(names))
+
+    def _spans(self, names: Sequence[bytes]) -> Iterator[tuple[dict[bytes, _V], list[bytes]]]:
+        """Yield the pages in which `names` belong, each with its names, to be changed; see `Tree.spans`."""
+        if self.tree.root is None and len(names) <= SMALL_COUNT_MAX:
+            yield self.tree.page, list(names)
+            return
+        hashes = [hash_of(name) for name in names]
+        positions = sorted(range(len(names)), key=hashes.__getitem__)
+        for page, first, end in self.tree.spans([hashes[position] for position in positions]):
+            yield page, [names[position] for position in positions[first:end]]
+
     def patch(self, changes: _Changes) -> list[_V | None]:
         """Set or remove elements directly in their encoded pages, and return their old values.
 
@@ -309,7 +380,9 @@ class NamedElements(Collection, Generic[_V]):
         """
         if self.tree.root is None or self._encoding in (LISTPACK, LISTPACK_EX, INTSET):  # as in Redis
             return dict(chain.from_iterable(map(dict.items, self.pages()))), 0
-        found = {name: value for name, value in self.tree.seek(cursor).items() if hash_of(name) >= cursor}
+        found = self.tree.seek(cursor)
+        if not self.tree.begins_at(cursor):
+            found = {name: value for name, value in found.items() if hash_of(name) >= cursor}
         return found, self.tree.next_separator() or 0
 
     def at(self, rank: int) -> tuple[bytes, _V]:
@@ -343,22 +416,22 @@ def _toggle(entries: Tree, toggled: list[bytes]) -> None:
 
     `entries` is the score index of a sorted set, or the expiry index of a hash.
     """
-    for entry in toggled:
-        page = entries.seek(entry)
-        position = bisect_left(page, entry)
-        if position < len(page) and page[position] == entry:
-            del page[position]
-            entries.changed(-1)
-        else:
-            page.insert(position, entry)
-            entries.changed(1)
+    for page, first, end in entries.spans(toggled):
+        count = len(page)
+        for entry in toggled[first:end]:
+            position = bisect_left(page, entry)
+            if position < len(page) and page[position] == entry:
+                del page[position]
+            else:
+                page.insert(position, entry)
+        entries.changed(len(page) - count)
     entries.flush()
 
 
 def _delete_pages(entries: Tree | None) -> None:
     """Delete the pages of `entries`, the score or expiry index of a collection that now fits in one row."""
-    while entries is not None and entries.root is not None:
-        entries.remove_some(0, entries.count)
+    if entries is not None and entries.root is not None:
+        entries.remove_ranks(0, entries.count)
         entries.flush()
 
 
@@ -476,6 +549,27 @@ class Hash(NamedElements[Any]):
             return stored
         value: bytes | None = self.load(self.peek(name))
         return value
+
+    def find(self, name: bytes) -> bytes | None:
+        return NamedElements.find(self, name) if self.is_plain else self.get(name)
+
+    def look_up(
+        self, names: Mapping[bytes, object], first: int = 0, end: int = HASH_END
+    ) -> Iterator[dict[bytes, bytes]]:
+        if self.is_plain:
+            yield from NamedElements.look_up(self, names, first, end)
+            return
+        for name in names:
+            value = self.get(name)
+            yield {} if value is None else {name: value}
+
+    def pick(self, ranks: list[int], *, with_values: bool) -> Iterator[list[Any]]:
+        """Yield the fields at the ascending `ranks`, as `NamedElements.pick` does. No field may be due."""
+        if self.is_plain or not with_values:
+            yield from NamedElements.pick(self, ranks, with_values=with_values)
+            return
+        for rank in ranks:
+            yield list(self.at(rank))
 
     def peek(self, name: bytes) -> Any:
         tree = self.tree  # `_stored` without a call
@@ -790,7 +884,7 @@ class SortedSet(NamedElements[float]):
     Changes reach that index only in `flush`. So call `flush` between a change and a read by rank.
     """
 
-    __slots__ = ("_entries", "_toggled")
+    __slots__ = ("_entries", "_pairs", "_toggled")
     KIND = layout.SORTED_SET
 
     def __init__(self, keyspace: Keyspace, key: bytes, *, value: bytes | None = None) -> None:
@@ -799,6 +893,18 @@ class SortedSet(NamedElements[float]):
         self._entries = None if stored is None else Tree(keyspace, BY_BYTES, stored.head.roots[1], stored)
         #: Entries to remove from the second tree if they are in it, and to add otherwise.
         self._toggled: list[bytes] = []
+        #: The result of `_sorted_pairs`, until the next `flush`.
+        self._pairs: list[tuple[float, bytes]] | None = None
+
+    def fill(self, members: dict[bytes, float]) -> None:
+        """Add `members` to a new, empty sorted set. Raises TooLarge, TooSlow.
+
+        Each score of -0 becomes 0, also in `members`.
+        """
+        for name, score in members.items():
+            if not score:
+                members[name] = 0.0
+        super().fill(members)
 
     def replace(self, name: bytes, before: float | None, value: Any) -> None:
         NamedElements.replace(self, name, before, value + 0.0)  # turns -0 into 0
@@ -836,7 +942,7 @@ class SortedSet(NamedElements[float]):
             return self
         kept = self._collect((0, first), (end, len(self)))
         copy = self._empty_copy()
-        copy.put_all([entry[SCORE_BYTES:] for entry in kept], list(map(score_of, kept)))
+        copy.fill({entry[SCORE_BYTES:]: score_of(entry) for entry in kept})
         self._keyspace.drop_pages_of(self._key)
         return copy
 
@@ -861,12 +967,13 @@ class SortedSet(NamedElements[float]):
         if self.suits_patch(len(names)):
             tree.patch(remove_scored, _by_hash(names, names))
         else:
-            for order, name in _by_hash(names, names):
-                del tree.seek(order)[name]
-                tree.changed(-1)
+            for page, removed in self._spans(names):
+                for name in removed:
+                    del page[name]
+                tree.changed(-len(removed))
         tree.flush()
-        while entries is not None and tree.root is not None and entries.count > tree.count:
-            entries.remove_some(first, first + entries.count - tree.count)
+        if entries is not None and tree.root is not None:
+            entries.remove_ranks(first, first + len(names))
         self.flush()
 
     def flush(self) -> None:
@@ -875,6 +982,7 @@ class SortedSet(NamedElements[float]):
         tree.flush()
         toggled = self._toggled
         self._toggled = []
+        self._pairs = None
         if tree.root is None:
             self._entries = None
             _delete_pages(entries)
@@ -914,7 +1022,10 @@ class SortedSet(NamedElements[float]):
         return bisect_left(self._entries.seek(entry), entry) + self._entries.first_rank()
 
     def _sorted_pairs(self) -> list[tuple[float, bytes]]:
-        return sorted(zip(self.tree.page.values(), self.tree.page, strict=True))
+        """Return each (score, member) of a small set, in order."""
+        if self._pairs is None:
+            self._pairs = sorted(zip(self.tree.page.values(), self.tree.page, strict=True))
+        return self._pairs
 
 
 class List(Collection):
@@ -998,10 +1109,8 @@ class List(Collection):
             copy = self._copy(first, end)
             self._keyspace.drop_pages_of(self._key)
             return copy
-        while len(self) > end:
-            self.pop(len(self) - end, is_left=False)
-        while len(self) > end - first:
-            self.pop(len(self) - (end - first), is_left=True)
+        self.tree.remove_ranks(end, len(self))
+        self.tree.remove_ranks(0, first)
         return self
 
     def _should_copy(self, kept_count: int) -> bool:

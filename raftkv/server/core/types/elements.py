@@ -78,11 +78,13 @@ def get_element(
         table = kind.open(keyspace, key, flushes=False)
     elif (record := find_collection(kind, keyspace, key)) is None:
         return None
-    elif record.value[0] >= EXPIRING:
-        table = kind(keyspace, key, value=record.value)
-    else:
+    elif record.value[0] < EXPIRING:
         return unpack(record.value[1:]).get(name)
-    return table.peek(name) if peeks else table.get(name)
+    elif keyspace.opened.may_open:  # a script then decodes the tree's nodes only once
+        table = kind.open(keyspace, key)
+    else:
+        table = kind(keyspace, key, value=record.value)
+    return table.peek(name) if peeks and kind is Hash else table.find(name)
 
 
 def set_element(

@@ -1,4 +1,4 @@
-"""Changes one element of an encoded page, mostly without decoding the others; see `Tree.patch`.
+"""Reads or changes one element of an encoded page, mostly without decoding the others; see `Tree.patch`.
 
 The result is the same as after decoding, changing and encoding the page, which takes twice as long. A page of
 a hash, set or sorted set is a MessagePack map:
@@ -11,7 +11,7 @@ If a search does not find an encoded name, the element is missing. A match prove
 inside another name or value. But in most pages the byte C4 only occurs where a string begins, and counting
 shows that. Other pages are decoded.
 
-Each function takes a page's row and its number of elements. It returns both after the change, and a result.
+Each function takes a page's row and its number of elements. An edit returns the new ones, and a result.
 """
 
 from __future__ import annotations
@@ -37,6 +37,22 @@ def _is_plain(row: bytes, strings_count: int) -> bool:
     All its `strings_count` strings must begin with MessagePack's marker C4, and C4 must occur nowhere else.
     """
     return len(row) < _ROW_BYTES_MAX and _LONG not in row and row.count(_SHORT) == strings_count
+
+
+def find_element(row: bytes, count: int, name: bytes, is_hash: bool) -> Any:
+    """Return the value of `name` in the encoded page `row`, which has `count` elements, or None.
+
+    The values of a hash must all be strings.
+    """
+    if len(row) >= _ROW_BYTES_MAX:
+        return unpack(row).get(name)
+    left, packed, right = row.partition(pack(name))
+    if not packed:
+        return None
+    if not _is_plain(row, 2 * count if is_hash else count) or (is_hash and left.count(_SHORT) % 2):
+        return unpack(row).get(name)
+    end = right.find(_SHORT, 1)
+    return unpack(right if end < 0 else right[:end])
 
 
 def put_element(row: bytes, count: int, element: tuple[bytes, Any, bool]) -> tuple[bytes, int, Any]:

@@ -115,10 +115,7 @@ class OrderedMap:
         return chain.from_iterable(self.tree.slices(ranks.start, ranks.stop, backwards=backwards))
 
     def remove_ranks(self, ranks: range) -> None:
-        tree = self.tree
-        kept_count = self.tree.count - len(ranks)
-        while tree.count > kept_count:
-            tree.remove_some(ranks.start, ranks.start + tree.count - kept_count)
+        self.tree.remove_ranks(ranks.start, ranks.stop)
 
 
 def name_key(tag: bytes, name: bytes) -> bytes:

@@ -4,19 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import partial
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, Final
 
 from raftkv.server.core.command_table import CommandSpec, Sliced, integer_of
 from raftkv.server.core.commands.data.scan import read_cursor, read_scan_options
 from raftkv.server.core.commands.data.steps import (
     DELETE_KEY,
+    ELEMENT_WORK,
     INSERT_KEY,
     ITEM_BYTES,
     POP_KEY,
     PartialReply,
     ReplyBuilder,
     Steps,
+    in_steps,
     read_command,
     read_pages,
     refusal,
@@ -52,7 +54,7 @@ from raftkv.server.core.types.long_double import (
     parse_long_double,
 )
 
-#: With more arguments, HMGET and similar commands run in steps even if the collection is small.
+#: HMGET, HRANDFIELD and similar commands look for this many elements at a time.
 _NAMES_AT_ONCE_MAX: Final = 1024
 #: Typical number of fields in a page.
 _PAGE_COUNT: Final = 32
@@ -82,10 +84,28 @@ def on_exists(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[byt
 def on_get_many(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     """redis HMGET, SMISMEMBER, ZMSCORE"""
     table = kind.open(keyspace, args[1], flushes=False)
-    pages = ([int(value is not None) if kind is Set else value] for value in map(table.get, args[2:]))
     if table.tree.rows is None and len(args) <= _NAMES_AT_ONCE_MAX:
-        return list(chain.from_iterable(pages))
-    return read_pages(keyspace, args[1], pages)
+        values = list(map(table.get, args[2:]))
+        return [int(value is not None) for value in values] if kind is Set else values
+    return in_steps(keyspace, args[1], _get_many(keyspace, table, args))
+
+
+def _get_many(keyspace: Keyspace, table: NamedElements[Any], args: list[bytes]) -> Steps:
+    reply = ReplyBuilder(keyspace)
+    for first in range(2, len(args), _NAMES_AT_ONCE_MAX):
+        names = args[first : first + _NAMES_AT_ONCE_MAX]
+        keyspace.work += ELEMENT_WORK * len(names)
+        found: dict[bytes, Any] = {}
+        held = ReplyBuilder(keyspace)
+        held.add([], reply.size_bytes)
+        for part in table.look_up(dict.fromkeys(names)):
+            held.add(list(part.values()))
+            found |= part
+            yield
+        reply.add(
+            [int(name in found) for name in names] if type(table) is Set else list(map(found.get, names))
+        )
+    return reply.items
 
 
 def on_remove(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[bytes]) -> Reply:
@@ -161,9 +181,8 @@ def on_random(
     elif isinstance(table, Hash) and table.due_count:
         pages = [(yield from _draw_among_due(keyspace, table, count, with_values=with_values))]
     else:
-        keyspace.rows.check_room(abs(count) * ITEM_BYTES)
-        ranks = drawn_ranks(keyspace.random.randrange, len(table), count)
-        pages = (list(table.at(rank)[: 1 + with_values]) for rank in ranks)
+        drawn = yield from _draw(keyspace, table, count, with_values=with_values)
+        return Pairs(drawn) if with_values else drawn
     items = yield from ReplyBuilder(keyspace).add_pages(pages)
     return Pairs(items) if with_values else items
 
@@ -176,6 +195,25 @@ def _open(
     if isinstance(table, Hash) and not with_values:
         table.skip_long_values()
     return table
+
+
+def _draw(
+    keyspace: Keyspace, table: NamedElements[Any], count: int, *, with_values: bool
+) -> Generator[None, None, list[Any]]:
+    """Draw `abs(count)` random elements of `table`, which may repeat if `count` is negative."""
+    keyspace.rows.check_room(abs(count) * ITEM_BYTES)
+    found = ReplyBuilder(keyspace)
+    width = 1 + with_values
+    all_ranks = drawn_ranks(keyspace.random.randrange, len(table), count)
+    while ranks := list(islice(all_ranks, _NAMES_AT_ONCE_MAX)):
+        keyspace.work += ELEMENT_WORK * len(ranks)
+        first = len(found.items)
+        ascending = sorted(ranks)
+        items = yield from found.add_pages(table.pick(ascending, with_values=with_values))
+        for start in range(first, first + width):  # restore the order of the draws: names, then values
+            by_rank = dict(zip(ascending, items[start::width], strict=True))
+            items[start::width] = [by_rank[rank] for rank in ranks]
+    return found.items
 
 
 def _draw_among_due(

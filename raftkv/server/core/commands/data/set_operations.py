@@ -6,14 +6,13 @@ from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
 from raftkv.server.core.command_table import integer_of
-from raftkv.server.core.commands.data.steps import ReplyBuilder, Steps
+from raftkv.server.core.commands.data.steps import ELEMENT_WORK, ReplyBuilder, Steps
 from raftkv.server.core.keyspace.errors import WrongType
 from raftkv.server.core.keyspace.events import DEL
 from raftkv.server.core.keyspace.keyspace import ROW_WORK, Keyspace
 from raftkv.server.core.keyspace.layout import ABSENT, Found
 from raftkv.server.core.keyspace.records import Record
 from raftkv.server.core.resp.replies import SYNTAX_ERROR, CommandError, Error
-from raftkv.server.core.types.btree import hash_of
 from raftkv.server.core.types.collections import Collection, NamedElements, Set
 
 
@@ -38,15 +37,13 @@ class SourceSet:
     def open(self) -> NamedElements[Any]:
         return self.kind(self._keyspace, b"", value=self._value)
 
-    def look_up(self, hashes: dict[bytes, int]) -> Iterator[tuple[bytes, Any]]:
-        """Yield each member named in `hashes` with its value in this set, or with None if it is missing.
+    def look_up(self, names: dict[bytes, Any], first: int, end: int) -> Iterator[dict[bytes, Any]]:
+        """Yield those of `names` that are in this set, with their values, in parts of bounded size.
 
-        `hashes` maps members to their hash values. It should be sorted by hash, so that each page is read
-        once.
+        The hashes of the names must be in [first, end).
         """
-        tree = self.open().tree
-        for name, order in hashes.items():
-            yield name, tree.seek(order).get(name)
+        self._keyspace.work += ELEMENT_WORK * len(names)
+        return self.open().look_up(names, first, end)
 
 
 def open_sources(
@@ -94,39 +91,39 @@ def union(sources: list[SourceSet]) -> ResultParts:
 
 def intersection(sources: list[SourceSet]) -> ResultParts:
     smallest, *others = _smallest_first(sources)
-    for page, hashes in _filter(sources[smallest], [sources[each] for each in others], True):
-        yield smallest, page
-        for position in others if page else ():
+    for members, first, end in _filter(sources[smallest], [sources[each] for each in others], True):
+        yield smallest, members
+        for position in others if members else ():
             if sources[position].kind is Set:
-                yield position, dict.fromkeys(page, True)
+                yield position, dict.fromkeys(members, True)
             else:
-                for name, score in sources[position].look_up(hashes):
-                    yield position, {name: score}
+                for scores in sources[position].look_up(members, first, end):
+                    yield position, scores
 
 
 def difference(sources: list[SourceSet]) -> ResultParts:
-    for page, _ in _filter(sources[0], sources[1:], False):
-        yield 0, page
+    for members, _, _ in _filter(sources[0], sources[1:], False):
+        yield 0, members
 
 
 def _filter(
     source: SourceSet, others: list[SourceSet], is_in_others: bool
-) -> Iterator[tuple[dict[bytes, Any], dict[bytes, int]]]:
+) -> Iterator[tuple[dict[bytes, Any], int, int]]:
     """Yield the members of `source` that are in all `others` (if `is_in_others`), or else in none of them.
 
-    Each item covers one page, as two dicts by member: the values, and the hashes. Empty items in between only
-    let the caller pause.
+    Each item has some members with their values, and a range [first, end) of their hashes. All sets are
+    sorted by the same hash, so only that range of the others is read. Empty items only let the caller pause.
     """
-    for page in source.open().pages():
-        hashes = {name: order for order, name in sorted(zip(map(hash_of, page), page, strict=True))}
+    for members, first, end in source.open().batches():
         for other in others:
-            if not hashes:
+            if not members:
                 break
-            for name, value in other.look_up(hashes.copy()):
-                if (value is not None) != is_in_others:
-                    del hashes[name]
-                yield {}, {}
-        yield {name: value for name, value in page.items() if name in hashes}, hashes
+            found: dict[bytes, Any] = {}
+            for part in other.look_up(members, first, end):
+                found |= part
+                yield {}, first, end
+            members = {name: value for name, value in members.items() if (name in found) is is_in_others}
+        yield members, first, end
 
 
 def _smallest_first(sources: list[SourceSet]) -> list[int]:
@@ -140,7 +137,7 @@ def store(kind: type[NamedElements[Any]], keyspace: Keyspace, key: bytes, elemen
     Any old value is replaced, as in SUNIONSTORE. If `elements` is empty, the key is deleted.
     """
     target = kind(keyspace, key, value=b"")
-    target.put_all(list(elements), list(elements.values()))
+    target.fill(elements)
     return replace_key(keyspace, key, target)
 
 
@@ -170,8 +167,8 @@ def read_limit(options: list[bytes]) -> int:
 def count_common(sources: list[SourceSet], limit: int) -> Steps:
     smallest, *others = sorted(sources, key=lambda source: source.count)
     count = 0
-    for page, _ in _filter(smallest, others, True):
-        count += len(page)
+    for members, _, _ in _filter(smallest, others, True):
+        count += len(members)
         if 0 < limit <= count:
             return limit
         yield

@@ -28,6 +28,7 @@ from raftkv.server.core.commands.data.set_operations import (
 )
 from raftkv.server.core.commands.data.steps import (
     DELETE_KEY,
+    ELEMENT_WORK,
     INSERT_KEY,
     MOVE_KEYS,
     NO_KEYS_COUNT,
@@ -123,6 +124,7 @@ def _combine(
     held = ReplyBuilder(keyspace)
     for _, page in combination(sources):
         if page:
+            keyspace.work += ELEMENT_WORK * len(page)
             held.add([name for name in page if name not in members])
             members |= page
         yield

@@ -33,6 +33,7 @@ from raftkv.server.core.commands.data.set_operations import (
 from raftkv.server.core.commands.data.sets import COUNTED_SOURCES
 from raftkv.server.core.commands.data.steps import (
     DELETE_KEY,
+    ELEMENT_WORK,
     MULTI_POP_KEYS,
     NOT_POSITIVE,
     POP_KEY,
@@ -479,13 +480,13 @@ def _combine(
     scores: dict[bytes, float] = {}
     held = ReplyBuilder(keyspace, SORTED_ITEM_BYTES)
     for position, page in combination(sources):
+        keyspace.work += ELEMENT_WORK * len(page)
+        held.add([name for name in page if name not in scores])
         for name, value in page.items():
             score = weights[position] if ignores_scores else value * weights[position]
             before = scores.get(name)
             if isnan(score) and (before is None or combination is union):  # 0 times infinity
                 score = 0.0
-            if before is None:
-                held.add([name])
             scores[name] = score if before is None else aggregate(before, score)
         yield
     _checked(held.items)

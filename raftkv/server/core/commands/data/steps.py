@@ -51,6 +51,8 @@ _Result = TypeVar("_Result")
 #: In units of `Keyspace.work`: the budget of one step, and the cost that is counted for each yield.
 WORK_PER_STEP = 512 << 10  # not Final, so that tests can lower it in the compiled build too
 _YIELD_WORK: Final = 512
+#: The cost of an element that is handled together with others, between two yields.
+ELEMENT_WORK: Final = 256
 #: Memory overhead of one item in a read's reply, and of one element that is held with a score for sorting.
 ITEM_BYTES: Final = 32
 SORTED_ITEM_BYTES: Final = 256
