@@ -202,7 +202,7 @@ def _dump_stream(keyspace: Keyspace, out: PayloadWriter, stream: Stream) -> Gene
         out.string(group.name)
         read_count = -1 if group.read_count is None else group.read_count
         out.lengths(*ID.unpack(group.last_id), read_count & _UINT64_MAX, stream.pending_count(group))
-        for entry_id, delivery in stream.deliveries(group, stream.pending_ids(group)):
+        for entry_id, delivery in stream.deliveries_of(group, group):
             out.put(entry_id + _TIME.pack(max(0, delivery.time_ms)))
             out.lengths(delivery.count)
             yield

@@ -311,12 +311,7 @@ class Stream(List):
         return len(self._pending_of(owner).tagged(owner.tag))
 
     def pending_ids(
-        self,
-        owner: ConsumerGroup | Consumer,
-        low: bytes = ZERO_ID,
-        high: bytes = MAX_ID,
-        *,
-        backwards: bool = False,
+        self, owner: ConsumerGroup | Consumer, low: bytes = ZERO_ID, high: bytes = MAX_ID
     ) -> Iterator[bytes]:
         """Yield the ids of the pending entries of a group or consumer, from `low` to `high` inclusive.
 
@@ -324,7 +319,7 @@ class Stream(List):
         """
         source = self._pending_of(owner)
         tag = owner.tag
-        for element in source.elements(source.between(tag + low, tag + high), backwards=backwards):
+        for element in source.elements(source.between(tag + low, tag + high)):
             yield element[len(tag) : len(tag) + ID_BYTES]
 
     def delivery(self, group: ConsumerGroup, entry_id: bytes) -> Delivery | None:
@@ -336,6 +331,25 @@ class Stream(List):
         for entry_id in ids:
             if found := self.delivery(group, entry_id):
                 yield entry_id, found
+
+    def deliveries_of(
+        self,
+        group: ConsumerGroup,
+        owner: ConsumerGroup | Consumer,
+        low: bytes = ZERO_ID,
+        high: bytes = MAX_ID,
+    ) -> Iterator[tuple[bytes, Delivery]]:
+        """Yield (id, delivery state) for the pending entries of `owner`, from `low` to `high` inclusive.
+
+        `owner` is `group` or one of its consumers. Don't change its pending entries during the iteration.
+        """
+        if isinstance(owner, Consumer):
+            yield from self.deliveries(group, self.pending_ids(owner, low, high))
+            return
+        tag = group.tag
+        id_end = len(tag) + ID_BYTES
+        for element in self.pending.elements(self.pending.between(tag + low, tag + high)):
+            yield element[len(tag) : id_end], Delivery(*unpack(element[id_end:]))
 
     def deliver(self, group: ConsumerGroup, entry_id: bytes, delivery: Delivery) -> None:
         """Record `entry_id` as pending in `group`, for the consumer that `delivery` names.
@@ -383,7 +397,7 @@ class Stream(List):
         """
         if not group.is_sorted_by_time:
             group.is_sorted_by_time = True
-            for entry_id, delivery in self.deliveries(group, self.pending_ids(group)):
+            for entry_id, delivery in self.deliveries_of(group, group):
                 self.by_time.put(group.tag + delivery.time_key(entry_id))
 
     def delivered_until(self, group: ConsumerGroup, time_ms: int) -> range:
@@ -445,13 +459,22 @@ class Stream(List):
         rank = 0
         while rank < end and count:
             self._keyspace.check_time()
-            entry_id = self.entries.at(rank)[:ID_BYTES]
-            if any(group.tag + entry_id in self.pending for group in groups):
-                rank += 1
-            else:
-                self.entries.remove(entry_id)
-                end -= 1
-                count -= 1
+            page, position = self.tree.at(rank)
+            seen = page[position : position + end - rank]
+            kept = []
+            for entry in seen:
+                if not count or self._is_pending(groups, entry[:ID_BYTES]):
+                    kept.append(entry)
+                else:
+                    count -= 1
+            rank += len(kept)
+            if removed_count := len(seen) - len(kept):
+                page[position : position + len(seen)] = kept
+                self.tree.changed(-removed_count)
+                end -= removed_count
+
+    def _is_pending(self, groups: list[ConsumerGroup], entry_id: bytes) -> bool:
+        return any(group.tag + entry_id in self.pending for group in groups)
 
     # -- the progress of a group ------------------------------------------------------------
     # The tree could always give the exact lag. But clients expect Redis's figures, including its nulls.

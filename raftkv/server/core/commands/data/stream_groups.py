@@ -536,7 +536,7 @@ def on_xautoclaim(keyspace: Keyspace, args: list[bytes]) -> Reply:
     deleted: list[bytes] = []
     # The trees must not change during the search, so it only notes each claimed id's new delivery count.
     counts: dict[bytes, int] = {}
-    pending = stream.deliveries(group, stream.pending_ids(group, low))
+    pending = stream.deliveries_of(group, group, low)
     for looks_count, (entry_id, before) in enumerate(pending):
         cursor = entry_id
         if looks_count == _LOOKS_PER_CLAIM * count or len(claimed) + len(deleted) == count:

@@ -46,14 +46,14 @@ class _StreamReport:
 
         Integers are capped at INT64_MAX, which a counter that a client has set can pass.
         """
-        self._held.add(list(items))
+        self._held.add([item if type(item) is bytes else b"" for item in items])
         self._keyspace.work += _ITEM_WORK * len(items)
-        return tuple(min(item, INT64_MAX) if type(item) is int else item for item in items)
+        return tuple([INT64_MAX if type(item) is int and item > INT64_MAX else item for item in items])
 
     def map(self, **fields: Any) -> dict[bytes, Any]:
         """Return the keyword arguments as a reply map. Underscores in their names become hyphens."""
-        names = self.array(*[name.replace("_", "-").encode() for name in fields])
-        return dict(zip(names, self.array(*fields.values()), strict=True))
+        names = " ".join(fields).replace("_", "-").encode().split()
+        return dict(zip(names, self.array(*fields.values(), *names), strict=False))
 
     def progress(self, group: ConsumerGroup) -> dict[str, Any]:
         last_id = format_id(group.last_id)
@@ -81,7 +81,7 @@ def on_xpending(keyspace: Keyspace, args: list[bytes]) -> Steps:
     found: list[Any] = []
     owner = stream.consumer(group, read_name(words[3])) if words[3:] else group
     if owner is not None:
-        for entry_id, delivery in stream.deliveries(group, stream.pending_ids(owner, low, high)):
+        for entry_id, delivery in stream.deliveries_of(group, owner, low, high):
             if len(found) >= count:
                 break
             if (idle_ms := delivery.idle_ms(now_ms)) >= idle_ms_min:
@@ -98,16 +98,16 @@ def _summarize_pending(keyspace: Keyspace, args: list[bytes]) -> Steps:
     owners = []
     stream = report.stream
     group = find_group(report.stream, args[1], args[2])
-    if not (total_count := stream.pending_count(group)):
+    if not (ranks := stream.pending.tagged(group.tag)):
         return [0, None, None, NULL_ARRAY]
     for consumer in stream.consumers(group):
         keyspace.work += _COUNTING_WORK
         if count := stream.pending_count(consumer):
             owners.append(report.array(consumer.name, b"%d" % count))
         yield
-    low = next(stream.pending_ids(group))
-    high = next(stream.pending_ids(group, backwards=True))
-    return [total_count, format_id(low), format_id(high), owners]
+    low = stream.pending.at(ranks[0]).removeprefix(group.tag)
+    high = stream.pending.at(ranks[-1]).removeprefix(group.tag)
+    return [len(ranks), format_id(low), format_id(high), owners]
 
 
 def on_consumers(keyspace: Keyspace, args: list[bytes]) -> Steps:
@@ -208,7 +208,7 @@ def _list_pending(
 ) -> Generator[None, None, dict[str, Any]]:
     stream = report.stream
     found = []
-    for entry_id, delivery in stream.deliveries(group, islice(stream.pending_ids(owner), count)):
+    for entry_id, delivery in islice(stream.deliveries_of(group, owner), count):
         names = [delivery.consumer_name] if owner is group else []
         found.append(report.array(format_id(entry_id), *names, max(0, delivery.time_ms), delivery.count))
         yield
