@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable
+from collections.abc import Generator, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import partial
-from heapq import heappop, heappush
-from itertools import chain
+from heapq import merge
+from itertools import chain, islice
 from typing import Any, Final
 
 from raftkv.server.core.command_table import CommandSpec, Handler, integer_of
 from raftkv.server.core.commands.data.set_operations import replace_key
 from raftkv.server.core.commands.data.sorted_sets import read_score
 from raftkv.server.core.commands.data.steps import (
+    ELEMENT_WORK,
     SORTED_ITEM_BYTES,
     ReplyBuilder,
     Steps,
@@ -26,9 +27,12 @@ from raftkv.server.core.commands.data.steps import (
 from raftkv.server.core.keyspace.keyspace import Keyspace, finish
 from raftkv.server.core.keyspace.layout import ABSENT, HASH, SET, SORTED_SET, STRING, TYPE_NAMES
 from raftkv.server.core.resp.replies import SYNTAX_ERROR, CommandError, Error, Reply
+from raftkv.server.core.types.btree import PAGE_COUNT_MAX
 from raftkv.server.core.types.collections import SCORE_BYTES, Collection, Hash, List, Set, SortedSet
 
 _NOT_A_NUMBER: Final = Error("ERR One or more scores can't be converted into double")
+#: Elements of about this much memory are sorted without a pause.
+_RUN_BYTES: Final = 512 << 10
 
 
 @dataclass(slots=True)
@@ -154,59 +158,78 @@ def _sorted_items(
     first = min(count, options.offset)
     end = count if options.count < 0 else min(count, first + options.count)
     if options.sorts:
-        ordered = yield from _sort(keyspace, _elements(source, 0, count), reader, options)
-        elements: Iterable[bytes] = ordered[first:end]
+        pages: Iterable[list[bytes]] = yield from _sort(keyspace, source, reader, options, range(first, end))
     elif options.backwards and kind != SET:
-        elements = _elements(source, count - end, count - first, backwards=True)
+        pages = _pages(source, count - end, count - first, backwards=True)
     else:
-        elements = _elements(source, first, end)
+        pages = _pages(source, first, end)
     found = ReplyBuilder(keyspace)
-    for element in elements:
-        for pattern in options.gets or [b"#"]:
+    if not options.gets:
+        return (yield from found.add_pages(pages))
+    for element in chain.from_iterable(pages):
+        for pattern in options.gets:
             found.add([reader.get(pattern, element)])
             yield
     return found.items
 
 
-def _elements(source: Collection, first: int, end: int, *, backwards: bool = False) -> Iterable[bytes]:
-    """Return the elements at the positions [first, end) of a list, set or sorted set."""
+def _pages(source: Collection, first: int, end: int, *, backwards: bool = False) -> Iterator[list[bytes]]:
+    """Yield the elements at the positions [first, end) of a list, set or sorted set, page by page."""
     if isinstance(source, SortedSet):
-        return (
-            entry[SCORE_BYTES:] for page in source.entries(first, end, backwards=backwards) for entry in page
-        )
-    if isinstance(source, Set):
-        if source.tree.root is None:  # a small set has Redis's order
-            return list(chain.from_iterable(source.pages()))[first:end]
-        return (source.at(rank)[0] for rank in range(first, end))
-    return chain.from_iterable(source.tree.slices(first, end, backwards=backwards))
+        for page in source.entries(first, end, backwards=backwards):
+            yield [entry[SCORE_BYTES:] for entry in page]
+    elif isinstance(source, Set) and source.tree.root is None:  # a small set has Redis's order
+        yield list(chain.from_iterable(source.pages()))[first:end]
+    else:
+        yield from map(list, source.tree.slices(first, end, backwards=backwards))
 
 
 def _sort(
-    keyspace: Keyspace, elements: Iterable[bytes], reader: _PatternReader, options: _SortOptions
-) -> Generator[None, None, list[bytes]]:
-    """Return `elements` in the order that the options of SORT ask for.
+    keyspace: Keyspace, source: Collection, reader: _PatternReader, options: _SortOptions, wanted: range
+) -> Generator[None, None, list[list[bytes]]]:
+    """Sort the elements of `source` as `options` ask. Return those at the positions `wanted`, in pages.
 
-    This is a heap sort that yields after each element, because `sorted` could not pause for other commands.
+    Sorting all elements at once could not pause for other commands. So this sorts short runs, and merges
+    them. An item of a run is a tuple that ends with its element.
     """
-    heap: list[tuple[Any, ...]] = []
+    runs: list[list[tuple[Any, ...]]] = []
+    run: list[tuple[Any, ...]] = []
+    run_end_bytes = _RUN_BYTES
     held = ReplyBuilder(keyspace, SORTED_ITEM_BYTES)
-    for position, element in enumerate(elements):
-        weight = reader.get(options.by, element)
-        held.add([element, weight] if options.is_alpha and options.by != b"#" else [element])
-        if options.is_alpha:  # missing weights come first, and equal ones keep their order
-            tie = -position if options.backwards else position
-            heappush(heap, (weight or b"", weight is not None, tie, element))
+    seen_count = 0
+    for page in _pages(source, 0, len(source)):
+        held.add(page)
+        keyspace.work += ELEMENT_WORK * len(page)
+        if options.by == b"#":
+            run += zip(page) if options.is_alpha else zip(map(_number_of, page), page, strict=True)
         else:
-            number = ((weight or b"").partition(b"\0")[0] or b"0").lstrip()  # as C's strtod sees it
-            heappush(heap, (read_score(number, _NOT_A_NUMBER), element))
+            for position, element in enumerate(page, seen_count):
+                weight = reader.get(options.by, element)
+                if options.is_alpha:  # missing weights come first, and equal ones keep their order
+                    held.add([weight])
+                    tie = -position if options.backwards else position
+                    run.append((weight or b"", weight is not None, tie, element))
+                else:
+                    run.append((_number_of(weight or b""), element))
+                yield
+        seen_count += len(page)
+        if held.size_bytes >= run_end_bytes or seen_count == len(source):
+            run.sort(reverse=options.backwards)
+            runs.append(run[: wanted.stop])
+            run = []
+            run_end_bytes = held.size_bytes + _RUN_BYTES
         yield
     ordered = []
-    while heap:
-        least = heappop(heap)
-        ordered.append(least[-1])
-        keyspace.work += len(least[0] if options.is_alpha else least[-1])
+    for item in islice(merge(*runs, reverse=options.backwards), wanted.stop):
+        ordered.append(item[-1])
+        keyspace.work += len(item[0] if options.is_alpha else item[-1])
         yield
-    return ordered[::-1] if options.backwards else ordered
+    return [ordered[first : first + PAGE_COUNT_MAX] for first in wanted[::PAGE_COUNT_MAX]]
+
+
+def _number_of(weight: bytes) -> float:
+    """Parse a weight of SORT as C's strtod does. Raises CommandError if it is not a number."""
+    return read_score((weight.partition(b"\0")[0] or b"0").lstrip(), _NOT_A_NUMBER)
 
 
 _CATEGORIES: Final = "set sortedset list dangerous"
