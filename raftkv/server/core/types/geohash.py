@@ -19,6 +19,9 @@ LATITUDE_MAX: Final = 85.05112878
 _EARTH_RADIUS_M: Final = 6372797.560856
 _HALF_EQUATOR_M: Final = 20037726.37
 _DEPTH_MAX: Final = 26
+#: The bits of a cell's number that come from its row, and from its column.
+_ROW_BITS: Final = 0x5555_5555_5555_5555
+_COLUMN_BITS: Final = _ROW_BITS << 1
 
 _DEGREE: Final = pi / 180
 
@@ -46,7 +49,9 @@ def _edge(index: int, limit: float, depth: int) -> float:
 
 
 def _middle(index: int, limit: float) -> float:
-    return min(limit, (_edge(index, limit, _DEPTH_MAX) + _edge(index + 1, limit, _DEPTH_MAX)) / 2)
+    """Return the coordinate in degrees of the middle of the column or row `index` of the finest grid."""
+    width = 2 * limit / (1 << _DEPTH_MAX)
+    return min(limit, ((index * width - limit) + ((index + 1) * width - limit)) / 2)  # rounds as Redis does
 
 
 def _cell(column: int, row: int) -> int:
@@ -73,6 +78,22 @@ _NEIGHBORS: Final = ((0, 0), (0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), 
 
 
 @dataclass(slots=True)
+class Bounds:
+    """A rectangle of the finest grid, which tests a score much faster than decoding its position would.
+
+    The fields are the outermost columns and rows, with their bits spread out as in the number of a cell.
+    """
+
+    west: int
+    east: int
+    south: int
+    north: int
+
+    def contains(self, cell: int) -> bool:
+        return self.south <= cell & _ROW_BITS <= self.north and self.west <= cell & _COLUMN_BITS <= self.east
+
+
+@dataclass(slots=True)
 class Area:
     """The search area of GEOSEARCH or GEORADIUS: a box or a circle."""
 
@@ -93,6 +114,17 @@ class Area:
             return None
         meters = meters_between(center, position)
         return meters if self.is_box or meters <= self.east_m else None
+
+    def bounds(self) -> Bounds:
+        """Return a rectangle of the finest grid that contains the whole area."""
+        longitude, latitude = self.center
+        north = self.north_m / _EARTH_RADIUS_M / _DEGREE
+        # By the haversine formula, longitudes can differ most at the latitude that is nearest to a pole.
+        sine = self.east_m / (2 * _EARTH_RADIUS_M) / cos(min(90.0, abs(latitude) + north) * _DEGREE)
+        east = 2 * asin(min(1.0, sine)) / _DEGREE
+        first_column, last_column = _Axis(longitude, east, LONGITUDE_MAX).extent()
+        first_row, last_row = _Axis(latitude, north, LATITUDE_MAX).extent()
+        return Bounds(_cell(first_column, 0), _cell(last_column, 0), _cell(0, first_row), _cell(0, last_row))
 
     def score_ranges(self) -> list[tuple[int, int]]:
         """Return the sorted set score ranges [first, end) of up to nine geohash cells that cover the area.
@@ -130,6 +162,17 @@ class _Axis:
     center: float
     reach: float
     limit: float
+
+    def extent(self) -> tuple[int, int]:
+        """Return the first and last column or row of the finest grid that the area may touch.
+
+        There is a margin for rounding errors. An area that reaches the grid's edge gets all columns or rows.
+        """
+        reach = self.reach + 1e-5
+        if abs(self.center) + reach >= self.limit:
+            return 0, (1 << 32) - 1
+        first = _index(self.center - reach, self.limit, _DEPTH_MAX)
+        return first, _index(self.center + reach, self.limit, _DEPTH_MAX)
 
     def exceeds_neighbors(self, depth: int) -> bool:
         """True if the search area reaches beyond the geohash cell of its center and the two adjacent cells.

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import chain
 from operator import itemgetter
 from typing import Final
 
@@ -13,6 +12,7 @@ from raftkv.server.core.command_table import CommandSpec, Handler, KeySpec, Slic
 from raftkv.server.core.commands.data.set_operations import store
 from raftkv.server.core.commands.data.sorted_sets import on_zadd, read_score
 from raftkv.server.core.commands.data.steps import (
+    ELEMENT_WORK,
     ITEM_BYTES,
     SORTED_ITEM_BYTES,
     ReplyBuilder,
@@ -96,7 +96,7 @@ def on_locate(
     describe: Callable[[float | None], Reply], keyspace: Keyspace, args: list[bytes]
 ) -> Reply | Sliced:
     """redis GEOPOS, GEOHASH"""
-    scores = map(SortedSet(keyspace, args[1]).get, args[2:])
+    scores = map(SortedSet(keyspace, args[1]).find, args[2:])
     return read_pages(keyspace, args[1], ([describe(score)] for score in scores))
 
 
@@ -104,7 +104,7 @@ def on_geodist(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if len(args) > 5:
         return SYNTAX_ERROR
     unit_m = _read_unit(args[4]) if len(args) == 5 else 1.0
-    first, second = map(SortedSet(keyspace, args[1]).get, args[2:4])
+    first, second = map(SortedSet(keyspace, args[1]).find, args[2:4])
     if first is None or second is None:
         return None
     return b"%.4f" % (meters_between(position_of(first), position_of(second)) / unit_m)
@@ -220,28 +220,37 @@ class _GeoSearch:
         if b"any" in self.words and not self.count:
             raise refusal("the ANY argument requires COUNT argument")
         # With COUNT, the matches beyond it are dropped again.
-        members = self.members
         held = ReplyBuilder(keyspace, ITEM_BYTES if self.count else SORTED_ITEM_BYTES)
-        pages = (
-            page
-            for low, end in self.area.score_ranges()
-            for page in members.entries(members.rank_of(float(low)), members.rank_of(float(end)))
-        )
+        bounds = self.area.bounds()
         matches: list[_GeoMatch] = []
-        for entry in chain.from_iterable(pages):
-            yield
-            score = score_of(entry)
-            if (meters := self.area.meters_to(position_of(score))) is None:
-                continue
-            name = entry[SCORE_BYTES:]
-            held.add([name])
-            matches.append((meters, name, score))
-            if len(matches) == self.count and b"any" in self.words:
+        sorted_count = 0
+        for page in self._candidates():
+            keyspace.work += ELEMENT_WORK * len(page)
+            first = len(matches)
+            for entry in page:
+                score = score_of(entry)
+                if not bounds.contains(int(score)):
+                    continue
+                if (meters := self.area.meters_to(position_of(score))) is not None:
+                    matches.append((meters, entry[SCORE_BYTES:], score))
+            held.add([name for _, name, _ in matches[first:]])
+            if b"any" in self.words and len(matches) >= self.count:
+                del matches[self.count :]
                 break
-            if len(held.items) % _SORTED_AT_ONCE == 0:
+            if len(matches) >= sorted_count + _SORTED_AT_ONCE:
                 self._keep_best(matches)
+                sorted_count = len(matches)
+            yield
         self._keep_best(matches)
         return matches
+
+    def _candidates(self) -> Iterator[list[bytes]]:
+        """Yield the sorted set's entries in the geohash cells that cover the area, page by page."""
+        members = self.members
+        for low, high in self.area.score_ranges():
+            first = members.rank_of(float(low))
+            if first < (end := members.rank_of(float(high))):
+                yield from members.entries(first, end)
 
     def _keep_best(self, matches: list[_GeoMatch]) -> None:
         """Sort `matches` by distance for ASC, DESC, or COUNT without ANY. Keep only the first COUNT."""
