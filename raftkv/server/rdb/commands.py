@@ -137,12 +137,12 @@ def dump_value(
         out.begin_value(code)
         out.lengths(len(source))
         for page in source.pages() if isinstance(source, Hash) else source.tree.slices(0, len(source)):
-            for name in page:
-                out.string(name)
-                if code == RdbType.HASH:
-                    out.string(page[name])
-                elif code == RdbType.SORTED_SET:
-                    out.put(SCORE.pack(page[name]))
+            if code == RdbType.HASH:
+                out.strings(list(chain.from_iterable(page.items())))
+            elif code == RdbType.SORTED_SET:
+                out.strings(list(page), map(SCORE.pack, page.values()))
+            else:
+                out.strings(list(page))
             yield
     return REDIS_6
 

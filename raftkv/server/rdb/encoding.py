@@ -18,6 +18,7 @@ from abc import ABC, abstractmethod
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator
 from enum import IntEnum
+from itertools import repeat
 from typing import Any, Final
 
 import anycrc
@@ -101,6 +102,10 @@ _UNKNOWN_COUNT: Final = 0xFFFF
 _INTEGER_WIDTHS: Final = {0xC0: 1, 0xC1: 2, 0xC2: 4}
 #: The first byte of a compressed string.
 _COMPRESSED: Final = 0xC3
+#: The encoded lengths of short strings.
+_SHORT_LENGTHS: Final = tuple(
+    size.to_bytes(1) if size < 0x40 else (0x4000 | size).to_bytes(2) for size in range(1024)
+)
 SCORE: Final = struct.Struct("<d")
 
 _CRC_64: Final = anycrc.Model("CRC64-REDIS")
@@ -441,6 +446,17 @@ class PayloadWriter:
     def string(self, text: bytes | bytearray) -> None:
         self.lengths(len(text))
         self.put(text)
+
+    def strings(self, texts: list[bytes], suffixes: Iterable[bytes] | None = None) -> None:
+        """Append each of `texts` as a string, followed by the matching item of `suffixes`, if given."""
+        pairs = zip(texts, repeat(b"") if suffixes is None else suffixes, strict=False)
+        if max(map(len, texts), default=0) < len(_SHORT_LENGTHS):
+            self._keyspace.work += 64 * len(texts)
+            self.put(b"".join([_SHORT_LENGTHS[len(text)] + text + suffix for text, suffix in pairs]))
+            return
+        for text, suffix in pairs:  # joining would copy a long text
+            self.string(text)
+            self.put(suffix)
 
     def listpack(self, items: Iterable[bytes | int]) -> Iterator[None]:
         """Append `items` as a listpack, and yield after each item. Integers wrap around at 64 bits."""
