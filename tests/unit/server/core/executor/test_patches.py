@@ -11,7 +11,7 @@ import pytest
 from raftkv.server.core.executor.runner import TOO_LARGE
 from raftkv.server.core.keyspace.pages import pack
 from raftkv.server.core.types import btree
-from raftkv.server.core.types.page_edits import pop_member, put_element, remove_scored
+from raftkv.server.core.types.page_edits import find_element, pop_member, put_element, remove_scored
 from tests.support.executor import Replica, check_rows
 from tests.unit.server.core.commands.data.random_commands import use_tiny_pages
 from tests.unit.server.core.commands.script import run
@@ -32,6 +32,7 @@ def test_a_patched_page_equals_one_that_is_encoded_anew(values: list[Any]) -> No
         after = {key: each for key, each in (page | {name: value}).items() if each is not None}
         row, expected = pack(page), (pack(after), len(after))
         is_hash = type(values[0]) is bytes
+        assert find_element(row, len(page), name, is_hash) == page.get(name)
         assert put_element(row, len(page), (name, value, is_hash)) == (*expected, page.get(name))
         if value is None and page.get(name) is True:
             assert pop_member(row, len(page), held.index(name)) == (*expected, name)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from random import Random
+
 import pytest
 
 from raftkv.server.core.clients.requests import cluster_refusal
@@ -9,6 +11,14 @@ from raftkv.server.core.command_table import Sliced, keys_of
 from raftkv.server.core.commands.data import geo, steps
 from raftkv.server.core.executor.runner import TOO_LARGE
 from raftkv.server.core.resp.replies import CROSS_SLOT, Error
+from raftkv.server.core.types.geohash import (
+    LATITUDE_MAX,
+    LONGITUDE_MAX,
+    Area,
+    meters_between,
+    position_of,
+    score_at,
+)
 from raftkv.server.server import build_table
 from tests.support.executor import Replica
 from tests.unit.server.core.commands.script import NOW_MS, run
@@ -60,6 +70,29 @@ def test_commands_beyond_the_limits_change_nothing(monkeypatch: pytest.MonkeyPat
     assert run(replica, "SORT g BY nosort DESC LIMIT 0 2") == [b"4", b"3"]
     assert run(replica, f"{search} COUNT 2 DESC") == [b"4", b"3"]
     assert replica.all_rows() == rows
+
+
+def test_the_bounds_of_an_area_contain_each_position_on_its_border() -> None:
+    random = Random(1)
+
+    def two_coordinates(limit: float) -> tuple[float, float]:
+        first = random.choice((-limit, limit, *[random.uniform(-limit, limit)] * 6))
+        second = first + random.choice((-1, 0, 1)) * 10 ** random.uniform(-7, 2.6)
+        return first, second if abs(second) <= limit else (second + limit) % (2 * limit) - limit
+
+    for _ in range(3000):
+        longitudes = two_coordinates(LONGITUDE_MAX)
+        latitudes = two_coordinates(LATITUDE_MAX)
+        center = longitudes[0], latitudes[0]
+        score = score_at((longitudes[1], latitudes[1]))
+        position = position_of(float(score))
+        corner = center[0], position[1]
+        radius_m = meters_between(center, position)
+        box = Area(center, meters_between(position, corner), meters_between(corner, center), is_box=True)
+        for area in (box, Area(center, radius_m, radius_m)):
+            assert area.meters_to(position) is not None
+            assert area.bounds().contains(score)
+    assert not Area((13.0, 52.0), 100.0, 100.0).bounds().contains(score_at((13.002, 52.0)))
 
 
 def test_sort_gets_long_strings() -> None:
