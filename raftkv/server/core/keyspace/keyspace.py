@@ -699,7 +699,16 @@ class Keyspace:
         """
         find = self.rows.view()
         physical_db = self._physical_db
-        return lambda page_key: find(layout.page_row_key(physical_db, page_key))
+        db_cache = self.db_cache
+        index = self.index
+
+        def look_up(page_key: bytes) -> bytes | None:
+            record = db_cache.get(page_key.decode("latin-1"))
+            if record is not None and record.index <= index:  # it has not changed since the snapshot
+                return record.value
+            return find(layout.page_row_key(physical_db, page_key))
+
+        return look_up
 
     def put_page(self, page_key: bytes, row: bytes | None, is_edit: bool = True) -> None:
         """Store a page, a tree node or a long value of a key in the selected database.
