@@ -406,6 +406,8 @@ class Client:
         specs: list[CommandSpec] = []
         for args in requests:
             spec = self._lookup.known(args[0]) or self._lookup.known(args[0].lower())
+            if spec is None and first.route is READ and first.has_one_key:  # a subcommand, as in MEMORY USAGE
+                spec = first if self._context.table.find(args) is first else None
             if spec is None or spec.route is not first.route or not spec.accepts(len(args)):
                 break
             if spec.route is READ and spec.keys.has_none != first.keys.has_none:  # see `may_read_at_follower`

@@ -56,6 +56,18 @@ def test_replies_do_not_depend_on_how_requests_are_cut(size: int, end: bytes, la
     )
 
 
+def test_each_pipelined_subcommand_is_checked_for_its_own_name_arity_and_key() -> None:
+    node = single_node()
+    node.ask("SET a 1", "SET b 1", "ACL SETUSER u on nopass ~a +object|encoding")
+    client = node.connect()
+    client.ask("AUTH u any")
+    allowed = "OBJECT ENCODING a"
+    for other, kind in ("ENCODING b", "NOPERM"), ("REFCOUNT a", "NOPERM"), ("ENCODING", "ERR"):
+        first, second, refused, last = client.ask(allowed, "oBject eNcoding a", f"OBJECT {other}", allowed)
+        assert first == second == last == b"int"
+        assert str(refused).startswith(kind)
+
+
 # -- redirections and refusals -------------------------------------------------------------------
 
 
