@@ -325,7 +325,8 @@ class KvStore:
             self._forget_recent()
 
     def _forget_recent(self) -> None:
-        self._recent.clear()
+        """Any thread may call this. The size may then be off by one write, until the next call."""
+        self._recent = {}
         self._recent_bytes = 0
 
     def drop_rows(self, first: bytes, end: bytes) -> None:
@@ -368,6 +369,7 @@ class KvStore:
                     self._does_compact = may_compact
                 self._database.flush()
                 self._flushed_sequence = sequence
+                self._forget_recent()  # so a quiet node frees them, and reads find damage in the new table
         except Exception as error:
             failure = StorageFailure("flushing the state", error)
             self._failure = self.recorder.mark(str(failure)) if is_data_lost(failure) else failure
