@@ -650,6 +650,7 @@ class Group:
         if core.leader_id != self._transition[2]:
             self.proposals.on_new_leader()
             self.proposals.check_lag(self.reads.when_caught_up)
+            self.wake()  # to ask the new leader for its commit index
         if core.current_term != self._transition[1]:
             self.proposals.on_new_term()
         self._transition = transition
