@@ -228,10 +228,7 @@ def test_a_read_of_a_due_key_waits_for_the_logs_time() -> None:
     assert client.take() == b""
     cluster.is_held = False
     cluster.settle()
-    assert client.take() == b"$-1\r\n"
-    leader.tick()  # it is overdue, so the rest of the pipeline waits for it
-    cluster.settle()
-    assert client.take() == b":-2\r\n"
+    assert client.take() == b"$-1\r\n:-2\r\n"
     assert leader.executor.log_time_ms >= leader.clock.wall_ms() - 5
 
 
@@ -465,10 +462,10 @@ def test_state_is_flushed_after_so_many_commands() -> None:
 def test_state_is_flushed_after_large_rows_of_small_entries() -> None:
     """A restart has to write the whole rows again."""
     node = single_node(flush_bytes_max=8 << 20)
-    node.ask([b"SET", b"a", bytes(1 << 20)])
+    node.ask(*[[b"SET", b"%d" % key, bytes(8 << 10)] for key in range(128)])
     for seconds in range(100, 108):
         assert node.flusher.requested == (seconds > 106)
-        node.ask(f"EXPIRE a {seconds}")
+        node.ask(*[f"EXPIRE {key} {seconds}" for key in range(128)])
     assert node.disk.appended_bytes < 2 << 20
 
 
