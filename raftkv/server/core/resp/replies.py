@@ -251,6 +251,8 @@ _LINE_BREAKS_TO_SPACES: Final = bytes.maketrans(b"\r\n", b"  ")
 
 #: Types whose replies are never long.
 _SHORT: Final = {int, type(None)}
+#: The usual types of replies that contain no others.
+_SCALARS: Final = {bytes, *_SHORT}
 #: Types of replies that consist of other replies.
 SEQUENCES: Final = (list, tuple, dict, ReplySet, ReplyMap, PairedMap, Pairs)
 _CONTAINERS: Final = (*SEQUENCES, Verbatim, Encoded, ByProtocol)
@@ -376,7 +378,10 @@ def encode_in_steps(reply: Reply, protocol: int, bytes_max: int) -> Generator[No
         first = len(pieces)
         if not {list, dict}.isdisjoint(map(type, items)):
             for item in items:
-                pieces.append((yield from encode_in_steps(item, protocol, bytes_max)))
+                if type(item) is dict and len(item) < 16 and _SCALARS.issuperset(map(type, item.values())):
+                    pieces.append(encode(item, protocol, bytes_max))  # too short for steps of its own
+                else:
+                    pieces.append((yield from encode_in_steps(item, protocol, bytes_max)))
         elif max(map(length_hint, items)) < LONG_BYTES:
             pieces.append(b"".join(encode_many(items, protocol, None, bytes_max)))
         else:  # this copies no long string: one may be repeated far beyond the limit
