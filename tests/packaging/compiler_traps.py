@@ -26,13 +26,14 @@ from mypy.build import BuildResult
 from mypy.errors import CompileError
 from mypy.server.subexpr import get_subexpressions
 from mypy.subtypes import find_member
-from mypy.types import Instance, get_proper_type
+from mypy.types import AnyType, Instance, get_proper_type
 from mypyc.build import get_mypy_config
 from mypyc.codegen.emitmodule import parse_and_typecheck
 from mypyc.common import GENERATOR_HELPER_NAME
 from mypyc.errors import Errors
 from mypyc.ir import ops
 from mypyc.ir.module_ir import ModuleIRs
+from mypyc.ir.rtypes import object_rprimitive
 from mypyc.irbuild.main import build_ir
 from mypyc.irbuild.mapper import Mapper
 from mypyc.options import CompilerOptions
@@ -72,6 +73,7 @@ def traps_in_code(paths: list[str], bounded: Collection[str] = ()) -> list[str]:
     found = [*errors.new_messages(), *_recursion(modules, bounded)]
     for tree in trees:
         narrowed = _narrowed_attributes(tree, result, mapper)
+        found += _unchecked_assignments(tree, result, mapper)
         for function in ast.walk(ast.parse(Path(tree.path).read_bytes())):
             if isinstance(function, _FUNCTIONS):
                 traps = [*_stale_narrowings(function, narrowed), *_function_traps(function)]
@@ -91,6 +93,28 @@ def _narrowed_attributes(tree: nodes.MypyFile, result: BuildResult, mapper: Mapp
             if declared is not None and not is_subtype(mapper.type_to_rtype(declared), checked):
                 found.add((node.end_line, node.end_column))
     return found
+
+
+def _unchecked_assignments(tree: nodes.MypyFile, result: BuildResult, mapper: Mapper) -> Iterator[str]:
+    """Find values of the type Any that must fit the type which a variable got from an earlier value."""
+    expressions = {
+        (each.line, each.column, each.end_line, each.end_column): each for each in get_subexpressions(tree)
+    }
+    for node in ast.walk(ast.parse(Path(tree.path).read_bytes())):
+        if isinstance(node, ast.Assign):
+            target, value = (
+                expressions.get((each.lineno, each.col_offset, *_end(each)))
+                for each in (node.targets[0], node.value)
+            )
+            variable = target.node if isinstance(target, nodes.NameExpr) else None
+            is_any = isinstance(get_proper_type(result.types.get(value)), AnyType)
+            is_inferred = isinstance(variable, nodes.Var) and variable.is_inferred
+            if (
+                is_any
+                and is_inferred
+                and not is_subtype(object_rprimitive, mapper.type_to_rtype(variable.type))
+            ):
+                yield f"{tree.path}:{node.lineno}: the value must be {variable.type}; annotate the variable"
 
 
 def _end(node: ast.AST) -> tuple[int, int]:
@@ -137,9 +161,12 @@ def _stale_narrowings(function: ast.AST, narrowed: set[tuple[int, int]]) -> Iter
 
 
 def _function_traps(function: ast.FunctionDef | ast.AsyncFunctionDef) -> Iterator[tuple[ast.AST, str]]:
-    """Find the clean-up that a dropped generator would skip, and recursion that `_recursion` can't see."""
+    """Find deleted parameters, clean-up that may be skipped, and recursion that `_recursion` can't see."""
     is_always_finished = "contextmanager" in map(ast.unparse, function.decorator_list)
+    parameters = {node.arg for node in ast.walk(function.args) if isinstance(node, ast.arg)}
     for node in ast.walk(function):
+        if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Del) and node.id in parameters:
+            yield node, "deleting a parameter would crash the process"
         cleans_up = isinstance(node, ast.With) or (isinstance(node, ast.Try) and node.finalbody)
         if cleans_up and not is_always_finished:
             for each in ast.walk(node):

@@ -13,6 +13,7 @@ from tests.packaging.compiler_traps import traps_in_classes, traps_in_code
 #: Each comment is a part of the complaint about its line.
 FUNCTIONS = """
 from collections.abc import Iterator
+from typing import Any
 
 class Parser:
     error: str | None = None
@@ -35,6 +36,13 @@ def cleaning(items: list[int]) -> Iterator[int]:
         yield 1  # would not clean up
     finally:
         items.clear()
+
+def forget(item: object) -> None:
+    del item  # would crash
+
+def reuse(value: Any) -> None:
+    items = [1]
+    items = value  # annotate
 
 def ping() -> None:
     pong()

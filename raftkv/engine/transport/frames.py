@@ -97,7 +97,7 @@ def encode_frame(kind: int, body: bytes) -> bytes:
 
 def split_messages(body: memoryview) -> Iterator[memoryview]:
     """Yield the encoded messages of a MESSAGES body. Raises ProtocolError after the valid ones."""
-    pos = 0
+    pos: int = 0
     size = len(body)
     while pos < size:
         if size - pos < LENGTH_BYTES:
@@ -147,7 +147,7 @@ class FrameReader:
             data = self._held
             self._held = bytearray()
         view = memoryview(data)
-        pos = 0
+        pos: int = 0
         if not self.has_preamble:
             pos = self._read_preamble(view)
         size = len(view)

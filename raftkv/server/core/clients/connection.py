@@ -158,8 +158,7 @@ class Connection(asyncio.Protocol):
         else:
             self.client.confirm_login()
 
-    def connection_lost(self, exc: Exception | None) -> None:
-        del exc
+    def connection_lost(self, _exc: Exception | None) -> None:
         self._transport = None
         self.state.is_lost = True
         self.client.end()

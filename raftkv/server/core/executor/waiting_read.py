@@ -17,6 +17,8 @@ from raftkv.server.core.session.session import Session
 class ReplySink(WriteSink, Protocol):
     """Receives all replies for the connection of a Redis client. Calls after it has closed do nothing."""
 
+    __slots__ = ()  # compiled protocols inherit from this one
+
     #: The client's session. Its database and protocol do not change while replies are pending.
     session: Session
 

@@ -468,7 +468,7 @@ def _header_and_items(reply: Any, protocol: int) -> tuple[bytes, Iterable[Reply]
         return _header_and_items(reply.for_protocol(protocol), protocol)
     if kind is dict:
         kind = ReplyMap
-        items = [item for pair in reply.items() for item in pair]
+        items: Sequence[Any] = [item for pair in reply.items() for item in pair]
     else:
         items = reply if kind is list or kind is tuple else reply.items
     if protocol == RESP3 and kind is Pairs:

@@ -338,7 +338,7 @@ class Tree:
         rows = self.rows
         if node is None or rows is None:
             return self.row, self.count, HASH_END
-        end = HASH_END
+        end: int = HASH_END
         while True:
             position = bisect_right(node.separators, order)
             if position < len(node.separators):
