@@ -127,7 +127,7 @@ def test_a_damaged_format_file_is_told_from_that_of_a_newer_release(tmp_path: Pa
     (tmp_path / "FORMAT").write_bytes(newer)
     assert refusal_of(tmp_path) == f"raftkv {__version__} does not support its format 13; use raftkv 9.9.9"
     assert not is_damage()
-    for content in (b"", b"\xff\xfe", newer[:20], newer.replace(b"12", b"13")):
+    for content in (b"", b"\xff\xfe", newer[:20], newer.replace(b"13", b"14")):
         (tmp_path / "FORMAT").write_bytes(content)
         assert is_damage()
     (tmp_path / "IDENTITY").unlink()

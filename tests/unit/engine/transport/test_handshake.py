@@ -71,7 +71,7 @@ def test_the_bytes_of_the_handshake_stay_as_they_are() -> None:
     """All later releases must understand them."""
     assert PREAMBLE == b"raftkv\x00\x05"
     endpoint = b"\x02\xc4\x10cccccccccccccccc\xc4\x0822222222\x01\xa0"
-    hello, question = b"\x01\xc0\x92\x06\x06", b"\x01\xc4\x01?\xc4\x0822222222\x92\x06\x06"
+    hello, question = b"\x01\xc0\x92\x07\x07", b"\x01\xc4\x01?\xc4\x0822222222\x92\x07\x07"
     assert decode_hello(b"\x95\x02\x95" + endpoint + hello) == HELLO_OF_2
     assert decode_struct(Question, b"\x94" + question) == Question(1, b"?", b"22222222")
     ports = b"\x87\xa3tls\0\xaastandalone\0\xaetls_standalone\0\xa8sentinel\0\xactls_sentinel\0"
@@ -82,7 +82,7 @@ def test_the_bytes_of_the_handshake_stay_as_they_are() -> None:
     assert encode_struct(Question(1, b"?", b"22222222")) == b"\x95" + question + b"\xc2"
     assert encode_struct(PeerRefusal("no", RefusalCode.REMOVED)) == b"\x92\xa2no\x02"
     challenge = new_challenge()
-    assert (challenge[:3], challenge[35:]) == (b"\x92\xc4\x20", b"\x92\x06\x06")
+    assert (challenge[:3], challenge[35:]) == (b"\x92\xc4\x20", b"\x92\x07\x07")
     signed = msgspec.msgpack.decode(
         Authenticator(Keyring((SECRET,)), challenge, is_dialer=True).write(HELLO, b"x")[9:]
     )

@@ -142,7 +142,7 @@ def test_a_hello_that_was_recorded_does_not_count_again(with_net: WithNet) -> No
     with_net(body)
 
 
-@pytest.mark.parametrize(("versions", "is_understood"), [((6, 9), True), ((2, 6), True), ((7, 9), False)])
+@pytest.mark.parametrize(("versions", "is_understood"), [((7, 9), True), ((2, 7), True), ((8, 9), False)])
 def test_a_later_release_is_understood_if_it_speaks_a_known_version(
     with_net: WithNet, versions: tuple[int, int], is_understood: bool
 ) -> None:
