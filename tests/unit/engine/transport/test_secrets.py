@@ -173,7 +173,7 @@ def test_a_later_release_is_understood_if_it_speaks_a_known_version(
                 (peer.cluster_version, peer.release) for peer in node.transport.peer_endpoints().values()
             ] == [(7, "9.0.0")]
         else:
-            await eventually(lambda: "supports versions 7 to 9" in node.transport.status(2).last_error)
+            await eventually(lambda: "supports versions 8 to 9" in node.transport.status(2).last_error)
         await node.transport.close()
         server.close()
 
