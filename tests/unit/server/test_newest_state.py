@@ -89,16 +89,17 @@ def put_own_batches_first(monkeypatch: MonkeyPatch) -> None:
 
 def unstored_rows_are_bounded_although_their_entries_are_small(_: MonkeyPatch) -> None:
     node = single_node()
-    node.ask([b"SET", b"a", bytes(4 << 20)])
+    keys = range(2000)
+    node.ask(*[[b"SET", b"%d" % key, bytes(15_000)] for key in keys])
     node.disk.is_slow = True
     last_index = node.core.last_index
     client = node.connect()
-    client.send(*[f"EXPIRE a {seconds}" for seconds in range(100, 120)])
+    client.send(*[f"EXPIRE {key} 100" for key in keys])
     node.cluster.run(200)
     assert node.core.last_index - last_index == HELD_BYTES_MAX // (4 << 20)
     node.cluster.heal()
     node.cluster.run(200)
-    assert client.replies() == [1] * 20
+    assert client.replies() == [1] * len(keys)
 
 
 def count_entries_instead_of_rows(monkeypatch: MonkeyPatch) -> None:
