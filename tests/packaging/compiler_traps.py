@@ -231,6 +231,12 @@ def traps_in_classes(modules: list[ModuleType], compiled: Collection[str]) -> It
                 yield f"{name} is a Struct, and would lose its options and the types of its fields"
             elif any(isinstance(each, functools.cached_property) for each in vars(kind).values()):
                 yield f"{name} would have no __dict__ for its cached_property"
+            elif typing.Protocol in kind.__bases__ and not all(
+                "__slots__" in vars(base)
+                for base in kind.__bases__
+                if base.__module__ not in (*compiled, "typing")
+            ):
+                yield f"{name} is compiled, so its interpreted base protocols need empty __slots__"
             elif "__weakref__" in getattr(kind, "__slots__", ()):
                 yield f"{name} would not support weak references"
 
