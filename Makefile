@@ -24,7 +24,7 @@ LOCK ?= requirements.lock
 APPS_LOCK := $(if $(LOCK),tests/compat/apps/requirements.lock)
 
 # make test-compat BUILD=compiled: also test-smoke, test-integration, test-apps and test-limits
-BUILD ?= interpreted
+BUILD := interpreted
 $(if $(filter compiled interpreted,$(BUILD)),,$(error BUILD must be compiled or interpreted))
 # A checkout whose raftkv/ is the compiled wheel. The rest are links to this one.
 COMPILED := build/compiled
