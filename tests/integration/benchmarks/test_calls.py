@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from pathlib import Path
+
+from tests.support.cluster import SOURCE
 
 
 def test_a_lone_set_is_counted_at_each_node_and_the_same_again() -> None:
     command = [sys.executable, "-m", "benchmarks.calls", "set:1", "set:1", "--keys", "100", "--count", "40"]
-    lines = subprocess.check_output(command, cwd=Path(__file__).parents[3], text=True).splitlines()
+    lines = subprocess.check_output(command, cwd=SOURCE, text=True).splitlines()
     assert len(lines) == 8
     for line, again in zip(lines[1:4], lines[5:], strict=True):
         calls, bytecodes, turns, messages, syncs, _ = map(float, line.split()[1:])
