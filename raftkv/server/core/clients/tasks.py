@@ -25,8 +25,7 @@ from __future__ import annotations
 import types
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
 from contextlib import closing
-from functools import partial
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar
 
 from raftkv.engine.group.batch import memory_of
 from raftkv.engine.group.proposals import NoSpace
@@ -159,12 +158,12 @@ class Task:
         )
         return await FOR_TASK if replies is None else replies[0]
 
-    def resume(self, value: object = None) -> None:
+    def resume(self, value: Reply = None) -> None:
         """Send `value` to the task's coroutine, and tell the `Client` whether it has ended or waits again."""
         if self._work is not None and not self.session.connection.is_lost:
             self._on_step(self._advance(self._work, value))
 
-    def _advance(self, work: Work, value: object) -> Wait | None:
+    def _advance(self, work: Work, value: Reply) -> Wait | None:
         try:
             return work.send(value)
         except StopIteration as end:
@@ -289,11 +288,17 @@ class Task:
         `send` starts the write, and must call the callback that it is given with the result. Nothing ends the
         wait early, so `send` needs its own deadline.
         """
-        send(lambda result: self.context.watch(self.client_id, lambda: True, partial(self.resume, result)))
+        results: list[_Result] = []
+
+        def on_result(result: _Result) -> None:
+            results.append(result)
+            self.context.watch(self.client_id, lambda: True, self.resume)
+
+        send(on_result)
         self.is_writing = True
-        result = await FOR_TASK
+        await FOR_TASK
         self.is_writing = False
-        return cast(_Result, result)
+        return results[0]
 
     async def wait_for_outcome(self, is_known: Callable[[], bool]) -> None:
         """Wait for the outcome of a write in another shard, by polling `is_known` at each tick."""
