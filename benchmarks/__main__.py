@@ -1,7 +1,7 @@
 """Benchmarks raftkv on this machine, compared with Redis and etcd, and optionally with other commits.
 
   python -m benchmarks                                    all sections except `keys`
-  python -m benchmarks --section applications --publish   the table of the README, written into it
+  python -m benchmarks --section applications             the table of the README
   python -m benchmarks --against HEAD~1 --rivals --workload mix bullmq
                                                           the effect of a change, as ratios
 
@@ -23,13 +23,12 @@ import argparse
 import functools
 import shutil
 import signal
-import subprocess
 import sys
 import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from benchmarks import many_keys, plots, report, scaling
+from benchmarks import builds, many_keys, plots, report, scaling
 from benchmarks.durability import NotDurable
 from benchmarks.machine import describe_setup, version_of
 from benchmarks.results import Results
@@ -38,7 +37,6 @@ from benchmarks.systems.etcd import Etcd
 from benchmarks.systems.raftkv import Raftkv
 from benchmarks.systems.redis import Redis, WaitingRedis
 from benchmarks.workload import KEYS_COUNT, SECTIONS, Keys
-from tests.support.cluster import CHECKOUT
 
 #: By their names on the command line. The size of the cache applies only to raftkv.
 _RIVALS: Mapping[str, tuple[str, Factory]] = {
@@ -121,25 +119,9 @@ def _write(results: Results, directory: Path) -> dict[str, str]:
 
 
 def _factories(arguments: argparse.Namespace, directory: Path) -> dict[str, Factory]:
-    checkouts = {"raftkv": CHECKOUT}
-    for number, other in enumerate(arguments.against):
-        checkouts[f"raftkv at {other}"] = _checkout(other, directory / f"checkout-{number}")
+    checkouts = builds.sources(arguments, directory)
     ours = {name: functools.partial(Raftkv, name, checkout) for name, checkout in checkouts.items()}
     return {**ours, **dict(_RIVALS[name] for name in arguments.rivals)}
-
-
-def _checkout(other: str, directory: Path) -> Path:
-    """Return the source of another version. A commit is extracted into `directory`."""
-    if Path(other, "raftkv").is_dir():
-        return Path(other).resolve()
-    archive = subprocess.run(
-        ["git", "-C", CHECKOUT, "archive", other, "raftkv"], capture_output=True, check=False
-    )
-    if archive.returncode != 0:
-        sys.exit(f"{other} is neither a checkout of raftkv nor a commit")
-    directory.mkdir()
-    subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
-    return directory
 
 
 def _setup(directory: Path) -> str:
@@ -155,19 +137,18 @@ def _parse(words: Sequence[str] | None) -> argparse.Namespace:
     names = [workload.name for workloads in SECTIONS.values() for workload in workloads]
     add("--section", nargs="+", choices=(*_DEFAULT_SECTIONS, "keys"), default=[])
     add("--workload", nargs="+", choices=names, default=[], metavar="NAME", help=f"of: {', '.join(names)}")
-    add("--against", nargs="+", default=[], metavar="COMMIT", help="other commits or checkouts of raftkv")
+    builds.add_options(parser)
     add("--rivals", nargs="*", choices=_RIVALS, default=list(_RIVALS), help="default: all; may be empty")
-    add("--publish", action="store_true", help="write the results into the README and the documentation")
-    add("--rounds", type=int, default=3, help="runs of each workload (default: 3)")
-    add("--seconds", type=float, default=2.0, help="length of one run (default: 2)")
+    add("--rounds", type=int, default=9, help="runs of each workload (default: 9)")
+    add("--seconds", type=float, default=1.0, help="length of one run (default: 1)")
     add("--keys", type=int, default=KEYS_COUNT, help="scales the data of the workloads (default: 100000)")
     add("--keys-loaded", type=int, default=10_000_000, help="in the section `keys` (default: 10000000)")
     add("--takeovers", type=int, default=7, help="number of failovers (default: 7)")
     add("--dir", type=Path, help="directory for the data (default: the one for temporary files)")
     add("--out", type=Path, default=Path("bench"), help="directory for the results (default: bench/)")
     arguments = parser.parse_args(words)
-    if arguments.publish and (arguments.against or arguments.workload or arguments.keys != KEYS_COUNT):
-        parser.error("the documentation describes whole sections of this commit, with the default of --keys")
+    if arguments.publish and (arguments.workload or arguments.keys != KEYS_COUNT):
+        parser.error("the documentation describes whole sections, with the default of --keys")
     if not arguments.section and not arguments.workload:
         arguments.section = _DEFAULT_SECTIONS
     return arguments

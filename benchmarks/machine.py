@@ -6,6 +6,8 @@ import os
 import platform
 import re
 import subprocess
+import sys
+import sysconfig
 from pathlib import Path
 
 from tests.support.cluster import CHECKOUT
@@ -15,10 +17,19 @@ def describe_setup(directory: Path) -> str:
     """Return a sentence about this checkout and this machine. `directory` is for the data."""
     commit = _output("git", "-C", str(CHECKOUT), "rev-parse", "--short=8", "HEAD").strip() or "unknown"
     cores = f"{len(os.sched_getaffinity(0))} cores ({_processor_name()})"
+    kind = "an optimized" if is_python_optimized() else "an unoptimized"
     return (
-        f"Measured at commit {commit} with Python {platform.python_version()}. "
+        f"Measured at commit {commit} with {kind} Python {platform.python_version()}. "
         f"Servers and clients share {cores} and one disk ({_filesystem_of(directory.resolve())})."
     )
+
+
+def is_python_optimized() -> bool:
+    """True if this Python seems to be built with profile-guided optimization. pyenv's is not, by default.
+
+    Debian optimizes its Python without the usual option, so the Python of a distribution always counts.
+    """
+    return sys.base_prefix == "/usr" or "--enable-optimizations" in sysconfig.get_config_var("CONFIG_ARGS")
 
 
 def version_of(program: str) -> str:

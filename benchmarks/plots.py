@@ -51,7 +51,7 @@ def _paint(axes: Axes, results: Results, workload: Workload) -> None:
         else:
             lengths.append(statistics.median(outcome.per_second for outcome in outcomes))
             labels.append(report.rate_cell(runs))
-    colours = [_OUR_COLOUR] + [_OTHER_COLOUR] * (len(lengths) - 1)
+    colours = [_OUR_COLOUR if system.startswith("raftkv") else _OTHER_COLOUR for system in results.systems]
     axes.bar_label(axes.barh(list(results.systems), lengths, color=colours), labels, padding=3, fontsize=9)
     unit = "ms: p50 / p99" if is_latency else "per second"
     axes.set_title(f"{workload.title}, {unit}", loc="left", fontsize=9, fontweight="bold")

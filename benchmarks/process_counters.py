@@ -7,10 +7,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-#: Processes are calm if together they use less than this share of a core for this long.
-_CALM_CORES = 0.3
 _CALM_SECONDS = 0.1
-_CALM_CHECKS_MAX = 300
 
 
 def cpu_seconds(pid: int) -> float:
@@ -28,12 +25,12 @@ def family_cpu_seconds(pid: int) -> float:
     return 0.0
 
 
-def wait_until_calm(pids: Sequence[int]) -> None:
-    """Wait up to 30 seconds until background work, such as a compaction, has ended."""
-    for _ in range(_CALM_CHECKS_MAX):
+def wait_until_calm(pids: Sequence[int], *, cores: float = 0.3, seconds_max: float = 30) -> None:
+    """Wait until the processes together use less than `cores`, as after the end of a compaction."""
+    for _ in range(round(seconds_max / _CALM_SECONDS)):
         before = sum(map(family_cpu_seconds, pids))
         time.sleep(_CALM_SECONDS)
-        if abs(sum(map(family_cpu_seconds, pids)) - before) < _CALM_CORES * _CALM_SECONDS:
+        if abs(sum(map(family_cpu_seconds, pids)) - before) < cores * _CALM_SECONDS:
             return
 
 

@@ -131,7 +131,7 @@ def _summary(results: Results, workloads: Sequence[Workload]) -> str:
 
 def _details(results: Results, workloads: Sequence[Workload]) -> str:
     """Return a table with a row for each workload and system."""
-    ratio = f"{results.systems[0]} / this"
+    ratio = "first / this"
     rows = [["", "system", "per second", ratio, "latency, ms", "leader, µs", ratio, "clients, cores"]]
     for workload in workloads:
         title = workload.title

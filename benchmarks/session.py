@@ -22,6 +22,7 @@ Factory = Callable[[Path, int | None], System]
 
 #: Number of attempts if the leader changes during a run.
 _TRIES = 3
+_ROUNDS_PER_START = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,14 +46,15 @@ class Session:
     def measure_workloads(self, factories: Mapping[str, Factory], workloads: Sequence[Workload]) -> None:
         """Measure each workload on each system in each round. Raises NotDurable.
 
-        Each round starts all systems anew: a Python process can be 10 % slower than another one with the same
-        code, and more runs after the same start don't change that. Data that exceeds the cache takes too
-        long to load for that, so its rounds share one start.
+        All systems start anew after a few rounds: a Python process can be 10 % slower than another one with
+        the same code, and more runs after the same start don't change that. Data that exceeds the cache takes
+        too long to load for that, so its rounds share one start.
         """
         if usual := [workload for workload in workloads if not workload.has_small_cache]:
-            for round_number in self._rounds:
+            for first in range(0, len(self._rounds), _ROUNDS_PER_START):
                 with self._running(factories, usual) as started:
-                    self._take_turns(started, usual, round_number)
+                    for round_number in self._rounds[first : first + _ROUNDS_PER_START]:
+                        self._take_turns(started, usual, round_number)
         if uncached := [workload for workload in workloads if workload.has_small_cache]:
             with self._running(factories, uncached, self._keys.small_cache_bytes) as started:
                 for round_number in self._rounds:

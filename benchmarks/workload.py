@@ -232,6 +232,8 @@ APPLICATION_MIX = Workload(
 SECTIONS = {
     "applications": (
         APPLICATION_MIX,
+        Workload("mix-8", "the mix with 8 clients", APPLICATION_MIX.mix, connections=8),
+        Workload("mix-1", "the mix with one client", APPLICATION_MIX.mix, connections=1),
         Workload("bullmq", "BullMQ jobs", library="BullMQ"),
         Workload("celery", "Celery jobs", library="Celery"),
         Workload("set", "SET", {"set": 1}),

@@ -53,7 +53,7 @@ def test_table_explains_its_marks_and_empty_cells() -> None:
 
 
 def test_tables_fit_the_lines_of_the_documentation() -> None:
-    systems = ["raftkv", "Redis", "Redis + WAITAOF", "etcd"]
+    systems = ["raftkv compiled", "raftkv", "Redis", "Redis + WAITAOF", "etcd"]
     runs = [run_of(system, each.name, 123_456) for system in systems for each in SECTIONS["applications"]]
     text = "\n".join(report.parts_of(Results(systems, "", runs=runs)).values())
     assert max(map(len, text.splitlines())) <= LINE_LENGTH_MAX
@@ -77,6 +77,7 @@ def test_documentation_has_a_place_for_each_published_part() -> None:
         "plot",
         "applications-details",
         "commands",
+        "sweep",
         "bulk",
         "failover",
         "shards",

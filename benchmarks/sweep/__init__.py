@@ -1,0 +1,1 @@
+"""Measures how the processor time of single commands grows with their data, compared with Redis."""

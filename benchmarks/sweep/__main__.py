@@ -1,0 +1,176 @@
+"""Looks for cliffs: commands whose cost grows faster with their data than it does in Redis.
+
+  python -m benchmarks.sweep                     all cells
+  python -m benchmarks.sweep --only 'zset|geo'   the cells whose "family: step" matches
+  python -m benchmarks.sweep --quick             former cliffs; the exit code is 1 if one is back
+
+A cell is the processor time of one step at one size, in microseconds, on a single node and on one Redis. Both
+sync each write. Some steps need Redis 8.8.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+import resource
+import shutil
+import signal
+import statistics
+import sys
+import tempfile
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from benchmarks import builds, report
+from benchmarks.machine import describe_setup, version_of
+from benchmarks.sweep.families import FAMILIES, KB, MB
+from benchmarks.sweep.server import Server
+from benchmarks.systems.server_process import ServerProcess
+from benchmarks.workload import LoadFailed
+from tests.support.cluster import Cluster
+from tests.support.ports import free_ports
+from tests.support.waiting import wait_until
+
+_REDIS = "Redis"
+#: Cells above this multiple of Redis's time are listed.
+_RATIO_MAX = 40
+#: Family, step, sizes and bound. With two sizes, the bound is for the growth of raftkv's time between them.
+#: With one size, it is for the ratio to Redis.
+_FORMER_CLIFFS = (
+    ("keys by value", "KEYS job:*", (100, 200 * KB), 5),
+    ("connections", "!INFO", (10, 2000), 4),
+    ("lua held", "loop", (20,), 4),
+    ("renewals", "a key expires", (10, 40_000), 2.5),
+    ("json", "JSON.GET k $.count", (KB, MB), 140),
+    ("hll", "PFCOUNT k", (5000,), 50),
+    ("set", "SINTERCARD 2 k o", (10_000,), 25),
+)
+
+
+@dataclass(slots=True)
+class _Cell:
+    family: str
+    step: str
+    size: int
+    pipeline: int | None = None
+    #: By the name of each server that knows the commands.
+    times_us: dict[str, float] = field(default_factory=dict)
+
+    def ratio(self, build: str) -> float:
+        return self.times_us[build] / self.times_us[_REDIS]
+
+
+def main(words: Sequence[str] | None = None) -> int:
+    """Parse the command line, measure and print. Raises LoadFailed if raftkv refuses a step."""
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.sweep", description=__doc__)
+    parser.formatter_class = argparse.RawDescriptionHelpFormatter
+    parser.add_argument("--only", default="", metavar="REGEX", type=re.compile)
+    parser.add_argument("--quick", action="store_true")
+    parser.add_argument("--smallest", action="store_true", help="only the smallest size of each family")
+    parser.add_argument("--redis", default="redis-server", metavar="PROGRAM")
+    builds.add_options(parser)
+    options = parser.parse_args(words)
+    if not shutil.which(options.redis):
+        parser.error(f"{options.redis} is missing: install Redis, or name its program with --redis")
+    if options.publish and (options.only.pattern or options.quick or options.smallest):
+        parser.error("the documentation describes all cells")
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    with tempfile.TemporaryDirectory(prefix="raftkv-sweep-") as name, ExitStack() as stack:
+        directory = Path(name)
+        sources = builds.sources(options, directory)
+        servers = _start(stack, directory, sources, options.redis)
+        print(f"microseconds: {' / '.join(servers)}")
+        if options.quick:
+            return 1 if _count_cliffs(servers) else 0
+        cells = []
+        for family_name, family in FAMILIES.items():
+            if steps := [step for step in family.steps if options.only.search(f"{family_name}: {step}")]:
+                for size in family.sizes[:1] if options.smallest else family.sizes:
+                    cells += _measure(servers, family_name, steps, size)
+        setup = f"{describe_setup(directory)} Redis is {version_of(options.redis)}."
+    if compared := [cell for cell in cells if _REDIS in cell.times_us]:
+        parts = {"sweep": f"{_tables(compared, list(sources))}\n\n{report.paragraph(setup)}"}
+        report.show(parts)
+        if options.publish:
+            report.publish(parts)
+    return 0
+
+
+def _start(stack: ExitStack, directory: Path, sources: Mapping[str, Path], program: str) -> dict[str, Server]:
+    """Start one node of each build, and then Redis."""
+    servers = {}
+    for number, (name, source) in enumerate(sources.items()):
+        cluster = stack.enter_context(Cluster(directory / str(number), node_count=1, checkout=source))
+        cluster.nodes[0].may_be_forked = False
+        node = cluster.start_and_wait()
+        servers[name] = stack.enter_context(closing(Server(node.standalone_port, node.pid)))
+    (port,) = free_ports(1)
+    command = [program, "--bind", "127.0.0.1", "--port", str(port), "--dir", str(directory), "--save", ""]
+    command += ["--appendonly", "yes", "--appendfsync", "always", "--auto-aof-rewrite-percentage", "0"]
+    log = directory / "redis.log"
+    redis = stack.enter_context(closing(ServerProcess(command, port=port, log=log)))
+    redis.start()
+    wait_until(lambda: "Ready to accept" in log.read_text(), "Redis serves")
+    servers[_REDIS] = stack.enter_context(closing(Server(port, redis.pid)))
+    return servers
+
+
+def _measure(servers: Mapping[str, Server], family_name: str, steps: Sequence[str], size: int) -> list[_Cell]:
+    """Measure and print steps of a family at one size, on one server after the other."""
+    family = FAMILIES[family_name]
+    cells = [_Cell(family_name, step, size) for step in steps]
+    for name, server in servers.items():
+        # Redis may lack the JSON module, or be too old for an argument. Its cell then stays empty.
+        tolerated = (LoadFailed,) if name == _REDIS else ()
+        with suppress(*tolerated):
+            family.prepare(server, size)
+            server.settle()
+            for cell in cells:
+                with suppress(*tolerated):
+                    step = family.steps[cell.step]
+                    cell.times_us[name], cell.pipeline = server.cost(step, size, cell.pipeline)
+        server.reset()
+    for cell in cells:
+        times = " / ".join(
+            f"{cell.times_us[name]:,.1f}" if name in cell.times_us else "-" for name in servers
+        )
+        print(f"{family_name:14} {size:>9,}  {cell.step:80} {times}", flush=True)
+    return cells
+
+
+def _count_cliffs(servers: Mapping[str, Server]) -> int:
+    """Measure the former cliffs, print a verdict for each build, and return the number of failures."""
+    count = 0
+    for family, step, sizes, bound in _FORMER_CLIFFS:
+        *smaller, cell = (_measure(servers, family, [step], size)[0] for size in sizes)
+        for build in list(servers)[:-1]:
+            ratio = cell.times_us[build] / smaller[0].times_us[build] if smaller else cell.ratio(build)
+            count += ratio > bound
+            print(
+                f"  {'CLIFF' if ratio > bound else 'ok'}: {build} has a ratio of {ratio:.1f}, bound {bound}"
+            )
+    return count
+
+
+def _tables(cells: Sequence[_Cell], names: Sequence[str]) -> str:
+    """Return a summary for each build, and the cells in which any build is expensive."""
+    ratios = [[cell.ratio(build) for cell in cells] for build in names]
+    summary = [
+        [f"{len(cells)} cells", *names],
+        ["median, times Redis", *(f"{statistics.median(each):.1f}" for each in ratios)],
+        [f"above {_RATIO_MAX} times", *(str(sum(ratio > _RATIO_MAX for ratio in each)) for each in ratios)],
+    ]
+    expensive = [["data", "size", "step", "Redis, µs", *(f"{build}, times" for build in names)]]
+    for cell in cells:
+        if any(cell.ratio(build) > _RATIO_MAX for build in names):
+            row = [cell.family, f"{cell.size:,}", f"`{cell.step}`", report.rounded(cell.times_us[_REDIS], 2)]
+            expensive.append(row + [f"{cell.ratio(build):.0f}" for build in names])
+    return "\n\n".join(report.table(rows) for rows in (summary, expensive) if len(rows) > 1)
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+    sys.exit(main())
