@@ -31,6 +31,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from raftkv.engine.config.runtime import RuntimeSettings
@@ -135,7 +136,7 @@ class Compactor:
             self._drop_to(index)
         self._reclaimer.submit(self._disks.log_store.sync_mark)
         # Also retries what failed earlier for lack of space.
-        self._reclaimer.submit(self._disks.log_store.reclaim)
+        self._reclaimer.submit(partial(self._disks.log_store.reclaim, is_short))
         if is_short or self._is_group_short():
             self._pressure_index = self._log.last_index
         if is_short or self._compacted_index < self._pressure_index:

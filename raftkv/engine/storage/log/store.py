@@ -60,6 +60,7 @@ class LogStore(LogWrites):
             if create:
                 replace_file(path / SYNCED_FILE, count_row(0))
         self._log: GroupLog | None = None
+        self._is_short = False
 
     def log(self) -> GroupLog:
         """Return the log, always the same object. Raises LogCorrupted if its newest part is damaged."""
@@ -67,20 +68,32 @@ class LogStore(LogWrites):
             self._log = GroupLog(self)
         return self._log
 
-    def reclaim(self) -> None:
+    def reclaim(self, is_short: bool = False) -> None:
         """Give back the disk space of dropped entries. Blocks, but releases the GIL.
 
         RocksDB would do it too, but only after writing several times the log's size. Does nothing if no
-        entries were dropped since the last call, or if the disk lacks room. Raises StorageFailure.
+        entries were dropped since the last call, or if the disk lacks room.
+
+        While the disk `is_short` of space, RocksDB starts no compactions of the log by itself, because it
+        would not check if there is room for them. Raises StorageFailure.
         """
+        if is_short is not self._is_short:
+            with self.noting_damage("changing the options of the Raft log"):
+                if self._room_bytes() > 0:  # RocksDB writes its options to a file
+                    self.database.set_options({"disable_auto_compactions": str(is_short).lower()})
+                    self._is_short = is_short
         if self._log is None or not self._log.has_unreclaimed:
             return
         # The entries that are left are rewritten. If that fills the disk, the next write stops the node.
         with self.noting_damage("measuring the Raft log"):
-            room_bytes = shutil.disk_usage(self._path).free - SLACK_BYTES
+            room_bytes = self._room_bytes()
             if self.size_bytes() > room_bytes and not rows_fit(self.database, room_bytes):
                 return
         self._log.reclaim()
+
+    def _room_bytes(self) -> int:
+        """Return half of the free space: the state may flush the rows of the same entries meanwhile."""
+        return (shutil.disk_usage(self._path).free - SLACK_BYTES) // 2
 
     def size_bytes(self) -> int:
         """Return the size of the database's files, including the write-ahead log. Raises StorageFailure."""

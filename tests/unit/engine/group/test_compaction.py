@@ -105,7 +105,7 @@ class Group:
     def sync_mark(self) -> None:
         """Do nothing: there are no files."""
 
-    def reclaim(self) -> None:
+    def reclaim(self, _is_short: bool = False) -> None:
         self.reclaims_count += 1
 
     def start_worker(self, _name: str) -> Group:

@@ -14,6 +14,7 @@ from raftkv.engine.storage.log import store as log_store
 from raftkv.engine.storage.log.store import LogStore
 from raftkv.engine.storage.rocks import SLACK_BYTES
 from raftkv.raft.types import Compacted, EntryId, HardState
+from tests.support.waiting import wait_until
 from tests.unit.engine.storage.log.logs import change_rows, entry, entry_key, row_of, sizes_of, write_log
 
 BOUNDARY_KEY = b"\x02"
@@ -193,12 +194,29 @@ def test_space_is_given_back_only_where_there_is_room_for_the_work(
     log.append(None, [entry(index, payload=Random(index).randbytes(1024)) for index in range(1, 1_001)])
     log.compact(990)
     usage = shutil.disk_usage(tmp_path)
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=SLACK_BYTES + 10_000))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=SLACK_BYTES + 20_000))
     store.reclaim()
     assert log._reclaimed_index == 0
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=SLACK_BYTES + 12_000))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=SLACK_BYTES + 24_000))
     store.reclaim()
     assert log._reclaimed_index == 991
+    store.close()
+
+
+def test_rocksdb_compacts_by_itself_only_while_the_disk_is_not_short(tmp_path: Path) -> None:
+    """Such a compaction copies all entries, however little space is left."""
+    store = LogStore(tmp_path, create=True)
+
+    def new_tables_count() -> int | None:
+        return store.database.property_int_value("rocksdb.num-files-at-level0")
+
+    store.reclaim(is_short=True)
+    for index in range(1, 21):
+        store.log().append(None, [entry(index)])
+        store.database.flush()
+    assert new_tables_count() == 20
+    store.reclaim(is_short=False)
+    wait_until(lambda: new_tables_count() != 20, "a compaction")
     store.close()
 
 
