@@ -17,7 +17,7 @@ The step in the middle is necessary. Without it, three empty nodes 1, 2, 3 with 
 The result is two clusters of the same members, and both may accept data. With the step, 3 forms its cluster
 only once 1 and 2 have saved that they agree to {a, b, c}, and a directory agrees only once.
 
-The directories may hold data that was restored from a backup, if it is the same backup in all of them.
+The directories may hold data that was restored from a backup, if it is the same moment in all of them.
 `decide_restore` tells an empty node when it may restore one without an operator.
 
 Invariants: a directory agrees to at most one set of nonces. A cluster is formed only from nonces whose
@@ -216,7 +216,7 @@ def _decide_beside_formed(own: Identity, formed: list[Identity]) -> Decision:
         return Blocked(f"{found}; stop the nodes of the wrong cluster, or correct `members`")
     if own.restored:
         return Blocked(
-            f"{found}, and joining it would drop the data that was restored here; restore the same backup"
+            f"{found}, and joining it would drop the data that was restored here; restore the same moment"
             " on all members, or empty this directory to join"
         )
     if own.agreed:
@@ -258,6 +258,6 @@ def _other_data(own: Identity, report: Identity) -> str:
     other = f"another one, {lacks.restored.hex()}" if lacks.restored else "none"
     return (
         f"node {has.node_id}'s data directory was restored from the backup {has.restored.hex()}, and node"
-        f" {lacks.node_id}'s from {other}; restore the same backup for every initial member,"
-        " in an empty directory"
+        f" {lacks.node_id}'s from {other}; restore the same moment for every initial member,"
+        " with the same --cluster and --at, in an empty directory"
     )

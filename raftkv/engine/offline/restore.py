@@ -1,7 +1,7 @@
 """Makes the data directory of an initial member of a new cluster from a backup.
 
 The directory gets the backup's state and an empty log that begins after it. It has no members: the initial
-members form their cluster as they do with empty directories, if all have the same backup
+members form their cluster as they do with empty directories, if all have the same moment
 (`bootstrap_protocol`).
 
 Each step is durable before the next one:

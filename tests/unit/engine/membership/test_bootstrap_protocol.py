@@ -386,7 +386,7 @@ def test_initial_members_hold_the_same_data_or_form_no_cluster() -> None:
         }
         decision = decide(directories[1], {2: directories[2], 3: directories[3]})
         assert isinstance(decision, Blocked)
-        assert "restore the same backup for every initial member" in decision.reason
+        assert "restore the same moment for every initial member" in decision.reason
 
 
 def test_initial_members_of_one_backup_form_a_cluster() -> None:
