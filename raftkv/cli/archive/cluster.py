@@ -203,7 +203,7 @@ class ClusterArchive:
             raise ArchiveDamaged(f"{self.url}/files/{file.digest.hex()}-* is damaged: its digest is wrong")
 
     def entries(self, history: History, after: Position, last: Position) -> Iterator[Entry]:
-        """Yield the entries from the one behind `after` to `last`, and check that they form one chain."""
+        """Yield the entries that follow `after`, up to `last`, and check that they form one chain."""
         chain = history.chain(after.index)
         while after.index < last.index:
             segment = next(chain)
@@ -239,6 +239,8 @@ class ClusterArchive:
             raise NotRestorable(f"{self.url} can't restore {target}: {_why_not(target, histories)}")
         places = {self._position_in(history, period, target): (history, period) for history, period in found}
         if target.time_ms is not None:
+            # Several periods may have this time. Drop the candidates that only seem to differ from the
+            # latest one. If more than one remains, the time is ambiguous.
             best = max(places, key=lambda each: (each.time_ms, each.index))
             if best.time_ms == 0:
                 raise NotRestorable(f"{self.url} can't restore {target}: its first write is later")

@@ -8,6 +8,9 @@ every entry can be restored, and in which the time never goes back:
                 [    period    ]  missing         [    ]
     history 2                                              S-------
                                                        gap [      ]
+
+A `Target` is the user's --at. `ClusterArchive.locate` turns it into a `Moment`, which has all that a restore
+reads. A `Position` identifies an entry. A `Point` has only its index and time, as a segment's name does.
 """
 
 from __future__ import annotations
@@ -64,7 +67,7 @@ class Position:
     term: int
     #: The log time after the entry.
     time_ms: int
-    #: From `checksum_of`. None if only a snapshot tells of the entry.
+    #: From `checksum_of`. None if unknown: only the two ends of a segment have a stored checksum.
     checksum: int | None = field(default=None, compare=False)
 
     @classmethod
@@ -130,7 +133,7 @@ def parse_target(text: str) -> Target:
 
 @dataclass(frozen=True, slots=True)
 class StoredSnapshot:
-    """What the name of a snapshot tells."""
+    """The fields in the name of a snapshot's object."""
 
     history: str
     position: Position
@@ -145,14 +148,14 @@ class StoredSnapshot:
 
 @dataclass(slots=True)
 class Segment:
-    """What the name of a segment tells. Invariant: the times of its entries never go back."""
+    """The fields in the name of a segment's object. Invariant: the times of its entries never go back."""
 
     history: str
     first_index: int
     last_index: int
     first_ms: int
     last_ms: int
-    #: Of the entries, before compression.
+    #: The size of the entries, before compression.
     size_bytes: int
     #: True if an entry has a FLUSHALL or FLUSHDB.
     has_flush: bool

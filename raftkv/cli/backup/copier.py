@@ -37,7 +37,7 @@ from raftkv.server.admin.backup import SourceState
 
 log = logging.getLogger(__name__)
 
-#: A segment takes no more entries once it has this size.
+#: The copier stores the entries that it has read once they have this size, usually as one segment.
 SEGMENT_BYTES: Final = 4 << 20
 #: A snapshot is due early once the archive's log since the last one exceeds both its size and this.
 SNAPSHOT_LOG_BYTES_MIN: Final = 256 << 20
@@ -84,7 +84,7 @@ class _Chain:
     log_bytes: int = 0
     #: True once a node has shown that `end` is an entry of its log.
     is_confirmed: bool = False
-    #: True if the last entry that was read has no time, so that no segment can end with it.
+    #: True if the last entry that was read has no time, so that no segment can end with it; see `_mark`.
     needs_mark: bool = False
 
 
@@ -182,6 +182,7 @@ class Copier:
             await self._hold(0)
 
     async def _hold(self, *numbers: int) -> None:
+        """Send RAFT BACKUP HOLD to all nodes. `numbers` are its arguments `first [time]`."""
         request = backup_request("HOLD", self._cluster_id, self._hold_name, *numbers)
         await self._nodes.ask_all(self.members, request)
 
@@ -284,6 +285,7 @@ class Copier:
             unsound_ids = [] if leader is None else states[leader].unsound_ids
 
             def rank(node: Address) -> tuple[bool, ...]:
+                """Prefer the --node of a single backup, then the last snapshot's node, then followers."""
                 if not job.is_following and node in job.seeds:
                     return ()
                 return states[node].node_id != self._source_id, node == leader

@@ -1,4 +1,4 @@
-"""Receives a snapshot, for a follower or for `raftkv backup`: accepts an offer and requests what is missing.
+"""Receives a snapshot for a follower: accepts an offer and requests what is missing.
 
     Offer -> open the files -> ChunkRequest -> Chunk -> write -> ... -> verify the files -> Done
                                 ^                                              |
