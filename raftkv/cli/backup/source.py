@@ -31,7 +31,6 @@ from raftkv.server.sharding.commands.shard import ClusterView
 
 #: The most bytes that one request asks for. The node serves no other client while it reads entries.
 _LOG_BYTES: Final = 256 << 10
-_CHUNK_BYTES: Final = 1 << 20
 #: Longest waits for an answer, and for a node to make a snapshot. Both outlast a long write.
 _ANSWER_SECONDS_MAX: Final = 100.0
 _BEGIN_SECONDS_MAX: Final = 600.0
@@ -159,14 +158,10 @@ class Download:
             raise NodeUnavailable(str(self._node), f"sent an invalid snapshot: {error}") from None
 
     def read(self, name: str, offset: int, length: int) -> bytes:
-        """Return a part of a file. It blocks, so call it outside the event loop. Raises CliFailure."""
-        chunks = []
-        for first in range(offset, offset + length, _CHUNK_BYTES):
-            if self._is_closed:
-                raise CliFailure("the snapshot was cancelled")
-            reading = self._read(name, first, min(_CHUNK_BYTES, offset + length - first))
-            chunks.append(asyncio.run_coroutine_threadsafe(reading, self._loop).result())
-        return b"".join(chunks)
+        """Return up to 4 MB of a file. It blocks, so call it outside the event loop. Raises CliFailure."""
+        if self._is_closed:
+            raise CliFailure("the snapshot was cancelled")
+        return asyncio.run_coroutine_threadsafe(self._read(name, offset, length), self._loop).result()
 
     async def end(self, *, is_complete: bool) -> None:
         """Remove the snapshot from the node. Without `is_complete`, the node checks its files for damage."""

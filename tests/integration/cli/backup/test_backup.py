@@ -12,7 +12,7 @@ import pytest
 from msgspec import json
 
 from raftkv.cli.archive.archive import Archive
-from raftkv.cli.backup import main, source
+from raftkv.cli.backup import main
 from raftkv.cli.backup.copier import Job
 from raftkv.cli.client import Address, CliFailure, Login, NodeUnavailable
 from raftkv.cli.options import address_of
@@ -107,7 +107,7 @@ def snapshot(tmp_path_factory: pytest.TempPathFactory) -> Snapshot:
 @pytest.fixture
 def node(snapshot: Snapshot, monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
     """Return a node without errors."""
-    monkeypatch.setattr(source, "_CHUNK_BYTES", 2000)
+    monkeypatch.setattr("raftkv.cli.archive.cluster._READ_BYTES", 2000)
     monkeypatch.setattr(main, "_RETRY_SECONDS", 0.0)
     node = Node(snapshot)
     yield node
