@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.session import tracking
 from tests.support.driven.cluster import single_node, three_nodes
 from tests.unit.server.core.clients.conversations import ALL, OK, A, tracker
@@ -85,11 +86,11 @@ def test_a_change_during_a_long_read_is_reported_behind_its_reply(write: str, pu
     assert (len(items), last, pong) == (16_000, push, b"PONG")
 
 
-def test_an_expired_key_is_invalidated_before_its_row_is_removed() -> None:
+def test_an_expired_key_is_invalidated_before_its_row_is_removed(monkeypatch: pytest.MonkeyPatch) -> None:
     node = single_node()
     client = tracker(node)
     client.ask("SET a 1 PX 50", "GET a")
-    node.executor.expiry_commands = lambda *_: []  # as if many other keys were due first
+    monkeypatch.setattr(Keyspace, "due_keys", lambda *_: {})  # as if many other keys were due first
     node.cluster.run(50)
     assert client.ask("SET b 1", "GET a") == [A, OK, None]
 
@@ -215,11 +216,11 @@ def test_noloop_hides_only_the_writes_of_the_client(node_id: int, mode: str) -> 
 
 
 @pytest.mark.parametrize("write", ["SET b 1", "SET a 2 XX", "APPEND a 1"])
-def test_noloop_does_not_hide_an_expiry(write: str) -> None:
+def test_noloop_does_not_hide_an_expiry(write: str, monkeypatch: pytest.MonkeyPatch) -> None:
     node = single_node()
     client = tracker(node, "ON NOLOOP")
     client.ask("SET a 1 PX 50", "GET a")
-    node.executor.expiry_commands = lambda *_: []  # as if many other keys were due first
+    monkeypatch.setattr(Keyspace, "due_keys", lambda *_: {})  # as if many other keys were due first
     node.cluster.run(50)
     assert client.ask(write)[0] == A
 
