@@ -415,14 +415,15 @@ class Group:
         lets it apply the entry. Work that this check misses is done after the next tick.
         """
         core = self.core
+        last_role = self._transition[0]
         if (
             self._is_turn_scheduled
             or self._has_deferred_apply
             or core.has_ready()
-            or core.role is not self._transition[0]
+            or core.role is not last_role
         ):
             self.wake()
-        elif self._transition[0] is LEADER:
+        elif last_role is LEADER:
             self.proposals.note_progress()
             for listener in self._turn_listeners:
                 listener()

@@ -168,8 +168,9 @@ class PendingBatch:
     def sort(self, sort_keys: Callable[[list[list[bytes]]], list[list[bytes]]]) -> None:
         """Sort a batch of this node's clients, if each has one command in it, and all have the same context.
 
-        None of these clients has its reply yet, so every order is linearizable. For the argument, see
-        `GroupCallbacks.sort_keys`. The batch is closed, or later commands could overtake one again and again.
+        None of these clients has its reply yet, so every order is linearizable. `sort_keys` is
+        `GroupCallbacks.sort_keys`. A sorted batch accepts no more commands, because each new one could
+        overtake the old ones at the next sort.
         """
         if len(self.sub_batches) != 1 or len(set(self.client_ids())) != self.count:
             return

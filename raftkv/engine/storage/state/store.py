@@ -127,7 +127,7 @@ class KvStore:
         """
         self._options = options
         self._sizes = block_cache_bytes, write_buffer_bytes
-        #: Long rows that were written lately. Invariant: each equals its row in the database.
+        #: Recently written rows, as bases for splices. Invariant: each equals its row in the database.
         self._recent: dict[bytes, bytes] = {}
         self._recent_bytes = 0
         self._recent_bytes_max = min(block_cache_bytes // 4, _RECENT_BYTES_MAX)
@@ -287,14 +287,14 @@ class KvStore:
             batch.delete_range(first, end)
         put = batch.put
         delete = batch.delete
-        long_rows: dict[bytes, bytes] = {}
+        kept_rows: dict[bytes, bytes] = {}
         for row_key in sorted(puts):  # the memtable then takes them 5 % faster
             if (value := puts[row_key]) is None:
                 delete(row_key)
             else:
                 put(row_key, value)
                 if _RECENT_ROW_BYTES_MIN <= len(value) <= _RECENT_ROW_BYTES_MAX:
-                    long_rows[row_key] = value
+                    kept_rows[row_key] = value
         head = _APPLIED.pack(applied.index, applied.term, applied.log_time_ms)
         put(APPLIED_KEY, head + applied.membership)
         size_bytes = batch.size_in_bytes()
@@ -310,16 +310,16 @@ class KvStore:
         if range_deletes:
             self._range_index = applied.index
             self._forget_recent()
-        if long_rows or self._recent:
-            self._update_recent(puts, long_rows)
+        if kept_rows or self._recent:
+            self._update_recent(puts, kept_rows)
 
-    def _update_recent(self, puts: Mapping[bytes, bytes | None], long_rows: dict[bytes, bytes]) -> None:
-        """Forget the rows that `puts` has replaced or deleted, and keep its `long_rows`."""
+    def _update_recent(self, puts: Mapping[bytes, bytes | None], kept_rows: dict[bytes, bytes]) -> None:
+        """Forget the rows that `puts` has replaced or deleted, and remember `kept_rows`, a part of `puts`."""
         recent = self._recent
         old_keys = recent.keys() & puts.keys()
         old_bytes = sum(map(len, chain(old_keys, map(recent.pop, old_keys))))
-        new_bytes = sum(map(len, chain(long_rows, long_rows.values())))
-        recent.update(long_rows)
+        new_bytes = sum(map(len, chain(kept_rows, kept_rows.values())))
+        recent.update(kept_rows)
         self._recent_bytes += new_bytes - old_bytes
         if self._recent_bytes + len(recent) * _RECENT_OVERHEAD_BYTES > self._recent_bytes_max:
             self._forget_recent()

@@ -169,7 +169,7 @@ class Client:
         if self.session.is_closing:
             return
         queue = self.request_queue
-        was_blocked = self.blocked_reason is not None
+        was_blocked = self.blocked_reason is not None  # a variable, so that mypyc does not narrow the field
         if was_blocked:
             queue.postpone(data)
             return

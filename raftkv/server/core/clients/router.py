@@ -74,7 +74,7 @@ class Router:
     It never blocks the client. Its methods return how many requests have started, and what to wait for.
     """
 
-    __deletable__ = ("_client",)
+    __deletable__ = ("_client",)  # mypyc allows `del` only for these fields
 
     def __init__(
         self, context: ServerContext, client: RoutedClient, replies: ReplyQueue, timer: ClusterTimer

@@ -105,7 +105,7 @@ def error_of(failure: Exception, args: list[bytes]) -> Error:
         try:
             raise failure
         finally:  # the traceback holds this frame, and the cycle would keep the handler's memory
-            failure = Exception()
+            failure = Exception()  # `del` of a parameter crashes the compiled build
     if isinstance(failure, WrongType):
         return WRONG_TYPE
     if isinstance(failure, StringTooLong):

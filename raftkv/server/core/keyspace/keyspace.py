@@ -526,7 +526,7 @@ class Keyspace:
         """
         record = self.record_of(key)
         head = head_of(record.kind, record.value)
-        if not (isinstance(head, StringHead) and head.values_count):  # else the old row is overwritten
+        if not (isinstance(head, StringHead) and head.is_whole):  # else the old row is overwritten
             self._drop_pages(record)
             head = StringHead(self.new_prefix(key), last_number=1, values_count=1)
         head.size_bytes = len(value)

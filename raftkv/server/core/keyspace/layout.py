@@ -99,6 +99,7 @@ LAST_ID_ROW: Final = bytes((LAST_ID,))
 DATA_FIRST: Final = bytes((LONG,))
 DATA_END: Final = bytes((DB_MAP + 1,))
 #: What FLUSHALL deletes. The few `db map` rows are deleted one by one, so listeners learn which there were.
+#: The range with the table `keys` must come first; see `Keyspace._flush`.
 FLUSHED: Final = (
     (KEYS_FIRST, SCRIPTS_FIRST),
     (DATA_FIRST, KEYS_FIRST),
@@ -150,7 +151,8 @@ def key_row(db: int, key: bytes) -> bytes:
 def page_row_key(db: int, page_key: bytes) -> bytes:
     """Return the RocksDB key of a page, node or long value in the physical database `db`.
 
-    `page_key` is the part after the table and the database: the slot, the id and the number.
+    `page_key` is the part after the table and the database: the slot, the id and the number. The number's
+    first byte is 0 unless it is negative, and so selects the table.
     """
     return b"%c%c%b" % (LONG if page_key[-8] else ELEMENTS, db, page_key)
 

@@ -138,8 +138,13 @@ class StringHead(Head):
     #: True if the string is whole, and begins with `layout.ONCE_MARK`.
     has_once_mark: bool = False
 
+    @property
+    def is_whole(self) -> bool:
+        """True if the string is in the one row `WHOLE_NUMBER`, and not in chunks."""
+        return self.values_count > 0
+
     def children(self) -> list[tuple[int, int]]:
-        if self.values_count:
+        if self.is_whole:
             return [(VALUE_HEIGHT, WHOLE_NUMBER)]
         nonzero = ((offset, byte) for offset, byte in enumerate(self.stored) if byte)
         return [(0, 8 * offset + bit) for offset, byte in nonzero for bit in range(8) if byte >> bit & 1]
@@ -163,7 +168,7 @@ class StringHead(Head):
 
     def join(self, get: Callable[[bytes], bytes | None]) -> bytes:
         """Return the whole string. `get` reads a row by its page key."""
-        if self.values_count:
+        if self.is_whole:
             row = get(page_row(self.prefix, WHOLE_NUMBER))
             assert row is not None, f"the value of {self.prefix.hex()} is missing"
             return row

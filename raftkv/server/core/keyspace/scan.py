@@ -19,7 +19,7 @@ from raftkv.server.core.keyspace.slots import SLOT_COUNT
 #: with `_SKIPPED_ROW_BYTES` more than it has, so that a step of a long read ends after a few hundred.
 _SKIPPED_BYTES_MAX: Final = 128 << 10
 _SKIPPED_ROW_BYTES: Final = 4 << 10
-#: RANDOMKEY holds no longer rows than this while it looks ahead.
+#: RANDOMKEY stops looking ahead at a row above this size, to bound its memory.
 _NEAR_ROW_BYTES_MAX: Final = 64 << 10
 
 

@@ -136,7 +136,10 @@ class TreeRows:
         return node
 
     def new_number(self, size_bytes: int = 0) -> int:
-        """Return an unused number for a node, or for a page or value of `size_bytes`."""
+        """Return an unused number for a node, or for a page or value of `size_bytes`.
+
+        The number is negative if the row is long. So a parent node knows that without reading the row.
+        """
         self.head.last_number += 1
         return -self.head.last_number if size_bytes > SHORT_BYTES_MAX else self.head.last_number
 
@@ -649,7 +652,7 @@ class Tree:
                 pages[pages.index(long_page)] = self._number  # its row stays as it is
                 rows.head.size_bytes += len(self.row)
             self._replace(rows, first, first + 1, pages, between)
-        elif (len(row) > SHORT_BYTES_MAX) != (self._number < 0):  # it belongs into the other table now
+        elif (len(row) > SHORT_BYTES_MAX) != (self._number < 0):  # it belongs in the other table now
             self._replace(rows, first, first + 1, [page], [])
         elif not (is_tiny and self._maybe_join(rows, row)):
             self.row = row

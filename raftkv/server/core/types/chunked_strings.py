@@ -44,7 +44,7 @@ class StringValue:
         if first >= end:
             return b""
         self._keyspace.work += end - first
-        if self._head is None or self._head.values_count:
+        if self._head is None or self._head.is_whole:
             return self._read_whole()[first:end]
         number, skipped = divmod(first, CHUNK_BYTES)
         numbers = range(number, (end - 1) // CHUNK_BYTES + 1)
@@ -55,7 +55,7 @@ class StringValue:
         end = offset + len(part)
         self.length = max(self.length, end)
         self._keyspace.check_length(end)
-        if self._head is None or self._head.values_count:
+        if self._head is None or self._head.is_whole:
             if self.length <= SHORT_BYTES_MAX:
                 self._whole = b"".join((self._whole[:offset].ljust(offset, b"\0"), part, self._whole[end:]))
                 return

@@ -691,6 +691,7 @@ class Hash(NamedElements[Any]):
             self._remove_from_page(names)
 
     def put_all(self, names: Sequence[bytes], values: Sequence[bytes | None]) -> list[Any]:
+        # Unlike `len`, `length_hint` accepts None.
         if self.is_plain and max(map(length_hint, values), default=0) <= SHORT_BYTES_MAX:
             return NamedElements.put_all(self, names, values)
         found: list[Any] = [None] * len(names)

@@ -96,7 +96,7 @@ def _get_many(keyspace: Keyspace, table: NamedElements[Any], args: list[bytes]) 
         names = args[first : first + _NAMES_AT_ONCE_MAX]
         keyspace.work += ELEMENT_WORK * len(names)
         found: dict[bytes, Any] = {}
-        held = ReplyBuilder(keyspace)
+        held = ReplyBuilder(keyspace)  # only enforces the reply's limit while `found` grows
         held.add([], reply.size_bytes)
         for part in table.look_up(dict.fromkeys(names)):
             held.add(list(part.values()))
