@@ -5,7 +5,8 @@ A step is one command for raftkv, with the place at which the import continues a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections import deque
+from collections.abc import Callable, Container, Iterable, Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -63,17 +64,29 @@ def obstacle_text(reader: RdbReader, record: Record) -> str:
 
 
 def snapshot_steps(
-    reader: RdbReader, last: Step, *, has_functions: bool, on_obstacle: Callable[[str], None]
+    reader: RdbReader,
+    last: Step,
+    *,
+    has_functions: bool,
+    on_obstacle: Callable[[str], None],
+    now_ms: Callable[[], int] | None = None,
+    begun_offsets: Container[int] = (),
 ) -> Iterator[Step]:
     """Yield the steps after `last`. Raises DamagedFile.
 
-    A key that can't be imported is left out, if `on_obstacle` returns.
+    A key that can't be imported is left out, if `on_obstacle` returns. With `now_ms`, so is a key that has
+    expired, which would only delete a live key of the same name. The records at `begun_offsets` are completed
+    even then, because a key gets its expiry time in its last step.
     """
     # If the import resumes within a record, `last` has counted its key already, and the loop counts it again.
     skipped_count = last.done_count
     keys_count = last.keys_count - bool(skipped_count)
     for record in reader.records(last.offset, last.db):
-        offset, db, key, commands = record
+        offset, db, key, commands, expires_ms = record
+        has_expired = now_ms is not None and expires_ms is not None and expires_ms < now_ms()
+        if has_expired and offset not in begun_offsets:
+            deque(commands, maxlen=0)
+            continue
         keys_count += 1 if key is not None or skipped_count else 0
         is_wanted = key is not None or has_functions
         done_count = 0

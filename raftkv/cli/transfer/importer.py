@@ -280,7 +280,12 @@ class _Part:
     async def _copy_snapshot(self, reader: RdbReader) -> None:
         """The next batch is prepared while the cluster applies one."""
         steps = snapshot_steps(
-            reader, self._last_step(), has_functions=self._has_functions, on_obstacle=self._on_obstacle
+            reader,
+            self._last_step(),
+            has_functions=self._has_functions,
+            on_obstacle=self._on_obstacle,
+            now_ms=(lambda: time.time_ns() // 1_000_000) if self._running.is_merge else None,
+            begun_offsets={position.offset for position in self._known_positions},
         )
         remaining = batches(steps)
         batch = await _next_of(remaining)

@@ -95,6 +95,8 @@ class Record(NamedTuple):
     #: The commands that recreate the key or library. Iterating over them reads the file, so consume all of
     #: them before the next record.
     commands: Iterable[Command]
+    #: The Unix time at which the key expires, if it does.
+    expires_ms: int | None
 
 
 class DamagedFile(Exception):
@@ -186,7 +188,7 @@ class RdbReader(RdbDecoder):
                 if code < Opcode.METADATA or code == Opcode.LIBRARY:
                     self.obstacle = "" if db < DATABASE_COUNT else f"raftkv has {DATABASE_COUNT} databases"
                     self._key = key = None if code == Opcode.LIBRARY else self.string()
-                    yield Record(offset, db, key, self._commands(code, key, expires_ms))
+                    yield Record(offset, db, key, self._commands(code, key, expires_ms), expires_ms)
                     self._last_key = key
                     self._key = expires_ms = None
                     offset = self._pos

@@ -54,6 +54,16 @@ def test_matching_keys_come_back_and_newer_ones_can_stay(node: NodeProcess, tmp_
     assert os.listdir(tmp_path) == ["archive"]
 
 
+def test_key_that_has_expired_since_replaces_nothing(node: NodeProcess, tmp_path: Path) -> None:
+    with archived_group(Archive(str(tmp_path / "archive")).register(CLUSTER_ID)) as group:
+        group.write("SET session old EX 5", "RPUSH list old", "EXPIRE list 5", "SET other old")
+    with Wire(node.standalone_port) as wire:
+        wire.call("MSET", "session", "new", "list", "new", "other", "new")
+        told = merge(node, tmp_path)
+        assert wire.call("MGET", "session", "list", "other") == [b"new", b"new", b"old"]
+    assert told.startswith("imported 1 keys")
+
+
 def test_all_types_come_back_and_only_the_same_options_continue(node: NodeProcess, tmp_path: Path) -> None:
     address = f"127.0.0.1:{node.port}"
 

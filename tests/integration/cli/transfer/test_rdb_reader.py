@@ -118,6 +118,17 @@ def test_a_file_resumes_after_any_step(monkeypatch: pytest.MonkeyPatch, saved: b
         assert steps_of(saved, last) == steps[count:]
 
 
+def test_a_key_that_expires_during_an_interruption_still_gets_its_expiry_time() -> None:
+    expiry = b"\xfc" + (5).to_bytes(8, "little")
+    data = file_of(expiry + b"\0\1a\1v", expiry + b"\0\1b\1v")
+    last = steps_of(data)[0]
+    reader = RdbReader(io.BytesIO(data), "dump.rdb", Limits(_STRING_BYTES_MAX, 80 << 20))
+    steps = snapshot_steps(
+        reader, last, has_functions=True, on_obstacle=print, now_ms=lambda: 6, begun_offsets={last.offset}
+    )
+    assert [(step.command, step.keys_count) for step in steps] == [([b"PEXPIREAT", b"a", b"5"], 1), ([], 1)]
+
+
 def test_a_stream_resumes_after_any_step_and_holds_back_open_transactions() -> None:
     def parser_after(last: Step) -> StreamParser:
         return StreamParser(last, _STRING_BYTES_MAX, has_functions=True, is_alone=True)
