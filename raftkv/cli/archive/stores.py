@@ -67,7 +67,8 @@ class Store(Protocol):
 def open_store(url: str) -> Store:
     """Return the store at a URL or path, without using it yet. Raises ArchiveError."""
     scheme, separator, _ = url.partition("://")
-    if url and not separator:
+    is_mistyped = re.match(rf"\s*({'|'.join(CREDENTIALS)})(:|;?//)", url, re.IGNORECASE)
+    if url and not separator and not is_mistyped:
         return Directory(Path(url))
     if scheme not in CREDENTIALS:
         raise ArchiveError(f"{url!r} is no archive; give a directory, or a URL with s3://, gs:// or az://")

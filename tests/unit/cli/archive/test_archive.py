@@ -263,6 +263,9 @@ def test_bad_arguments_get_advice(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     for url, options, advice in (
         ("ftp://host", {}, "give a directory, or a URL with s3://"),
         ("", {}, "give a directory"),
+        ("s3:/bucket/x", {}, "a URL with s3://"),
+        ("gs//bucket", {}, "a URL with s3://"),
+        ("AZ:container", {}, "a URL with s3://"),
         ("a", {"encrypt_to": ["AGE-SECRET-KEY-1"]}, "needs a public key"),
         ("a", {"key_file": tmp_path / "public"}, "must have secret keys"),
         ("a", {"key_file": tmp_path / "missing"}, "can't be read: No such file"),
