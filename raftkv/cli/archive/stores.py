@@ -236,6 +236,14 @@ class Bucket:
             elif re.search(r"169\.254\.169\.254|metadata\.google", str(error)):  # the last place to look
                 message += f"; no credentials were found, so set {credentials}"
             raise StoreUnavailable(message) from error
+        except BaseException as error:
+            # obstore panics if it can't build a request. That exception's class can't be imported.
+            if type(error).__name__ != "PanicException":
+                raise
+            raise StoreUnavailable(
+                f"{self.url}: {action} failed: {error}; check that the credentials have no line break,"
+                " and that an endpoint begins with https:// or http://"
+            ) from error
 
 
 def _reason_of(error: Exception) -> str:

@@ -277,6 +277,15 @@ def test_bad_arguments_get_advice(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         Archive("s3://bucket")
 
 
+@pytest.mark.parametrize(("key", "endpoint"), [("a\n", "https://127.0.0.1:1"), ("a", "127.0.0.1:1")])
+def test_malformed_variables_get_advice(monkeypatch: pytest.MonkeyPatch, key: str, endpoint: str) -> None:
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", key)
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "secret")
+    monkeypatch.setenv("AWS_ENDPOINT_URL", endpoint)
+    with pytest.raises(ArchiveError, match="no line break, and that an endpoint begins with https://"):
+        Archive("s3://bucket").clusters()
+
+
 def test_target_is_an_entry_or_a_time_with_a_zone() -> None:
     assert parse_target("1155") == Target(1155)
     assert (
