@@ -25,10 +25,11 @@ from msgspec import DecodeError, json
 from raftkv import __version__
 from raftkv.cli.archive.cluster import ClusterArchive, ClusterInfo
 from raftkv.cli.archive.errors import ArchiveDamaged, ArchiveError, ObjectMissing
-from raftkv.cli.archive.objects import Keys, read_object, write_object
+from raftkv.cli.archive.objects import PLAIN, Keys, read_object, write_object
 from raftkv.cli.archive.stores import CREDENTIALS, open_store
 
 _CLUSTER_ID: Final = re.compile(r"[0-9a-f]{32}")
+_ENCRYPTED_PART: Final = re.compile(r"[0-9a-f]+-[0-9a-f]+-[0-9]+")
 _INFO_BYTES_MAX: Final = 1 << 20
 #: Two copies, because a group can't be found without its INFO.
 _INFO_NAMES: Final = ("INFO", "INFO.copy")
@@ -65,6 +66,14 @@ class Archive:
         infos = [info for cluster_id in self._cluster_ids() if (info := self._read_info(cluster_id))]
         infos.sort(key=lambda info: (len(info.predecessors), info.shard, info.cluster_id))
         return [ClusterArchive(self._store, self._keys, info, self._now_ms) for info in infos]
+
+    def lacks_public_keys(self) -> bool:
+        """True if new data would not be encrypted, although a snapshot of some group is."""
+        if self._keys.tag == PLAIN:
+            for cluster_id in self._cluster_ids():
+                if any(map(_ENCRYPTED_PART.fullmatch, self._store.names(f"{cluster_id}/files"))):
+                    return True
+        return False
 
     def successors(self, cluster_id: str) -> list[ClusterArchive]:
         """Return the groups that took this group's place, whether restored, recovered or empty."""

@@ -26,6 +26,7 @@ from raftkv.cli.backup.copier import Copier, Job
 from raftkv.cli.backup.source import Nodes
 from raftkv.cli.client import Address, CliFailure
 from raftkv.cli.offline.inspect import progress_bar
+from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.storage.errors import StorageFailure
 from raftkv.server.core.keyspace.ownership import FIRST_SHARD
 
@@ -51,6 +52,7 @@ def run_backup(archive: Archive, job: Job) -> None:
     """Copy a snapshot of each shard, or follow the cluster until a signal arrives.
 
     Raises CliFailure, StorageFailure and OSError. While it follows, it logs these and tries again.
+    Raises ConfigError instead of adding plain data to an encrypted archive.
     """
     with progress_bar(is_in_bytes=True, is_logged=True) as on_progress, archive.as_owner():
         # Only now, because a progress bar replaces standard error, to keep the lines above itself.
@@ -187,6 +189,8 @@ class _Run:
 
         `first_id` is the id of shard 1, and `numbers` are those of all shards. Both are empty without shards.
         """
+        if not self._copiers and await asyncio.to_thread(self._archive.lacks_public_keys):
+            raise ConfigError(f"{self._archive.url} is encrypted; give --encrypt-to, or use another archive")
         copier = self._copiers.get(number or FIRST_SHARD)
         folder = None if copier is None else copier.folder
         if folder is None or (folder.info.first_shard_id, folder.info.shards) != (first_id, numbers):

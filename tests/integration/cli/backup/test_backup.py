@@ -23,6 +23,7 @@ from raftkv.raft.types import ProtocolError
 from raftkv.server.admin.backup import SourceState
 from tests.integration.cli.command import raftkv
 from tests.support.wire import Decoder, bulk
+from tests.unit.cli.archive.sample import Sample, make_key
 from tests.unit.engine.storage.states import snapshot_at
 
 ID = b"1234"
@@ -140,6 +141,17 @@ def test_files_that_the_archive_has_are_not_fetched_again(node: Node, tmp_path: 
     assert len(node.reads) == len(set(node.reads)) > 3
     assert node.ended == [[ID, b"COMPLETE"]] * 2
     assert snapshots_count(tmp_path) == 2
+
+
+def test_forgotten_public_key_writes_no_plain_data(node: Node, tmp_path: Path) -> None:
+    """The encrypted snapshot is of a predecessor, as after a restore."""
+    Sample(tmp_path / "old", "01" * 16, encrypt_to=[make_key(tmp_path / "key")]).fill(10)
+    before = set(tmp_path.rglob("*"))
+    for arguments in (["new", "--key-file", "key"], ["old"], ["old", "--follow"]):
+        told = raftkv("backup", *arguments, "--node", str(node.place), cwd=tmp_path)
+        assert told.returncode == 2, told.stderr
+        assert "--encrypt-to" in told.stderr
+    assert set(tmp_path.rglob("*")) == before
 
 
 def test_download_goes_on_over_another_connection(node: Node, tmp_path: Path) -> None:
