@@ -90,10 +90,11 @@ class ClusterArchive:
 
     # -- writing ----------------------------------------------------------------------------
 
-    def new_history(self) -> str:
+    def new_history(self, reverts_count: int = 0) -> str:
         """Return the name for a new history. The history exists once it has a snapshot or a segment."""
         number = max((int(each.name.partition("-")[0]) for each in self.histories()), default=0)
-        return f"{number + 1:08}-{secrets.token_hex(4)}"
+        suffix = f"-revert{reverts_count}" if reverts_count else ""
+        return f"{number + 1:08}-{secrets.token_hex(4)}{suffix}"
 
     def end_of(self, history: History) -> Position:
         """Return the position after which the log of a history continues."""

@@ -32,7 +32,7 @@ from raftkv.raft.types import COMMAND, Entry
 
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 _NUMBER: Final = r"(\d{1,19})"
-_HISTORY: Final = r"(\d{8}-[0-9a-f]{8})"
+_HISTORY: Final = r"(\d{8}-[0-9a-f]{8}(?:-revert\d{1,8})?)"
 _SNAPSHOT: Final = re.compile(f"{_HISTORY}/snapshots/{'-'.join([_NUMBER] * 4)}", re.ASCII)
 _SEGMENT: Final = re.compile(f"{_HISTORY}/log/{'-'.join([_NUMBER] * 5)}(-flush)?(-reset)?", re.ASCII)
 #: The fields of a `Segment`. Packed segments sort by their first index.
@@ -267,16 +267,23 @@ def histories_of(names: Iterable[str]) -> list[History]:
 def newest_history(histories: Sequence[History]) -> History | None:
     """Return the history with the cluster's latest state. None if there is no history.
 
-    Neither indexes nor times decide alone: reverted volumes set the index back, and RAFT CLOCK RESET the
-    time. So the history that began last wins, unless it is behind in both. That is the case for the backup
-    of a stale node, and for a single backup that a running copier has overtaken.
+    Times don't count, because a clock may have been ahead. Indexes go back only with reverted volumes.
     """
-    newest = None
-    for history in histories:
-        if (
-            newest is None
-            or history.end.index >= newest.end.index
-            or history.end.time_ms > newest.end.time_ms
-        ):
-            newest = history
-    return newest
+    return max(histories, key=lambda each: (reverts_in(each.name), each.end.index, each.name), default=None)
+
+
+def reverts_in(history_name: str) -> int:
+    """Return how often reverted volumes had set the group's index back when a history began."""
+    return int(history_name.partition("-revert")[2] or 0)
+
+
+def reverts_before(position: Position, newest: History | None, *, is_current: bool) -> int:
+    """Return the number of reverts for a history that begins with a snapshot at `position`.
+
+    `newest` was listed before the snapshot was made. `is_current` means that the snapshot has all entries
+    that were committed by then. Otherwise only its time tells reverted volumes from a stale node.
+    """
+    if newest is None:
+        return 0
+    is_reverted = position.index < newest.end.index and (is_current or position.time_ms > newest.end.time_ms)
+    return reverts_in(newest.name) + is_reverted

@@ -24,7 +24,7 @@ from typing import Final
 
 from raftkv.cli.archive.cluster import ClusterArchive
 from raftkv.cli.archive.errors import ArchiveDamaged
-from raftkv.cli.archive.history import Position, newest_history
+from raftkv.cli.archive.history import History, Position, newest_history, reverts_before, reverts_in
 from raftkv.cli.archive.pruning import prune
 from raftkv.cli.backup.source import Download, Nodes, States, backup_request, leader_of
 from raftkv.cli.client import Address, CliFailure, Login, NodeUnavailable
@@ -278,6 +278,9 @@ class Copier:
         """Copy a snapshot from the first node that can give a sound one."""
         job = self._job
         async with job.heavy_work:
+            newest = await asyncio.to_thread(lambda: newest_history(self.folder.histories()))
+            if newest and self._chain and reverts_in(newest.name) > reverts_in(self._chain.name):
+                self._end_history("another backup has found reverted volumes")
             states = await self._survey()
             leader = leader_of(states)
             # With a new entry, the snapshot has all acknowledged writes, and its last entry is in the log.
@@ -300,14 +303,17 @@ class Copier:
             for node in sources:
                 try:
                     await self._wait_for_entry(node, index)
-                    await self._download(node, states[node])
+                    await self._download(node, states[node], newest, is_current=index > 0)
                     return
                 except NodeUnavailable as failure:
                     if node == sources[-1]:
                         raise
                     log.warning("%s: %s; trying the next node", self, failure)
 
-    async def _download(self, node: Address, state: SourceState) -> None:
+    async def _download(
+        self, node: Address, state: SourceState, newest: History | None, *, is_current: bool
+    ) -> None:
+        """Copy the snapshot of one node. `newest` and `is_current` are for `reverts_before`."""
         job = self._job
         if self.needs_first_snapshot:  # the log of a failed attempt is of no use
             async with self._copying:
@@ -318,7 +324,8 @@ class Copier:
             position = Position.of(manifest)
             await self.copy_log()  # a snapshot belongs to a history only if that history's log leads to it
             if self._chain is None:
-                self._chain = _Chain(await asyncio.to_thread(self.folder.new_history), position)
+                count = reverts_before(position, newest, is_current=is_current)
+                self._chain = _Chain(await asyncio.to_thread(self.folder.new_history, count), position)
             chain = self._chain
             if chain.end.index < position.index:
                 raise NodeUnavailable(str(node), "does not send the log up to its snapshot")

@@ -55,8 +55,8 @@ class Sample:
         self.path = Path(url, cluster_id)
         self.begin_history()
 
-    def begin_history(self) -> None:
-        self.history = self.cluster.new_history()
+    def begin_history(self, reverts_count: int = 0) -> None:
+        self.history = self.cluster.new_history(reverts_count)
 
     def snapshot(self, index: int, *, shift_ms: int = 0, data: bytes = b"", **options: Any) -> int:
         """Add a snapshot of one file that all share, and one of its own. Return the bytes that were new."""

@@ -15,7 +15,7 @@ from raftkv.cli.archive import objects
 from raftkv.cli.archive.archive import Archive
 from raftkv.cli.archive.cluster import PART_BYTES
 from raftkv.cli.archive.errors import ArchiveDamaged, ArchiveError, HistoryMismatch, NotRestorable, WrongKey
-from raftkv.cli.archive.history import Target, format_time, parse_target
+from raftkv.cli.archive.history import Target, format_time, parse_target, reverts_before
 from raftkv.cli.archive.listing import run_list
 from raftkv.cli.archive.segments import FULL_SEGMENT_BYTES
 from raftkv.cli.archive.stores import Directory
@@ -114,6 +114,28 @@ def test_latest_state_is_not_that_of_a_stale_node(sample: Sample) -> None:
     assert sample.restore() == state(10, 20)
 
 
+def test_latest_state_is_not_a_single_backup_from_before_a_reset_of_the_clock(sample: Sample) -> None:
+    sample.snapshot(10)
+    entries = [entry_at(11, shift_ms=10**9), entry_at(12), entry_at(13)]
+    sample.cluster.add_entries(sample.history, position_at(10), entries)
+    Sample(sample.path.parent).snapshot(11, shift_ms=10**9)
+    assert sample.restore() == (b"state 10", entries)
+    sample.now_ms += 1
+    assert sample.fill(13).prune(0).segments_count == 1
+    assert sample.restore() == state(13, 23)
+
+
+def test_latest_state_is_that_of_reverted_volumes_although_the_clock_was_ahead(sample: Sample) -> None:
+    sample.fill(10).cluster.add_entries(sample.history, position_at(20), [entry_at(21, shift_ms=10**9)])
+    (old,) = sample.cluster.histories()
+    position = position_at(12, shift_ms=1000)
+    assert reverts_before(position, old, is_current=False) == 0
+    assert reverts_before(position_at(22), old, is_current=True) == 0
+    sample.begin_history(reverts_before(position, old, is_current=True))
+    sample.snapshot(12, shift_ms=1000)
+    assert sample.restore() == state(12, 12)
+
+
 def test_latest_state_is_refused_if_its_snapshot_is_missing(sample: Sample) -> None:
     sample.fill(10).begin_history()
     sample.log(31, 40)
@@ -122,7 +144,7 @@ def test_latest_state_is_refused_if_its_snapshot_is_missing(sample: Sample) -> N
 
 
 def test_both_histories_can_be_restored_after_all_volumes_were_reverted(sample: Sample) -> None:
-    sample.fill(10).begin_history()
+    sample.fill(10).begin_history(reverts_count=1)
     sample.snapshot(12)
     later = state(12, 16, shift_ms=1000)
     sample.cluster.add_entries(sample.history, position_at(12), later[1])
