@@ -11,7 +11,7 @@ from functools import cached_property
 from raftkv.cli.archive.archive import Archive
 from raftkv.cli.archive.cluster import ClusterArchive, Moment
 from raftkv.cli.archive.errors import NotRestorable
-from raftkv.cli.archive.history import Target, format_time
+from raftkv.cli.archive.history import Target, format_time, newest_history
 from raftkv.server.core.keyspace.ownership import FIRST_SHARD
 
 
@@ -123,6 +123,7 @@ class Selection:
                 raise NotRestorable(
                     f"{refusal}. For the cluster before it, add --cluster {earlier[-1].info.cluster_id}"
                 ) from None
+            _check_ends_last(ends[number], earlier)
         common = Target(time_ms=min(end.position.time_ms for end in ends.values()))
         try:
             return {
@@ -135,3 +136,15 @@ class Selection:
                 f"the newest backups of the shards have no common time. They end for {places}. Give --at an"
                 f" earlier time, or an entry if you restore only one shard.\n{refusal}"
             ) from None
+
+
+def _check_ends_last(end: Moment, predecessors: list[ClusterArchive]) -> None:
+    """Raise NotRestorable if a predecessor has a later entry than `end`, as when its volumes came back."""
+    for group in reversed(predecessors):
+        history = newest_history(group.histories())
+        if history is not None and history.end.time_ms > end.position.time_ms:
+            raise NotRestorable(
+                f"{group.url} was replaced, but ends later than its successor; add --cluster"
+                f" {group.info.cluster_id} for {history.end}, or --cluster {end.cluster.info.cluster_id} for"
+                f" {end.position}"
+            )

@@ -55,6 +55,14 @@ def test_a_successor_without_a_snapshot_is_not_skipped_silently(archive: Archive
         chosen(archive)
 
 
+def test_a_cluster_that_has_outlived_its_successor_is_not_skipped_silently(archive: Archive) -> None:
+    add(archive, "a", 10, 50)
+    add(archive, "b", 20)
+    with pytest.raises(NotRestorable, match="ends later than its successor; add --cluster aaaa"):
+        chosen(archive)
+    assert (chosen(archive, cluster="a"), chosen(archive, cluster="b")) == (("a", 50), ("b", 20))
+
+
 def test_a_time_that_one_cluster_has_twice_does_not_select_another(archive: Archive) -> None:
     add(archive, "a", 5, 10, 50, 20, 60)
     add(archive, "b", 25, 70)
