@@ -27,6 +27,7 @@ from raftkv.cli.archive.history import (
     Target,
     histories_of,
     newest_history,
+    reverts_in,
 )
 from raftkv.cli.archive.locks import Lock
 from raftkv.cli.archive.objects import Keys, read_object, write_object
@@ -252,12 +253,15 @@ class ClusterArchive:
                 has_no_write_yet = position.time_ms == history.snapshots[0].position.time_ms
                 if is_cut_short or (has_no_write_yet and history.name > places[best][0].name):
                     del places[position]
-        if len(places) > 1:
+        if len(places) > 1 and not target.occurrence:
+            advice = "the time" if target.index else f"the entry, or first:{target}, or last:{target}"
             raise NotRestorable(
                 f"{self.url} has {target} more than once, as after a reset of the clock or reverted volumes:"
-                f" {' and '.join(map(str, places))}; give --at the {'time' if target.index else 'entry'}"
+                f" {' and '.join(map(str, places))}; give --at {advice}"
             )
-        position, (history, _) = places.popitem()
+        ordered = sorted(places, key=lambda each: (reverts_in(places[each][0].name), each.index))
+        position = ordered[0 if target.occurrence == "first" else -1]
+        history, _ = places[position]
         snapshot = [each for each in history.snapshots if each.position.index <= position.index][-1]
         if snapshot.position.index == position.index and snapshot.position != position:
             raise HistoryMismatch(f"{self.url}/{snapshot.name} belongs to another history than its log")

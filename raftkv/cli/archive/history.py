@@ -103,6 +103,8 @@ class Target:
 
     index: int | None = None
     time_ms: int | None = None
+    #: "first" or "last" selects an entry if a group has the time more than once. Otherwise empty.
+    occurrence: str = ""
 
     def distance_to(self, point: Point) -> int:
         """Return by how many entries or milliseconds `point` is later. Negative if it is earlier."""
@@ -114,17 +116,24 @@ class Target:
     def __str__(self) -> str:
         if self.index is not None:
             return f"entry {self.index}"
-        return "the latest state" if self.time_ms is None else format_time(self.time_ms)
+        if self.time_ms is None:
+            return "the latest state"
+        return (f"{self.occurrence}:" if self.occurrence else "") + format_time(self.time_ms)
 
 
 def parse_target(text: str) -> Target:
-    """Parse an index, a time of ISO 8601 with its zone, or "latest". Raises ValueError."""
+    """Parse an index, a time of ISO 8601 with its zone, or "latest". Raises ValueError.
+
+    A time may begin with "first:" or "last:".
+    """
     if text == "latest":
         return Target()
     if text.isdecimal():
         return Target(index=int(text))
+    occurrence, time = text.split(":", 1) if text.startswith(("first:", "last:")) else ("", text)
     try:
-        return Target(time_ms=(datetime.fromisoformat(text) - _EPOCH) // timedelta(milliseconds=1))
+        time_ms = (datetime.fromisoformat(time) - _EPOCH) // timedelta(milliseconds=1)
+        return Target(time_ms=time_ms, occurrence=occurrence)
     except (ValueError, TypeError):  # the latter without a zone
         raise ValueError(
             f"expected an entry's number, or a time with its zone like 2027-01-31T10:41:07Z, not {text!r}"

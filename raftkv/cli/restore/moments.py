@@ -6,6 +6,7 @@ Each node of a new cluster decides by itself, so the result depends on nothing b
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import cached_property
 
 from raftkv.cli.archive.archive import Archive
@@ -34,8 +35,19 @@ def at_of(moment: Moment) -> str:
     try:
         moment.cluster.locate(Target(index=moment.position.index))
     except NotRestorable:
-        return format_time(moment.position.time_ms)
+        return _time_of([moment])
     return str(moment.position.index)
+
+
+def _time_of(moments: list[Moment]) -> str:
+    """Return the time that selects these moments, with "last:" or "first:" if it needs that."""
+    time_ms = max(each.position.time_ms for each in moments)
+    for occurrence in ("", "last", "first"):
+        target = Target(time_ms=time_ms, occurrence=occurrence)
+        with suppress(NotRestorable):
+            if all(each.cluster.locate(target).position == each.position for each in moments):
+                return str(target)
+    return format_time(time_ms)
 
 
 class Selection:
@@ -100,11 +112,11 @@ class Selection:
         if self.target.index is not None:
             return str(self.target.index)
         if self.target.time_ms is not None:
-            return format_time(self.target.time_ms)
+            return str(self.target)
         moments = list(self._latest.values())
         if len(moments) == 1:
             return at_of(moments[0])
-        return format_time(max(each.position.time_ms for each in moments))
+        return _time_of(moments)
 
     @cached_property
     def _latest(self) -> dict[int, Moment]:
@@ -124,7 +136,7 @@ class Selection:
                     f"{refusal}. For the cluster before it, add --cluster {earlier[-1].info.cluster_id}"
                 ) from None
             _check_ends_last(ends[number], earlier)
-        common = Target(time_ms=min(end.position.time_ms for end in ends.values()))
+        common = Target(time_ms=min(end.position.time_ms for end in ends.values()), occurrence="last")
         try:
             return {
                 number: end if end.position.time_ms == common.time_ms else end.cluster.locate(common)

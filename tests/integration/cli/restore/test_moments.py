@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.cli.archive.archive import Archive
 from raftkv.cli.archive.errors import NotRestorable
-from raftkv.cli.archive.history import Target
+from raftkv.cli.archive.history import Target, parse_target
 from raftkv.cli.restore.main import StoredSlots, visit_shards
 from raftkv.cli.restore.moments import Selection, at_of, choose_moment
 from raftkv.server.core.keyspace.ownership import ALL_SLOTS
@@ -85,6 +85,18 @@ def test_the_latest_moment_of_shards_is_one_that_all_current_ones_have_reached(a
     with pytest.raises(NotRestorable, match="no longer has a shard 3"):
         chosen(archive, shard=3)
     assert chosen(archive, 17, shard=3) == ("c", 15)
+
+
+def test_shards_can_be_restored_after_a_reset_of_the_clock(archive: Archive) -> None:
+    add(archive, "a", 10, 9000, 30, 50, shard=1, first="a")
+    add(archive, "b", 15, 40, shard=2, first="a")
+    assert (chosen(archive, shard=1), chosen(archive, shard=2)) == (("a", 30), ("b", 40))
+    assert Selection(archive, Target()).fixed_at() == "last:1970-01-01T00:00:00.040Z"
+    with pytest.raises(NotRestorable, match="or last:1970"):
+        chosen(archive, 35, shard=1)
+    for occurrence, times_ms in (("first", [10, 15]), ("last", [30, 15])):
+        selection = Selection(archive, parse_target(f"{occurrence}:1970-01-01T00:00:00.035Z"))
+        assert [selection.moment_of(shard).position.time_ms for shard in (1, 2)] == times_ms
 
 
 def test_the_shards_of_two_clusters_do_not_mix(archive: Archive) -> None:
