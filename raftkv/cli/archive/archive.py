@@ -103,6 +103,13 @@ class Archive:
             write_object(self._store, f"{cluster_id}/{name}", json.encode(info))
         return ClusterArchive(self._store, self._keys, info, self._now_ms)
 
+    def is_registered(self, cluster_id: str) -> bool:
+        """True if the archive has a readable INFO of this group."""
+        try:
+            return self._read_info(cluster_id) is not None
+        except ArchiveDamaged:
+            return False
+
     def _cluster_ids(self) -> list[str]:
         return [name for name in self._store.folders() if _CLUSTER_ID.fullmatch(name)]
 

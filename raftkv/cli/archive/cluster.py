@@ -85,6 +85,9 @@ class ClusterArchive:
         """List all snapshots and segments, and return their histories in the order of creation."""
         return histories_of(self.store.names(f"{self.info.cluster_id}/histories"))
 
+    def has_snapshot(self, history: str) -> bool:
+        return any(self.store.names(f"{self.info.cluster_id}/histories/{history}/snapshots"))
+
     def stored_parts(self) -> set[str]:
         """Return the names of all objects in "files/"."""
         return {f"files/{name}" for name in self.store.names(f"{self.info.cluster_id}/files")}

@@ -192,10 +192,14 @@ class Copier:
             if (chain := self._chain) is None:
                 return
             states = await self._survey()
+            end = chain.end
             await self._catch_up(chain, states)
             if self._chain is chain and (chain.needs_mark or chain.end.time_ms <= beyond_ms):
                 leader, index = await self._mark(states)
                 await self._catch_up(chain, await self._wait_for_entry(leader, index))
+            has_grown = self._chain is chain and chain.snapshot_ms > 0 and chain.end != end
+            if has_grown and not await asyncio.to_thread(self.folder.has_snapshot, chain.name):
+                self._end_history("the archive has lost its snapshots")
         await self.hold_log()
 
     async def _catch_up(self, chain: _Chain, states: States) -> None:

@@ -192,6 +192,10 @@ class _Run:
         if not self._copiers and await asyncio.to_thread(self._archive.lacks_public_keys):
             raise ConfigError(f"{self._archive.url} is encrypted; give --encrypt-to, or use another archive")
         copier = self._copiers.get(number or FIRST_SHARD)
+        if copier is not None and not await asyncio.to_thread(self._archive.is_registered, cluster_id):
+            log.warning("%s: the archive has lost its folder or its INFO; starting again", copier)
+            self._stop(self._copiers.pop(number or FIRST_SHARD))
+            copier = None
         folder = None if copier is None else copier.folder
         if folder is None or (folder.info.first_shard_id, folder.info.shards) != (first_id, numbers):
             register = partial(
