@@ -19,7 +19,7 @@ from raftkv.cli.archive.cluster import ClusterInfo, Moment
 from raftkv.cli.archive.history import Target
 from raftkv.cli.client import CliFailure
 from raftkv.cli.restore.main import restore_node
-from raftkv.cli.restore.moments import choose_moment
+from raftkv.cli.restore.moments import choose_moment, is_new_shard
 from raftkv.engine.launcher import Environment, make_transport
 from raftkv.engine.membership.bootstrap import Survey, agree_on_restore
 from raftkv.engine.membership.bootstrap_protocol import NONCE_BYTES
@@ -27,7 +27,6 @@ from raftkv.engine.offline.owner import as_owner_of_data
 from raftkv.engine.storage.directory import DataDir, Identity, may_be_restored_into
 from raftkv.server.core.config.secrets import ServerSecrets
 from raftkv.server.core.config.settings import ServerConfig
-from raftkv.server.core.keyspace.ownership import FIRST_SHARD
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,8 +107,7 @@ class _FirstStart:
             self._moment = self._moment.cluster.locate(Target(index=index))
         else:
             archive = request.open_archive()
-            archived_shards = {cluster.info.shard for cluster in archive.clusters()}
-            if shard > FIRST_SHARD and archived_shards and shard not in archived_shards:
+            if is_new_shard(archive, shard):
                 return None
             self._moment = choose_moment(archive, request.target, cluster=request.cluster, shard=shard)
             _refuse_second_use(archive, self._moment.cluster.info, request)

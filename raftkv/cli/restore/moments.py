@@ -27,6 +27,12 @@ def choose_moment(archive: Archive, target: Target, cluster: str = "", shard: in
     return moment
 
 
+def is_new_shard(archive: Archive, shard: int) -> bool:
+    """True if the archive has groups, and none of them is this shard or knows it. Raises ArchiveError."""
+    known = {number for each in archive.clusters() for number in (each.info.shard, *each.info.shards)}
+    return shard > FIRST_SHARD and bool(known) and shard not in known
+
+
 def at_of(moment: Moment) -> str:
     """Return a value for --at that selects a moment in its group. Raises ArchiveError.
 

@@ -10,7 +10,7 @@ from raftkv.cli.archive.archive import Archive
 from raftkv.cli.archive.errors import NotRestorable
 from raftkv.cli.archive.history import Target, parse_target
 from raftkv.cli.restore.main import StoredSlots, visit_shards
-from raftkv.cli.restore.moments import Selection, at_of, choose_moment
+from raftkv.cli.restore.moments import Selection, at_of, choose_moment, is_new_shard
 from raftkv.server.core.keyspace.ownership import ALL_SLOTS
 from raftkv.server.core.keyspace.slots import SLOT_COUNT
 from raftkv.server.sharding.state.table import Claim, Move, Outgoing, SlotTable
@@ -97,6 +97,14 @@ def test_shards_can_be_restored_after_a_reset_of_the_clock(archive: Archive) -> 
     for occurrence, times_ms in (("first", [10, 15]), ("last", [30, 15])):
         selection = Selection(archive, parse_target(f"{occurrence}:1970-01-01T00:00:00.035Z"))
         assert [selection.moment_of(shard).position.time_ms for shard in (1, 2)] == times_ms
+
+
+def test_a_shard_whose_folder_is_missing_is_not_new(archive: Archive) -> None:
+    assert not is_new_shard(archive, 3)
+    archive.register("a" * 32, 1, "a" * 32, (1, 2))
+    assert [is_new_shard(archive, shard) for shard in (1, 2, 3)] == [False, False, True]
+    with pytest.raises(NotRestorable, match="has no backup of shard 2"):
+        chosen(archive, shard=2)
 
 
 def test_the_shards_of_two_clusters_do_not_mix(archive: Archive) -> None:
