@@ -145,6 +145,7 @@ def test_a_reverted_disk_begins_a_new_history(
             shutil.rmtree(node.data_dir)
     (folder,) = folders(path)
     assert len(folder.histories()) == (1 if is_broken else 2)
+    assert folder.locate(Target()).history.name == folder.histories()[-1].name
 
 
 def test_old_snapshots_are_pruned_but_not_those_of_a_replaced_cluster(tmp_path: Path) -> None:
