@@ -163,11 +163,14 @@ def _tables(cells: Sequence[_Cell], names: Sequence[str]) -> str:
         ["median, times Redis", *(f"{statistics.median(each):.1f}" for each in ratios)],
         [f"above {_RATIO_MAX} times", *(str(sum(ratio > _RATIO_MAX for ratio in each)) for each in ratios)],
     ]
-    expensive = [["data", "size", "step", "Redis, µs", *(f"{build}, times" for build in names)]]
+    by_step: dict[tuple[str, str], list[_Cell]] = {}
     for cell in cells:
         if any(cell.ratio(build) > _RATIO_MAX for build in names):
-            row = [cell.family, f"{cell.size:,}", f"`{cell.step}`", report.rounded(cell.times_us[_REDIS], 2)]
-            expensive.append(row + [f"{cell.ratio(build):.0f}" for build in names])
+            by_step.setdefault((cell.family, cell.step), []).append(cell)
+    expensive = [["data", "step", "sizes", *(f"{build}, up to" for build in names)]]
+    for (family, step), own in by_step.items():
+        worst = [f"{max(cell.ratio(build) for cell in own):.0f}" for build in names]
+        expensive.append([family, f"`{step}`", "; ".join(f"{cell.size:,}" for cell in own), *worst])
     return "\n\n".join(report.table(rows) for rows in (summary, expensive) if len(rows) > 1)
 
 

@@ -13,7 +13,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from benchmarks.sweep.server import Server, Step
-from tests.support.wire import Wire, request_bytes
+from tests.support.waiting import wait_until
+from tests.support.wire import Wire, ask, request_bytes
 
 KB = 1 << 10
 MB = 1 << 20
@@ -317,8 +318,7 @@ def _add_ballast(server: Server) -> None:
     server.run("SELECT 1")
     _add_strings(server, 100, MB)
     server.run("SELECT 0")
-    server.settle()
-    server.run("SAVE")
+    wait_until(lambda: ask(server.port, "SAVE") == b"OK", "no other save runs")
 
 
 def _let_a_key_expire(server: Server, _size: int) -> None:
