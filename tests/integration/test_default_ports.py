@@ -53,7 +53,7 @@ print(sentinel.master_for("mymaster").incr("visits"))'
     redis-benchmark -n 100 > /dev/null
     raftkv status > /dev/null
     raftkv member list > /dev/null
-    raftkv backup archive > /dev/null
+    raftkv backup archive >> up.log 2>&1  # its progress goes to stderr
     """
     assert output_of(_START + script, tmp_path) == ["1", "2", "3"]
 
