@@ -62,12 +62,12 @@ def test_a_string_of_64_mb(wire: Wire) -> None:
 
 
 def test_pipelines_of_short_requests_for_long_values_take_bounded_memory(cluster: Cluster) -> None:
-    """The copies are 1.1 GB together, and the versions of the appended string 6 GB."""
+    """The copies are 3 GB together, and the versions of the appended string 6 GB."""
     before = terms(cluster)
     with connect(cluster.followers()[0]) as wire:
         assert wire.call("MSET", "large", os.urandom(16 * MB), "growing", os.urandom(2 * MB)) == b"OK"
-        wire.send(*[("COPY", "large", "copy", "REPLACE")] * 72)
-        assert [wire.receive() for _ in range(72)] == [1] * 72
+        wire.send(*[("COPY", "large", "copy", "REPLACE")] * 200)
+        assert [wire.receive() for _ in range(200)] == [1] * 200
         wire.send(*[("APPEND", "growing", "x")] * 3000)
         assert [wire.receive() - 2 * MB for _ in range(3000)] == list(range(1, 3001))
     assert max(node.memory_peak_bytes() for node in cluster.nodes) < 1024 * MB
