@@ -8,42 +8,55 @@ because such a connection could take the port of a stopped node.
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import os
 import random
 import socket
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Iterator, Sequence
 
 #: For clusters with successive ports, as of `raftkv up`. Their peer ports are 10000 higher.
 _RUNS = range(10_500, 14_000)
 #: For everything else. The default Sentinel ports of `raftkv up` stay free.
 _PORTS = [port for port in range(24_000, 32_000) if not 26_379 <= port < 26_400]
 _SHARE_COUNT = 16
+#: A process owns a share while it has bound that share's port here. So several suites can run at once.
+_LOCK_PORTS = range(32_000, 32_000 + _SHARE_COUNT)
+
+
+@functools.cache
+def _share_number() -> int:
+    """Reserve one share of the ports until this process ends, and return its number."""
+    for number, port in enumerate(_LOCK_PORTS):
+        with contextlib.suppress(OSError), socket.socket() as lock:
+            lock.bind(("127.0.0.1", port))
+            lock.detach()  # keeps it bound
+            return number
+    return os.getpid() % _SHARE_COUNT  # sharing a range only risks a rare collision
 
 
 def _share_of(ports: Sequence[int]) -> Sequence[int]:
-    """Return the part of the range for this process. xdist names its workers gw0, gw1 and so on.
-
-    A suite that runs beside another one sets SECOND_SUITE, and takes the parts from the other end.
-    """
-    number = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % _SHARE_COUNT
-    if "SECOND_SUITE" in os.environ:
-        number = _SHARE_COUNT - 1 - number
+    """Return the part of the range for this process."""
     size = len(ports) // _SHARE_COUNT
-    return ports[number * size : (number + 1) * size]
+    return ports[_share_number() * size :][:size]
 
 
-#: The ports of this process in random order. None is repeated before all others were used, because a test may
-#: need more ports before it listens on the first ones.
-_IN_TURN: Final = itertools.cycle(random.SystemRandom().sample(_share_of(_PORTS), len(_share_of(_PORTS))))
+@functools.cache
+def _ports_in_turn() -> Iterator[int]:
+    """Return an endless iterator over the ports of this process, in random order.
+
+    None is repeated before all others were used, because a test may need more ports before it listens on the
+    first ones.
+    """
+    ports = _share_of(_PORTS)
+    return itertools.cycle(random.SystemRandom().sample(ports, len(ports)))
 
 
 def free_ports(count: int) -> list[int]:
     """Return different ports that are free now."""
     ports: list[int] = []
     while len(ports) < count:
-        port = next(_IN_TURN)
+        port = next(_ports_in_turn())
         with contextlib.suppress(OSError), socket.socket() as probe:
             probe.bind(("127.0.0.1", port))
             ports.append(port)
