@@ -1,22 +1,39 @@
-"""For all tests: markers, checked patches, settings of hypothesis, garbage collection, a next release."""
+"""For all tests: tiers and markers, checked patches, Hypothesis settings, garbage collection."""
 
 from __future__ import annotations
 
 import gc
-import os
 import shutil
 from collections.abc import Iterator
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
 from raftkv.engine import version
 from raftkv.engine.system import IS_LINUX, raise_open_files_limit
 from tests.support.builds import CheckedPatch
+from tests.support.effort import EFFORT, by_effort, examples
+from tests.support.prerequisites import skip_unless_ci
 
-# A time limit would fail on a busy machine.
-settings.register_profile("raftkv", deadline=None, print_blob=True)
+# Time limits would fail on a busy machine. Only a release draws new examples, so that no change is blamed
+# for an old bug.
+settings.register_profile(
+    "raftkv",
+    max_examples=examples(100),
+    derandomize=EFFORT != "release",
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow],
+    print_blob=True,
+)
 settings.load_profile("raftkv")
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--all-tiers", action="store_true", help="run `slow` and `release` tests at any EFFORT")
+
+
+def pytest_report_header() -> str:
+    return f"EFFORT={EFFORT}, {version.BUILD} build"
 
 
 def pytest_configure() -> None:
@@ -25,23 +42,30 @@ def pytest_configure() -> None:
     raise_open_files_limit(4096)  # macOS begins with 256
 
 
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Deselect the tests that belong to a higher tier than the current effort."""
+    if config.getoption("all_tiers"):
+        return
+    markers = by_effort(quick=("slow", "release"), ci=("release",), release=())
+    deselected = {item for item in items if any(map(item.get_closest_marker, markers))}
+    config.hook.pytest_deselected(items=list(deselected))
+    items[:] = [item for item in items if item not in deselected]
+
+
 def pytest_collection_finish() -> None:
     """Keep the garbage collector from scanning the modules and test items, which live until the end."""
     gc.freeze()
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Skip a test if its program is missing. If CI is set, fail instead, so that the gap is noticed."""
+    """Skip a test that is not meant for this build or system, or whose program is missing."""
     if version.BUILD == "compiled" and item.get_closest_marker("needs_source"):
         pytest.skip("patches code that is compiled")
     if not IS_LINUX and (linux := item.get_closest_marker("needs_linux")):
         pytest.skip(f"needs Linux: {linux.args[0]}")
     for name in (name for marker in item.iter_markers("needs_tool") for name in marker.args):
         if shutil.which(name) is None:
-            reason = f"needs the program {name}"
-            if os.environ.get("CI"):
-                pytest.fail(f"{reason}, which CI must have", pytrace=False)
-            pytest.skip(reason)
+            skip_unless_ci(f"needs the program {name}")
 
 
 @pytest.fixture

@@ -61,7 +61,7 @@ def test_a_string_of_64_mb(wire: Wire) -> None:
     assert "proto-max-bulk-len" in str(wire.call("APPEND", "a", "x"))
 
 
-@pytest.mark.nightly
+@pytest.mark.release
 def test_pipelines_of_short_requests_for_long_values_take_bounded_memory(cluster: Cluster) -> None:
     """The copies are 3 GB together, and the versions of the appended string 6 GB."""
     before = terms(cluster)

@@ -34,7 +34,7 @@ def use_as_cache(node: NodeProcess, numbers: range) -> None:
             assert used_bytes(node) <= LIMIT_BYTES
 
 
-@pytest.mark.nightly
+@pytest.mark.release
 def test_a_cache_that_writes_five_times_maxmemory_stays_within_it(tmp_path: Path) -> None:
     """Its client uses a follower. The leader is killed half-way, and a new member joins at the end."""
     half_count = 5 * LIMIT_BYTES // len(VALUE) // 2

@@ -44,7 +44,7 @@ def store_and_read(cluster: Cluster, size_bytes: int) -> None:
                 assert is_equal
 
 
-@pytest.mark.nightly
+@pytest.mark.release
 def test_one_config_set_allows_a_value_of_100_mb(tmp_path: Path) -> None:
     with Cluster(tmp_path, settings={"memory": "2560mb"}) as cluster:
         assert cluster.start_and_wait().ask("CONFIG", "SET", "proto-max-bulk-len", "100mb") == b"OK"

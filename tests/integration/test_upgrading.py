@@ -173,7 +173,7 @@ def test_cluster_version_rises_with_the_last_node_that_is_upgraded(
     _check(Upgrade(tmp_path, take))
 
 
-@pytest.mark.nightly
+@pytest.mark.release
 def test_cluster_version_waits_for_a_node_that_is_away_and_for_older_newcomers(tmp_path: Path) -> None:
     """A stopped node may return with the older release. Once the version has risen, it is refused."""
 

@@ -612,7 +612,7 @@ def test_chart_runs_a_cluster_and_its_jobs(request: pytest.FixtureRequest, tmp_p
 @pytest.mark.needs_tool("tini")
 @pytest.mark.needs_tool("helm")
 @pytest.mark.needs_tool("redis-cli")
-@pytest.mark.nightly
+@pytest.mark.release
 def test_chart_adds_restores_and_removes_a_shard_with_tls(
     request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:

@@ -22,7 +22,7 @@ def results_of(directory: Path, options: str) -> Any:
 
 
 @pytest.mark.needs_tool("redis-server")
-@pytest.mark.nightly
+@pytest.mark.release
 def test_every_mix_runs_on_raftkv_and_redis(tmp_path: Path) -> None:
     names = [each.name for workloads in SECTIONS.values() for each in workloads if not each.library]
     results = results_of(
@@ -46,7 +46,7 @@ def test_missing_programs_leave_explained_gaps(tmp_path: Path, monkeypatch: pyte
     assert all(f"{name} is missing" in " ".join(text.split()) for name in ("redis-server", "etcd", "BullMQ"))
 
 
-@pytest.mark.nightly
+@pytest.mark.release
 def test_shards_are_measured_with_and_without_a_limit(tmp_path: Path) -> None:
     results = results_of(tmp_path, "--section shards")
     cells = {(run["workload"], run["shards_count"], run["is_limited"]) for run in results["shards_runs"]}

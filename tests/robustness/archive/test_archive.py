@@ -13,7 +13,7 @@ _RUN = "tests.robustness.archive"
 
 @pytest.mark.needs_tool("weed")
 @pytest.mark.parametrize(
-    ("shards_count", "moments_count"), [(1, 50), pytest.param(3, 5, marks=pytest.mark.nightly)]
+    ("shards_count", "moments_count"), [(1, 50), pytest.param(3, 5, marks=pytest.mark.release)]
 )
 def test_every_moment_restores_after_faults(shards_count: int, moments_count: int, tmp_path: Path) -> None:
     """Each fault happens once."""

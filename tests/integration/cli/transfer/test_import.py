@@ -305,7 +305,7 @@ def test_a_second_tool_that_fails_does_not_end_the_import_of_the_first(
         assert (tool.wait_for_end(), "has started over" in tool.output()) == (1, True)
 
 
-@pytest.mark.nightly
+@pytest.mark.release
 def test_commands_and_transactions_beyond_the_limits_are_split(
     node: NodeProcess, redis: int, tmp_path: Path
 ) -> None:
