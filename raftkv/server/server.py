@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 
 from raftkv.engine.engine import Engine, Resources
+from raftkv.engine.group.ticker import TICK_NS
 from raftkv.engine.snapshots.backups import Backups
 from raftkv.engine.storage.threads import Loop
 from raftkv.raft.types import NOBODY
@@ -149,8 +150,6 @@ class Server(CoreServer):
             if port
         }
 
-        observer.adopt(config)
-        settings.watchers.append(observer.adopt)
         self._group.ticker.add_listener(observer.await_tick)
         self.probe = NodeProbe(
             self,
@@ -175,7 +174,7 @@ class Server(CoreServer):
         }
         table.bind(parts)
         self.executor.commands.bind(parts)
-        observer.attach(table, self.executor.commands)
+        observer.await_tick(self.clock.now_ns() + TICK_NS)
 
     def _make_scripts(self, hooks: NodeHooks) -> Scripts:
         self.scripts = Scripts(self.settings, hooks)

@@ -39,9 +39,12 @@ from raftkv.server.core.keyspace.layout import (
 )
 from raftkv.server.core.keyspace.pages import first_expiry_of, head_of
 from raftkv.server.core.resp.replies import Reply
+from raftkv.server.core.stats import LatencyMonitor, SlowLog, Statistics
+from raftkv.server.core.stopwatch import Stopwatch
 from raftkv.server.scripting.runner import Scripts
 from raftkv.server.scripting.stored_functions import library_fault
 from raftkv.server.server import build_table
+from tests.support.clock import DrivenClock
 from tests.support.memory_rows import MemoryRows
 
 
@@ -59,11 +62,13 @@ class Replica:
         self.settings = ServerSettings(ServerConfig(**settings))
         #: What the machine's timer shows.
         self.now_ns = 0
+        statistics = Statistics(SlowLog(count_max=0), LatencyMonitor(threshold_ms=0))
         self.executor = Executor(
             self.store,
             self.commands,
             self.settings,
             random=Random(0),
+            stopwatch=Stopwatch(statistics, DrivenClock(), self.settings.config),
             timer_ns=lambda: self.now_ns,
             scripting=Scripts(self.settings),
         )

@@ -261,23 +261,19 @@ COMMANDS: tuple[CommandSpec, ...] = (
     command("config|rewrite", 2, on_rewrite, "admin noscript loading stale"),
     command("time", 1, on_time, "loading stale fast"),
     command("role", 1, on_role, "noscript loading stale fast", "admin dangerous", traits=["for_new_shards"]),
-    command(
-        "wait", 3, Needs(Engine, on_wait), "", "connection", traits=["waits", "brief", "needs_connection"]
-    ),
+    command("wait", 3, Needs(Engine, on_wait), "", "connection", traits=["waits", "needs_connection"]),
     command(
         "waitaof",
         4,
         Needs(Engine, on_waitaof),
         "",
         "connection",
-        traits=["waits", "brief", "needs_connection"],
+        traits=["waits", "needs_connection"],
     ),
     flagged_local(command("lolwut", -1, on_lolwut, "fast", "read"), "readonly"),
     command("save", 1, Needs(Engine, on_save), "admin noscript no_async_loading no_multi"),
-    command("bgsave", -1, Needs(Engine, on_bgsave), "admin noscript no_async_loading", traits=["brief"]),
-    command(
-        "bgrewriteaof", 1, Needs(Engine, on_bgrewriteaof), "admin noscript no_async_loading", traits=["brief"]
-    ),
+    command("bgsave", -1, Needs(Engine, on_bgsave), "admin noscript no_async_loading"),
+    command("bgrewriteaof", 1, Needs(Engine, on_bgrewriteaof), "admin noscript no_async_loading"),
     command(
         "lastsave",
         1,
@@ -291,6 +287,5 @@ COMMANDS: tuple[CommandSpec, ...] = (
         -1,
         Needs(CoreServer, on_shutdown),
         "admin noscript loading stale no_multi allow_busy",
-        traits=["brief"],
     ),
 )

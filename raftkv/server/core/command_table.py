@@ -313,7 +313,6 @@ Trait = Literal[
     "wraps",  # ONCE: its last arguments are a write; see `CommandSpec.wrapped`
     "only_reads",  # changes nothing, although it lacks "readonly": no log entry, and no line in the audit log
     "no_touch",  # a read that does not count as a use of its keys (redis LOOKUP_NOTOUCH)
-    "brief",  # its cost does not grow with its data, although it lacks "fast"; it is timed only in samples
     "about_node",  # a LOCAL command that scripts may call; the node that runs the script answers it
     "ignores_db",  # ignores the selected database; its handler keeps standalone clients from a sharded one
     "needs_connection",  # changes the state of a connection or waits for others, so the HTTP API refuses it

@@ -38,6 +38,7 @@ from raftkv.server.core.keyspace.keyspace import UNSHARDED, Keyspace, ShardStora
 from raftkv.server.core.session.auth import default_user
 from raftkv.server.core.session.session import Session
 from raftkv.server.core.stats import LatencyMonitor, SlowLog, Statistics
+from raftkv.server.core.stopwatch import Stopwatch
 
 log = logging.getLogger(__name__)
 
@@ -61,7 +62,7 @@ class Features:
     on_table_stored: Callable[[], None] = lambda: None
     #: Sharding: returns the object that redirects clients to other shards. Called once the engine exists.
     make_other_shards: Callable[[], OtherShards] = SingleGroup
-    #: Monitoring: where the core records durations, and the stopwatch for the engine's disk threads.
+    #: Monitoring: where the core records durations, and the timer for the engine's disk threads.
     statistics: Statistics = field(
         default_factory=lambda: Statistics(SlowLog(count_max=0), LatencyMonitor(threshold_ms=0))
     )
@@ -103,11 +104,13 @@ class CoreServer:
         )
         store = resources.disks.kv_store
         loader = self.loader = Loader(store, settings, resources.loop, clock.now_ns)
+        stopwatch = self._stopwatch = Stopwatch(features.statistics, clock, settings.config)
         executor = self.executor = Executor(
             store,
             commands,
             settings,
             random=random,
+            stopwatch=stopwatch,
             timer_ns=clock.now_ns,
             hooks=hooks,
             scripting=features.make_scripting(hooks),
@@ -116,6 +119,7 @@ class CoreServer:
             internal_writes=features.internal_writes,
         )
         config = settings.config  # the executor has added the cluster's values
+        stopwatch.adopt(config)
         prefetcher = Prefetcher(store, executor, loader, clock.now_ns)
         make_callbacks = partial(ServerCallbacks, settings, executor, prefetcher, features.statistics)
         self.engine = Engine(settings, resources, executor, make_callbacks, features.timed)
@@ -142,7 +146,7 @@ class CoreServer:
         self.tracked = context.tracked
         self.quorum_loss = QuorumLossDetector(self._group, config)
         self._starvation = StarvationDetector(self._group)
-        self.settings.watchers += [self.clients.adopt, self._on_settings_changed]
+        self.settings.watchers += [self.clients.adopt, stopwatch.adopt, self._on_settings_changed]
         self.users.add_listener(self._on_users_changed)
         self._was_current = self._must_flush = False
         #: True if the spare copy of the users and settings may be outdated; see `_maybe_copy_users`.
@@ -167,6 +171,7 @@ class CoreServer:
         self._was_current = self.has_caught_up
         self.engine.on_tick()
         self._starvation.on_tick()
+        self._stopwatch.on_tick()
         self.pubsub.on_tick()
         self.callbacks.used_keys.on_tick(self.engine.links)
         self._tick_features()

@@ -15,7 +15,7 @@ from typing import Final
 #: Number of arguments, and bytes of each, that are kept of a slow command (redis slowlogCreateEntry).
 _ARGS_COUNT_MAX: Final = 32
 _ARG_BYTES_MAX: Final = 128
-#: If the slow log's threshold is lower than this, all commands are measured.
+#: If the slow log's threshold is lower than this, each command is timed separately.
 THOROUGH_BELOW_US: Final = 1000
 #: Samples that are kept per latency event (redis LATENCY_TS_LEN).
 SAMPLES_MAX: Final = 160
@@ -218,8 +218,6 @@ class Histogram:
 @dataclass(slots=True)
 class Durations:
     """The latency histograms of a node, for the metrics page."""
-
-    """The histograms of a node."""
 
     #: Time from submission to reply, by command. All commands of a batch get the time of its oldest one.
     #: A write counts as `write` if this node proposed it, and as `forwarded` if it passed it to the leader.

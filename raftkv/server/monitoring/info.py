@@ -452,7 +452,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         Needs(NodeProbe, on_info),
         "loading stale",
         "dangerous",
-        traits=["brief", "for_new_shards", "about_node"],
+        traits=["for_new_shards", "about_node"],
     ),
     command("config|resetstat", 2, Needs(NodeProbe, on_resetstat), "admin noscript loading stale"),
 )

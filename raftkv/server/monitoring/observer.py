@@ -1,4 +1,4 @@
-"""Observes one node's speed: command durations, the slow log, latency events, and delays of the event loop.
+"""Holds one node's statistics, and measures the event loop lag and the duration of disk operations.
 
 INFO, SLOWLOG and LATENCY show the results.
 """
@@ -8,16 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from raftkv.engine.group.clock import Clock
-from raftkv.engine.group.ticker import TICK_NS, Interval
+from raftkv.engine.group.ticker import Interval
 from raftkv.engine.storage.threads import Loop
-from raftkv.server.core.command_table import CommandTable
 from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.core.stats import LatencyMonitor, Rates, SlowLog, Statistics
-from raftkv.server.monitoring.stopwatch import Stopwatch
 
 
 class Observer:
-    """Owns everything that measures one node's speed."""
+    """Owns the statistics of one node."""
 
     def __init__(self, clock: Clock, loop: Loop, config: ServerConfig) -> None:
         self._clock = clock
@@ -27,25 +25,13 @@ class Observer:
             LatencyMonitor(threshold_ms=config.latency_threshold_ms),
             rates=Rates(clock.now_ns()),
         )
-        self.stopwatch = Stopwatch(self.statistics, clock, config)
         self._second = Interval(clock, 1)
-
-    def attach(self, *tables: CommandTable) -> None:
-        """Begin to time the commands of `tables`, and expect the node's first timer tick soon."""
-        for table in tables:
-            self.stopwatch.attach(table)
-        self.await_tick(self._clock.now_ns() + TICK_NS)
-
-    def adopt(self, config: ServerConfig) -> None:
-        """Apply the slow log and latency monitor settings of `config`."""
-        self.stopwatch.adopt(config)
 
     def on_tick(self) -> bool:
         """Record how late the node's periodic timer tick is. Return True about once a second."""
         late_ns = self.statistics.loop_lag.on_tick(self._clock.now_ns())
         self.statistics.durations.loop_lag.observe(late_ns)
         self.note("event-loop", late_ns)
-        self.stopwatch.on_tick()
         return self._second.maybe_advance()
 
     def await_tick(self, due_ns: int) -> None:

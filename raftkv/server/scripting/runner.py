@@ -119,6 +119,7 @@ class ScriptRunner:
         self.checks = environment.checks
         self._users = environment.users
         self._counts = environment.counts
+        self._stopwatch = environment.stopwatch
         self._publications = environment.publications
         self._monitored = environment.monitored
         self._may_store = True
@@ -290,7 +291,13 @@ class ScriptRunner:
         if spec.route is READ or spec.route is WRITE:
             if spec.route is WRITE and not self._engine.has_written:
                 self._engine.on_write()
-            reply = run_in_script(self.keyspace, spec, args)
+            stopwatch = self._stopwatch
+            if "fast" in spec.flags and not stopwatch.is_sampling:  # saves reading the clock twice
+                reply = run_in_script(self.keyspace, spec, args)
+            else:
+                began_ns = stopwatch.now_ns()
+                reply = run_in_script(self.keyspace, spec, args)
+                stopwatch.record(spec, args, reply, stopwatch.now_ns() - began_ns)
         else:
             try:
                 reply = self._call_local(spec, args)

@@ -210,7 +210,11 @@ async def _try_read(
 
     def read(keyspace: Keyspace) -> Reply:
         prepare(keyspace)
-        return [spec.handler(keyspace, args)]
+        stopwatch = task.context.executor.stopwatch
+        began_ns = stopwatch.now_ns()
+        result = spec.handler(keyspace, args)
+        stopwatch.record(spec, args, result, stopwatch.now_ns() - began_ns)
+        return [result]
 
     replies: list[Reply | Sliced] = await task.read(read)
     reply = replies[0]

@@ -205,7 +205,7 @@ class ServerContext:
         counts[kind if has_counter else "ERR"] += 1
 
     def run_local(self, spec: CommandSpec, session: Session, args: list[bytes]) -> HandlerResult:
-        """Run the handler of a command that needs only this node, and count the call for INFO.
+        """Run the handler of a command that needs only this node, and count and time the call.
 
         Return the handler's result. Its exceptions become error replies.
         """
@@ -214,6 +214,8 @@ class ServerContext:
         if "changes_users" not in spec.traits and is_too_early(session, spec):
             return errors.BEHIND
         outcome: HandlerResult
+        stopwatch = self.executor.stopwatch
+        began_ns = stopwatch.now_ns()
         try:
             outcome = spec.handler(session, args)
             if "admin" in spec.flags and not isinstance(outcome, Error):
@@ -223,6 +225,7 @@ class ServerContext:
         except Exception:  # a bug must not affect other connections
             log.exception("command %s failed", spec.name.decode())
             outcome = Error(f"ERR internal error in '{spec.name.decode()}'")
+        stopwatch.record(spec, args, outcome, stopwatch.now_ns() - began_ns, session)
         if session.is_own_request(spec, args):
             return outcome
         self.calls[spec.name] += 1

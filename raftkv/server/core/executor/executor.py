@@ -72,6 +72,7 @@ from raftkv.server.core.keyspace.watch import KeyListeners, MovedSlots
 from raftkv.server.core.resp.replies import CommandError, Error, Reply
 from raftkv.server.core.session.session import TRACKS_SCRIPTS, Session, split_context
 from raftkv.server.core.stats import CallCounts
+from raftkv.server.core.stopwatch import Stopwatch
 from raftkv.server.core.types.collections import Hash
 
 log = logging.getLogger(__name__)
@@ -96,6 +97,7 @@ class Executor:
         settings: ServerSettings,
         *,
         random: Random,
+        stopwatch: Stopwatch,
         timer_ns: Callable[[], int] = int,
         hooks: NodeHooks = NO_HOOKS,
         scripting: Scripting = NO_SCRIPTING,
@@ -121,6 +123,7 @@ class Executor:
         )
         self.users = Users()
         self.counts = CallCounts()
+        self.stopwatch = stopwatch
         self.monitored = MonitoredCalls()
         self._scripting = scripting
         self.listeners = KeyListeners(settings.config.watched_bytes_max)
@@ -259,6 +262,7 @@ class Executor:
             self._scripting,
             self.users,
             self.counts,
+            self.stopwatch,
             self.monitored,
             self._settings.config,
             may_add=may_add,
@@ -494,12 +498,18 @@ class Executor:
         if not touches and spec.name != b"touch":
             with keyspace.db_cache.untouched(keys_of(spec, args)):
                 return self.read(spec, args, db=db, clock_ms=clock_ms)
+        stopwatch = self.stopwatch
+        began_ns = stopwatch.now_ns()
         try:
             reply = spec.handler(keyspace, args)
         except Exception as failure:  # noqa: BLE001 - `error_of` raises what must not be answered
             reply = error_of(failure, args)
+        duration_ns = stopwatch.now_ns() - began_ns
         if type(reply) is Sliced:
             reply.hold(memory_of(args))
+            stopwatch.record(spec, args, reply, duration_ns)
+        elif duration_ns >= stopwatch.threshold_ns:
+            stopwatch.record(spec, args, reply, duration_ns)
         self.lookups.count += 1 if spec.has_one_key else len(keys_of(spec, args))
         return reply  # type: ignore[return-value]  # reads never return a `Suspended`
 
@@ -533,6 +543,10 @@ class Executor:
         assert spec.bulk_handler is not None, f"{spec.name!r} has no bulk handler"
         if (ownership := self.keyspace.ownership) is not None and not ownership.serves(db, keys):
             return None
+        stopwatch = self.stopwatch
+        if stopwatch.times_each:
+            return None
+        began_ns = stopwatch.now_ns()
         try:
             replies = spec.bulk_handler(self.begin_read(db, clock_ms), keys)
         except (CommandError, ReadsDueKey, WrongType):
@@ -542,7 +556,10 @@ class Executor:
         except Exception:  # a bug; the requests run one by one, and those that fail get an error
             log.exception("the bulk handler of %r failed", spec.name)
             return None
-        self.lookups.count += len(replies or ())
+        if replies:
+            self.lookups.count += len(replies)
+            if (average_ns := (stopwatch.now_ns() - began_ns) // len(replies)) >= stopwatch.threshold_ns:
+                stopwatch.record(spec, [spec.name.upper(), keys[0]], replies[0], average_ns)
         return replies
 
     def read_with(self, read: Callable[[Keyspace], Reply], *, db: int, clock_ms: int) -> Reply:
@@ -596,6 +613,7 @@ class Executor:
             self._scripting,
             self.users,
             self.counts,
+            self.stopwatch,
             self.monitored,
             self._settings.config,
             may_add=True,

@@ -20,6 +20,7 @@ from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.keyspace.records import CallRules
 from raftkv.server.core.resp.replies import RESP2, Error, Reply
 from raftkv.server.core.stats import CallCounts
+from raftkv.server.core.stopwatch import Stopwatch
 
 NOT_FROM_SCRIPT: Final = Error("ERR This Redis command is not allowed from script")
 
@@ -91,6 +92,7 @@ class ScriptEnvironment(Struct, frozen=True):
     checks: Checks
     users: Users
     counts: CallCounts
+    stopwatch: Stopwatch
     #: The pub/sub messages that the scripts have published. They are sent once the log entry is stored.
     publications: list[Publication]
     monitored: MonitoredCalls

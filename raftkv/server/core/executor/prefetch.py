@@ -23,7 +23,7 @@ from raftkv.engine.storage.loader import Loader, Search
 from raftkv.engine.storage.overlay import WriteBatch
 from raftkv.engine.storage.row_store import LimitExceeded, RowStore
 from raftkv.engine.storage.splices import SPLICED_PAGE_BYTES_MIN
-from raftkv.server.core.command_table import READ, WRAPPED_AT, WRITE, CommandSpec, CommandTable, keys_of
+from raftkv.server.core.command_table import READ, WRAPPED_AT, WRITE, CommandSpec, keys_of
 from raftkv.server.core.executor.calls import run_call
 from raftkv.server.core.executor.executor import Executor
 from raftkv.server.core.executor.transactions import EXEC, decode_transaction
@@ -106,14 +106,9 @@ class Prefetcher:
     def __init__(
         self, store: RowStore, executor: Executor, loader: Loader, now_ns: Callable[[], int]
     ) -> None:
-        """Copy the executor's command table, for dry runs of its handlers.
-
-        Call this before the handlers are wrapped for timing, or the statistics would count the dry runs.
-        """
         self.loader = loader
         self._store = store
         self._executor = executor
-        self._commands = CommandTable(executor.commands)
         self._now_ns = now_ns
         self._random = _NoRandom(0)
         self._rows = _RowsInMemory(store, executor.keyspace)
@@ -151,7 +146,7 @@ class Prefetcher:
                     yield iter((splice.row_key,))
 
     def _for_command(self, db: int, args: list[bytes]) -> Iterator[Search]:
-        spec = self._commands.find(args)
+        spec = self._executor.commands.find(args)
         if spec is None or not spec.accepts(len(args)):
             return
         if spec.wrapped is not None:

@@ -50,6 +50,7 @@ from raftkv.server.core.resp.replies import (
 )
 from raftkv.server.core.session.session import Session, split_context
 from raftkv.server.core.stats import CallCounts
+from raftkv.server.core.stopwatch import Stopwatch
 
 log = logging.getLogger(__name__)
 
@@ -92,6 +93,7 @@ class Runner:
         scripting: Scripting,
         users: Users,
         counts: CallCounts,
+        stopwatch: Stopwatch,
         monitored: MonitoredCalls,
         config: ServerConfig,
         *,
@@ -108,6 +110,7 @@ class Runner:
         self._scripting = scripting
         self._users = users
         self._counts = counts
+        self._stopwatch = stopwatch
         self._monitored = monitored
         self._checks = Checks(keyspace, may_add)
         self._bytes_max = int(config.command_bytes_max)
@@ -268,7 +271,11 @@ class Runner:
         is_sharded = self._keyspace.ownership is not None
         is_standalone = session.uses_standalone_rules if is_sharded else session.is_standalone
         self._enter(session.user, is_standalone, session.protocol, read_keys)
-        return self._make_script_runner().read(spec, args, self._context)
+        began_ns = self._stopwatch.now_ns()
+        replies = self._make_script_runner().read(spec, args, self._context)
+        if replies is not None:
+            self._stopwatch.record(spec, args, replies[0], self._stopwatch.now_ns() - began_ns)
+        return replies
 
     def _enter(self, user: User, is_standalone: bool, protocol: int, read_keys: ReadKeys | None) -> None:
         """Set the ACL user, the standalone mode and the RESP version for the commands that follow."""
@@ -290,13 +297,14 @@ class Runner:
             self._checks,
             self._users,
             self._counts,
+            self._stopwatch,
             self.publications,
             self._monitored,
         )
         return self._scripting.make_runner(environment)
 
     def _run_call(self, spec: CommandSpec, args: list[bytes]) -> Reply:
-        """Run a command or script in the selected database, and count the memory of its reply."""
+        """Run a command or script in the selected database, time it, and count the memory of its reply."""
         keyspace = self._keyspace
         if self._checks.are_needed or self._is_out_of_memory:
             refusal = self._checks.refusal(spec, args, keyspace.db, is_out_of_memory=self._is_out_of_memory)
@@ -304,6 +312,8 @@ class Runner:
                 return refusal
         if spec.wrapped is not None:
             return self._run_once(spec, args)
+        stopwatch = self._stopwatch
+        began_ns = stopwatch.now_ns()
         if spec.route is WRITE:  # first, because it is the usual case
             reply = run_call(keyspace, spec, args)
         elif spec.route is SCRIPT:
@@ -317,6 +327,8 @@ class Runner:
             reply = UNCOUNTED
         else:
             reply = run_call(keyspace, spec, args)
+        if (duration_ns := stopwatch.now_ns() - began_ns) >= stopwatch.threshold_ns:
+            stopwatch.record(spec, args, reply, duration_ns)
         if not spec.keys.first:  # a command on keys can't begin an import, or store a slot table
             self._checks.refresh()
         if reply is not OK and type(reply) is not int:
@@ -392,7 +404,7 @@ class Runner:
         """
         keyspace = self._keyspace
         spec = self._commands.known(commands[0][0])
-        if spec is None or spec.bulk_handler is None or keyspace.events:
+        if spec is None or spec.bulk_handler is None or keyspace.events or self._stopwatch.times_each:
             return []
         # In bulk, the size can't be checked after each command. No command adds twice its own memory.
         room_bytes = limit_bytes - keyspace.sizes.total_bytes

@@ -315,7 +315,6 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "write",
         "keyspace",
         keys=KeySpec(1, 2, 1, ("RW", "access", "delete"), ("OW", "update")),
-        traits=["brief"],
         event=None,
     ),
     command(
@@ -356,10 +355,8 @@ COMMANDS: tuple[CommandSpec, ...] = (
         categories="keyspace",
     ),
     command("dbsize", 1, on_dbsize, "readonly fast", "keyspace"),
-    command(
-        "flushall", -1, on_flushall, "write", "keyspace dangerous", traits=["brief", "ignores_db"], event=None
-    ),
-    command("flushdb", -1, on_flushdb, "write", "keyspace dangerous", traits=["brief"], event=None),
+    command("flushall", -1, on_flushall, "write", "keyspace dangerous", traits=["ignores_db"], event=None),
+    command("flushdb", -1, on_flushdb, "write", "keyspace dangerous", event=None),
     command(
         "swapdb",
         3,

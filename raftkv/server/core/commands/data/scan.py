@@ -231,7 +231,7 @@ def present_keys(found: list[Found]) -> list[bytes]:
 
 COMMANDS: tuple[CommandSpec, ...] = (
     command("keys", 2, on_keys, "readonly", "keyspace dangerous"),
-    command("scan", -2, on_scan, "readonly", "keyspace", traits=["brief"]),
+    command("scan", -2, on_scan, "readonly", "keyspace"),
     command("clusterscan", -2, on_clusterscan, "readonly", "keyspace", keys=KeySpec(1, 1, 1, ("not_key",))),
-    command("randomkey", 1, on_randomkey, "readonly", "keyspace", traits=["brief"]),
+    command("randomkey", 1, on_randomkey, "readonly", "keyspace"),
 )

@@ -460,7 +460,6 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "string",
         keys=KeySpec(1, 1, 1, ("RW", "access", "update", "variable_flags"), flags_of=_key_flags_of_set),
         bulk_handler=on_many_sets,
-        traits=["brief"],
         event=b"$:set",
     ),
     command(
@@ -479,7 +478,6 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "write denyoom",
         "string",
         keys=_ONE_SET,
-        traits=["brief"],
         event=None,
     ),
     command(
@@ -489,7 +487,6 @@ COMMANDS: tuple[CommandSpec, ...] = (
         "write denyoom",
         "string",
         keys=_ONE_SET,
-        traits=["brief"],
         event=None,
     ),
     command(

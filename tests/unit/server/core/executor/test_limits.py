@@ -207,6 +207,7 @@ def slowed(replica: Replica, step_ms: int) -> Replica:
         replica.commands,
         replica.settings,
         random=Random(0),
+        stopwatch=replica.executor.stopwatch,
         timer_ns=timer.__next__,
         scripting=Scripts(replica.settings),
     )

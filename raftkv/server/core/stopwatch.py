@@ -1,0 +1,142 @@
+"""Records the execution times of commands, for SLOWLOG, LATENCY and INFO.
+
+Commands are timed where they run, and a slow one is always reported. Updating a histogram costs about as much
+as a GET, so the histograms of INFO and LATENCY HISTOGRAM get a sample: the commands of one tick in a hundred.
+For writes they show the time until the reply instead, which `executor.write_times` measures.
+
+There are three exceptions, unless the slow log's threshold is below a millisecond:
+
+* Reads that a bulk handler serves together, such as many GETs, count with their average time.
+* Writes that a bulk handler runs together only count with the time until their reply.
+* Commands with the flag "fast" that a script calls only count as part of the script, except in samples.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from typing import Final
+
+from raftkv.engine.group.clock import Clock
+from raftkv.server.core.command_table import CommandSpec, HandlerResult, Sliced, goes_on_waiting
+from raftkv.server.core.config.settings import ServerConfig
+from raftkv.server.core.resp.replies import Error, Reply
+from raftkv.server.core.session.session import Session
+from raftkv.server.core.stats import THOROUGH_BELOW_US, Statistics
+
+#: The histograms are updated during one of this many timer ticks.
+_TICKS_PER_SAMPLE: Final = 100
+_NEVER_NS: Final = 1 << 63
+_REDACTED: Final = b"(redacted)"
+#: Endings of the names of secret settings.
+_SECRET_ENDINGS: Final = (b"pass", b"secret", b"auth")
+
+
+class Stopwatch:
+    """Collects the command timings of one node. Callers measure with `now_ns`, and then call `record`."""
+
+    def __init__(self, statistics: Statistics, clock: Clock, config: ServerConfig) -> None:
+        self._statistics = statistics
+        self._clock = clock
+        self.now_ns = clock.now_ns
+        self._ticks_count = 0
+        self.adopt(config)
+
+    def adopt(self, config: ServerConfig) -> None:
+        """Apply the slow log's threshold and length, and the latency monitor's threshold, from `config`."""
+        slower_than_us = config.slowlog_slower_than_us
+        self._slow_ns = _NEVER_NS if slower_than_us < 0 else min(slower_than_us * 1000, _NEVER_NS)
+        latency_ms = config.latency_threshold_ms
+        self._report_ns = min(self._slow_ns, latency_ms * 1_000_000 if latency_ms else _NEVER_NS)
+        #: True if each command must be timed separately, so that bulk handlers can't be used.
+        self.times_each = 0 <= slower_than_us < THOROUGH_BELOW_US
+        self._statistics.slowlog.resize(config.slowlog_count_max)
+        self._statistics.latency.threshold_ms = latency_ms
+        self._set_sampling(self.times_each)
+
+    def on_tick(self) -> None:
+        """Count a timer tick, and begin or end a sample."""
+        self._ticks_count += 1
+        self._set_sampling(self.times_each or self._ticks_count % _TICKS_PER_SAMPLE == 0)
+
+    def _set_sampling(self, is_sampling: bool) -> None:
+        #: True while durations are added to the histograms.
+        self.is_sampling = is_sampling
+        #: `record` ignores finished commands that were faster. Hot paths check this to save the call.
+        self.threshold_ns = 0 if is_sampling else self._report_ns
+
+    def record(
+        self,
+        spec: CommandSpec,
+        args: list[bytes],
+        result: HandlerResult,
+        duration_ns: int,
+        session: Session | None = None,
+    ) -> None:
+        """Record that the handler of a request has returned `result` after `duration_ns`.
+
+        A `Sliced` result is recorded when its last step has run. The slow log names the client of `session`.
+        """
+        if type(result) is Sliced:
+            result.work = self._timed_steps(spec, args, result.work, duration_ns, session)
+            return
+        if duration_ns < self.threshold_ns or not spec.acl_categories:  # internal commands have none
+            return
+        if self.is_sampling and not spec.may_write:
+            self._statistics.timings[spec.name].add(duration_ns)
+        if duration_ns >= self._report_ns and not goes_on_waiting(spec, args, result):
+            self._report_slow(spec, args, duration_ns, session, is_refused=isinstance(result, Error))
+
+    def _timed_steps(
+        self,
+        spec: CommandSpec,
+        args: list[bytes],
+        work: Generator[None, None, Reply],
+        duration_ns: int,
+        session: Session | None,
+    ) -> Generator[None, None, Reply]:
+        """Run the steps of a long command, add their times to `duration_ns`, and record the total.
+
+        The pauses between the steps, in which other clients run, are not counted.
+        """
+        while True:
+            began_ns = self.now_ns()
+            try:
+                next(work)
+            except StopIteration as stop:
+                reply: Reply = stop.value
+                self.record(spec, args, reply, duration_ns + self.now_ns() - began_ns, session)
+                return reply
+            duration_ns += self.now_ns() - began_ns
+            yield
+
+    def _report_slow(
+        self,
+        spec: CommandSpec,
+        args: list[bytes],
+        duration_ns: int,
+        session: Session | None,
+        *,
+        is_refused: bool,
+    ) -> None:
+        """Add a command to LATENCY and to the slow log, if it reaches their thresholds.
+
+        Arguments that may contain a password are redacted.
+        """
+        time_s = self._clock.wall_ms() // 1000
+        event = "fast-command" if "fast" in spec.flags else "command"
+        self._statistics.latency.note(event, duration_ns // 1_000_000, time_s=time_s)
+        if duration_ns < self._slow_ns or "skip_slowlog" in spec.flags:
+            return
+        if session is not None and (session.sentinel is not None or session.is_own_request(spec, args)):
+            return
+        # If CONFIG SET is refused, the name of a secret setting may be mistyped.
+        sets_password = "changes_config" in spec.traits and (
+            is_refused or any(arg.lower().endswith(_SECRET_ENDINGS) for arg in args)
+        )
+        self._statistics.slowlog.note(
+            [args[0], *[_REDACTED] * (len(args) - 1)] if spec.has_secrets or sets_password else args,
+            time_s=time_s,
+            duration_us=duration_ns // 1000,
+            address="" if session is None else session.connection.address,
+            client_name=b"" if session is None else session.name,
+        )
