@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 
 from raftkv.engine.engine import Engine, Resources
 from raftkv.engine.group.ticker import TICK_NS
@@ -12,7 +12,7 @@ from raftkv.engine.storage.threads import Loop
 from raftkv.raft.types import NOBODY
 from raftkv.server.admin import acl, command, raft, server, unsupported
 from raftkv.server.core.clients.pubsub import PubSub
-from raftkv.server.core.command_table import CommandTable
+from raftkv.server.core.command_table import CommandSpec, CommandTable
 from raftkv.server.core.commands.families import CORE_COMMANDS
 from raftkv.server.core.commands.specs import join_commands
 from raftkv.server.core.config.runtime import ServerSettings
@@ -47,10 +47,16 @@ from raftkv.server.smallest_node import SmallestNodeTracker
 
 
 def build_table() -> CommandTable:
-    """Return the table of the commands of the core and of all features.
+    """Return a new table of the commands of the core and of all features.
 
     Handlers that are declared with `Needs` can run only after a `Server` has bound them to its parts.
     """
+    return CommandTable(_built_in_commands())
+
+
+@cache
+def _built_in_commands() -> tuple[CommandSpec, ...]:
+    """Specs are immutable, so all tables of a process share them."""
     return join_commands(
         *CORE_COMMANDS,
         *json.COMMANDS,
@@ -173,7 +179,7 @@ class Server(CoreServer):
             Shards: self.shards,
         }
         table.bind(parts)
-        self.executor.commands.bind(parts)
+        self.executor.commands.update(table)
         observer.await_tick(self.clock.now_ns() + TICK_NS)
 
     def _make_scripts(self, hooks: NodeHooks) -> Scripts:

@@ -523,11 +523,11 @@ class CommandTable:
         #: Returns a plain command by a known spelling. None means: use `resolve`. This is the dict's own
         #: `get`, which takes a third of the time of `resolve`.
         self.known: Callable[[bytes], CommandSpec | None] = self._plain.get
-        self.exchange({})
+        self.update(())
 
-    def exchange(self, specs: Mapping[bytes, CommandSpec]) -> None:
-        """Replace commands by the `specs` of the same name, and clear the lookup caches. Ignore new names."""
-        self._commands.update({name: spec for name, spec in specs.items() if name in self._commands})
+    def update(self, specs: Iterable[CommandSpec]) -> None:
+        """Replace commands by the `specs` of the same name, and clear the lookup caches."""
+        self._commands.update({spec.name: spec for spec in specs})
         self._spellings = dict(self._commands)
         self._plain.clear()  # it must stay the same dict, because callers keep `known`
         self._plain.update({name: spec for name, spec in self._commands.items() if spec.is_plain})
@@ -538,7 +538,7 @@ class CommandTable:
 
         Raises KeyError if a class is missing in `parts`.
         """
-        self.exchange({spec.name: _bound(spec, parts) for spec in self})
+        self.update(_bound(spec, parts) for spec in self)
 
     def __iter__(self) -> Iterator[CommandSpec]:
         return iter(self._commands.values())
@@ -614,7 +614,7 @@ class CommandTable:
 def _bound(spec: CommandSpec, parts: Mapping[type, object]) -> CommandSpec:
     if isinstance(spec.handler, Needs):
         spec = replace(spec, handler=eager(partial(spec.handler.handler, parts[spec.handler.part])))
-    if spec.subcommands:
+    if spec.subcommands and any(isinstance(each.handler, Needs) for each in spec.subcommands.values()):
         subcommands = {word: _bound(each, parts) for word, each in spec.subcommands.items()}
         spec = replace(spec, subcommands=subcommands)
     return spec

@@ -6,6 +6,7 @@ client first asks for it.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import cache, partial
@@ -18,7 +19,6 @@ from raftkv.server.core.command_table import (
     NO_KEYS,
     BulkHandler,
     CommandSpec,
-    CommandTable,
     DeclaredHandler,
     Handler,
     KeySpec,
@@ -189,21 +189,23 @@ def container(
     return _with_subcommands(replace(spec, subcommands={b"help": help_spec}), subcommands)
 
 
-def join_commands(*specs: CommandSpec) -> CommandTable:
-    """Return the command table for `specs`.
+def join_commands(*specs: CommandSpec) -> tuple[CommandSpec, ...]:
+    """Return the top-level commands among `specs`.
 
     A subcommand among them, such as `raft|shard`, is added to its parent command. So a feature can extend a
     command that another feature declares.
     """
-    table = CommandTable(spec for spec in specs if b"|" not in spec.name)
+    added: defaultdict[bytes, list[CommandSpec]] = defaultdict(list)
     for spec in specs:
-        name, _, word = spec.name.partition(b"|")
-        if word:
-            parent = table.lookup(name)
-            assert parent is not None, f"{spec.name!r} has no container"
-            assert word not in parent.subcommands, f"two subcommands are called {spec.name!r}"
-            table.exchange({name: _with_subcommands(parent, [spec])})
-    return table
+        if b"|" in spec.name:
+            added[spec.name.partition(b"|")[0]].append(spec)
+    commands = tuple(
+        _with_subcommands(spec, added.pop(spec.name)) if spec.name in added else spec
+        for spec in specs
+        if b"|" not in spec.name
+    )
+    assert not added, f"subcommands of {list(added)} have no container"
+    return commands
 
 
 def _with_subcommands(parent: CommandSpec, added: Iterable[CommandSpec]) -> CommandSpec:
@@ -211,6 +213,7 @@ def _with_subcommands(parent: CommandSpec, added: Iterable[CommandSpec]) -> Comm
     *others, help_spec = parent.subcommands.values()
     others += added
     names = [each.name for each in (*others, help_spec)]
+    assert len(set(names)) == len(names), f"two subcommands of {parent.name!r} have the same name"
     specs = (*others, replace(help_spec, handler=partial(_on_help, parent.name, names)))
     return replace(parent, subcommands={each.name.partition(b"|")[2]: each for each in specs})
 
