@@ -6,6 +6,7 @@ Events of the same time happen in the order in which they were scheduled.
 from __future__ import annotations
 
 import heapq
+import math
 from collections.abc import Callable
 
 MICROSECOND = 1_000
@@ -70,6 +71,12 @@ class DrivenClock:
     def next_event_ns(self) -> int:
         """Return the time of the next event."""
         return self._events[0][0]
+
+    def idle_ms(self, ms_max: int) -> int:
+        """Return the time until the next event, rounded up to between 1 and `ms_max` milliseconds."""
+        if not self._events:
+            return ms_max
+        return max(1, min(ms_max, math.ceil((self.next_event_ns() - self.ns) / MILLISECOND)))
 
 
 class DriftingClock:

@@ -296,7 +296,7 @@ class Cluster:
                 member.node_id, (), nonce, agreed, self.cluster_id, cluster_version=cluster_version
             )
             self.nodes[member.node_id] = Node(self, config, identity, seed)
-        self._ticks_due = 0
+        self._elapsed_ms = 0
         #: By peer address: nodes that have not joined yet.
         self.newcomers: dict[Address, Newcomer] = {}
 
@@ -467,19 +467,29 @@ class Cluster:
         raise AssertionError("the nodes never come to rest")
 
     def run(self, ms: int) -> None:
-        """Advance the clocks, with a tick every ten milliseconds at each node that does not rest."""
-        for _ in range(ms):
-            self._ticks_due += 1
+        """Advance the clocks, with a tick every ten milliseconds at each node that does not rest.
+
+        After the first millisecond, only ticks and timers can cause work. The time between them is skipped.
+        """
+        end_ms = self._elapsed_ms + ms
+        step_ms = 1
+        while self._elapsed_ms < end_ms:
+            self._elapsed_ms += step_ms
+            is_tick = self._elapsed_ms % 10 == 0
             for node in self.nodes.values():
-                node.clock.advance(1)
-                if not node.is_stopped and self._ticks_due % 10 == 0:
+                node.clock.advance(step_ms)
+                if is_tick and not node.is_stopped:
                     node.tick_if_due()
-            if self._ticks_due % 10 == 0:
+            if is_tick:
                 self.greet()
-            if self._ticks_due % 100 == 0:
+            if self._elapsed_ms % 100 == 0:
                 for newcomer in list(self.newcomers.values()):
                     newcomer.tick()
             self.settle()
+            step_ms = min(10 - self._elapsed_ms % 10, end_ms - self._elapsed_ms)
+            for node in self.nodes.values():
+                if not node.is_stopped:
+                    step_ms = node.clock.idle_ms(step_ms)
 
     def run_seconds(self, count: int) -> None:
         """Advance the clocks, and do once a second what nodes do once a second."""
