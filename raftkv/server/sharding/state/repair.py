@@ -15,7 +15,7 @@ A repair has four steps:
 4. `Settle`: each restored shard stores the slot owners computed from the surveys, and serves its slots.
 
 `next_steps` plans from the surveys alone. So a repair can be interrupted anywhere, and any step may be
-repeated or arrive late. `tests/simulation/handover_model.py` has a model of this protocol.
+repeated or arrive late. `docs/internals/handover_model.py` has a model of this protocol.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""A model of the hand-over of slots between Raft groups, which `sharding.state.handover` follows.
+"""An executable specification of slot migration between Raft groups. `sharding.state.handover` follows it.
 
-    python -m tests.simulation.handover_model exhaustive      all states within small bounds
-    python -m tests.simulation.handover_model random          long random runs, each with a check of progress
-    python -m tests.simulation.handover_model broken          every broken variant must be caught
+    python docs/internals/handover_model.py exhaustive      all states within small bounds
+    python docs/internals/handover_model.py random          random runs, each with a check of progress
+    python docs/internals/handover_model.py broken          every broken variant must be caught
 
 Raft is assumed to be correct. A group is its committed log, plus the overlay of its leader. An election
 commits any prefix of the overlay, and loses the rest. The deposed leader keeps its overlay, and goes on
@@ -992,6 +992,61 @@ def random_run(seed: int, bug: str = "") -> Counter[str]:
     return counts
 
 
+#: By broken variant: a seed that catches it. It is tried first, because a search takes minutes.
+KNOWN_SEEDS = {
+    "rows_from_overlay": 384,
+    "release_from_overlay": 44,
+    "done_from_overlay": 0,
+    "write_checks_store": 36,
+    "read_checks_overlay": 0,
+    "read_checks_on_arrival": 5,
+    "new_leader_reads_early": 0,
+    "lease_outlives_term": 0,
+    "cancel_after_release": 0,
+    "no_epoch_check": 3,
+    "epoch_forgotten": 14,
+    "epoch_reused": 285,
+    "any_done_counts": 9,
+    "no_position_check": 8,
+    "sender_lags": 72,
+    "deletions_not_sent": 2,
+    "last_piece_too_early": 176,
+    "release_index_too_low": 18,
+    "trimmed_log_ignored": 2,
+    "flush_not_sent": 18,
+    "flush_keeps_import": 10,
+    "flush_while_released": 10,
+    "import_over_old_rows": 9,
+    "purge_while_released": 0,
+    "restored_without_repair": 17,
+    "old_pieces_accepted": 37,
+    "old_done_accepted": 1,
+    "source_wins_tie": 313,
+    "repair_skips_open_move": 11,
+    "import_survives_fence": 2579,
+    "survey_before_fence": 37,
+    "backup_beats_running": 11,
+    "backups_not_compared": 33,
+    "arrival_ignored": 1475,
+    "lost_slot_not_emptied": 17,
+    "return_before_finish": 7967,
+    "old_plan_accepted": 893,
+    "follower_decides": 0,
+    "old_group_testifies": 37,
+    "any_other_id_replaces": 7,
+    "any_later_claim_stops": 0,
+    "established_group_stops": 1,
+    "later_claim_ignored": 13,
+    "forgotten_arrival_ignored": 2,
+    "tie_ignored": 72,
+    "replacement_ignored": 1,
+    "duplicate_goes_on": 1,
+    "stop_gives_slots_up": 1,
+    "target_keeps_its_time": 0,
+    "source_keeps_its_time": 0,
+}
+
+
 def first_violation(bug: str, seeds: Iterable[int]) -> str | None:
     """Return the first violation that random runs with a broken rule find, or None."""
     for seed in seeds:
@@ -1029,7 +1084,7 @@ def main() -> int:
         return int(violation is not None)
     missed_count = 0
     for bug, description in BROKEN.items():
-        violation = first_violation(bug, range(options.runs))
+        violation = first_violation(bug, [KNOWN_SEEDS.get(bug, 0), *range(options.runs)])
         missed_count += violation is None
         sys.stdout.write(f"{bug} ({description}): {violation or 'NOT CAUGHT'}\n")
     return int(missed_count > 0)
