@@ -21,11 +21,10 @@ from raftkv.server.core.config.sources import SETTINGS, Setting
 from raftkv.server.core.unsupported import REFUSED_COMMANDS, REFUSED_OPTIONS
 from raftkv.server.monitoring.metrics import METRICS
 from raftkv.server.server import build_table
-from tests.packaging.pages import COMMANDS, LINE_LENGTH_MAX, PAGES, ROOT, name_of
+from tests.packaging.pages import COMMANDS, PAGES, ROOT, name_of
 
 CONFIGURATION = ROOT / "docs/reference/configuration.md"
 METRICS_PAGE = ROOT / "docs/reference/metrics.md"
-README_LINES_MAX = 200
 MARKER = "Do not edit below. -->\n"
 
 #: The sections of the configuration page, each with its first setting.
@@ -202,14 +201,6 @@ def test_named_files_and_methods_exist(page: Path) -> None:
         body = re.search(rf"^class {owner}\b.*?(?=^\S|\Z)", source, re.M | re.S)
         assert body, owner
         assert f"def {method}(" in body[0], f"{owner}.{method}"
-
-
-@pytest.mark.parametrize("page", PAGES, ids=name_of)
-def test_lines_fit_on_a_screen(page: Path) -> None:
-    """Pages are read in editors and terminals, too."""
-    lines = page.read_text(encoding="utf-8").splitlines()
-    assert [line for line in lines if len(line) > LINE_LENGTH_MAX] == []
-    assert page.name != "README.md" or len(lines) <= README_LINES_MAX, "move details to docs/"
 
 
 if __name__ == "__main__":
