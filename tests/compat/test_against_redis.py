@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from raftkv.server.core.keyspace.glob import compile_glob
 from tests.compat.real_redis import TABLE, VALUES, answer, comparable, list_of
+from tests.support.effort import examples
 from tests.support.executor import Replica, check_rows
 from tests.support.wire import Wire
 
@@ -99,7 +100,10 @@ def sequence(draw: st.DrawFn) -> list[list[bytes]]:
     return [draw(command(position)) for position in range(draw(st.integers(1, 25)))]
 
 
-@settings(max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
+@settings(
+    max_examples=examples(60),
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
+)
 @given(commands=sequence())
 def test_any_sequence_is_answered_as_redis_answers_it(redis: Wire, commands: list[list[bytes]]) -> None:
     """The reference is Redis 7."""
@@ -138,7 +142,10 @@ def command_on_databases(draw: st.DrawFn) -> tuple[int, list[bytes]]:
     )
 
 
-@settings(max_examples=100, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
+@settings(
+    max_examples=examples(100),
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
+)
 @given(commands=st.lists(command_on_databases(), min_size=1, max_size=30))
 def test_any_sequence_on_databases_is_answered_as_redis_answers_it(
     redis: Wire, commands: list[tuple[int, list[bytes]]]
@@ -223,7 +230,7 @@ GLOB_KEYS = (
 GLOBS = st.lists(st.sampled_from([bytes((byte,)) for byte in b"ab*?[]^-\\"]), max_size=8).map(b"".join)
 
 
-@settings(max_examples=300, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=examples(300), suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(pattern=GLOBS)
 def test_any_pattern_matches_what_it_matches_in_redis(redis: Wire, pattern: bytes) -> None:
     """redis KEYS (stringmatchlen), with open classes, ranges that contain brackets, and a final backslash."""

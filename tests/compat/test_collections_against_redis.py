@@ -1,11 +1,7 @@
-"""Compares the replies to random commands on collections with those of a redis-server, 7.0 or 7.2.
-
-`SEEDS=20 COMMANDS=10000 pytest ...` makes it a long test.
-"""
+"""Compares the replies to random commands on collections with those of a redis-server, 7.0 or 7.2."""
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from random import Random
 
@@ -15,6 +11,7 @@ from tests.compat.collection_replies import RANDOM, UNORDERED, comparable, is_le
 from tests.compat.differential.comparison import shape_of
 from tests.compat.differential.replies import ReplyReader
 from tests.compat.real_redis import answer
+from tests.support.effort import by_effort, seeds
 from tests.support.executor import Replica, check_rows
 from tests.support.programs import running_redis
 from tests.support.wire import Wire
@@ -22,8 +19,7 @@ from tests.unit.server.core.commands.data.random_commands import TEMPLATES, Rand
 
 pytestmark = pytest.mark.needs_tool("redis-server")
 
-SEEDS_COUNT = int(os.environ.get("SEEDS", "1"))
-COMMANDS_COUNT = int(os.environ.get("COMMANDS", "600"))
+COMMANDS_COUNT = by_effort(ci=600, release=1800)
 
 
 @pytest.fixture(scope="module")
@@ -32,7 +28,7 @@ def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
         yield port
 
 
-@pytest.mark.parametrize("seed", range(SEEDS_COUNT))
+@pytest.mark.parametrize("seed", seeds())
 @pytest.mark.parametrize(("size", "protocol"), [(8, 2), (8, 3), (150, 3), (600, 2)])
 @pytest.mark.parametrize("family", TEMPLATES)
 def test_random_commands_get_the_replies_of_redis(

@@ -1,18 +1,16 @@
-"""Compares scripts that keep collections open, or decode long input, with those of a redis-server 7.2.
-
-`SEEDS=20 pytest ...` makes it a long test.
-"""
+"""Compares scripts that keep collections open, or decode long input, with those of a redis-server 7.2."""
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from random import Random
 
 import pytest
 
 from raftkv.server.core.resp.replies import RESP2, encode
+from tests.support.effort import by_effort, seeds
 from tests.support.executor import Replica, check_rows
+from tests.support.prerequisites import skip_unless_ci
 from tests.support.programs import running_redis
 from tests.support.wire import Wire, replies_in
 from tests.unit.server.core.commands.data.random_commands import use_tiny_pages
@@ -21,18 +19,16 @@ from tests.unit.server.scripting.random_scripts import RandomScripts, comparable
 
 pytestmark = pytest.mark.needs_tool("redis-server")
 
-SEEDS_COUNT = int(os.environ.get("SEEDS", "2"))
-
 
 @pytest.fixture(scope="module")
 def redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wire]:
     with running_redis(tmp_path_factory.mktemp("redis")) as port, Wire(port) as wire:
         if b"redis_version:7.0" in wire.call("INFO", "server"):
-            pytest.skip("Redis 7.0 formats scores differently")
+            skip_unless_ci("Redis 7.0 formats scores differently")
         yield wire
 
 
-@pytest.mark.parametrize("seed", range(SEEDS_COUNT))
+@pytest.mark.parametrize("seed", seeds(2))
 @pytest.mark.parametrize("size", [4, 150, 600])
 def test_random_scripts_get_the_replies_of_redis(
     redis: Wire, monkeypatch: pytest.MonkeyPatch, size: int, seed: int
@@ -55,6 +51,6 @@ def test_random_scripts_get_the_replies_of_redis(
 
 def test_documents_are_decoded_as_in_redis(redis: Wire) -> None:
     replica = Replica()
-    for argv in documents(2000 * SEEDS_COUNT):
+    for argv in documents(by_effort(ci=4000, release=12_000)):
         request = [b"EVAL", DESCRIBE, b"0", *argv]
         assert encode(replica.write(*request), RESP2) == redis.raw_reply(request), argv

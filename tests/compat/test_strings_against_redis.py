@@ -14,6 +14,7 @@ from raftkv.server.core.resp.replies import encode
 from tests.compat.differential.table_differences import NEW_COMMANDS
 from tests.compat.real_redis import NOW_MS, TABLE, VALUES, answer, comparable, list_of
 from tests.support.driven.sessions import ask, open_session
+from tests.support.effort import examples
 from tests.support.executor import Replica, check_rows
 from tests.support.wire import Wire
 
@@ -126,7 +127,10 @@ COMMANDS = st.one_of(
 )
 
 
-@settings(max_examples=150, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
+@settings(
+    max_examples=examples(150),
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
+)
 @given(commands=st.lists(COMMANDS, min_size=1, max_size=25))
 def test_any_sequence_is_answered_as_redis_answers_it(redis: Wire, commands: list[list[bytes]]) -> None:
     """The reference is Redis 7, including the stored values."""
@@ -139,7 +143,7 @@ def test_any_sequence_is_answered_as_redis_answers_it(redis: Wire, commands: lis
     pair.check()
 
 
-@settings(max_examples=400, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=examples(400), suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(value=NUMBERS, number=NUMBERS)
 def test_any_sum_is_written_as_redis_writes_it(redis: Wire, value: bytes, number: bytes) -> None:
     """redis INCRBYFLOAT, on x86-64."""

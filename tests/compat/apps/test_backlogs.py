@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -12,8 +11,9 @@ from redis import Redis
 
 from tests.compat.apps.application import Application, ask
 from tests.support.cluster import Cluster
+from tests.support.effort import by_effort
 
-JOBS = int(os.environ.get("JOBS", "10000"))
+JOBS = by_effort(ci=1000, release=10_000)
 _PRODUCERS = 3
 #: Number of jobs that the action `schedule` adds.
 _BATCH = 100
@@ -30,10 +30,10 @@ def application(cluster: Cluster, port: int) -> Iterator[Application]:
         yield made
 
 
-def schedule(application: Application, library: str) -> None:
+def schedule(application: Application, library: str, jobs_count: int) -> None:
     def produce(first: int) -> None:
         producer = application.start_producer(library, "schedule")
-        for number in range(first * _BATCH, JOBS, _PRODUCERS * _BATCH):
+        for number in range(first * _BATCH, jobs_count, _PRODUCERS * _BATCH):
             assert ask(producer, number) == "ok"
 
     with ThreadPoolExecutor(_PRODUCERS) as pool:
@@ -53,7 +53,7 @@ def schedule(application: Application, library: str) -> None:
 def test_workers_run_each_due_job_once(
     cluster: Cluster, application: Application, library: str, workers: int
 ) -> None:
-    schedule(application, library)
+    schedule(application, library, JOBS)
     for _ in range(workers):
         application.start_worker(library)
     while (done := len(application.jobs_done())) < JOBS:
@@ -63,10 +63,13 @@ def test_workers_run_each_due_job_once(
 
 
 @pytest.mark.needs_tool("node")
-@pytest.mark.parametrize("action", ["clean", "drain", "obliterate"])
-def test_bullmq_empties_its_queue(application: Application, port: int, action: str) -> None:
-    schedule(application, "bullmq")
+@pytest.mark.parametrize(
+    ("action", "jobs_count"),
+    [("clean", JOBS), ("drain", by_effort(ci=JOBS, release=100_000)), ("obliterate", JOBS)],
+)
+def test_bullmq_empties_its_queue(application: Application, port: int, action: str, jobs_count: int) -> None:
+    schedule(application, "bullmq", jobs_count)
     client = Redis(port=port, socket_timeout=60)
-    assert client.zcard("bull:jobs:delayed") == len(client.keys("bull:jobs:[0-9]*")) == JOBS
+    assert client.zcard("bull:jobs:delayed") == len(client.keys("bull:jobs:[0-9]*")) == jobs_count
     assert ask(application.start_producer("bullmq", action), 0) == "ok"
     assert client.zcard("bull:jobs:delayed") == len(client.keys("bull:jobs:[0-9]*")) == 0

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import os
 from random import Random
 
 from raftkv.server.server import build_table
+from tests.support.effort import by_effort
 from tests.unit.server.core.commands.data.random_commands import RandomCommands
 
 WRITES = {spec.name for spec in build_table() if "write" in spec.flags}
@@ -72,5 +72,4 @@ class GeoAndSortCommands(RandomCommands):
         return super()._word(kind)
 
 
-SEEDS_COUNT = int(os.environ.get("SEEDS", "1"))
-COMMANDS_COUNT = int(os.environ.get("COMMANDS", "400"))
+COMMANDS_COUNT = by_effort(ci=400, release=1200)

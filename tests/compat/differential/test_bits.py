@@ -1,8 +1,7 @@
-"""Compares bitmaps and HyperLogLogs with redis-server. `SEEDS=20 COMMANDS=5000 pytest ...` takes longer."""
+"""Compares bitmaps and HyperLogLogs with redis-server."""
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from random import Random
@@ -11,14 +10,14 @@ import pytest
 
 from tests.compat.differential.later_releases import VALKEY
 from tests.support.driven.cluster import three_nodes
+from tests.support.effort import by_effort, seeds
 from tests.support.programs import running_redis
 from tests.support.wire import Wire
 from tests.unit.server.core.commands.data.random_bits import BITS, HYPERLOGLOGS, KEYS, draw
 
 pytestmark = pytest.mark.needs_tool("redis-server", VALKEY)
 
-SEEDS = range(int(os.environ.get("SEEDS", "1")))
-COMMANDS_COUNT = int(os.environ.get("COMMANDS", "400"))
+COMMANDS_COUNT = by_effort(ci=400, release=1200)
 SPARSE, DENSE = (start.ljust(15, b"\0") + b"\x80" for start in (b"HYLL\1", b"HYLL\0"))
 #: Valkey's errors say "command" for "Redis command".
 _SCRIPT = b"return (cjson.encode(redis.pcall(unpack(ARGV))):gsub('Redis command', 'command'))"
@@ -45,7 +44,7 @@ def compare(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Compare]
     assert len({str(node.ask("RAFT DIGEST")) for node in cluster.nodes.values()}) == 1
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", seeds())
 @pytest.mark.parametrize(
     ("compare", "templates"),
     [(VALKEY, BITS), ("redis-server", HYPERLOGLOGS)],
@@ -67,7 +66,7 @@ def test_random_commands_get_the_replies_of_redis(
             compare(args)
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", seeds())
 def test_a_hyperloglog_becomes_dense_when_it_does_in_redis(compare: Compare, seed: int) -> None:
     for first in range(0, 1800, 90):
         elements = [b"%d:%d" % (seed, first + number) for number in range(90)]
@@ -76,7 +75,7 @@ def test_a_hyperloglog_becomes_dense_when_it_does_in_redis(compare: Compare, see
     compare([b"PFADD", b"a", Random(seed).randbytes(9001)], [b"GET", b"a"])
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", seeds())
 def test_forged_and_corrupt_hyperloglogs(compare: Compare, seed: int) -> None:
     random = Random(seed)
     crowded = bytes(random.choices(b"\x00\x80\x80\x84", k=300)) + (0x7FFF - 300).to_bytes(2)

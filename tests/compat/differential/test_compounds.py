@@ -1,11 +1,7 @@
-"""Compares random transactions, watches, scripts and blocking pops with a redis-server, 7.0 or 7.2.
-
-`SEEDS=100 pytest ...` makes it a long test.
-"""
+"""Compares random transactions, watches, scripts and blocking pops with a redis-server, 7.0 or 7.2."""
 
 from __future__ import annotations
 
-import os
 import re
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -22,6 +18,7 @@ from tests.compat.differential.cases import line_of
 from tests.compat.differential.command_sets import POPS, STRINGS, WRITES
 from tests.compat.differential.replies import Reply, ReplyReader
 from tests.support.driven.cluster import Node, three_nodes
+from tests.support.effort import seeds
 from tests.support.programs import running_redis
 from tests.support.waiting import wait_until
 from tests.support.wire import Wire, packed
@@ -29,7 +26,6 @@ from tests.unit.server.core.commands.data.random_commands import RandomCommands
 
 pytestmark = pytest.mark.needs_tool("redis-server")
 
-SEEDS_COUNT = int(os.environ.get("SEEDS", "1"))
 _ROUNDS_COUNT = 30
 
 Args = list[bytes]
@@ -241,7 +237,7 @@ def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
         yield port
 
 
-@pytest.mark.parametrize("seed", range(SEEDS_COUNT))
+@pytest.mark.parametrize("seed", seeds())
 @pytest.mark.parametrize("node_id", [1, 2], ids=["leader", "follower"])
 @pytest.mark.parametrize("play", [Rounds.transaction, Rounds.watch, Rounds.scripts, Rounds.blocking])
 def test_random_rounds_get_the_replies_of_redis(

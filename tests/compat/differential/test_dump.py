@@ -1,11 +1,7 @@
-"""Copies values and libraries from redis-server and back, and compares random commands on functions.
-
-`SEEDS=50 pytest ...` makes it a long test.
-"""
+"""Copies values and libraries from redis-server and back, and compares random commands on functions."""
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Iterator
 from random import Random
@@ -17,6 +13,7 @@ from tests.compat.differential.replies import Reply, ReplyReader
 from tests.support.contents import content
 from tests.support.driven.cluster import single_node, three_nodes
 from tests.support.driven.scripts import assert_same_rows
+from tests.support.effort import seeds
 from tests.support.programs import running_redis
 from tests.support.wire import Wire
 from tests.unit.server.core.commands.data.random_streams import RandomStreamCommands
@@ -24,7 +21,7 @@ from tests.unit.server.core.commands.data.random_streams import RandomStreamComm
 pytestmark = pytest.mark.needs_tool("redis-server")
 
 
-@pytest.fixture(params=range(int(os.environ.get("SEEDS", "1"))))
+@pytest.fixture(params=seeds())
 def seed(request: pytest.FixtureRequest) -> int:
     return int(request.param)
 

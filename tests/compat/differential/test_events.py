@@ -1,8 +1,7 @@
-"""Compares keyspace notifications with redis-server. `SEEDS=20 COMMANDS=2000 pytest ...` takes longer."""
+"""Compares keyspace notifications with redis-server."""
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from random import Random
 
@@ -11,6 +10,7 @@ import pytest
 from tests.compat.collection_replies import is_left_out
 from tests.compat.differential.command_sets import POPS, STRINGS, TEMPLATES, WRITES, GeoAndSortCommands
 from tests.support.driven.cluster import three_nodes
+from tests.support.effort import by_effort, seeds
 from tests.support.programs import running_redis
 from tests.support.wire import Wire
 from tests.unit.server.core.commands.data import random_bits
@@ -45,7 +45,7 @@ def _commands(random: Random, family: str) -> Iterator[list[bytes]]:
             yield [*args[:2], b"1000"] if args[0] == b"SPOP" else args  # the servers draw other members
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "1"))))
+@pytest.mark.parametrize("seed", seeds())
 @pytest.mark.parametrize("family", ["keys", "hash", "set", *POPS, "stream", "bits", *TEMPLATES])
 def test_random_writes_cause_the_events_of_redis(
     port: int, monkeypatch: pytest.MonkeyPatch, family: str, seed: int
@@ -60,7 +60,7 @@ def test_random_writes_cause_the_events_of_redis(
         payload = redis.call("DUMP", "a")
         redis.call("FLUSHALL")
         assert ours.ask("PSUBSCRIBE *") == [theirs.call("PSUBSCRIBE", "*")]
-        for number in range(int(os.environ.get("COMMANDS", "60"))):
+        for number in range(by_effort(ci=60, release=180)):
             args = [payload if arg == b"payload" else arg for arg in next(writes)]
             requests = [args]
             if number % 20 == 0:

@@ -1,4 +1,4 @@
-"""Compares random geo and SORT commands with redis-server. `SEEDS=20 COMMANDS=5000` makes it a long test."""
+"""Compares random geo and SORT commands with redis-server."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from raftkv.server.core.command_table import WRITE
 from raftkv.server.core.commands.data import steps
 from tests.compat.differential.command_sets import (
     COMMANDS_COUNT,
-    SEEDS_COUNT,
     TEMPLATES,
     GeoAndSortCommands,
 )
 from tests.compat.differential.replies import Reply, ReplyReader
 from tests.support.driven.cluster import three_nodes
+from tests.support.effort import seeds
 from tests.support.executor import Replica, check_rows
 from tests.support.programs import running_redis
 from tests.support.wire import Wire
@@ -37,7 +37,7 @@ def are_close(ours: Reply, theirs: Reply) -> bool:
     return ours == theirs
 
 
-@pytest.mark.parametrize("seed", range(SEEDS_COUNT))
+@pytest.mark.parametrize("seed", seeds())
 @pytest.mark.parametrize("family", TEMPLATES)
 @pytest.mark.parametrize(("size", "protocol"), [(8, 2), (60, 3)])
 def test_replies_are_those_of_redis_and_rows_do_not_depend_on_the_cache(

@@ -1,11 +1,10 @@
-"""Compares the expiry of hash fields with Redis 8.8 and Valkey 9.1. `SEEDS=20 pytest ...` takes longer.
+"""Compares the expiry of hash fields with Redis 8.8 and Valkey 9.1.
 
 The servers have different clocks, so times are either absolute and far away, or in the past.
 """
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterator
 from random import Random
 from typing import Any, Final
@@ -15,6 +14,7 @@ import pytest
 from tests.compat.differential.twins import Twins
 from tests.support.driven.cluster import single_node, three_nodes
 from tests.support.driven.scripts import assert_same_rows
+from tests.support.effort import seeds
 from tests.support.programs import running_redis
 from tests.support.wire import Wire
 from tests.unit.server.core.commands.data.random_commands import RandomCommands, use_tiny_pages
@@ -61,7 +61,7 @@ def timed_content(call: Callable[..., Any], key: bytes) -> dict[bytes, tuple[byt
     return dict(zip(names, zip(call(b"HMGET", key, *names), times, strict=True), strict=True))
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "2"))))
+@pytest.mark.parametrize("seed", seeds(2))
 @pytest.mark.parametrize("program", [REDIS, VALKEY])
 def test_random_commands_have_the_replies_and_events_of_their_reference(
     ports: dict[str, int], monkeypatch: pytest.MonkeyPatch, program: str, seed: int

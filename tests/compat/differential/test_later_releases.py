@@ -1,8 +1,7 @@
-"""Compares what came after Redis 7.2 with Redis 8.8 and Valkey 9.1. `SEEDS=20 pytest ...` takes longer."""
+"""Compares what came after Redis 7.2 with Redis 8.8 and Valkey 9.1."""
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Iterator
 from random import Random
@@ -21,6 +20,7 @@ from tests.compat.differential.twins import Twins
 from tests.support.contents import content
 from tests.support.driven.cluster import single_node, three_nodes
 from tests.support.driven.scripts import assert_same_rows
+from tests.support.effort import seeds
 from tests.support.programs import running_redis
 from tests.support.waiting import wait_until
 from tests.support.wire import Wire
@@ -127,7 +127,7 @@ def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, int]]:
         yield {REDIS: redis, VALKEY: valkey}
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "1"))))
+@pytest.mark.parametrize("seed", seeds())
 @pytest.mark.parametrize("family", _FAMILIES)
 def test_random_commands_have_the_replies_and_events_of_their_reference(
     ports: dict[str, int], monkeypatch: pytest.MonkeyPatch, family: str, seed: int

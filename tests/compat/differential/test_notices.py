@@ -1,8 +1,7 @@
-"""Compares client-side caching and MONITOR with a redis-server. `SEEDS=100` makes it a long test."""
+"""Compares client-side caching and MONITOR with a redis-server."""
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from random import Random
 from typing import Any
@@ -10,6 +9,7 @@ from typing import Any
 import pytest
 
 from tests.support.driven.cluster import single_node
+from tests.support.effort import seeds
 from tests.support.programs import running_redis
 from tests.support.wire import Wire, packed
 
@@ -38,7 +38,7 @@ def _comparable(replies: list[Any]) -> tuple[str, set[bytes | None]]:
 def test_random_options_reads_and_writes_cause_the_same_invalidations(port: int) -> None:
     node = single_node()
     our_writer = node.connect_standalone()
-    for seed in range(20 * int(os.environ.get("SEEDS", "1"))):
+    for seed in seeds(20):
         source, ours, history = Random(seed), node.connect_standalone(), []
         ours.ask("HELLO 3")
         with Wire(port, protocol=3) as theirs, Wire(port) as writer:

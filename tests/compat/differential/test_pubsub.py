@@ -1,8 +1,7 @@
-"""Pub/sub on three driven nodes, beside one redis-server. `COMMANDS=20000` makes that long."""
+"""Pub/sub on three driven nodes, beside one redis-server."""
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 from random import Random
 
@@ -10,6 +9,7 @@ import pytest
 
 from tests.compat.differential.replies import ReplyReader
 from tests.support.driven.cluster import three_nodes
+from tests.support.effort import by_effort
 from tests.support.programs import running_redis
 from tests.support.wire import Wire, packed
 
@@ -44,7 +44,7 @@ def test_three_nodes_answer_like_one_redis(tmp_path: Path, protocol: int) -> Non
         pairs = [(Wire(port, protocol=protocol), cluster[n].connect_standalone()) for n in (1, 2, 3, 3)]
         for _, client in pairs:
             client.ask(f"HELLO {protocol}")
-        for _ in range(int(os.environ.get("COMMANDS", "600"))):
+        for _ in range(by_effort(ci=600, release=1800)):
             request = random_request(random, protocol)
             random.shuffle(pairs)
             for place, (wire, client) in enumerate(pairs):

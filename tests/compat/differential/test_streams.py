@@ -1,7 +1,4 @@
-"""Compares random commands on streams with redis-server, while nodes restart and the leader changes.
-
-`SEEDS=20 COMMANDS=5000 pytest ...` makes it a long test.
-"""
+"""Compares random commands on streams with redis-server, while nodes restart and the leader changes."""
 
 from __future__ import annotations
 
@@ -10,9 +7,10 @@ from random import Random
 
 import pytest
 
-from tests.compat.differential.command_sets import COMMANDS_COUNT, SEEDS_COUNT
+from tests.compat.differential.command_sets import COMMANDS_COUNT
 from tests.compat.differential.replies import Reply, ReplyReader
 from tests.support.driven.cluster import three_nodes
+from tests.support.effort import seeds
 from tests.support.programs import running_redis
 from tests.support.wire import Wire
 from tests.unit.server.core.commands.data.random_commands import use_tiny_pages
@@ -72,7 +70,7 @@ def with_possible_read_count(redis: Wire, args: list[bytes]) -> list[bytes]:
     return args if int(args[-1]) <= added_count else [*args[:-1], b"%d" % added_count]
 
 
-@pytest.mark.parametrize("seed", range(SEEDS_COUNT))
+@pytest.mark.parametrize("seed", seeds())
 @pytest.mark.parametrize(("size", "protocol"), [(8, 2), (60, 3)])
 def test_random_commands_get_the_replies_of_redis(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int, protocol: int, seed: int

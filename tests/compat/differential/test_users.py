@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 from random import Random
 
@@ -12,6 +11,7 @@ from raftkv.server.core.acl.rules import CATEGORIES, digest_of
 from raftkv.server.server import build_table
 from tests.compat.differential.table_differences import NEW_COMMANDS, NEW_IN_7_2
 from tests.support.driven.cluster import single_node
+from tests.support.effort import seeds
 from tests.support.programs import running_redis
 from tests.support.wire import Wire
 
@@ -81,7 +81,7 @@ def request(random: Random) -> list[bytes]:
     return [random.choice(_NAMES) if word == b"k" else word for word in words]
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "1"))))
+@pytest.mark.parametrize("seed", seeds())
 def test_random_rules_grant_what_they_grant_in_redis(tmp_path: Path, seed: int) -> None:
     random, client = Random(seed), single_node().connect_standalone()
     with running_redis(tmp_path) as port, Wire(port, protocol=3) as redis:
