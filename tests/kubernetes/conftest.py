@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from tests.kubernetes.release import Release
+from tests.support.prerequisites import skip_unless_ci
 
 
 @pytest.fixture
@@ -17,7 +18,7 @@ def new_release(record_property: Callable[[str, object], None]) -> Iterator[Call
     """A function that creates a namespace for a release, and installs nothing yet."""
     # Without KUBECONFIG, kubectl would take the user's default cluster, which may be in production.
     if not (os.environ.get("KUBECONFIG") and os.environ.get("IMAGE")):
-        pytest.skip("needs a Kubernetes cluster: run `make test-kubernetes`")
+        skip_unless_ci("needs a Kubernetes cluster: run `make test-kubernetes`")
     record = functools.partial(record_property, "step")
     with contextlib.ExitStack() as releases:
         yield lambda: releases.enter_context(Release(os.environ["IMAGE"], record))

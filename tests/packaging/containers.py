@@ -20,6 +20,7 @@ import pytest
 from tests.robustness.chaos import isolation
 from tests.robustness.chaos.network import Hosts
 from tests.support.cluster import CHECKOUT
+from tests.support.prerequisites import skip_unless_ci
 from tests.support.waiting import SECONDS_MAX
 
 
@@ -35,7 +36,7 @@ def has_passed_in_namespaces(request: pytest.FixtureRequest, tmp_path: Path) -> 
     if isolation.is_inside():
         return False
     if reason := isolation.reason_against():
-        pytest.skip(reason)
+        skip_unless_ci(reason)
     test = f"{request.path}::{request.node.name}"
     assert isolation.run_inside("pytest", ["-q", f"--basetemp={tmp_path / 'inside'}", test]) == 0
     return True

@@ -11,11 +11,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-import pytest
-
 from tests.integration.cli.command import environment
 from tests.packaging.pages import ROOT
 from tests.robustness.chaos.isolation import reason_against
+from tests.support.prerequisites import skip_unless_ci
 from tests.support.waiting import wait_until
 
 RUN_LANGUAGES = ("console", "sh", "python")
@@ -127,7 +126,7 @@ def variables() -> dict[str, str]:
 def running_cluster(directory: Path, up: str = "raftkv up") -> Iterator[int]:
     """Run `raftkv up` in a new network namespace. Return its process id."""
     if reason := reason_against():
-        pytest.skip(reason)
+        skip_unless_ci(reason)
     log = directory / "up.log"
     command = ["unshare", "--map-root-user", "--net", "sh", "-ec", f"ip link set lo up; exec {up}"]
     with (

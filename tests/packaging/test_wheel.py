@@ -22,9 +22,11 @@ CLASSIFIERS = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["project"
 
 
 def _python(version: str) -> object:
-    """Return an interpreter as a test parameter. pyenv's shims in PATH only run the selected version."""
-    program = str(next(Path.home().glob(f".pyenv/versions/{version}.*/bin/python"), f"python{version}"))
-    return pytest.param(program, id=version, marks=pytest.mark.needs_tool(program))
+    """Return an interpreter as a test parameter. Versions other than the running one are for a release."""
+    if sys.version.startswith(f"{version}."):
+        return pytest.param(sys.executable, id=version)
+    program = f"python{version}"
+    return pytest.param(program, id=version, marks=[pytest.mark.release, pytest.mark.needs_tool(program)])
 
 
 PYTHONS = [_python(version) for version in re.findall(r"Python :: (3\.\d+)", " ".join(CLASSIFIERS))]
