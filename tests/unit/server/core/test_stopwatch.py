@@ -23,7 +23,16 @@ def slow_commands(node: Node) -> list[str]:
 
 @pytest.mark.parametrize(
     "command",
-    ["sEt a 1", "MSET a 1", "GET a", "MGET a", "KEYS *", "PING", "EVAL return(1) 0", "EVAL_RO return(1) 0"],
+    [
+        "sEt a 1",
+        "MSET a 1",
+        "GET a",
+        "MGET a",
+        "LRANGE a 0 1",
+        "PING",
+        "EVAL return(1) 0",
+        "EVAL_RO return(1) 0",
+    ],
 )
 def test_a_slow_command_is_logged_once_with_the_default_settings(command: str) -> None:
     node = slow_node()
@@ -48,10 +57,10 @@ def test_a_script_is_logged_after_its_slow_calls() -> None:
 
 def test_a_blocking_read_is_logged_only_when_it_has_a_result() -> None:
     node = slow_node()
-    assert node.ask("XREAD BLOCK 0 STREAMS s 0") == []
+    assert node.ask("XREAD BLOCK 0 STREAMS s 0-0") == []
     assert slow_commands(node) == []
     node.ask("XADD s 1-1 a b")
-    assert slow_commands(node) == ["XADD s 1-1 a b", "XREAD BLOCK 0 STREAMS s 0"]
+    assert slow_commands(node) == ["XADD s 1-1 a b", "XREAD BLOCK 0 STREAMS s 0-0"]
 
 
 @pytest.mark.parametrize(("threshold_us", "is_logged"), [(20_001, False), (20_000, True), (-1, False)])
