@@ -11,7 +11,7 @@ import itertools
 import operator
 import random
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -29,7 +29,6 @@ from raftkv.server.core.config.runtime import ServerSettings
 from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.core.executor import runner
 from raftkv.server.core.keyspace import layout
-from raftkv.server.core.keyspace.records import Record
 from raftkv.server.sentinel.sentinel import Sentinel
 from raftkv.server.server import Server
 from tests.support.clock import DrivenClock
@@ -586,30 +585,6 @@ def cut_entries(monkeypatch: pytest.MonkeyPatch, size_bytes: int = 0) -> None:
     """End each entry with the command that brings it to this size. A changed row counts about 300 bytes."""
     monkeypatch.setattr(runner, "FULL_ENTRY_BYTES", size_bytes)
     monkeypatch.setattr(runner.Runner, "_run_in_bulk", lambda *_: [])
-
-
-def cache_loaded_values(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Break new nodes: the keys that a thread has read go into the cache when the loop gets its result."""
-    make_node = Node.__init__
-
-    def make_broken_node(node: Node, *args: Any) -> None:
-        make_node(node, *args)
-
-        def load(row_keys: Sequence[bytes]) -> None:
-            StallingRows.load(node.rows, row_keys)
-            rows = {key: node.rows.rows.get(key) for key in row_keys if key[0] == layout.KEYS}
-            node.loop.loads.steps.append(lambda: cache(rows))
-
-        def cache(rows: dict[bytes, bytes | None]) -> None:
-            for row_key, row in rows.items():
-                db_cache = node.executor._cache.of(row_key[1])
-                if row and db_cache.get(layout.key_of(row_key)) is None:
-                    record = Record(row_key, *layout.unpack_value(row), row[layout.VALUE_OFFSET :])
-                    db_cache.add(layout.key_of(row_key), record)
-
-        monkeypatch.setattr(node.rows, "load", load)
-
-    monkeypatch.setattr(Node, "__init__", make_broken_node)
 
 
 def info(cluster: Cluster, node_id: int, section: str) -> dict[str, str]:

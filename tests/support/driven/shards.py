@@ -10,15 +10,10 @@ from raftkv.server.core.keyspace.slots import SLOT_COUNT, slot_of
 from raftkv.server.monitoring.overview import Overview, judge_shard, overview_of
 from raftkv.server.monitoring.reporter import node_report
 from raftkv.server.sharding.commands.shard import ClusterView
-from raftkv.server.sharding.examiner import Examiner
 from raftkv.server.sharding.messages import Request, Transfer
 from raftkv.server.sharding.state.table import SlotTable
-from tests.support.broken_rules import returning
 from tests.support.driven.cluster import Cluster, Node
 from tests.support.executor import check_all_rows
-
-#: Some broken rules make a shard stop itself, which would hide what they do to the data.
-NEVER_STOPS = returning(Examiner, "_contradicts", False)
 
 
 def texts(replies: list[Any]) -> list[Any]:

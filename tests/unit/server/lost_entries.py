@@ -2,26 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
-
-from pytest import MonkeyPatch  # noqa: PT013 - it is in most signatures
-
 from tests.support.driven.cluster import Client, Cluster, Node
 
 LARGE_HASH = "HSET h" + "".join(f" field{number} old" for number in range(1000))
-
-
-def after(monkeypatch: MonkeyPatch, owner: type, name: str, then: Callable[..., object]) -> None:
-    """Call `then` after each call of a method, with the object and the result."""
-    method = getattr(owner, name)
-
-    def extended(self: object, *args: Any, **options: Any) -> Any:
-        result = method(self, *args, **options)
-        then(self, result)
-        return result
-
-    monkeypatch.setattr(owner, name, extended)
 
 
 def propose(node: Node, *requests: str | list[bytes]) -> Client:

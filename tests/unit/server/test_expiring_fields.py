@@ -1,29 +1,21 @@
-"""The expiry of hash fields on whole nodes. Each scenario passes, and fails once its rule is broken."""
+"""The expiry of hash fields on whole nodes."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
-
 import pytest
-from pytest import MonkeyPatch  # noqa: PT013 - it is in most signatures
 
 from raftkv.engine.group.group import Group
-from raftkv.server.core.executor.executor import Executor
-from raftkv.server.core.keyspace import watch
-from raftkv.server.core.keyspace.keyspace import Keyspace
-from raftkv.server.core.types.collections import Hash
 from tests.support.driven.cluster import Node, single_node, three_nodes
 from tests.unit.server.core.clients.conversations import OK, A, tracker
-from tests.unit.server.lost_entries import LARGE_HASH, after, assert_equal_rows, lose
+from tests.unit.server.lost_entries import LARGE_HASH, assert_equal_rows, lose
 
 
-def remove_nothing(monkeypatch: MonkeyPatch, node: Node) -> None:
+def remove_nothing(monkeypatch: pytest.MonkeyPatch, node: Node) -> None:
     """Have a node leave due fields where they are, as if many others were due first."""
     monkeypatch.setattr(node.executor, "remove_due", lambda _count: None)
 
 
-def fields_that_a_lost_entry_has_removed_expire_again(monkeypatch: MonkeyPatch) -> None:
+def test_fields_that_a_lost_entry_has_removed_expire_again(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = three_nodes()
     for other in cluster[2], cluster[3]:
         monkeypatch.setattr(other.executor, "has_due", lambda _ms: False)
@@ -39,16 +31,7 @@ def fields_that_a_lost_entry_has_removed_expire_again(monkeypatch: MonkeyPatch) 
     assert [node.executor.expired_fields_count for node in cluster.nodes.values()] == [2, 2, 2]
 
 
-def keep_the_scan_position(monkeypatch: MonkeyPatch) -> None:
-    first_ones: dict[Executor, Any] = {}
-
-    def keep(self: Executor, newest: Keyspace) -> None:
-        newest._field_expiries = first_ones.setdefault(self, newest._field_expiries)
-
-    after(monkeypatch, Executor, "_open_newest", keep)
-
-
-def no_read_misses_a_field_that_the_next_leader_still_has(monkeypatch: MonkeyPatch) -> None:
+def test_no_read_misses_a_field_that_the_next_leader_still_has(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = three_nodes()
     cluster[1].ask("HSET h a 1 b 2", "HEXPIRE h 60 FIELDS 1 a")
     cluster.run(50)
@@ -62,16 +45,7 @@ def no_read_misses_a_field_that_the_next_leader_still_has(monkeypatch: MonkeyPat
     assert 0 not in reader.replies()
 
 
-def expire_by_the_readers_clock(monkeypatch: MonkeyPatch) -> None:
-    begin = Hash.__init__
-
-    def begin_later(self: Hash, keyspace: Keyspace, key: bytes, **options: Any) -> None:
-        begin(self, keyspace, key, **options, now_ms=keyspace.clock_ms)
-
-    monkeypatch.setattr(Hash, "__init__", begin_later)
-
-
-def exec_fails_if_a_field_has_expired_and_is_not_removed_yet(monkeypatch: MonkeyPatch) -> None:
+def test_exec_fails_if_a_field_has_expired_and_is_not_removed_yet(monkeypatch: pytest.MonkeyPatch) -> None:
     node = single_node()
     remove_nothing(monkeypatch, node)
     node.ask("HSETEX h PX 50 FIELDS 1 a 1", "HSETEX h PX 150 FIELDS 1 b 1")
@@ -82,30 +56,7 @@ def exec_fails_if_a_field_has_expired_and_is_not_removed_yet(monkeypatch: Monkey
         assert client.ask("MULTI", "HSET h c 1", "EXEC")[-1] is None
 
 
-def watch_only_the_version(monkeypatch: MonkeyPatch) -> None:
-    monkeypatch.setattr(watch, "first_expiry_of", lambda _kind, _value: 0)
-
-
-Step = Callable[[MonkeyPatch], None]
-
-SCENARIOS: list[tuple[Step, Step]] = [
-    (fields_that_a_lost_entry_has_removed_expire_again, keep_the_scan_position),
-    (no_read_misses_a_field_that_the_next_leader_still_has, expire_by_the_readers_clock),
-    (exec_fails_if_a_field_has_expired_and_is_not_removed_yet, watch_only_the_version),
-]
-
-
-@pytest.mark.parametrize(("scenario", "break_rule"), SCENARIOS)
-def test_a_scenario_passes_and_catches_its_broken_rule(scenario: Step, break_rule: Step) -> None:
-    with MonkeyPatch.context() as monkeypatch:
-        scenario(monkeypatch)
-    with MonkeyPatch.context() as monkeypatch:
-        break_rule(monkeypatch)
-        with pytest.raises(AssertionError):
-            scenario(monkeypatch)
-
-
-def test_a_hash_is_invalidated_before_its_expired_field_is_removed(monkeypatch: MonkeyPatch) -> None:
+def test_a_hash_is_invalidated_before_its_expired_field_is_removed(monkeypatch: pytest.MonkeyPatch) -> None:
     node = single_node()
     remove_nothing(monkeypatch, node)
     client = tracker(node)
@@ -114,7 +65,7 @@ def test_a_hash_is_invalidated_before_its_expired_field_is_removed(monkeypatch: 
     assert client.ask("SET b 1", "HGET a f") == [A, OK, None]
 
 
-def test_a_hash_is_invalidated_when_a_field_expires_behind_a_due_one(monkeypatch: MonkeyPatch) -> None:
+def test_a_hash_is_invalidated_when_a_field_expires_behind_a_due_one(monkeypatch: pytest.MonkeyPatch) -> None:
     node = single_node()
     remove_nothing(monkeypatch, node)
     node.ask("HSETEX a PX 10 FIELDS 1 first 1", "HSETEX a PX 90 FIELDS 1 second 2")
@@ -130,7 +81,7 @@ def test_a_hash_is_invalidated_when_a_field_expires_behind_a_due_one(monkeypatch
     "write", ["HSET h b 2", "EVAL redis.call('hget','h','a')redis.call('hset','h','b',2) 0"]
 )
 def test_a_hash_whose_fields_are_all_due_does_not_pass_its_expiry_on(
-    monkeypatch: MonkeyPatch, write: str
+    monkeypatch: pytest.MonkeyPatch, write: str
 ) -> None:
     """Clients have seen it empty. So their write creates a new key, as in Redis."""
     node = single_node()
@@ -140,7 +91,7 @@ def test_a_hash_whose_fields_are_all_due_does_not_pass_its_expiry_on(
     assert node.ask("HGETALL h", write, "PTTL h", "HGETALL h")[2:] == [-1, [b"b", b"2"]]
 
 
-def test_a_write_to_a_due_field_reports_its_expiry_first(monkeypatch: MonkeyPatch) -> None:
+def test_a_write_to_a_due_field_reports_its_expiry_first(monkeypatch: pytest.MonkeyPatch) -> None:
     node = single_node()
     remove_nothing(monkeypatch, node)
     node.ask("CONFIG SET notify-keyspace-events Kgh", "HSETEX h PX 10 FIELDS 2 a 1 b 2")

@@ -1,45 +1,24 @@
-"""The rules by which the leader runs commands on its newest state, and the log carries their rows.
-
-Each scenario passes as it is, and fails once its rule is broken.
-"""
+"""The rules by which the leader runs commands on its newest state, and the log carries their rows."""
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable
-from functools import partial
-from typing import Any
-
 import pytest
-from pytest import MonkeyPatch  # noqa: PT013 - it is in most signatures
 
 from raftkv.engine.group import proposals
-from raftkv.engine.group.batch import Changes, Payload, encode_payload
-from raftkv.engine.group.batching import HELD_BYTES_MAX, Batcher
-from raftkv.engine.group.forwarding import ForwardOutbox
-from raftkv.engine.group.pending import PendingEntries, WriteQueue
-from raftkv.engine.group.proposals import Proposals
+from raftkv.engine.group.batching import HELD_BYTES_MAX
 from raftkv.engine.group.removal import DUE_COUNT_MAX
 from raftkv.engine.storage import overlay
-from raftkv.engine.storage.overlay import Layer, Overlay, WriteBatch
 from raftkv.engine.storage.splices import WrongBase
-from raftkv.raft.core import RaftCore
-from raftkv.raft.types import LEADER, ProposalDropped
-from raftkv.server.core.executor.executor import Executor
-from raftkv.server.core.executor.transactions import Transaction
+from raftkv.raft.types import LEADER
 from raftkv.server.core.keyspace import layout
-from raftkv.server.core.keyspace.cache import RecordCache
-from raftkv.server.core.keyspace.events import messages_of
-from raftkv.server.core.keyspace.keyspace import Keyspace
-from raftkv.server.core.keyspace.watch import Watch
 from tests.support.driven.cluster import Cluster, cut_entries, single_node, three_nodes
 from tests.support.wire import error_prefix
-from tests.unit.server.lost_entries import LARGE_HASH, after, assert_equal_rows, lose, propose
+from tests.unit.server.lost_entries import LARGE_HASH, assert_equal_rows, lose, propose
 
 # -- when commands run ------------------------------------------------------------------------------
 
 
-def new_leader_continues_from_the_entries_of_the_old_one(_: MonkeyPatch) -> None:
+def test_new_leader_continues_from_the_entries_of_the_old_one() -> None:
     cluster = three_nodes()
     cluster.cut |= {(1, 3), (2, 1)}
     propose(cluster[1], "INCR n").socket.abort()
@@ -52,12 +31,7 @@ def new_leader_continues_from_the_entries_of_the_old_one(_: MonkeyPatch) -> None
     assert client.replies() == [2]
 
 
-def run_before_serving(monkeypatch: MonkeyPatch) -> None:
-    monkeypatch.setattr(RaftCore, "is_serving", property(lambda self: self.role is LEADER))
-    monkeypatch.setattr(Proposals, "may_make_entry", lambda self: self._core.takes_entries)
-
-
-def commands_wait_during_a_transfer(_: MonkeyPatch) -> None:
+def test_commands_wait_during_a_transfer() -> None:
     cluster = three_nodes()
     client = cluster[1].connect_standalone()
     client.send("INCR n")
@@ -66,11 +40,7 @@ def commands_wait_during_a_transfer(_: MonkeyPatch) -> None:
     assert (client.replies(), cluster[2].ask("GET n")) == ([1], [b"1"])
 
 
-def run_without_asking_the_core(monkeypatch: MonkeyPatch) -> None:
-    monkeypatch.setattr(RaftCore, "takes_entries", property(lambda _: True))
-
-
-def forwarded_and_own_writes_run_in_the_order_of_their_arrival(_: MonkeyPatch) -> None:
+def test_forwarded_and_own_writes_run_in_the_order_of_their_arrival() -> None:
     cluster = three_nodes()
     cluster[1].rows.is_stalled = True
     propose(cluster[1], [b"SET", b"large", bytes(HELD_BYTES_MAX)])
@@ -80,14 +50,7 @@ def forwarded_and_own_writes_run_in_the_order_of_their_arrival(_: MonkeyPatch) -
     assert [client.replies() for client in clients] == [[1], [2]]
 
 
-def put_own_batches_first(monkeypatch: MonkeyPatch) -> None:
-    def reorder(self: WriteQueue, _: object) -> None:
-        self._batches = deque(sorted(self._batches, key=lambda batch: batch.origin is not None))
-
-    after(monkeypatch, WriteQueue, "add", reorder)
-
-
-def unstored_rows_are_bounded_although_their_entries_are_small(_: MonkeyPatch) -> None:
+def test_unstored_rows_are_bounded_although_their_entries_are_small() -> None:
     node = single_node()
     keys = range(2000)
     node.ask(*[[b"SET", b"%d" % key, bytes(15_000)] for key in keys])
@@ -102,17 +65,7 @@ def unstored_rows_are_bounded_although_their_entries_are_small(_: MonkeyPatch) -
     assert client.replies() == [1] * len(keys)
 
 
-def count_entries_instead_of_rows(monkeypatch: MonkeyPatch) -> None:
-    end_entry = Executor.end_entry
-
-    def end_with_logged_size(*args: Any, **options: Any) -> tuple[Changes, int]:
-        changes, _ = end_entry(*args, **options)
-        return changes, len(encode_payload(Payload(0, 0, changes)))
-
-    monkeypatch.setattr(Executor, "end_entry", end_with_logged_size)
-
-
-def a_long_script_is_answered_before_the_next_one_runs(_: MonkeyPatch) -> None:
+def test_a_long_script_is_answered_before_the_next_one_runs() -> None:
     cluster = three_nodes()
     leader, client, answered = cluster[1], cluster[1].connect(), []
     client.ask("EVAL return(1) 0")
@@ -127,12 +80,7 @@ def a_long_script_is_answered_before_the_next_one_runs(_: MonkeyPatch) -> None:
     assert answered == [0, 1, 1]
 
 
-def ignore_the_time_of_entries(monkeypatch: MonkeyPatch) -> None:
-    on_made = Batcher.on_made
-    monkeypatch.setattr(Batcher, "on_made", lambda self, index, size, _ns: on_made(self, index, size, 0))
-
-
-def a_long_queue_is_no_fault(monkeypatch: MonkeyPatch) -> None:
+def test_a_long_queue_is_no_fault(monkeypatch: pytest.MonkeyPatch) -> None:
     cut_entries(monkeypatch)
     monkeypatch.setattr(proposals, "_ENTRIES_IN_FLIGHT_MAX", 1)
     cluster = three_nodes(request_timeout_ms=300)
@@ -146,14 +94,20 @@ def a_long_queue_is_no_fault(monkeypatch: MonkeyPatch) -> None:
     assert client.replies() == [21]
 
 
-def forget_the_progress(monkeypatch: MonkeyPatch) -> None:
-    after(monkeypatch, Proposals, "apply", lambda self, _: setattr(self, "_progress_ns", 0))
-
-
 # -- reads ------------------------------------------------------------------------------------------
 
 
-def reads_see_no_uncommitted_write(write: str, read: str, _: MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("write", "read"),
+    [
+        pytest.param("SET a new", "GET a", id="GET"),
+        pytest.param("SET a new!", "STRLEN a", id="STRLEN"),
+        pytest.param("SET a new", "MGET a a", id="MGET"),
+        pytest.param("DEL a", "EXISTS a", id="EXISTS"),
+        pytest.param("HSET h field7 new", "HGET h field7", id="HGET"),
+    ],
+)
+def test_reads_see_no_uncommitted_write(write: str, read: str) -> None:
     """They don't wait for it either."""
     cluster = three_nodes()
     cluster[1].ask("SET a old", LARGE_HASH)
@@ -163,16 +117,11 @@ def reads_see_no_uncommitted_write(write: str, read: str, _: MonkeyPatch) -> Non
     assert cluster[1].ask(read) == before
 
 
-def forget_the_indexes_of_records(monkeypatch: MonkeyPatch) -> None:
-    def forget(self: Executor, _: object) -> None:
-        for bucket in self.keyspace.db_cache.buckets:
-            for record in bucket.values():
-                record.index = 0
-
-    after(monkeypatch, Executor, "end_entry", forget)
-
-
-def a_read_after_an_eviction_loses_no_update(write: str, read: str, _: MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("write", "read"),
+    [pytest.param("INCR n", "GET n", id="key"), pytest.param("HINCRBY h n 1", "HGET h n", id="page")],
+)
+def test_a_read_after_an_eviction_loses_no_update(write: str, read: str) -> None:
     node = single_node()
     node.ask(LARGE_HASH)
     node.disk.is_slow = True
@@ -184,11 +133,16 @@ def a_read_after_an_eviction_loses_no_update(write: str, read: str, _: MonkeyPat
     assert first.ask() + second.ask() == [1, 2]
 
 
-def cache_covered_rows(monkeypatch: MonkeyPatch) -> None:
-    monkeypatch.setattr(Overlay, "covers", lambda *_: False)
-
-
-def followers_read_what_they_have_stored(write: str, read: str, _: MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("write", "read"),
+    [
+        pytest.param("SET a new", "GET a", id="SET"),
+        pytest.param("HSET h field7 new", "HGET h field7", id="HSET"),
+        pytest.param("SWAPDB 0 1", "GET a", id="SWAPDB"),
+        pytest.param("FLUSHALL", "GET a", id="FLUSHALL"),
+    ],
+)
+def test_followers_read_what_they_have_stored(write: str, read: str) -> None:
     cluster = three_nodes()
     leader, follower = cluster[1].connect_standalone(), cluster[2].connect_standalone()
     leader.ask("SET a old", LARGE_HASH)
@@ -199,35 +153,22 @@ def followers_read_what_they_have_stored(write: str, read: str, _: MonkeyPatch) 
     assert follower.ask(read) == leader.ask(read) != before
 
 
-def keep_cached(table: int, monkeypatch: MonkeyPatch) -> None:
-    drop_rows = RecordCache.drop_rows
-    monkeypatch.setattr(
-        RecordCache, "drop_rows", lambda self, keys: drop_rows(self, [key for key in keys if key[0] != table])
-    )
-
-
-def keep_the_database_map(monkeypatch: MonkeyPatch) -> None:
-    monkeypatch.setattr(Keyspace, "reload_database_map", lambda _: None)
-
-
-def keep_the_cache(monkeypatch: MonkeyPatch) -> None:
-    clear = RecordCache.clear
-    store = Executor.store
-
-    def store_without_clearing(self: Executor) -> int:
-        monkeypatch.setattr(RecordCache, "clear", lambda _: None)
-        count = store(self)
-        monkeypatch.setattr(RecordCache, "clear", clear)
-        return count
-
+def test_a_range_deletion_clears_the_cache_of_a_follower(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(overlay, "POINT_DELETES_MAX", 0)
-    monkeypatch.setattr(Executor, "store", store_without_clearing)
+    cluster = three_nodes()
+    follower = cluster[2].connect_standalone()
+    cluster[1].ask("SET a old")
+    cluster.run(20)
+    assert follower.ask("GET a") == [b"old"]
+    cluster[1].ask("FLUSHALL")
+    cluster.run(20)
+    assert follower.ask("GET a") == [None]
 
 
 # -- entries that are lost or stalled ---------------------------------------------------------------
 
 
-def lost_writes_leave_no_trace(_: MonkeyPatch) -> None:
+def test_lost_writes_leave_no_trace() -> None:
     cluster = three_nodes()
     lose(cluster, "SET n 10", *["SET m 10"] * 5)
     cluster.heal()
@@ -236,18 +177,7 @@ def lost_writes_leave_no_trace(_: MonkeyPatch) -> None:
     assert_equal_rows(cluster)
 
 
-def keep_the_layers(monkeypatch: MonkeyPatch) -> None:
-    monkeypatch.setattr(Overlay, "discard", lambda *_: True)
-    after(monkeypatch, Overlay, "write", lambda self, _: setattr(self, "_term", 3))
-    monkeypatch.setattr(Overlay, "layer_of", lambda *_: None)
-
-
-def keep_the_records_of_lost_entries(monkeypatch: MonkeyPatch) -> None:
-    discard = Overlay.discard
-    monkeypatch.setattr(Overlay, "discard", lambda *args: discard(*args) and False)
-
-
-def another_leaders_entry_answers_no_lost_write(_: MonkeyPatch) -> None:
+def test_another_leaders_entry_answers_no_lost_write() -> None:
     cluster = three_nodes()
     cluster.isolate(1)
     clients = [propose(cluster[1], f"INCRBY n {number}") for number in (1, 10)]
@@ -259,13 +189,7 @@ def another_leaders_entry_answers_no_lost_write(_: MonkeyPatch) -> None:
     assert_equal_rows(cluster)
 
 
-def match_proposals_by_index(monkeypatch: MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        PendingEntries, "pop", lambda self, entry_id: self._by_index.pop(entry_id.index, None)
-    )
-
-
-def a_write_without_changes_sees_all_finished_writes(_: MonkeyPatch) -> None:
+def test_a_write_without_changes_sees_all_finished_writes() -> None:
     """See `raftkv.engine.group.proposals`."""
     cluster = three_nodes()
     old = cluster[1]
@@ -283,23 +207,7 @@ def a_write_without_changes_sees_all_finished_writes(_: MonkeyPatch) -> None:
     assert client.replies() == [1]
 
 
-def answer_without_an_entry(monkeypatch: MonkeyPatch, *, waits: bool) -> None:
-    """If a write has changed nothing, answer it at once, or with the previous entry."""
-
-    def answer(self: PendingEntries, _: object) -> None:
-        *earlier, proposal = self._by_index.values()
-        if proposal.payload.changes.puts:
-            return
-        if waits:
-            earlier[-1].own += proposal.own
-        else:
-            proposal.own[0][0].resolve(proposal.own[0][1].replies)
-        proposal.own = []
-
-    after(monkeypatch, PendingEntries, "add", answer)
-
-
-def writes_during_a_stall_see_the_committed_ones(_: MonkeyPatch) -> None:
+def test_writes_during_a_stall_see_the_committed_ones() -> None:
     node = single_node()
     node.rows.will_stall = True
     first = propose(node, "INCR n")
@@ -310,11 +218,7 @@ def writes_during_a_stall_see_the_committed_ones(_: MonkeyPatch) -> None:
     assert first.replies() + second.replies() == [1, 2]
 
 
-def drop_layers_at_the_commit(monkeypatch: MonkeyPatch) -> None:
-    after(monkeypatch, Executor, "apply", lambda self, _: self._overlay.discard(self.applied.index))
-
-
-def a_cut_batch_runs_once_through_an_election(monkeypatch: MonkeyPatch) -> None:
+def test_a_cut_batch_runs_once_through_an_election(monkeypatch: pytest.MonkeyPatch) -> None:
     cut_entries(monkeypatch)
     monkeypatch.setattr(proposals, "_ENTRIES_IN_FLIGHT_MAX", 1)
     cluster = three_nodes()
@@ -328,16 +232,7 @@ def a_cut_batch_runs_once_through_an_election(monkeypatch: MonkeyPatch) -> None:
     assert client.ask("GET k") == [1, 2, 3, 4, 5, b"abcde"]
 
 
-def ignore_the_answers_of_cut_batches(monkeypatch: MonkeyPatch) -> None:
-    on_applied = ForwardOutbox.on_applied
-
-    def only_whole(self: ForwardOutbox, term: int, answers: list[Any], *args: Any) -> Any:
-        return on_applied(self, term, [answer for answer in answers if not answer.waiters], *args)
-
-    monkeypatch.setattr(ForwardOutbox, "on_applied", only_whole)
-
-
-def keys_that_a_lost_entry_has_removed_expire_again(monkeypatch: MonkeyPatch) -> None:
+def test_keys_that_a_lost_entry_has_removed_expire_again(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = three_nodes()
     for other in cluster[2], cluster[3]:
         monkeypatch.setattr(other.executor, "has_due", lambda _ms: False)
@@ -353,16 +248,7 @@ def keys_that_a_lost_entry_has_removed_expire_again(monkeypatch: MonkeyPatch) ->
     assert cluster[1].rows.get(layout.key_row(0, b"a")) is None
 
 
-def keep_the_scan_position(monkeypatch: MonkeyPatch) -> None:
-    first_ones: dict[Executor, Any] = {}
-
-    def keep(self: Executor, newest: Keyspace) -> None:
-        newest._expiries = first_ones.setdefault(self, newest._expiries)
-
-    after(monkeypatch, Executor, "_open_newest", keep)
-
-
-def a_lost_write_causes_no_event(_: MonkeyPatch) -> None:
+def test_a_lost_write_causes_no_event() -> None:
     cluster = three_nodes()
     cluster[1].ask("CONFIG SET notify-keyspace-events KEA")
     subscriber = cluster[1].connect()
@@ -376,28 +262,17 @@ def a_lost_write_causes_no_event(_: MonkeyPatch) -> None:
     assert subscriber.replies() == [[b"message", b"__keyspace@0__:a", b"rpush"]]
 
 
-def publish_events_at_once(monkeypatch: MonkeyPatch) -> None:
-    def publish(self: Executor, result: tuple[Changes, int]) -> None:
-        self.on_events([message for event in result[0].events for message in messages_of(event)])
-
-    after(monkeypatch, Executor, "end_entry", publish)
-
-
-def a_lost_user_never_logs_in(_: MonkeyPatch) -> None:
+def test_a_lost_user_never_logs_in() -> None:
     cluster = three_nodes()
     cluster.isolate(1)
     propose(cluster[1], "ACL SETUSER ann on nopass")
     assert error_prefix(cluster[1].ask("AUTH ann x")[0]) == "WRONGPASS"
 
 
-def load_users_at_once(monkeypatch: MonkeyPatch) -> None:
-    after(monkeypatch, Executor, "end_entry", lambda self, _: self.users.load_all(self._newest))
-
-
 # -- rows in entries --------------------------------------------------------------------------------
 
 
-def a_row_can_be_edited_twice_in_an_entry(_: MonkeyPatch) -> None:
+def test_a_row_can_be_edited_twice_in_an_entry() -> None:
     cluster = three_nodes()
     cluster[1].ask([b"SET", b"a", bytes(range(256)) * 8])
     logged_bytes = cluster[1].disk.appended_bytes
@@ -406,20 +281,7 @@ def a_row_can_be_edited_twice_in_an_entry(_: MonkeyPatch) -> None:
     assert_equal_rows(cluster)
 
 
-def splice_onto_the_previous_version(monkeypatch: MonkeyPatch) -> None:
-    edit, splice_of, bases = WriteBatch.edit, overlay.splice_of, {}
-
-    def note_base(self: WriteBatch, row_key: bytes, row: bytes | None, is_page: bool = False) -> None:
-        bases[row_key] = self.get(row_key)
-        edit(self, row_key, row, is_page)
-
-    monkeypatch.setattr(WriteBatch, "edit", note_base)
-    monkeypatch.setattr(
-        overlay, "splice_of", lambda row_key, _, *rest: splice_of(row_key, bases[row_key], *rest)
-    )
-
-
-def keys_that_are_set_after_a_flush_stay(monkeypatch: MonkeyPatch) -> None:
+def test_keys_that_are_set_after_a_flush_stay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(overlay, "POINT_DELETES_MAX", 0)
     cluster = three_nodes()
     cluster[1].ask("SET a 1")
@@ -428,15 +290,10 @@ def keys_that_are_set_after_a_flush_stay(monkeypatch: MonkeyPatch) -> None:
     assert cluster[2].connect_standalone().ask("MGET a b") == [[None, b"1"]]
 
 
-def delete_ranges_last(monkeypatch: MonkeyPatch) -> None:
-    add = Layer.add
-    monkeypatch.setattr(Layer, "add", lambda self, puts, ranges: (add(self, puts, ()), add(self, {}, ranges)))
-
-
 # -- WATCH ------------------------------------------------------------------------------------------
 
 
-def exec_fails_behind_an_uncommitted_write(_: MonkeyPatch) -> None:
+def test_exec_fails_behind_an_uncommitted_write() -> None:
     node = single_node()
     node.ask("SET a old")
     node.disk.is_slow = True
@@ -449,18 +306,10 @@ def exec_fails_behind_an_uncommitted_write(_: MonkeyPatch) -> None:
     assert client.replies() == [None]
 
 
-def use_the_other_state(owner: type, name: str, monkeypatch: MonkeyPatch) -> None:
-    """Give a method the newest state instead of the stored one, or the other way round."""
-    method, others = getattr(owner, name), {}
-
-    def pair(self: Executor, newest: Keyspace) -> None:
-        others.update({newest: self.keyspace, self.keyspace: newest})
-
-    after(monkeypatch, Executor, "_open_newest", pair)
-    monkeypatch.setattr(owner, name, lambda self, keyspace, *args: method(self, others[keyspace], *args))
-
-
-def exec_fails_if_an_expired_key_was_set_and_removed(removal: str, monkeypatch: MonkeyPatch) -> None:
+@pytest.mark.parametrize("removal", ["DEL a", "FLUSHDB"])
+def test_exec_fails_if_an_expired_key_was_set_and_removed(
+    removal: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     node = single_node()
     monkeypatch.setattr(node.executor, "has_due", lambda _ms: False)
     node.ask("SET a 1 PX 10")
@@ -470,74 +319,6 @@ def exec_fails_if_an_expired_key_was_set_and_removed(removal: str, monkeypatch: 
     client.ask("WATCH a")
     node.ask("MULTI", "SET a 2", removal, "EXEC")
     assert client.ask("MULTI", "INCR n", "EXEC")[-1] is None
-
-
-def list_no_removed_keys(monkeypatch: MonkeyPatch) -> None:
-    after(monkeypatch, Executor, "end_entry", lambda _, result: result[0].set_and_removed.clear())
-
-
-Step = Callable[[MonkeyPatch], None]
-
-SCENARIOS: list[tuple[Step, Step]] = [
-    (new_leader_continues_from_the_entries_of_the_old_one, run_before_serving),
-    (commands_wait_during_a_transfer, run_without_asking_the_core),
-    (forwarded_and_own_writes_run_in_the_order_of_their_arrival, put_own_batches_first),
-    (unstored_rows_are_bounded_although_their_entries_are_small, count_entries_instead_of_rows),
-    (a_long_script_is_answered_before_the_next_one_runs, ignore_the_time_of_entries),
-    (a_long_queue_is_no_fault, forget_the_progress),
-    *[
-        (partial(reads_see_no_uncommitted_write, write, read), forget_the_indexes_of_records)
-        for write, read in [
-            ("SET a new", "GET a"),
-            ("SET a new!", "STRLEN a"),
-            ("SET a new", "MGET a a"),
-            ("DEL a", "EXISTS a"),
-            ("HSET h field7 new", "HGET h field7"),
-        ]
-    ],
-    (partial(a_read_after_an_eviction_loses_no_update, "INCR n", "GET n"), cache_covered_rows),
-    (partial(a_read_after_an_eviction_loses_no_update, "HINCRBY h n 1", "HGET h n"), cache_covered_rows),
-    (partial(followers_read_what_they_have_stored, "SET a new", "GET a"), partial(keep_cached, layout.KEYS)),
-    (
-        partial(followers_read_what_they_have_stored, "HSET h field7 new", "HGET h field7"),
-        partial(keep_cached, layout.ELEMENTS),
-    ),
-    (partial(followers_read_what_they_have_stored, "SWAPDB 0 1", "GET a"), keep_the_database_map),
-    (partial(followers_read_what_they_have_stored, "FLUSHALL", "GET a"), keep_the_cache),
-    (lost_writes_leave_no_trace, keep_the_layers),
-    (lost_writes_leave_no_trace, keep_the_records_of_lost_entries),
-    (another_leaders_entry_answers_no_lost_write, match_proposals_by_index),
-    (a_write_without_changes_sees_all_finished_writes, partial(answer_without_an_entry, waits=False)),
-    (a_write_without_changes_sees_all_finished_writes, partial(answer_without_an_entry, waits=True)),
-    (writes_during_a_stall_see_the_committed_ones, drop_layers_at_the_commit),
-    (a_cut_batch_runs_once_through_an_election, ignore_the_answers_of_cut_batches),
-    (keys_that_a_lost_entry_has_removed_expire_again, keep_the_scan_position),
-    (a_lost_write_causes_no_event, publish_events_at_once),
-    (a_lost_user_never_logs_in, load_users_at_once),
-    (a_row_can_be_edited_twice_in_an_entry, splice_onto_the_previous_version),
-    (keys_that_are_set_after_a_flush_stay, delete_ranges_last),
-    (exec_fails_behind_an_uncommitted_write, partial(use_the_other_state, Watch, "add")),
-    (exec_fails_behind_an_uncommitted_write, partial(use_the_other_state, Transaction, "refusal")),
-    (partial(exec_fails_if_an_expired_key_was_set_and_removed, "DEL a"), list_no_removed_keys),
-    (partial(exec_fails_if_an_expired_key_was_set_and_removed, "FLUSHDB"), list_no_removed_keys),
-]
-#: These stop the node. All others must fail an assertion of their scenario.
-STOPS: dict[Step, type[Exception]] = {
-    run_without_asking_the_core: ProposalDropped,
-    splice_onto_the_previous_version: WrongBase,
-}
-
-
-@pytest.mark.parametrize(("scenario", "break_rule"), SCENARIOS, ids=lambda f: getattr(f, "func", f).__name__)
-def test_scenario_holds_and_catches_its_broken_rule(
-    scenario: Step, break_rule: Step, monkeypatch: MonkeyPatch
-) -> None:
-    with monkeypatch.context() as patch:
-        scenario(patch)
-    break_rule(monkeypatch)
-    with pytest.raises(STOPS.get(break_rule, AssertionError)) as failure:
-        scenario(monkeypatch)
-    assert break_rule in STOPS or failure.traceback[-1].path.name == "test_newest_state.py"
 
 
 def test_a_wrong_record_in_the_leaders_cache_stops_no_follower() -> None:

@@ -7,11 +7,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.engine.group.pending import WriteQueue
 from raftkv.engine.storage import loader
-from raftkv.server.core.executor.prefetch import Prefetcher
-from raftkv.server.core.keyspace.keyspace import Keyspace
-from tests.support.driven.cluster import Client, Cluster, Node, cache_loaded_values, single_node, three_nodes
+from tests.support.driven.cluster import Client, Cluster, Node, single_node, three_nodes
 from tests.support.wire import error_prefix
 
 LARGE_HASH = "HSET h" + "".join(f" field{number} old" for number in range(2000))
@@ -227,15 +224,10 @@ def install_a_snapshot(cluster: Cluster) -> bytes | None:
     return b"new"
 
 
-@pytest.mark.parametrize("is_broken", [False, True])
 @pytest.mark.parametrize(
     "change", [write, write_and_flush_the_state, flush_all, expire, change_the_leader, install_a_snapshot]
 )
-def test_a_change_during_a_load_leaves_no_stale_value(
-    change: Callable[[Cluster], bytes | None], is_broken: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    if is_broken:
-        cache_loaded_values(monkeypatch)
+def test_a_change_during_a_load_leaves_no_stale_value(change: Callable[[Cluster], bytes | None]) -> None:
     cluster = three_nodes(log_cache_bytes_max=0)
     cluster[1].ask("SET a old")
     cluster.run(110)
@@ -243,41 +235,26 @@ def test_a_change_during_a_load_leaves_no_stale_value(
     value = change(cluster)
     cluster.run(110)
     assert client.replies() == []
-    assert release(client) + client.ask("GET a") == [b"old" if is_broken else value] * 2
+    assert release(client) + client.ask("GET a") == [value] * 2
 
 
-@pytest.mark.parametrize(("node_id", "is_broken"), [(1, False), (2, False), (1, True)])
-def test_a_write_does_not_overtake_one_that_waits(
-    node_id: int, is_broken: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.parametrize("node_id", [1, 2])
+def test_a_write_does_not_overtake_one_that_waits(node_id: int) -> None:
     cluster = three_nodes()
     cluster[1].ask("SET a 1")
     cluster[1].evict()
     cluster[1].loop.loads.is_held = True
-    if is_broken:
-        first = WriteQueue.first
-
-        def first_that_is_ready(queue: WriteQueue, term: int) -> Any:
-            if len(queue._batches) > 1 and queue._batches[0].is_loading:
-                queue._batches.rotate()
-            return first(queue, term)
-
-        monkeypatch.setattr(WriteQueue, "first", first_that_is_ready)
     client = cluster[node_id].connect_standalone()
     client.ask("RENAME a b")
     client.ask("INCR b")
-    assert release(client) == [b"OK", 1 if is_broken else 2]
+    assert release(client) == [b"OK", 2]
 
 
-@pytest.mark.parametrize("is_broken", [False, True])
-def test_a_rehearsal_changes_nothing(is_broken: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    if is_broken:
-        monkeypatch.setattr(Prefetcher, "_open_scratch", lambda self: self._executor._open_newest())
-        monkeypatch.setattr(Keyspace, "rollback", lambda *_: None)
+def test_a_rehearsal_changes_nothing() -> None:
     node = single_node()
     node.ask(LARGE_HASH)
     make_cold(node)
-    assert (node.ask("HINCRBY h count 1") == [1]) != is_broken
+    assert node.ask("HINCRBY h count 1") == [1]
 
 
 def test_writes_that_wait_at_a_deposed_leader_are_done_once_and_in_order() -> None:

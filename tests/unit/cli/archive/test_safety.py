@@ -1,22 +1,20 @@
-"""Each safety rule of the archive has a scenario, which fails if the rule is broken."""
+"""The archive never restores a wrong state, and pruning never deletes what a restore needs."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from tempfile import mkdtemp
 
 import pytest
 
-from raftkv.cli.archive import pruning
-from raftkv.cli.archive.cluster import ClusterArchive
 from raftkv.cli.archive.errors import ArchiveBusy, ArchiveError, HistoryMismatch, NotRestorable
-from raftkv.cli.archive.history import Position
-from raftkv.cli.archive.locks import LOCK_MS, Lock
-from raftkv.cli.archive.segments import Content
-from tests.support.broken_rules import BrokenRule, assert_catches, edited, replaced, returning
+from raftkv.cli.archive.locks import LOCK_MS
 from tests.unit.cli.archive.sample import Sample, state
+
+
+@pytest.fixture
+def sample(tmp_path: Path) -> Sample:
+    return Sample(tmp_path)
 
 
 def outcome_of(sample: Sample, index: int | None = None) -> object:
@@ -27,48 +25,48 @@ def outcome_of(sample: Sample, index: int | None = None) -> object:
         return type(refusal)
 
 
-def segment_follows_an_entry_with_other_rows(sample: Sample) -> None:
+def test_a_segment_that_follows_an_entry_with_other_rows_is_refused(sample: Sample) -> None:
     sample.fill(10).log(21, 30, value=b"other")
     assert outcome_of(sample) is HistoryMismatch
     assert "another history" in next(sample.cluster.faults())
 
 
-def segment_overlaps_entries_with_other_rows(sample: Sample) -> None:
+def test_a_segment_that_overlaps_entries_with_other_rows_is_refused(sample: Sample) -> None:
     sample.fill(10).log(15, 30, value=b"other")
     assert outcome_of(sample) is HistoryMismatch
 
 
-def snapshot_is_of_another_history(sample: Sample) -> None:
+def test_a_snapshot_of_another_history_is_refused(sample: Sample) -> None:
     sample.fill(10).log(21, 30)
     sample.snapshot(20, shift_ms=1)
     assert outcome_of(sample) is HistoryMismatch
 
 
-def segment_is_missing(sample: Sample) -> None:
+def test_the_newest_state_is_not_restorable_if_a_segment_is_missing(sample: Sample) -> None:
     sample.fill(10).log(31, 40)
     assert outcome_of(sample) is NotRestorable
 
 
-def shared_file_is_damaged(sample: Sample) -> None:
+def test_a_new_snapshot_replaces_a_corrupt_shared_file(sample: Sample) -> None:
     sample.fill(10).part_with(b"shared").write_bytes(b"damage")
     sample.snapshot(20)
     assert [outcome_of(sample, index) for index in (10, 20)] == [state(10, 10), state(20, 20)]
 
 
-def base_is_damaged(sample: Sample) -> None:
+def test_pruning_does_not_rely_on_a_corrupt_snapshot(sample: Sample) -> None:
     sample.fill(10, 20, 30).part_with(b"state 30").write_bytes(b"damage")
     faults = sample.prune(0).faults
     assert sample.periods() == [(20, 40)]
     assert len(faults) == 1
 
 
-def base_is_of_another_history(sample: Sample) -> None:
+def test_pruning_does_not_rely_on_a_snapshot_of_another_history(sample: Sample) -> None:
     sample.fill(10).snapshot(15, shift_ms=1)
     sample.prune(0)
     assert outcome_of(sample, 12) == state(10, 12)
 
 
-def clock_of_the_cluster_is_ahead(sample: Sample) -> None:
+def test_retention_holds_if_the_clock_of_the_cluster_is_ahead(sample: Sample) -> None:
     sample.fill(10, 20).begin_history()
     sample.snapshot(40, shift_ms=1_000_000)
     sample.now_ms = 400
@@ -76,7 +74,7 @@ def clock_of_the_cluster_is_ahead(sample: Sample) -> None:
     assert outcome_of(sample, 15) == state(10, 15)
 
 
-def clock_of_the_copier_is_ahead(sample: Sample) -> None:
+def test_retention_holds_if_the_clock_of_the_copier_is_ahead(sample: Sample) -> None:
     sample.fill(10, 20).prune(150)
     assert outcome_of(sample, 15) == state(10, 15)
 
@@ -90,36 +88,11 @@ def add_snapshot_while_pruning(sample: Sample, *, ahead_ms: int) -> None:
         sample.snapshot(20, on_bytes=lambda done, total: done == total and other.prune(0))
 
 
-def pruning_runs_during_a_snapshot(sample: Sample) -> None:
+def test_pruning_spares_the_files_of_an_unfinished_snapshot(sample: Sample) -> None:
     add_snapshot_while_pruning(sample, ahead_ms=0)
     assert outcome_of(sample) == state(20, 20)
 
 
-def pruning_takes_the_lock_for_expired(sample: Sample) -> None:
+def test_a_snapshot_is_abandoned_if_its_files_were_pruned_after_its_lock_expired(sample: Sample) -> None:
     add_snapshot_while_pruning(sample, ahead_ms=LOCK_MS)
     assert outcome_of(sample) == state(10, 20)
-
-
-NEWEST_TIME = "min(newest.periods[-1].last.time_ms, now_ms)"
-BROKEN_RULES = {
-    segment_follows_an_entry_with_other_rows: replaced(Position, "matches", Position.__eq__),
-    segment_overlaps_entries_with_other_rows: returning(Position, "is_at", True),
-    snapshot_is_of_another_history: returning(Content, "check_has", None),
-    segment_is_missing: edited(ClusterArchive.locate, "== newest.end", "== newest.periods[-1].last"),
-    shared_file_is_damaged: returning(ClusterArchive, "fault_of_part", None),
-    base_is_damaged: returning(pruning, "_fault_of", None),
-    base_is_of_another_history: returning(ClusterArchive, "check_continued", None),
-    clock_of_the_cluster_is_ahead: edited(pruning.prune, NEWEST_TIME, "newest.end.time_ms"),
-    clock_of_the_copier_is_ahead: edited(pruning.prune, NEWEST_TIME, "now_ms"),
-    pruning_runs_during_a_snapshot: returning(Lock, "_write", None),
-    pruning_takes_the_lock_for_expired: edited(ClusterArchive.add_snapshot, "self.parts_of(snapshot)", "()"),
-}
-
-
-@pytest.mark.parametrize(
-    ("scenario", "rule"), BROKEN_RULES.items(), ids=[each.__name__ for each in BROKEN_RULES]
-)
-def test_scenario_catches_its_broken_rule(
-    tmp_path: Path, scenario: Callable[[Sample], None], rule: BrokenRule
-) -> None:
-    assert_catches(lambda: scenario(Sample(mkdtemp(dir=tmp_path))), rule)

@@ -5,15 +5,12 @@ from __future__ import annotations
 import logging
 import random
 from collections import Counter
-from collections.abc import Callable
 from typing import Any
 
 import pytest
 
 from raftkv.engine.group.clock import Clock, LogClock
-from raftkv.engine.group.proposals import Proposals
 from raftkv.raft.membership import Membership
-from raftkv.server.core.executor.executor import Executor
 from tests.support.clock import START_MS, DrivenClock
 from tests.support.driven.cluster import Cluster, Node, single_node, three_nodes
 
@@ -159,7 +156,7 @@ def answer_to(node: Node, request: str) -> Any:
     return replies[0]
 
 
-def jump_of_the_leaders_clock_expires_no_key() -> None:
+def test_jump_of_the_leaders_clock_expires_no_key() -> None:
     cluster = three_nodes()
     cluster[1].ask("SET k v EX 100")
     set_clocks(cluster, DAY_MS, 1)
@@ -167,7 +164,7 @@ def jump_of_the_leaders_clock_expires_no_key() -> None:
     assert lead_of(cluster[1]) == 0
 
 
-def reset_revives_no_key() -> None:
+def test_reset_revives_no_key() -> None:
     """More keys are due than one entry removes."""
     cluster = three_nodes()
     leader, keys = cluster[1], [f"k{number}" for number in range(5000)]
@@ -187,7 +184,7 @@ def reset_revives_no_key() -> None:
     assert Counter(leader.ask(*(f"GET {key}" for key in keys))) == {None: len(keys)}
 
 
-def reset_lasts_although_the_next_leader_has_not_applied_it() -> None:
+def test_reset_lasts_although_the_next_leader_has_not_applied_it() -> None:
     cluster = cluster_a_day_ahead()
     successor = cluster[2]
     successor.rows.is_stalled = True
@@ -204,7 +201,7 @@ def reset_lasts_although_the_next_leader_has_not_applied_it() -> None:
     assert lead_of(successor) == 0
 
 
-def idle_time_counts_at_a_new_leader_with_a_bare_majority() -> None:
+def test_idle_time_counts_at_a_new_leader_with_a_bare_majority() -> None:
     """The two clocks that remain disagree, and the last entry is old when their nodes start."""
     cluster = three_nodes()
     set_clocks(cluster, -DAY_MS, 3)
@@ -216,46 +213,6 @@ def idle_time_counts_at_a_new_leader_with_a_bare_majority() -> None:
     cluster.isolate(1)
     cluster.run_until(lambda: cluster[2].group.is_serving or cluster[3].group.is_serving)
     assert lead_of(cluster.leader or cluster[1]) == 0
-
-
-def follow_own_clock(monkeypatch: pytest.MonkeyPatch) -> None:
-    def own(self: LogClock, now_ns: int) -> tuple[int, int]:
-        return (self._clock_offsets(now_ns)[self._node_id],) * 2
-
-    monkeypatch.setattr(LogClock, "_majority_offsets", own)
-
-
-def leave_due_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    has_due = Executor.has_due
-    monkeypatch.setattr(Executor, "has_due", lambda self, ms: ms != self.log_time_ms and has_due(self, ms))
-
-
-def propose_before_serving(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Proposals, "may_make_entry", lambda self: self._core.takes_entries)
-
-
-def ignore_the_leaders_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(LogClock, "on_leader_time", lambda *_: None)
-
-
-SCENARIOS = [
-    (idle_time_counts_at_a_new_leader_with_a_bare_majority, ignore_the_leaders_time),
-    (jump_of_the_leaders_clock_expires_no_key, follow_own_clock),
-    (reset_revives_no_key, leave_due_keys),
-    (reset_lasts_although_the_next_leader_has_not_applied_it, propose_before_serving),
-]
-
-
-@pytest.mark.parametrize(("scenario", "break_rule"), SCENARIOS)
-def test_scenario_holds_and_catches_its_broken_rule(
-    scenario: Callable[[], None],
-    break_rule: Callable[[pytest.MonkeyPatch], None],
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    scenario()
-    break_rule(monkeypatch)
-    with pytest.raises(AssertionError, match=r"^assert .* == "):
-        scenario()
 
 
 @pytest.mark.parametrize("count", [1, 3])

@@ -31,21 +31,12 @@ def test_a_slice_shrinks_if_it_takes_long(took_ms: int, count: int) -> None:
     assert budget.due_count == count
 
 
-def most_keys_under_steady_writes() -> int:
-    """Write 1500 keys per tick that expire at once. Return the largest number of stored keys."""
+def test_removal_keeps_up_with_any_rate_of_writes() -> None:
+    """Write 1500 keys per tick that expire at once."""
     node = single_node()
     counts = []
     for prefix in range(8):
         fill(node, prefix, 1500, 1)
         node.cluster.run(10)
         counts += node.ask("DBSIZE")
-    return int(max(counts))
-
-
-def test_removal_keeps_up_with_any_rate_of_writes() -> None:
-    assert most_keys_under_steady_writes() <= 3000
-
-
-def test_a_budget_that_ignores_the_writes_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(RemovalBudget, "on_written", lambda *_: None)
-    assert most_keys_under_steady_writes() > 10_000
+    assert max(counts) <= 3000

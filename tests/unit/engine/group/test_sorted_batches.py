@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import pytest
 
-from raftkv.engine.group.pending import PendingBatch
 from raftkv.engine.group.proposals import SORTED_COUNT_MIN
 from raftkv.server.core.executor import runner
 from tests.support.driven.cluster import Client, Node, cut_entries, single_node, three_nodes
@@ -59,8 +57,17 @@ def test_clients_keep_their_databases() -> None:
     assert replies_of(clients) == [1, 1, 2, 1, 2, 1]
 
 
-def push_through_cuts(node_id: int, *, loses_leader: bool = False) -> None:
+@at_any_node
+@pytest.mark.parametrize("loses_leader", [False, True])
+@pytest.mark.parametrize("where", ["inside runs", "between runs"])
+def test_a_sorted_batch_that_is_cut_runs_each_write_once(
+    where: str, loses_leader: bool, node_id: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Push twelve numbers to three lists. Each reply must be the position of its client's number."""
+    if where == "inside runs":
+        cut_entries(monkeypatch)
+    else:
+        monkeypatch.setattr(runner, "FULL_ENTRY_BYTES", 0)
     cluster = three_nodes()
     keys = "cba" * 4
     requests = [f"{'RPUSH' if key == 'b' else 'rpush'} {key} {number}" for number, key in enumerate(keys)]
@@ -79,31 +86,14 @@ def push_through_cuts(node_id: int, *, loses_leader: bool = False) -> None:
 
 
 @at_any_node
-@pytest.mark.parametrize("loses_leader", [False, True])
-@pytest.mark.parametrize("where", ["inside runs", "between runs"])
-def test_a_sorted_batch_that_is_cut_runs_each_write_once(
-    where: str, loses_leader: bool, node_id: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    if where == "inside runs":
-        cut_entries(monkeypatch)
-    else:
-        monkeypatch.setattr(runner, "FULL_ENTRY_BYTES", 0)
-    push_through_cuts(node_id, loses_leader=loses_leader)
-
-
-def write_twice_among_others(node_id: int, others_between_count: int = 3) -> None:
+@pytest.mark.parametrize("others_between_count", [0, 3])
+def test_a_connection_is_never_reordered(others_between_count: int, node_id: int) -> None:
     node = three_nodes()[node_id]
     (client,) = send_each(node, ["RPUSH l a"])
     send_each(node, ["SADD s a"] * others_between_count)
     client.send("LPOP l")
     send_each(node, ["SADD s a"] * SORTED_COUNT_MIN)
     assert replies_of([client]) == [1, b"a"], "order"
-
-
-@at_any_node
-@pytest.mark.parametrize("others_between_count", [0, 3])
-def test_a_connection_is_never_reordered(others_between_count: int, node_id: int) -> None:
-    write_twice_among_others(node_id, others_between_count)
 
 
 def test_two_sinks_of_one_client_are_never_reordered() -> None:
@@ -115,8 +105,12 @@ def test_two_sinks_of_one_client_are_never_reordered() -> None:
     assert batch.sub_batches[0].commands == [[b"b"], [b"a"]]
 
 
-def write_behind_busy_clients(node_id: int) -> None:
+@at_any_node
+def test_a_write_that_sorts_last_waits_for_one_write_of_each_other_client(
+    node_id: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """One write sorts last. The other clients write again as soon as they are answered."""
+    cut_entries(monkeypatch)
     cluster = three_nodes()
     last, *others = send_each(cluster[node_id], ["RPUSH l last", *["LPUSH l x"] * 10])
     for _ in range(200):
@@ -127,65 +121,3 @@ def write_behind_busy_clients(node_id: int) -> None:
             if other.owes_nothing:
                 other.send("LPUSH l x")
     assert last.replies() == [11], "turns"
-
-
-@at_any_node
-def test_a_write_that_sorts_last_waits_for_one_write_of_each_other_client(
-    node_id: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    cut_entries(monkeypatch)
-    write_behind_busy_clients(node_id)
-
-
-def leave_waiters_unsorted(monkeypatch: pytest.MonkeyPatch) -> None:
-    sort = PendingBatch.sort
-
-    def sort_commands(batch: PendingBatch, sort_keys: Any) -> None:
-        waiters = batch.waiters
-        sort(batch, sort_keys)
-        batch.waiters = waiters
-
-    monkeypatch.setattr(PendingBatch, "sort", sort_commands)
-
-
-def take_each_waiter_for_a_client(monkeypatch: pytest.MonkeyPatch) -> None:
-    sort = PendingBatch.sort
-
-    def sort_all(batch: PendingBatch, sort_keys: Any) -> None:
-        with monkeypatch.context() as patch:
-            patch.setattr(PendingBatch, "client_ids", lambda _: range(len(batch.waiters)))
-            sort(batch, sort_keys)
-
-    monkeypatch.setattr(PendingBatch, "sort", sort_all)
-
-
-def sort_later_writes_into_the_rest(monkeypatch: pytest.MonkeyPatch) -> None:
-    cut = PendingBatch.cut
-
-    def cut_and_reopen(batch: PendingBatch, count: int) -> PendingBatch:
-        first = cut(batch, count)
-        batch.is_open = True
-        batch.is_whole = True
-        return first
-
-    monkeypatch.setattr(PendingBatch, "cut", cut_and_reopen)
-
-
-@pytest.mark.parametrize(
-    ("break_it", "scenario", "violated"),
-    [
-        (leave_waiters_unsorted, push_through_cuts, "replies"),
-        (take_each_waiter_for_a_client, write_twice_among_others, "order"),
-        (sort_later_writes_into_the_rest, write_behind_busy_clients, "turns"),
-    ],
-)
-def test_a_broken_rule_of_sorting_is_caught(
-    break_it: Callable[[pytest.MonkeyPatch], None],
-    scenario: Callable[[int], None],
-    violated: str,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    cut_entries(monkeypatch)
-    break_it(monkeypatch)
-    with pytest.raises(AssertionError, match=f"^{violated}"):
-        scenario(1)

@@ -6,13 +6,11 @@ from collections.abc import Callable
 
 import pytest
 
-from raftkv.engine.group import group
-from raftkv.engine.group.ticker import NEVER_NS, Interval, Ticker
-from raftkv.raft import liveness
+from raftkv.engine.group.ticker import Interval
 from raftkv.raft.types import FOLLOWER
-from raftkv.server.core.clients.waiting import BlockingCommands
 from tests.support.clock import MILLISECOND, DrivenClock
 from tests.support.driven.cluster import ELECTION_TIMEOUT_MS, Cluster, single_node, three_nodes
+from tests.support.effort import seeds
 
 
 def resting_cluster(seed: int = 0) -> Cluster:
@@ -56,14 +54,14 @@ def test_a_rest_is_no_delay_of_the_event_loop() -> None:
 # -- deadlines ------------------------------------------------------------------------------------
 
 
-def check_blocking_timeout() -> None:
+def test_a_resting_node_ends_a_blocking_command_on_time() -> None:
     cluster = resting_cluster()
     client = cluster[2].connect_standalone()
     client.ask("BLPOP jobs 0.25")
     assert ms_until(cluster, client.take) == 250, "late"
 
 
-def check_expiry() -> None:
+def test_a_resting_node_expires_a_key_on_time() -> None:
     cluster = resting_cluster()
     subscriber = cluster[2].connect_standalone()
     cluster[1].ask("CONFIG SET notify-keyspace-events Ex", "SET k 1 PX 550")
@@ -71,60 +69,29 @@ def check_expiry() -> None:
     assert 550 <= ms_until(cluster, subscriber.take) <= 570, "late"  # a tick passes on the commit index
 
 
-def check_end_of_pause() -> None:
+def test_a_resting_node_ends_a_client_pause_on_time() -> None:
     cluster = resting_cluster()
     client = cluster[1].connect()
     client.ask("CLIENT PAUSE 250 WRITE", "SET k 1")
     assert ms_until(cluster, client.take) == 250, "late"
 
 
-def check_election() -> None:
-    """The follower campaigns in the tick after its random timer has expired."""
-    for seed in range(3):
-        cluster = resting_cluster(seed)
-        cluster[1].is_stopped = cluster[3].is_stopped = True
-        core = cluster[2].core
-        wait_ms = core._state.election_wait_ns / MILLISECOND
-        assert wait_ms <= ms_until(cluster, lambda: core.role is not FOLLOWER) < wait_ms + 10, "late"  # noqa: B023 - called here
+@pytest.mark.parametrize("seed", seeds(3))
+def test_a_resting_follower_campaigns_on_time(seed: int) -> None:
+    """It campaigns in the tick after its random timer has expired."""
+    cluster = resting_cluster(seed)
+    cluster[1].is_stopped = cluster[3].is_stopped = True
+    core = cluster[2].core
+    wait_ms = core._state.election_wait_ns / MILLISECOND
+    assert wait_ms <= ms_until(cluster, lambda: core.role is not FOLLOWER) < wait_ms + 10, "late"
 
 
-def check_step_down() -> None:
+def test_a_resting_leader_steps_down_on_time() -> None:
     cluster = resting_cluster()
     cluster.isolate(1)
     cluster.run(30)
     cluster[1].ask("PING")  # ticks at other times than the heartbeats
     assert 30 + ms_until(cluster, lambda: not cluster[1].group.is_leader) == ELECTION_TIMEOUT_MS, "late"
-
-
-@pytest.mark.parametrize(
-    "check", [check_blocking_timeout, check_expiry, check_end_of_pause, check_election, check_step_down]
-)
-def test_a_resting_node_meets_its_deadlines(check: Callable[[], None]) -> None:
-    check()
-
-
-@pytest.mark.parametrize(
-    ("owner", "name", "broken", "check"),
-    [
-        (BlockingCommands, "tick_due_ns", NEVER_NS, check_blocking_timeout),
-        (group, "REST_NS_MAX", 0, check_expiry),
-        (
-            liveness,
-            "tick_due_ns",
-            lambda state: (
-                state.leader.heartbeat_sent_ns + state.heartbeat_interval_ns if state.leader else NEVER_NS
-            ),
-            check_election,
-        ),
-    ],
-    ids=["timeout", "expiry", "election"],
-)
-def test_a_missed_deadline_is_caught(
-    owner: object, name: str, broken: object, check: Callable[[], None], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(owner, name, broken)
-    with pytest.raises(AssertionError, match="late"):
-        check()
 
 
 def test_work_that_begins_without_input_ends_the_rest() -> None:
@@ -154,11 +121,6 @@ def is_read_confirmed_after_jump(node_id: int, jump_ms: int) -> bool:
 def test_a_jump_during_a_rest_voids_the_lease_before_the_next_read(node_id: int, jump_ms: int) -> None:
     """Also the smallest jump that regular ticks find, and one after which no time seems to have passed."""
     assert is_read_confirmed_after_jump(node_id, jump_ms)
-
-
-def test_input_that_does_not_end_the_rest_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Ticker, "on_input", lambda _: None)
-    assert not is_read_confirmed_after_jump(2, -90)
 
 
 def test_a_resting_leader_does_not_use_its_lease() -> None:

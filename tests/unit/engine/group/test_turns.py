@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from raftkv.engine.group import forwarding, proposals
-from raftkv.engine.group.pending import PendingBatch, WriteQueue
+from raftkv.engine.group import proposals
 from raftkv.engine.group.turns import STEP_COMMANDS
 from raftkv.server.core.keyspace.keyspace import Keyspace
 from tests.support.driven.cluster import Client, Cluster, cut_entries, three_nodes
+from tests.support.effort import seeds
 
 SLOW = "EVAL return(redis.call('INCR','n')) 0"
 at_any_node = pytest.mark.parametrize("node_id", [1, 2])
@@ -186,8 +186,10 @@ def test_writes_are_dropped_once_replies_cannot_be_delivered(node_id: int, how: 
     assert_nothing_is_left(cluster)
 
 
-def run_with_faults(seed: int) -> None:
+@pytest.mark.parametrize("seed", seeds(6, first=6))
+def test_the_writes_of_each_client_run_once_and_in_order(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each client pushes 0, 1, 2, ... to its own list, while clients, messages and leaders are lost."""
+    cut_entries(monkeypatch, 500)
     draw = random.Random(seed)
     cluster = three_nodes()
     clients = [cluster[1 + number % 3].connect_standalone() for number in range(9)]
@@ -214,40 +216,6 @@ def run_with_faults(seed: int) -> None:
         assert replies == list(range(1, len(done) + 1))[: len(replies)], "replies"
         assert client.is_closed or len(replies) == counts[number]
     assert_nothing_is_left(cluster)
-
-
-@pytest.mark.parametrize("seed", range(6, 12))
-def test_the_writes_of_each_client_run_once_and_in_order(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    cut_entries(monkeypatch, 500)
-    run_with_faults(seed)
-
-
-def leave_shared_batches_alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    def take_whole(batch: PendingBatch, client_ids: set[int]) -> PendingBatch | None:
-        return batch if set(batch.client_ids()) == client_ids else None
-
-    monkeypatch.setattr(PendingBatch, "take_clients", take_whole)
-
-
-def drop_only_the_first_batch(monkeypatch: pytest.MonkeyPatch) -> None:
-    drop_clients = WriteQueue.drop_clients
-
-    def drop_first(queue: WriteQueue, *args: Any) -> list[PendingBatch]:
-        dropped = drop_clients(queue, *args)
-        queue._replace([*queue._batches, *dropped[1:]])
-        return dropped[:1]
-
-    monkeypatch.setattr(WriteQueue, "drop_clients", drop_first)
-
-
-@pytest.mark.parametrize("break_it", [leave_shared_batches_alone, drop_only_the_first_batch])
-def test_a_broken_queue_is_caught(
-    break_it: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    cut_entries(monkeypatch, 500)
-    break_it(monkeypatch)
-    with pytest.raises(AssertionError, match=r"^order"):
-        run_with_faults(0)
 
 
 # -- followers that fall silent -----------------------------------------------------------------
@@ -380,9 +348,3 @@ def test_no_write_overtakes_a_parked_one() -> None:
 
 def test_no_write_follows_a_dropped_one() -> None:
     assert write_after_a_freeze(6000) < PUSHES_COUNT
-
-
-def test_a_leader_that_forgets_a_drop_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(forwarding._Sender, "drop_parked", lambda sender: sender.parked.clear())
-    with pytest.raises(AssertionError, match=r"^order"):
-        write_after_a_freeze(6000)

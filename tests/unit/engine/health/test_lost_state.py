@@ -3,16 +3,9 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable
-from dataclasses import replace
 
-import pytest
-
-from raftkv.engine.health.lost_state import LostStateDetector
-from raftkv.raft import lost_state
 from raftkv.raft.types import HistoryDiverged
 from tests.support.driven.cluster import Cluster, Node, three_nodes
-from tests.support.driven.links import Directory
 from tests.support.driven.parts import DrivenDisk
 
 
@@ -36,7 +29,7 @@ def has_a_majority(cluster: Cluster, *, without: int) -> bool:
     return cluster.leader is not None
 
 
-def old_copy_never_votes_again() -> None:
+def test_old_copy_never_votes_again() -> None:
     cluster = three_nodes()
     old = copy.deepcopy(cluster[2].disk)
     count_up(cluster[1], "c", 3)
@@ -48,7 +41,7 @@ def old_copy_never_votes_again() -> None:
     assert not has_a_majority(cluster, without=3), "the node on the old copy votes"
 
 
-def old_copy_with_a_longer_log_applies_none_of_it() -> None:
+def test_old_copy_with_a_longer_log_applies_none_of_it() -> None:
     """The copy has entries that were never committed, and that the leader has replaced since."""
     cluster = three_nodes(batch_wait_ms=0.0)
     cluster.isolate(1)
@@ -95,17 +88,17 @@ def require_that_node_1_stops_and_keeps_its_log(cluster: Cluster) -> None:
         raise AssertionError("the only copy of acknowledged writes is dropped")
 
 
-def only_copy_is_kept() -> None:
+def test_only_copy_is_kept() -> None:
     require_that_node_1_stops_and_keeps_its_log(lose_writes_of_node_1(new_count=0))
 
 
-def only_copy_is_kept_after_another_election() -> None:
+def test_only_copy_is_kept_after_another_election() -> None:
     cluster = lose_writes_of_node_1(new_count=10)
     cluster.elect(3 if cluster[2].group.is_leader else 2)
     require_that_node_1_stops_and_keeps_its_log(cluster)
 
 
-def only_copy_is_not_replaced_by_a_snapshot() -> None:
+def test_only_copy_is_not_replaced_by_a_snapshot() -> None:
     cluster = lose_writes_of_node_1(new_count=10)
     for node_id in (2, 3):
         cluster[node_id].disk.compact(cluster[node_id].core.last_applied)
@@ -132,69 +125,11 @@ def lead_one_term_twice(new_count: int) -> Cluster:
     return cluster
 
 
-def two_leaders_of_one_term_are_noticed() -> None:
+def test_two_leaders_of_one_term_are_noticed() -> None:
     require_that_node_1_stops_and_keeps_its_log(lead_one_term_twice(new_count=10))
 
 
-def two_leaders_of_one_term_are_noticed_in_a_later_term() -> None:
+def test_two_leaders_of_one_term_are_noticed_in_a_later_term() -> None:
     cluster = lead_one_term_twice(new_count=10)
     cluster.elect(3 if cluster[2].group.is_leader else 2)
     require_that_node_1_stops_and_keeps_its_log(cluster)
-
-
-def forget_the_loss(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Directory, "mark_lost", lambda *_: None)
-
-
-def ignore_the_term_start(monkeypatch: pytest.MonkeyPatch) -> None:
-    check = lost_state.check_heartbeat
-    monkeypatch.setattr(
-        lost_state, "check_heartbeat", lambda state, msg: check(state, replace(msg, term_start_index=0))
-    )
-
-
-def store_no_commit_index(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(LostStateDetector, "on_tick", lambda _: None)
-
-
-def ignore_every_conflict(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        lost_state,
-        "is_from_outdated_leader",
-        lambda state, msg: lost_state._conflicts(state.log, msg, state.log.commit_index),
-    )
-
-
-def compare_only_the_previous_entry(monkeypatch: pytest.MonkeyPatch) -> None:
-    check = lost_state.check_entries
-    monkeypatch.setattr(
-        lost_state, "check_entries", lambda state, msg: check(state, replace(msg, entries=[]))
-    )
-
-
-def send_no_checksum(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lost_state, "checksum_at", lambda *_: 0)
-
-
-@pytest.mark.parametrize(
-    ("scenario", "break_rule", "complaint"),
-    [
-        (old_copy_never_votes_again, forget_the_loss, "the old copy votes"),
-        (old_copy_with_a_longer_log_applies_none_of_it, ignore_the_term_start, "uncommitted entries"),
-        (only_copy_is_kept, store_no_commit_index, "the only copy"),
-        (only_copy_is_kept_after_another_election, ignore_every_conflict, "the only copy"),
-        (only_copy_is_not_replaced_by_a_snapshot, ignore_the_term_start, "the only copy"),
-        (two_leaders_of_one_term_are_noticed, compare_only_the_previous_entry, "the only copy"),
-        (two_leaders_of_one_term_are_noticed_in_a_later_term, send_no_checksum, "the only copy"),
-    ],
-)
-def test_scenario_holds_and_catches_its_broken_rule(
-    scenario: Callable[[], None],
-    break_rule: Callable[[pytest.MonkeyPatch], None],
-    complaint: str,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    scenario()
-    break_rule(monkeypatch)
-    with pytest.raises(AssertionError, match=complaint):
-        scenario()

@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable
 
 import pytest
 
-from raftkv.engine.health.progress import CommitStallDetector
 from raftkv.engine.transport.transport import _BULK_MESSAGES
 from raftkv.raft.codec import decode
-from raftkv.raft.core import RaftCore
 from raftkv.raft.types import Busy
 from raftkv.server.monitoring.reporter import node_report
 from raftkv.server.monitoring.verdict import judge
 from tests.support.driven.cluster import Cluster
-from tests.support.driven.links import Links
 from tests.unit.engine.health.disks import fill
 
 LARGE_WRITE = [b"SET", b"large", b"x" * 4096]
@@ -254,39 +250,6 @@ def test_long_commands_change_no_leader(busy_ids: tuple[int, ...]) -> None:
     cluster.heal()
     cluster.run(500)
     assert (cluster.term, client.replies()) == (1, [b"OK"])
-
-
-@pytest.mark.parametrize(
-    ("owner", "name", "broken", "scenario"),
-    [
-        (RaftCore, "majority_sync_ms", 0, test_equally_slow_disks_change_no_leader),
-        (
-            Links,
-            "incomplete_bytes",
-            lambda *_: 0,
-            lambda: test_a_large_entry_that_is_still_arriving_changes_no_leader(1),
-        ),
-        (
-            CommitStallDetector,
-            "could_others_commit",
-            lambda *_: False,
-            test_a_leader_that_can_send_no_entries_steps_down_and_writes_at_followers_wait,
-        ),
-        (
-            CommitStallDetector,
-            "could_others_commit",
-            lambda *_: True,
-            test_a_stalled_leader_that_no_other_can_replace_serves_reads_and_reports_the_stall,
-        ),
-    ],
-    ids=["no comparison", "no arrivals", "never steps down", "always steps down"],
-)
-def test_a_broken_rule_is_caught(
-    owner: type, name: str, broken: object, scenario: Callable[[], None], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(owner, name, broken)
-    with pytest.raises(AssertionError):
-        scenario()
 
 
 # -- a disk that is full at once -----------------------------------------------------------------

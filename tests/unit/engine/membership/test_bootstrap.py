@@ -14,7 +14,6 @@ import pytest
 
 from raftkv.engine.config.addresses import Member, split_address
 from raftkv.engine.config.settings import EngineConfig
-from raftkv.engine.membership import bootstrap
 from raftkv.engine.membership.bootstrap import (
     Survey,
     agree_on_restore,
@@ -421,28 +420,8 @@ async def a_node_crashes_during_its_restore(cluster: RestoringMembers) -> None:
     await cluster.formed(1, 2)
 
 
-#: For each scenario: a function of `bootstrap`, and how a broken variant changes the reports that it gets.
-BROKEN_RESTORES: dict[Any, tuple[str, Callable[..., dict[int, Identity]]]] = {
-    the_archive_grows: ("decide_restore", lambda own, reports: dict.fromkeys(reports, own)),
-    the_last_member_is_down: ("decide_restore", lambda own, reports: {3: own} | reports),
-    a_node_crashes_during_its_restore: (
-        "decide",
-        lambda _, reports: {node_id: replace(each, restoring=None) for node_id, each in reports.items()},
-    ),
-}
-
-
-@pytest.mark.parametrize("scenario", BROKEN_RESTORES)
+@pytest.mark.parametrize(
+    "scenario", [the_archive_grows, the_last_member_is_down, a_node_crashes_during_its_restore]
+)
 def test_nodes_restore_one_entry_and_only_if_all_are_empty(scenario: Any) -> None:
     run_with("asyncio", RestoringMembers, scenario)
-
-
-@pytest.mark.parametrize("scenario", BROKEN_RESTORES)
-def test_a_broken_rule_of_restoring_is_caught(scenario: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    name, distort = BROKEN_RESTORES[scenario]
-    rule = getattr(bootstrap, name)
-    monkeypatch.setattr(
-        bootstrap, name, lambda own, reports, *rest, **named: rule(own, distort(own, reports), *rest, **named)
-    )
-    with pytest.raises(AssertionError, match="unsafe restore"):
-        run_with("asyncio", RestoringMembers, scenario)

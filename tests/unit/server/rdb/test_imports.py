@@ -1,17 +1,12 @@
-"""RAFT IMPORT, and the state between its BEGIN and END. Each scenario fails once its rule is broken."""
+"""RAFT IMPORT, and the state between its BEGIN and END."""
 
 from __future__ import annotations
-
-from collections.abc import Callable
 
 import pytest
 
 from raftkv.server.core.checks import IMPORTING
-from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.resp.replies import OK, SYNTAX_ERROR, WRONG_TYPE, Reply
-from raftkv.server.rdb import imports
 from raftkv.server.rdb.imports import HAS_DATA, NO_SUCH_IMPORT, OTHER_POSITION
-from raftkv.server.scripting.runner import ScriptRunner
 from tests.support.driven.cluster import three_nodes
 from tests.support.executor import Replica, check_rows, transaction
 from tests.support.wire import error_prefix
@@ -46,7 +41,7 @@ def importing(options: str = "") -> Replica:
     return replica
 
 
-def late_writes_find_their_keys() -> None:
+def test_late_writes_find_their_keys() -> None:
     """The source ran these commands in time, but they arrive after all expiry times."""
     replica = importing()
     write(replica, "SET other 1")
@@ -71,7 +66,7 @@ def late_writes_find_their_keys() -> None:
     check_rows(replica)
 
 
-def a_batch_runs_once() -> None:
+def test_a_batch_runs_once() -> None:
     """The reply of a batch is lost, and a killed process has left an older batch on its way."""
     replica = importing()
     first = batch("", "1", "INCR counter")
@@ -79,35 +74,6 @@ def a_batch_runs_once() -> None:
     replies = [write(replica, each) for each in (first, first, second, second, first)]
     assert read(replica, "GET counter") == b"2"
     assert replies == [OK, OK, OK, OK, OTHER_POSITION]
-
-
-def _expire_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Keyspace, "due_ms", property(lambda self: self.now_ms))
-
-
-def _ignore_positions(monkeypatch: pytest.MonkeyPatch) -> None:
-    apply = imports._apply
-
-    def unchecked(host: ScriptRunner, state: imports.ImportState, args: list[bytes]) -> None:
-        state.positions[args[4]] = args[5]
-        apply(host, state, args)
-
-    monkeypatch.setattr(imports, "_apply", unchecked)
-
-
-@pytest.mark.parametrize(
-    ("scenario", "break_rule"),
-    [(late_writes_find_their_keys, _expire_keys), (a_batch_runs_once, _ignore_positions)],
-)
-def test_a_scenario_passes_and_catches_its_broken_rule(
-    monkeypatch: pytest.MonkeyPatch,
-    scenario: Callable[[], None],
-    break_rule: Callable[[pytest.MonkeyPatch], None],
-) -> None:
-    scenario()
-    break_rule(monkeypatch)
-    with pytest.raises(AssertionError):
-        scenario()
 
 
 @pytest.mark.parametrize("policy", ["noeviction", "allkeys-lru"])

@@ -1,44 +1,39 @@
-"""Nobody can tell that a script keeps its collections open. `SEEDS=100 pytest ...` makes it a long test."""
+"""Nobody can tell that a script keeps its collections open."""
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable
 from dataclasses import replace
 from random import Random
 
 import pytest
-from pytest import MonkeyPatch  # noqa: PT013 - it is in most signatures
 
 from raftkv.engine.group.batch import Answer, SubBatch
 from raftkv.server.core.command_table import CommandSpec
 from raftkv.server.core.executor import calls
 from raftkv.server.core.executor.runner import TOO_LARGE
 from raftkv.server.core.keyspace.keyspace import Keyspace
-from raftkv.server.core.keyspace.opened import OpenCollections
 from raftkv.server.core.resp.replies import NO_SPACE, Error, Reply
 from raftkv.server.core.types.collections import Collection, Hash, List
 from tests.support.driven.cluster import single_node
+from tests.support.effort import seeds
 from tests.support.executor import Replica, check_cache, check_rows
 from tests.unit.server.core.commands.data.random_commands import use_tiny_pages
 from tests.unit.server.core.executor.limits import MB, assert_nothing_was_done, peak_bytes, script, words
 from tests.unit.server.scripting.random_scripts import RandomScripts, comparable, request_of
 
-SEEDS_COUNT = int(os.environ.get("SEEDS", "1"))
 ENDINGS = [*[""] * 8, "error('boom')", "redis.call('set', 'long', ('x'):rep(5e6))"]
 
 
-def keep_open_if(monkeypatch: MonkeyPatch, keeps_open: Callable[[CommandSpec], bool]) -> None:
-    """Let `keeps_open` decide which commands have that trait when a script calls them."""
+def keep_nothing_open(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Have scripts write each collection in each call."""
 
     def run(keyspace: Keyspace, spec: CommandSpec, args: list[bytes]) -> Reply:
-        traits = spec.traits | {"keeps_open"} if keeps_open(spec) else spec.traits - {"keeps_open"}
-        return calls.run_in_script(keyspace, replace(spec, traits=traits), args)
+        return calls.run_in_script(keyspace, replace(spec, traits=spec.traits - {"keeps_open"}), args)
 
     monkeypatch.setattr("raftkv.server.scripting.runner.run_in_script", run)
 
 
-def compare_replicas(monkeypatch: MonkeyPatch, seed: int, size: int) -> None:
+def compare_replicas(monkeypatch: pytest.MonkeyPatch, seed: int, size: int) -> None:
     """Run random scripts on a leader, and on another one that writes each collection in each call."""
     random = Random(seed)
     scripts = RandomScripts(random, size)
@@ -51,7 +46,7 @@ def compare_replicas(monkeypatch: MonkeyPatch, seed: int, size: int) -> None:
         request = request_of(planned, "" if turn % 10 == 0 else random.choice(ENDINGS))
         reply, _ = leader.apply(request, expiring, time_ms=turn)
         with monkeypatch.context() as patch:
-            keep_open_if(patch, lambda _spec: False)
+            keep_nothing_open(patch)
             expected, _ = plain.apply(request, expiring, time_ms=turn)
         assert comparable(planned, reply) == comparable(planned, expected)
         assert "internal error" not in repr(reply)
@@ -63,10 +58,10 @@ def compare_replicas(monkeypatch: MonkeyPatch, seed: int, size: int) -> None:
     check_rows(leader)
 
 
-@pytest.mark.parametrize("seed", range(SEEDS_COUNT))
+@pytest.mark.parametrize("seed", seeds())
 @pytest.mark.parametrize("size", [4, 40, 150, 600])
 def test_random_scripts_have_the_same_replies_and_data(
-    monkeypatch: MonkeyPatch, size: int, seed: int
+    monkeypatch: pytest.MonkeyPatch, size: int, seed: int
 ) -> None:
     if size in (40, 150):
         use_tiny_pages(monkeypatch)
@@ -75,41 +70,8 @@ def test_random_scripts_have_the_same_replies_and_data(
     compare_replicas(monkeypatch, seed * 1000 + size, size)
 
 
-def never_close_one_key(monkeypatch: MonkeyPatch) -> None:
-    monkeypatch.setattr(OpenCollections, "close", lambda *_: None)
-    monkeypatch.setattr(
-        OpenCollections, "close_all", lambda self: [each.close() for each in self.by_key.values()]
-    )
-
-
-def keep_open_during_rename(monkeypatch: MonkeyPatch) -> None:
-    names = (b"rename", b"renamenx", b"copy")
-    keep_open_if(monkeypatch, lambda spec: "keeps_open" in spec.traits or spec.name in names)
-
-
-def keep_a_deleted_collection(monkeypatch: MonkeyPatch) -> None:
-    def delete(self: Keyspace, key: bytes) -> bool:
-        if record := self.find(key):
-            self._remove(key, record)
-        return record is not None
-
-    monkeypatch.setattr(Keyspace, "delete", delete)
-
-
-@pytest.mark.parametrize(
-    "break_rule", [never_close_one_key, keep_open_during_rename, keep_a_deleted_collection]
-)
-def test_random_scripts_catch_a_broken_rule(
-    monkeypatch: MonkeyPatch, break_rule: Callable[[MonkeyPatch], None]
-) -> None:
-    use_tiny_pages(monkeypatch)
-    break_rule(monkeypatch)
-    with pytest.raises(AssertionError):
-        [compare_replicas(monkeypatch, seed, 40) for seed in range(10)]
-
-
 @pytest.mark.parametrize("events", ["", "KEA"])
-def test_other_clients_see_the_same(monkeypatch: MonkeyPatch, events: str) -> None:
+def test_other_clients_see_the_same(monkeypatch: pytest.MonkeyPatch, events: str) -> None:
     """They watch, track, monitor, block and subscribe. The script's user lacks some rights."""
 
     def observe() -> list[object]:
@@ -134,7 +96,7 @@ def test_other_clients_see_the_same(monkeypatch: MonkeyPatch, events: str) -> No
         return seen
 
     seen = observe()
-    keep_open_if(monkeypatch, lambda _spec: False)
+    keep_nothing_open(monkeypatch)
     assert repr(seen) == repr(observe())
 
 
@@ -155,7 +117,7 @@ def test_a_sorted_set_may_change_its_form_while_it_is_open(text: bytes) -> None:
     check_rows(replica)
 
 
-def test_a_collection_is_not_written_in_each_call(monkeypatch: MonkeyPatch) -> None:
+def test_a_collection_is_not_written_in_each_call(monkeypatch: pytest.MonkeyPatch) -> None:
     replica = Replica()
     written = []
     write = Collection._write
@@ -194,7 +156,7 @@ def test_a_timeout_discards_open_collections() -> None:
     assert items == [b"a"]
 
 
-def test_a_failing_handler_undoes_its_script(monkeypatch: MonkeyPatch) -> None:
+def test_a_failing_handler_undoes_its_script(monkeypatch: pytest.MonkeyPatch) -> None:
     """It may have left half of its changes in an open collection."""
     replica = Replica()
     replica.write(*words("RPUSH l a b c"))

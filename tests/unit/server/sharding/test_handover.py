@@ -1,50 +1,19 @@
-"""The rules by which slots move between shards: those of `tests.simulation.handover_model`, and more.
-
-Each scenario passes as it is, and fails once the real code is changed to break its rule.
-"""
+"""The rules by which slots move between shards."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
-from raftkv.engine.group.group import Group
-from raftkv.server.core import checks
-from raftkv.server.core.executor.eviction import Eviction
-from raftkv.server.core.executor.executor import Executor
-from raftkv.server.core.executor.reads import ReadRunner
-from raftkv.server.core.executor.runner import Runner
 from raftkv.server.core.executor.transactions import Call, Transaction
-from raftkv.server.core.keyspace.expiry import Expiries
-from raftkv.server.core.keyspace.keyspace import Keyspace
-from raftkv.server.core.keyspace.ownership import ALL_SLOTS, Ownership
-from raftkv.server.core.keyspace.pages import LazyFreeQueue
-from raftkv.server.core.keyspace.scan import KeyScans
 from raftkv.server.core.keyspace.slots import slot_of
-from raftkv.server.core.keyspace.watch import KeyListeners, guard_of
+from raftkv.server.core.keyspace.watch import guard_of
 from raftkv.server.core.resp.replies import NULL_ARRAY
-from raftkv.server.scripting.runner import ScriptRunner
-from raftkv.server.sharding import mover
-from raftkv.server.sharding.messages import OnAnswer, Taken, Transfer
-from raftkv.server.sharding.mover import Mover
-from raftkv.server.sharding.receiver import Receiver
-from raftkv.server.sharding.state import handover, pieces, purge
+from raftkv.server.sharding.state import pieces, purge
 from raftkv.server.sharding.state.handover import Drop, Finish, Release, Step
-from raftkv.server.sharding.state.pieces import Piece
-from raftkv.server.sharding.state.table import Move, read_position, read_table
-from tests.support.broken_rules import (
-    BrokenRule,
-    Scenario,
-    assert_catches,
-    edited,
-    replaced,
-    returning,
-    wrapped,
-)
-from tests.support.driven.shards import NEVER_STOPS, Gate, Shards, texts
+from raftkv.server.sharding.state.table import Move, read_position
+from tests.support.driven.shards import Gate, Shards, texts
 
 KEYS = [f"{{t}}{number}" for number in range(20)]
 MOVED_TO_2 = f"MOVED {slot_of(b't')} 127.0.0.1:7201"
@@ -106,7 +75,7 @@ def assert_arrives(shards: Shards, *values: bytes | None) -> None:
 # -- only committed state leaves a shard ------------------------------------------------------------
 
 
-def rows_of_a_lost_entry_are_not_sent() -> None:
+def test_rows_of_a_lost_entry_are_not_sent() -> None:
     shards, gate = moving(nodes_count=3)
     shards[1].isolate(1)
     shards[1][1].connect().send(set_all("lost"))
@@ -116,7 +85,7 @@ def rows_of_a_lost_entry_are_not_sent() -> None:
     assert_arrives(shards, b"old")
 
 
-def a_lost_release_does_not_count() -> None:
+def test_a_lost_release_does_not_count() -> None:
     shards, gate = moving(nodes_count=3)
     shards[1].isolate(1)
     submit(shards, 1, Release(outgoing(shards)))
@@ -127,7 +96,7 @@ def a_lost_release_does_not_count() -> None:
     assert_arrives(shards, b"old")
 
 
-def a_lost_last_piece_is_sent_again() -> None:
+def test_a_lost_last_piece_is_sent_again() -> None:
     shards, gate = released(nodes_count=3)
     shards[2].isolate(1)
     gate.let_pass()
@@ -151,41 +120,41 @@ def behind_a_release(*requests: str) -> list[Any]:
     return replies
 
 
-def a_write_behind_the_release_is_redirected() -> None:
+def test_a_write_behind_the_release_is_redirected() -> None:
     assert behind_a_release("APPEND {t}0 x") == [MOVED_TO_2]
 
 
-def writes_in_bulk_behind_the_release_are_redirected() -> None:
+def test_writes_in_bulk_behind_the_release_are_redirected() -> None:
     shards = Shards(nodes_count=1)
     shards.move("t", 1, 2)
     assert shards.ask(1, "set a 1", "set {t}0 new", "set b 1") == [b"OK", MOVED_TO_2, b"OK"]
 
 
-def a_transaction_behind_the_release_is_redirected_as_a_whole() -> None:
+def test_a_transaction_behind_the_release_is_redirected_as_a_whole() -> None:
     assert behind_a_release("MULTI", "DEL {t}0", "DEL {t}1", "EXEC")[-1] == MOVED_TO_2
 
 
-def once_behind_the_release_leaves_no_record() -> None:
+def test_once_behind_the_release_leaves_no_record() -> None:
     assert behind_a_release("ONCE {t}once 60000 DEL {t}0") == [MOVED_TO_2]
 
 
-def a_script_can_not_write_to_a_released_slot() -> None:
+def test_a_script_can_not_write_to_a_released_slot() -> None:
     assert "non local key" in str(behind_a_release("EVAL return(redis.call('APPEND','{t}0','x')) 0")[0])
 
 
-def a_script_can_not_sort_by_the_keys_of_other_slots() -> None:
+def test_a_script_can_not_sort_by_the_keys_of_other_slots() -> None:
     shards = Shards(nodes_count=1)
     shards.ask(1, "RPUSH list 0")
     assert "Cluster mode" in str(shards.ask(1, "EVAL return(redis.call('SORT','list','GET','{t}*')) 0")[0])
 
 
-def a_script_can_not_rename_across_slots() -> None:
+def test_a_script_can_not_rename_across_slots() -> None:
     shards = Shards(nodes_count=1)
     shards.ask(1, LARGE_HASH)
     assert "CROSSSLOT" in str(shards.ask(1, "EVAL return(redis.call('RENAME','{t}h','other')) 0")[0])
 
 
-def the_guard_of_a_key_that_has_left_fails() -> None:
+def test_the_guard_of_a_key_that_has_left_fails() -> None:
     shards, _ = moving()
     newest = shards.leader(1).executor._open_newest()
     transaction = Transaction([Call(0, [b"SET", b"other", b"1"])], True, (guard_of(newest, b"{t}0"),))
@@ -194,7 +163,7 @@ def the_guard_of_a_key_that_has_left_fails() -> None:
     assert transaction.refusal(newest) is NULL_ARRAY
 
 
-def the_target_reads_nothing_before_the_last_piece_is_stored() -> None:
+def test_the_target_reads_nothing_before_the_last_piece_is_stored() -> None:
     shards, gate = released()
     shards[2][1].disk.is_slow = True
     gate.let_pass()
@@ -215,19 +184,19 @@ def after_its_wait(request: str) -> str:
     return str(client.replies()[0])
 
 
-def a_read_checks_the_owner_after_its_wait() -> None:
+def test_a_read_checks_the_owner_after_its_wait() -> None:
     assert after_its_wait("STRLEN {t}0") == MOVED_TO_2
 
 
-def a_read_in_bulk_checks_the_owner_after_its_wait() -> None:
+def test_a_read_in_bulk_checks_the_owner_after_its_wait() -> None:
     assert after_its_wait("GET {t}0") == MOVED_TO_2
 
 
-def watch_checks_the_owner_after_its_wait() -> None:
+def test_watch_checks_the_owner_after_its_wait() -> None:
     assert after_its_wait("WATCH {t}0") == MOVED_TO_2
 
 
-def a_deposed_leader_does_not_read_a_slot_that_has_left() -> None:
+def test_a_deposed_leader_does_not_read_a_slot_that_has_left() -> None:
     shards, gate = moving(nodes_count=3)
     old = shards[1][1]
     old.is_stopped = True
@@ -239,7 +208,7 @@ def a_deposed_leader_does_not_read_a_slot_that_has_left() -> None:
     assert old.ask("GET {t}0") != [b"old"]
 
 
-def a_new_leader_reads_only_after_it_has_applied_the_release() -> None:
+def test_a_new_leader_reads_only_after_it_has_applied_the_release() -> None:
     shards, gate = moving(nodes_count=3)
     source = shards[1]
     new = source[2]
@@ -270,13 +239,13 @@ def a_new_leader_reads_only_after_it_has_applied_the_release() -> None:
 # -- old and repeated messages ----------------------------------------------------------------------
 
 
-def a_released_move_can_not_be_cancelled() -> None:
+def test_a_released_move_can_not_be_cancelled() -> None:
     shards, _ = released()
     assert "can't be cancelled" in str(shards.ask(1, "RAFT SHARD CANCEL")[0])
     assert_arrives(shards, b"old")
 
 
-def the_pieces_of_a_finished_move_are_ignored() -> None:
+def test_the_pieces_of_a_finished_move_are_ignored() -> None:
     shards, gate = moving(pieces_count=100)
     shards.move("t", 2, 1)
     shards.run(100)
@@ -284,7 +253,7 @@ def the_pieces_of_a_finished_move_are_ignored() -> None:
     assert not shards.owns(2, "t")
 
 
-def a_move_after_a_cancelled_one_has_a_higher_epoch() -> None:
+def test_a_move_after_a_cancelled_one_has_a_higher_epoch() -> None:
     shards, _ = moving(pieces_count=2)
     first = outgoing(shards)
     shards.ask(1, "RAFT SHARD CANCEL")
@@ -293,7 +262,7 @@ def a_move_after_a_cancelled_one_has_a_higher_epoch() -> None:
     assert_arrives(shards, b"old")
 
 
-def the_end_of_an_earlier_move_does_not_end_this_one() -> None:
+def test_the_end_of_an_earlier_move_does_not_end_this_one() -> None:
     shards, gate = moving(pieces_count=100)
     earlier = gate.passed[0].piece.move
     shards.move("t", 2, 1)
@@ -306,7 +275,7 @@ def the_end_of_an_earlier_move_does_not_end_this_one() -> None:
     assert_arrives(shards, b"old")
 
 
-def an_empty_slot_that_returns_before_its_move_is_finished_keeps_its_epoch() -> None:
+def test_an_empty_slot_that_returns_before_its_move_is_finished_keeps_its_epoch() -> None:
     """With the lower epoch of the first move, shard 1 would take the pieces of the second again."""
     shards = Shards(nodes_count=1)
     gate = Gate(shards, 1)
@@ -328,7 +297,7 @@ def an_empty_slot_that_returns_before_its_move_is_finished_keeps_its_epoch() -> 
     assert shards.table(1).epoch_of(last.move.slots) == back
 
 
-def a_repeated_piece_does_not_bring_old_rows_back() -> None:
+def test_a_repeated_piece_does_not_bring_old_rows_back() -> None:
     shards, gate = moving(pieces_count=2)
     shards.ask(1, set_all("new"))
     gate.let_pass(holds_last=True)
@@ -336,7 +305,7 @@ def a_repeated_piece_does_not_bring_old_rows_back() -> None:
     assert_arrives(shards, b"new")
 
 
-def a_node_that_lags_behind_the_position_makes_no_piece() -> None:
+def test_a_node_that_lags_behind_the_position_makes_no_piece() -> None:
     shards, gate = moving(nodes_count=3)
     shards.run(200)
     lagging = shards[1][3]
@@ -351,13 +320,13 @@ def a_node_that_lags_behind_the_position_makes_no_piece() -> None:
 # -- the copy is complete ---------------------------------------------------------------------------
 
 
-def deletions_follow_the_copied_rows() -> None:
+def test_deletions_follow_the_copied_rows() -> None:
     shards, _ = moving(pieces_count=2)
     shards.ask(1, "DEL " + " ".join(KEYS))
     assert_arrives(shards, None)
 
 
-def all_changes_arrive_before_the_target_serves() -> None:
+def test_all_changes_arrive_before_the_target_serves() -> None:
     shards, _ = moving(pieces_count=4)
     shards.ask(1, set_all("new"))
     submit(shards, 1, Release(outgoing(shards)))
@@ -365,7 +334,7 @@ def all_changes_arrive_before_the_target_serves() -> None:
     assert_arrives(shards, b"new")
 
 
-def writes_in_the_entry_of_the_release_arrive() -> None:
+def test_writes_in_the_entry_of_the_release_arrive() -> None:
     shards, _ = moving(pieces_count=4)
     source = shards.leader(1)
     index = source.server.keyspace.index
@@ -376,7 +345,7 @@ def writes_in_the_entry_of_the_release_arrive() -> None:
     assert_arrives(shards, b"new")
 
 
-def a_released_move_needs_no_later_entry() -> None:
+def test_a_released_move_needs_no_later_entry() -> None:
     shards, gate = moving(pieces_count=4)
     shards.ask(1, set_all("new"))
     submit(shards, 1, Release(outgoing(shards)))
@@ -392,7 +361,7 @@ def a_released_move_needs_no_later_entry() -> None:
     assert values_at(shards, 2) == {b"new"}
 
 
-def edits_of_long_rows_follow_the_copied_rows() -> None:
+def test_edits_of_long_rows_follow_the_copied_rows() -> None:
     shards = Shards(nodes_count=1)
     shards.ask(1, [b"SET", b"{t}long", b"a" * 2000])
     gate = Gate(shards, 1)
@@ -402,7 +371,7 @@ def edits_of_long_rows_follow_the_copied_rows() -> None:
     assert shards.ask(2, "GET {t}long") == [b"a" * 2000 + b"b"]
 
 
-def the_copy_begins_again_if_the_log_was_trimmed() -> None:
+def test_the_copy_begins_again_if_the_log_was_trimmed() -> None:
     shards, _ = moving(pieces_count=2)
     shards.leader(1).core._state.log._cache_bytes_max = 0
     shards.ask(1, set_all("new"), "SET other 1")
@@ -413,26 +382,26 @@ def the_copy_begins_again_if_the_log_was_trimmed() -> None:
     assert_arrives(shards, b"new")
 
 
-def flushall_at_the_source_reaches_the_copy() -> None:
+def test_flushall_at_the_source_reaches_the_copy() -> None:
     shards, _ = moving(pieces_count=2)
     shards.ask(1, "MSET " + " ".join(f"{{other}}{number} 1" for number in range(300)))  # enough for a range
     shards.ask(1, "FLUSHALL")
     assert_arrives(shards, None)
 
 
-def flushall_at_the_target_makes_the_copy_begin_again() -> None:
+def test_flushall_at_the_target_makes_the_copy_begin_again() -> None:
     shards, _ = moving(pieces_count=2)
     assert shards.ask(2, "FLUSHALL") == [b"OK"]
     assert_arrives(shards, b"old")
 
 
-def flushall_spares_released_slots() -> None:
+def test_flushall_spares_released_slots() -> None:
     shards, _ = released()
     assert str(shards.ask(1, "FLUSHALL")[0]).startswith("TRYAGAIN")
     assert_arrives(shards, b"old")
 
 
-def a_copy_does_not_begin_on_the_rows_of_an_earlier_one() -> None:
+def test_a_copy_does_not_begin_on_the_rows_of_an_earlier_one() -> None:
     shards, gate = moving(pieces_count=2)
     shards.ask(1, "DEL " + " ".join(KEYS))
     with pytest.MonkeyPatch.context() as patch:
@@ -445,7 +414,7 @@ def a_copy_does_not_begin_on_the_rows_of_an_earlier_one() -> None:
     assert_arrives(shards, None)
 
 
-def the_source_keeps_released_rows_until_the_target_has_them() -> None:
+def test_the_source_keeps_released_rows_until_the_target_has_them() -> None:
     shards, _ = released()
     shards.run(100)
     submit(shards, 2, Drop(outgoing(shards)))
@@ -453,10 +422,10 @@ def the_source_keeps_released_rows_until_the_target_has_them() -> None:
     assert_arrives(shards, b"old")
 
 
-# -- what the model omits ---------------------------------------------------------------------------
+# -- versions, expiry and caches --------------------------------------------------------------------
 
 
-def versions_and_ids_continue_above_those_of_the_source() -> None:
+def test_versions_and_ids_continue_above_those_of_the_source() -> None:
     shards = Shards(nodes_count=1)
     for _ in range(40):
         shards.ask(1, "INCR {t}0")
@@ -466,7 +435,7 @@ def versions_and_ids_continue_above_those_of_the_source() -> None:
     assert shards.leader(2).server.keyspace.record_of(b"{t}0").version > version
 
 
-def an_expired_key_does_not_come_back_at_a_target_with_a_late_clock() -> None:
+def test_an_expired_key_does_not_come_back_at_a_target_with_a_late_clock() -> None:
     shards = Shards(nodes_count=1)
     shards[1][1].clock.wall_offset_ms += 1500
     shards.run(10)
@@ -480,7 +449,7 @@ def an_expired_key_does_not_come_back_at_a_target_with_a_late_clock() -> None:
     assert shards.leader(2).executor.log_time_ms >= expires_ms
 
 
-def the_source_finishes_after_the_slots_have_arrived_by_log_time() -> None:
+def test_the_source_finishes_after_the_slots_have_arrived_by_log_time() -> None:
     shards, gate = released()
     shards[2][1].clock.wall_offset_ms += 1500
     gate.let_pass()
@@ -488,7 +457,7 @@ def the_source_finishes_after_the_slots_have_arrived_by_log_time() -> None:
     assert shards.leader(1).executor.log_time_ms > shards.leader(2).executor.log_time_ms
 
 
-def a_leader_that_has_not_raised_its_time_does_not_finish() -> None:
+def test_a_leader_that_has_not_raised_its_time_does_not_finish() -> None:
     """A deposed leader forwards the step to its successor."""
     shards, _ = released()
     submit(shards, 1, Finish(outgoing(shards), shards.leader(1).group.now_ms() + 1500))
@@ -496,7 +465,7 @@ def a_leader_that_has_not_raised_its_time_does_not_finish() -> None:
     assert shards.table(1).outgoing is not None
 
 
-def a_target_with_a_wrong_clock_expires_no_keys_of_the_source() -> None:
+def test_a_target_with_a_wrong_clock_expires_no_keys_of_the_source() -> None:
     shards, gate = released()
     shards.ask(1, "SET {u}0 old EX 600")
     shards[2][1].clock.wall_offset_ms += 3_600_000
@@ -505,7 +474,7 @@ def a_target_with_a_wrong_clock_expires_no_keys_of_the_source() -> None:
     assert shards.ask(1, "GET {u}0") == [b"old"]
 
 
-def a_copied_key_does_not_expire_before_its_slot_has_arrived() -> None:
+def test_a_copied_key_does_not_expire_before_its_slot_has_arrived() -> None:
     shards = Shards(nodes_count=1)
     shards[2][1].clock.wall_offset_ms += 1500
     shards.ask(1, set_all("old"), *(f"PEXPIRE {key} 1000" for key in KEYS))
@@ -519,7 +488,7 @@ def a_copied_key_does_not_expire_before_its_slot_has_arrived() -> None:
     assert shards.ask(2, "DBSIZE") == [0]
 
 
-def a_copied_key_is_not_evicted() -> None:
+def test_a_copied_key_is_not_evicted() -> None:
     shards = Shards(nodes_count=1, maxmemory=3000, maxmemory_policy="allkeys-random")
     shards.move("u", 1, 2)
     shards.ask(1, set_all("old"))
@@ -532,7 +501,7 @@ def a_copied_key_is_not_evicted() -> None:
     assert_arrives(shards, b"old")
 
 
-def the_target_frees_no_pages_of_an_incomplete_copy() -> None:
+def test_the_target_frees_no_pages_of_an_incomplete_copy() -> None:
     shards = Shards(nodes_count=1)
     shards.ask(1, "SETRANGE {t}long 0 " + "x" * 100_000)
     gate = Gate(shards, 1)
@@ -548,7 +517,7 @@ def the_target_frees_no_pages_of_an_incomplete_copy() -> None:
     assert len(shards[2][1].rows.rows) < 10
 
 
-def a_cached_absence_does_not_outlast_the_arrival_of_the_key() -> None:
+def test_a_cached_absence_does_not_outlast_the_arrival_of_the_key() -> None:
     shards = Shards(nodes_count=1)
     assert values_at(shards, 1) == {None}
     shards.move("t", 1, 2)
@@ -557,14 +526,14 @@ def a_cached_absence_does_not_outlast_the_arrival_of_the_key() -> None:
     assert values_at(shards, 1) == {b"new"}
 
 
-def listings_omit_keys_that_arrive_or_have_left() -> None:
+def test_listings_omit_keys_that_arrive_or_have_left() -> None:
     shards, _ = released()
     for number in (1, 2):
         listings = "KEYS *", "SCAN 0", "RANDOMKEY", f"CLUSTER COUNTKEYSINSLOT {slot_of(b't')}"
         assert shards.ask(number, *listings) == [[], [b"0", []], None, 0]
 
 
-def a_release_breaks_a_watch_even_if_the_slot_returns() -> None:
+def test_a_release_breaks_a_watch_even_if_the_slot_returns() -> None:
     shards = Shards(nodes_count=1)
     client = shards.leader(1).connect()
     client.ask("WATCH {t}0")
@@ -572,197 +541,3 @@ def a_release_breaks_a_watch_even_if_the_slot_returns() -> None:
     shards.ask(2, "SET {t}0 1", "DEL {t}0")
     shards.move("t", 2, 1)
     assert client.ask("MULTI", "GET {t}0", "EXEC")[-1] is None
-
-
-# -- the broken variants ----------------------------------------------------------------------------
-
-
-def _send_newest_rows(advance: Callable[[Mover], None], source: Mover) -> None:
-    executor = source._executor
-    with pytest.MonkeyPatch.context() as patch:
-        if source._group.is_serving:
-            patch.setattr(executor.keyspace, "rows", executor._open_newest().rows)
-        advance(source)
-
-
-def _trust_newest_release(advance: Callable[[Mover], None], source: Mover) -> None:
-    executor = source._executor
-    stored = source._map.own_table
-    newest = read_table(executor._open_newest()) if source._group.is_serving else None
-    with pytest.MonkeyPatch.context() as patch:
-        if stored and stored.outgoing and newest and newest.outgoing:
-            index = min(newest.outgoing.release_index, executor.keyspace.index)
-            outgoing = replace(newest.outgoing, release_index=index)
-            patch.setattr(source._map, "own_table", replace(stored, outgoing=outgoing))
-        advance(source)
-
-
-def _confirm_before_storing(
-    on_transfer: Callable[..., None], target: Receiver, transfer: Transfer, answer: OnAnswer
-) -> None:
-    on_transfer(target, transfer, answer)
-    if transfer.piece.is_last:
-        answer(Taken(handover.Receipt("done"), target._group.now_ms()))
-
-
-def _serve_after_release(release: Callable[..., None], keyspace: Keyspace, *args: object) -> None:
-    release(keyspace, *args)
-    keyspace.ownership = Ownership(ALL_SLOTS, 0)
-
-
-def _omit_deletions(make_piece: Callable[..., Piece | None], *args: object) -> Piece | None:
-    piece = make_piece(*args)
-    return piece and replace(piece, rows={key: row for key, row in piece.rows.items() if row})
-
-
-def _omit_time(make_piece: Callable[..., Piece | None], *args: object) -> Piece | None:
-    piece = make_piece(*args)
-    return piece and replace(piece, time_ms=0)
-
-
-_NO_LEASE_CHECK = wrapped(
-    Group, "has_lease", lambda real, group, now_ns: group.is_leader or real(group, now_ns)
-)
-_NO_READ_CHECK = returning(ReadRunner, "_shard_refusal", None)
-_NO_WRITE_CHECK = returning(checks.Checks, "refusal", None)
-
-VARIANTS: list[tuple[Scenario, BrokenRule]] = [
-    (rows_of_a_lost_entry_are_not_sent, wrapped(Mover, "advance", _send_newest_rows)),
-    (a_lost_release_does_not_count, wrapped(Mover, "advance", _trust_newest_release)),
-    (a_lost_last_piece_is_sent_again, wrapped(Receiver, "on_transfer", _confirm_before_storing)),
-    (a_write_behind_the_release_is_redirected, wrapped(handover, "release", _serve_after_release)),
-    (
-        writes_in_bulk_behind_the_release_are_redirected,
-        returning(checks.Checks, "allows_bulk", True),
-    ),
-    (
-        a_transaction_behind_the_release_is_redirected_as_a_whole,
-        returning(Runner, "_transaction_refusal", None),
-    ),
-    (once_behind_the_release_leaves_no_record, _NO_WRITE_CHECK),
-    (
-        a_script_can_not_write_to_a_released_slot,
-        returning(ScriptRunner, "_refusal", None),
-    ),
-    (
-        a_script_can_not_sort_by_the_keys_of_other_slots,
-        edited(checks.shard_refusal, "spec.cluster_refusal is not None", "False"),
-    ),
-    (a_script_can_not_rename_across_slots, edited(checks.shard_refusal, "len(slots) > 1", "False")),
-    (the_guard_of_a_key_that_has_left_fails, edited(Transaction.refusal, "if has_left or", "if")),
-    (
-        the_target_reads_nothing_before_the_last_piece_is_stored,
-        edited(Executor.read_refusal, "self.keyspace.ownership", "(self._newest or self.keyspace).ownership"),
-    ),
-    (a_read_checks_the_owner_after_its_wait, _NO_READ_CHECK),
-    (a_read_in_bulk_checks_the_owner_after_its_wait, returning(Ownership, "serves", True)),
-    (watch_checks_the_owner_after_its_wait, _NO_READ_CHECK),
-    (a_deposed_leader_does_not_read_a_slot_that_has_left, _NO_LEASE_CHECK),
-    (a_new_leader_reads_only_after_it_has_applied_the_release, _NO_LEASE_CHECK),
-    (
-        a_released_move_can_not_be_cancelled,
-        edited(handover.cancel, "if table.outgoing.is_released", "if False"),
-    ),
-    (the_pieces_of_a_finished_move_are_ignored, returning(handover, "is_done", False)),
-    (
-        the_pieces_of_a_finished_move_are_ignored,
-        edited(handover.finish, "with_claim(move,", "with_claim(replace(move, epoch=0),"),
-    ),
-    (
-        a_move_after_a_cancelled_one_has_a_higher_epoch,
-        edited(handover.start, "table.with_claim(move, table.shard)", "table"),
-    ),
-    (
-        the_end_of_an_earlier_move_does_not_end_this_one,
-        edited(handover.finish, "table.outgoing.move == move", "True"),
-    ),
-    (
-        an_empty_slot_that_returns_before_its_move_is_finished_keeps_its_epoch,
-        wrapped(
-            handover,
-            "_is_busy",
-            lambda real, keyspace, table, move: real(keyspace, replace(table, outgoing=None), move),
-        ),
-    ),
-    (
-        a_repeated_piece_does_not_bring_old_rows_back,
-        edited(handover.take_piece, "piece.start != position", "False"),
-    ),
-    (
-        a_node_that_lags_behind_the_position_makes_no_piece,
-        edited(pieces.make_piece, "> stored.index:", "< 0:"),
-    ),
-    (deletions_follow_the_copied_rows, wrapped(mover, "make_piece", _omit_deletions)),
-    (
-        all_changes_arrive_before_the_target_serves,
-        replaced(pieces, "is_complete", lambda position, *_: position.cursor == pieces.SCANNED),
-    ),
-    (
-        writes_in_the_entry_of_the_release_arrive,
-        edited(handover.release, "keyspace.index", "keyspace.index - 1"),
-    ),
-    (
-        a_released_move_needs_no_later_entry,
-        replaced(pieces, "_last_index", lambda stored, _outgoing: stored.index),
-    ),
-    (edits_of_long_rows_follow_the_copied_rows, edited(pieces._changed_keys, "in changes.splices", "in ()")),
-    (
-        the_copy_begins_again_if_the_log_was_trimmed,
-        edited(pieces.make_piece, "return Piece(move, start, None)", "index = stored.index"),
-    ),
-    (flushall_at_the_source_reaches_the_copy, edited(pieces._changed_keys, "changes.has_cleared", "False")),
-    (
-        flushall_at_the_target_makes_the_copy_begin_again,
-        edited(handover.flush_shard, "table.incoming is not None", "False"),
-    ),
-    (flushall_spares_released_slots, edited(handover.flush_shard, "table.outgoing.is_released", "False")),
-    (a_copy_does_not_begin_on_the_rows_of_an_earlier_one, returning(handover, "has_rows", False)),
-    (
-        the_source_keeps_released_rows_until_the_target_has_them,
-        wrapped(
-            purge, "abandoned_slots", lambda real, table, owned: real(replace(table, outgoing=None), owned)
-        ),
-    ),
-    (
-        versions_and_ids_continue_above_those_of_the_source,
-        wrapped(Keyspace, "continue_after", lambda real, keyspace, _version: real(keyspace, 0)),
-    ),
-    (
-        an_expired_key_does_not_come_back_at_a_target_with_a_late_clock,
-        wrapped(mover, "make_piece", _omit_time),
-    ),
-    (
-        the_source_finishes_after_the_slots_have_arrived_by_log_time,
-        replaced(mover, "_RAISE_MS_MAX", 0),
-    ),
-    (
-        a_leader_that_has_not_raised_its_time_does_not_finish,
-        edited(handover.finish, "keyspace.now_ms <= arrived_ms", "False"),
-    ),
-    (a_target_with_a_wrong_clock_expires_no_keys_of_the_source, replaced(mover, "_RAISE_MS_MAX", 1 << 60)),
-    (
-        a_copied_key_does_not_expire_before_its_slot_has_arrived,
-        edited(Expiries.due, "if ownership and", "if False and"),
-    ),
-    (a_copied_key_is_not_evicted, returning(Eviction, "_is_hidden", False)),
-    (
-        the_target_frees_no_pages_of_an_incomplete_copy,
-        edited(LazyFreeQueue._scan, "self._ownership is None", "True"),
-    ),
-    (
-        a_cached_absence_does_not_outlast_the_arrival_of_the_key,
-        edited(Keyspace.put_row, "self.cache.drop_rows((row_key,))", "pass"),
-    ),
-    (
-        listings_omit_keys_that_arrive_or_have_left,
-        edited(KeyScans._keys_in, "ownership is not None", "False"),
-    ),
-    (a_release_breaks_a_watch_even_if_the_slot_returns, returning(KeyListeners, "notify_moved", None)),
-]
-
-
-@pytest.mark.parametrize(
-    ("scenario", "broken_rule"), VARIANTS, ids=[scenario.__name__ for scenario, _ in VARIANTS]
-)
-def test_scenario_holds_and_catches_its_broken_rule(scenario: Scenario, broken_rule: BrokenRule) -> None:
-    assert_catches(scenario, broken_rule, NEVER_STOPS)

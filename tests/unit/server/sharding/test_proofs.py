@@ -1,4 +1,4 @@
-"""Outdated and replaced shards stop, and sound ones never do. Each scenario catches a broken rule."""
+"""Outdated and replaced shards stop, and sound ones never do."""
 
 from __future__ import annotations
 
@@ -13,19 +13,10 @@ from raftkv.server.core.checks import needs_repair
 from raftkv.server.core.keyspace.ownership import ALL_SLOTS, minus
 from raftkv.server.sharding.commands.shard import cluster_view
 from raftkv.server.sharding.messages import AskReport
-from raftkv.server.sharding.reports import ReportExchange
-from raftkv.server.sharding.state import handover, pieces, proofs, repair
+from raftkv.server.sharding.state import pieces, proofs, repair
 from raftkv.server.sharding.state.handover import Examine
 from raftkv.server.sharding.state.repair import RepairRefused
 from raftkv.server.sharding.state.table import Move, SlotTable
-from tests.support.broken_rules import (
-    BrokenRule,
-    Scenario,
-    assert_catches,
-    edited,
-    replaced,
-    wrapped,
-)
 from tests.support.driven.cluster import Cluster
 from tests.support.driven.repairs import (
     FILL,
@@ -113,7 +104,7 @@ def with_duplicate() -> Shards:
 # -- shards that must stop ----------------------------------------------------------------------
 
 
-def a_source_from_before_a_move_stops_and_keeps_its_keys() -> None:
+def test_a_source_from_before_a_move_stops_and_keeps_its_keys() -> None:
     shards = filled()
     volumes = copy_volumes(shards, 1)
     shards.move("t", 1, 2)
@@ -133,7 +124,7 @@ def a_source_from_before_a_move_stops_and_keeps_its_keys() -> None:
     assert stops(shards) == ["replaced", None]
 
 
-def a_source_from_the_middle_of_a_move_stops() -> None:
+def test_a_source_from_the_middle_of_a_move_stops() -> None:
     """Both shards have the same epoch."""
     shards = filled()
     gate = Gate(shards, 1)
@@ -146,7 +137,7 @@ def a_source_from_the_middle_of_a_move_stops() -> None:
     assert_repair_gives_slot_to(shards, 2)
 
 
-def a_source_that_has_forgotten_its_open_move_stops() -> None:
+def test_a_source_that_has_forgotten_its_open_move_stops() -> None:
     shards = filled()
     volumes = copy_volumes(shards, 1)
     gate = Gate(shards, 1)
@@ -160,7 +151,7 @@ def a_source_that_has_forgotten_its_open_move_stops() -> None:
     assert_repair_gives_slot_to(shards, 1)
 
 
-def a_target_from_before_a_move_stops() -> None:
+def test_a_target_from_before_a_move_stops() -> None:
     """No shard serves the slot, and only a repair can change that."""
     shards = filled()
     volumes = copy_volumes(shards, 2)
@@ -171,7 +162,7 @@ def a_target_from_before_a_move_stops() -> None:
     assert_repair_gives_slot_to(shards, 2)
 
 
-def a_shard_1_from_before_the_second_shard_stops() -> None:
+def test_a_shard_1_from_before_the_second_shard_stops() -> None:
     shards = Shards(nodes_count=1, is_initialized=False)
     shards.ask(1, "RAFT SHARD INIT")
     volumes = copy_volumes(shards, 1)
@@ -182,7 +173,7 @@ def a_shard_1_from_before_the_second_shard_stops() -> None:
     assert_repair_gives_slot_to(shards, 2)
 
 
-def a_shard_1_from_before_a_repair_stops() -> None:
+def test_a_shard_1_from_before_a_repair_stops() -> None:
     shards = filled()
     volumes = copy_volumes(shards, 1)
     restore(shards, 2, back_up(shards, 2))
@@ -194,7 +185,7 @@ def a_shard_1_from_before_a_repair_stops() -> None:
     assert_repair_gives_slot_to(shards, 2)
 
 
-def a_third_shard_passes_the_proof_on() -> None:
+def test_a_third_shard_passes_the_proof_on() -> None:
     shards = filled(3)
     volumes = copy_volumes(shards, 1)
     shards.move("t", 1, 2)
@@ -204,7 +195,7 @@ def a_third_shard_passes_the_proof_on() -> None:
     assert stops(shards) == ["outdated", None, None]
 
 
-def a_slot_that_was_given_away_twice_gets_one_owner() -> None:
+def test_a_slot_that_was_given_away_twice_gets_one_owner() -> None:
     shards = filled(3)
     volumes = copy_volumes(shards, 1)
     shards[3][1].shard_links.is_cut = True
@@ -224,7 +215,7 @@ def a_slot_that_was_given_away_twice_gets_one_owner() -> None:
     ] * 3
 
 
-def the_old_nodes_of_a_restored_shard_stop() -> None:
+def test_the_old_nodes_of_a_restored_shard_stop() -> None:
     for number in (1, 2):
         shards = filled()
         old = restore(shards, number, back_up(shards, number))
@@ -233,7 +224,7 @@ def the_old_nodes_of_a_restored_shard_stop() -> None:
         assert stops(shards) == [None, None, "replaced"]
 
 
-def a_second_shard_1_stops() -> None:
+def test_a_second_shard_1_stops() -> None:
     shards = with_duplicate()
     assert shards.ask(1, "SET {t}0 second", "SET other kept") == [b"OK"] * 2
     shards.heal()
@@ -249,7 +240,7 @@ def a_second_shard_1_stops() -> None:
 # -- shards that must not -----------------------------------------------------------------------
 
 
-def a_lagging_follower_stops_nothing() -> None:
+def test_a_lagging_follower_stops_nothing() -> None:
     shards = Shards()
     follower = shards[1][3]
     follower.is_stopped = True
@@ -261,7 +252,7 @@ def a_lagging_follower_stops_nothing() -> None:
     assert stops(shards) == [None, None]
 
 
-def no_earlier_table_stops_a_shard() -> None:
+def test_no_earlier_table_stops_a_shard() -> None:
     """The old shard 2 has begun a move, so it has a higher epoch than its successor."""
     shards = filled(3)
     tables = set()
@@ -289,7 +280,7 @@ def no_earlier_table_stops_a_shard() -> None:
     assert owners(shards) == [2]
 
 
-def a_copy_and_its_original_do_not_stop_each_other() -> None:
+def test_a_copy_and_its_original_do_not_stop_each_other() -> None:
     shards = filled()
     originals = [restore(shards, number, back_up(shards, number)) for number in (1, 2)]
     take_steps(shards)
@@ -302,7 +293,7 @@ def a_copy_and_its_original_do_not_stop_each_other() -> None:
     assert stops(shards) == [None] * 4
 
 
-def a_shard_1_that_has_stayed_alone_for_a_day_is_established() -> None:
+def test_a_shard_1_that_has_stayed_alone_for_a_day_is_established() -> None:
     shards = with_duplicate()
     shards[1][1].clock.advance(proofs.NEW_MS)
     shards.run(3000)
@@ -310,7 +301,7 @@ def a_shard_1_that_has_stayed_alone_for_a_day_is_established() -> None:
     assert stops(shards) == [None, None]
 
 
-def a_new_cluster_at_one_address_of_a_living_shard_1_goes_on() -> None:
+def test_a_new_cluster_at_one_address_of_a_living_shard_1_goes_on() -> None:
     """That shard 1 has no leader, so the other shard tries all its addresses."""
     shards = Shards()
     shards[1][1].is_stopped = shards[1][2].is_stopped = True
@@ -321,57 +312,6 @@ def a_new_cluster_at_one_address_of_a_living_shard_1_goes_on() -> None:
     shards.run(10_000)
     assert foreign[1][1].server.shards._reports.expected_first_id
     assert stops(foreign) == [None]
-
-
-_FIND = proofs.find_proof
-_COMPARE = proofs._first_outdated_slot
-
-VARIANTS: list[tuple[Scenario, BrokenRule]] = [
-    (
-        a_source_from_before_a_move_stops_and_keeps_its_keys,
-        wrapped(
-            handover,
-            "examine",
-            lambda real, keyspace, table, step: real(keyspace, table, replace(step, id_suffix=b"")),
-        ),
-    ),
-    (
-        a_source_from_the_middle_of_a_move_stops,
-        edited(_COMPARE, "is_later or is_rival", "theirs.epoch > ours.epoch"),
-    ),
-    (a_source_that_has_forgotten_its_open_move_stops, edited(_FIND, "witness.incoming", "None")),
-    (a_target_from_before_a_move_stops, edited(_COMPARE, "theirs.owner == own.shard", "False")),
-    (a_shard_1_from_before_the_second_shard_stops, edited(ReportExchange._ask, "self._witness()", "None")),
-    (a_shard_1_from_before_a_repair_stops, edited(_FIND, "id_here in missed", "False")),
-    (a_third_shard_passes_the_proof_on, edited(_FIND, "not is_listed_there and not", "True or not")),
-    (a_slot_that_was_given_away_twice_gets_one_owner, edited(_COMPARE, "is_later or is_rival", "is_later")),
-    (the_old_nodes_of_a_restored_shard_stop, edited(_FIND, "own.cluster_id in missed", "False")),
-    (a_second_shard_1_stops, replaced(handover, "NEW_MS", 0)),
-    (
-        a_lagging_follower_stops_nothing,
-        edited(
-            handover.examine, "step.proof_in(keyspace, table, keyspace.now_ms)", "Proof('outdated', 'lags')"
-        ),
-    ),
-    (no_earlier_table_stops_a_shard, edited(_FIND, "own.cluster_id in missed", "True")),
-    (
-        a_copy_and_its_original_do_not_stop_each_other,
-        edited(repair._replacements, "not each.is_restored", "True"),
-    ),
-    (a_copy_and_its_original_do_not_stop_each_other, edited(handover._register, ", new_until_ms=0", "")),
-    (a_shard_1_that_has_stayed_alone_for_a_day_is_established, edited(_FIND, "now_ms < own", "0 < own")),
-    (
-        a_new_cluster_at_one_address_of_a_living_shard_1_goes_on,
-        edited(ReportExchange._ask, "absences_count", "failures_count"),
-    ),
-]
-
-
-@pytest.mark.parametrize(
-    ("scenario", "broken_rule"), VARIANTS, ids=[scenario.__name__ for scenario, _ in VARIANTS]
-)
-def test_scenario_holds_and_catches_its_broken_rule(scenario: Scenario, broken_rule: BrokenRule) -> None:
-    assert_catches(scenario, broken_rule)
 
 
 def test_all_nodes_of_a_stopped_shard_tell_their_clients_and_work_again_after_the_repair() -> None:

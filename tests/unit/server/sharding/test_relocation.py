@@ -1,7 +1,4 @@
-"""A cluster with renamed collections becomes shard 1. No move may separate a key from its pages.
-
-Each scenario passes as it is, and fails once the real code is changed to break its rule.
-"""
+"""A cluster with renamed collections becomes shard 1. No move may separate a key from its pages."""
 
 from __future__ import annotations
 
@@ -14,16 +11,8 @@ from raftkv.engine.storage.space import Room
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.server.check.rows import check_rows
 from raftkv.server.core.keyspace import layout
-from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.sharding.state import handover, relocation
 from raftkv.server.sharding.state.relocation import Relocation, read_relocation
-from raftkv.server.sharding.state.storage import StoredShard
-from tests.support.broken_rules import (
-    BrokenRule,
-    Scenario,
-    edited,
-    returning,
-)
 from tests.support.driven.cluster import Cluster, single_node
 from tests.support.driven.shards import Shards, texts
 
@@ -100,7 +89,7 @@ class Twins:
             assert shards.ask(1 if shards.owns(1, "t") else 2, *reads) == self._twin.ask(*reads)
 
 
-def every_type_is_copied_while_it_changes() -> None:
+def test_every_type_is_copied_while_it_changes() -> None:
     twins = Twins(*TYPES)
     twins.init()
     step = 0
@@ -113,13 +102,13 @@ def every_type_is_copied_while_it_changes() -> None:
     twins.assert_moves()
 
 
-def the_pages_follow_a_key_that_leaves_first() -> None:
+def test_the_pages_follow_a_key_that_leaves_first() -> None:
     twins = Twins("string", "list")
     twins.init()
     twins.assert_moves("t", "old")
 
 
-def no_move_begins_before_the_end() -> None:
+def test_no_move_begins_before_the_end() -> None:
     twins = Twins("hash")
     twins.write(MANY_KEYS)
     twins.shards.init()
@@ -127,7 +116,7 @@ def no_move_begins_before_the_end() -> None:
     assert "still preparing" in str(twins.shards.ask(1, "RAFT SHARD MOVE 2 0 16383"))
 
 
-def a_stray_that_is_renamed_behind_the_scan_is_found() -> None:
+def test_a_stray_that_is_renamed_behind_the_scan_is_found() -> None:
     twins = Twins("hash", "list")
     twins.run_into_the_copy()
     names = sorted((f"{{t}}name{n}".encode() for n in range(100)), key=lambda key: layout.key_row(0, key))
@@ -137,7 +126,7 @@ def a_stray_that_is_renamed_behind_the_scan_is_found() -> None:
     twins.assert_moves()
 
 
-def the_copy_of_a_deleted_collection_is_deleted() -> None:
+def test_the_copy_of_a_deleted_collection_is_deleted() -> None:
     for request in ("DEL {t}0", "LTRIM {t}0 0 1", "SET {t}0 1", "FLUSHALL"):
         twins = Twins("list")
         twins.run_into_the_copy()
@@ -145,7 +134,7 @@ def the_copy_of_a_deleted_collection_is_deleted() -> None:
         twins.assert_moves("t")
 
 
-def the_copied_long_rows_of_a_deleted_key_are_deleted() -> None:
+def test_the_copied_long_rows_of_a_deleted_key_are_deleted() -> None:
     twins = Twins("long fields")
     twins.init()
     twins.shards.run_until(lambda: twins.state is not None and twins.state.copied_pages_count > 0)
@@ -153,7 +142,7 @@ def the_copied_long_rows_of_a_deleted_key_are_deleted() -> None:
     twins.assert_moves("t")
 
 
-def a_new_leader_continues_the_copy() -> None:
+def test_a_new_leader_continues_the_copy() -> None:
     twins = Twins("hash", nodes_count=3)
     twins.run_into_the_copy()
     first = twins.shards[1]
@@ -162,37 +151,6 @@ def a_new_leader_continues_the_copy() -> None:
     twins.write("HSET {t}0 " + " ".join(f"{each} 2" for each in _MANY[::100]))
     assert twins.state is not None
     twins.assert_moves()
-
-
-VARIANTS: list[tuple[Scenario, BrokenRule]] = [
-    (every_type_is_copied_while_it_changes, edited(Keyspace.put_page, "self.mirror is not None", "False")),
-    (the_pages_follow_a_key_that_leaves_first, returning(handover, "begin_relocation", None)),
-    (no_move_begins_before_the_end, returning(handover, "read_relocation", None)),
-    (a_stray_that_is_renamed_behind_the_scan_is_found, returning(StoredShard, "note_renamed", None)),
-    (the_copy_of_a_deleted_collection_is_deleted, returning(relocation._Step, "_delete_pages", True)),
-    (
-        the_copied_long_rows_of_a_deleted_key_are_deleted,
-        edited(relocation._Step.begin_with, "-_NUMBER_MAX", "0"),
-    ),
-    (
-        a_new_leader_continues_the_copy,
-        edited(
-            relocation._Step._copy_pages,
-            "old_prefix, state.next_number,",
-            "old_prefix, state.next_number + 1,",
-        ),
-    ),
-]
-
-
-@pytest.mark.parametrize(("scenario", "broken_rule"), VARIANTS, ids=[each.__name__ for each, _ in VARIANTS])
-def test_scenario_holds_and_catches_its_broken_rule(
-    scenario: Scenario, broken_rule: BrokenRule, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    scenario()
-    broken_rule(monkeypatch)
-    with pytest.raises(AssertionError):
-        scenario()
 
 
 def test_database_0_may_be_any_physical_one_and_the_others_keep_their_pages() -> None:

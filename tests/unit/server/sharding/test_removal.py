@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from raftkv.server.core.keyspace.slots import slot_of
-from raftkv.server.sharding import shards as shards_module
 from raftkv.server.sharding.messages import AskReport
-from raftkv.server.sharding.state import handover, removal
-from raftkv.server.sharding.state.table import ShardList, SlotTable
+from raftkv.server.sharding.state import handover
 from tests.support.driven.cluster import Cluster
 from tests.support.driven.shards import Gate, Shards
 
@@ -116,7 +112,7 @@ def test_the_list_takes_no_shard_beyond_the_limit(
     assert shards.ask(1, "GET t") == [f"MOVED {SLOT} 127.0.0.1:7301"]
 
 
-def a_move_races_with_the_removal() -> None:
+def test_a_shard_is_not_removed_while_it_has_or_can_get_slots() -> None:
     """Shard 2 has not heard of the removal, and sends a slot to the shard."""
     shards = Shards(3, nodes_count=1)
     shards.ask(1, "SET t 1")
@@ -136,29 +132,3 @@ def a_move_races_with_the_removal() -> None:
     shards.run_until(lambda: shards.table(1).shard_list.removed)
     assert shards.ask(1, "GET t") == [b"1"]
     shards.assert_clean()
-
-
-def test_a_shard_is_not_removed_while_it_has_or_can_get_slots() -> None:
-    a_move_races_with_the_removal()
-
-
-#: Each changes what shard 1 takes a reported table to say.
-BROKEN_VARIANTS: dict[str, Callable[[SlotTable, SlotTable], SlotTable]] = {
-    "an older list counts": lambda first, table: replace(
-        table, shard_list=ShardList(first.shard_list.revision)
-    ),
-    "moves under way are ignored": lambda _first, table: replace(table, outgoing=None),
-    "only the claims of shard 1 count": lambda first, table: replace(table, claims=first.claims),
-}
-
-
-@pytest.mark.parametrize("name", BROKEN_VARIANTS)
-def test_a_broken_removal_is_caught(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
-    def broken(number: int, first: SlotTable, reported: list[SlotTable]) -> object:
-        return removal.claims_without(
-            number, first, [BROKEN_VARIANTS[name](first, each) for each in reported]
-        )
-
-    monkeypatch.setattr(shards_module, "claims_without", broken)
-    with pytest.raises(AssertionError, match=r"\{\} == "):
-        a_move_races_with_the_removal()

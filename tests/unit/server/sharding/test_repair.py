@@ -1,4 +1,4 @@
-"""The rules by which restored shards serve again. Each scenario fails once the real code breaks its rule."""
+"""The rules by which restored shards serve again."""
 
 from __future__ import annotations
 
@@ -7,22 +7,11 @@ from msgspec import json, structs
 
 from raftkv.cli.shard.repair import effects_of
 from raftkv.server.core.checks import needs_repair
-from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.keyspace.ownership import ALL_SLOTS, minus
-from raftkv.server.sharding.shards import Shards as NodeShards
-from raftkv.server.sharding.state import handover, pieces, repair
+from raftkv.server.sharding.state import pieces, repair
 from raftkv.server.sharding.state.handover import CopyList, Finish, Relayed
-from raftkv.server.sharding.state.map import SlotMap
 from raftkv.server.sharding.state.repair import RepairRefused, Survey
-from raftkv.server.sharding.state.table import RESTORED, SlotTable, newest_claims
-from tests.support.broken_rules import (
-    BrokenRule,
-    Scenario,
-    assert_catches,
-    edited,
-    replaced,
-    returning,
-)
+from raftkv.server.sharding.state.table import RESTORED
 from tests.support.driven.repairs import (
     FILL,
     ONLY_SLOT,
@@ -39,7 +28,7 @@ from tests.support.driven.repairs import (
     take_steps,
     values_at,
 )
-from tests.support.driven.shards import NEVER_STOPS, Gate, Shards, texts
+from tests.support.driven.shards import Gate, Shards, texts
 
 NEEDS_REPAIR = needs_repair(RESTORED)
 
@@ -49,10 +38,7 @@ def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pieces, "PIECE_BYTES", 350)
 
 
-# -- scenarios ----------------------------------------------------------------------------------
-
-
-def a_restored_shard_never_serves_a_slot_that_it_has_given_away() -> None:
+def test_a_restored_shard_never_serves_a_slot_that_it_has_given_away() -> None:
     shards = filled()
     shards.ask(1, "SET other kept")
     backup = back_up(shards, 1)
@@ -72,14 +58,14 @@ def a_restored_shard_never_serves_a_slot_that_it_has_given_away() -> None:
     shards.assert_clean()
 
 
-def a_copy_does_not_know_the_original_before_its_repair() -> None:
+def test_a_copy_does_not_know_the_original_before_its_repair() -> None:
     shards = filled()
     restore(shards, 2, back_up(shards, 2))
     assert b"7101" not in repr(shards.ask(2, "CLUSTER SLOTS", "CLUSTER NODES", "GET {t}0")).encode()
     assert shards.leader(2).shard_links.on_request is None
 
 
-def the_newer_of_two_backups_gets_a_slot_that_moved_between_them() -> None:
+def test_the_newer_of_two_backups_gets_a_slot_that_moved_between_them() -> None:
     shards = filled(3)
     backups = {1: back_up(shards, 1), 3: back_up(shards, 3)}
     shards.move("t", 1, 2)
@@ -93,7 +79,7 @@ def the_newer_of_two_backups_gets_a_slot_that_moved_between_them() -> None:
     shards.assert_clean()
 
 
-def a_backup_from_the_middle_of_a_move_does_not_take_the_slot_from_the_target() -> None:
+def test_a_backup_from_the_middle_of_a_move_does_not_take_the_slot_from_the_target() -> None:
     """Both backups name the same epoch."""
     shards = filled()
     gate = Gate(shards, 1)
@@ -111,7 +97,7 @@ def a_backup_from_the_middle_of_a_move_does_not_take_the_slot_from_the_target() 
     shards.assert_clean()
 
 
-def a_slot_that_arrived_after_the_backup_comes_back_without_its_incomplete_copy() -> None:
+def test_a_slot_that_arrived_after_the_backup_comes_back_without_its_incomplete_copy() -> None:
     shards = filled()
     gate = Gate(shards, 1)
     shards.start_move("t", 1, 2)
@@ -126,7 +112,7 @@ def a_slot_that_arrived_after_the_backup_comes_back_without_its_incomplete_copy(
     shards.assert_clean()
 
 
-def a_released_move_to_a_restored_shard_begins_again() -> None:
+def test_a_released_move_to_a_restored_shard_begins_again() -> None:
     shards = filled()
     backup = back_up(shards, 2)
     gate = Gate(shards, 1)
@@ -139,7 +125,7 @@ def a_released_move_to_a_restored_shard_begins_again() -> None:
     shards.assert_clean()
 
 
-def a_move_of_which_one_slot_was_passed_on_does_not_begin_again() -> None:
+def test_a_move_of_which_one_slot_was_passed_on_does_not_begin_again() -> None:
     shards = filled(3)
     backup = back_up(shards, 2)
     gate = Gate(shards, 1)
@@ -155,7 +141,7 @@ def a_move_of_which_one_slot_was_passed_on_does_not_begin_again() -> None:
     assert shards.leader(2).server.keyspace.ownership.ranges == ((SLOT + 1, SLOT + 2),)  # type: ignore[union-attr]
 
 
-def the_old_group_can_not_give_a_slot() -> None:
+def test_the_old_group_can_not_give_a_slot() -> None:
     """Its last piece has passed the receiver's check, and waits behind the fence."""
     shards = filled()
     backup = back_up(shards, 1)
@@ -170,7 +156,7 @@ def the_old_group_can_not_give_a_slot() -> None:
     assert owners(shards) == [1]
 
 
-def the_old_group_can_not_take_a_slot() -> None:
+def test_the_old_group_can_not_take_a_slot() -> None:
     shards = filled()
     backup = back_up(shards, 2)
     gate = Gate(shards, 1)
@@ -184,7 +170,7 @@ def the_old_group_can_not_take_a_slot() -> None:
     assert owners(shards) == [2]
 
 
-def a_copy_from_the_old_group_is_dropped() -> None:
+def test_a_copy_from_the_old_group_is_dropped() -> None:
     shards = filled()
     backup = back_up(shards, 1)
     gate = Gate(shards, 1)
@@ -195,7 +181,7 @@ def a_copy_from_the_old_group_is_dropped() -> None:
     assert shards.table(2).incoming is None
 
 
-def the_old_shard_1_does_not_get_back_into_the_map() -> None:
+def test_the_old_shard_1_does_not_get_back_into_the_map() -> None:
     shards = filled()
     old_list = shards.table(1).shard_list
     backup = back_up(shards, 1)
@@ -212,7 +198,7 @@ def the_old_shard_1_does_not_get_back_into_the_map() -> None:
     assert shards.ask(2, "GET {t}0") == [f"MOVED {SLOT} 127.0.0.1:8101"]
 
 
-def a_backup_from_before_an_earlier_restore_takes_no_slot() -> None:
+def test_a_backup_from_before_an_earlier_restore_takes_no_slot() -> None:
     shards = filled()
     early = [back_up(shards, 1), back_up(shards, 2)]
     shards.move("t", 1, 2)
@@ -227,7 +213,7 @@ def a_backup_from_before_an_earlier_restore_takes_no_slot() -> None:
     assert values_at(shards, 2) == {b"old"}
 
 
-def a_plan_from_before_another_restore_is_refused() -> None:
+def test_a_plan_from_before_another_restore_is_refused() -> None:
     shards = filled()
     backup = back_up(shards, 2)
     restore(shards, 1, back_up(shards, 1))
@@ -238,7 +224,7 @@ def a_plan_from_before_another_restore_is_refused() -> None:
     assert send(shards, 1, plan) == 0
 
 
-def an_empty_group_replaces_a_shard_without_a_backup() -> None:
+def test_an_empty_group_replaces_a_shard_without_a_backup() -> None:
     shards = filled()
     shards.move("t", 1, 2)
     restore(shards, 2, None)
@@ -249,7 +235,7 @@ def an_empty_group_replaces_a_shard_without_a_backup() -> None:
     shards.assert_clean()
 
 
-def an_empty_shard_1_gets_the_users_and_the_list_of_the_others() -> None:
+def test_an_empty_shard_1_gets_the_users_and_the_list_of_the_others() -> None:
     shards = filled(3)
     for _ in range(30):  # the new log will be shorter
         shards.ask(1, "INCR counter")
@@ -264,7 +250,7 @@ def an_empty_shard_1_gets_the_users_and_the_list_of_the_others() -> None:
     shards.assert_clean()
 
 
-def a_restored_shard_1_lists_no_removed_shard_again() -> None:
+def test_a_restored_shard_1_lists_no_removed_shard_again() -> None:
     shards = filled(3)
     backup = back_up(shards, 1)
     shards.ask(1, "RAFT SHARD REMOVE 3")
@@ -274,70 +260,6 @@ def a_restored_shard_1_lists_no_removed_shard_again() -> None:
     assert [each.number for each in repair.known_shards(surveys_of(shards)).shards] == [1, 2]
     take_steps(shards)
     assert shards.table(1).shard_list.removed == (3,)
-
-
-_RELAYS_ALL = edited(handover._on_step, "sender.cluster_id != step.cluster_id", "False")
-
-VARIANTS: list[tuple[Scenario, BrokenRule]] = [
-    (a_restored_shard_never_serves_a_slot_that_it_has_given_away, returning(SlotTable, "repair_reason", "")),
-    (
-        a_copy_does_not_know_the_original_before_its_repair,
-        edited(NodeShards._adopt_table, "None if self.is_restored else table", "table"),
-    ),
-    (
-        the_newer_of_two_backups_gets_a_slot_that_moved_between_them,
-        edited(repair.new_claims, "for each in restored.values()", "for each in list(restored.values())[:1]"),
-    ),
-    (
-        a_backup_from_the_middle_of_a_move_does_not_take_the_slot_from_the_target,
-        edited(newest_claims, "claim.rank", "(claim.epoch, not claim.has_arrived)"),
-    ),
-    (
-        a_slot_that_arrived_after_the_backup_comes_back_without_its_incomplete_copy,
-        edited(repair.fence, "replace(table, incoming=None)", "table"),
-    ),
-    (
-        a_released_move_to_a_restored_shard_begins_again,
-        edited(repair.new_claims, "claim.epoch - 1", "claim.epoch"),
-    ),
-    (
-        a_move_of_which_one_slot_was_passed_on_does_not_begin_again,
-        edited(repair._open_moves, "and had_arrived", "and False"),
-    ),
-    (the_old_group_can_not_give_a_slot, _RELAYS_ALL),
-    (the_old_group_can_not_take_a_slot, _RELAYS_ALL),
-    (a_copy_from_the_old_group_is_dropped, edited(handover.with_list, "table.incoming is not None", "False")),
-    (
-        the_old_shard_1_does_not_get_back_into_the_map,
-        replaced(handover, "is_successor", lambda new, old: new.revision > old.revision),
-    ),
-    (the_old_shard_1_does_not_get_back_into_the_map, returning(SlotMap, "_forget_others_than", None)),
-    (
-        a_backup_from_before_an_earlier_restore_takes_no_slot,
-        edited(repair.new_claims, "by_running.owner in running_numbers", "by_all.owner in running_numbers"),
-    ),
-    (
-        a_plan_from_before_another_restore_is_refused,
-        edited(repair.settle, "step.cluster_ids != _ids_in(table.shard_list)", "False"),
-    ),
-    (an_empty_group_replaces_a_shard_without_a_backup, edited(repair.fence, "step.is_restored", "False")),
-    (
-        an_empty_shard_1_gets_the_users_and_the_list_of_the_others,
-        edited(repair.settle, "step.shared is not None", "False"),
-    ),
-    (an_empty_shard_1_gets_the_users_and_the_list_of_the_others, returning(Keyspace, "continue_after", None)),
-    (
-        a_restored_shard_1_lists_no_removed_shard_again,
-        edited(repair.known_shards, "by_number.keys() - removed", "by_number"),
-    ),
-]
-
-
-@pytest.mark.parametrize(
-    ("scenario", "broken_rule"), VARIANTS, ids=[scenario.__name__ for scenario, _ in VARIANTS]
-)
-def test_scenario_holds_and_catches_its_broken_rule(scenario: Scenario, broken_rule: BrokenRule) -> None:
-    assert_catches(scenario, broken_rule, NEVER_STOPS)
 
 
 def test_a_repair_needs_every_shard_that_any_list_has() -> None:

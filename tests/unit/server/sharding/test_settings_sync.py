@@ -1,4 +1,4 @@
-"""Users and cluster settings on all shards: what clients see, and fault scenarios with broken variants."""
+"""Users and cluster settings on all shards: what clients see, and fault scenarios."""
 
 from __future__ import annotations
 
@@ -9,27 +9,11 @@ import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from raftkv.server.core.acl import users
-from raftkv.server.core.clients.listener import Clients
-from raftkv.server.core.clients.lookup import Lookup
-from raftkv.server.core.clients.tasks import Task
 from raftkv.server.core.keyspace import layout
-from raftkv.server.sharding import receiver
 from raftkv.server.sharding.messages import AskCopy, Change
-from raftkv.server.sharding.settings_sync import SettingsSync
-from raftkv.server.sharding.state import shared
 from raftkv.server.sharding.state.repair import Fence
 from raftkv.server.sharding.state.shared import STORE_COPY, SharedCopy, make_copy
 from raftkv.server.sharding.state.table import ShardList, SharedVersion
-from tests.support.broken_rules import (
-    BrokenRule,
-    Scenario,
-    assert_catches,
-    edited,
-    replaced,
-    returning,
-    wrapped,
-)
 from tests.support.driven.cluster import Client, Cluster, Node
 from tests.support.driven.shards import Shards, texts
 
@@ -266,17 +250,17 @@ def test_a_group_with_its_own_users_does_not_become_a_shard(
     assert texts(node.ask("ACL USERS")) == [NEW_SHARD]
 
 
-# -- scenarios ----------------------------------------------------------------------------------
+# -- faults -------------------------------------------------------------------------------------
 
 
-def the_reply_waits_for_a_shard_that_elects_a_leader() -> None:
+def test_the_reply_waits_for_a_shard_that_elects_a_leader() -> None:
     shards = Shards()
     shards[2][1].is_stopped = True
     assert ask(shards, shards[1][2], "ACL SETUSER reader on") == [b"OK"]
     assert all(b"reader" in shards[2][node_id].server.users.by_name for node_id in (2, 3))
 
 
-def a_shard_that_was_cut_off_is_named_and_catches_up() -> None:
+def test_a_shard_that_was_cut_off_is_named_and_catches_up() -> None:
     shards = Shards(3, nodes_count=1, **QUICK)
     shards.ask(1, "ACL SETUSER old on", "CONFIG SET maxmemory 1gb")
     shards[3][1].shard_links.is_cut = True
@@ -286,7 +270,7 @@ def a_shard_that_was_cut_off_is_named_and_catches_up() -> None:
     assert (shards[3][1].server.users.by_name, shards[3][1].settings.config.maxmemory) == ({}, 0)
 
 
-def a_late_copy_does_not_replace_a_newer_one() -> None:
+def test_a_late_copy_does_not_replace_a_newer_one() -> None:
     shards = Shards(nodes_count=1, **QUICK)
     hold(shards[2], AskCopy)
     shards.ask(1, "ACL SETUSER reader on")
@@ -296,7 +280,7 @@ def a_late_copy_does_not_replace_a_newer_one() -> None:
     assert shards.ask(2, "ACL USERS") == [[b"default"]]
 
 
-def a_copy_of_another_shard_1_is_refused() -> None:
+def test_a_copy_of_another_shard_1_is_refused() -> None:
     shards = Shards(nodes_count=1)
     shards.ask(1, "ACL SETUSER reader on")
     hold(shards[2], AskCopy)
@@ -304,7 +288,7 @@ def a_copy_of_another_shard_1_is_refused() -> None:
     assert shards.ask(2, "ACL USERS") == [[b"default", b"reader"]]
 
 
-def a_copy_of_a_restored_shard_1_replaces_one_with_a_higher_number() -> None:
+def test_a_copy_of_a_restored_shard_1_replaces_one_with_a_higher_number() -> None:
     shards = Shards(nodes_count=1)
     backup = copy_of(shards[1][1])
     shards.ask(1, "ACL SETUSER reader on", "CONFIG SET maxmemory 1gb")
@@ -319,7 +303,7 @@ def a_copy_of_a_restored_shard_1_replaces_one_with_a_higher_number() -> None:
     assert (node.server.users.by_name, node.settings.config.maxmemory) == ({}, 0)
 
 
-def a_shard_that_lags_passes_no_change_of_a_client_with_an_old_password() -> None:
+def test_a_shard_that_lags_passes_no_change_of_a_client_with_an_old_password() -> None:
     shards = Shards(nodes_count=1, **QUICK)
     hold(shards[2], AskCopy)
     shards.ask(1, "CONFIG SET requirepass secret")
@@ -327,7 +311,7 @@ def a_shard_that_lags_passes_no_change_of_a_client_with_an_old_password() -> Non
     assert shards.ask(1, "AUTH secret") == [b"OK"]
 
 
-def a_change_behind_the_revocation_of_its_rights_is_refused() -> None:
+def test_a_change_behind_the_revocation_of_its_rights_is_refused() -> None:
     shards = Shards(nodes_count=1)
     shards.ask(1, "ACL SETUSER admin on nopass +@all")
     admin = shards[2][1].connect()
@@ -342,7 +326,7 @@ def a_change_behind_the_revocation_of_its_rights_is_refused() -> None:
     ]
 
 
-def a_removed_shard_passes_no_change() -> None:
+def test_a_removed_shard_passes_no_change() -> None:
     shards = Shards(nodes_count=1, **QUICK)
     shards.ask(1, "RAFT SHARD REMOVE 2")
     shards.run_until(lambda: shards.table(2).is_removed)
@@ -350,7 +334,7 @@ def a_removed_shard_passes_no_change() -> None:
     assert "shard 2 was removed" in str(shards.ask(2, "ACL DELUSER reader"))
 
 
-def a_change_is_repeated_while_shard_1_takes_no_writes() -> None:
+def test_a_change_is_repeated_while_shard_1_takes_no_writes() -> None:
     shards = Shards()
     hold(shards[2], Change)
     client = shards[2][1].connect()
@@ -364,7 +348,7 @@ def a_change_is_repeated_while_shard_1_takes_no_writes() -> None:
     assert replies_of(shards, client) == [b"OK"]
 
 
-def a_shard_that_lags_gets_no_slots() -> None:
+def test_a_shard_that_lags_gets_no_slots() -> None:
     shards = Shards(nodes_count=1, **QUICK)
     hold(shards[2], AskCopy)
     shards.ask(1, "ACL SETUSER reader on")
@@ -382,7 +366,7 @@ def locked_and_new() -> tuple[Shards, Node]:
     return shards, new[1]
 
 
-def a_new_shard_only_answers_probes() -> None:
+def test_a_new_shard_only_answers_probes() -> None:
     shards, new = locked_and_new()
     refused = (
         "ACL LIST",
@@ -400,7 +384,7 @@ def a_new_shard_only_answers_probes() -> None:
     assert new.server.unready_reason() == "waiting for the users of shard 1"
 
 
-def a_login_before_the_first_copy_does_not_count_afterwards() -> None:
+def test_a_login_before_the_first_copy_does_not_count_afterwards() -> None:
     shards, new = locked_and_new()
     early = new.connect()
     assert ask(shards, early, "PING") == [b"PONG"]
@@ -410,7 +394,7 @@ def a_login_before_the_first_copy_does_not_count_afterwards() -> None:
     assert ask(shards, new, "ACL WHOAMI", "AUTH secret") == [NO_LOGIN, b"OK"]
 
 
-def a_follower_that_lags_gives_a_new_shard_no_copy() -> None:
+def test_a_follower_that_lags_gives_a_new_shard_no_copy() -> None:
     shards = Shards(1)
     shards[1].isolate(3)
     shards.ask(1, "CONFIG SET requirepass secret")
@@ -419,7 +403,7 @@ def a_follower_that_lags_gives_a_new_shard_no_copy() -> None:
     assert not isinstance(answers[0], SharedCopy)
 
 
-def a_restored_shard_1_reuses_no_acl_version() -> None:
+def test_a_restored_shard_1_reuses_no_acl_version() -> None:
     shards = Shards(1, nodes_count=1)
     node = shards[1][1]
     shards.ask(1, "ACL SETUSER old on")
@@ -431,58 +415,3 @@ def a_restored_shard_1_reuses_no_acl_version() -> None:
     node.rows.rows[layout.USERS_SUMMARY_ROW] = backup
     shards.ask(1, "ACL SETUSER admin on +@all")
     assert node.server.users.by_name[b"admin"].acl_version != lost_version
-
-
-VARIANTS: list[tuple[Scenario, BrokenRule]] = [
-    (the_reply_waits_for_a_shard_that_elects_a_leader, returning(SettingsSync, "_lagging", [])),
-    (
-        a_shard_that_was_cut_off_is_named_and_catches_up,
-        edited(shared.replace_shared_rows, "before.keys() | ", ""),
-    ),
-    (a_shard_that_was_cut_off_is_named_and_catches_up, edited(Task.run_local, "lag or outcome", "outcome")),
-    (a_late_copy_does_not_replace_a_newer_one, returning(shared, "includes", False)),
-    (
-        a_copy_of_a_restored_shard_1_replaces_one_with_a_higher_number,
-        replaced(SharedVersion, "includes", lambda own, other: own.number >= other.number),
-    ),
-    (a_copy_of_another_shard_1_is_refused, edited(shared.take_copy, "!= copy.version.cluster_id", "is None")),
-    (
-        a_shard_that_lags_passes_no_change_of_a_client_with_an_old_password,
-        returning(SettingsSync, "_row_of", None),
-    ),
-    (
-        a_change_behind_the_revocation_of_its_rights_is_refused,
-        wrapped(
-            SettingsSync,
-            "on_change",
-            lambda real, sync, change, answer: real(sync, replace(change, context=0), answer),
-        ),
-    ),
-    (a_removed_shard_passes_no_change, edited(SettingsSync.on_change, "table.shard_list.removed", "()")),
-    (
-        a_change_is_repeated_while_shard_1_takes_no_writes,
-        edited(SettingsSync.on_change, "reply is NOT_TAKEN", "False"),
-    ),
-    (a_shard_that_lags_gets_no_slots, returning(receiver, "includes", True)),
-    (a_new_shard_only_answers_probes, edited(Lookup.update, "if self.predates_users:", "if False:")),
-    (
-        a_login_before_the_first_copy_does_not_count_afterwards,
-        edited(Clients.adopt_users, " or connection.client.predates_users", ""),
-    ),
-    (
-        a_follower_that_lags_gives_a_new_shard_no_copy,
-        wrapped(
-            SettingsSync,
-            "on_ask_copy",
-            lambda real, sync, request, answer: real(sync, replace(request, shard=1), answer),
-        ),
-    ),
-    (a_restored_shard_1_reuses_no_acl_version, edited(users._next_acl_version, "keyspace.now_ms", "0")),
-]
-
-
-@pytest.mark.parametrize(
-    ("scenario", "broken_rule"), VARIANTS, ids=[scenario.__name__ for scenario, _ in VARIANTS]
-)
-def test_scenario_holds_and_catches_its_broken_rule(scenario: Scenario, broken_rule: BrokenRule) -> None:
-    assert_catches(scenario, broken_rule)

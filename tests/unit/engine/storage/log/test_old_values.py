@@ -6,11 +6,7 @@ import shutil
 from contextlib import closing
 from pathlib import Path
 
-import pytest
-from rocksdict import Options
-
-from raftkv.engine.storage.log import store as log_store
-from raftkv.engine.storage.log.store import LogStore, log_options
+from raftkv.engine.storage.log.store import LogStore
 from raftkv.raft.types import COMMAND, Entry, HardState
 
 PLAIN = b"v" * 3000
@@ -49,13 +45,3 @@ def last_value_after_forgery(directory: Path) -> bytes:
 
 def test_a_value_cannot_forge_an_entry(tmp_path: Path) -> None:
     assert last_value_after_forgery(tmp_path) == REAL
-
-
-def test_a_broken_rule_that_recycles_files_is_caught(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def recycling_options() -> Options:
-        options = log_options()
-        options.set_recycle_log_file_num(2)
-        return options
-
-    monkeypatch.setattr(log_store, "log_options", recycling_options)
-    assert last_value_after_forgery(tmp_path) == b"forged"

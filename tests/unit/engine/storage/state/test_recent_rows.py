@@ -16,9 +16,10 @@ KEYS = [b"\x01%d" % number for number in range(8)]
 PAGE = bytes(1000)
 
 
-def change_rows(directory: Path, how: str) -> None:
+@pytest.mark.parametrize("how", ["puts", "range", "failed write", "snapshot"])
+def test_no_change_leaves_a_stale_row(tmp_path: Path, how: str) -> None:
     """Change long rows, and compare `get` with a scan, which always reads the database."""
-    with closing(KvStore(directory / "state", create=True)) as store:
+    with closing(KvStore(tmp_path / "state", create=True)) as store:
         store.write(dict.fromkeys(KEYS, PAGE), [], AppliedState(1, 1))
         assert store.get(KEYS[0]) is PAGE
         if how == "puts":
@@ -31,27 +32,10 @@ def change_rows(directory: Path, how: str) -> None:
             with pytest.raises(StorageFailure):
                 store.write({KEYS[0]: b"x" * 1000}, [], AppliedState(2, 1))
         else:
-            KvStore(directory / "snapshot", create=True).close()
-            store.switch_to(directory / "snapshot")()
+            KvStore(tmp_path / "snapshot", create=True).close()
+            store.switch_to(tmp_path / "snapshot")()
         stored = dict(store.scan(b"", None))
         assert list(map(store.get, KEYS)) == list(map(stored.get, KEYS)), "stale"
-
-
-@pytest.mark.parametrize("how", ["puts", "range", "failed write", "snapshot"])
-def test_no_change_leaves_a_stale_row(tmp_path: Path, how: str) -> None:
-    change_rows(tmp_path, how)
-
-
-@pytest.mark.parametrize("how", ["puts", "range", "snapshot"])
-def test_a_broken_rule_that_forgets_no_row_is_caught(
-    tmp_path: Path, how: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    if how == "puts":
-        monkeypatch.setattr(KvStore, "_update_recent", lambda store, _, rows: store._recent.update(rows))
-    else:
-        monkeypatch.setattr(KvStore, "_forget_recent", lambda _: None)
-    with pytest.raises(AssertionError, match=r"^stale"):
-        change_rows(tmp_path, how)
 
 
 def test_recent_rows_take_at_most_a_quarter_of_the_block_cache(tmp_path: Path) -> None:

@@ -7,8 +7,7 @@ from typing import Any
 import pytest
 
 from raftkv.server.core.commands.data.once import OTHER_COMMAND
-from raftkv.server.core.keyspace.keyspace import Keyspace
-from tests.support.driven.cluster import Cluster, single_node, three_nodes
+from tests.support.driven.cluster import single_node, three_nodes
 from tests.support.wire import error_prefix
 from tests.unit.server.core.clients.standalone import talk
 
@@ -195,8 +194,10 @@ def test_forged_record_cannot_answer_another_request(forged: bytes) -> None:
     assert (error_prefix(refusal), pong) == ("WRONGTYPE", b"PONG")
 
 
-def count_after_retry(cluster: Cluster, *, is_first_committed: bool) -> Any:
+@pytest.mark.parametrize("is_first_committed", [True, False])
+def test_retry_at_a_new_leader_counts_once(is_first_committed: bool) -> None:
     """Let a client lose its connection to a leader that is then cut off, and repeat its request."""
+    cluster = three_nodes()
     cluster.cut |= {(1, 3), (2, 1)} if is_first_committed else {(1, 2), (1, 3)}
     client = cluster[1].connect_standalone()
     client.send("ONCE a 60 INCR n")
@@ -207,25 +208,7 @@ def count_after_retry(cluster: Cluster, *, is_first_committed: bool) -> Any:
     cluster.run_until(lambda: cluster.leader not in (None, cluster[1]))
     cluster.run(100)
     assert talk(cluster[3], "EXISTS n") == [is_first_committed]
-    return talk(cluster[3], "ONCE a 60 INCR n", "GET n")
-
-
-@pytest.mark.parametrize("is_first_committed", [True, False])
-def test_retry_at_a_new_leader_counts_once(is_first_committed: bool) -> None:
-    assert count_after_retry(three_nodes(), is_first_committed=is_first_committed) == [1, b"1"]
-
-
-def test_retry_counts_twice_if_the_record_is_not_replicated(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The broken variant: the record is only in the leader's cache."""
-    set_string = Keyspace.set_string
-
-    def keep_to_itself(keyspace: Keyspace, key: bytes, *others: Any, **options: Any) -> None:
-        set_string(keyspace, key, *others, **options)
-        if key == b"a":
-            del keyspace.rows.puts[keyspace.record_of(key).row_key]
-
-    monkeypatch.setattr(Keyspace, "set_string", keep_to_itself)
-    assert count_after_retry(three_nodes(), is_first_committed=True) == [2, b"2"]
+    assert talk(cluster[3], "ONCE a 60 INCR n", "GET n") == [1, b"1"]
 
 
 def test_repeated_reply_waits_until_the_first_write_is_committed() -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.engine.group.forwarding import CANCELLATION, ForwardOutbox
 from raftkv.raft.types import Busy
 from tests.support.driven.cluster import Client, Cluster, Node, three_nodes
 
@@ -141,8 +140,8 @@ def test_an_unknown_outcome_closes_the_connection_after_the_earlier_replies() ->
     assert (client.take(), client.is_closed) == (b"", True)
 
 
-def give_up_a_write_with_another_behind_it() -> object:
-    """Return the values of both keys afterwards. The second write has a later deadline."""
+def test_a_write_behind_one_that_is_given_up_is_not_done() -> None:
+    """The second write has a later deadline."""
     cluster = three_nodes()
     client = cluster[2].connect_standalone()
     cluster.cut.add((2, 1))
@@ -155,21 +154,7 @@ def give_up_a_write_with_another_behind_it() -> object:
     other = cluster[2].connect_standalone()
     other.send("SET other 1", "MGET data flag")
     cluster.run(1000)
-    return other.replies()[1]
-
-
-def test_a_write_behind_one_that_is_given_up_is_not_done() -> None:
-    assert give_up_a_write_with_another_behind_it() == [None, None]
-
-
-def test_giving_up_only_the_oldest_write_would_leave_a_gap(monkeypatch: pytest.MonkeyPatch) -> None:
-    def give_up_oldest(outbox: ForwardOutbox) -> object:
-        oldest = outbox._open[min(outbox._open)]
-        oldest.payload = CANCELLATION
-        return [] if oldest.batch.is_answered else [oldest.batch]
-
-    monkeypatch.setattr(ForwardOutbox, "give_up", give_up_oldest)
-    assert give_up_a_write_with_another_behind_it() == [None, b"1"]
+    assert other.replies()[1] == [None, None]
 
 
 def test_a_script_can_return_the_text_of_any_error() -> None:

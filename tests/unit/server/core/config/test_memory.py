@@ -7,11 +7,9 @@ from pathlib import Path
 import pytest
 
 from raftkv.engine.config.settings import ConfigError
-from raftkv.engine.status import NodeStatus
-from raftkv.server.core.config.memory import SmallestNode, available_memory
+from raftkv.server.core.config.memory import available_memory
 from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.core.config.sources import config_from
-from raftkv.server.smallest_node import SmallestNodeTracker
 from tests.support.driven.cluster import Cluster, single_node, three_nodes
 from tests.support.driven.shards import Shards
 
@@ -123,25 +121,15 @@ def test_a_smaller_node_lowers_a_chosen_limit_only_while_it_is_there() -> None:
     assert limits_mb(cluster) == {80}
 
 
-@pytest.mark.parametrize("is_broken", [False, True])
-def test_the_limit_stays_low_while_the_small_node_is_away(
-    monkeypatch: pytest.MonkeyPatch, is_broken: bool
-) -> None:
-    """The others restart meanwhile. The broken variant looks only at the connected nodes."""
-    all_nodes = SmallestNodeTracker._nodes
-
-    def connected(tracker: SmallestNodeTracker, status: NodeStatus) -> list[SmallestNode]:
-        return [each for each in all_nodes(tracker, status) if each.memory]
-
-    if is_broken:
-        monkeypatch.setattr(SmallestNodeTracker, "_nodes", connected)
+def test_the_limit_stays_low_while_the_small_node_is_away() -> None:
+    """The others restart meanwhile."""
     cluster = three_nodes()
     resize(cluster, 3, GB)
     cluster.isolate(3)
     cluster.restart(1)
     cluster.restart(2)
     cluster.run_seconds(6)
-    assert limits_mb(cluster) == ({32, 64} if is_broken else {32})
+    assert limits_mb(cluster) == {32}
 
 
 def test_the_smallest_node_of_any_shard_decides() -> None:

@@ -9,7 +9,6 @@ import pytest
 
 from raftkv.server.core.config.runtime import ServerSettings
 from raftkv.server.core.config.settings import ServerConfig
-from raftkv.server.core.executor import executor
 from raftkv.server.core.keyspace.layout import SETTINGS_FIRST
 from tests.support.driven.cluster import Cluster, Node, single_node, three_nodes
 
@@ -61,7 +60,7 @@ def test_a_stored_value_wins_over_the_file_until_it_is_reset(caplog: pytest.LogC
     assert timeouts(cluster) == [50, 50, 50]
 
 
-def timeouts_after_a_snapshot() -> list[int]:
+def test_a_snapshot_brings_the_settings() -> None:
     cluster = three_nodes(log_cache_bytes_max=1024)
     cluster.isolate(3)
     cluster[1].ask("CONFIG SET timeout 70", [b"SET", b"a", bytes(2000)])
@@ -71,15 +70,7 @@ def timeouts_after_a_snapshot() -> list[int]:
         cluster[1].flush()
     cluster.heal()
     cluster.run_until(lambda: cluster[3].core.last_applied == cluster[1].core.last_applied)
-    return timeouts(cluster)
-
-
-def test_a_snapshot_brings_the_settings(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The broken variant adopts only the rows of entries."""
-    assert timeouts_after_a_snapshot() == [70, 70, 70]
-    load = executor.load_settings
-    monkeypatch.setattr(executor, "load_settings", lambda *args: args[2:] and load(*args))
-    assert timeouts_after_a_snapshot() == [70, 70, 0]
+    assert timeouts(cluster) == [70, 70, 70]
 
 
 def test_without_a_majority_only_one_node_can_be_changed() -> None:

@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from random import Random
 
 import pytest
 
-from raftkv.server.core.executor.eviction import Eviction
 from raftkv.server.core.executor.runner import TOO_LARGE
 from raftkv.server.core.executor.transactions import Call, Transaction
-from raftkv.server.core.executor.used_keys import UsedKeys
 from raftkv.server.core.keyspace.layout import IMPORT_ROW, ONCE_MARK
-from raftkv.server.core.keyspace.sizes import DataSizes
 from raftkv.server.core.resp.replies import OK, OUT_OF_MEMORY, RESP2, encode
 from tests.support.driven.cluster import Node, single_node, three_nodes
+from tests.support.effort import seeds
 from tests.support.executor import Replica, check_cache, check_rows
 
 VALUE = bytes(70)
@@ -41,7 +38,8 @@ def large_set(key: bytes, count: int) -> list[bytes]:
 # -- the size ---------------------------------------------------------------------------------
 
 
-def change_randomly(seed: int) -> None:
+@pytest.mark.parametrize("seed", seeds(3))
+def test_the_size_is_exact_whatever_is_done_and_undone(seed: int) -> None:
     """Run transactions over several databases, of which some are undone. Check the size after each entry."""
     random = Random(seed)
     replica = Replica(command_bytes_max=200_000)
@@ -68,17 +66,6 @@ def change_randomly(seed: int) -> None:
         replies = replica.apply(done, undone, call().args, time_ms=time_ms, db=random.randrange(3))
         assert replies[1] is TOO_LARGE
         check_rows(replica)
-
-
-def test_the_size_is_exact_whatever_is_done_and_undone(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The broken variant forgets which database was selected when the undone write began."""
-    for seed in range(3):
-        change_randomly(seed)
-    monkeypatch.setattr(
-        DataSizes, "restore", lambda sizes, total, _split: setattr(sizes, "total_bytes", total)
-    )
-    with pytest.raises(AssertionError):
-        change_randomly(0)
 
 
 def test_used_memory_is_the_sum_of_memory_usage() -> None:
@@ -254,7 +241,7 @@ def test_watchers_trackers_and_subscribers_see_an_eviction() -> None:
     assert all(b"evicted_keys:1\r\n" in node.ask("INFO stats")[0] for node in cluster.nodes.values())
 
 
-def run_a_cache() -> None:
+def test_a_cache_keeps_its_limit_and_its_hot_keys_across_a_failover() -> None:
     """Write five times the limit, and read hot keys at a follower. Half-way, the leader loses entries."""
     limit_bytes = 400 * KEY_BYTES
     cluster = three_nodes()
@@ -277,36 +264,3 @@ def run_a_cache() -> None:
     cluster.run(300)
     assert cluster[1].rows.rows == cluster[2].rows.rows == cluster[3].rows.rows
     assert size_at(cluster[1]) == cluster[2].ask("DBSIZE")[0] * KEY_BYTES == limit_bytes, "the size is wrong"
-
-
-def test_a_cache_stays_within_its_limit_and_keeps_hot_keys_across_a_change_of_the_leader() -> None:
-    run_a_cache()
-
-
-def forget_reports(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(UsedKeys, "on_report", lambda *_: None)
-
-
-def evict_only_in_the_background(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Eviction, "make_room", lambda _: True)
-
-
-def count_from_zero_in_each_term(monkeypatch: pytest.MonkeyPatch) -> None:
-    begin = DataSizes.__init__
-    monkeypatch.setattr(DataSizes, "__init__", lambda sizes, _stored: begin(sizes, {}))
-
-
-@pytest.mark.parametrize(
-    ("break_it", "fault"),
-    [
-        (forget_reports, "a hot key is evicted"),
-        (evict_only_in_the_background, "the data is too large"),
-        (count_from_zero_in_each_term, "the size is wrong"),
-    ],
-)
-def test_broken_variants_of_the_cache_are_caught(
-    break_it: Callable[[pytest.MonkeyPatch], None], fault: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    break_it(monkeypatch)
-    with pytest.raises(AssertionError, match=fault):
-        run_a_cache()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from raftkv.engine.group.batch import decode_payload
-from raftkv.server.core.executor.runner import Runner
 from tests.support.driven.cluster import three_nodes
 
 
@@ -35,11 +34,3 @@ def test_each_write_before_a_flush_is_in_an_earlier_entry(
     writer_id: int, flusher_id: int, flush: list[str]
 ) -> None:
     assert flushed_writes_count(writer_id, flusher_id, flush) == 0
-
-
-@pytest.mark.parametrize(("writer_id", "flusher_id"), [(1, 1), (2, 3)])
-def test_a_flush_in_the_middle_of_an_entry_is_caught(
-    writer_id: int, flusher_id: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(Runner, "_check_may_flush", lambda _runner: None)
-    assert flushed_writes_count(writer_id, flusher_id, ["FLUSHALL"]) == 1

@@ -9,13 +9,10 @@ from typing import Any
 import pytest
 
 from raftkv.server.check.btree import TreeCheck
-from raftkv.server.core.keyspace import layout, pages
-from raftkv.server.core.keyspace.cache import RecordCache
-from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace import layout
 from raftkv.server.core.keyspace.pages import SHORT_BYTES_MAX
 from raftkv.server.core.resp.replies import RESP2, Error, encode
-from raftkv.server.core.types.collections import Hash
-from tests.support.broken_rules import BrokenRule, edited, returning
+from tests.support.effort import seeds
 from tests.support.executor import Replica, check_cache, check_rows
 from tests.support.memory_rows import MemoryRows
 from tests.unit.server.core.commands.data.random_commands import use_tiny_pages
@@ -214,8 +211,11 @@ def _reads_as(replica: Replica, key: bytes, kind: str, content: Any) -> bool:
     return [read(b"GET"), *read(b"MGET"), read(b"GETRANGE", b"0", b"-1")] == [content] * 3
 
 
-def run_model(seed: int) -> None:
+@pytest.mark.parametrize("seed", seeds(4))
+def test_no_row_is_ever_orphaned_or_missing(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """After each entry, the leader and a follower must equal the model, and each row must have one owner."""
+    if seed % 2:
+        use_tiny_pages(monkeypatch)
     model = Model(seed)
     leader = Replica(command_bytes_max=_COMMAND_BYTES_MAX, bulk_bytes_max=_COMMAND_BYTES_MAX // 2)
     leader.due_count = 5
@@ -257,29 +257,6 @@ def run_model(seed: int) -> None:
     apply([b"DEL", *_KEYS])
     apply()
     assert {row_key[0] for row_key, _ in leader.all_rows()} <= {layout.SCRIPTS, layout.LAST_ID}
-
-
-@pytest.mark.parametrize("seed", range(4))
-def test_no_row_is_ever_orphaned_or_missing(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    if seed % 2:
-        use_tiny_pages(monkeypatch)
-    run_model(seed)
-
-
-@pytest.mark.parametrize(
-    "broken_rule",
-    [
-        returning(Hash, "_free_value", None),
-        returning(Keyspace, "drop_pages_of", None),
-        edited(pages.LazyFreeQueue.clear, "height > lowest_height", "height > 0"),
-        edited(Keyspace.flush_db, "*layout.PAGE_TABLES", "layout.ELEMENTS"),
-        edited(RecordCache.drop_rows, "in PAGE_TABLES", "== PAGE_TABLES[0]"),
-    ],
-)
-def test_model_catches_a_broken_rule(broken_rule: BrokenRule, monkeypatch: pytest.MonkeyPatch) -> None:
-    broken_rule(monkeypatch)
-    with pytest.raises(AssertionError):
-        list(map(run_model, range(4)))
 
 
 class RecordingRows(MemoryRows):

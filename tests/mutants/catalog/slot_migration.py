@@ -1,0 +1,331 @@
+"""Bugs in the migration of slots between shards."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+from msgspec.structs import replace
+
+from raftkv.engine.group.group import Group
+from raftkv.server.core import checks
+from raftkv.server.core.executor.eviction import Eviction
+from raftkv.server.core.executor.executor import Executor
+from raftkv.server.core.executor.reads import ReadRunner
+from raftkv.server.core.executor.runner import Runner
+from raftkv.server.core.executor.transactions import Transaction
+from raftkv.server.core.keyspace.expiry import Expiries
+from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace.ownership import ALL_SLOTS, Ownership
+from raftkv.server.core.keyspace.pages import LazyFreeQueue
+from raftkv.server.core.keyspace.scan import KeyScans
+from raftkv.server.core.keyspace.watch import KeyListeners
+from raftkv.server.scripting.runner import ScriptRunner
+from raftkv.server.sharding import mover
+from raftkv.server.sharding.examiner import Examiner
+from raftkv.server.sharding.messages import OnAnswer, Taken, Transfer
+from raftkv.server.sharding.mover import Mover
+from raftkv.server.sharding.receiver import Receiver
+from raftkv.server.sharding.state import handover, pieces, purge
+from raftkv.server.sharding.state.pieces import Piece
+from raftkv.server.sharding.state.table import read_table
+from tests.mutants.mutant import Mutant, Patch, combined, edited, replaced, returning, wrapped
+
+_TESTS = "unit/server/sharding/test_handover.py"
+
+#: Some mutants make a shard stop itself, which would hide what they do to the data.
+NEVER_STOPS = returning(Examiner, "_contradicts", False)
+_NO_LEASE_CHECK = wrapped(
+    Group, "has_lease", lambda real, group, now_ns: group.is_leader or real(group, now_ns)
+)
+_NO_READ_CHECK = returning(ReadRunner, "_shard_refusal", None)
+
+
+def _mutant(name: str, patch: Patch, test: str) -> Mutant:
+    """Return a mutant that must fail an assertion in the file of its test, not one in the harness."""
+    return Mutant(
+        name,
+        combined(patch, NEVER_STOPS),
+        killed_by=f"{_TESTS}::{test}",
+        failure=f"^tests/{_TESTS}: AssertionError",
+    )
+
+
+def _send_newest_rows(advance: Callable[[Mover], None], source: Mover) -> None:
+    executor = source._executor
+    with pytest.MonkeyPatch.context() as patch:
+        if source._group.is_serving:
+            patch.setattr(executor.keyspace, "rows", executor._open_newest().rows)
+        advance(source)
+
+
+def _trust_newest_release(advance: Callable[[Mover], None], source: Mover) -> None:
+    executor = source._executor
+    stored = source._map.own_table
+    newest = read_table(executor._open_newest()) if source._group.is_serving else None
+    with pytest.MonkeyPatch.context() as patch:
+        if stored and stored.outgoing and newest and newest.outgoing:
+            index = min(newest.outgoing.release_index, executor.keyspace.index)
+            outgoing = replace(newest.outgoing, release_index=index)
+            patch.setattr(source._map, "own_table", replace(stored, outgoing=outgoing))
+        advance(source)
+
+
+def _confirm_before_storing(
+    on_transfer: Callable[..., None], target: Receiver, transfer: Transfer, answer: OnAnswer
+) -> None:
+    on_transfer(target, transfer, answer)
+    if transfer.piece.is_last:
+        answer(Taken(handover.Receipt("done"), target._group.now_ms()))
+
+
+def _serve_after_release(release: Callable[..., None], keyspace: Keyspace, *args: object) -> None:
+    release(keyspace, *args)
+    keyspace.ownership = Ownership(ALL_SLOTS, 0)
+
+
+def _omit_deletions(make_piece: Callable[..., Piece | None], *args: object) -> Piece | None:
+    piece = make_piece(*args)
+    return piece and replace(piece, rows={key: row for key, row in piece.rows.items() if row})
+
+
+def _omit_time(make_piece: Callable[..., Piece | None], *args: object) -> Piece | None:
+    piece = make_piece(*args)
+    return piece and replace(piece, time_ms=0)
+
+
+MUTANTS = (
+    _mutant(
+        "uncommitted_rows_are_sent",
+        wrapped(Mover, "advance", _send_newest_rows),
+        "test_rows_of_a_lost_entry_are_not_sent",
+    ),
+    _mutant(
+        "uncommitted_release_counts",
+        wrapped(Mover, "advance", _trust_newest_release),
+        "test_a_lost_release_does_not_count",
+    ),
+    _mutant(
+        "last_piece_is_confirmed_before_it_is_stored",
+        wrapped(Receiver, "on_transfer", _confirm_before_storing),
+        "test_a_lost_last_piece_is_sent_again",
+    ),
+    _mutant(
+        "source_serves_after_the_release",
+        wrapped(handover, "release", _serve_after_release),
+        "test_a_write_behind_the_release_is_redirected",
+    ),
+    _mutant(
+        "bulk_write_ignores_ownership",
+        returning(checks.Checks, "allows_bulk", True),
+        "test_writes_in_bulk_behind_the_release_are_redirected",
+    ),
+    _mutant(
+        "transaction_ignores_ownership",
+        returning(Runner, "_transaction_refusal", None),
+        "test_a_transaction_behind_the_release_is_redirected_as_a_whole",
+    ),
+    _mutant(
+        "once_ignores_ownership",
+        returning(checks.Checks, "refusal", None),
+        "test_once_behind_the_release_leaves_no_record",
+    ),
+    _mutant(
+        "script_ignores_ownership",
+        returning(ScriptRunner, "_refusal", None),
+        "test_a_script_can_not_write_to_a_released_slot",
+    ),
+    _mutant(
+        "script_sorts_by_keys_of_other_slots",
+        edited(checks.shard_refusal, "spec.cluster_refusal is not None", "False"),
+        "test_a_script_can_not_sort_by_the_keys_of_other_slots",
+    ),
+    _mutant(
+        "script_renames_across_slots",
+        edited(checks.shard_refusal, "len(slots) > 1", "False"),
+        "test_a_script_can_not_rename_across_slots",
+    ),
+    _mutant(
+        "guard_ignores_that_its_key_has_left",
+        edited(Transaction.refusal, "if has_left or", "if"),
+        "test_the_guard_of_a_key_that_has_left_fails",
+    ),
+    _mutant(
+        "read_uses_uncommitted_ownership",
+        edited(Executor.read_refusal, "self.keyspace.ownership", "(self._newest or self.keyspace).ownership"),
+        "test_the_target_reads_nothing_before_the_last_piece_is_stored",
+    ),
+    _mutant("read_ignores_ownership", _NO_READ_CHECK, "test_a_read_checks_the_owner_after_its_wait"),
+    _mutant(
+        "bulk_read_ignores_ownership",
+        returning(Ownership, "serves", True),
+        "test_a_read_in_bulk_checks_the_owner_after_its_wait",
+    ),
+    _mutant("watch_ignores_ownership", _NO_READ_CHECK, "test_watch_checks_the_owner_after_its_wait"),
+    _mutant(
+        "deposed_leader_reads_without_a_lease",
+        _NO_LEASE_CHECK,
+        "test_a_deposed_leader_does_not_read_a_slot_that_has_left",
+    ),
+    _mutant(
+        "new_leader_reads_without_a_lease",
+        _NO_LEASE_CHECK,
+        "test_a_new_leader_reads_only_after_it_has_applied_the_release",
+    ),
+    _mutant(
+        "released_move_is_canceled",
+        edited(handover.cancel, "if table.outgoing.is_released", "if False"),
+        "test_a_released_move_can_not_be_cancelled",
+    ),
+    _mutant(
+        "finished_move_accepts_pieces",
+        returning(handover, "is_done", False),
+        "test_the_pieces_of_a_finished_move_are_ignored",
+    ),
+    _mutant(
+        "finish_forgets_the_epoch",
+        edited(handover.finish, "with_claim(move,", "with_claim(replace(move, epoch=0),"),
+        "test_the_pieces_of_a_finished_move_are_ignored",
+    ),
+    _mutant(
+        "start_does_not_store_the_epoch",
+        edited(handover.start, "table.with_claim(move, table.shard)", "table"),
+        "test_a_move_after_a_cancelled_one_has_a_higher_epoch",
+    ),
+    _mutant(
+        "finish_ends_any_move",
+        edited(handover.finish, "table.outgoing.move == move", "True"),
+        "test_the_end_of_an_earlier_move_does_not_end_this_one",
+    ),
+    _mutant(
+        "slot_returns_during_its_outgoing_move",
+        wrapped(
+            handover,
+            "_is_busy",
+            lambda real, keyspace, table, move: real(keyspace, replace(table, outgoing=None), move),
+        ),
+        "test_an_empty_slot_that_returns_before_its_move_is_finished_keeps_its_epoch",
+    ),
+    _mutant(
+        "piece_is_accepted_at_any_position",
+        edited(handover.take_piece, "piece.start != position", "False"),
+        "test_a_repeated_piece_does_not_bring_old_rows_back",
+    ),
+    _mutant(
+        "lagging_node_makes_a_piece",
+        edited(pieces.make_piece, "> stored.index:", "< 0:"),
+        "test_a_node_that_lags_behind_the_position_makes_no_piece",
+    ),
+    _mutant(
+        "pieces_omit_deletions",
+        wrapped(mover, "make_piece", _omit_deletions),
+        "test_deletions_follow_the_copied_rows",
+    ),
+    _mutant(
+        "copy_ends_with_the_scan",
+        replaced(pieces, "is_complete", lambda position, *_: position.cursor == pieces.SCANNED),
+        "test_all_changes_arrive_before_the_target_serves",
+    ),
+    _mutant(
+        "entry_of_the_release_is_not_copied",
+        edited(handover.release, "keyspace.index", "keyspace.index - 1"),
+        "test_writes_in_the_entry_of_the_release_arrive",
+    ),
+    _mutant(
+        "copy_follows_the_log_past_the_release",
+        replaced(pieces, "_last_index", lambda stored, _outgoing: stored.index),
+        "test_a_released_move_needs_no_later_entry",
+    ),
+    _mutant(
+        "pieces_omit_splices",
+        edited(pieces._changed_keys, "in changes.splices", "in ()"),
+        "test_edits_of_long_rows_follow_the_copied_rows",
+    ),
+    _mutant(
+        "trimmed_entries_are_skipped",
+        edited(pieces.make_piece, "return Piece(move, start, None)", "index = stored.index"),
+        "test_the_copy_begins_again_if_the_log_was_trimmed",
+    ),
+    _mutant(
+        "flush_at_the_source_is_not_copied",
+        edited(pieces._changed_keys, "changes.has_cleared", "False"),
+        "test_flushall_at_the_source_reaches_the_copy",
+    ),
+    _mutant(
+        "flush_at_the_target_keeps_the_position",
+        edited(handover.flush_shard, "table.incoming is not None", "False"),
+        "test_flushall_at_the_target_makes_the_copy_begin_again",
+    ),
+    _mutant(
+        "flush_deletes_released_slots",
+        edited(handover.flush_shard, "table.outgoing.is_released", "False"),
+        "test_flushall_spares_released_slots",
+    ),
+    _mutant(
+        "copy_begins_on_leftover_rows",
+        returning(handover, "has_rows", False),
+        "test_a_copy_does_not_begin_on_the_rows_of_an_earlier_one",
+    ),
+    _mutant(
+        "released_rows_are_purged",
+        wrapped(
+            purge, "abandoned_slots", lambda real, table, owned: real(replace(table, outgoing=None), owned)
+        ),
+        "test_the_source_keeps_released_rows_until_the_target_has_them",
+    ),
+    _mutant(
+        "target_ignores_the_versions_of_the_source",
+        wrapped(Keyspace, "continue_after", lambda real, keyspace, _version: real(keyspace, 0)),
+        "test_versions_and_ids_continue_above_those_of_the_source",
+    ),
+    _mutant(
+        "pieces_omit_the_log_time",
+        wrapped(mover, "make_piece", _omit_time),
+        "test_an_expired_key_does_not_come_back_at_a_target_with_a_late_clock",
+    ),
+    _mutant(
+        "source_does_not_raise_its_log_time",
+        replaced(mover, "_RAISE_MS_MAX", 0),
+        "test_the_source_finishes_after_the_slots_have_arrived_by_log_time",
+    ),
+    _mutant(
+        "finish_ignores_the_arrival_time",
+        edited(handover.finish, "keyspace.now_ms <= arrived_ms", "False"),
+        "test_a_leader_that_has_not_raised_its_time_does_not_finish",
+    ),
+    _mutant(
+        "source_raises_its_log_time_without_limit",
+        replaced(mover, "_RAISE_MS_MAX", 1 << 60),
+        "test_a_target_with_a_wrong_clock_expires_no_keys_of_the_source",
+    ),
+    _mutant(
+        "incoming_keys_expire",
+        edited(Expiries.due, "if ownership and", "if False and"),
+        "test_a_copied_key_does_not_expire_before_its_slot_has_arrived",
+    ),
+    _mutant(
+        "incoming_keys_are_evicted",
+        returning(Eviction, "_is_hidden", False),
+        "test_a_copied_key_is_not_evicted",
+    ),
+    _mutant(
+        "incoming_pages_are_freed",
+        edited(LazyFreeQueue._scan, "self._ownership is None", "True"),
+        "test_the_target_frees_no_pages_of_an_incomplete_copy",
+    ),
+    _mutant(
+        "incoming_rows_do_not_invalidate_the_cache",
+        edited(Keyspace.put_row, "self.cache.drop_rows((row_key,))", "pass"),
+        "test_a_cached_absence_does_not_outlast_the_arrival_of_the_key",
+    ),
+    _mutant(
+        "listings_ignore_ownership",
+        edited(KeyScans._keys_in, "ownership is not None", "False"),
+        "test_listings_omit_keys_that_arrive_or_have_left",
+    ),
+    _mutant(
+        "release_does_not_notify_watchers",
+        returning(KeyListeners, "notify_moved", None),
+        "test_a_release_breaks_a_watch_even_if_the_slot_returns",
+    ),
+)
