@@ -253,7 +253,7 @@ def test_a_refusal_keeps_its_class_and_attributes_and_changes_nothing() -> None:
 _STEPS = st.tuples(st.sampled_from(["set", "set", "pop", "expire", "keep"]), *[st.integers(-2, 3)] * 2)
 
 
-@settings(max_examples=100)
+@settings(max_examples=examples(100))
 @given(st.lists(st.tuples(st.lists(_STEPS, max_size=5), st.integers(0, 2), st.booleans()), max_size=12))
 def test_a_table_is_a_sorted_dictionary_with_expiry(commands: list[Any]) -> None:
     house, model, ends = Leader(House), {}, {}

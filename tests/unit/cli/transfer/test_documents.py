@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from random import Random
 from typing import Any
 
@@ -16,6 +15,7 @@ from raftkv.cli.transfer.documents import DocumentCopier
 from raftkv.server.rdb.file_reader import Command, Limits
 from raftkv.server.server import build_table
 from tests.support.driven.cluster import single_node
+from tests.support.effort import seeds
 from tests.support.wire import Request, packed
 
 _TABLE = build_table()
@@ -99,7 +99,7 @@ def test_a_document_is_right_whatever_its_command_means_in_raftkv() -> None:
     assert following.asked.count([b"DUMP", b"a"]) == 1
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "1"))))
+@pytest.mark.parametrize("seed", seeds())
 def test_all_keys_are_right_however_far_the_copies_are_ahead(seed: int) -> None:
     random = Random(seed)
 

@@ -7,6 +7,7 @@ import random
 import pytest
 
 from tests.support.clock import MILLISECOND
+from tests.support.effort import seeds
 from tests.unit.engine.snapshots.rig import LIMITS, TICK_NS, MemorySource, Rig, random_source
 
 FOLLOWERS = [2, 4]
@@ -89,7 +90,7 @@ class Storm:
         return self.source.files in self.rig.completed[follower]
 
 
-@pytest.mark.parametrize("seed", range(150))
+@pytest.mark.parametrize("seed", seeds(150))
 def test_every_transfer_ends_and_brings_the_same_bytes(seed: int) -> None:
     """Lost, repeated and reordered frames, broken links, killed processes, newer offers, other leaders."""
     storm = Storm(seed)

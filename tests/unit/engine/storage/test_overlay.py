@@ -12,6 +12,7 @@ from raftkv.engine.storage import overlay
 from raftkv.engine.storage.errors import WriteStalled
 from raftkv.engine.storage.overlay import POINT_DELETES_MAX, ROW_BYTES, Overlay, TooLarge, Undo, WriteBatch
 from raftkv.engine.storage.row_store import AppliedState
+from tests.support.effort import seeds
 from tests.support.memory_rows import MemoryRows
 
 ROW_KEYS = [b"\x01%c" % number for number in range(24)]
@@ -138,7 +139,7 @@ STEPS = [
 ]
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", seeds(20))
 def test_any_order_of_changes_gives_the_rows_of_a_dict(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """A scan or view shows the rows as of its call, whatever happens before it is used."""
     monkeypatch.setattr(overlay, "POINT_DELETES_MAX", 3)

@@ -29,6 +29,7 @@ from raftkv.server.json import path as json_path
 from raftkv.server.json.documents import TOO_DEEP, Unparsed, Value, fault_of
 from raftkv.server.json.path_parser import parse_path
 from raftkv.server.rdb.encoding import BAD_FORMAT, PayloadWriter
+from tests.support.effort import seeds
 from tests.support.executor import Replica, check_cache, check_rows, transaction
 
 DOCUMENT = (
@@ -215,7 +216,7 @@ def random_path(random: Random, value: Value) -> str:
     return random.choice(("$", "")) + path or "."
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3))
 def test_parsing_along_a_path_gives_the_same_replies_and_rows_as_whole_parsing(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

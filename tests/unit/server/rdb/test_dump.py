@@ -1,8 +1,7 @@
-"""RESTORE with recorded, damaged and hostile payloads. `SEEDS=100 pytest ...` makes it a long test."""
+"""RESTORE with recorded, damaged and hostile payloads."""
 
 from __future__ import annotations
 
-import os
 from random import Random
 from typing import Any
 
@@ -14,6 +13,7 @@ from raftkv.server.rdb.encoding import decompress
 from tests.support.contents import content
 from tests.support.driven.cluster import single_node, three_nodes
 from tests.support.driven.scripts import assert_same_rows, script
+from tests.support.effort import seeds
 from tests.support.executor import Replica, check_rows
 from tests.unit.server.core.commands.data.random_commands import use_tiny_pages
 from tests.unit.server.rdb.payloads import PAYLOADS, WRITES, bomb, sealed
@@ -32,7 +32,7 @@ def test_every_encoding_of_redis_6_and_7_is_restored() -> None:
         assert str(call(b"XPENDING", b"copy", b"g")) == str(call(b"XPENDING", key, b"g"))
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "1"))))
+@pytest.mark.parametrize("seed", seeds())
 def test_a_damaged_payload_is_refused_or_gives_valid_rows(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     if seed % 2 == 0:
         use_tiny_pages(monkeypatch)

@@ -14,6 +14,7 @@ from raftkv.server.scripting.lua import interpreter
 from raftkv.server.scripting.stored_scripts import EVICTABLE_SCRIPTS_MAX, script_fault
 from tests.support.driven.cluster import single_node, three_nodes
 from tests.support.driven.scripts import assert_same_rows, script
+from tests.support.effort import seeds
 
 INCR = script("return {redis.call('incr', 'a')}")
 
@@ -240,7 +241,7 @@ COMMANDS = [
 ]
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(4))
 def test_commands_in_scripts_have_the_replies_and_rows_of_plain_ones(seed: int) -> None:
     draw, call = random.Random(seed), "return redis.pcall(unpack(ARGV))"
     words = {

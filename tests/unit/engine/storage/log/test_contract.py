@@ -23,6 +23,7 @@ from raftkv.engine.storage.log.protocols import AnyLogStore
 from raftkv.engine.storage.log.sqlite import SqliteLog
 from raftkv.engine.storage.log.store import LogStore
 from raftkv.raft.types import Compacted, Entry, EntryId, HardState
+from tests.support.effort import examples
 from tests.unit.engine.storage.log.logs import Model, Step, check_against, entry, steps, take_step
 
 KINDS = ("rocksdb", "sqlite", "memory")
@@ -72,7 +73,7 @@ class WatchedLog(MemoryLog):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@settings(max_examples=20)
+@settings(max_examples=examples(20))
 @given(script=st.lists(st.tuples(steps, st.sampled_from(["", "sync", "crash"])), max_size=8))
 def test_log_is_what_was_written_and_a_crash_loses_only_unsynced_writes(
     kind: str, script: list[tuple[Step, str]]
@@ -115,7 +116,7 @@ def test_dropped_entries_are_refused_and_a_reset_drops_later_ones_too(kind: str,
     place.store.close()
 
 
-@settings(max_examples=50)
+@settings(max_examples=examples(50))
 @given(script=st.lists(st.tuples(steps, steps), max_size=5))
 def test_changes_during_a_write_are_kept_for_the_next_one(script: list[tuple[Step, Step]]) -> None:
     storage, model = WatchedLog(), Model()

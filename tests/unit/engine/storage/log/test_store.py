@@ -15,6 +15,7 @@ from raftkv.engine.storage.errors import LogCorrupted, StorageFailure
 from raftkv.engine.storage.log.group_log import VERIFIED_ENTRIES_MAX
 from raftkv.engine.storage.log.store import LogStore
 from raftkv.raft.types import EMPTY, Entry, HardState
+from tests.support.effort import examples
 from tests.unit.engine.storage.log.logs import (
     Model,
     Step,
@@ -31,7 +32,7 @@ from tests.unit.engine.storage.log.logs import (
 HARD_STATE_KEY = b"\x00"
 
 
-@settings(max_examples=40)
+@settings(max_examples=examples(40))
 @given(script=st.lists(steps, max_size=8))
 def test_log_is_the_list_that_was_written(script: list[Step]) -> None:
     """Raft Figure 2, receiver steps 3 and 4, and §7: deletes a conflicting suffix or compacted prefix."""

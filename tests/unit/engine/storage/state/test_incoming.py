@@ -19,6 +19,7 @@ from raftkv.engine.storage.state.manifest import FILE_BYTES_MAX, Manifest, Snaps
 from raftkv.engine.storage.state.snapshots import Snapshot
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.raft.types import ProtocolError
+from tests.support.effort import examples
 from tests.unit.engine.storage.durable_calls import recorded
 from tests.unit.engine.storage.states import holds, send, snapshot_at
 
@@ -73,7 +74,7 @@ def test_a_restart_goes_on_where_the_bytes_end(tmp_path: Path, snapshot: Snapsho
     assert_is_state(again.files_path, 8)
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=examples(30), deadline=None)
 @given(data=st.data())
 def test_files_come_in_turns_and_each_in_order(
     tmp_path_factory: pytest.TempPathFactory, snapshot: Snapshot, data: st.DataObject

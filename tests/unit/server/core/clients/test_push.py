@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 from collections import deque
 from random import Random
@@ -13,6 +12,7 @@ import pytest
 from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.session import tracking
 from tests.support.driven.cluster import Client, single_node, three_nodes
+from tests.support.effort import seeds
 from tests.unit.server.core.clients.conversations import ALL, OK, A, tracker
 
 SCRIPT = "return(redis.call('get','a')) 0"
@@ -43,7 +43,7 @@ def test_every_kind_of_read_is_invalidated_once(node_id: int) -> None:
 
 
 @pytest.mark.parametrize("mode", ["ON", "ON BCAST PREFIX a"])
-@pytest.mark.parametrize("seed", range(2 * int(os.environ.get("SEEDS", "1"))))
+@pytest.mark.parametrize("seed", seeds(2))
 def test_no_reply_shows_a_newer_value_while_an_older_one_is_cached(seed: int, mode: str) -> None:
     """Pipelines race with another client's writes, in single steps of the nodes."""
     cluster, source = three_nodes(), Random(seed)

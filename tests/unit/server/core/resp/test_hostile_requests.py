@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from raftkv.server.core.resp.parser import GuardedParser, RequestLimits, RequestParser
 from tests.robustness.hostile.mutations import good, mutated, noise, with_length
+from tests.support.effort import examples
 from tests.support.wire import request_bytes
 
 LIMITS = RequestLimits()
@@ -48,7 +49,7 @@ def read(kind: type[RequestParser], chunks: list[bytes]) -> Outcome:
     return requests, "" if parser.error is None else str(parser.error)
 
 
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 @given(kind=_KINDS, data=_DATA, source=st.randoms(use_true_random=False))
 def test_damaged_requests_are_read_alike_however_they_are_cut(
     kind: type[RequestParser], data: bytes, source: random.Random
@@ -66,7 +67,7 @@ def test_damaged_requests_are_read_alike_however_they_are_cut(
     assert read(kind, pieces) == whole
 
 
-@settings(max_examples=30)
+@settings(max_examples=examples(30))
 @given(seed=st.integers(0))
 def test_long_noise_is_read_or_refused(seed: int) -> None:
     """Large chunks go through the fast readers, which must not trust their content."""
