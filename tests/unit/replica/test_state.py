@@ -21,6 +21,7 @@ from raftkv.replica.errors import NotDone
 from raftkv.replica.machines import RowMachine, _digest_of
 from raftkv.replica.state import Command, schema_of
 from raftkv.server.core.config.settings import ServerConfig
+from tests.support.effort import examples
 from tests.support.memory_rows import MemoryRows
 from tests.unit.replica.bank import Bank, Short
 
