@@ -21,7 +21,8 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - name: Allow the namespaces in which tests cut networks and fill disks
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
-      - run: .ci/run
+      # Tests of power loss and file ownership need root. CI is set, so they would fail without it.
+      - run: sudo --preserve-env --set-home env "PATH=$PATH" .ci/run
 
   macos:
     runs-on: macos-15
@@ -31,7 +32,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.13"
-      - run: make test test-simulation
+      - run: make test EFFORT=ci
       - if: ${{ !cancelled() }}
         run: .venv/bin/pytest tests/integration/test_without_linux.py
 
