@@ -1,6 +1,7 @@
 # `make run` and `make test` need nothing but Python 3.11 to 3.14, git and make.
 
 PYTHON ?= python3
+OTHER_PYTHONS := 3.12 3.13 3.14
 VENV := .venv
 BIN := $(VENV)/bin
 # The applications have their own environment, because some of them need an older redis-py.
@@ -8,6 +9,7 @@ APPS := $(VENV)/apps
 
 # The source distribution of the installed redis-py, for its tests of the JSON commands.
 REDIS_PY := $(VENV)/redis-py
+APPS_INSTALLED := $(APPS)/.installed tests/compat/apps/node_modules/.installed $(REDIS_PY)/.unpacked
 
 # make soak SEED=7 SECONDS=3600
 SEED ?= $(shell date +%s)
@@ -48,48 +50,62 @@ PYTEST = -m pytest $(PYTEST_OPTIONS)
 # With this variable, each of the hundreds of nodes would compile the code again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-integration test-compat test-apps test-robustness test-packaging test-large coverage \
-	test-simulation test-kubernetes test-smoke test-limits soak soak-mixed endurance static check fix docs bench apps-pauses \
-	wheel compiled lock clean test-lowest fixtures dist dist-source dist-chart dist-image check-version check-wheels
+.PHONY: help help-all run test static check fix docs \
+	test-smoke test-integration test-compat test-apps test-robustness test-limits test-packaging test-kubernetes \
+	test-release test-mutants check-mutants test-interpreted test-compiled test-pythons test-lowest test-newest \
+	soak soak-mixed endurance coverage bench apps-pauses fixtures lock clean install-test-tools \
+	wheel compiled dist dist-source dist-chart dist-image check-version check-wheels
 
 help:
-	@echo "make run               a three-node cluster on this machine"
-	@echo "make test              tests/unit and tests/smoke, in about five minutes"
-	@echo "make test-simulation   tests/simulation, and the scenarios that also run with a safety rule broken"
-	@echo "make test-integration  real processes: members, backups, TLS, HTTP, the command line, the library"
-	@echo "make test-compat       the comparison with real servers: Redis 7.2 and 8.8, and Valkey 9.1"
-	@echo "make test-apps         real applications with backlogs and faults; needs npm, Sidekiq and HAProxy"
-	@echo "make test-robustness   short versions of the long runs, and the limits of memory"
-	@echo "make test-limits       only the limits of memory, and hostile clients and peers"
-	@echo "make test-packaging    the wheel, containers, alerts and documentation"
-	@echo "make test-kubernetes   the Helm chart with IMAGE, in the cluster that KUBECONFIG names"
-	@echo "make test-large        import, export, expiry and a move with millions of keys and elements"
-	@echo "make test-lowest       tests/smoke with the lowest declared versions of the dependencies"
-	@echo "make soak              the long runs, SECONDS=$(SECONDS) each, from SEED"
-	@echo "make soak-mixed        the long run of transactions, on compiled and interpreted nodes"
-	@echo "make endurance         90 minutes of all faults, with TLS, a backup and the compiled build; needs root"
-	@echo "make fixtures          records the formats of this version in tests/smoke/formats"
-	@echo "make dist              the files of a release that this machine can build, in dist/"
-	@echo "make wheel             a compiled wheel in dist/; needs a C compiler"
-	@echo "make compiled          that build in build/compiled, where BUILD=compiled runs the tests"
-	@echo "make coverage          branch coverage of tests/unit, also in htmlcov/"
-	@echo "make static            format, lint, types, layers and traps of the compiler; changes nothing"
-	@echo "make check             static and test"
-	@echo "make fix               rewrites what format and lint can"
-	@echo "make docs              the documentation as a web site, in site/"
-	@echo "make bench             the comparison with Redis and etcd; BENCH_ARGS=--help lists its parts"
-	@echo "make apps-pauses       how long clients of Sentinel pause, beside real Redis"
-	@echo "make lock              updates the lock files; LOCK_ARGS=--upgrade for the newest versions"
+	@echo "make run           start a three-node cluster on this machine"
+	@echo "make test          run the quick tests, in about 90 seconds"
+	@echo "make check         run the static checks and the quick tests"
+	@echo "make fix           format the code, and fix what the linter can"
+	@echo ".ci/run            run what a change must pass; installs system packages"
+	@echo "make help-all      list the other targets"
+
+help-all:
+	@echo "Steps of .ci/run. EFFORT=quick, ci or release sets the seeds, sizes and long tests."
+	@echo "  make static            format, lint, types, layers and rules of the compiler"
+	@echo "  make check-mutants     each mutant still applies, and its test exists"
+	@echo "  make test EFFORT=ci    the quick tests with more seeds, and the slow unit tests"
+	@echo "  make test-integration  real processes: members, backups, TLS, HTTP, the CLI, the library"
+	@echo "  make test-robustness   short soak tests, hostile clients and memory limits; needs root"
+	@echo "  make test-compat       the comparison with Redis 7.2 and 8.8, and Valkey 9.1"
+	@echo "  make test-apps         real applications under failovers; needs npm, Sidekiq and HAProxy"
+	@echo "  make test-packaging    the wheel, containers, alerts and the documentation's examples"
+	@echo "  make test-smoke BUILD=compiled    a cluster of the compiled build"
+	@echo
+	@echo "make test-release runs these stages, which takes hours. '.ci/run STAGE' first installs their tools."
+	@echo "  make test-mutants      deliberate bugs, which the tests must detect; MUTANTS='raft_*' selects some"
+	@echo "  make test-interpreted  all suites with EFFORT=release: large data sets and backlogs"
+	@echo "  make test-compiled     the suites with real servers, on the compiled build"
+	@echo "  make test-pythons      Python $(OTHER_PYTHONS), interpreted and compiled"
+	@echo "  make test-lowest       the smoke tests with the lowest supported dependencies"
+	@echo "  make test-newest       the unit tests with the newest dependencies"
+	@echo "  make soak              the soak tests, SECONDS=$(SECONDS) each, from SEED"
+	@echo "  make soak-mixed        a soak test of compiled and interpreted nodes together"
+	@echo "  make endurance         90 minutes of all faults, with TLS and a backup; needs root"
+	@echo
+	@echo "Others"
+	@echo "  make test-kubernetes   the Helm chart with IMAGE, in the cluster that KUBECONFIG names"
+	@echo "  make coverage          branch coverage of the in-process tests, also in htmlcov/"
+	@echo "  make bench             the comparison with Redis and etcd; BENCH_ARGS=--help lists its parts"
+	@echo "  make apps-pauses       failover times of Sentinel clients, compared with Redis"
+	@echo "  make docs              the documentation as a web site, in site/"
+	@echo "  make compiled          the compiled build, in build/compiled; needs a C compiler"
+	@echo "  make wheel             a compiled wheel, in dist/"
+	@echo "  make dist              the release files that this machine can build, in dist/"
+	@echo "  make fixtures          record this version's formats in tests/smoke/formats"
+	@echo "  make lock              update the lock files; LOCK_ARGS=--upgrade for the newest versions"
 
 run: $(VENV)/.installed
 	@exec $(BIN)/raftkv up $(UP_ARGS)
 
+# The other suites default to EFFORT=ci; see tests/support/effort.py.
+test: export EFFORT ?= quick
 test: $(VENV)/.installed-dev
-	$(BIN)/python -m pytest -k "not broken_rule" $(PYTEST_OPTIONS) tests/smoke tests/unit
-
-test-simulation: $(VENV)/.installed-dev
-	$(BIN)/python $(PYTEST) tests/simulation
-	$(BIN)/python -m pytest -k broken_rule $(PYTEST_OPTIONS) tests/unit
+	$(BIN)/python $(PYTEST) tests/smoke tests/simulation tests/unit
 
 test-smoke test-compat: $(VENV)/.installed-dev $(BUILT)
 	$(TEST_PYTHON) $(PYTEST) tests/$(@:test-%=%)
@@ -113,11 +129,35 @@ test-kubernetes: $(VENV)/.installed-dev
 	$(if $(IMAGE),,$(error set IMAGE to an image of raftkv that the cluster can run))
 	$(BIN)/python $(PYTEST) tests/kubernetes
 
-test-large: $(VENV)/.installed-dev tests/compat/apps/node_modules/.installed
-	KEYS=1000000 FIELDS=1000000 ELEMENTS=2000000 JOBS=100000 FULL_SIZE=1 SNAPSHOT_MB=2048 $(BIN)/python -m pytest -s \
-		tests/integration/cli/transfer/test_round_trip.py tests/integration/test_expiring_fields.py \
-		tests/integration/test_large_slot.py tests/integration/test_large_scripts.py tests/integration/test_memory.py \
-		'tests/compat/apps/test_backlogs.py::test_bullmq_empties_its_queue[drain]'
+# The stages run in turn, because each uses all cores. `make --keep-going` continues after a failure.
+.NOTPARALLEL:
+test-release: test-mutants test-interpreted test-compiled test-pythons test-lowest test-newest soak soak-mixed endurance
+
+# The specification of slot migration has mutants of its own.
+test-mutants: $(VENV)/.installed-ops
+	EFFORT=ci $(BIN)/python -m tests.mutants --workers $(WORKERS) $(foreach each,$(MUTANTS),'$(each)')
+ifndef MUTANTS
+	$(BIN)/python docs/internals/handover_model.py random --runs 40
+	$(BIN)/python docs/internals/handover_model.py broken
+endif
+
+check-mutants: $(VENV)/.installed-ops
+	EFFORT=ci $(BIN)/python -m tests.mutants --check
+
+test-interpreted:
+	$(MAKE) EFFORT=release test test-integration test-robustness test-compat test-apps test-packaging
+
+test-compiled:
+	$(MAKE) BUILD=compiled test-smoke test-integration test-limits test-compat test-apps
+
+test-pythons: $(addprefix test-python-,$(OTHER_PYTHONS))
+test-python-%: $(VENV)/.made
+	$(MAKE) PYTHON=python$* VENV=$(VENV)/$* test EFFORT=ci
+	$(MAKE) PYTHON=python$* VENV=$(VENV)/$* COMPILED=$(COMPILED)-$* BUILD=compiled test-smoke test-limits
+
+test-newest: $(VENV)/.made
+	rm -rf $(VENV)/newest
+	$(MAKE) VENV=$(VENV)/newest LOCK= test EFFORT=ci
 
 # Where the lowest version has no wheel for this Python, it takes the first one that has.
 LOWEST := $(VENV)/lowest
@@ -133,13 +173,13 @@ fixtures: $(VENV)/.installed-dev
 	$(BIN)/python -m tests.smoke.formats
 
 coverage: $(VENV)/.installed-dev
-	$(BIN)/python $(PYTEST) --cov --cov-report=term --cov-report=html tests/unit
+	$(BIN)/python $(PYTEST) --cov --cov-report=term --cov-report=html tests/simulation tests/unit
 
 docs: $(VENV)/.installed-docs
 	$(BIN)/zensical build --clean --strict
 
 # The later runs use the newest redis-py.
-test-apps: $(VENV)/.installed-dev $(APPS)/.installed tests/compat/apps/node_modules/.installed $(REDIS_PY)/.unpacked $(BUILT)
+test-apps: $(VENV)/.installed-dev $(APPS_INSTALLED) $(BUILT)
 	$(IN_BUILD) "$(abspath $(APPS))/bin/python" $(PYTEST) tests/compat/apps --ignore tests/compat/apps/test_redis_py_json.py
 	$(TEST_PYTHON) -m pytest tests/compat/apps/test_redis_py.py -k cache
 	$(TEST_PYTHON) -m pytest tests/compat/apps/test_redis_py_json.py
@@ -245,6 +285,8 @@ lock: $(VENV)/.installed-uv
 
 clean:
 	rm -rf $(VENV) tests/compat/apps/node_modules build dist site htmlcov .cache .tools *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
+
+install-test-tools: $(VENV)/.installed-ops $(APPS_INSTALLED)
 
 # The stamps are written last, so that an interrupted step is repeated.
 $(VENV)/.made:

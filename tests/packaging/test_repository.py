@@ -8,6 +8,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
+import yaml
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
@@ -42,9 +43,15 @@ def test_the_workflows_pass_actionlint() -> None:
 
 def test_every_test_is_in_a_folder_that_ci_runs() -> None:
     script = (ROOT / ".ci/run").read_text()
-    targets = re.findall(r"^(?:beside )?make .*?\b(test\S*)", script, re.MULTILINE)
+    targets = re.findall(r"^(?:step|beside) (test\S*)", script, re.MULTILINE)
     planned = subprocess.check_output(["make", "--dry-run", *targets], cwd=ROOT, text=True).split()
     tests = ROOT / "tests"
     folders = {f"tests/{path.relative_to(tests).parts[0]}" for path in tests.rglob("test_*.py")}
     assert folders - set(planned) == {"tests/kubernetes"}
     assert "make test-kubernetes" in (ROOT / ".github/workflows/ci.yml").read_text()
+
+
+def test_the_nightly_workflow_runs_every_release_stage() -> None:
+    stages = re.search(r"^test-release: (.*)", (ROOT / "Makefile").read_text(), re.MULTILINE)[1].split()
+    workflow = yaml.safe_load((ROOT / ".github/workflows/nightly.yml").read_text())
+    assert workflow["jobs"]["release-stage"]["strategy"]["matrix"]["stage"] == stages
