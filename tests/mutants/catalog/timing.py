@@ -90,6 +90,6 @@ MUTANTS = (
         "expiry_budget_ignores_the_write_rate",
         returning(RemovalBudget, "on_written", None),
         killed_by=f"{_REMOVAL}::test_removal_keeps_up_with_any_rate_of_writes",
-        failure=r"AssertionError: assert \d{5} <= ",
+        failure=r"AssertionError: assert \d{4} <= ",
     ),
 )

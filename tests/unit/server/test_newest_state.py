@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.engine.group import proposals
-from raftkv.engine.group.batching import HELD_BYTES_MAX
+from raftkv.engine.group import batching, proposals
 from raftkv.engine.group.removal import DUE_COUNT_MAX
 from raftkv.engine.storage import overlay
 from raftkv.engine.storage.splices import WrongBase
 from raftkv.raft.types import LEADER
+from raftkv.server.core.executor import runner
 from raftkv.server.core.keyspace import layout
 from tests.support.driven.cluster import Cluster, cut_entries, single_node, three_nodes
 from tests.support.wire import error_prefix
@@ -40,26 +40,29 @@ def test_commands_wait_during_a_transfer() -> None:
     assert (client.replies(), cluster[2].ask("GET n")) == ([1], [b"1"])
 
 
-def test_forwarded_and_own_writes_run_in_the_order_of_their_arrival() -> None:
+def test_forwarded_and_own_writes_run_in_the_order_of_their_arrival(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(batching, "HELD_BYTES_MAX", 100_000)
     cluster = three_nodes()
     cluster[1].rows.is_stalled = True
-    propose(cluster[1], [b"SET", b"large", bytes(HELD_BYTES_MAX)])
+    propose(cluster[1], [b"SET", b"large", bytes(batching.HELD_BYTES_MAX)])
     clients = [propose(cluster[node_id], "INCR n") for node_id in (2, 1)]
     cluster.heal()
     cluster.run(100)
     assert [client.replies() for client in clients] == [[1], [2]]
 
 
-def test_unstored_rows_are_bounded_although_their_entries_are_small() -> None:
+def test_unstored_rows_are_bounded_although_their_entries_are_small(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(runner, "FULL_ENTRY_BYTES", 200_000)
+    monkeypatch.setattr(batching, "HELD_BYTES_MAX", 4 * 200_000)
     node = single_node()
-    keys = range(2000)
+    keys = range(100)
     node.ask(*[[b"SET", b"%d" % key, bytes(15_000)] for key in keys])
     node.disk.is_slow = True
     last_index = node.core.last_index
     client = node.connect()
     client.send(*[f"EXPIRE {key} 100" for key in keys])
     node.cluster.run(200)
-    assert node.core.last_index - last_index == HELD_BYTES_MAX // (4 << 20)
+    assert node.core.last_index - last_index == 4
     node.cluster.heal()
     node.cluster.run(200)
     assert client.replies() == [1] * len(keys)

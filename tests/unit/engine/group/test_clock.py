@@ -13,6 +13,7 @@ from raftkv.engine.group.clock import Clock, LogClock
 from raftkv.raft.membership import Membership
 from tests.support.clock import START_MS, DrivenClock
 from tests.support.driven.cluster import Cluster, Node, single_node, three_nodes
+from tests.unit.engine.group.limits import remove_in_small_entries
 
 DAY_MS = 86_400_000
 
@@ -164,10 +165,11 @@ def test_jump_of_the_leaders_clock_expires_no_key() -> None:
     assert lead_of(cluster[1]) == 0
 
 
-def test_reset_revives_no_key() -> None:
+def test_reset_revives_no_key(monkeypatch: pytest.MonkeyPatch) -> None:
     """More keys are due than one entry removes."""
+    remove_in_small_entries(monkeypatch)
     cluster = three_nodes()
-    leader, keys = cluster[1], [f"k{number}" for number in range(5000)]
+    leader, keys = cluster[1], [f"k{number}" for number in range(500)]
     leader.ask(*(f"SET {key} v EX 100" for key in keys))
     for error_ms in (DAY_MS, 0):
         for node in cluster.nodes.values():
@@ -178,9 +180,9 @@ def test_reset_revives_no_key() -> None:
             )
         cluster.run(2)
         leader.ask("SET probe 1")
-    assert leader.executor.keyspace.counts_by_db()[0].keys > 2000
+    assert leader.executor.keyspace.counts_by_db()[0].keys > 200
     assert round(answer_to(leader, "RAFT CLOCK RESET") / 1000) == 86_400
-    # Where CI is set, pytest takes minutes to show the difference between two such lists.
+    # Where CI is set, pytest is slow to show the difference between two such lists.
     assert Counter(leader.ask(*(f"GET {key}" for key in keys))) == {None: len(keys)}
 
 

@@ -6,6 +6,7 @@ import pytest
 
 from raftkv.engine.group.removal import RemovalBudget
 from tests.support.driven.cluster import Node, single_node
+from tests.unit.engine.group.limits import remove_in_small_entries
 
 _FILL = b"for n = 1, ARGV[2] do redis.call('set', ARGV[1] .. n, '', 'px', ARGV[3]) end"
 
@@ -31,12 +32,13 @@ def test_a_slice_shrinks_if_it_takes_long(took_ms: int, count: int) -> None:
     assert budget.due_count == count
 
 
-def test_removal_keeps_up_with_any_rate_of_writes() -> None:
-    """Write 1500 keys per tick that expire at once."""
+def test_removal_keeps_up_with_any_rate_of_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Write 150 keys per tick that expire at once."""
+    remove_in_small_entries(monkeypatch)
     node = single_node()
     counts = []
     for prefix in range(8):
-        fill(node, prefix, 1500, 1)
+        fill(node, prefix, 150, 1)
         node.cluster.run(10)
         counts += node.ask("DBSIZE")
-    assert max(counts) <= 3000
+    assert max(counts) <= 300

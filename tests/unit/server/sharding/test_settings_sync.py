@@ -10,6 +10,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from raftkv.server.core.keyspace import layout
+from raftkv.server.sharding import mover
 from raftkv.server.sharding.messages import AskCopy, Change
 from raftkv.server.sharding.state.repair import Fence
 from raftkv.server.sharding.state.shared import STORE_COPY, SharedCopy, make_copy
@@ -348,7 +349,8 @@ def test_a_change_is_repeated_while_shard_1_takes_no_writes() -> None:
     assert replies_of(shards, client) == [b"OK"]
 
 
-def test_a_shard_that_lags_gets_no_slots() -> None:
+def test_a_shard_that_lags_gets_no_slots(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mover, "_SILENCE_NS_MAX", 1_000_000_000)
     shards = Shards(nodes_count=1, **QUICK)
     hold(shards[2], AskCopy)
     shards.ask(1, "ACL SETUSER reader on")
