@@ -42,6 +42,6 @@ MUTANTS = (
             SmallestNodeTracker, "_nodes", lambda real, *args: [each for each in real(*args) if each.memory]
         ),
         killed_by=f"{_MEMORY}::test_the_limit_stays_low_while_the_small_node_is_away",
-        failure=r"AssertionError: assert \{32, 64\} == ",
+        failure=r"AssertionError: assert \{32\.0, 64\.0\} == ",
     ),
 )
