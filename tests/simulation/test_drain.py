@@ -7,14 +7,10 @@ from random import Random
 import msgspec
 import pytest
 
-from raftkv.engine.group.group import Group
-from raftkv.engine.membership.drain import GRANT_SECONDS, LEADERLESS_SECONDS, Drain, GrantRequest
+from raftkv.engine.membership.drain import GRANT_SECONDS, LEADERLESS_SECONDS, GrantRequest
 from raftkv.engine.storage.space import Room
-from raftkv.raft import membership, reconfiguration
-from raftkv.raft.core import RaftCore
 from raftkv.raft.membership import NO_GRANT
 from raftkv.raft.types import ProtocolError
-from tests.support.broken_rules import BrokenRule, Scenario, assert_catches, edited, returning
 from tests.support.driven.cluster import Cluster, three_nodes, with_learners
 
 
@@ -41,7 +37,7 @@ def commits(cluster: Cluster) -> bool:
     return leader is not None and not leader.is_stopped and leader.ask("SET key value") == [b"OK"]
 
 
-def two_drain_at_once() -> None:
+def test_a_second_drain_waits_until_the_first_node_is_back() -> None:
     cluster = three_nodes()
     assert drained(cluster, 2, 3) == {2}
     stop(cluster, 2)
@@ -53,7 +49,7 @@ def two_drain_at_once() -> None:
     assert drained(cluster, 3)
 
 
-def one_drains_while_another_is_down() -> None:
+def test_a_drain_waits_while_another_voter_is_down() -> None:
     cluster = three_nodes()
     stop(cluster, 2)
     assert not drained(cluster, 3)
@@ -62,7 +58,7 @@ def one_drains_while_another_is_down() -> None:
     assert drained(cluster, 3)
 
 
-def one_drains_while_another_is_behind() -> None:
+def test_a_drain_waits_while_another_voter_lags() -> None:
     cluster = three_nodes()
     cluster[2].disk.is_slow = True
     assert all(commits(cluster) for _ in range(100))
@@ -71,7 +67,7 @@ def one_drains_while_another_is_behind() -> None:
     assert drained(cluster, 3)
 
 
-def disks_are_short_of_space() -> None:
+def test_a_drain_waits_for_a_full_disk_unless_its_own_is_full_too() -> None:
     cluster = three_nodes()
     short = Room(free_bytes=cluster[2].engine.disks.space.free_bytes_min - 1, disk_bytes=200 << 30)
     cluster[2].room = short
@@ -82,7 +78,7 @@ def disks_are_short_of_space() -> None:
     assert drained(cluster, 3)
 
 
-def the_leader_changes_after_a_grant() -> None:
+def test_a_grant_survives_a_leadership_transfer() -> None:
     cluster = three_nodes()
     assert drained(cluster, 2)
     cluster[1].ask("RAFT TRANSFER")
@@ -91,7 +87,7 @@ def the_leader_changes_after_a_grant() -> None:
     assert not drained(cluster, 1)
 
 
-def the_leader_is_lost_before_it_commits_a_grant() -> None:
+def test_a_grant_counts_only_once_it_is_committed() -> None:
     cluster = Cluster(5)
     cluster.elect(1)
     for node_id in (3, 4, 5):
@@ -103,19 +99,19 @@ def the_leader_is_lost_before_it_commits_a_grant() -> None:
     assert drained(cluster, 2, 3) == {2}
 
 
-def the_leader_drains() -> None:
+def test_a_draining_leader_transfers_its_leadership() -> None:
     cluster = three_nodes()
     assert drained(cluster, 1)
     stop(cluster, 1)
     assert commits(cluster)
 
 
-def all_drain() -> None:
+def test_all_nodes_can_drain_at_once() -> None:
     cluster = three_nodes()
     assert drained(cluster, 1, 2, 3) == {1, 2, 3}
 
 
-def all_drain_one_after_the_other() -> None:
+def test_all_nodes_can_drain_one_after_the_other() -> None:
     cluster = three_nodes()
     assert drained(cluster, 3)
     stop(cluster, 3)
@@ -124,7 +120,7 @@ def all_drain_one_after_the_other() -> None:
     assert drained(cluster, 1, 2) == {1, 2}
 
 
-def an_interrupted_drain_is_no_shutdown() -> None:
+def test_an_interrupted_drain_does_not_count_toward_a_shutdown() -> None:
     cluster = three_nodes()
     stop(cluster, 3)
     assert not drained(cluster, 2)
@@ -132,7 +128,7 @@ def an_interrupted_drain_is_no_shutdown() -> None:
     assert not drained(cluster, 1)
 
 
-def a_request_to_end_an_earlier_grant_arrives_late() -> None:
+def test_a_late_request_does_not_end_a_newer_grant() -> None:
     cluster = three_nodes()
     assert drained(cluster, 2)
     late = GrantRequest(cluster.cluster_id, 2, cluster[1].core.membership.grant_of(2), NO_GRANT)
@@ -143,7 +139,7 @@ def a_request_to_end_an_earlier_grant_arrives_late() -> None:
     assert not drained(cluster, 3)
 
 
-def a_drain_is_repeated_after_a_failure() -> None:
+def test_a_repeated_drain_checks_the_quorum_again() -> None:
     cluster = three_nodes()
     assert drained(cluster, 2)
     assert drained(cluster, 2)
@@ -151,7 +147,7 @@ def a_drain_is_repeated_after_a_failure() -> None:
     assert not drained(cluster, 2)
 
 
-def a_drained_node_never_stops() -> None:
+def test_the_grant_of_a_node_that_never_stops_expires() -> None:
     cluster = three_nodes()
     assert drained(cluster, 2)
     cluster.run_seconds(GRANT_SECONDS - 2)
@@ -160,7 +156,7 @@ def a_drained_node_never_stops() -> None:
     assert drained(cluster, 3)
 
 
-def members_are_removed_after_a_grant() -> None:
+def test_a_removal_does_not_rely_on_a_drained_node() -> None:
     cluster = three_nodes()
     assert drained(cluster, 2)
     client = cluster[1].connect()
@@ -169,38 +165,6 @@ def members_are_removed_after_a_grant() -> None:
     assert cluster[1].core.membership.voters == (1, 2, 3)
     cluster[1].ask("RAFT REMOVE 2")
     assert cluster[1].core.membership.grants == ()
-
-
-CASES: list[tuple[Scenario, BrokenRule]] = [
-    (two_drain_at_once, edited(Drain._why_it_is_needed, "*granted, ", "")),
-    (two_drain_at_once, returning(Drain, "on_second", None)),
-    (one_drains_while_another_is_down, edited(Drain._why_it_is_needed, ", *missing", "")),
-    (one_drains_while_another_is_behind, returning(RaftCore, "has_caught_up", True)),
-    (disks_are_short_of_space, edited(Drain._responding_ids, "peer.handicap <= handicap_max and ", "")),
-    (the_leader_changes_after_a_grant, edited(membership.encode_membership, "if membership.grants", "if 0")),
-    (the_leader_changes_after_a_grant, edited(Group.hand_over, "is_able, stays,", "is_able,")),
-    (the_leader_is_lost_before_it_commits_a_grant, edited(Drain.poll, "committed_membership", "membership")),
-    (the_leader_is_lost_before_it_commits_a_grant, edited(Drain._answer, "committed_", "")),
-    (the_leader_drains, returning(Drain, "_hand_over", None)),
-    (all_drain, returning(Drain, "_running_ids", {0})),
-    (all_drain_one_after_the_other, returning(Drain, "_running_ids", {1, 2, 3})),
-    (an_interrupted_drain_is_no_shutdown, edited(Drain._decide, "< _REQUEST_NS", ">= 0")),
-    (
-        a_request_to_end_an_earlier_grant_arrives_late,
-        edited(Drain._is_pending, "token == request.old_token and ", ""),
-    ),
-    (a_drain_is_repeated_after_a_failure, edited(Drain.poll, " or attempt.is_complete", "")),
-    (a_drained_node_never_stops, edited(Drain.poll, "GRANT_SECONDS * ", "")),
-    (
-        members_are_removed_after_a_grant,
-        edited(reconfiguration._check_majority_is_active, "stopping.union(silent)", "silent"),
-    ),
-]
-
-
-@pytest.mark.parametrize(("scenario", "broken_rule"), CASES, ids=[each.__name__ for each, _ in CASES])
-def test_a_scenario_passes_and_catches_its_broken_rule(scenario: Scenario, broken_rule: BrokenRule) -> None:
-    assert_catches(scenario, broken_rule)
 
 
 def test_a_grant_reaches_a_later_leader_in_a_snapshot() -> None:

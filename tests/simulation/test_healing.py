@@ -13,9 +13,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.engine.storage.state import incoming, snapshots
+from raftkv.engine.storage.state import incoming
 from raftkv.engine.storage.state.damage import read_damage
-from raftkv.raft import snapshot
 from raftkv.replica import NotDone, OutcomeUnknown, Replica, State, Table, command
 from raftkv.replica.testing import SimulatedCluster, Simulation
 from tests.unit.engine.storage.states import flip_bit, largest_table
@@ -154,7 +153,7 @@ async def test_a_replica_with_other_rows_than_the_majority_heals(simulation: Sim
     assert await cluster[victim].read(Book.checked_count) == 0
 
 
-async def snapshot_from_a_damaged_leader(simulation: Simulation) -> None:
+async def test_damage_does_not_travel_in_a_snapshot(simulation: Simulation) -> None:
     cluster, (leader, away, _) = await filled(simulation, log_cache_bytes_max=1024)
     await cluster.crash(away)
     for _ in range(20):
@@ -167,18 +166,7 @@ async def snapshot_from_a_damaged_leader(simulation: Simulation) -> None:
     await healed(cluster, leader)
 
 
-def test_damage_does_not_travel_in_a_snapshot() -> None:
-    Simulation(1).run(snapshot_from_a_damaged_leader)
-
-
-def test_a_build_that_verifies_no_copies_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (snapshots, incoming):
-        monkeypatch.setattr(module, "verify_tables", lambda *_, **__: None)
-    with pytest.raises(NotDone, match="damaged"):
-        Simulation(1).run(snapshot_from_a_damaged_leader)
-
-
-async def acknowledge_while_healing(simulation: Simulation) -> None:
+async def test_healing_keeps_the_entries_after_the_snapshot(simulation: Simulation) -> None:
     """The damaged replica makes the majority for a write after its snapshot. Then the leader fails."""
     cluster, (leader, victim, other) = await filled(simulation)
     await cluster[leader].apply(Book.add)
@@ -197,23 +185,6 @@ async def acknowledge_while_healing(simulation: Simulation) -> None:
     await cluster.restart(other)
     await cluster[other].ready()
     assert await cluster[other].read(Book.checked_count) == 2, "an acknowledged write is lost"
-
-
-def test_healing_keeps_the_entries_after_the_snapshot() -> None:
-    Simulation(1).run(acknowledge_while_healing)
-
-
-def test_a_build_that_drops_the_log_when_it_heals_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    restore = snapshot.restore
-
-    def restore_and_drop_log(state: Any, *arguments: Any) -> bool:
-        is_needed = restore(state, *arguments)
-        state.outbox.keeps_log = False
-        return is_needed
-
-    monkeypatch.setattr(snapshot, "restore", restore_and_drop_log)
-    with pytest.raises(AssertionError, match="an acknowledged write is lost"):
-        Simulation(1).run(acknowledge_while_healing)
 
 
 async def test_a_damaged_replica_leads_to_pass_on_entries_that_no_sound_one_has(

@@ -7,19 +7,11 @@ For more seeds, pass `--raftkv-seeds=100`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
-from typing import Any
 
-import msgspec
 import pytest
 
-from raftkv.engine.membership import bootstrap, bootstrap_protocol
-from raftkv.engine.membership.admission import Admission
-from raftkv.engine.membership.bootstrap_protocol import Enter, Form
-from raftkv.engine.storage.directory import DataDir
 from raftkv.replica import Stopped
 from raftkv.replica.testing import Simulation
 from tests.simulation.library import Bank, settled
@@ -27,27 +19,20 @@ from tests.simulation.machines import Machines
 
 pytestmark = pytest.mark.raftkv_seeds(1)
 
-Scenario = Callable[[Machines], Awaitable[None]]
-Run = Callable[[Scenario], None]
 NO_MAJORITY = "start a majority of the voters"
 
 
 @pytest.fixture
-def run(
-    raftkv_seed: int, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> Run:
+def machines(
+    simulation: Simulation, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> Machines:
     # With their real reserves, the directories of one seed would take 9 GB.
     monkeypatch.setattr("raftkv.engine.storage.directory._RESERVE_BYTES", 4096)
     caplog.set_level("INFO")
-
-    async def play(scenario: Scenario, simulation: Simulation) -> None:
-        machines = Machines(tmp_path, simulation.random, lambda: caplog.text)
-        try:
-            await scenario(machines)
-        finally:
-            await machines.crash("".join(machines.running))
-
-    return lambda scenario: Simulation(raftkv_seed).run(partial(play, scenario))
+    machines = Machines(tmp_path, simulation.random, lambda: caplog.text)
+    # The replicas must stop inside the simulation's event loop, which is closed before fixtures end.
+    simulation._stack.push_async_callback(lambda: machines.crash("".join(machines.running)))
+    return machines
 
 
 # -- one node is wiped --
@@ -65,40 +50,34 @@ async def test_a_wiped_leader_replaces_itself(simulation: Simulation) -> None:
 
 
 @pytest.mark.parametrize("step", ["nonce", "agreed", "cluster_id"])
-def test_a_node_is_wiped_during_the_bootstrap(run: Run, step: str) -> None:
-    async def scenario(machines: Machines) -> None:
+async def test_a_node_is_wiped_during_the_bootstrap(machines: Machines, step: str) -> None:
+    await machines.start("abc")
+    await machines.until(lambda: getattr(machines.identity("a"), step), f"a has saved {step}", 0.001)
+    await machines.wipe("a")
+    await machines.start("a")
+    await asyncio.sleep(3)
+    if not any(machines.identity(each).cluster_id for each in "abc"):
+        await machines.check_waiting("abc", "move the directories of all members away")
+        await machines.wipe("abc")
         await machines.start("abc")
-        await machines.until(lambda: getattr(machines.identity("a"), step), f"a has saved {step}", 0.001)
-        await machines.wipe("a")
-        await machines.start("a")
-        await asyncio.sleep(3)
-        if not any(machines.identity(each).cluster_id for each in "abc"):
-            await machines.check_waiting("abc", "move the directories of all members away")
-            await machines.wipe("abc")
-            await machines.start("abc")
-        await machines.check_whole("abc")
-
-    run(scenario)
+    await machines.check_whole("abc")
 
 
 @pytest.mark.parametrize("fault", ["second wipe", "leader restarts"])
 @pytest.mark.parametrize("step", ["learners", "outgoing"])
-def test_a_replacement_is_interrupted(run: Run, step: str, fault: str) -> None:
-    async def scenario(machines: Machines) -> None:
-        leader, wiped, _ = await machines.form()
+async def test_a_replacement_is_interrupted(machines: Machines, step: str, fault: str) -> None:
+    leader, wiped, _ = await machines.form()
+    await machines.wipe(wiped)
+    await machines.start(wiped)
+    await machines.until(lambda: getattr(machines.membership(leader), step), f"there are {step}", 0.001)
+    await asyncio.sleep(machines.random.uniform(0, 0.02))
+    if fault == "second wipe":
         await machines.wipe(wiped)
-        await machines.start(wiped)
-        await machines.until(lambda: getattr(machines.membership(leader), step), f"there are {step}", 0.001)
-        await asyncio.sleep(machines.random.uniform(0, 0.02))
-        if fault == "second wipe":
-            await machines.wipe(wiped)
-        await machines.start(wiped if fault == "second wipe" else leader)
-        await machines.check_whole("abc")
-
-    run(scenario)
+    await machines.start(wiped if fault == "second wipe" else leader)
+    await machines.check_whole("abc")
 
 
-async def wiped_node_had_one_of_two_copies(machines: Machines) -> None:
+async def test_a_wiped_node_does_not_vote_under_its_old_id(machines: Machines) -> None:
     """With its old vote, it would elect the node that lacks the write."""
     leader, wiped, behind = await machines.form()
     await machines.crash(behind)
@@ -115,17 +94,14 @@ async def wiped_node_had_one_of_two_copies(machines: Machines) -> None:
 
 
 @pytest.mark.parametrize("members", ["abc", "abcde"])
-def test_a_wiped_majority_waits_beside_the_leader(run: Run, members: str) -> None:
-    async def scenario(machines: Machines) -> None:
-        wiped = (await machines.form(members))[len(members) // 2 :]
-        await machines.wipe(wiped)
-        await machines.start(wiped, members)
-        await machines.check_waiting(wiped, NO_MAJORITY)
-
-    run(scenario)
+async def test_a_wiped_majority_waits_beside_the_leader(machines: Machines, members: str) -> None:
+    wiped = (await machines.form(members))[len(members) // 2 :]
+    await machines.wipe(wiped)
+    await machines.start(wiped, members)
+    await machines.check_waiting(wiped, NO_MAJORITY)
 
 
-async def two_are_wiped_and_the_third_returns_later(machines: Machines) -> None:
+async def test_two_wiped_nodes_wait_until_a_quorum_returns(machines: Machines) -> None:
     await machines.form()
     await machines.crash("c")
     found_again = machines.disks["b"]
@@ -139,7 +115,7 @@ async def two_are_wiped_and_the_third_returns_later(machines: Machines) -> None:
     await machines.check_whole("abc")
 
 
-async def all_nodes_of_an_outdated_list_are_wiped(machines: Machines) -> None:
+async def test_wiped_nodes_with_an_outdated_list_form_no_second_cluster(machines: Machines) -> None:
     """One of them was dialed by a member, and remembers that."""
     await machines.form("abcde")
     await machines.wipe("abc")
@@ -153,7 +129,7 @@ async def all_nodes_of_an_outdated_list_are_wiped(machines: Machines) -> None:
 # -- an old directory returns --
 
 
-async def old_directory_returns_after_the_replacement(machines: Machines) -> None:
+async def test_an_old_directory_is_refused_after_the_replacement(machines: Machines) -> None:
     leader, wiped, _ = await machines.form()
     old = machines.disks[wiped]
     await machines.wipe(wiped)
@@ -169,7 +145,7 @@ async def old_directory_returns_after_the_replacement(machines: Machines) -> Non
     await machines.check_whole("abc")
 
 
-async def old_directory_returns_during_the_replacement(machines: Machines) -> None:
+async def test_an_old_directory_cancels_a_replacement_in_progress(machines: Machines) -> None:
     leader, wiped, _ = await machines.form()
     old = machines.disks[wiped]
     await machines.wipe(wiped)
@@ -184,7 +160,7 @@ async def old_directory_returns_during_the_replacement(machines: Machines) -> No
 # -- addresses mislead --
 
 
-async def second_process_has_the_settings_and_the_name_of_a_live_member(machines: Machines) -> None:
+async def test_a_second_process_does_not_replace_a_running_member(machines: Machines) -> None:
     _, member, _ = await machines.form()
     machines.names[member] = "x"
     await machines.start("x", host=member)
@@ -192,7 +168,7 @@ async def second_process_has_the_settings_and_the_name_of_a_live_member(machines
     await machines.check_whole("abc")
 
 
-async def name_still_leads_to_the_old_machine(machines: Machines) -> None:
+async def test_a_replacement_waits_until_its_name_resolves_to_it(machines: Machines) -> None:
     await machines.form()
     await machines.crash("c")
     await machines.start("x", host="c")
@@ -201,7 +177,7 @@ async def name_still_leads_to_the_old_machine(machines: Machines) -> None:
     await machines.check_whole("abx")
 
 
-async def names_lead_from_one_cluster_into_another(machines: Machines) -> None:
+async def test_stale_names_do_not_lead_a_node_into_another_cluster(machines: Machines) -> None:
     """As when the pods of two shards get each other's former IP addresses."""
     await machines.form()
     await machines.crash("c")
@@ -213,7 +189,7 @@ async def names_lead_from_one_cluster_into_another(machines: Machines) -> None:
     await machines.until(lambda: machines.membership("x").voters == (1, 2), "x and y form their own cluster")
 
 
-async def nodes_swap_addresses_and_then_all_move(machines: Machines) -> None:
+async def test_nodes_keep_their_ids_when_their_addresses_change(machines: Machines) -> None:
     await machines.form()
     await machines.crash("ab")
     disks = machines.disks
@@ -227,7 +203,7 @@ async def nodes_swap_addresses_and_then_all_move(machines: Machines) -> None:
     assert [machines.running[each].id for each in "xyz"] == [3, 2, 1]
 
 
-async def directory_of_a_live_member_is_copied(machines: Machines) -> None:
+async def test_a_copy_of_a_running_member_does_not_start(machines: Machines) -> None:
     await machines.form()
     await machines.crash("ab")
     machines.copy_disk("a", "b")
@@ -237,7 +213,7 @@ async def directory_of_a_live_member_is_copied(machines: Machines) -> None:
     assert "it is a copy of the directory of node 1, which runs at a:1" in str(outcome)
 
 
-async def two_clusters_answer(machines: Machines) -> None:
+async def test_an_empty_node_waits_while_two_clusters_answer(machines: Machines) -> None:
     await machines.form("a")
     await machines.start("b", "b")
     await machines.start("c")
@@ -246,7 +222,7 @@ async def two_clusters_answer(machines: Machines) -> None:
     await machines.check_whole("ac")
 
 
-async def restored_directory_meets_a_cluster(machines: Machines) -> None:
+async def test_a_restored_directory_joins_no_existing_cluster(machines: Machines) -> None:
     await machines.start("b", "ab")
     data_dir = machines.running["b"]._launcher._data_dir
     data_dir.save_identity(replace(machines.identity("b"), restored=bytes(16)))
@@ -258,7 +234,7 @@ async def restored_directory_meets_a_cluster(machines: Machines) -> None:
 # -- the lists differ --
 
 
-async def list_grows_to_five_and_shrinks_again(machines: Machines) -> None:
+async def test_the_member_list_adds_voters_but_removes_none(machines: Machines) -> None:
     """A node with the old list is wiped on the way. A shorter list removes nobody."""
     await machines.form()
     await machines.wipe("a")
@@ -271,7 +247,7 @@ async def list_grows_to_five_and_shrinks_again(machines: Machines) -> None:
     await machines.check_whole("abcde")
 
 
-async def unlisted_node_is_a_learner_until_it_is_listed(machines: Machines) -> None:
+async def test_an_unlisted_node_is_a_learner_until_it_is_listed(machines: Machines) -> None:
     await machines.start("dabc")
     await machines.check_whole("abc", learners="d")
     await machines.wipe("d")
@@ -281,7 +257,7 @@ async def unlisted_node_is_a_learner_until_it_is_listed(machines: Machines) -> N
     await machines.check_whole("abcd")
 
 
-async def copy_of_a_waiting_directory_returns(machines: Machines) -> None:
+async def test_a_copy_of_a_waiting_directory_gets_a_new_id(machines: Machines) -> None:
     """It has none of the votes and entries of the id that its original has got since."""
     _, victim, _ = await machines.form()
     await machines.wipe(victim)
@@ -299,113 +275,9 @@ async def copy_of_a_waiting_directory_returns(machines: Machines) -> None:
     await machines.check_whole("abc")
 
 
-async def empty_nodes_have_different_lists(machines: Machines) -> None:
+async def test_empty_nodes_wait_until_their_lists_agree(machines: Machines) -> None:
     await machines.start("ab")
     await machines.start("cde", "abcde")
     await machines.check_waiting("abcde", "every member needs the same list")
     await machines.start("ab", "edcba")
     await machines.check_whole("abcde")
-
-
-@pytest.mark.parametrize(
-    "scenario",
-    [
-        wiped_node_had_one_of_two_copies,
-        two_are_wiped_and_the_third_returns_later,
-        all_nodes_of_an_outdated_list_are_wiped,
-        old_directory_returns_after_the_replacement,
-        old_directory_returns_during_the_replacement,
-        second_process_has_the_settings_and_the_name_of_a_live_member,
-        name_still_leads_to_the_old_machine,
-        names_lead_from_one_cluster_into_another,
-        nodes_swap_addresses_and_then_all_move,
-        directory_of_a_live_member_is_copied,
-        two_clusters_answer,
-        restored_directory_meets_a_cluster,
-        list_grows_to_five_and_shrinks_again,
-        unlisted_node_is_a_learner_until_it_is_listed,
-        empty_nodes_have_different_lists,
-        copy_of_a_waiting_directory_returns,
-    ],
-)
-def test_scenario_holds(run: Run, scenario: Scenario) -> None:
-    run(scenario)
-
-
-# -- broken rules --
-
-#: name -> a function's owner and name, its replacement, and the scenario that catches it. The replacement
-#: gets the original function as its first argument.
-BROKEN_RULES: dict[str, tuple[object, str, Callable[..., Any], Scenario]] = {
-    "an empty node takes its listed id": (
-        bootstrap_protocol,
-        "_decide_beside_formed",
-        lambda _, _own, formed: Form(formed[0].cluster_id),
-        wiped_node_had_one_of_two_copies,
-    ),
-    "a dialing member is ignored": (
-        bootstrap.Survey,
-        "_on_hello",
-        lambda *_: None,
-        all_nodes_of_an_outdated_list_are_wiped,
-    ),
-    "a restart forgets the cluster that was heard of": (
-        DataDir,
-        "save_identity",
-        lambda save, data_dir, identity: save(data_dir, replace(identity, heard_of=b"")),
-        all_nodes_of_an_outdated_list_are_wiped,
-    ),
-    "a member that answers is replaced": (
-        Admission,
-        "_is_running",
-        lambda *_: False,
-        second_process_has_the_settings_and_the_name_of_a_live_member,
-    ),
-    "the address is not dialed": (
-        Admission,
-        "_probe",
-        lambda _, admission, holder, _nonce: "which runs" if admission._is_running(holder.node_id) else "",
-        name_still_leads_to_the_old_machine,
-    ),
-    "an answer from another address counts": (
-        bootstrap,
-        "_is_from_elsewhere",
-        lambda *_: False,
-        names_lead_from_one_cluster_into_another,
-    ),
-    "a dial for another address counts": (
-        bootstrap.Survey,
-        "_on_hello",
-        lambda on_hello, node, hello: on_hello(
-            node, msgspec.structs.replace(hello, dialed=node._own_address)
-        ),
-        names_lead_from_one_cluster_into_another,
-    ),
-    "a copy is taken for a move": (
-        bootstrap,
-        "_runs_at_former_address",
-        lambda *_: asyncio.sleep(0, result=False),
-        directory_of_a_live_member_is_copied,
-    ),
-    "one of two clusters is joined": (
-        bootstrap_protocol,
-        "_decide_beside_formed",
-        lambda _, _own, formed: Enter(formed[0].cluster_id),
-        two_clusters_answer,
-    ),
-    "restored data is dropped": (
-        bootstrap_protocol,
-        "_decide_beside_formed",
-        lambda decide, own, formed: decide(replace(own, restored=b""), formed),
-        restored_directory_meets_a_cluster,
-    ),
-}
-
-
-@pytest.mark.parametrize("rule", BROKEN_RULES)
-def test_a_broken_rule_is_caught(run: Run, rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    owner, name, broken, scenario = BROKEN_RULES[rule]
-    original = getattr(owner, name)
-    monkeypatch.setattr(owner, name, lambda *args: broken(original, *args))
-    with pytest.raises(AssertionError, match="has entered a cluster"):
-        run(scenario)

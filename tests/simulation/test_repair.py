@@ -7,25 +7,20 @@ import copy
 import shutil
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from raftkv.engine import launcher
 from raftkv.engine.membership import repair
-from raftkv.engine.membership.admission import Admission, Invite
+from raftkv.engine.membership.admission import Invite
 from raftkv.engine.snapshots import manager
-from raftkv.engine.storage import directory, replacement
+from raftkv.engine.storage import directory
 from raftkv.engine.storage.errors import LogCorrupted, NoRoomForSnapshot
 from raftkv.engine.storage.state.incoming import IncomingSnapshot
 from raftkv.engine.transport.handshake import encode_struct
-from raftkv.raft.core import RaftCore
 from raftkv.replica import NotDone, OutcomeUnknown, Replica, State, Stopped, command
-from raftkv.replica.replica import ByteReplica
 from raftkv.replica.testing import SimulatedCluster, Simulation
-from tests.support.broken_rules import BrokenRule, edited, replaced, returning, wrapped
 from tests.unit.replica.bank import until
 
 pytestmark = pytest.mark.raftkv_seeds(1)
@@ -217,10 +212,10 @@ async def test_repairs_amid_crashes_and_cuts_lose_no_write(simulation: Simulatio
     assert max(acknowledged) <= await count_at(cluster[victim])
 
 
-# -- the safety rules, each with a broken variant ---------------------------------------------
+# -- the safety rules -------------------------------------------------------------------------
 
 
-async def no_majority(simulation: Simulation) -> None:
+async def test_files_are_untouched_until_the_admission_is_committed(simulation: Simulation) -> None:
     """The leader still leads for a moment, and can append the admission. It can't commit it."""
     cluster, (leader, victim, other) = await started(simulation, election_timeout_ms=2000)
     await damage_log(cluster, victim)
@@ -230,12 +225,12 @@ async def no_majority(simulation: Simulation) -> None:
     await cluster.crash(other)
     await until(lambda: cluster[leader]._engine.group.core.membership.learners)
     await asyncio.sleep(REPAIR_SECONDS)
-    assert files_of(cluster, victim) == files, "broken: the files are changed without a majority"
+    assert files_of(cluster, victim) == files, "the files are changed without a majority"
     await cluster.heal()
     await repaired(cluster, victim, victim)
 
 
-async def two_others_are_empty(simulation: Simulation) -> None:
+async def test_a_damaged_replica_forms_no_cluster_with_empty_ones(simulation: Simulation) -> None:
     cluster, (victim, *others) = await started(simulation)
     await damage_log(cluster, victim)
     files = files_of(cluster, victim)
@@ -243,21 +238,21 @@ async def two_others_are_empty(simulation: Simulation) -> None:
         await cluster.wipe(number)
     await cluster.heal()
     await asyncio.sleep(REPAIR_SECONDS)
-    assert [replica.id for replica in cluster] == [None] * 3, "broken: a second cluster is formed"
+    assert [replica.id for replica in cluster] == [None] * 3, "a second cluster is formed"
     assert files_of(cluster, victim) == files
     for number in cluster.ids:
         await cluster.wipe(number)
 
 
-async def nonce_of_the_old_id(simulation: Simulation) -> None:
+async def test_a_repaired_replica_gets_a_new_id(simulation: Simulation) -> None:
     cluster, (leader, _, _) = await started(simulation)
     await damage_log(cluster, leader)
     await cluster.restart(leader)
     await until(lambda: cluster[leader].id)
-    assert cluster[leader].id == 4, "broken: the old id votes with an empty log"
+    assert cluster[leader].id == 4, "the old id votes with an empty log"
 
 
-async def copy_from_the_time_of_the_wait(simulation: Simulation) -> None:
+async def test_a_copy_taken_during_a_repair_gets_another_id(simulation: Simulation) -> None:
     cluster, (_, victim, _) = await started(simulation)
     await damage_log(cluster, victim)
     await cluster.restart(victim)
@@ -265,10 +260,10 @@ async def copy_from_the_time_of_the_wait(simulation: Simulation) -> None:
     assert await repaired(cluster, victim, victim) == 4
     await put_back()
     await until(lambda: cluster[victim].id)
-    assert cluster[victim].id == 5, "broken: an id that has voted starts again with an empty log"
+    assert cluster[victim].id == 5, "an id that has voted starts again with an empty log"
 
 
-async def another_cluster_at_the_addresses(simulation: Simulation) -> None:
+async def test_a_damaged_replica_joins_no_other_cluster(simulation: Simulation) -> None:
     cluster, (_, victim, _) = await started(simulation)
     await damage_log(cluster, victim)
     (path_of(cluster, victim) / "COMMITTED").unlink()
@@ -279,20 +274,20 @@ async def another_cluster_at_the_addresses(simulation: Simulation) -> None:
     await cluster[victim].ready()
     await put_back()
     await asyncio.sleep(REPAIR_SECONDS)
-    assert cluster[victim].id is None, "broken: it has joined another cluster"
+    assert cluster[victim].id is None, "it has joined another cluster"
     await cluster.wipe(victim)
 
 
-async def unreadable_identity(simulation: Simulation) -> None:
+async def test_files_of_an_unknown_cluster_are_kept(simulation: Simulation) -> None:
     cluster, (_, victim, _) = await started(simulation)
     await cluster.crash(victim)
     (path_of(cluster, victim) / "IDENTITY").unlink()
     await cluster.restart(victim)
     await repaired(cluster, victim, victim)
-    assert folders(cluster, victim, "kept"), "broken: files of an unknown cluster are deleted"
+    assert folders(cluster, victim, "kept"), "files of an unknown cluster are deleted"
 
 
-async def cut_off_after_the_admission(simulation: Simulation) -> None:
+async def test_old_files_are_kept_until_the_new_id_votes(simulation: Simulation) -> None:
     cluster, (_, victim, _) = await started(simulation)
     await damage_log(cluster, victim)
     await cluster.restart(victim)
@@ -300,7 +295,7 @@ async def cut_off_after_the_admission(simulation: Simulation) -> None:
     cluster.cut(victim)
     await cluster.restart(victim)
     await asyncio.sleep(2)
-    assert folders(cluster, victim, "replaced"), "broken: the old files are deleted before the new id votes"
+    assert folders(cluster, victim, "replaced"), "the old files are deleted before the new id votes"
     await cluster.heal()
     assert await repaired(cluster, victim, victim) == 4
 
@@ -337,24 +332,24 @@ async def check_start_keeps_files(cluster: Cluster, number: int) -> None:
     files = files_of(cluster, number)
     await refusal_at_start(cluster, number)
     await asyncio.sleep(REPAIR_SECONDS)
-    assert files.items() <= files_of(cluster, number).items(), "broken: the only copy of a write is given up"
+    assert files.items() <= files_of(cluster, number).items(), "the only copy of a write is given up"
 
 
-async def only_copy_of_a_write(simulation: Simulation) -> None:
+async def test_the_only_copy_of_a_write_is_kept(simulation: Simulation) -> None:
     cluster, victim = await lose_a_write(simulation)
     await cluster[await cluster.leader()].transfer_leadership()
     await check_start_keeps_files(cluster, victim)
     await cluster.wipe(victim)
 
 
-async def only_copy_after_the_leader_dropped_entries(simulation: Simulation) -> None:
+async def test_the_only_copy_is_kept_after_the_leader_compacts_its_log(simulation: Simulation) -> None:
     cluster, victim = await lose_a_write(simulation)
     await drop_entries(cluster)
     await check_start_keeps_files(cluster, victim)
     await cluster.wipe(victim)
 
 
-async def only_copy_when_no_leader_can_tell_any_more(simulation: Simulation) -> None:
+async def test_a_divergence_is_remembered_when_no_leader_can_detect_it(simulation: Simulation) -> None:
     cluster, victim = await lose_a_write(simulation)
     await check_start_keeps_files(cluster, victim)
     await cluster[await cluster.leader()].transfer_leadership()
@@ -363,22 +358,22 @@ async def only_copy_when_no_leader_can_tell_any_more(simulation: Simulation) -> 
     await cluster.wipe(victim)
 
 
-async def damage_after_a_divergence(simulation: Simulation) -> None:
+async def test_a_diverged_replica_does_not_repair_itself(simulation: Simulation) -> None:
     cluster, (_, victim, _) = await started(simulation)
     cluster[victim]._engine.disks.data_dir.mark_diverged("it may have the only copy")
     await cluster.crash(victim)
     (path_of(cluster, victim) / "FORMAT").write_bytes(b"")
-    assert "the only copy" in await refusal_at_start(cluster, victim), "broken: the mark is ignored"
+    assert "the only copy" in await refusal_at_start(cluster, victim), "the mark is ignored"
     await cluster.wipe(victim)
 
 
-async def damage_after_a_removal(simulation: Simulation) -> None:
+async def test_a_repair_does_not_bring_back_a_removed_replica(simulation: Simulation) -> None:
     cluster, (leader, victim, _) = await started(simulation)
     await damage_log(cluster, victim)
     await cluster[leader].remove(victim)
     await cluster.restart(victim)
     await asyncio.sleep(REPAIR_SECONDS)
-    assert len(cluster[leader].members) == 2, "broken: a removed replica is back"
+    assert len(cluster[leader].members) == 2, "a removed replica is back"
     assert await cluster[leader].add(f"replica{victim}:1") == 4
     await repaired(cluster, victim, victim)
 
@@ -390,20 +385,20 @@ def is_taken_out(cluster: Cluster, number: int, cluster_id: bytes) -> bool:
     return bool(admission.is_removed)
 
 
-async def invitation_of_a_working_member(simulation: Simulation) -> None:
+async def test_an_invitation_does_not_remove_a_working_member(simulation: Simulation) -> None:
     cluster, numbers = await started(simulation)
     cluster_id = cluster[1]._engine.admission.cluster_id
-    assert not any(is_taken_out(cluster, each, cluster_id) for each in numbers), "broken: a member leaves"
+    assert not any(is_taken_out(cluster, each, cluster_id) for each in numbers), "a member leaves"
 
 
-async def invitation_of_another_cluster(simulation: Simulation) -> None:
+async def test_an_invitation_from_another_cluster_removes_no_member(simulation: Simulation) -> None:
     cluster, (_, victim, _) = await started(simulation)
     cluster.cut(victim)
     await asyncio.sleep(1)
-    assert not is_taken_out(cluster, victim, bytes(16)), "broken: a member leaves"
+    assert not is_taken_out(cluster, victim, bytes(16)), "a member leaves"
 
 
-async def fourth_damage_in_a_day(simulation: Simulation) -> None:
+async def test_a_fourth_repair_in_a_day_is_refused(simulation: Simulation) -> None:
     cluster, (_, victim, _) = await started(simulation)
     node_id = victim
     for _ in range(3):
@@ -411,7 +406,7 @@ async def fourth_damage_in_a_day(simulation: Simulation) -> None:
         await cluster.restart(victim)
         node_id = await repaired(cluster, victim, node_id)
     await damage_log(cluster, victim)
-    assert "its disk is suspect" in await refusal_at_start(cluster, victim), "broken: repairs never end"
+    assert "its disk is suspect" in await refusal_at_start(cluster, victim), "repairs never end"
     path = path_of(cluster, victim)
     salvage = directory.read_salvage(path)
     next_day_ms = salvage.repairs_ms[0] + 24 * 3600 * 1000
@@ -432,50 +427,9 @@ class Tape:
         self.content = data
 
 
-async def machine_outlives_its_log(simulation: Simulation) -> None:
+async def test_a_repair_applies_no_command_twice(simulation: Simulation) -> None:
     cluster = await simulation.start_bytes(Tape, log_tail_bytes=1 << 20)
     await cluster[1].propose(b"x")
     cluster[1]._launcher.loop.run(meet_damage)
     await repaired(cluster, 1, 1)
-    assert cluster[1]._state_machine.snapshot() == b"x", "broken: commands are applied twice"
-
-
-async def empty_the_directory(self: Any, _on_waiting: object) -> None:
-    self._files.close()
-    shutil.rmtree(self._path)
-    self._open_files()
-
-
-NEW_NONCE = "random.randbytes(NONCE_BYTES)"
-BROKEN_RULES: dict[Callable[[Simulation], Awaitable[None]], BrokenRule] = {
-    no_majority: edited(Admission._answer, "core.committed_membership", "core.membership"),
-    two_others_are_empty: replaced(launcher.Launcher, "_repair", empty_the_directory),
-    nonce_of_the_old_id: edited(repair.Rejoining.__init__, NEW_NONCE, "salvage.identity.nonce"),
-    copy_from_the_time_of_the_wait: edited(
-        repair.Rejoining.__init__, NEW_NONCE, "salvage.identity.nonce[::-1]"
-    ),
-    another_cluster_at_the_addresses: edited(repair.Rejoining.run, "self._cluster_id", 'b""'),
-    unreadable_identity: edited(replacement.set_aside, "may_delete(moving)", "True"),
-    cut_off_after_the_admission: returning(launcher, "_has_its_place", True),
-    only_copy_of_a_write: returning(RaftCore, "lacks_entry", False),
-    only_copy_after_the_leader_dropped_entries: edited(RaftCore.lacks_entry, "return True", "pass"),
-    only_copy_when_no_leader_can_tell_any_more: returning(repair, "save_divergence", None),
-    damage_after_a_divergence: wrapped(
-        launcher, "read_salvage", lambda read, path: replace(read(path), diverged="")
-    ),
-    damage_after_a_removal: edited(repair.Rejoining.__init__, "was_member=True", "was_member=False"),
-    invitation_of_a_working_member: edited(Admission.on_invited, "(hears_leader or ", "("),
-    invitation_of_another_cluster: edited(Admission.on_invited, "invite.cluster_id", "self.cluster_id"),
-    fourth_damage_in_a_day: replaced(repair, "_REPAIRS_MAX", 4),
-    machine_outlives_its_log: edited(ByteReplica._make_machine, "self._initial is None", "True"),
-}
-
-
-@pytest.mark.parametrize("scenario", BROKEN_RULES)
-def test_scenario_holds_and_catches_its_broken_rule(
-    scenario: Callable[[Simulation], Awaitable[None]], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    Simulation(1).run(scenario)
-    BROKEN_RULES[scenario](monkeypatch)
-    with pytest.raises(AssertionError, match=r"^broken: "):
-        Simulation(1).run(scenario)
+    assert cluster[1]._state_machine.snapshot() == b"x", "commands are applied twice"

@@ -14,17 +14,17 @@ import pytest
 
 from raftkv.engine.group import proposals
 from raftkv.engine.storage import overlay
-from raftkv.server.core.clients.reply_queue import ReplyQueue
 from raftkv.server.core.clients.waiting import BLOCKED, NODE
 from tests.robustness.consistency.checker import check
 from tests.robustness.consistency.history import Operation
-from tests.support.driven.cluster import Client, Cluster, Node, cache_loaded_values, cut_entries
+from tests.support.driven.cluster import Client, Cluster, Node, cut_entries
 from tests.support.driven.invariants import check_cache, check_newest_state
+from tests.support.effort import seeds
 from tests.support.wire import Decoder, error_prefix, request_bytes
 
 KEYS = (b"{s}a", b"{s}b", b"c")
-SEEDS = range(60)
-COLD_SEEDS = range(100, 108)
+SEEDS = seeds(60)
+COLD_SEEDS = seeds(8, first=100)
 
 _NOT_DONE = ("LOADING", "EXECABORT")
 _FIELDS = "".join(f" field{number} {number}" for number in range(300))
@@ -314,32 +314,9 @@ def test_promises_hold_while_rows_are_loaded(
     assert [record for record in caplog.records if record.exc_info] == [], "a handler has failed"
 
 
-def test_threads_that_fill_the_cache_of_keys_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    cache_loaded_values(monkeypatch)
-
-    def play_all() -> None:
-        for seed in COLD_SEEDS:
-            play(seed, monkeypatch, ColdScenario)
-
-    with pytest.raises(AssertionError, match=r"a cached key|Violation"):
-        play_all()
-
-
 @pytest.mark.parametrize("seed", SEEDS)
 def test_promises_hold(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     play(seed, monkeypatch)
-
-
-def test_a_port_that_sends_raftkvs_own_errors_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ReplyQueue, "cut_at", lambda *_: None)
-
-    def play_all() -> None:
-        for seed in range(300):
-            with monkeypatch.context() as patch:
-                play(seed, patch)
-
-    with pytest.raises(AssertionError, match="ReplyError"):
-        play_all()
 
 
 def play(seed: int, monkeypatch: pytest.MonkeyPatch, kind: type[Scenario] = Scenario) -> None:

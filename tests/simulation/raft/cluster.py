@@ -17,7 +17,6 @@ from tests.simulation.raft.disk import LogWrite, StateAt
 from tests.simulation.raft.network import Envelope, Network
 from tests.simulation.raft.node import Node
 from tests.simulation.raft.operations import Operation
-from tests.simulation.raft.process import Process
 from tests.simulation.raft.profile import Profile
 from tests.simulation.raft.properties import ALL_PROPERTIES, Ledger, Property
 from tests.support.clock import MILLISECOND, DrivenClock
@@ -49,8 +48,6 @@ class Cluster:
         rng: random.Random,
         profile: Profile,
         *,
-        process_class: type[Process] = Process,
-        property_classes: Sequence[type[Property]] = ALL_PROPERTIES,
         trace_lines_max: int | None = None,
     ) -> None:
         #: The true time, which no node can see.
@@ -61,13 +58,12 @@ class Cluster:
         self.tally = Tally()
         self.network = Network(self.timeline, rng, profile, self._deliver)
         self._rng = rng
-        self._process_class = process_class
         self._properties: list[Property] = []
         initial_members = tuple(range(1, node_count + 1))
         self.ledger = Ledger(initial_members)
         #: All nodes that ever existed. Node i is at i - 1.
         self.nodes = [self._make_node(node_id, initial_members) for node_id in initial_members]
-        self._properties = [each(self.nodes, self.ledger) for each in property_classes]
+        self._properties = [each(self.nodes, self.ledger) for each in ALL_PROPERTIES]
         self._clients = [
             Client(client_id, self.voter_ids, self.timeline, rng, profile, self.submit)
             for client_id in range(1, profile.client_count + 1)
@@ -95,7 +91,6 @@ class Cluster:
             self._rng,
             profile,
             self,
-            process_class=self._process_class,
             send=self.network.send,
             send_envelope=self.network.send_envelope,
         )

@@ -43,7 +43,6 @@ class Node:
         profile: Profile,
         observer: NodeObserver,
         *,
-        process_class: type[Process],
         send: Callable[[Message], None],
         send_envelope: Callable[[Envelope], None],
     ) -> None:
@@ -53,7 +52,6 @@ class Node:
         self._rng = rng
         self._profile = profile
         self._observer = observer
-        self._process_class = process_class
         self._send = send
         self._send_envelope = send_envelope
         #: True after the node was removed and shut down permanently.
@@ -89,6 +87,12 @@ class Node:
         return self.process.core if self.process is not None else None
 
     @property
+    def is_learner(self) -> bool:
+        """True if the node knows that it is a learner."""
+        core = self.core
+        return core is not None and self.node_id in core.committed_membership.learners
+
+    @property
     def is_mid_turn(self) -> bool:
         """True if a turn is interrupted. The log may then be behind the core."""
         return self._turn is not None
@@ -102,7 +106,7 @@ class Node:
         writer = SyncWriter(
             self._timeline, self.log, draw_sync_ns=self._draw_sync_ns, on_synced=self._on_synced
         )
-        self.process = self._process_class(
+        self.process = Process(
             self._config,
             self.log,
             self.state,

@@ -104,8 +104,6 @@ class Observer(Protocol):
 class Process:
     """The volatile part of a node."""
 
-    core_class: type[RaftCore] = RaftCore
-
     def __init__(
         self,
         config: RaftConfig,
@@ -150,7 +148,7 @@ class Process:
         self._asked_reads: dict[int, Operation] = {}
         #: Reads that run once the index is applied.
         self._confirmed_reads: list[tuple[int, Operation]] = []
-        self.core = self.core_class(
+        self.core = RaftCore(
             config,
             log.hard_state,
             log,
@@ -177,19 +175,14 @@ class Process:
 
     def turn(self) -> Iterator[StopPoint]:
         """Run one turn of the event loop. Yields wherever it can be interrupted."""
-        inputs: list[Input] = []
-        yield from self.read_inputs(inputs)
+        inputs = self.inbox
+        self.inbox = []
+        yield "inputs read"
         now_ns = self.read_clock()
         yield "clock sampled"
         self.take_turn(inputs, now_ns)
         yield "core stepped"
         yield from self.finish_turn()
-
-    def read_inputs(self, inputs: list[Input]) -> Iterator[StopPoint]:
-        """Take the inputs that have arrived."""
-        inputs += self.inbox
-        self.inbox = []
-        yield "inputs read"
 
     def take_turn(self, inputs: list[Input], now_ns: int) -> None:
         """Pass all inputs to the core, with the tick first or last, like the timers of a real loop."""
@@ -281,13 +274,6 @@ class Process:
             else:
                 self._finish(operation, Outcome.REFUSED, 0)
 
-    def refuse_all_writes(self) -> None:
-        """Refuse all pending writes as not done. A correct driver never does this by itself."""
-        for writes in self._pending_writes.values():
-            for _, operation in writes:
-                self._finish(operation, Outcome.REFUSED, 0)
-        self._pending_writes.clear()
-
     # -- snapshots and members -----------------------------------------------------------------
 
     def _install_state(self, entry_id: EntryId) -> None:
@@ -297,12 +283,8 @@ class Process:
         assert snapshot.entry_id == entry_id, f"{entry_id} restored, {snapshot} received"
         self.state.install(snapshot)
         self.observer.on_restored(self.node_id, snapshot)
-        self.forget_unapplied()
+        self._unapplied.clear()  # the snapshot contains these entries
         self.is_restoring = False
-
-    def forget_unapplied(self) -> None:
-        """Forget entries that are committed and not applied. The snapshot contains them."""
-        self._unapplied.clear()
 
     def _receive_snapshot(self, stream: SnapshotStream) -> None:
         self._received = stream.snapshot
@@ -321,14 +303,10 @@ class Process:
             self.core.snapshot_ended(node_id, 0)
 
     def _compact(self, kept_count: int) -> None:
-        index = min(self.droppable_index(), self.log.last_index) - kept_count
+        index = min(self.state.durable_index, self.log.last_index) - kept_count
         if index >= self.log.first_index:
             self.log.compact(index)
             self.observer.on_event(self.node_id, f"drops its log up to {index}")
-
-    def droppable_index(self) -> int:
-        """Return the last log entry that is not needed to restore the state."""
-        return self.state.durable_index
 
     def _change(self, change: MembershipChange, now_ns: int) -> None:
         try:
@@ -407,12 +385,3 @@ class Process:
             self.core.transfer_leadership(to, now_ns)
         except (NotLeader, ValueError):
             return  # no longer a voter
-
-
-def process_with(core: type[RaftCore]) -> type[Process]:
-    """Return a process that runs this core."""
-
-    class ProcessWithCore(Process):
-        core_class = core
-
-    return ProcessWithCore

@@ -169,6 +169,16 @@ class Profile:
         self.loss = self.duplication = self.straggling = 0.0
 
 
+def drifting_profile() -> Profile:
+    """Return a profile with a large clock drift, so that a scenario does not depend on milliseconds."""
+    return Profile(clock_drift_percent=40, has_drift=True)
+
+
+def one_entry_profile() -> Profile:
+    """Return a profile in which every AppendEntries has one entry."""
+    return Profile(core_limits={"append_bytes_max": 1})
+
+
 #: The profiles by name, as on the command line.
 PROFILES: Mapping[str, Callable[[random.Random], Profile]] = {
     "rough": Profile.drawn,

@@ -11,9 +11,8 @@ from dataclasses import dataclass
 
 from tests.simulation.raft.cluster import Cluster, Tally
 from tests.simulation.raft.faults import Faults
-from tests.simulation.raft.process import Process
 from tests.simulation.raft.profile import PROFILES
-from tests.simulation.raft.properties import Property, Violation
+from tests.simulation.raft.properties import Violation
 from tests.simulation.raft.recovery import require_changes, require_recovery
 
 
@@ -43,16 +42,8 @@ class RunResult:
     trace_lines: list[str]
     #: None if everything held.
     failure: str | None = None
-    #: True if a property or liveness was violated.
-    has_violation: bool = False
-    #: The violated property, None for any other failure.
-    violated: type[Property] | None = None
     #: Virtual time from the end of the faults until all requests were answered.
     recovery_ms: int = 0
-
-    def is_violation_of(self, property_class: type[Property] | None) -> bool:
-        """True if this property was violated. None stands for liveness."""
-        return self.has_violation and self.violated is property_class
 
     def report(self, tail_count: int = 60) -> str:
         """Return the failure, the end of the trace, and the command to repeat the run."""
@@ -60,25 +51,15 @@ class RunResult:
         return f"{tail}\n{self.failure}\nreproduce with: {self.spec.command()}"
 
 
-def run(
-    spec: RunSpec, *, process_class: type[Process] = Process, trace_lines_max: int | None = None
-) -> RunResult:
+def run(spec: RunSpec, *, trace_lines_max: int | None = None) -> RunResult:
     """Run a seed. Failures of any kind are part of the result."""
     rng = random.Random(spec.seed)
-    cluster = Cluster(
-        spec.node_count,
-        rng,
-        PROFILES[spec.profile](rng),
-        process_class=process_class,
-        trace_lines_max=trace_lines_max,
-    )
+    cluster = Cluster(spec.node_count, rng, PROFILES[spec.profile](rng), trace_lines_max=trace_lines_max)
     result = RunResult(spec, cluster.tally, [])
     try:
         result.recovery_ms = _run_to_rest(cluster, rng, spec.steps)
     except Violation as violation:
         result.failure = str(violation)
-        result.has_violation = True
-        result.violated = violation.property_class
     except Exception:  # noqa: BLE001 - a core that raises anything at all has failed this seed
         result.failure = traceback.format_exc()
     result.trace_lines = list(cluster.trace_lines)

@@ -14,7 +14,7 @@ from raftkv.raft.types import AppendEntries
 from tests.simulation.raft.cluster import Cluster
 from tests.simulation.raft.node import Node
 from tests.simulation.raft.operations import LEASE_READ, WRITE, Operation, OperationKind, Outcome
-from tests.simulation.raft.process import Change, Compact, Process
+from tests.simulation.raft.process import Change, Compact
 from tests.simulation.raft.profile import Profile
 from tests.simulation.raft.properties import Violation
 
@@ -26,10 +26,8 @@ LEASE_MS_MAX = 520
 class Stage(Cluster):
     """A cluster with fast links and disks, and without clients."""
 
-    def __init__(
-        self, node_count: int = 3, *, process_class: type[Process] = Process, profile: Profile | None = None
-    ) -> None:
-        super().__init__(node_count, random.Random(1), profile or Profile(), process_class=process_class)
+    def __init__(self, node_count: int = 3, *, profile: Profile | None = None) -> None:
+        super().__init__(node_count, random.Random(1), profile or Profile())
         self._payload_count = 0
 
     def elect(self) -> Node:

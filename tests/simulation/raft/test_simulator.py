@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.simulation.raft.broken_rules.logs import answers_leave_before_the_sync
 from tests.simulation.raft.cluster import Tally
 from tests.simulation.raft.properties import AcknowledgedWrites
 from tests.simulation.raft.run import RunSpec, run
+from tests.support.effort import seeds
 
 _PROJECT = Path(__file__).parents[3]
 
@@ -24,13 +24,14 @@ _PROJECT = Path(__file__).parents[3]
 def healthy(spec: RunSpec) -> Tally:
     """Run a seed, and fail if a property was violated. A failed seed runs again for its trace."""
     result = run(spec, trace_lines_max=0)
-    assert result.failure is None, run(spec, trace_lines_max=200).report()
+    if result.failure is not None:
+        pytest.fail(run(spec, trace_lines_max=200).report())
     return result.tally
 
 
 @pytest.mark.parametrize(
     ("seed", "node_count"),
-    [(seed, count) for seed in range(1, 31) for count in (3, 5) if count == 5 or seed > 10],
+    [(seed, 3) for seed in seeds(20, first=11)] + [(seed, 5) for seed in seeds(30, first=1)],
 )
 def test_every_property_holds_in_a_rough_run(seed: int, node_count: int) -> None:
     """Raft Figure 3, linearizable reads, durability, then liveness after the faults.
@@ -41,12 +42,13 @@ def test_every_property_holds_in_a_rough_run(seed: int, node_count: int) -> None
 
 
 @pytest.mark.parametrize("node_count", [1, 3])
-@pytest.mark.parametrize("seed", range(1, 9))
+@pytest.mark.parametrize("seed", seeds(8, first=1))
 def test_every_property_holds_where_members_come_and_go(seed: int, node_count: int) -> None:
     """Also covers Raft §6 and §7, with one or three initial members."""
     healthy(RunSpec(seed, node_count, steps=4_000, profile="churn"))
 
 
+@pytest.mark.slow
 def test_churning_runs_change_members_and_bring_snapshots() -> None:
     """The groups have two initial members, so both nodes are needed."""
     tallies = [healthy(RunSpec(seed, 2, 4_000, "churn")) for seed in range(1, 12)]
@@ -54,6 +56,7 @@ def test_churning_runs_change_members_and_bring_snapshots() -> None:
     assert sum(tally.membership_changes for tally in tallies) >= 40
 
 
+@pytest.mark.slow
 def test_rough_runs_are_rough_and_do_work() -> None:
     """A run without crashes, elections, writes or reads would prove nothing."""
     tallies = [healthy(RunSpec(seed, steps=6_000)) for seed in range(1, 11)]
@@ -63,6 +66,7 @@ def test_rough_runs_are_rough_and_do_work() -> None:
     assert sum(tally.answered_reads for tally in tallies) >= 500
 
 
+@pytest.mark.slow
 def test_a_seed_gives_the_same_trace_again() -> None:
     spec = RunSpec(7, node_count=5, steps=4_000)
     assert run(spec).trace_lines == run(spec).trace_lines
@@ -72,6 +76,7 @@ def test_another_seed_gives_another_trace() -> None:
     assert run(RunSpec(7, steps=500)).trace_lines != run(RunSpec(8, steps=500)).trace_lines
 
 
+@pytest.mark.slow
 def test_a_trace_does_not_depend_on_the_hash_seed() -> None:
     """Runs two processes with different orders of sets and string hashes."""
     digests = [_trace_digest_in_a_process(hash_seed) for hash_seed in ("1", "2")]
@@ -93,11 +98,10 @@ def _trace_digest_in_a_process(hash_seed: str) -> str:
 
 
 def test_a_failing_seed_says_how_to_repeat_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    process_class = answers_leave_before_the_sync(monkeypatch)
-    results = (run(RunSpec(seed, 5, 5_000), process_class=process_class) for seed in range(1, 61))
-    result = next(result for result in results if result.violated is AcknowledgedWrites)
-    report = result.report()
-    assert "AcknowledgedWrites" in report
-    command = f"python -m tests.simulation.raft --seed {result.spec.seed} --nodes 5 --steps 5000"
-    assert report.endswith(f"reproduce with: {command}")
-    assert result.trace_lines[-1] in report
+    monkeypatch.setattr(AcknowledgedWrites, "on_finished", lambda self, *_: self.require(False, "a test"))
+    result = run(RunSpec(3, 5, 5_000))
+    assert result.report().splitlines()[-3:] == [
+        result.trace_lines[-1],
+        "AcknowledgedWrites: a test",
+        "reproduce with: python -m tests.simulation.raft --seed 3 --nodes 5 --steps 5000",
+    ]

@@ -21,7 +21,6 @@ class Violation(AssertionError):
     def __init__(self, property_class: type[Property] | None, detail: str) -> None:
         name = property_class.__name__ if property_class is not None else "liveness"
         super().__init__(f"{name}: {detail}")
-        self.property_class = property_class
 
 
 class Ledger:

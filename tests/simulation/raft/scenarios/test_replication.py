@@ -7,14 +7,9 @@ from collections.abc import Callable
 from raftkv.raft.types import AppendEntries, Heartbeat, Message, ReadIndexReply, RequestVote
 from tests.simulation.raft.node import Node
 from tests.simulation.raft.operations import INDEX_READ, WRITE, Outcome
-from tests.simulation.raft.profile import Profile
+from tests.simulation.raft.profile import one_entry_profile
 from tests.simulation.raft.recovery import require_recovery
 from tests.simulation.raft.stage import ELECTION_TIMEOUT_MS, Stage
-
-
-def one_entry_profile() -> Profile:
-    """Return a profile in which every AppendEntries has one entry."""
-    return Profile(core_limits={"append_bytes_max": 1})
 
 
 def _elect(stage: Stage, candidate: Node, may_append: Callable[[AppendEntries], bool]) -> None:
@@ -40,8 +35,9 @@ def _elect(stage: Stage, candidate: Node, may_append: Callable[[AppendEntries], 
     assert stage.run_until(leads, within_ms=500), f"node {candidate.node_id} is elected"
 
 
-def figure_8(stage: Stage) -> None:
+def test_an_entry_of_an_older_term_is_not_committed_by_counting() -> None:
     """Raft Figure 8: an entry of an older term is overwritten although a majority has it."""
+    stage = Stage(5, profile=one_entry_profile())
     s1 = stage.elect()
     s2, s3, s4, s5 = stage.others(s1)
     stage.run_ms(50)
@@ -72,8 +68,9 @@ def _are_durable(index: int, *nodes: Node) -> bool:
     return all(node.log.durable_last_index >= index for node in nodes)
 
 
-def old_append_comes_again(stage: Stage) -> None:
+def test_a_repeated_append_does_not_truncate_the_log() -> None:
     """An AppendEntries arrives again after later entries were acknowledged."""
+    stage = Stage()
     leader = stage.elect()
     follower, third = stage.others(leader)
     stage.write(leader)
@@ -93,12 +90,13 @@ def old_append_comes_again(stage: Stage) -> None:
     stage.run_ms(5)
 
 
-def answer_meets_the_next_term(stage: Stage) -> None:
+def test_the_rejection_of_an_append_of_an_earlier_term_is_harmless() -> None:
     """A rejection of an old AppendEntries arrives when the same node leads again, in a later term.
 
     The rejection has the later term, and names the index that the leader probes now: it has crashed and lost
     its later entries.
     """
+    stage = Stage()
     leader = stage.elect()
     follower = stage.others(leader)[0]
     stage.write(leader)
@@ -124,11 +122,12 @@ def answer_meets_the_next_term(stage: Stage) -> None:
     stage.write(stage.elect())
 
 
-def leader_loses_what_it_counted(stage: Stage) -> None:
+def test_a_leader_counts_itself_only_after_its_sync() -> None:
     """The leader's disk is slow, one follower has the entry, and the leader crashes.
 
     The leader and the third node are a majority that never had the entry on disk.
     """
+    stage = Stage()
     leader = stage.elect()
     follower, third = stage.others(leader)
     stage.write(leader)
@@ -147,11 +146,12 @@ def leader_loses_what_it_counted(stage: Stage) -> None:
     stage.let_lead(third)
 
 
-def leader_crashes_between_send_and_write(stage: Stage) -> None:
+def test_an_entry_that_the_leader_never_wrote_can_be_replaced() -> None:
     """One follower gets an entry that the leader never writes.
 
     The leader restarts, is elected by the third node, and puts another entry at the same index.
     """
+    stage = Stage()
     leader = stage.elect()
     follower, third = stage.others(leader)
     stage.write(leader)
@@ -173,8 +173,9 @@ def leader_crashes_between_send_and_write(stage: Stage) -> None:
     require_recovery(stage)
 
 
-def follower_answers_from_a_slow_disk(stage: Stage) -> None:
+def test_a_follower_acknowledges_only_synced_entries() -> None:
     """The only connected follower has a slow disk. An acknowledgement has to wait for it."""
+    stage = Stage()
     leader = stage.elect()
     follower, third = stage.others(leader)
     stage.write(leader)
@@ -183,7 +184,7 @@ def follower_answers_from_a_slow_disk(stage: Stage) -> None:
     stage.write(leader)
 
 
-def report_of_a_cut_write(stage: Stage) -> None:
+def test_the_sync_of_a_truncated_write_makes_nothing_durable() -> None:
     """The report of a sync arrives after its entry was cut and restored (ABA).
 
     1. Entry 1/n is written at the follower. Its sync takes long.
@@ -191,6 +192,7 @@ def report_of_a_cut_write(stage: Stage) -> None:
     3. A leader of term 3 that has 1/n restores and commits it.
     4. The first sync ends. A crash may still leave 2/n, so no entry from n on may be applied.
     """
+    stage = Stage(5)
     first = stage.elect()
     second, *voters, follower = stage.others(first)
     stage.run_ms(50)
@@ -212,8 +214,9 @@ def report_of_a_cut_write(stage: Stage) -> None:
     stage.run_ms(2_000)
 
 
-def old_answer_meets_the_next_incarnation(stage: Stage) -> None:
+def test_a_read_index_from_before_a_restart_is_ignored() -> None:
     """The reply to a follower's read arrives after the follower has restarted and sent a new read."""
+    stage = Stage()
     leader = stage.elect()
     stage.write(leader)
     follower = stage.others(leader)[0]

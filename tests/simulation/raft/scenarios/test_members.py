@@ -12,7 +12,7 @@ from tests.simulation.raft.stage import ELECTION_TIMEOUT_MS, Stage
 from tests.support.clock import MILLISECOND
 
 
-def slow_snapshot_profile() -> Profile:
+def _slow_snapshot_profile() -> Profile:
     """Return a profile in which a snapshot takes about half an hour."""
     return Profile(snapshot_ns_max=3_600_000 * MILLISECOND, core_limits={"log_cache_bytes_max": 1})
 
@@ -21,8 +21,9 @@ def _require_done(stage: Stage, operation: Operation, what: str) -> None:
     stage.require(lambda: operation.outcome is Outcome.DONE, what)
 
 
-def group_is_idle(stage: Stage) -> None:
+def test_a_new_member_catches_up_in_an_idle_group() -> None:
     """A node is added while there are no writes. It receives all entries, and becomes a voter."""
+    stage = Stage()
     leader = stage.elect()
     newcomer = stage.add_learner(leader, is_staged=True)
     stage.require(
@@ -31,8 +32,9 @@ def group_is_idle(stage: Stage) -> None:
     )
 
 
-def learner_lags(stage: Stage) -> None:
+def test_a_lagging_learner_does_not_block_writes() -> None:
     """A learner that will be a voter needs a snapshot, which takes long. Writes don't wait for it."""
+    stage = Stage(1, profile=_slow_snapshot_profile())
     leader = stage.elect()
     for _ in range(100):
         stage.write(leader)
@@ -43,8 +45,9 @@ def learner_lags(stage: Stage) -> None:
     _require_done(stage, stage.ask(leader, WRITE), "a write waits for a learner")
 
 
-def too_few_would_be_left(stage: Stage) -> None:
+def test_a_removal_that_would_lose_the_quorum_is_refused() -> None:
     """One of three voters is down, and another one is to be removed. The remaining two could not commit."""
+    stage = Stage()
     leader = stage.elect()
     alive, down = stage.others(leader)
     stage.write(leader)
@@ -55,8 +58,9 @@ def too_few_would_be_left(stage: Stage) -> None:
     _require_done(stage, stage.ask(leader, WRITE), "a change that can't be completed blocks writes")
 
 
-def leader_removes_itself(stage: Stage) -> None:
+def test_a_leader_can_remove_itself() -> None:
     """The leader is removed. The next leader completes the change, and the old one learns of its removal."""
+    stage = Stage()
     leader = stage.elect()
     stage.write(leader)
     stage.change(leader, RemoveMember(leader.node_id))
@@ -64,8 +68,9 @@ def leader_removes_itself(stage: Stage) -> None:
     stage.require(lambda: _is_removed(leader), "the removed leader does not know of its removal")
 
 
-def follower_is_removed(stage: Stage) -> None:
+def test_a_removed_follower_is_told_and_does_not_campaign() -> None:
     """A follower is removed. It is told, and does not disturb the others afterwards."""
+    stage = Stage()
     leader = stage.elect()
     removed = stage.others(leader)[0]
     stage.write(leader)
@@ -87,13 +92,14 @@ def _is_removed(node: Node) -> bool:
     return node.core is not None and node.core.is_removed
 
 
-def only_the_removed_can_win(stage: Stage) -> None:
+def test_a_node_campaigns_until_its_removal_is_committed() -> None:
     """The leader loses the end of a change that the removed node has. Each needs the vote of the other.
 
     1. The leader of two voters removes the other one. It appends the membership without it, which only the
        removed node syncs.
     2. The leader restarts without the entry.
     """
+    stage = Stage(2)
     leader = stage.elect()
     removed = stage.others(leader)[0]
     stage.write(leader)
@@ -126,8 +132,9 @@ def only_the_removed_can_win(stage: Stage) -> None:
     require_recovery(stage)
 
 
-def two_learners_answer(stage: Stage) -> None:
+def test_learners_do_not_count_toward_a_commit() -> None:
     """Only the leader and its two learners are left: three of five nodes, but one of three voters."""
+    stage = Stage()
     leader = stage.elect()
     learners = _take_in_learners(stage, leader)
     stage.separate(stage.others(leader, *learners), [leader, *learners])
@@ -135,8 +142,9 @@ def two_learners_answer(stage: Stage) -> None:
     stage.run_ms(20)
 
 
-def learners_restart_with_their_leader(stage: Stage) -> None:
+def test_a_learner_is_still_a_learner_after_a_restart() -> None:
     """All logs are dropped. Only the state contains the membership, also after a restart."""
+    stage = Stage()
     leader = stage.elect()
     voters = stage.others(leader)
     learners = _take_in_learners(stage, leader)
@@ -151,8 +159,9 @@ def learners_restart_with_their_leader(stage: Stage) -> None:
     stage.let_lead(leader)
 
 
-def learner_meets_no_leader(stage: Stage) -> None:
+def test_a_learner_does_not_campaign() -> None:
     """A learner without a leader does not campaign, neither before nor after a restart."""
+    stage = Stage()
     leader = stage.elect()
     learners = _take_in_learners(stage, leader)
     stage.drop_log(learners[0])
@@ -177,21 +186,16 @@ def _take_in_learners(stage: Stage, leader: Node) -> list[Node]:
     for _ in range(2):
         learner = stage.add_learner(leader)
         stage.wait_until(
-            lambda: is_learner(learner) and stage.ledger.last_index == learner.state.applied.index,  # noqa: B023
+            lambda: learner.is_learner and stage.ledger.last_index == learner.state.applied.index,  # noqa: B023
             "the learner is a member and has all entries",
         )
         learners.append(learner)
     return learners
 
 
-def is_learner(node: Node) -> bool:
-    """True if the node knows that it is a learner."""
-    core = node.core
-    return core is not None and node.node_id in core.committed_membership.learners
-
-
-def sole_voter_crashes_after_its_vote(stage: Stage) -> None:
+def test_a_sole_voter_leads_only_after_its_vote_is_durable() -> None:
     """The only voter crashes before its vote is synced. It must not have led that term already."""
+    stage = Stage(1)
     (node,) = stage.nodes
     node.fsync_slowness = 10_000
     stage.run_ms(ELECTION_TIMEOUT_MS)

@@ -13,7 +13,7 @@ from tests.simulation.raft.recovery import require_recovery
 from tests.simulation.raft.stage import ELECTION_TIMEOUT_MS, Stage
 
 
-def no_cache_profile() -> Profile:
+def _no_cache_profile() -> Profile:
     """Return a profile without a log cache and with one entry per AppendEntries."""
     return Profile(core_limits={"log_cache_bytes_max": 1, "append_bytes_max": 1})
 
@@ -45,8 +45,9 @@ def _require_snapshot(stage: Stage, node: Node) -> None:
     stage.require(lambda: _is_caught_up(stage, node), "the follower gets the entries after the snapshot")
 
 
-def tail_contradicts_the_snapshot(stage: Stage) -> None:
+def test_a_log_that_conflicts_with_a_snapshot_is_discarded() -> None:
     """A deposed leader has entries that no other node has, at and after the last entry of the snapshot."""
+    stage = Stage(profile=_no_cache_profile())
     old = stage.elect()
     stage.write(old)
     rival, third = stage.others(old)
@@ -64,13 +65,14 @@ def tail_contradicts_the_snapshot(stage: Stage) -> None:
     _require_snapshot(stage, old)
 
 
-def tail_follows_the_snapshot(stage: Stage) -> None:
+def test_entries_that_follow_a_snapshot_are_kept() -> None:
     """A follower gets a snapshot although it has its last entry, and an acknowledged one after it.
 
     1. Two entries are on the disks of leader and follower. The follower's first reply arrives, so the leader
        commits and applies the first entry, and makes a snapshot.
     2. The second reply arrives, and the second write is acknowledged. The follower knows of no commit.
     """
+    stage = Stage(profile=_no_cache_profile())
     leader = stage.elect()
     follower, third = stage.others(leader)
     stage.write(leader)
@@ -98,7 +100,7 @@ def tail_follows_the_snapshot(stage: Stage) -> None:
     stage.run_ms(5)
 
 
-def snapshot_comes_from_a_later_term(stage: Stage) -> None:
+def test_an_outdated_leader_cannot_overrule_a_snapshot() -> None:
     """A snapshot contains an entry of a leader whose term its receiver never heard of (Raft Figure 8, (c)).
 
     Index n has an entry of term 1 on S1 and S2. S3 is the third node of their majority.
@@ -107,15 +109,16 @@ def snapshot_comes_from_a_later_term(stage: Stage) -> None:
     2. S1 leads term 3 and commits n of term 1 by an own entry after it. S2's state ends with n.
     3. The follower, still in term 2, gets that state, and then the delayed entries.
     """
-    _bring_a_snapshot_of_a_later_term(stage, restarts=False)
+    _bring_a_snapshot_of_a_later_term(restarts=False)
 
 
-def receiver_restarts_behind_a_snapshot(stage: Stage) -> None:
-    """Like `snapshot_comes_from_a_later_term`, but the follower restarts before the delayed entries."""
-    _bring_a_snapshot_of_a_later_term(stage, restarts=True)
+def test_an_outdated_leader_cannot_overrule_a_snapshot_after_a_restart() -> None:
+    """Like the previous test, but the follower restarts before the delayed entries."""
+    _bring_a_snapshot_of_a_later_term(restarts=True)
 
 
-def _bring_a_snapshot_of_a_later_term(stage: Stage, *, restarts: bool) -> None:
+def _bring_a_snapshot_of_a_later_term(*, restarts: bool) -> None:
+    stage = Stage(5, profile=_no_cache_profile())
     s1 = stage.elect()
     s2, _, follower, s5 = stage.others(s1)
     stage.write(s1)
@@ -180,11 +183,12 @@ def _lead_alone(stage: Stage, leader: Node, follower: Node) -> list[AppendEntrie
     return held
 
 
-def append_begins_before_the_log(stage: Stage) -> None:
+def test_an_append_of_compacted_entries_does_not_truncate_the_log() -> None:
     """An AppendEntries arrives again whose entries the follower has dropped.
 
     Later entries must not be cut.
     """
+    stage = Stage(profile=_no_cache_profile())
     leader = stage.elect()
     follower, third = stage.others(leader)
     copies: list[AppendEntries] = []
@@ -208,8 +212,9 @@ def append_begins_before_the_log(stage: Stage) -> None:
     require_recovery(stage)
 
 
-def snapshot_meets_unapplied_entries(stage: Stage) -> None:
+def test_a_snapshot_supersedes_unapplied_entries() -> None:
     """A follower's state machine is stalled while entries are committed, and then gets a snapshot."""
+    stage = Stage(profile=_no_cache_profile())
     leader = stage.elect()
     follower, third = stage.others(leader)
     stage.write(leader)
@@ -231,22 +236,23 @@ def snapshot_meets_unapplied_entries(stage: Stage) -> None:
     require_recovery(stage)
 
 
-def crash_with_the_term_synced(stage: Stage) -> None:
+def test_a_follower_recovers_from_a_crash_before_the_installation() -> None:
     """The follower crashes after the term of a snapshot is synced, and installs it later."""
-    _crash_at(stage, "log synced")
+    _crash_at("log synced")
 
 
-def crash_with_the_state_installed(stage: Stage) -> None:
+def test_a_follower_recovers_from_a_crash_after_the_installation() -> None:
     """The follower crashes after it has installed the snapshot. The next start resets its log."""
-    _crash_at(stage, "state installed")
+    _crash_at("state installed")
 
 
-def crash_with_the_log_reset(stage: Stage) -> None:
+def test_a_follower_recovers_from_a_crash_after_the_log_reset() -> None:
     """The follower crashes after it has reset its log, but before that is synced."""
-    _crash_at(stage, "log reset")
+    _crash_at("log reset")
 
 
-def _crash_at(stage: Stage, point: StopPoint) -> None:
+def _crash_at(point: StopPoint) -> None:
+    stage = Stage(profile=_no_cache_profile())
     leader = stage.elect()
     follower = _fall_behind(stage, leader)
     third = stage.others(leader, follower)[0]
@@ -273,8 +279,9 @@ def _crash_at(stage: Stage, point: StopPoint) -> None:
     require_recovery(stage)
 
 
-def member_leaves_before_the_snapshot(stage: Stage) -> None:
+def test_a_snapshot_replaces_the_membership_durably() -> None:
     """The membership in a follower's log is older than that in the snapshot, which replaces the log."""
+    stage = Stage(profile=_no_cache_profile())
     leader = stage.elect()
     follower, third = stage.others(leader)
     stage.write(leader)
@@ -293,8 +300,9 @@ def member_leaves_before_the_snapshot(stage: Stage) -> None:
     stage.run_ms(20)
 
 
-def log_is_dropped_before_a_crash(stage: Stage) -> None:
+def test_compaction_keeps_entries_that_are_not_flushed() -> None:
     """Flushed entries are dropped from the log. The others are restored from it."""
+    stage = Stage(profile=_no_cache_profile())
     leader = stage.elect()
     follower = stage.others(leader)[0]
     stage.write(leader)

@@ -9,14 +9,24 @@ In most of them a learner replaces a voter, and the joint membership reaches onl
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
-from raftkv.raft.membership import AddMember, Membership, PromoteLearner, RemoveMember, decode_membership
+import pytest
+
+from raftkv.raft import reconfiguration
+from raftkv.raft.membership import (
+    AddMember,
+    Membership,
+    PromoteLearner,
+    RemoveMember,
+    changed,
+    decode_membership,
+)
 from raftkv.raft.types import MEMBERSHIP, AppendEntries, Message
 from tests.simulation.raft.node import Node
 from tests.simulation.raft.operations import INDEX_READ, WRITE
 from tests.simulation.raft.process import Change
-from tests.simulation.raft.scenarios.members import is_learner
+from tests.simulation.raft.profile import drifting_profile, one_entry_profile
 from tests.simulation.raft.stage import ELECTION_TIMEOUT_MS, Stage
 
 
@@ -26,6 +36,19 @@ class _Cast:
     keeper: Node
     replaced: Node
     learner: Node
+
+
+@pytest.fixture(params=["joint", pytest.param("one_step", marks=pytest.mark.needs_source)])
+def change_protocol(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run a test with joint consensus, and again with the one-step changes of thesis §4.1.
+
+    The rules for starting a change make one-step changes safe too (raft-dev, "bug in single-server membership
+    changes"). Joint consensus would hide a bug in those rules.
+    """
+    if request.param == "one_step":
+        monkeypatch.setattr(
+            reconfiguration, "changed", lambda old, change: replace(changed(old, change), outgoing=())
+        )
 
 
 def _brings(message: Message, is_meant: Callable[[Membership], bool]) -> bool:
@@ -63,11 +86,12 @@ def _begin_replacing(stage: Stage, joint_to: Callable[[_Cast], Collection[Node]]
     return cast
 
 
-def both_sides_elect(stage: Stage) -> None:
+def test_the_new_voters_alone_can_neither_commit_nor_elect() -> None:
     """The leader and the learner know the joint membership. The keeper and the replaced node use the old one.
 
     The latter two are not a majority of the old voters, so they can neither commit nor elect a second leader.
     """
+    stage = Stage()
     cast = _begin_replacing(stage, lambda cast: [cast.learner])
     stage.run_ms(5)
     stage.separate([cast.leader, cast.learner], [cast.keeper, cast.replaced])
@@ -78,11 +102,12 @@ def both_sides_elect(stage: Stage) -> None:
     stage.run_ms(20)
 
 
-def both_sides_are_read(stage: Stage) -> None:
-    """Like `both_sides_elect`, but the old leader loses half of the old voters for some time, and is read.
+def test_the_new_voters_alone_cannot_confirm_a_read() -> None:
+    """Like the previous test, but the old leader loses half of the old voters for some time, and is read.
 
     Its clock is slow, so the others elect a leader with the old majority before it steps down.
     """
+    stage = Stage(profile=drifting_profile())
     cast = _begin_replacing(stage, lambda cast: [cast.learner])
     drift_ppm_max = stage.profile.drift_ppm_max
     for node in (cast.keeper, cast.replaced):
@@ -98,13 +123,14 @@ def both_sides_are_read(stage: Stage) -> None:
     stage.run_ms(5)
 
 
-def joint_knows_no_end(stage: Stage) -> None:
+def test_the_old_voters_alone_cannot_elect() -> None:
     """All nodes have the joint membership.
 
     Leader and learner also have the new one, and commit a write with it.
 
     The keeper and the replaced node are a majority of the old voters, but not of the new ones.
     """
+    stage = Stage()
     cast = _begin_replacing(stage, lambda cast: [cast.keeper, cast.replaced, cast.learner])
     end_to = cast.learner.node_id
     stage.network.lets_through = lambda message: (
@@ -122,8 +148,9 @@ def joint_knows_no_end(stage: Stage) -> None:
     stage.run_ms(20)
 
 
-def leader_is_deaf_to_the_old_voters(stage: Stage) -> None:
+def test_a_leader_that_is_deaf_to_the_old_voters_is_replaced() -> None:
     """Replies of keeper and replaced node to the leader are lost. Those of the learner are not enough."""
+    stage = Stage()
     cast = _begin_replacing(stage, lambda cast: [cast.learner])
     for deaf_to in (cast.keeper, cast.replaced):
         stage.network.cut(deaf_to.node_id, cast.leader.node_id)
@@ -131,8 +158,9 @@ def leader_is_deaf_to_the_old_voters(stage: Stage) -> None:
     _require_another_leader(stage, cast.leader)
 
 
-def leader_is_deaf_to_the_new_voters(stage: Stage) -> None:
+def test_a_leader_that_is_deaf_to_the_new_voters_is_replaced() -> None:
     """Replies of keeper and learner to the leader are lost. Those of the replaced node are not enough."""
+    stage = Stage()
     cast = _begin_replacing(stage, lambda cast: [cast.replaced])
     for deaf_to in (cast.keeper, cast.learner):
         stage.network.cut(deaf_to.node_id, cast.leader.node_id)
@@ -148,7 +176,7 @@ def _require_another_leader(stage: Stage, deposed: Node) -> None:
     )
 
 
-def leader_outside_is_elected(stage: Stage) -> None:
+def test_a_leader_that_is_not_a_voter_does_not_count_itself() -> None:
     """A leader knows of its uncommitted removal and leads again. It must not count itself.
 
     1. The leader transfers leadership to the successor, which appends the membership without it. Only the old
@@ -156,6 +184,7 @@ def leader_outside_is_elected(stage: Stage) -> None:
     2. The old leader is elected again.
     3. It reaches only the successor, which is one of two voters.
     """
+    stage = Stage()
     leader = stage.elect()
     stage.write(leader)
     goal_id = leader.node_id
@@ -185,8 +214,9 @@ def leader_outside_is_elected(stage: Stage) -> None:
     stage.run_ms(20)
 
 
-def cut_takes_the_membership_along(stage: Stage) -> None:
+def test_truncation_restores_the_previous_membership() -> None:
     """Only the leader's disk has the joint membership, and the next leader cuts it from the log."""
+    stage = Stage(profile=one_entry_profile())
     cast = _begin_replacing(stage, lambda _: [])
     others = stage.others(cast.leader)
     stage.separate([cast.leader], others)
@@ -198,7 +228,8 @@ def cut_takes_the_membership_along(stage: Stage) -> None:
     stage.run_ms(2 * ELECTION_TIMEOUT_MS)
 
 
-def term_is_unproven(stage: Stage) -> None:
+@pytest.mark.usefixtures("change_protocol")
+def test_a_change_by_a_new_leader_loses_no_committed_entry() -> None:
     """The bug in the thesis's one-step changes, which was found after its publication, with S1..S4 and S5.
 
     1. S1 makes S5 a voter. Only S1 and S5 have that entry.
@@ -206,6 +237,7 @@ def term_is_unproven(stage: Stage) -> None:
        voters.
     3. S4 and S5 elect S1, with three of five votes.
     """
+    stage = Stage(4)
     s1 = stage.elect()
     s2, s3, s4 = stage.others(s1)
     s5 = _learner_of(stage, s1)
@@ -229,11 +261,13 @@ def term_is_unproven(stage: Stage) -> None:
     stage.run_ms(20)
 
 
-def change_upon_a_change(stage: Stage) -> None:
+@pytest.mark.usefixtures("change_protocol")
+def test_back_to_back_changes_lose_no_committed_entry() -> None:
     """Two learners become voters directly after each other.
 
     The voters except the leader hear of neither change.
     """
+    stage = Stage()
     leader = stage.elect()
     first, second = stage.others(leader)
     learners = [_learner_of(stage, leader), _learner_of(stage, leader)]
@@ -251,7 +285,7 @@ def change_upon_a_change(stage: Stage) -> None:
 
 def _learner_of(stage: Stage, leader: Node) -> Node:
     learner = stage.add_learner(leader)
-    stage.wait_until(lambda: is_learner(learner), "the learner has a membership that contains it")
+    stage.wait_until(lambda: learner.is_learner, "the learner has a membership that contains it")
     stage.run_ms(150)  # a heartbeat was answered since
     return learner
 

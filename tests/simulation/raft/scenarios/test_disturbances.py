@@ -1,22 +1,18 @@
-"""Scenarios in which a node disturbs a group, a leader can't commit, or a node loses its directory.
+"""Scenarios in which a node disturbs a group, a leader can't commit, or nodes are busy.
 
-Sources: thesis §9.6 (pre-vote) and §6.2 (check-quorum), Raft §5.4.1, `bootstrap_protocol`.
+Sources: thesis §9.6 (pre-vote) and §6.2 (check-quorum), Raft §5.4.1.
 """
 
 from __future__ import annotations
 
-from raftkv.engine.membership import bootstrap_protocol
-from raftkv.engine.membership.bootstrap_protocol import NONCE_BYTES
-from raftkv.engine.storage.directory import Identity
-from tests.simulation.raft.node import Node
 from tests.simulation.raft.operations import INDEX_READ, LEASE_READ, WRITE
-from tests.simulation.raft.scenarios.elections import campaign_unheard
 from tests.simulation.raft.stage import ELECTION_TIMEOUT_MS, Stage
 from tests.support.clock import MILLISECOND
 
 
-def cut_off_node_comes_back(stage: Stage) -> None:
+def test_a_returning_follower_does_not_depose_the_leader() -> None:
     """A follower is isolated for many election timeouts and returns. The leader keeps its term."""
+    stage = Stage()
     leader = stage.elect()
     stage.write(leader)
     lonely = stage.others(leader)[0]
@@ -34,11 +30,12 @@ def cut_off_node_comes_back(stage: Stage) -> None:
     )
 
 
-def leader_is_heard_and_hears_nobody(stage: Stage) -> None:
+def test_a_leader_without_a_quorum_steps_down() -> None:
     """All nodes hear from the leader, which hears from none.
 
     It must step down, or they wait for it forever.
     """
+    stage = Stage()
     leader = stage.elect()
     stage.write(leader)
     others = stage.others(leader)
@@ -51,8 +48,9 @@ def leader_is_heard_and_hears_nobody(stage: Stage) -> None:
     )
 
 
-def longer_log_is_older(stage: Stage) -> None:
+def test_a_longer_log_of_an_older_term_wins_no_election() -> None:
     """A deposed leader has the longest log, but its last term is older than that of committed entries."""
+    stage = Stage()
     old = stage.elect()
     stage.write(old)
     rival, third = stage.others(old)
@@ -69,8 +67,9 @@ def longer_log_is_older(stage: Stage) -> None:
     stage.run_ms(20)
 
 
-def leader_wakes_up_to_a_read(stage: Stage) -> None:
+def test_a_lease_expires_while_the_leader_is_paused() -> None:
     """A leader is stopped and deposed, then continues with a read request. Its last tick was long ago."""
+    stage = Stage()
     leader = stage.elect()
     stage.write(leader)
     rival = stage.others(leader)[0]
@@ -87,52 +86,9 @@ def leader_wakes_up_to_a_read(stage: Stage) -> None:
     stage.run_ms(5)
 
 
-def directory_is_lost(stage: Stage) -> None:
-    """A voter loses its directory after it has voted. It must not vote again.
-
-    Two nodes campaign in term 1. Both requests are on their way to the third node.
-    """
-    first, second, voter = stage.nodes
-    requests = campaign_unheard(stage, first, second, voter)
-    voter.receive(requests[first.node_id])
-    stage.run_ms(5)
-    _lose_directory(stage, voter)
-    stage.run_ms(5)
-    voter.receive(requests[second.node_id])
-    stage.run_ms(5)
-
-
-def _lose_directory(stage: Stage, node: Node) -> None:
-    """Empty the node's directory. Start it if it may keep its id in the peers' cluster."""
-    node.crash()
-    node.lose_directory()
-    members = tuple((each.node_id, f"host:{each.node_id}") for each in stage.nodes)
-    agreed = tuple((each.node_id, bytes([each.node_id]) * NONCE_BYTES) for each in stage.nodes)
-    cluster_id = bootstrap_protocol.cluster_id_of(agreed)
-    reports = {
-        each.node_id: Identity(each.node_id, members, dict(agreed)[each.node_id], agreed, cluster_id)
-        for each in stage.others(node)
-    }
-    own = Identity(node.node_id, members, bytes(NONCE_BYTES))
-    if isinstance(bootstrap_protocol.decide(own, reports), bootstrap_protocol.Form):
-        node.start()
-
-
-def directory_is_lost_under_a_leader(stage: Stage) -> None:
-    """A follower loses its directory while the leader knows its match index.
-
-    The group continues without it.
-    """
-    leader = stage.elect()
-    stage.write(leader)
-    stage.run_ms(20)
-    _lose_directory(stage, stage.others(leader)[0])
-    stage.run_ms(ELECTION_TIMEOUT_MS)
-    stage.write(leader)
-
-
-def nodes_compute_for_long(stage: Stage) -> None:
+def test_busy_nodes_cause_no_election() -> None:
     """The leader, then both followers, then all nodes are busy for six election timeouts."""
+    stage = Stage()
     leader = stage.elect()
     for nodes in ([leader], stage.others(leader), stage.nodes):
         for node in nodes:
@@ -142,15 +98,17 @@ def nodes_compute_for_long(stage: Stage) -> None:
         stage.write(leader)
 
 
-def leader_computes_forever(stage: Stage) -> None:
+def test_a_leader_that_stays_busy_is_replaced() -> None:
     """`Busy` counts for eight election timeouts here."""
+    stage = Stage()
     leader = stage.elect()
     leader.compute(1_000_000 * MILLISECOND)
     stage.require(lambda: stage.leader() in stage.others(leader), "another node leads", within_ms=6_000)
 
 
-def busy_leader_is_cut_off(stage: Stage) -> None:
+def test_an_isolated_busy_leader_is_replaced() -> None:
     """It is replaced as quickly as an idle one."""
+    stage = Stage()
     leader = stage.elect()
     leader.compute(4_000 * MILLISECOND)
     stage.run_ms(1_000)

@@ -6,6 +6,8 @@ possible, and slow nodes don't slow down the others.
 
 from __future__ import annotations
 
+import pytest
+
 from raftkv.raft.types import Message
 from tests.simulation.raft.node import Node
 from tests.simulation.raft.operations import WRITE, Outcome
@@ -22,70 +24,78 @@ _REPLACED_MS_MAX = 6 * ELECTION_TIMEOUT_MS
 _MEASURED_MS = 1_000
 
 
-def follower_hears_no_leader(stage: Stage) -> None:
+def test_a_follower_that_hears_no_leader_does_not_depose_it() -> None:
     """The link from the leader to the follower is cut.
 
     It campaigns forever, but does not disturb the others.
     """
+    stage = Stage()
     leader = stage.elect()
     follower = stage.others(leader)[0]
     stage.network.cut(leader.node_id, follower.node_id)
     _require_unmoved(stage, leader)
 
 
-def leader_hears_not_one_follower(stage: Stage) -> None:
+def test_a_leader_stays_if_one_follower_is_mute() -> None:
     """The link from one follower to the leader is cut. The other follower is enough for a majority."""
+    stage = Stage()
     leader = stage.elect()
     follower = stage.others(leader)[0]
     stage.network.cut(follower.node_id, leader.node_id)
     _require_unmoved(stage, leader)
 
 
-def leader_is_deaf(stage: Stage) -> None:
+def test_a_deaf_leader_is_replaced() -> None:
     """All links to the leader are cut, but not those from it. It has to step down by itself (thesis §6.2)."""
+    stage = Stage()
     leader = stage.elect()
     for follower in stage.others(leader):
         stage.network.cut(follower.node_id, leader.node_id)
     _require_replaced(stage, leader)
 
 
-def leader_is_mute(stage: Stage) -> None:
+def test_a_mute_leader_is_replaced() -> None:
     """All links from the leader are cut, but not those to it."""
+    stage = Stage()
     leader = stage.elect()
     for follower in stage.others(leader):
         stage.network.cut(leader.node_id, follower.node_id)
     _require_replaced(stage, leader)
 
 
-def chain_with_the_leader_at_its_end(stage: Stage) -> None:
+def test_a_leader_at_the_end_of_a_chain_stays() -> None:
     """A - B - C: the leader A and C are not connected."""
+    stage = Stage()
     leader = stage.elect()
     _, other = stage.others(leader)
     stage.separate([leader], [other])
     _require_unmoved(stage, leader)
 
 
-def chain_with_the_leader_in_its_middle(stage: Stage) -> None:
+def test_a_leader_in_the_middle_of_a_chain_stays() -> None:
     """A - B - C: B leads, and the other two are not connected."""
+    stage = Stage()
     leader = stage.elect()
     first, other = stage.others(leader)
     stage.separate([first], [other])
     _require_unmoved(stage, leader)
 
 
-def bridge_of_five(stage: Stage) -> None:
+def test_a_leader_on_one_side_of_a_bridge_stays() -> None:
     """{A, B} - C - {D, E}: A leads with B and C. D and E are connected only to each other and C."""
+    stage = Stage(5)
     leader = stage.elect()
     second, _, *far = stage.others(leader)
     stage.separate([leader, second], far)
     _require_unmoved(stage, leader)
 
 
-def star_of_five(stage: Stage) -> None:
+def test_the_hub_of_a_star_becomes_the_leader() -> None:
     """All nodes are connected only to C.
 
     A led before, and must give way to C, which alone can have a majority.
     """
+    stage = Stage(5)
     leader = stage.elect()
     hub, *points = stage.others(leader)
     points.append(leader)
@@ -95,8 +105,10 @@ def star_of_five(stage: Stage) -> None:
     _require_unmoved(stage, hub)
 
 
-def follower_has_a_slow_disk(stage: Stage) -> None:
+@pytest.mark.slow
+def test_a_follower_with_a_slow_disk_does_not_delay_commits() -> None:
     """The fsyncs of a follower take seconds."""
+    stage = Stage()
     leader = stage.elect()
     healthy_count = _commits(stage, leader)
     slow = stage.others(leader)[0]
@@ -106,8 +118,10 @@ def follower_has_a_slow_disk(stage: Stage) -> None:
     require_recovery(stage)
 
 
-def follower_has_a_slow_link(stage: Stage) -> None:
+@pytest.mark.slow
+def test_a_follower_with_a_slow_link_does_not_delay_commits() -> None:
     """Messages to and from a follower take most of an election timeout."""
+    stage = Stage()
     leader = stage.elect()
     healthy_count = _commits(stage, leader)
     slow = stage.others(leader)[0]
@@ -125,8 +139,10 @@ def follower_has_a_slow_link(stage: Stage) -> None:
     require_recovery(stage)
 
 
-def follower_stands_still(stage: Stage) -> None:
+@pytest.mark.slow
+def test_a_paused_follower_does_not_delay_commits() -> None:
     """A follower is stopped for longer than any timeout."""
+    stage = Stage()
     leader = stage.elect()
     healthy_count = _commits(stage, leader)
     stage.others(leader)[0].pause(_MEASURED_MS * MILLISECOND)
@@ -134,11 +150,12 @@ def follower_stands_still(stage: Stage) -> None:
     require_recovery(stage)
 
 
-def leader_steps_down_for_its_disk(stage: Stage) -> None:
+def test_a_leader_with_a_stalled_disk_is_replaced_quickly() -> None:
     """The leader's disk does not respond, so its driver makes it step down.
 
     Another leader follows quickly.
     """
+    stage = Stage()
     leader = stage.elect()
     stage.write(leader)
     leader.fsync_slowness = 10_000

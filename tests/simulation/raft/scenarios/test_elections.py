@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
+from raftkv.engine.membership import bootstrap_protocol
+from raftkv.engine.membership.bootstrap_protocol import NONCE_BYTES
+from raftkv.engine.storage.directory import Identity
 from raftkv.raft.types import Message, RequestVote, RequestVoteReply
 from tests.simulation.raft.node import Node
 from tests.simulation.raft.process import Transfer
@@ -14,13 +19,14 @@ def _is_real_request(message: Message) -> bool:
     return isinstance(message, RequestVote) and not message.is_pre_vote
 
 
-def voter_forgets_its_vote(stage: Stage) -> None:
+def test_a_vote_survives_a_crash() -> None:
     """Two nodes campaign in term 1.
 
     The voter votes for one, crashes, and then gets the request of the other.
     """
+    stage = Stage()
     first, second, voter = stage.nodes
-    requests = campaign_unheard(stage, first, second, voter)
+    requests = _campaign_unheard(stage, first, second, voter)
     voter.receive(requests[first.node_id])
     stage.run_ms(5)
     voter.crash()
@@ -30,7 +36,7 @@ def voter_forgets_its_vote(stage: Stage) -> None:
     stage.run_ms(5)
 
 
-def campaign_unheard(stage: Stage, first: Node, second: Node, voter: Node) -> dict[int, Message]:
+def _campaign_unheard(stage: Stage, first: Node, second: Node, voter: Node) -> dict[int, Message]:
     """Let two nodes campaign. Return their undelivered requests to the voter, by candidate."""
     requests: dict[int, Message] = {}
 
@@ -48,11 +54,12 @@ def campaign_unheard(stage: Stage, first: Node, second: Node, voter: Node) -> di
     return requests
 
 
-def candidate_forgets_its_vote(stage: Stage) -> None:
+def test_a_candidate_requests_no_vote_before_its_own_is_durable() -> None:
     """A candidate crashes before its own vote is synced.
 
     Another node then requests its vote in the same term.
     """
+    stage = Stage()
     candidate, rival, _ = stage.nodes
     candidate.fsync_slowness = 1_000
     stage.network.lets_through = lambda message: (
@@ -70,12 +77,13 @@ def candidate_forgets_its_vote(stage: Stage) -> None:
     stage.run_ms(100)
 
 
-def transfer_leaves_its_target_alone(stage: Stage) -> None:
+def test_the_target_of_a_failed_transfer_rejoins() -> None:
     """The target of a transfer campaigns, but its requests are lost, so it has a higher term than the leader.
 
     It can't follow the leader because of its old term. The others ignore its requests while they hear from
     the leader.
     """
+    stage = Stage()
     leader = stage.elect()
     target = stage.others(leader)[0]
     stage.network.lets_through = lambda message: not _is_real_request(message)
@@ -89,8 +97,56 @@ def transfer_leaves_its_target_alone(stage: Stage) -> None:
     require_recovery(stage)
 
 
-def disks_are_slower_than_election_timeouts(stage: Stage) -> None:
+@pytest.mark.parametrize("node_count", [1, 3])
+def test_a_leader_is_elected_on_very_slow_disks(node_count: int) -> None:
     """Every fsync takes three election timeouts on all nodes except the last, as on a busy network disk."""
+    stage = Stage(node_count)
     for node in stage.nodes[:-1] or stage.nodes:
         node.fsync_base_ns = 3 * ELECTION_TIMEOUT_MS * MILLISECOND
     stage.require(stage.is_served, "no leader on slow disks", within_ms=30 * ELECTION_TIMEOUT_MS)
+
+
+def test_a_wiped_voter_does_not_vote_again() -> None:
+    """A voter loses its directory after it has voted. It must not vote again.
+
+    Two nodes campaign in term 1. Both requests are on their way to the third node.
+    """
+    stage = Stage()
+    first, second, voter = stage.nodes
+    requests = _campaign_unheard(stage, first, second, voter)
+    voter.receive(requests[first.node_id])
+    stage.run_ms(5)
+    _lose_directory(stage, voter)
+    stage.run_ms(5)
+    voter.receive(requests[second.node_id])
+    stage.run_ms(5)
+
+
+def _lose_directory(stage: Stage, node: Node) -> None:
+    """Empty the node's directory. Start it if it may keep its id in the peers' cluster."""
+    node.crash()
+    node.lose_directory()
+    members = tuple((each.node_id, f"host:{each.node_id}") for each in stage.nodes)
+    agreed = tuple((each.node_id, bytes([each.node_id]) * NONCE_BYTES) for each in stage.nodes)
+    cluster_id = bootstrap_protocol.cluster_id_of(agreed)
+    reports = {
+        each.node_id: Identity(each.node_id, members, dict(agreed)[each.node_id], agreed, cluster_id)
+        for each in stage.others(node)
+    }
+    own = Identity(node.node_id, members, bytes(NONCE_BYTES))
+    if isinstance(bootstrap_protocol.decide(own, reports), bootstrap_protocol.Form):
+        node.start()
+
+
+def test_the_group_continues_without_a_wiped_follower() -> None:
+    """A follower loses its directory while the leader knows its match index.
+
+    The group continues without it.
+    """
+    stage = Stage()
+    leader = stage.elect()
+    stage.write(leader)
+    stage.run_ms(20)
+    _lose_directory(stage, stage.others(leader)[0])
+    stage.run_ms(ELECTION_TIMEOUT_MS)
+    stage.write(leader)

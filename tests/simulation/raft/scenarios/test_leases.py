@@ -12,14 +12,9 @@ from raftkv.raft.types import EMPTY, AppendEntries, Busy, Heartbeat, HeartbeatRe
 from tests.simulation.raft.node import Node
 from tests.simulation.raft.operations import INDEX_READ, LEASE_READ, WRITE
 from tests.simulation.raft.process import Call, Transfer
-from tests.simulation.raft.profile import Profile
+from tests.simulation.raft.profile import drifting_profile
 from tests.simulation.raft.stage import ELECTION_TIMEOUT_MS, LEASE_MS_MAX, Stage
 from tests.support.clock import MILLISECOND
-
-
-def drifting_profile() -> Profile:
-    """Return a profile with a large clock drift, so that a scenario does not depend on milliseconds."""
-    return Profile(clock_drift_percent=40, has_drift=True)
 
 
 def _stand_between(stage: Stage) -> tuple[Node, Node, Node]:
@@ -41,8 +36,9 @@ def _read_at_the_deposed(stage: Stage, leader: Node, rival: Node) -> None:
     stage.read(leader)
 
 
-def voter_restarts(stage: Stage) -> None:
+def test_a_restarted_voter_does_not_vote_during_the_lease() -> None:
     """The voter crashes right after it has acknowledged a round, and its vote is requested at once."""
+    stage = Stage()
     leader, voter, rival = _stand_between(stage)
     voter.crash()
     voter.start()
@@ -78,21 +74,24 @@ def _retime_followers(stage: Stage, timeout_ms: int, *, drift_percent: int = 5) 
     return leader
 
 
-def followers_have_a_shorter_timeout(stage: Stage) -> None:
+def test_the_leader_adapts_to_a_shorter_timeout_of_its_followers() -> None:
     """Their timeout is even shorter than the time between the heartbeats that the leader is set to send."""
+    stage = Stage()
     _read_once_replaced(stage, _retime_followers(stage, 50))
 
 
-def followers_allow_for_more_drift(stage: Stage) -> None:
+def test_the_lease_allows_for_the_drift_setting_of_the_followers() -> None:
     """Their clocks are fast, within their own setting but beyond the leader's."""
+    stage = Stage()
     leader = _retime_followers(stage, ELECTION_TIMEOUT_MS, drift_percent=50)
     for node in stage.others(leader):
         node.clock.set_drift(450_000)
     _read_once_replaced(stage, leader)
 
 
-def followers_restart_with_a_shorter_timeout(stage: Stage) -> None:
+def test_a_restart_with_a_shorter_timeout_honors_the_lease() -> None:
     """The leader is cut off before it learns of their new timeout."""
+    stage = Stage()
     for node in stage.nodes:
         _restart_with_timeout(node, 4 * ELECTION_TIMEOUT_MS)
     leader = stage.elect()
@@ -101,8 +100,9 @@ def followers_restart_with_a_shorter_timeout(stage: Stage) -> None:
     _read_once_replaced(stage, leader)
 
 
-def restarted_voter_is_told_to_campaign(stage: Stage) -> None:
+def test_a_restarted_voter_does_not_campaign_during_the_lease() -> None:
     """An operator forces a failover to the voter right after its restart. The rival would vote for it."""
+    stage = Stage()
     leader, voter, _ = _stand_between(stage)
     voter.crash()
     voter.start()
@@ -110,13 +110,14 @@ def restarted_voter_is_told_to_campaign(stage: Stage) -> None:
     _read_at_the_deposed(stage, leader, voter)
 
 
-def voter_is_asked_while_the_leader_lives(stage: Stage) -> None:
+def test_a_follower_does_not_vote_during_the_lease() -> None:
     """The voter's vote is requested right after it has acknowledged a round."""
+    stage = Stage()
     leader, _, rival = _stand_between(stage)
     _read_at_the_deposed(stage, leader, rival)
 
 
-def pristine_voter_restarts(stage: Stage) -> None:
+def test_a_new_node_acknowledges_no_round_before_its_term_is_durable() -> None:
     """The voter answers the first leader's heartbeats, and crashes before it has synced anything.
 
     1. The voter misses the election and all AppendEntries, and its disk is slow.
@@ -125,6 +126,7 @@ def pristine_voter_restarts(stage: Stage) -> None:
     4. The voter crashes. It has term 0 and an empty log, like a new node.
     5. The rival requests its vote.
     """
+    stage = Stage()
     voter = stage.nodes[-1]
     voter.fsync_slowness = 10_000
     stage.network.lets_through = lambda message: (
@@ -143,11 +145,12 @@ def pristine_voter_restarts(stage: Stage) -> None:
     _read_at_the_deposed(stage, leader, rival)
 
 
-def slow_answer(stage: Stage) -> None:
+def test_a_slow_reply_does_not_extend_the_lease() -> None:
     """The reply to the last round before the leader is isolated takes over half an election timeout.
 
     A lease that starts at the arrival of the reply would be too long by this time.
     """
+    stage = Stage()
     leader = stage.elect()
     stage.write(leader)
     voter, rival = stage.others(leader)
@@ -172,8 +175,9 @@ def slow_answer(stage: Stage) -> None:
     stage.read(leader)
 
 
-def drifting_clocks(stage: Stage) -> None:
+def test_the_lease_allows_for_clock_drift() -> None:
     """The leader's clock is as slow as allowed, and the others' are as fast as allowed."""
+    stage = Stage(profile=drifting_profile())
     leader = stage.elect()
     voter, rival = stage.others(leader)
     drift_ppm_max = stage.profile.drift_ppm_max
@@ -190,11 +194,12 @@ def drifting_clocks(stage: Stage) -> None:
     stage.read(leader)
 
 
-def transfer_succeeds_unseen(stage: Stage) -> None:
+def test_an_unnoticed_leadership_transfer_causes_no_stale_read() -> None:
     """The leader transfers its leadership and does not notice it.
 
     The followers don't wait for its lease to end.
     """
+    stage = Stage()
     leader = stage.elect()
     stage.write(leader)
     target, _ = stage.others(leader)
@@ -212,8 +217,9 @@ def transfer_succeeds_unseen(stage: Stage) -> None:
     stage.read(leader)
 
 
-def request_arrives_in_a_pause(stage: Stage) -> None:
+def test_a_read_that_arrives_during_a_pause_is_not_stale() -> None:
     """The leader is stopped after it has read the clock. Meanwhile it is deposed, and gets a read request."""
+    stage = Stage()
     leader = stage.elect()
     stage.write(leader)
     rival = stage.others(leader)[0]
@@ -227,12 +233,13 @@ def request_arrives_in_a_pause(stage: Stage) -> None:
     stage.run_ms(2_000)
 
 
-def heartbeat_arrives_in_a_pause(stage: Stage) -> None:
+def test_a_pause_does_not_shorten_the_promise_of_a_follower() -> None:
     """The voter is stopped after it has read the clock, and a heartbeat arrives meanwhile.
 
     With the old reading, the voter would believe that it has heard from the leader before the stop, and its
     promise would end too early.
     """
+    stage = Stage()
     leader = stage.elect()
     stage.write(leader)
     voter, rival = stage.others(leader)
@@ -246,8 +253,9 @@ def heartbeat_arrives_in_a_pause(stage: Stage) -> None:
     _read_at_the_deposed(stage, leader, rival)
 
 
-def leader_is_behind_its_followers(stage: Stage) -> None:
+def test_a_read_waits_until_committed_entries_are_applied() -> None:
     """Followers commit, apply and return entries that are not on the leader's own disk yet."""
+    stage = Stage()
     leader = stage.elect()
     stage.write(leader)
     follower = stage.others(leader)[0]
@@ -258,11 +266,12 @@ def leader_is_behind_its_followers(stage: Stage) -> None:
     stage.read(leader, LEASE_READ)
 
 
-def new_leader_is_read_at_once(stage: Stage) -> None:
+def test_a_new_leader_serves_no_read_before_its_first_commit() -> None:
     """A new leader does not know yet what the old one has committed and acknowledged.
 
     Its own first entry is lost, so it can't find out.
     """
+    stage = Stage()
     leader = stage.elect()
     rival = stage.others(leader)[0]
     stage.network.lets_through = lambda message: not isinstance(message, Heartbeat)
@@ -281,15 +290,17 @@ def _begins_a_term(message: Message) -> bool:
     return isinstance(message, AppendEntries) and message.entries[-1].kind is EMPTY
 
 
-def voter_with_a_fast_clock_is_asked(stage: Stage) -> None:
+def test_a_voter_with_a_fast_clock_does_not_vote_during_the_lease() -> None:
     """The voter's clock is 30 % too fast, which its driver has noticed. The rival requests its vote."""
+    stage = Stage()
     leader, voter, rival = _stand_between(stage)
     _let_an_election_timeout_pass_by_a_fast_clock(stage, leader, voter)
     _read_at_the_deposed(stage, leader, rival)
 
 
-def voter_with_a_fast_clock_campaigns(stage: Stage) -> None:
-    """Like `voter_with_a_fast_clock_is_asked`, but the voter campaigns, and the rival votes for it."""
+def test_a_voter_with_a_fast_clock_does_not_campaign_during_the_lease() -> None:
+    """Like the previous test, but the voter campaigns, and the rival votes for it."""
+    stage = Stage()
     leader, voter, _ = _stand_between(stage)
     _let_an_election_timeout_pass_by_a_fast_clock(stage, leader, voter)
     _read_at_the_deposed(stage, leader, voter)
@@ -314,8 +325,9 @@ def _let_an_election_timeout_pass_by_a_fast_clock(stage: Stage, leader: Node, vo
     stage.run_ms(ELECTION_TIMEOUT_MS * 8 // 10)
 
 
-def busy_keeps_a_deposed_leader(stage: Stage) -> None:
+def test_busy_messages_do_not_extend_the_lease() -> None:
     """Late `Busy` messages keep a leader that is cut off in its role, while another acknowledges a write."""
+    stage = Stage()
     old = stage.elect()
     assert old.core is not None, "the leader runs"
     stage.separate([old], stage.others(old))

@@ -1,0 +1,24 @@
+"""Bugs in the resync of a replica whose state is corrupt."""
+
+from __future__ import annotations
+
+from raftkv.engine.storage.state import incoming, snapshots
+from raftkv.raft import snapshot
+from tests.mutants.mutant import Mutant, combined, edited, returning
+
+_TESTS = "simulation/test_healing.py"
+
+MUTANTS = (
+    Mutant(
+        "snapshot_tables_are_not_verified",
+        combined(returning(snapshots, "verify_tables", None), returning(incoming, "verify_tables", None)),
+        killed_by=f"{_TESTS}::test_damage_does_not_travel_in_a_snapshot",
+        failure=": NotDone: .*damaged",
+    ),
+    Mutant(
+        "healing_discards_the_log",
+        edited(snapshot.restore, "keeps_log = True", "keeps_log = False"),
+        killed_by=f"{_TESTS}::test_healing_keeps_the_entries_after_the_snapshot",
+        failure="AssertionError: an acknowledged write is lost",
+    ),
+)

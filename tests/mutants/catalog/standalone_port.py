@@ -1,0 +1,15 @@
+"""Bugs in the standalone port, whose clients expect a single Redis server."""
+
+from __future__ import annotations
+
+from raftkv.server.core.clients.reply_queue import ReplyQueue
+from tests.mutants.mutant import Mutant, returning
+
+MUTANTS = (
+    Mutant(
+        "outage_errors_reach_the_client",
+        returning(ReplyQueue, "cut_at", None),
+        killed_by="simulation/test_server.py::test_promises_hold",
+        failure="AssertionError: .*ReplyError",
+    ),
+)
