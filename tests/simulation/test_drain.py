@@ -147,6 +147,7 @@ def test_a_repeated_drain_checks_the_quorum_again() -> None:
     assert not drained(cluster, 2)
 
 
+@pytest.mark.slow
 def test_the_grant_of_a_node_that_never_stops_expires() -> None:
     cluster = three_nodes()
     assert drained(cluster, 2)
@@ -195,6 +196,7 @@ def test_a_group_that_can_never_spare_a_voter_does_not_wait(count: int) -> None:
     assert reply_at(Cluster(count), 1) == b"a group of fewer than three voters can never spare one"
 
 
+@pytest.mark.slow
 def test_a_node_without_a_leader_waits_for_a_limited_time() -> None:
     cluster = three_nodes()
     cluster.run_seconds(2)
@@ -212,6 +214,7 @@ def test_an_invalid_request_is_refused(fields: list[object]) -> None:
         three_nodes()[1].engine.drain.on_request(msgspec.msgpack.encode(fields))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "seed"), [(3, 1), (5, 3)])
 def test_nodes_that_drain_and_restart_at_random_keep_a_majority(count: int, seed: int) -> None:
     """The last node never drains, so this is no shutdown. Leadership moves at random too."""

@@ -95,6 +95,7 @@ DAMAGES: dict[str, Callable[[Path], None]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", DAMAGES)
 async def test_a_state_that_was_damaged_during_a_stop_heals(simulation: Simulation, damage: str) -> None:
     cluster, (_, victim, _) = await filled(simulation)
@@ -109,6 +110,7 @@ async def test_a_state_that_was_damaged_during_a_stop_heals(simulation: Simulati
     assert await cluster[victim].read(Book.checked_count) == 0
 
 
+@pytest.mark.slow
 async def test_a_leader_whose_command_meets_damage_heals_and_its_watchers_go_on(
     simulation: Simulation,
 ) -> None:
@@ -132,6 +134,7 @@ async def test_a_read_that_meets_damage_can_be_repeated(simulation: Simulation) 
     assert await cluster[victim].read(Book.checked_count) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_suspected", [False, True])
 async def test_damage_that_no_read_meets_is_found(simulation: Simulation, is_suspected: bool) -> None:
     """All blocks are in the cache. After a rejected copy the check begins at once."""
@@ -187,6 +190,7 @@ async def test_healing_keeps_the_entries_after_the_snapshot(simulation: Simulati
     assert await cluster[other].read(Book.checked_count) == 2, "an acknowledged write is lost"
 
 
+@pytest.mark.slow
 async def test_a_damaged_replica_leads_to_pass_on_entries_that_no_sound_one_has(
     simulation: Simulation,
 ) -> None:
@@ -205,6 +209,7 @@ async def test_a_damaged_replica_leads_to_pass_on_entries_that_no_sound_one_has(
     assert await cluster[victim].read(Book.checked_count) == 1
 
 
+@pytest.mark.slow
 async def test_a_damaged_leader_needs_no_snapshot_to_replace_the_end_of_a_log(simulation: Simulation) -> None:
     """A loss of power sets the first leader's commit index back, to an entry that the victim has dropped."""
     cluster, (leader, victim, away) = await filled(simulation)
@@ -245,6 +250,7 @@ async def test_damaged_states_are_kept_until_a_sound_replica_returns(simulation:
     assert not any(table.exists() for table in tables)
 
 
+@pytest.mark.slow
 async def test_healing_amid_crashes_and_cuts_loses_no_write(simulation: Simulation) -> None:
     cluster, (_, victim, _) = await filled(simulation)
     acknowledged: list[int] = []
@@ -281,6 +287,7 @@ class Tape:
         self.content = data[4:]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 60])
 async def test_a_byte_replica_heals_whether_or_not_a_snapshot_was_stored(
     simulation: Simulation, count: int

@@ -51,6 +51,7 @@ class Journal:
         self.lines = snapshot.split()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 3, 5])
 async def test_bank_keeps_its_sum_and_does_each_acknowledged_transfer_once(
     simulation: Simulation, size: int
@@ -58,6 +59,7 @@ async def test_bank_keeps_its_sum_and_does_each_acknowledged_transfer_once(
     await run_bank(simulation, size)
 
 
+@pytest.mark.slow
 def test_same_seed_gives_the_same_run(raftkv_seed: int) -> None:
     def run(seed: int) -> object:
         simulation = Simulation(seed)
@@ -106,6 +108,7 @@ async def test_client_leaves_a_replica_that_is_cut_off(simulation: Simulation) -
         assert await client.apply(Bank.increment) == 2
 
 
+@pytest.mark.slow
 async def test_commands_may_use_chance_the_clock_and_the_order_of_sets(simulation: Simulation) -> None:
     cluster = await simulation.start(Bank)
     client, numbers, notes = cluster.client(), itertools.count(), {}
@@ -119,6 +122,7 @@ async def test_commands_may_use_chance_the_clock_and_the_order_of_sets(simulatio
         assert await settled(replica.read, lambda bank: dict(bank.notes)) == notes
 
 
+@pytest.mark.slow
 async def test_holders_of_a_lock_never_overlap_and_their_tokens_rise(simulation: Simulation) -> None:
     cluster = await simulation.start(Bank)
     holders, tokens = [], []
@@ -159,6 +163,7 @@ async def test_holder_that_is_cut_off_loses_the_lock_before_another_gets_it(simu
     assert await successors[0] == 2
 
 
+@pytest.mark.slow
 async def test_lead_works_at_one_replica_in_each_term_and_follows_the_leader(simulation: Simulation) -> None:
     cluster = await simulation.start(Bank)
     leaders: dict[int, int | None] = {}
@@ -188,6 +193,7 @@ async def test_lead_works_at_one_replica_in_each_term_and_follows_the_leader(sim
         cluster.cut(leader)
 
 
+@pytest.mark.slow
 async def test_entries_expire_at_their_time_and_their_rows_go(simulation: Simulation) -> None:
     cluster = await simulation.start(Bank)
     client, numbers, ends = cluster.client(), itertools.count(), {}
@@ -206,6 +212,7 @@ async def test_entries_expire_at_their_time_and_their_rows_go(simulation: Simula
         assert not [key for key, _ in replica._engine.disks.kv_store.scan(b"", None) if b"notes" in key]
 
 
+@pytest.mark.slow
 async def test_replica_that_was_away_gets_a_snapshot(
     simulation: Simulation, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -240,6 +247,7 @@ async def test_leader_can_be_removed_while_a_follower_is_slow(simulation: Simula
     assert [member.id for member in cluster[fast].members] == [slow, fast]
 
 
+@pytest.mark.slow
 async def test_byte_replicas_keep_each_acknowledged_command_at_its_place(simulation: Simulation) -> None:
     cluster = await simulation.start_bytes(Journal)
     numbers, places, refused = itertools.count(), {}, set()

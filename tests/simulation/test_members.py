@@ -49,6 +49,7 @@ async def test_a_wiped_leader_replaces_itself(simulation: Simulation) -> None:
         await asyncio.sleep(0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", ["nonce", "agreed", "cluster_id"])
 async def test_a_node_is_wiped_during_the_bootstrap(machines: Machines, step: str) -> None:
     await machines.start("abc")
@@ -63,6 +64,7 @@ async def test_a_node_is_wiped_during_the_bootstrap(machines: Machines, step: st
     await machines.check_whole("abc")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["second wipe", "leader restarts"])
 @pytest.mark.parametrize("step", ["learners", "outgoing"])
 async def test_a_replacement_is_interrupted(machines: Machines, step: str, fault: str) -> None:
@@ -145,6 +147,7 @@ async def test_an_old_directory_is_refused_after_the_replacement(machines: Machi
     await machines.check_whole("abc")
 
 
+@pytest.mark.slow
 async def test_an_old_directory_cancels_a_replacement_in_progress(machines: Machines) -> None:
     leader, wiped, _ = await machines.form()
     old = machines.disks[wiped]
@@ -189,6 +192,7 @@ async def test_stale_names_do_not_lead_a_node_into_another_cluster(machines: Mac
     await machines.until(lambda: machines.membership("x").voters == (1, 2), "x and y form their own cluster")
 
 
+@pytest.mark.slow
 async def test_nodes_keep_their_ids_when_their_addresses_change(machines: Machines) -> None:
     await machines.form()
     await machines.crash("ab")
@@ -234,6 +238,7 @@ async def test_a_restored_directory_joins_no_existing_cluster(machines: Machines
 # -- the lists differ --
 
 
+@pytest.mark.slow
 async def test_the_member_list_adds_voters_but_removes_none(machines: Machines) -> None:
     """A node with the old list is wiped on the way. A shorter list removes nobody."""
     await machines.form()
@@ -247,6 +252,7 @@ async def test_the_member_list_adds_voters_but_removes_none(machines: Machines) 
     await machines.check_whole("abcde")
 
 
+@pytest.mark.slow
 async def test_an_unlisted_node_is_a_learner_until_it_is_listed(machines: Machines) -> None:
     await machines.start("dabc")
     await machines.check_whole("abc", learners="d")

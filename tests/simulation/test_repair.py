@@ -116,6 +116,7 @@ async def refusal_at_start(cluster: Cluster, number: int) -> str:
     return ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["FORMAT", "STATE"])
 async def test_a_replica_with_a_damaged_file_replaces_itself(simulation: Simulation, name: str) -> None:
     cluster, (_, victim, _) = await started(simulation)
@@ -127,6 +128,7 @@ async def test_a_replica_with_a_damaged_file_replaces_itself(simulation: Simulat
     assert not folders(cluster, victim, "kept")
 
 
+@pytest.mark.slow
 async def test_a_leader_that_meets_damage_is_replaced_and_its_watchers_go_on(simulation: Simulation) -> None:
     cluster, (leader, other, _) = await started(simulation)
     counts = cluster[leader].watch(lambda counter: counter.count)
@@ -172,6 +174,7 @@ async def test_a_storage_that_keeps_the_old_log_gets_no_new_id_to_run_with(
     assert await repaired(cluster, victim, victim) == 4
 
 
+@pytest.mark.slow
 async def test_old_files_make_room_for_the_snapshot(
     simulation: Simulation, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -192,6 +195,7 @@ async def test_old_files_make_room_for_the_snapshot(
     assert "former id to make room" in caplog.text
 
 
+@pytest.mark.slow
 async def test_repairs_amid_crashes_and_cuts_lose_no_write(simulation: Simulation) -> None:
     cluster, (victim, _, _) = await started(simulation)
     acknowledged = [1]
@@ -398,6 +402,7 @@ async def test_an_invitation_from_another_cluster_removes_no_member(simulation: 
     assert not is_taken_out(cluster, victim, bytes(16)), "a member leaves"
 
 
+@pytest.mark.slow
 async def test_a_fourth_repair_in_a_day_is_refused(simulation: Simulation) -> None:
     cluster, (_, victim, _) = await started(simulation)
     node_id = victim
