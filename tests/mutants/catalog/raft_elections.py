@@ -99,7 +99,7 @@ MUTANTS = (
     Mutant(
         "half_of_the_votes_win",
         replaced(quorum, "vote_result", _win_with_half),
-        killed_by=ROUGH_RUNS,
+        killed_by=scenario("disturbances", "test_a_longer_log_of_an_older_term_wins_no_election"),
         failure=violation("ElectionSafety"),
     ),
     # Raft §5.2: the candidate's own vote is durable before it requests others.

@@ -54,7 +54,7 @@ MUTANTS = (
     Mutant(
         "leader_reads_without_a_lease",
         returning(RaftCore, "lease_is_valid", True),
-        killed_by=ROUGH_RUNS,
+        killed_by=scenario("disturbances", "test_a_lease_expires_while_the_leader_is_paused"),
         failure=violation("LinearizableReads"),
     ),
     # Thesis §6.4: a read index is valid after a majority has confirmed the leader.
