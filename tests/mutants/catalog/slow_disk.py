@@ -67,6 +67,12 @@ MUTANTS = (
         ]
     ),
     Mutant(
+        "loaded_value_is_cached_in_random_runs",
+        cache_loaded_values,
+        killed_by="simulation/test_server.py::test_promises_hold_while_rows_are_loaded",
+        failure=r"AssertionError: .*(a cached key|Violation)",
+    ),
+    Mutant(
         "write_overtakes_one_that_is_loading",
         wrapped(WriteQueue, "first", _skip_a_loading_batch),
         killed_by=f"{_TESTS}::test_a_write_does_not_overtake_one_that_waits[1]",
