@@ -47,10 +47,7 @@ from raftkv.server.smallest_node import SmallestNodeTracker
 
 
 def build_table() -> CommandTable:
-    """Return a new table of the commands of the core and of all features.
-
-    Handlers that are declared with `Needs` can run only after a `Server` has bound them to its parts.
-    """
+    """Return a new table of the commands of the core and of all features."""
     return CommandTable(_built_in_commands())
 
 
@@ -169,7 +166,7 @@ class Server(CoreServer):
             secrets=secrets,
         )
 
-        parts: dict[type, object] = {
+        self.parts = {
             CoreServer: self,
             Engine: self.engine,
             Executor: self.executor,
@@ -178,8 +175,6 @@ class Server(CoreServer):
             Exports: Exports(resources.disks, resources.snapshots.outgoing),
             Shards: self.shards,
         }
-        table.bind(parts)
-        self.executor.commands.update(table)
         observer.await_tick(self.clock.now_ns() + TICK_NS)
 
     def _make_scripts(self, hooks: NodeHooks) -> Scripts:

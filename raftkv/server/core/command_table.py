@@ -29,7 +29,7 @@ from inspect import iscoroutinefunction
 from itertools import islice
 from operator import itemgetter
 from types import MappingProxyType
-from typing import Any, Final, Generic, Literal, NoReturn, TypeVar, cast
+from typing import Any, Final, Generic, Literal, TypeVar, cast
 
 from raftkv.server.core.keyspace.layout import Found
 from raftkv.server.core.resp.integers import INT64_MIN, parse_integer
@@ -276,16 +276,16 @@ class Needs(Generic[_Part]):
 
         command("lastsave", 1, Needs(Engine, on_lastsave))
 
-    The declaration names only the part's class, because the table exists before the engine does, and also in
-    tools that have no server. `CommandTable.bind` supplies the object.
+    The declaration names only the part's class, because all servers of a process share the specs, and so do
+    tools that have no server. The object comes from `NodeView.parts`, so the command must be LOCAL.
     """
 
     part: type[_Part]
     handler: Callable[[_Part, Any, list[bytes]], HandlerResult | Coroutine[Any, Any, Reply]]
 
-    def __call__(self, _owner: object, args: list[bytes]) -> NoReturn:
-        """Raises AssertionError: the handler can't run before `CommandTable.bind` has bound it."""
-        raise AssertionError(f"{args[0]!r} is not bound to its {self.part.__name__}")
+    def __call__(self, session: Any, args: list[bytes]) -> HandlerResult:
+        result = self.handler(session.node.parts[self.part], session, args)
+        return advance(result) if isinstance(result, Coroutine) else result
 
 
 #: What the request path has to know about a command, beyond Redis's flags. COMMAND does not show these.
@@ -402,6 +402,8 @@ class CommandSpec:
     has_one_key: bool = field(init=False)
     #: True if its arguments or the client's state decide how it runs; see `clients.compound`.
     is_compound: bool = field(init=False)
+    #: True if the command has no subcommands, and does not wrap another command as ONCE does.
+    is_plain: bool = field(init=False)
 
     def __post_init__(self) -> None:
         route = WRITE if "write" in self.flags else READ if "readonly" in self.flags else LOCAL
@@ -413,6 +415,7 @@ class CommandSpec:
             self.runs_scripts or is_blocking or bool(self.read_form or self.traits & _COMPOUND_TRAITS)
         )
         object.__setattr__(self, "is_compound", is_compound)
+        object.__setattr__(self, "is_plain", not self.subcommands and "wraps" not in self.traits)
         object.__setattr__(self, "is_of_cluster", self.name.partition(b"|")[0] in _OF_CLUSTER)
         object.__setattr__(self, "is_of_client", self.name.startswith(b"client|"))
         object.__setattr__(self, "args_min", abs(self.arity))
@@ -444,11 +447,6 @@ class CommandSpec:
     def adds_data(self) -> bool:
         """True if the command is refused while disk space is short, as Redis refuses it at `maxmemory`."""
         return "denyoom" in self.flags
-
-    @property
-    def is_plain(self) -> bool:
-        """True if the command has no subcommands, and does not wrap another command as ONCE does."""
-        return not self.subcommands and "wraps" not in self.traits
 
     def accepts(self, args_count: int) -> bool:
         """True if a request of that many arguments, name included, has the right arity."""
@@ -515,30 +513,14 @@ class CommandTable:
         for spec in commands:
             assert spec.name not in self._commands, f"two specs of the command table are called {spec.name!r}"
             self._commands[spec.name] = spec
-        self._spellings: dict[bytes, CommandSpec] = {}
+        self._spellings = dict(self._commands)
         #: The entries of `_spellings` that need no second word: all except containers and ONCE.
-        self._plain: dict[bytes, CommandSpec] = {}
+        self._plain = {name: spec for name, spec in self._commands.items() if spec.is_plain}
         #: The specs of ONCE, by the spec that they wrap.
         self._wrapping: dict[CommandSpec, CommandSpec] = {}
         #: Returns a plain command by a known spelling. None means: use `resolve`. This is the dict's own
         #: `get`, which takes a third of the time of `resolve`.
         self.known: Callable[[bytes], CommandSpec | None] = self._plain.get
-        self.update(())
-
-    def update(self, specs: Iterable[CommandSpec]) -> None:
-        """Replace commands by the `specs` of the same name, and clear the lookup caches."""
-        self._commands.update({spec.name: spec for spec in specs})
-        self._spellings = dict(self._commands)
-        self._plain.clear()  # it must stay the same dict, because callers keep `known`
-        self._plain.update({name: spec for name, spec in self._commands.items() if spec.is_plain})
-        self._wrapping.clear()
-
-    def bind(self, parts: Mapping[type, object]) -> None:
-        """Bind each handler that was declared with `Needs` to the object that `parts` has for its class.
-
-        Raises KeyError if a class is missing in `parts`.
-        """
-        self.update(_bound(spec, parts) for spec in self)
 
     def __iter__(self) -> Iterator[CommandSpec]:
         return iter(self._commands.values())
@@ -609,15 +591,6 @@ class CommandTable:
         if spec is None or not bar:
             return spec
         return spec.subcommands.get(word.lower())
-
-
-def _bound(spec: CommandSpec, parts: Mapping[type, object]) -> CommandSpec:
-    if isinstance(spec.handler, Needs):
-        spec = replace(spec, handler=eager(partial(spec.handler.handler, parts[spec.handler.part])))
-    if spec.subcommands and any(isinstance(each.handler, Needs) for each in spec.subcommands.values()):
-        subcommands = {word: _bound(each, parts) for word, each in spec.subcommands.items()}
-        spec = replace(spec, subcommands=subcommands)
-    return spec
 
 
 def keys_of(spec: CommandSpec, args: list[bytes]) -> list[bytes]:

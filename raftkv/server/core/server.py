@@ -92,6 +92,7 @@ class CoreServer:
         links = resources.links
         clock = self.clock = resources.clock
         self.commands = commands
+        self.parts: dict[type, object] = {}
         random = Random(resources.random.getrandbits(64))
         pubsub = self.pubsub = PubSub(links, resources.loop, clock, {}, settings.config.subscribed_bytes_max)
         pubsub.subscriptions.listen(pubsub.peers.on_change)  # the Sentinel ports report nothing

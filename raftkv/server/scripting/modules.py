@@ -23,6 +23,8 @@ log = logging.getLogger(__name__)
 
 def with_modules(built_in: CommandTable, config: ServerConfig) -> CommandTable:
     """Return the table of built-in and configured commands. Each module runs once. Raises ConfigError."""
+    if not config.command_modules:
+        return built_in
     by_name = {spec.name: spec for spec in built_in}
     limited_log = RateLimitedLog(log, interval_ms=60_000, clock_ns=monotonic_ns)
 

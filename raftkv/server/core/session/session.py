@@ -53,6 +53,8 @@ class NodeView(Protocol):
     #: The commands that the node serves.
     commands: CommandTable
     settings: ServerSettings
+    #: The objects that `Needs` passes to handlers, by their classes.
+    parts: dict[type, object]
 
     @property
     def pubsub(self) -> PubSubView:
