@@ -258,6 +258,8 @@ class ServerSettings(RuntimeSettings):
             name for name in _STORABLE if name in written or stored.get(name) != self.stored.get(name)
         }
         local = {key: each for key, each in self._local.items() if _BY_KEY[key].redis_name not in outdated}
+        if not local:
+            return config, ignored, local
         try:
             config = replace(config, **local)  # type: ignore[arg-type]  # read by their kinds
         except ConfigError:  # the cluster's values win over those that contradict them
@@ -280,6 +282,8 @@ class ServerSettings(RuntimeSettings):
                 except ValueError as refusal:
                     ignored[name] = f"it {refusal}"
         config = self._start_in(stored)
+        if not values:
+            return config, ignored
         with suppress(SettingRefused):
             return self._checked(config, values), ignored
         for key, value in values.items():

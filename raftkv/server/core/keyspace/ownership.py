@@ -42,7 +42,8 @@ def union(*parts: Iterable[tuple[int, int]]) -> SlotRanges:
 
 def minus(ranges: Iterable[tuple[int, int]], others: SlotRanges) -> SlotRanges:
     """Return the slots of `ranges` that are not in `others`."""
-    return tuple(found.span() for found in re.finditer(b"\x01+", mask_of(ranges, without=others)))
+    # Unlike `\x01+`, a pattern that begins with a literal lets `re` skip the other slots quickly.
+    return tuple(found.span() for found in re.finditer(b"\x01\x01*", mask_of(ranges, without=others)))
 
 
 def common(ranges: SlotRanges, others: SlotRanges) -> SlotRanges:
