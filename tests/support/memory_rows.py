@@ -38,9 +38,9 @@ class MemoryRows:
 
     def scan(self, first: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
         """Yield the rows of [first, end) as they are at the time of the call."""
-        return iter(
-            sorted(row for row in self.rows.items() if first <= row[0] and (end is None or row[0] < end))
-        )
+        rows = self.rows
+        row_keys = [each for each in rows if first <= each and (end is None or each < end)]
+        return iter([(row_key, rows[row_key]) for row_key in sorted(row_keys)])
 
     def view(self) -> Callable[[bytes], bytes | None]:
         return dict(self.rows).get

@@ -124,6 +124,8 @@ class Node:
         self.cluster = cluster
         self.node_id = config.node_id
         self.identity = identity
+        #: The address for other nodes.
+        self.peer_address: Address = (config.member.peer_host, config.member.peer_port)
         clock = self.clock = DrivenClock()
         self.loop = DrivenLoop(clock)
         self.disk = disk or DrivenDisk()
@@ -170,12 +172,6 @@ class Node:
             shard_links=self.shard_links,
             request_stop=self._note_stop,
         )
-
-    @property
-    def peer_address(self) -> Address:
-        """The address for other nodes."""
-        member = self.settings.config.member
-        return member.peer_host, member.peer_port
 
     def _note_stop(self) -> None:
         self.was_told_to_stop = True
@@ -395,7 +391,7 @@ class Cluster:
         for node in self.nodes.values():
             if (sender, node.node_id) in self.cut or node.is_stopped:
                 continue
-            if node.settings.config.member.peer_port == address[1]:
+            if node.peer_address[1] == address[1]:
                 return node.links.answers[kind](question)
         return "Connection refused"
 

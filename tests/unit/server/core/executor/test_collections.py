@@ -16,6 +16,7 @@ from raftkv.server.core.executor.runner import TOO_LARGE
 from raftkv.server.core.keyspace.layout import key_row, unpack_value
 from raftkv.server.core.resp.replies import REPLY_TOO_LONG, Error
 from raftkv.server.core.types.collections import List, SortedSet
+from tests.support.effort import by_effort
 from tests.support.executor import Replica, check_cache, check_rows
 from tests.unit.server.core.commands.data.random_commands import TEMPLATES, RandomCommands, use_tiny_pages
 from tests.unit.server.core.commands.script import run
@@ -55,7 +56,7 @@ def test_random_commands_have_the_same_effect_on_all_replicas(
     random = Random(size)
     commands, twins = RandomCommands(random, family, size), Twins(random)
     leader = twins.leader
-    for time_ms in range(1, 400):
+    for time_ms in range(1, by_effort(quick=21, ci=400)):
         twins.run(drawn_run(random, commands), time_ms)
         if time_ms % 10 == 0:
             check_rows(leader)

@@ -36,6 +36,7 @@ from raftkv.server.core.keyspace.layout import KEYS
 from raftkv.server.core.keyspace.watch import Watch
 from raftkv.server.core.resp.replies import NULL_ARRAY, OK, WRONG_TYPE, Error, Reply, ReplySet, encode
 from raftkv.server.server import build_table
+from tests.support.effort import by_effort
 from tests.support.executor import Replica, check_cache, check_rows, transaction
 from tests.support.memory_rows import MemoryRows
 from tests.unit.server.core.executor.large_collections import filled, names
@@ -320,7 +321,7 @@ def test_reads_in_an_entry_run_between_its_writes() -> None:
 )
 def test_reads_do_not_see_an_entry_before_it_is_stored(line: str, cache_bytes_max: int) -> None:
     """They must not cache the stored row either: the next write would start from it."""
-    replica = Replica(filled(5000).store, cache_bytes_max=cache_bytes_max)
+    replica = Replica(filled(by_effort(quick=600, ci=5000)).store, cache_bytes_max=cache_bytes_max)
     replica.apply([b"SET", b"n", b"1"], [b"HSET", b"h", b"name", b"1"])
     reads = [each.split() for each in (b"GET n", b"MGET n new", b"LINDEX l 500", b"HGET h name", b"DBSIZE")]
     get = replica.commands.resolve(reads[0])

@@ -13,6 +13,7 @@ from raftkv.server.core.keyspace import layout
 from raftkv.server.core.keyspace.errors import ReadsDueKey
 from raftkv.server.core.resp.replies import OK, Error
 from raftkv.server.rdb.encoding import BAD_FORMAT
+from tests.support.effort import by_effort
 from tests.support.executor import Replica, check_cache, check_rows
 from tests.unit.server.core.commands.data.random_commands import use_tiny_pages
 from tests.unit.server.rdb.payloads import sealed
@@ -191,7 +192,7 @@ def test_random_commands_agree_with_a_model(
     if has_tiny_pages:
         use_tiny_pages(monkeypatch)
     model = Model(Random(size), size)
-    for number in range(300):
+    for number in range(by_effort(quick=30, ci=300)):
         model.step()
         if number % 10 == 0:
             check_rows(model.follower)

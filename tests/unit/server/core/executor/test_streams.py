@@ -11,6 +11,7 @@ from raftkv.server.check.btree import TreeCheck
 from raftkv.server.core.keyspace.layout import key_row
 from raftkv.server.core.resp.replies import Error
 from raftkv.server.core.types.streams import Stream
+from tests.support.effort import by_effort
 from tests.support.executor import Replica, check_rows
 from tests.unit.server.core.commands.data.random_commands import use_tiny_pages
 from tests.unit.server.core.commands.data.random_streams import RandomStreamCommands
@@ -34,7 +35,7 @@ def test_random_commands_have_the_same_effect_on_all_replicas(
     random = Random(size)
     commands, twins = RandomStreamCommands(random, size), Twins(random)
     leader = twins.leader
-    for time_ms in range(1, 80):
+    for time_ms in range(1, by_effort(quick=11, ci=80)):
         template = random.choice(ADDS)
         adds = [args for _ in range(3) for args in [commands.draw(template)] * random.choice((1, 2, 25))]
         twins.run(adds, time_ms)
