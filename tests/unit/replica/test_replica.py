@@ -306,6 +306,7 @@ async def test_settings_come_from_files(tmp_path: Path, name: str, text: str) ->
         Replica.configured(Bank, path)
 
 
+@pytest.mark.slow
 def test_the_import_loads_neither_the_redis_server_nor_uvloop() -> None:
     code = "import sys, raftkv.replica; print(*sys.modules)"
     loaded = set(subprocess.check_output([sys.executable, "-c", code], text=True).split())

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.support.driven.cluster import Node, three_nodes
 from tests.support.driven.shards import Shards
 
@@ -14,6 +16,7 @@ def listed_count(node: Node) -> int:
     return len(slots[0][2:])
 
 
+@pytest.mark.slow
 def test_all_members_stay_listed_through_an_outage_and_while_they_return() -> None:
     cluster = three_nodes()
     cluster[2].is_stopped = cluster[3].is_stopped = True
@@ -24,6 +27,7 @@ def test_all_members_stay_listed_through_an_outage_and_while_they_return() -> No
     assert cluster.leader is not None
 
 
+@pytest.mark.slow
 def test_a_replica_is_left_out_after_15_seconds_until_its_shard_has_no_leader() -> None:
     """redis cluster-node-timeout."""
     shards = Shards()

@@ -364,6 +364,7 @@ def test_a_pipeline_of_writes_and_reads_takes_few_entries_at_any_node(node_id: i
     assert cluster[1].core.last_index - last_index == 7
 
 
+@pytest.mark.slow
 def test_mass_expiry_with_notifications_keeps_nothing_of_earlier_entries() -> None:
     node = single_node()
     node.ask("CONFIG SET notify-keyspace-events Ex", *[f"SET {number} 1 PX 10" for number in range(2500)])

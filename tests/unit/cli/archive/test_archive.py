@@ -243,6 +243,7 @@ def test_snapshot_for_a_new_key_needs_no_old_key(tmp_path: Path) -> None:
     assert sample.fill(20).restore() == state(20, 30)
 
 
+@pytest.mark.slow
 def test_memory_does_not_depend_on_the_size_of_a_file(tmp_path: Path) -> None:
     sample = Sample(tmp_path, encrypt_to=[make_key(tmp_path / "key")], key_file=tmp_path / "key")
     data = bytes(8 * PART_BYTES + 1)

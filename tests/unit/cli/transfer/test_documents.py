@@ -99,6 +99,7 @@ def test_a_document_is_right_whatever_its_command_means_in_raftkv() -> None:
     assert following.asked.count([b"DUMP", b"a"]) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds())
 def test_all_keys_are_right_however_far_the_copies_are_ahead(seed: int) -> None:
     random = Random(seed)

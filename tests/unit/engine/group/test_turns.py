@@ -92,6 +92,7 @@ def test_a_pipeline_of_long_values_leaves_room_in_the_queue(node_id: int) -> Non
     assert stepped_replies(loader) == list(range(1, 31))
 
 
+@pytest.mark.slow
 @at_any_node
 def test_a_pipeline_that_advances_has_no_deadline(node_id: int, monkeypatch: pytest.MonkeyPatch) -> None:
     cut_entries(monkeypatch)
@@ -268,6 +269,7 @@ def test_writes_end_with_their_follower(how: str, script_ms: int) -> None:
     assert cluster[1].group.proposals.is_empty
 
 
+@pytest.mark.slow
 def test_writes_end_when_their_follower_is_removed() -> None:
     cluster = with_slow_scripts(200)
     cluster.tell_addresses()
@@ -301,6 +303,7 @@ def test_writes_go_on_when_their_follower_is_back(leader_id: int) -> None:
     assert_nothing_is_left(cluster)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("cut_ms", "parked_count"), [(3000, 1), (6000, 0)])
 def test_writes_that_their_follower_has_given_up_do_not_go_on(cut_ms: int, parked_count: int) -> None:
     cluster = with_slow_scripts(80, request_timeout_ms=2000, busy_ms_max=1500, script_ms_max=500)
@@ -318,6 +321,7 @@ def test_writes_that_their_follower_has_given_up_do_not_go_on(cut_ms: int, parke
     assert_nothing_is_left(cluster)
 
 
+@pytest.mark.slow
 def test_a_follower_that_keeps_crashing_does_not_fill_the_leader() -> None:
     cluster = with_slow_scripts(300, uncommitted_bytes_max=1 << 20)
     for _ in range(6):

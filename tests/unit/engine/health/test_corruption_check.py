@@ -67,6 +67,7 @@ def test_without_a_majority_all_are_named() -> None:
     cluster.run(1000)
 
 
+@pytest.mark.slow
 def test_the_leader_compares_again_and_again(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -161,6 +161,7 @@ def test_a_node_with_a_backlog_leads_again_if_no_other_can_win() -> None:
     assert other.ask("GET a") == [b"3"]
 
 
+@pytest.mark.slow
 def test_a_node_that_returns_takes_over_from_two_with_a_backlog() -> None:
     """Their empty entries made their logs longer than its own."""
     cluster = lagging_cluster(2, 3)
@@ -170,6 +171,7 @@ def test_a_node_that_returns_takes_over_from_two_with_a_backlog() -> None:
     assert serving_node(cluster).ask("GET a") == [b"2"]
 
 
+@pytest.mark.slow
 def test_if_all_nodes_have_a_backlog_the_first_to_catch_up_leads() -> None:
     cluster = lagging_cluster(1, 2, 3)
     assert cluster[1].group.is_leader, "a leader that serves keeps its role"
@@ -347,6 +349,7 @@ def test_a_member_that_is_down_counts_as_without_room() -> None:
     assert str(refusal).startswith("MISCONF ")
 
 
+@pytest.mark.slow
 def test_a_cluster_that_is_short_everywhere_keeps_its_leader_and_its_reads() -> None:
     """Disks with the same log fill up at the same time."""
     cluster = three_nodes()
@@ -513,6 +516,7 @@ def test_a_follower_without_room_for_an_entry_passes_it_with_a_snapshot() -> Non
     assert ask_standalone(cluster[3], "INCR a") == [2]
 
 
+@pytest.mark.slow
 def test_a_follower_with_little_room_takes_the_entry_if_the_majority_needs_it() -> None:
     """The leader accepts the write before it misses node 2."""
     cluster = with_little_room(3)

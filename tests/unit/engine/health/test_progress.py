@@ -94,6 +94,7 @@ class SlowCluster(Cluster):
 # -- slow disks ----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("sync_ms", "node_id"), [(500, 1), (500, 3), (100, 2)])
 def test_a_leader_with_a_slow_disk_hands_over_and_no_write_fails(sync_ms: int, node_id: int) -> None:
     cluster = SlowCluster()
@@ -112,6 +113,7 @@ def test_equally_slow_disks_change_no_leader() -> None:
     assert (cluster.term, cluster.slow_ids()) == (1, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_down", [False, True])
 def test_a_slow_leader_stays_if_every_majority_has_a_slow_disk(is_down: bool) -> None:
     cluster = SlowCluster()
@@ -129,6 +131,7 @@ def test_a_short_burst_of_slow_fsyncs_changes_no_leader() -> None:
     assert (cluster.term, cluster.slow_ids()) == (1, [])
 
 
+@pytest.mark.slow
 def test_nodes_with_different_faults_do_not_take_turns() -> None:
     """A slow disk is the milder fault."""
     cluster = SlowCluster()
@@ -213,6 +216,7 @@ def test_a_large_entry_that_is_still_arriving_changes_no_leader(node_id: int) ->
     assert client.replies() == [b"OK"]
 
 
+@pytest.mark.slow
 def test_distant_nodes_change_no_leader() -> None:
     cluster = SlowCluster()
     cluster.delay_ms = 150
@@ -309,6 +313,7 @@ def test_a_leader_with_a_longer_timeout_keeps_its_followers_and_returns_no_old_v
     assert cluster[2].ask("GET a") == []
 
 
+@pytest.mark.slow
 def test_a_rolling_restart_raises_and_lowers_the_timeout_without_an_unplanned_election() -> None:
     cluster = SlowCluster()
     for timeout_ms in (5000, 200):

@@ -51,6 +51,7 @@ def test_a_transfer_is_no_warning(cluster: Cluster, caplog: pytest.LogCaptureFix
     }
 
 
+@pytest.mark.slow
 def test_no_majority_is_repeated_calmly_until_it_is_back(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:

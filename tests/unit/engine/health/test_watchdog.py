@@ -63,14 +63,17 @@ def status_with_a_full_log(script: str) -> int:
         return subprocess.call([sys.executable, "-c", PRELUDE + script], stderr=log, timeout=SECONDS_MAX)
 
 
+@pytest.mark.slow
 def test_a_process_is_killed_although_the_log_blocks() -> None:
     assert status_with_a_full_log("tick()\nos.write(2, b'a line')") == -9
 
 
+@pytest.mark.slow
 def test_a_failed_node_exits_although_the_log_blocks() -> None:
     assert status_with_a_full_log("from raftkv.server.lifecycle import _die\n_die(OSError())") == 1
 
 
+@pytest.mark.slow
 def test_a_process_is_killed_although_the_warning_about_its_certificates_blocks(tmp_path: Path) -> None:
     settings = Authority(tmp_path).cluster_settings()
     os.remove(settings["tls_cert_file"])
@@ -78,6 +81,7 @@ def test_a_process_is_killed_although_the_warning_about_its_certificates_blocks(
     assert status_with_a_full_log(f"{update}\ntick()\nos.write(2, b'a line')") == -9
 
 
+@pytest.mark.slow
 def test_a_watchdog_that_died_is_replaced() -> None:
     done = run(
         "kill_dog()\n"
@@ -89,17 +93,20 @@ def test_a_watchdog_that_died_is_replaced() -> None:
     assert "which exceeds loop_stall_ms: killing the process" in done.stderr
 
 
+@pytest.mark.slow
 def test_a_process_that_hangs_during_a_rest_is_killed() -> None:
     done = run(f"dog.on_tick(Clock.now_ns() + 200_000_000, 1, 1)\nselect.select((), (), (), {SECONDS_MAX})")
     assert done.returncode == -9
 
 
+@pytest.mark.slow
 def test_a_process_that_computes_forever_is_killed_and_its_script_is_named() -> None:
     done = run("tick()\ndog.on_script(b'e0e1f9fa')\nwhile True:\n    pass")
     assert done.returncode == -9
     assert "in or after the script e0e1f9fa, which exceeds busy_ms_max" in done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "script",
     [
@@ -127,6 +134,7 @@ def test_a_process_lives(script: str) -> None:
     assert (done.returncode, done.stdout, done.stderr) == (0, "alone\n", "")
 
 
+@pytest.mark.slow
 def test_a_stopped_or_dead_watchdog_does_not_block_the_node() -> None:
     script = (
         "os.kill(dog._process_id, signal.SIGSTOP)\n"

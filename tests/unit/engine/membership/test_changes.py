@@ -159,6 +159,7 @@ def test_a_node_that_is_not_admitted_is_refused() -> None:
     )
 
 
+@pytest.mark.slow
 def test_a_node_that_never_comes_is_not_waited_for_longer_than_a_request() -> None:
     """request_timeout_ms. The result is then unknown."""
     cluster = told_cluster()

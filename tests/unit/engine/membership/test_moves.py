@@ -54,6 +54,7 @@ def join(cluster: Cluster, port: int) -> int:
     return node_id
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moved", [1, 2])
 @pytest.mark.parametrize("leader", [1, 2, 3])
 def test_a_moved_member_is_reached_by_all_whoever_leads(moved: int, leader: int) -> None:
@@ -68,6 +69,7 @@ def test_a_moved_member_is_reached_by_all_whoever_leads(moved: int, leader: int)
     check_whole(cluster, {1: 7001, 2: 7002, 3: 7003, joined: 7004} | {moved: 7009})
 
 
+@pytest.mark.slow
 def test_a_node_that_joined_reaches_a_leader_whose_move_is_not_in_the_log_yet() -> None:
     """The handshake has the leader's new address, while the log that the node replays has the old one."""
     cluster = told_cluster()
@@ -80,6 +82,7 @@ def test_a_node_that_joined_reaches_a_leader_whose_move_is_not_in_the_log_yet() 
     check_whole(cluster, {1: 7001, 2: 7009, 3: 7003, joined: 7004})
 
 
+@pytest.mark.slow
 def test_a_learner_can_move_before_it_has_heard_of_any_member() -> None:
     """Its log is empty, and the leader knows its old address alone: its setting `members` helps."""
     cluster = told_cluster()
@@ -91,6 +94,7 @@ def test_a_learner_can_move_before_it_has_heard_of_any_member() -> None:
     check_whole(cluster, {1: 7001, 2: 7002, 3: 7003, 4: 7009})
 
 
+@pytest.mark.slow
 def test_reports_of_an_address_do_not_pile_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """A replaced node with little CPU spent minutes on their TLS handshakes, and did not join."""
     cluster = told_cluster()
@@ -119,6 +123,7 @@ def test_two_members_trade_their_ports() -> None:
     check_whole(cluster, {1: 7001, 2: 7003, 3: 7002})
 
 
+@pytest.mark.slow
 def test_two_members_without_others_in_their_settings_trade_their_ports() -> None:
     """Both have joined. Each log has the old address of the other node, and the leader corrects both."""
     cluster = told_cluster()

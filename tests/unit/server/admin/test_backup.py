@@ -84,6 +84,7 @@ def test_only_the_leader_marks_the_time() -> None:
     assert (mark.time_ms, mark.changes.puts) == (cluster[1].group.now_ms(), {})
 
 
+@pytest.mark.slow
 def test_the_lag_is_the_age_of_the_oldest_entry_that_the_archive_lacks() -> None:
     """Time without writes does not count. The copier does not reach node 3."""
     cluster = three_nodes()

@@ -177,6 +177,7 @@ def test_random_paths_cause_no_internal_error() -> None:
         assert not isinstance(reply, Error) or reply.text.startswith(("ERR invalid path", "ERR Path")), path
 
 
+@pytest.mark.slow
 def test_the_libraries_for_paths_are_not_loaded_at_the_start() -> None:
     code = "import sys, raftkv.cli.main, raftkv.server.server as s; s.build_table(); print(*sys.modules)"
     modules = subprocess.run([sys.executable, "-c", code], capture_output=True, check=True).stdout.split()
@@ -216,6 +217,7 @@ def random_path(random: Random, value: Value) -> str:
     return random.choice(("$", "")) + path or "."
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(3))
 def test_parsing_along_a_path_gives_the_same_replies_and_rows_as_whole_parsing(
     seed: int, monkeypatch: pytest.MonkeyPatch
@@ -460,6 +462,7 @@ def test_a_document_has_at_most_127_levels() -> None:
         assert replica.write(b"JSON.SET", b"k", b"$", nested(depth)) == TOO_DEEP
 
 
+@pytest.mark.slow
 def test_writes_that_would_need_too_much_memory_are_refused_beforehand() -> None:
     replica = holding(b"[%b]" % b",".join([b"[]"] * 10_000))
     long = b'"%b"' % (b"x" * 10_000_000)
@@ -470,6 +473,7 @@ def test_writes_that_would_need_too_much_memory_are_refused_beforehand() -> None
     assert replica.write(b"JSON.SET", b"k", b"$[*].new", long) == TOO_LARGE
 
 
+@pytest.mark.slow
 def test_replies_that_would_be_too_long_are_refused() -> None:
     replica = holding(b'[[[["%b"]]]]' % (b"x" * 1_000_000))
     path = b"$" + b"[0,0,0,0,0,0,0,0,0,0]" * 4
@@ -478,6 +482,7 @@ def test_replies_that_would_be_too_long_are_refused() -> None:
     assert replica.read(b"JSON.GET", b"k", b"INDENT", b" " * 20_000_000) == REPLY_TOO_LONG
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", [b"$" + b"..*" * 20 + b".x", b"$" + b"[?@..*" * 20 + b".x" + b"]" * 20])
 def test_an_endless_search_pauses_in_a_read_and_ends_in_a_write(path: bytes) -> None:
     replica = _Hurried(busy_ms_max=1000, script_ms_max=0)

@@ -140,6 +140,7 @@ def test_open_collections_count_towards_the_limit_in_bounded_memory(call: bytes,
     assert_nothing_was_done(replica)
 
 
+@pytest.mark.slow
 def test_a_script_that_reads_many_collections_does_not_keep_them_all() -> None:
     replica = Replica()
     replica.apply(*[[b"SADD", b"%d" % key, *[b"m%d" % n for n in range(100)]] for key in range(2000)])

@@ -120,6 +120,7 @@ def test_a_question_waits_for_the_successor_of_a_dead_leader(cluster: Cluster) -
     assert client.replies() == [address_of(cluster[2].group.leader_id), b"PONG"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node_id", [1, 3])
 def test_a_node_that_is_cut_off_sends_its_clients_to_the_next_sentinel(
     cluster: Cluster, node_id: int

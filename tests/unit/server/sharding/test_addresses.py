@@ -17,6 +17,7 @@ def give_new_addresses(shards: Shards, number: int) -> set[int]:
     return {member.port for member in members}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("moved", "other"), [(2, 1), (1, 2)])
 def test_a_shard_is_found_at_new_addresses(moved: int, other: int) -> None:
     shards = Shards()

@@ -221,6 +221,7 @@ def scan_page(shards: Shards, cursor: bytes, options: str) -> tuple[bytes, list[
     return cursor, keys
 
 
+@pytest.mark.slow
 def test_clusterscan_finds_each_key_once_while_slots_move_under_it() -> None:
     shards = Shards(3, nodes_count=1)
     tags = [tag_of(slot).decode() for slot in (0, 1, 5000, 5001, 13907, SLOT_COUNT - 1)]

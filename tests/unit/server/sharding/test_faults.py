@@ -252,6 +252,7 @@ def test_a_collection_that_just_fits_below_maxmemory_is_taken(monkeypatch: pytes
     shards.move("t", 1, 2)
 
 
+@pytest.mark.slow
 def test_a_shard_without_a_majority_takes_down_only_its_slots_and_those_released_to_it() -> None:
     shards = Shards(3, leader_wait_ms=300)
     shards.move("own", 1, 2)

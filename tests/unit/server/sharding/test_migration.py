@@ -101,6 +101,7 @@ def test_a_cluster_without_shards_names_the_command_that_makes_them(request_text
     assert "`raftkv shard init`" in texts(single_node().ask(f"CLUSTER {request_text}"))[0]
 
 
+@pytest.mark.slow
 def test_masters_have_different_epochs_and_a_dead_shard_is_shown_as_failing() -> None:
     shards = Shards(3)
     shards.move("t", 1, 2)

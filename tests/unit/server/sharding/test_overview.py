@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
 from raftkv.engine.storage.space import Room
@@ -66,6 +67,7 @@ def test_metrics_follow_moves() -> None:
     assert scraped(shards[2][3])["raftkv_shard_slots", "2"] == 1
 
 
+@pytest.mark.slow
 def test_a_shard_is_degraded_without_a_voter_and_down_without_a_majority() -> None:
     shards = Shards()
     watcher = shards[1][2]

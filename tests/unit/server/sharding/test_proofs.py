@@ -314,6 +314,7 @@ def test_a_new_cluster_at_one_address_of_a_living_shard_1_goes_on() -> None:
     assert stops(foreign) == [None]
 
 
+@pytest.mark.slow
 def test_all_nodes_of_a_stopped_shard_tell_their_clients_and_work_again_after_the_repair() -> None:
     shards = Shards()
     volumes = copy_volumes(shards, 1)
@@ -360,6 +361,7 @@ def test_a_shard_stops_if_it_and_another_name_each_other_as_the_owner() -> None:
     assert stops(shards) == ["outdated", None, None]
 
 
+@pytest.mark.slow
 def test_old_nodes_come_back_only_if_their_successor_is_lost() -> None:
     shards = filled()
     shards.move("t", 1, 2)

@@ -164,6 +164,7 @@ def test_database_0_may_be_any_physical_one_and_the_others_keep_their_pages() ->
     assert client.ask("LRANGE {t}0 0 -1") == [[each.encode() for each in (*_MANY, "more")]]
 
 
+@pytest.mark.slow
 def test_the_work_pauses_while_the_disk_is_nearly_full() -> None:
     twins = Twins("hash")
     twins.write(MANY_KEYS)

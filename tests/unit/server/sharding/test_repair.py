@@ -354,6 +354,7 @@ def test_a_backup_from_before_init_keeps_its_slots_but_not_its_users() -> None:
     shards.assert_clean()
 
 
+@pytest.mark.slow
 def test_shards_of_three_nodes_with_a_password_are_repaired(monkeypatch: pytest.MonkeyPatch) -> None:
     ask = Shards.ask
     monkeypatch.setattr(Shards, "ask", lambda own, number, *rest: ask(own, number, "AUTH secret", *rest)[1:])

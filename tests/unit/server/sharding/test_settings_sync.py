@@ -88,6 +88,7 @@ def assert_equal_everywhere(shards: Shards) -> None:
 # -- what clients see ---------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_every_node_takes_a_change_and_all_shards_have_it_at_the_reply() -> None:
     shards = Shards(3)
     for count, node in enumerate(nodes_of(shards), 1):
@@ -167,6 +168,7 @@ def test_maxmemory_applies_to_each_shard() -> None:
     assert shards.ask(1, "SET other 1") == [b"OK"]
 
 
+@pytest.mark.slow
 def test_without_shard_1_nothing_changes_and_the_others_serve() -> None:
     shards = Shards(**QUICK)
     shards.move("t", 1, 2)

@@ -141,6 +141,7 @@ def test_front_that_disagrees_with_the_boundary_is_refused(
     store.close()
 
 
+@pytest.mark.slow
 def test_space_comes_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Writes a hundred buffers to a log that keeps an eighth of one. The number of files stays small."""
     monkeypatch.setattr(log_store, "WRITE_BUFFER_BYTES", BUFFER_BYTES)

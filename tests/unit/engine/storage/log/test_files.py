@@ -16,6 +16,7 @@ from tests.unit.engine.storage.log.logs import sizes_of
 BUFFER_BYTES = 1 << 20
 
 
+@pytest.mark.slow
 def test_write_ahead_logs_go_with_their_write_buffers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

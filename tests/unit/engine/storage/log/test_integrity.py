@@ -148,6 +148,7 @@ def test_torn_last_record_is_dropped_and_all_before_it_is_there(killed_log: Path
         assert entries_of(torn) == expected(ENTRY_COUNT)
 
 
+@pytest.mark.slow
 def test_log_torn_anywhere_is_a_prefix_and_grows_again(killed_log: Path, tmp_path: Path) -> None:
     """Power loss: whatever unsynced end is missing, the rest has no gap and can be appended to."""
     size = wal_of(killed_log).stat().st_size
@@ -176,6 +177,7 @@ def other_log(path: Path) -> bytes:
     return content
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make_value", [other_log, lambda _: bytes(200_000)])
 def test_loss_of_power_is_no_damage_whatever_clients_store(
     tmp_path: Path, make_value: Callable[[Path], bytes]

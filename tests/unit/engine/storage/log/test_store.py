@@ -32,6 +32,7 @@ from tests.unit.engine.storage.log.logs import (
 HARD_STATE_KEY = b"\x00"
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(40))
 @given(script=st.lists(steps, max_size=8))
 def test_log_is_the_list_that_was_written(script: list[Step]) -> None:

@@ -32,6 +32,7 @@ def check_files(store: KvStore) -> None:
         check()
 
 
+@pytest.mark.slow
 def test_a_flipped_bit_in_any_part_of_a_table_is_found_or_harmless(tmp_path: Path) -> None:
     """Only the index of the filters is harmless. The check leaves the file as it is."""
     with closing(KvStore(tmp_path / "state", create=True)) as store:

@@ -74,6 +74,7 @@ def test_a_restart_goes_on_where_the_bytes_end(tmp_path: Path, snapshot: Snapsho
     assert_is_state(again.files_path, 8)
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(30), deadline=None)
 @given(data=st.data())
 def test_files_come_in_turns_and_each_in_order(
@@ -322,6 +323,7 @@ os.kill(os.getpid(), 9)
 """
 
 
+@pytest.mark.slow
 def test_what_was_written_survives_every_kill(tmp_path: Path, snapshot: Snapshot) -> None:
     """Eleven processes, each of which writes a little more."""
     encoded = snapshot.manifest.encode().hex()

@@ -56,6 +56,7 @@ def test_a_snapshot_stays_while_the_state_moves_on(tmp_path: Path) -> None:
     store.close()
 
 
+@pytest.mark.slow
 def test_the_checkpoint_itself_says_how_far_it_has_come(tmp_path: Path) -> None:
     """The store's applied index can change during the checkpoint, because rows are written all the time."""
     store = KvStore(tmp_path / "state", create=True)

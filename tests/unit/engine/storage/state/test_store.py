@@ -60,6 +60,7 @@ def test_snapshot_of_rocksdict_shows_later_writes(path: Path) -> None:
     database.close()
 
 
+@pytest.mark.slow
 def test_long_runs_of_tombstones_are_compacted_away(store: KvStore) -> None:
     """A scan visits each tombstone. Five million deleted keys blocked a node for over a second."""
     store.flush()

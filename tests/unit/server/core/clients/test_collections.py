@@ -80,6 +80,7 @@ def test_waiting_reads_hold_a_limited_amount_of_long_pages() -> None:
     assert [client.take()[:9] for client in clients] == [b"*2\r\n$1\r\n0"] * 2 + [b"-TRYAGAIN"] * 2
 
 
+@pytest.mark.slow
 def test_reads_in_a_long_queue_do_not_hold_their_first_step() -> None:
     """1,000 clients that read a hash of 50,000 short fields exhausted a node of 512 MB."""
     node = single_node()

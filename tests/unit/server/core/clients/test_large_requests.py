@@ -73,6 +73,7 @@ def test_a_setting_may_be_long() -> None:
     assert node.ask([b"CONFIG", b"SET", b"requirepass", password], [b"AUTH", password]) == [b"OK", b"OK"]
 
 
+@pytest.mark.slow
 def test_one_client_may_have_most_of_a_nodes_subscriptions() -> None:
     node = single_node()
     client = node.connect()

@@ -255,6 +255,7 @@ print(room_for_clients(wanted), resource.getrlimit(resource.RLIMIT_NOFILE)[0], b
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("limits", "wanted", "expected"),
     [

@@ -44,6 +44,7 @@ def replication_of(client: Client) -> set[bytes]:
     return {line for line in info.split() if line.startswith((b"loading:", b"role:", b"master_link_status"))}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "busy_ids"), [(3, [1]), (3, [2, 3]), (3, [1, 2, 3]), (5, [3, 4, 5])])
 def test_clients_wait_for_busy_nodes(count: int, busy_ids: list[int]) -> None:
     """Among five nodes, the leader tells the idle follower that it waits."""
@@ -60,6 +61,7 @@ def test_clients_wait_for_busy_nodes(count: int, busy_ids: list[int]) -> None:
     assert {node.core.current_term for node in cluster.nodes.values()} == {term}
 
 
+@pytest.mark.slow
 def test_a_request_waits_for_twice_busy_ms_max_at_most() -> None:
     """The leader's rare heartbeats keep it in its role, but the write never reaches it."""
     cluster = three_nodes(busy_ms_max=6000, script_ms_max=0)
@@ -75,6 +77,7 @@ def test_a_request_waits_for_twice_busy_ms_max_at_most() -> None:
     assert client.take().startswith(b"-UNKNOWN ")
 
 
+@pytest.mark.slow
 def test_a_pop_that_long_work_has_made_late_gets_more_time() -> None:
     cluster = three_nodes()
     client = cluster[2].connect_standalone()
@@ -108,6 +111,7 @@ def test_a_script_that_may_have_stopped_its_leader_does_not_reach_the_next(was_b
     assert cluster[3].connect_standalone().ask("EXISTS n after") == [0 if was_busy else 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node_id", [1, 2, 3])
 @pytest.mark.parametrize("event", ["transfer", "short partition of the leader"])
 def test_a_change_of_the_leader_is_only_a_pause(node_id: int, event: str) -> None:

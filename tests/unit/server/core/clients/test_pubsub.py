@@ -355,6 +355,7 @@ def test_a_publisher_of_long_messages_waits_for_its_replies() -> None:
     assert len(texts(listener)) == 8
 
 
+@pytest.mark.slow
 def test_busy_publisher_does_not_starve_another() -> None:
     node = single_node()
     listener, busy, other = subscriber(node), node.connect(), node.connect()

@@ -232,6 +232,7 @@ def test_what_was_answered_unknown_is_not_passed_on_again() -> None:
     assert talk(leader, "GET a") == [None]
 
 
+@pytest.mark.slow
 def test_without_a_leader_writes_are_refused_in_time() -> None:
     """leader_wait_ms, then -CLUSTERDOWN."""
     cluster = three_nodes()
@@ -355,6 +356,7 @@ def test_a_write_waits_behind_large_ones_for_longer_than_the_timeout() -> None:
     assert client.take().startswith(UNKNOWN), "nothing moves any more"
 
 
+@pytest.mark.slow
 def test_a_large_write_gets_the_time_that_its_transfer_takes() -> None:
     """request_timeout_ms, and 200 ms for each MB."""
     for has_majority in (True, False):

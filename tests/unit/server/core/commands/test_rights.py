@@ -22,6 +22,7 @@ def user_with(rules: list[bytes]) -> User:
     return user
 
 
+@pytest.mark.slow
 def test_names_match_together_as_they_do_alone() -> None:
     random, parts = Random(0), [*b"a b * * * ? [^a] [ab] | \\".split(), b"\n"]
     for _ in range(300):

@@ -27,6 +27,7 @@ def replica() -> Replica:
     return replica
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("templates", "count"), [(BITS, 60), (HYPERLOGLOGS, 4)])
 def test_random_commands_have_the_same_effect_on_all_replicas(templates: tuple[str, ...], count: int) -> None:
     random = Random(1)

@@ -66,6 +66,7 @@ def test_random_commands_have_the_same_effect_on_all_replicas(
     assert pages_count(leader) == 0
 
 
+@pytest.mark.slow
 def test_a_zadd_to_a_large_set_takes_at_most_500_bytes_of_log() -> None:
     """With whole pages and nodes instead of splices, it took 3,000."""
     random, replica = Random(1), Replica()
@@ -142,6 +143,7 @@ def test_encodings_follow_the_default_limits_of_redis(args: list[bytes], encodin
     assert replica.read(b"OBJECT", b"ENCODING", b"k") == encoding
 
 
+@pytest.mark.slow
 def test_del_changes_few_rows_and_later_entries_clear_the_rest(large: Callable[[], Replica]) -> None:
     """The pages of a renamed key must stay."""
     replica = large()
@@ -209,6 +211,7 @@ def test_a_write_that_changes_too_many_pages_does_nothing(large: Callable[[], Re
     check_cache(replica)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "read"),
     [
@@ -234,6 +237,7 @@ def test_a_backlog_is_trimmed_by_copying_what_stays(
     check_rows(replica)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("line", ["XTRIM x MAXLEN 0", "XTRIM x MINID 19901", "XADD x MAXLEN 101 20001 f v"])
 def test_a_stream_that_is_trimmed_by_copying_keeps_its_groups(line: str) -> None:
     replica = Replica()
@@ -263,6 +267,7 @@ def test_commands_beyond_the_limits_are_refused(large: Callable[[], Replica]) ->
     assert run(replica, "HMGET h" + " long" * 200) == REPLY_TOO_LONG
 
 
+@pytest.mark.slow
 def test_a_scan_sees_what_stays_exactly_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Other members come and go, so pages are cut and joined between two calls."""
     use_tiny_pages(monkeypatch)

@@ -76,6 +76,7 @@ def test_used_memory_is_the_sum_of_memory_usage() -> None:
     assert b"used_memory:%d\r\n" % sum(usages) in info
 
 
+@pytest.mark.slow
 def test_a_deleted_collection_makes_room_before_its_pages_are_freed() -> None:
     replica = Replica(maxmemory=450_000, maxmemory_policy="allkeys-lru")
     replica.write(*large_set(b"large", 30_000))
@@ -103,6 +104,7 @@ def test_exec_is_refused_where_multi_cannot_know() -> None:
     assert cluster[1].ask("DEL a", "MULTI", "SET b 1", "EXEC") == [1, b"OK", b"QUEUED", [b"OK"]]
 
 
+@pytest.mark.slow
 def test_records_of_once_do_not_grow_beyond_the_limit() -> None:
     """Each write offers a key to evict, and leaves a record that stays."""
     replica = Replica(maxmemory=620_000, maxmemory_policy="allkeys-lru")
@@ -122,6 +124,7 @@ def test_a_long_reply_of_once_is_kept_and_repeated() -> None:
     assert encode(replica.write(*request, time_ms=3), RESP2) == encode(first, RESP2)
 
 
+@pytest.mark.slow
 def test_candidates_that_the_pool_had_no_room_for_are_not_forgotten() -> None:
     """They share a hash tag, so a round of scans meets them all at once."""
     replica = Replica(maxmemory=1_700_000, maxmemory_policy="volatile-lru")

@@ -174,6 +174,7 @@ def test_flushed_keys_count_because_they_stay_in_memory() -> None:
     assert Replica(command_bytes_max=MB).write(*script(text, bytes(1000))) is TOO_LARGE
 
 
+@pytest.mark.slow
 def test_a_script_that_moves_10000_jobs_fits_the_default_limit() -> None:
     """All versions of its rows would take 123 MB, and each retry would find as much work."""
     replica, random = Replica(script_ms_max=0, busy_ms_max=600_000), Random(1)
@@ -294,6 +295,7 @@ def first_entry_count(replica: Replica, commands: list[list[bytes]]) -> int:
     return len(answer.replies)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("line", ["JSON.SET j%d $[0] 2", "COPY 0 new%d", "GET %d"])
 def test_an_entry_ends_when_its_whole_rows_and_replies_are_large(line: str) -> None:
     """The splice of a JSON.SET is tiny, but its row is in memory until it is stored."""

@@ -40,6 +40,7 @@ def test_a_patched_page_equals_one_that_is_encoded_anew(values: list[Any]) -> No
             assert remove_scored(row, len(page), name)[:2] == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_tiny_pages", [False, True])
 def test_collections_grow_and_shrink_as_without_patches(
     monkeypatch: pytest.MonkeyPatch, has_tiny_pages: bool
@@ -76,6 +77,7 @@ def test_a_refused_command_undoes_the_pages_that_it_has_patched() -> None:
     assert replica.read(b"HMGET", b"h", *names(200)) == names(200)
 
 
+@pytest.mark.slow
 def test_spop_of_many_takes_each_member_equally_often() -> None:
     replica, counts = filled(300), Counter[bytes]()
     for _ in range(300):

@@ -118,6 +118,7 @@ def test_a_refused_command_changes_nothing(line: str, text: str) -> None:
     assert replica.all_rows() == before
 
 
+@pytest.mark.slow
 def test_the_end_of_a_long_stream_takes_only_a_few_pages() -> None:
     replica = Replica(filled(20_000).store)
     assert run(replica, "XREVRANGE s + - COUNT 1") == [(b"1-19999", [b"f", b"v"])]
@@ -147,6 +148,7 @@ def test_the_check_finds_a_pending_entry_without_a_consumer() -> None:
     assert fault == "its collection is damaged: its groups and their consumers have different pending entries"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name_bytes", [1, 1024])
 def test_a_consumer_works_off_a_backlog_that_exceeds_the_limit_of_a_write(name_bytes: int) -> None:
     """Each pending entry stores the name of its consumer."""

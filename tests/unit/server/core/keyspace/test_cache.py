@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import weakref
 
+import pytest
+
 from raftkv.server.core.keyspace.cache import CHANCES_MAX, RecordCache, cost_bytes
 from raftkv.server.core.keyspace.records import Record
 from tests.support.executor import Replica
@@ -70,6 +72,7 @@ def test_frequent_clearing_keeps_a_limited_amount() -> None:
     assert sum(reference() is not None for reference in references) == 20
 
 
+@pytest.mark.slow
 def test_deleted_keys_do_not_displace_older_ones() -> None:
     """The finished jobs of a queue would otherwise fill the cache."""
     replica = Replica(cache_bytes_max=4000 * cost_bytes(b"0000", record()))

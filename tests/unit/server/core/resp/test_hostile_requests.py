@@ -67,6 +67,7 @@ def test_damaged_requests_are_read_alike_however_they_are_cut(
     assert read(kind, pieces) == whole
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(30))
 @given(seed=st.integers(0))
 def test_long_noise_is_read_or_refused(seed: int) -> None:

@@ -36,6 +36,7 @@ def test_the_depth_that_a_script_sets_applies_to_long_texts(engine: LuaEngine) -
     assert "too many nested data structures (2)" in repr(engine.run(script, [], [], len))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [b"cjson.decode", b"cmsgpack.unpack"])
 def test_the_densest_input_ends_at_the_memory_limit(engine: LuaEngine, name: bytes) -> None:
     """A lack of memory within lupa would crash the process. It also has to work from a coroutine."""

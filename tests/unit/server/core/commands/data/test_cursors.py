@@ -85,6 +85,7 @@ def test_a_consumer_gets_past_an_entry_of_the_largest_size(command: bytes, is_pe
     assert found == list(map(hash, TEXTS))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [[], [b"JUSTID"]])
 @pytest.mark.parametrize(("texts", "limit_bytes"), [(TEXTS, LIMIT_BYTES), ([b"v"] * 6000, 1 << 20)])
 def test_xautoclaim_takes_over_any_backlog(
