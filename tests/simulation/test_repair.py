@@ -174,6 +174,18 @@ async def test_a_storage_that_keeps_the_old_log_gets_no_new_id_to_run_with(
     assert await repaired(cluster, victim, victim) == 4
 
 
+async def test_old_files_are_kept_while_the_new_id_is_a_learner(simulation: Simulation) -> None:
+    """With the third replica cut off, the new id receives the log but cannot be promoted."""
+    cluster, (_, victim, other) = await started(simulation)
+    await damage_log(cluster, victim)
+    await cluster.restart(victim)
+    await until(lambda: cluster[victim].id and cluster[victim]._engine.group.leader_id)
+    cluster.cut(other)
+    await asyncio.sleep(1)
+    assert cluster[victim]._engine.group.core.committed_membership.learners == (4,)
+    assert folders(cluster, victim, "replaced")
+
+
 @pytest.mark.slow
 async def test_old_files_make_room_for_the_snapshot(
     simulation: Simulation, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture

@@ -141,3 +141,23 @@ def test_a_payload_is_never_copied_on_its_way() -> None:
     assert committed == [Entry(1, 2, COMMAND, payload)]
     assert ready.entries[0].payload is payload
     assert committed[0].payload is payload
+
+
+@pytest.mark.parametrize(
+    ("committed", "applied_count"), [(EntryId(1, 2), 2), (EntryId(2, 2), 0), (EntryId(1, 4), 0)]
+)
+def test_a_saved_commit_index_is_used_only_if_the_log_has_that_entry(
+    committed: EntryId, applied_count: int
+) -> None:
+    """A power loss can undo the write of a committed entry, and bring back the entry that it replaced."""
+    entries = entries_of(1, 1, 1)
+    core = RaftCore(
+        RaftConfig(node_id=1, voters=(1, 2, 3)),
+        HardState(2, NOBODY),
+        MemoryLog(entries),
+        applied=EntryId(0, 0),
+        committed=committed,
+        random=random.Random(0),
+        now_ns=0,
+    )
+    assert core.ready().committed_entries == entries[:applied_count]

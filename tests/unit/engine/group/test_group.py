@@ -369,6 +369,19 @@ def test_long_reads_take_turns() -> None:
     assert answers == [1, 3, 5]
 
 
+def test_installing_a_snapshot_ends_a_long_read() -> None:
+    """Otherwise the reply could mix rows from before and after the snapshot."""
+    cluster = three_nodes()
+    cluster.isolate(2)
+    assert cluster[1].ask("SET a 1") == [b"OK"]
+    cluster.heal()
+    client = cluster[2].connect()
+    client.send("RAFT DIGEST")
+    cluster[1].copies.send_to(2)
+    (reply,) = client.ask()
+    assert str(reply).startswith("TRYAGAIN the data was replaced by a snapshot")
+
+
 def test_snapshot_ends_only_the_long_reads_that_began_before_it() -> None:
     """The next requests of the same clients read the new rows."""
     node = single_node()

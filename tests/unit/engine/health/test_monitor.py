@@ -8,6 +8,7 @@ import pytest
 
 from raftkv.engine.storage.space import Room
 from raftkv.raft.membership import RemoveMember
+from raftkv.raft.types import RequestVote
 from tests.support.clock import MILLISECOND
 from tests.support.driven.cluster import Cluster, Node, info, single_node, three_nodes
 from tests.unit.engine.health.disks import MB, fill
@@ -605,6 +606,19 @@ def test_a_follower_whose_clock_jumps_does_not_depose_the_leader() -> None:
     cluster.run(2_000)
     assert cluster.leader is cluster[1]
     assert cluster[1].core.current_term == term
+
+
+def test_a_clock_jump_between_two_ticks_wins_no_vote() -> None:
+    """The leader's lease still runs, although the follower's clock says that it ended a minute ago."""
+    follower = three_nodes()[2]
+    term = follower.core.current_term
+    request = RequestVote(
+        term + 1, 3, 2, follower.core.last_index, term, is_pre_vote=False, is_transfer=False
+    )
+    follower.group.ticker.on_input()  # an idle node would run a tick before it handles the request
+    follower.clock.ns += 60_000 * MILLISECOND
+    follower.engine.on_messages(3, [request])
+    assert (follower.core.current_term, follower.core.leader_id) == (term, 1)
 
 
 def test_a_leader_whose_clock_goes_slow_trusts_no_lease() -> None:
