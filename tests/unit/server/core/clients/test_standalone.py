@@ -290,6 +290,15 @@ def lag_behind(cluster: Cluster) -> Client:
     return client
 
 
+def test_a_follower_forwards_writes_after_a_restart() -> None:
+    """It numbers its batches from the start again. The leader must not take them for duplicates."""
+    cluster = three_nodes()
+    assert talk(cluster[2], "INCR a") == [1]
+    follower = cluster.restart(2)
+    cluster.run_until(lambda: follower.server.has_caught_up)
+    assert talk(follower, "INCR a") == [2]
+
+
 def test_a_follower_passes_writes_on_again_after_a_snapshot() -> None:
     """If no entry followed the snapshot, a write of an earlier term stayed pending forever."""
     cluster = three_nodes(log_cache_bytes_max=0)

@@ -224,6 +224,25 @@ def test_a_monitor_sees_no_passwords_and_can_lose_its_right() -> None:
     assert client.is_closed
 
 
+def test_a_crash_does_not_bring_back_a_revoked_password() -> None:
+    """Changed users are flushed within a second, because a restarted node begins with its flushed state."""
+    cluster, admin = with_app()
+    follower = cluster[2]
+    cluster.run_seconds(1)
+    follower.engine.flush()
+    follower.flush()
+    assert admin.ask("ACL SETUSER app resetpass >new") == [b"OK"]
+    cluster.run_seconds(1)
+    follower.flush()
+    cluster.isolate(2)
+    restarted = cluster.restart(2)
+    restarted.rows.is_stalled = True  # so that it cannot replay its log
+    client = restarted.connect()
+    client.send("AUTH app secret", "AUTH app new")
+    cluster.run_until(lambda: client.owes_nothing)
+    assert short(client.replies()) == ["LOADING", b"OK"]
+
+
 def test_users_are_read_again_after_a_snapshot() -> None:
     node = single_node()
     node.ask(APP)
