@@ -49,6 +49,22 @@ def test_no_file_goes_while_a_manifest_is_damaged(tmp_path: Path) -> None:
     assert sample.prune(200) == Pruned(1, 0, 0, [f"{path} is damaged: its checksum is wrong"])
 
 
+def test_snapshot_added_just_before_the_lock_keeps_its_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The new snapshot reuses a file that pruning has already found to be unused."""
+    sample = Sample(tmp_path).fill(10, 20)
+
+    class LateLock(Lock):
+        def __enter__(self) -> Lock:
+            sample.snapshot(30, data=b"state 10")
+            return super().__enter__()
+
+    monkeypatch.setattr("raftkv.cli.archive.pruning.Lock", LateLock)
+    assert sample.prune(0) == Pruned(snapshots_count=1)
+    assert sample.restore(30) == (b"state 10", [])
+
+
 def test_lock_lasts_only_while_it_is_renewed(tmp_path: Path) -> None:
     sample = Sample(tmp_path)
     with Lock(sample.cluster.store, CLUSTER_ID, "pruning", sample.cluster.now_ms) as lock:
