@@ -1,0 +1,94 @@
+"""One-line bugs in the code that connects the parts of the engine."""
+
+from __future__ import annotations
+
+from raftkv.engine import launcher
+from raftkv.engine.engine import Engine
+from raftkv.engine.group.group import Group
+from raftkv.engine.launcher import GuardedLoop, Launcher
+from raftkv.engine.membership.repair import Rejoining
+from raftkv.engine.storage import files
+from tests.mutants.mutant import Mutant, edited
+
+MUTANTS = [
+    # The node bootstraps a cluster as if it had the backup's data.
+    Mutant(
+        "restored_node_recreates_its_missing_stores",
+        edited(Launcher._open_files, " and not identity.restored", ""),
+        killed_by="unit/engine/test_launcher.py::test_a_restored_node_without_its_stores_does_not_start",
+    ),
+    # A node that crashed while installing a snapshot cannot start again.
+    Mutant(
+        "log_is_not_reconciled_with_the_state_at_startup",
+        edited(
+            Launcher._open_files, "recover_log(group_log, self._kv_store.applied, data_dir.installed)", "pass"
+        ),
+        killed_by="unit/engine/test_launcher.py::test_startup_finishes_an_interrupted_snapshot_install",
+    ),
+    # The node gives up what may be the only copy of acknowledged writes.
+    Mutant(
+        "repair_does_not_report_the_last_committed_entry",
+        edited(Rejoining.__init__, "committed=salvage.committed,", ""),
+        killed_by="simulation/test_repair.py::test_the_only_copy_of_a_write_is_kept",
+    ),
+    Mutant(
+        "transport_does_not_get_the_cluster_secret",
+        edited(launcher.make_transport, "secrets.attach(transport)", "pass"),
+        killed_by="simulation/test_library.py::test_client_leaves_a_replica_that_is_cut_off",
+        failure=r"NotDone: .*different cluster_secret",
+    ),
+    Mutant(
+        "replaced_files_are_deleted_before_the_node_has_caught_up",
+        edited(launcher._has_its_place, " and membership.staging_of(node_id) is None", ""),
+        killed_by="simulation/test_repair.py::test_old_files_are_kept_while_the_new_id_is_a_learner",
+    ),
+    # Corruption of the last acknowledged entries passes for a torn write.
+    Mutant(
+        "synced_end_of_the_log_is_not_marked",
+        edited(Launcher._tick, "self._log_store.mark_synced()", "pass"),
+        killed_by="unit/engine/test_launcher.py::test_the_loss_of_a_synced_write_is_detected_after_a_crash",
+    ),
+    Mutant(
+        "failed_fsync_does_not_stop_the_node",
+        edited(GuardedLoop.start_writer, "on_failure=self.fail", "on_failure=log.error"),
+        killed_by="unit/engine/test_launcher.py::test_a_failed_fsync_stops_the_node",
+    ),
+    # A node whose clock has jumped votes while the leader's lease still runs.
+    Mutant(
+        "clock_is_not_checked_before_a_vote",
+        edited(Engine.on_messages, "self.health.check_clock()", "pass"),
+        killed_by="unit/engine/health/test_monitor.py::test_a_clock_jump_between_two_ticks_wins_no_vote",
+    ),
+    Mutant(
+        "scrubber_never_runs",
+        edited(Engine.on_tick, "self._scrubber.on_tick()", "pass"),
+        killed_by="simulation/test_healing.py::test_damage_that_no_read_meets_is_found",
+        failure=r"timeouts\.py: TimeoutError",
+    ),
+    # Writes forwarded after a restart are mistaken for those from before it.
+    Mutant(
+        "incarnation_is_the_same_after_a_restart",
+        edited(Engine.__init__, "resources.random.getrandbits(63)", "config.node_id"),
+        killed_by=(
+            "unit/server/core/clients/test_standalone.py::test_a_follower_forwards_writes_after_a_restart"
+        ),
+    ),
+    Mutant(
+        "forwarded_write_inside_a_snapshot_is_reported_as_not_done",
+        edited(Group._install, "self.proposals.on_snapshot(snapshot)", "pass"),
+        killed_by=(
+            "unit/server/core/clients/test_standalone.py"
+            "::test_a_follower_passes_writes_on_again_after_a_snapshot"
+        ),
+    ),
+    Mutant(
+        "lease_is_used_before_an_idle_leader_checks_its_clock",
+        edited(Group.has_lease, " or self.ticker.is_resting", ""),
+        killed_by="unit/engine/group/test_ticker.py::test_a_resting_leader_does_not_use_its_lease",
+    ),
+    Mutant(
+        "file_is_synced_before_its_buffer_is_flushed",
+        edited(files.replace_file, "file.flush()", "pass"),
+        killed_by="unit/engine/storage/test_files.py::test_what_replaces_a_secret_is_never_open_to_others",
+    ),
+]
