@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import subprocess
 
-from tests.integration.cli.command import raftkv
+from tests.support.cli import raftkv
 from tests.support.cluster import Cluster, NodeProcess
 
 OLD, NEW = "the-old-secret-of-the-cluster", "the-new-secret-of-the-cluster"

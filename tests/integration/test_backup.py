@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cli.command import raftkv
+from tests.support.cli import raftkv
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.waiting import wait_until
 from tests.support.wire import NoAnswer, Wire, ask

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cli.command import environment
 from tests.robustness.chaos.isolation import reason_against
+from tests.support.cli import environment
 
 pytestmark = pytest.mark.needs_tool("redis-cli")
 

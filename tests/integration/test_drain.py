@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from subprocess import CompletedProcess
 
-from tests.integration.cli.command import raftkv
+from tests.support.cli import raftkv
 from tests.support.cluster import Cluster, NodeProcess
 
 

@@ -13,8 +13,8 @@ import pytest
 import redis
 import redis.exceptions
 
-from tests.integration.cli.command import raftkv
 from tests.integration.steps import check, put
+from tests.support.cli import raftkv
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.waiting import wait_until
 from tests.support.wire import NoAnswer, Wire, ask, error_prefix

@@ -14,8 +14,8 @@ import pytest
 from redis import Redis, RedisCluster, ResponseError, Sentinel
 
 from raftkv.server.core.keyspace.slots import slot_of
-from tests.integration.cli.command import raftkv
 from tests.integration.http.client import fetch
+from tests.support.cli import raftkv
 from tests.support.shards import ShardedCluster
 from tests.support.waiting import SECONDS_MAX, wait_until
 

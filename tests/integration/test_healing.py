@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cli.command import raftkv
 from tests.integration.http.client import fetch
+from tests.support.cli import raftkv
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.shards import ShardedCluster
 from tests.support.wire import NoAnswer, Wire

@@ -17,7 +17,7 @@ import pytest
 import redis
 from redis.cluster import ClusterNode
 
-from tests.integration.cli.command import raftkv
+from tests.support.cli import raftkv
 from tests.support.cluster import Cluster, Host, NodeProcess
 from tests.support.ports import free_ports
 

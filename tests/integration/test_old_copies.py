@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from tests.integration.cli.command import raftkv
+from tests.support.cli import raftkv
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.waiting import wait_until
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import redis
 
-from tests.integration.cli.command import raftkv
+from tests.support.cli import raftkv
 from tests.support.cluster import CHECKOUT, Cluster
 from tests.support.programs import run
 

@@ -6,8 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.integration.cli.command import environment, raftkv
-from tests.support.cluster import CHECKOUT, Cluster
+from tests.support.cli import COMMAND, environment, raftkv
+from tests.support.cluster import Cluster
 from tests.support.waiting import SECONDS_MAX, wait_until
 from tests.support.wire import NoAnswer, Wire, ask
 
@@ -80,14 +80,14 @@ def test_question_at_the_terminal_must_be_answered_in_full(cluster: Cluster, tmp
     for each in cluster.nodes:
         each.terminate()
     before = (node.data_dir / "IDENTITY").read_bytes()
-    script = "import pty, sys; sys.exit(pty.spawn([sys.executable, '-m', 'raftkv', *sys.argv[1:]]) >> 8)"
-    command = [sys.executable, "-c", script, "recover", str(node.data_dir), "--force-new-cluster"]
+    script = "import pty, sys; sys.exit(pty.spawn(sys.argv[1:]) >> 8)"
+    command = [sys.executable, "-c", script, *COMMAND, "recover", str(node.data_dir), "--force-new-cluster"]
     for answer, code in (("y", 1), ("yes, lose them", 0)):
         told = subprocess.run(
             command,
             input=f"{answer}\n".encode(),
             cwd=tmp_path,
-            env={**environment(), "PYTHONPATH": str(CHECKOUT)},
+            env=environment(),
             capture_output=True,
             timeout=SECONDS_MAX,
             check=False,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.integration.cli.command import raftkv
+from tests.support.cli import raftkv
 from tests.support.cluster import Cluster, NodeProcess
 
 

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import json
 import signal
-import subprocess
-import sys
 from pathlib import Path
 
 from redis import Redis, RedisCluster
 
-from tests.integration.cli.command import raftkv
-from tests.support.cluster import CHECKOUT
+from tests.support.cli import raftkv, start_raftkv
 from tests.support.ports import free_port_run
 from tests.support.shards import ShardedCluster
 from tests.support.up import running
+from tests.support.waiting import wait_until
 
 KEYS = [f"key{number}" for number in range(300)]
 
@@ -46,11 +44,11 @@ def test_a_cluster_grows_and_shrinks_although_a_command_is_interrupted(tmp_path:
             "would move 2048 slots from shard 1 to shard 2: 14336-16383",
             "would move 2048 slots from shard 1 to shard 3: 12288-14335",
         ]
-        command = [sys.executable, "-m", "raftkv", "shard", "rebalance", *weights, *options]
-        with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, cwd=CHECKOUT) as interrupted:
-            assert interrupted.stderr is not None
-            assert any(line.startswith("256 of 4096 slots") for line in interrupted.stderr)
-            interrupted.send_signal(signal.SIGKILL)
+        log = tmp_path / "rebalance.log"
+        with start_raftkv("shard", "rebalance", *weights, *options, log=log) as interrupted:
+            wait_until(lambda: "256 of 4096 slots" in log.read_text(), "the first slots have moved")
+            interrupted.kill()
+            assert interrupted.wait() == -signal.SIGKILL
         assert "each shard has its share" in cluster.run("rebalance", *weights)
         assert json.loads(cluster.run("rebalance", *weights, "--json")) == []
         assert counts() == [12288, 2048, 2048]

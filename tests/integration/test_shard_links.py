@@ -12,8 +12,8 @@ from redis import RedisCluster
 from redis.cache import CacheConfig
 
 from raftkv.server.core.keyspace.slots import slot_of
-from tests.integration.cli.command import raftkv
 from tests.support.certificates import Authority, write_private
+from tests.support.cli import raftkv
 from tests.support.cluster import Cluster
 from tests.support.shards import ShardedCluster
 from tests.support.waiting import wait_until

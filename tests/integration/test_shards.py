@@ -15,8 +15,8 @@ import pytest
 from redis import RedisCluster
 from redis.exceptions import RedisClusterException, RedisError
 
-from tests.integration.cli.command import raftkv
 from tests.integration.steps import shard
+from tests.support.cli import raftkv
 from tests.support.cluster import Cluster
 from tests.support.ports import free_port_run
 from tests.support.shards import ShardedCluster

@@ -10,7 +10,7 @@ import pytest
 from redis import RedisCluster
 from redis.exceptions import NoPermissionError
 
-from tests.integration.cli.command import raftkv
+from tests.support.cli import raftkv
 from tests.support.cluster import NodeProcess
 from tests.support.shards import ShardedCluster
 from tests.support.waiting import SECONDS_MAX, wait_until

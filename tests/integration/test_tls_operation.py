@@ -17,7 +17,6 @@ from pathlib import Path
 import pytest
 import redis
 
-from tests.integration.cli.command import raftkv
 from tests.integration.steps import NEW, OLD, write_secret
 from tests.robustness.consistency.faults import Steps
 from tests.robustness.consistency.recorder import Recorder
@@ -25,6 +24,7 @@ from tests.robustness.consistency.run import Run
 from tests.robustness.consistency.stage import Stage
 from tests.robustness.consistency.workload import REFUSALS
 from tests.support.certificates import Authority, write_private
+from tests.support.cli import raftkv
 from tests.support.cluster import CHECKOUT, Cluster
 from tests.support.programs import run
 

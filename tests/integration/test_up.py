@@ -14,8 +14,8 @@ import psutil
 import pytest
 from redis import Redis, Sentinel
 
-from tests.integration.cli.command import raftkv
 from tests.integration.http.client import fetch
+from tests.support.cli import raftkv
 from tests.support.ports import free_port_run
 from tests.support.up import running
 from tests.support.waiting import wait_until

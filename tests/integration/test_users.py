@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 
+from tests.support.cli import raftkv
 from tests.support.cluster import Cluster
-from tests.support.programs import run
 from tests.support.wire import error_prefix
 
 
@@ -16,12 +15,12 @@ def test_an_operator_who_is_locked_out_gets_back_in(tmp_path: Path) -> None:
         node.ask("ACL", "SETUSER", "viewer", "on", ">secret", "+raft|info")
         node.ask("ACL", "SETUSER", "default", "reset")
         assert error_prefix(node.ask("PING")) == "NOAUTH"
-        raftkv = (sys.executable, "-m", "raftkv")
-        assert "leader" in run(
-            *raftkv, "status", "--port", node.port, "--user", "viewer", "--password", "secret"
-        )
+        login = ("--user", "viewer", "--password", "secret")
+        status = raftkv("status", "--port", str(node.port), *login, cwd=tmp_path)
+        assert status.returncode == 0, status.stderr
+        assert "leader" in status.stdout
         node.terminate()
-        run(*raftkv, "check", node.data_dir)
+        assert raftkv("check", str(node.data_dir), cwd=tmp_path).returncode == 0
         path = node.directory / "node.toml"
         settings = path.read_text()
         path.write_text(f"reset_default_user = true\n{settings}")

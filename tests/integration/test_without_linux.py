@@ -12,8 +12,8 @@ from redis import Redis
 
 from raftkv.engine.system import IS_LINUX
 from tests.integration.busy import STALLS
-from tests.integration.cli.command import python, raftkv
 from tests.integration.http.client import fetch
+from tests.support.cli import python, raftkv
 from tests.support.ports import free_port_run
 from tests.support.up import ROOT, running
 from tests.support.waiting import SECONDS_MAX, wait_until

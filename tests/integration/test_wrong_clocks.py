@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cli.command import raftkv
 from tests.robustness.chaos.clocks import JumpingClocks, cluster_lead_seconds
+from tests.support.cli import raftkv
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.waiting import wait_until
 

@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.integration.cli.command import environment
 from tests.packaging.pages import ROOT
 from tests.robustness.chaos.isolation import reason_against
+from tests.support.cli import environment
 from tests.support.prerequisites import skip_unless_ci
 from tests.support.waiting import wait_until
 
@@ -119,7 +119,7 @@ class Shell:
 def variables() -> dict[str, str]:
     """Return the environment of a reader who has activated the virtual environment."""
     found = environment()
-    return found | {"PATH": f"{Path(sys.executable).parent}:{found['PATH']}", "PYTHONPATH": str(ROOT)}
+    return found | {"PATH": f"{Path(sys.executable).parent}:{found['PATH']}"}
 
 
 @contextlib.contextmanager

@@ -8,17 +8,12 @@ Invariant: `close` ends all processes that were started here, and no others.
 
 from __future__ import annotations
 
-import contextlib
-import faulthandler
-import multiprocessing
-import multiprocessing.connection
 import os
 import shutil
 import signal
 import ssl
 import subprocess
 import sys
-import threading
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -28,6 +23,7 @@ import psutil
 
 from raftkv.engine.config.addresses import join_address
 from raftkv.server.core.config.sources import DERIVED_FROM
+from tests.support.forks import ForkedProcess
 from tests.support.ports import free_ports
 from tests.support.waiting import SECONDS_MAX, wait_until
 from tests.support.wire import ANSWER_SECONDS_MAX, LOOPBACK, NoAnswer, Wire
@@ -40,15 +36,8 @@ SOURCE = CHECKOUT.joinpath("tests").resolve().parent
 #: Maximum seconds for the answer of a running node about itself.
 _STATUS_SECONDS = 3.0
 _LOG_BYTES_SHOWN = 6_000
-#: Forks processes that have already imported raftkv, which takes most of the time of a node's start. They
-#: all have the same hash seed. Nodes of `tests.robustness.chaos` and `test_upgrading` have different ones, as
-#: usual.
-_FORK_SERVER: Final = multiprocessing.get_context("forkserver")
-_FORK_SERVER.set_forkserver_preload(
-    ["uvloop", "raftkv.cli.main", "raftkv.server.main", "tests.support.cluster"]
-)
-#: multiprocessing loses an exit code if two threads request it at the same time.
-_FORK_LOCK: Final = threading.Lock()
+#: Prefixes of the variables that a node reads at run time, so that they also work in a fork.
+_RUNTIME_VARIABLES: Final = ("RAFTKV_", "NOTIFY_SOCKET")
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,59 +58,6 @@ class Host:
     @property
     def announced(self) -> str:
         return self.name or self.address
-
-
-class ForkedProcess:
-    """A process of the fork server, with the methods of `subprocess.Popen` that are used here."""
-
-    def __init__(self, arguments: Sequence[str], environment: Mapping[str, str], output: Path) -> None:
-        """Run `raftkv` with these arguments. Its output is appended to the file."""
-        # When this process exits, it ends daemons instead of waiting for them.
-        process = _FORK_SERVER.Process(target=_run_raftkv, args=(arguments, environment, output), daemon=True)
-        with _FORK_LOCK:
-            process.start()
-        assert process.pid is not None, "it was started"
-        self.pid = process.pid
-        self._process = process
-
-    def poll(self) -> int | None:
-        """Return the exit code, or None while the process runs."""
-        with _FORK_LOCK:
-            return self._process.exitcode
-
-    def wait(self, timeout: float | None = None) -> int:
-        """Wait for the end, and return the exit code. Raises TimeoutExpired."""
-        multiprocessing.connection.wait([self._process.sentinel], timeout)
-        code = self.poll()
-        if code is None:
-            raise subprocess.TimeoutExpired("raftkv", timeout or 0)
-        return code
-
-    def send_signal(self, number: int) -> None:
-        """Send a signal, unless the process has ended."""
-        if self.poll() is None:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(self.pid, number)
-
-    def kill(self) -> None:
-        """Send SIGKILL."""
-        self.send_signal(signal.SIGKILL)
-
-
-def _run_raftkv(arguments: Sequence[str], environment: Mapping[str, str], output: Path) -> None:
-    """Do the same in a forked process as `python -m raftkv` in a new one."""
-    sys.orig_argv = [sys.executable, "-m", "raftkv", *arguments]  # a damaged node starts itself again
-    from raftkv.__main__ import main
-
-    os.chdir(output.parent)
-    os.environ.clear()
-    os.environ.update(environment)
-    with output.open("ab") as file:
-        os.dup2(file.fileno(), 1)
-        os.dup2(file.fileno(), 2)
-    faulthandler.enable()
-    sys.argv[1:] = arguments
-    main()
 
 
 class NodeProcess:
@@ -203,7 +139,8 @@ class NodeProcess:
         checkout = SOURCE if needs_source else self._checkout
         environment |= {**self.environment, "PYTHONPATH": str(checkout), "PYTHONFAULTHANDLER": "1"}
         arguments = ["serve", "--config", str(self.directory / "node.toml")]
-        is_plain = not needs_source and not self.host.entry and not self.environment
+        has_startup_variables = any(not name.startswith(_RUNTIME_VARIABLES) for name in self.environment)
+        is_plain = not needs_source and not self.host.entry and not has_startup_variables
         if self.may_be_forked and is_plain:
             self._process = ForkedProcess(arguments, environment, self.log_path)
         else:

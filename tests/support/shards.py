@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -13,8 +11,8 @@ from msgspec import json
 
 from raftkv.server.core.keyspace.slots import SLOT_COUNT
 from raftkv.server.sharding.commands.shard import ClusterView
-from tests.support.cluster import CHECKOUT, Cluster, NodeProcess
-from tests.support.waiting import SECONDS_MAX
+from tests.support.cli import raftkv
+from tests.support.cluster import Cluster, NodeProcess
 from tests.support.wire import NoAnswer
 
 #: A leader that has rows to purge makes an entry at each tick. So none are left after this time without one.
@@ -119,11 +117,7 @@ class ShardedCluster(Cluster):
     def run(self, *arguments: str) -> str:
         """Run `raftkv shard`, which must succeed, and return its output."""
         node = next(node for shard in self.shards for node in shard.awake())
-        command = [sys.executable, "-m", "raftkv", "shard", *arguments]
-        command += ["--node", f"{node.host.address}:{node.port}"]
-        done = subprocess.run(
-            command, capture_output=True, text=True, timeout=SECONDS_MAX, cwd=CHECKOUT, check=False
-        )
+        done = raftkv("shard", *arguments, "--node", f"{node.host.address}:{node.port}", cwd=node.directory)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 

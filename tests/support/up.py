@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import subprocess
-import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,7 +12,7 @@ from typing import Any
 
 from redis import RedisCluster
 
-from tests.integration.cli.command import environment, raftkv
+from tests.support.cli import COMMAND, environment, raftkv
 from tests.support.waiting import SECONDS_MAX
 
 ROOT = Path(__file__).parents[2]
@@ -28,10 +27,9 @@ class Up:
         for option in ("--standalone-port", "--sentinel-port", "--http-port"):
             if option not in arguments:  # the defaults may belong to another test, or to the developer
                 arguments = (*arguments, option, "0")
-        command = [sys.executable, "-P", "-m", "raftkv"]  # like the installed command
         self.process = subprocess.Popen(
-            [*command, "up", "--port", str(port), "--dir", str(directory), *arguments],
-            env={**environment(), "PYTHONPATH": str(ROOT), **settings},
+            [*COMMAND, "up", "--port", str(port), "--dir", str(directory), *arguments],
+            env=environment(**settings),
             cwd=directory.parent,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,

@@ -11,7 +11,7 @@ import pytest
 from raftkv.cli.client import Address, CliFailure, Login, PasswordRefused
 from raftkv.cli.discovery import choose_node
 from raftkv.cli.member.leader import Leader
-from tests.integration.cli.command import raftkv
+from tests.support.cli import raftkv
 from tests.support.cluster import Cluster
 from tests.support.ports import free_ports
 from tests.support.programs import running_redis

@@ -9,7 +9,7 @@ import pytest
 
 from raftkv import __version__
 from raftkv.engine.version import BUILD
-from tests.integration.cli.command import python, raftkv
+from tests.support.cli import python, raftkv
 
 
 def refusal(cwd: Path, *arguments: str, **settings: str) -> str:

@@ -7,7 +7,6 @@ import contextlib
 import os
 import pty
 import subprocess
-import sys
 from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 
@@ -18,8 +17,8 @@ from raftkv.cli.options import given_password
 from raftkv.cli.status.tables import ask_cluster, changes, table_of
 from raftkv.engine.config.settings import ConfigError
 from raftkv.server.monitoring.verdict import GroupStatus
-from tests.integration.cli.command import environment, raftkv
 from tests.integration.cli.status.reports import cluster, node, places_of, replies_of
+from tests.support.cli import COMMAND, environment, raftkv
 from tests.support.ports import free_port_run
 from tests.support.waiting import SECONDS_MAX
 
@@ -147,12 +146,12 @@ def test_the_command_takes_it_from_the_environment(tmp_path: Path) -> None:
 def status_with_input(place: Address, stdin: int) -> subprocess.Popen[str]:
     """Run the command in its own session, with this input as its only terminal."""
     return subprocess.Popen(
-        [sys.executable, "-m", "raftkv", "status", "--port", str(place.port)],
+        [*COMMAND, "status", "--port", str(place.port)],
         stdin=stdin,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
-        env={**environment(), "PYTHONPATH": str(Path(__file__).parents[3])},
+        env=environment(),
         start_new_session=True,
     )
 

@@ -1,4 +1,7 @@
-"""Root works in a directory as its owner, whose symbolic links gain nothing from that."""
+"""Root works in a directory as its owner, whose symbolic links gain nothing from that.
+
+The commands run in a new interpreter, because a lazy import can fail once they have dropped their privileges.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +22,9 @@ from raftkv.cli.restore.main import restore_node
 from raftkv.cli.restore.moments import choose_moment
 from raftkv.engine.storage.errors import DataDirRefused, StorageFailure
 from raftkv.server.core.config.settings import ServerConfig
-from tests.integration.cli.command import raftkv
 from tests.integration.cli.restore.groups import small_archive
 from tests.integration.offline.closed_node import fingerprint, make_closed_node
+from tests.support.cli import fresh_raftkv
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
@@ -117,7 +120,7 @@ def test_backup_creates_no_file_through_a_link(public: Path, tmp_path: Path, sha
     path = given_to_user(public / "backups")
     node = shared.node(1)
     plant_link(path / node.raft()["raft_cluster_id"], tmp_path)
-    told = raftkv("backup", str(path), "--node", f"127.0.0.1:{node.port}", cwd=public)
+    told = fresh_raftkv("backup", str(path), "--node", f"127.0.0.1:{node.port}", cwd=public)
     assert "Permission denied" in told.stderr
     assert list(tmp_path.iterdir()) == []
 
@@ -127,7 +130,7 @@ def test_temporary_states_are_read_as_root_and_leave_no_file_of_root(
     public: Path, tmp_path: Path, line: str
 ) -> None:
     home = given_to_user(public / "home")
-    told = raftkv(*line.split(), str(make_backup(tmp_path / "backup")), cwd=home, TMPDIR=str(home))
+    told = fresh_raftkv(*line.split(), str(make_backup(tmp_path / "backup")), cwd=home, TMPDIR=str(home))
     assert "2 keys" in told.stdout, told.stderr
     assert owners_in(home) == {(USER, USER)}
 

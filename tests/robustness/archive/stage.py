@@ -20,7 +20,8 @@ from pyrage import x25519
 
 from tests.robustness.archive.clients import Clients
 from tests.robustness.archive.oracle import Oracle
-from tests.support.cluster import CHECKOUT, Cluster, ForkedProcess, NodeProcess
+from tests.support.cluster import CHECKOUT, Cluster, NodeProcess
+from tests.support.forks import ForkedProcess
 from tests.support.s3 import S3Server
 from tests.support.shards import ShardedCluster
 from tests.support.waiting import SECONDS_MAX

@@ -18,10 +18,10 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from pathlib import Path
 
-from tests.integration.cli.command import raftkv
 from tests.robustness.chaos.clocks import JumpingClocks, cluster_lead_seconds
 from tests.robustness.chaos.disks import SmallDisk
 from tests.support import long_run
+from tests.support.cli import raftkv
 from tests.support.cluster import NodeProcess
 from tests.support.shards import ShardedCluster
 from tests.support.waiting import wait_until

@@ -19,7 +19,8 @@ from typing import Any
 from pyrage import x25519
 
 from tests.smoke.formats.values import plain
-from tests.support.cluster import Cluster, ForkedProcess, NodeProcess
+from tests.support.cli import start_raftkv
+from tests.support.cluster import Cluster, NodeProcess
 from tests.support.wire import Wire, error_prefix
 
 #: Nothing expires before the year 2200.
@@ -171,7 +172,7 @@ def record(folder: Path, scratch: Path) -> None:
         with ExitStack() as copiers:
             for name, options in archives.items():
                 arguments = ["backup", str(folder / name), "--follow", "--node", f"127.0.0.1:{node.port}"]
-                copier = ForkedProcess([*arguments, *options], dict(os.environ), scratch / f"{name}.log")
+                copier = start_raftkv(*arguments, *options, log=scratch / f"{name}.log")
                 copiers.callback(copier.wait)
                 copiers.callback(copier.send_signal, signal.SIGTERM)
             wait_for_objects("snapshots")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import tarfile
 from pathlib import Path
 from typing import Any
@@ -16,8 +15,8 @@ from raftkv.cli.offline.inspect import run_check
 from raftkv.engine.offline.check import check_quickly
 from tests.smoke.formats import library, messages, peers, server
 from tests.smoke.formats.values import assert_reads_as
-from tests.support.cluster import Cluster, ForkedProcess
-from tests.support.waiting import SECONDS_MAX
+from tests.support.cli import raftkv
+from tests.support.cluster import Cluster
 
 FOLDER = Path(__file__).parent
 each_release = pytest.mark.parametrize("release", sorted(FOLDER.glob("[0-9]*")), ids=lambda path: path.name)
@@ -103,8 +102,8 @@ def test_an_archive_is_restored(release: Path, options: str, tmp_path: Path) -> 
     unpack(release / "server.tar.gz", tmp_path)
     with Cluster(tmp_path, node_count=1) as cluster:
         arguments = ["restore", *options.split(), "--config", str(cluster.node(1).directory / "node.toml")]
-        output = tmp_path / "restore.log"
-        assert ForkedProcess(arguments, dict(os.environ), output).wait(SECONDS_MAX) == 0, output.read_text()
+        done = raftkv(*arguments, cwd=tmp_path)
+        assert done.returncode == 0, done.stderr
         check_replies(cluster, tmp_path / "node.json")
 
 

@@ -21,7 +21,7 @@ from raftkv.engine.snapshots.limits import TokenBucket
 from raftkv.engine.storage.state.snapshots import Snapshot
 from raftkv.raft.types import ProtocolError
 from raftkv.server.admin.backup import SourceState
-from tests.integration.cli.command import raftkv
+from tests.support.cli import raftkv
 from tests.support.wire import Decoder, bulk
 from tests.unit.cli.archive.sample import Sample, make_key
 from tests.unit.engine.storage.states import snapshot_at

@@ -6,8 +6,7 @@ import asyncio
 import hashlib
 import json
 import shutil
-import subprocess
-import sys
+import signal
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -22,7 +21,7 @@ from raftkv.cli.backup.source import Nodes
 from raftkv.cli.client import Address, CliFailure, Login
 from raftkv.engine.group.batch import decode_payload
 from raftkv.engine.snapshots.limits import TokenBucket
-from tests.integration.cli.command import environment, raftkv
+from tests.support.cli import raftkv, start_raftkv
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.shards import ShardedCluster
 from tests.support.waiting import SECONDS_MAX, wait_until
@@ -32,13 +31,11 @@ from tests.support.waiting import SECONDS_MAX, wait_until
 def following(node: NodeProcess, path: Path, *options: str) -> Iterator[None]:
     """Run a copier, and end it with SIGTERM."""
     words = ["backup", str(path), "--follow", "--node", f"127.0.0.1:{node.port}", *options]
-    with subprocess.Popen([sys.executable, "-m", "raftkv", *words], env=environment()) as process:
-        try:
-            yield
-            process.terminate()
-            assert process.wait(SECONDS_MAX) == 0
-        finally:
-            process.kill()
+    log = node.directory / "backup.log"
+    with start_raftkv(*words, log=log) as process:
+        yield
+        process.send_signal(signal.SIGTERM)
+        assert process.wait(SECONDS_MAX) == 0, log.read_text()
 
 
 def wait_until_archived(node: NodeProcess) -> None:

@@ -27,7 +27,7 @@ from raftkv.cli.member.leader import (
 from raftkv.cli.member.reconcile import plan_for
 from raftkv.engine.config.addresses import Member
 from raftkv.server.core.resp.replies import Error, Reply, encode
-from tests.integration.cli.command import raftkv
+from tests.support.cli import raftkv
 from tests.support.ports import free_port_run
 from tests.support.wire import answering
 

@@ -21,7 +21,6 @@ from raftkv.raft.membership import Membership, Staged
 from raftkv.raft.types import CLUSTER_VERSION, COMMAND, EMPTY, Entry, HardState
 from raftkv.server.core.commands.connection.config import STORE_SETTINGS
 from raftkv.server.core.resp.replies import Error
-from tests.integration.cli.command import raftkv
 from tests.integration.offline.closed_node import (
     APPLIED_INDEX,
     IDENTITY,
@@ -29,6 +28,7 @@ from tests.integration.offline.closed_node import (
     fingerprint,
     make_closed_node,
 )
+from tests.support.cli import raftkv
 from tests.support.executor import Replica
 from tests.unit.server.core.executor.large_collections import names
 

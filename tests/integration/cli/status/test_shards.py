@@ -6,8 +6,8 @@ import json
 from pathlib import Path
 from typing import Any
 
-from tests.integration.cli.command import raftkv
 from tests.integration.http.client import fetch
+from tests.support.cli import raftkv
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.ports import free_ports
 from tests.support.shards import ShardedCluster

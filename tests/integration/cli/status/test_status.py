@@ -19,9 +19,9 @@ from raftkv.cli.client import Address, Login, NodeUnavailable
 from raftkv.cli.status import tables as status_module
 from raftkv.cli.status.tables import ask_cluster, changes, headline, releases, table_of
 from raftkv.server.monitoring.verdict import GroupStatus
-from tests.integration.cli.command import raftkv
 from tests.integration.cli.status.reports import cluster, node, places_of, replies_of
 from tests.integration.http.client import fetch
+from tests.support.cli import raftkv
 from tests.support.cluster import Cluster
 from tests.support.driven.cluster import single_node
 from tests.support.ports import free_port_run

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from raftkv.server.core.keyspace.slots import SLOT_COUNT
-from tests.integration.cli.command import environment, raftkv
-from tests.support.cluster import CHECKOUT
+from tests.support.cli import raftkv, start_raftkv
 from tests.support.ports import free_ports
 from tests.support.programs import running_redis
 from tests.support.waiting import SECONDS_MAX, wait_until
@@ -33,21 +30,12 @@ class Import:
     """A `raftkv import` in the background. It can be killed and started again."""
 
     def __init__(self, directory: Path, port: int, *arguments: str) -> None:
-        self._directory = directory
         self._arguments = ("import", *arguments, "--node", f"127.0.0.1:{port}")
         self._log_path = directory / "import.log"
         self.start()
 
     def start(self) -> None:
-        with self._log_path.open("ab") as log:
-            self.process = subprocess.Popen(
-                [sys.executable, "-m", "raftkv", *self._arguments],
-                cwd=self._directory,
-                env=environment(PYTHONPATH=str(CHECKOUT)),
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-            )
+        self.process = start_raftkv(*self._arguments, log=self._log_path)
 
     def close(self) -> None:
         self.process.kill()

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from raftkv.server.core.keyspace.slots import slot_of
-from tests.integration.cli.command import raftkv
 from tests.integration.cli.transfer.samples import EXPIRING_FIELDS, LATE_MS, LIBRARY, all_types, write
 from tests.support.certificates import Authority
+from tests.support.cli import raftkv
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.ports import free_ports
 from tests.support.programs import running_redis

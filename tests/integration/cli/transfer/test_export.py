@@ -6,7 +6,6 @@ import os
 import shutil
 import signal
 import subprocess
-import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -16,10 +15,11 @@ from random import Random
 
 import pytest
 
-from tests.integration.cli.command import environment, raftkv
 from tests.integration.cli.transfer.samples import EXPIRING_FIELDS, LATE_MS, all_types, write
 from tests.support.certificates import Authority
-from tests.support.cluster import CHECKOUT, Cluster, NodeProcess
+from tests.support.cli import COMMAND, environment, raftkv, start_raftkv
+from tests.support.cluster import Cluster, NodeProcess
+from tests.support.forks import ForkedProcess
 from tests.support.programs import complaint_of, run, running_redis
 from tests.support.waiting import SECONDS_MAX, wait_until
 from tests.support.wire import Wire, ask
@@ -221,14 +221,11 @@ def _write_long_values(node: NodeProcess) -> None:
     write(node.standalone_port, [f"SETRANGE long:{number} {60 << 20} x" for number in range(3)])
 
 
-def _start_export(node: NodeProcess, directory: Path, *prefix: str) -> subprocess.Popen[str]:
-    return subprocess.Popen(
-        [*prefix, sys.executable, "-m", "raftkv", "export", "dump.rdb", "--node", f"127.0.0.1:{node.port}"],
-        cwd=directory,
-        env=environment(PYTHONPATH=str(CHECKOUT)),
-        stderr=subprocess.PIPE,
-        text=True,
-    )
+def _start_export(node: NodeProcess, directory: Path) -> ForkedProcess:
+    """Start an export into `directory`. Its output replaces export.log in the node's directory."""
+    log = node.directory / "export.log"
+    log.unlink(missing_ok=True)
+    return start_raftkv("export", "dump.rdb", "--node", f"127.0.0.1:{node.port}", log=log, cwd=directory)
 
 
 @pytest.mark.parametrize("victim", ["tool", "tool by SIGTERM", "child", "node"])
@@ -243,9 +240,8 @@ def test_a_kill_leaves_no_file_under_the_final_name(mended: Cluster, tmp_path: P
             node.kill()
         else:
             tool.send_signal(signal.SIGKILL if victim == "tool" else signal.SIGTERM)
-        _, complaint = tool.communicate(timeout=SECONDS_MAX)
-    assert tool.returncode != 0
-    assert "Traceback" not in complaint
+        assert tool.wait(SECONDS_MAX) != 0
+    assert "Traceback" not in (node.directory / "export.log").read_text()
     assert [path.suffix for path in tmp_path.iterdir()] == ([".part"] if victim == "tool" else [])
     mended.mend()
     mended.wait_until_whole()
@@ -270,9 +266,17 @@ def test_documents_are_written_as_values_of_the_json_module(node: NodeProcess, t
 
 def test_a_full_disk_leaves_no_file(node: NodeProcess, tmp_path: Path) -> None:
     _write_long_values(node)
-    with _start_export(node, tmp_path, "prlimit", "--fsize=1000000") as tool:
-        _, complaint = tool.communicate(timeout=SECONDS_MAX)
-    assert (tool.returncode, complaint) == (1, "raftkv: dump.rdb can't be written: File too large\n")
+    command = ["prlimit", "--fsize=1000000", *COMMAND, "export", "dump.rdb", "--port", str(node.port)]
+    done = subprocess.run(
+        command,
+        cwd=tmp_path,
+        env=environment(),
+        capture_output=True,
+        text=True,
+        timeout=SECONDS_MAX,
+        check=False,
+    )
+    assert (done.returncode, done.stderr) == (1, "raftkv: dump.rdb can't be written: File too large\n")
     assert os.listdir(tmp_path) == []
     wait_until_clean(node)
 

@@ -13,7 +13,6 @@ from random import Random
 import pytest
 
 from raftkv.server.core.keyspace.slots import SLOT_COUNT, slot_of
-from tests.integration.cli.command import raftkv
 from tests.integration.cli.transfer.importing import (
     SOURCE_OPTIONS,
     Import,
@@ -22,6 +21,7 @@ from tests.integration.cli.transfer.importing import (
     url_of,
 )
 from tests.integration.cli.transfer.samples import LIBRARY, write
+from tests.support.cli import raftkv
 from tests.support.cluster import Cluster
 from tests.support.programs import running_redis
 from tests.support.wire import NoAnswer, Request, Wire, ask, packed

@@ -7,7 +7,6 @@ import secrets
 import shutil
 import signal
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random
@@ -15,7 +14,6 @@ from random import Random
 import pytest
 
 from raftkv.server.core.checks import IMPORTING
-from tests.integration.cli.command import raftkv
 from tests.integration.cli.transfer.importing import (
     SOURCE_OPTIONS,
     Import,
@@ -25,6 +23,7 @@ from tests.integration.cli.transfer.importing import (
 )
 from tests.integration.cli.transfer.samples import EXPIRING_FIELDS, LATE_MS, all_types, document_value, write
 from tests.support.certificates import Authority
+from tests.support.cli import COMMAND, raftkv
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.ports import free_ports
 from tests.support.programs import running_redis, shown_on_terminal
@@ -422,7 +421,7 @@ def test_the_import_follows_a_failover_in_a_redis_cluster(node: NodeProcess, tmp
 
 def test_progress_is_shown_on_a_terminal(node: NodeProcess, redis: int, tmp_path: Path) -> None:
     options = ("--follow", "--node", f"127.0.0.1:{node.port}", "--dir", str(tmp_path / "spool"))
-    command = (sys.executable, "-m", "raftkv", "import", url_of(redis), *options)
+    command = (*COMMAND, "import", url_of(redis), *options)
     shown_on_terminal(*command, until=r"\r\S*following: 0 keys in the snapshot, lag 0 bytes")
 
 

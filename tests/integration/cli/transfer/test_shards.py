@@ -13,7 +13,6 @@ from random import Random
 import pytest
 
 from raftkv.server.core.keyspace.slots import slot_of
-from tests.integration.cli.command import raftkv
 from tests.integration.cli.transfer.importing import (
     SOURCE_OPTIONS,
     Import,
@@ -23,6 +22,7 @@ from tests.integration.cli.transfer.importing import (
 )
 from tests.integration.cli.transfer.samples import EXPIRING_FIELDS, LATE_MS, LIBRARY, all_types, write
 from tests.integration.steps import shard
+from tests.support.cli import raftkv
 from tests.support.cluster import Cluster
 from tests.support.programs import running_redis
 from tests.support.shards import ShardedCluster

@@ -15,7 +15,7 @@ from raftkv.cli.up.directory import ClusterDir, ClusterShape, toml_text
 from raftkv.engine.config.settings import ConfigError
 from raftkv.server.core.config.memory import default_memory
 from raftkv.server.core.config.sources import config_from, read_toml
-from tests.integration.cli.command import raftkv
+from tests.support.cli import raftkv
 from tests.support.ports import free_port_run
 
 PASSWORDS = st.text(st.characters(exclude_categories=["Cs"]) | st.sampled_from("\"'#\\=[]\n\r\x7f\u2028😀"))
