@@ -25,6 +25,7 @@ from raftkv.engine.config.values import Size
 
 _Result = TypeVar("_Result")
 _Command = Callable[..., None]
+_cached_signature = functools.cache(inspect.signature)
 
 #: The password for commands that talk to a node. `_SETTING_VARIABLE`, the node's own setting, is used if this
 #: is not set, for example by `raftkv status` in a node's container.
@@ -217,7 +218,7 @@ def with_options(**defaults: object) -> Callable[[_Command], _Command]:
 
     def decorate(command: _Command) -> _Command:
         first, *own = inspect.signature(command, eval_str=True).parameters.values()
-        shared = dict(inspect.signature(first.annotation, eval_str=True).parameters)
+        shared = dict(_cached_signature(first.annotation, eval_str=True).parameters)
         for name, default in defaults.items():
             shared[name] = shared[name].replace(default=default)
 

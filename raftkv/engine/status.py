@@ -14,6 +14,8 @@ from raftkv.raft.types import NOBODY, RaftStatus
 SKEW_MS_MAX: Final = 1000
 #: Starts the error with which a node that has no cluster answers a request for its status.
 WAITING_PREFIX = "LOADING this node is not a member yet: "
+#: Begins the reason why an addition fails if the invited address does not answer.
+NO_NEWCOMER = "no node is waiting to join at this address"
 
 
 class Suffrage(Enum):

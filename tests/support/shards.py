@@ -10,7 +10,7 @@ from typing import Any
 from msgspec import json
 
 from raftkv.server.core.keyspace.slots import SLOT_COUNT
-from raftkv.server.sharding.commands.shard import ClusterView
+from raftkv.server.sharding.state.views import ClusterView
 from tests.support.cli import raftkv
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.wire import NoAnswer

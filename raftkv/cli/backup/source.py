@@ -27,7 +27,7 @@ from raftkv.engine.storage.state.manifest import Manifest
 from raftkv.raft.codec import decode_entry
 from raftkv.raft.types import Entry, ProtocolError
 from raftkv.server.admin.backup import SourceState
-from raftkv.server.sharding.commands.shard import ClusterView
+from raftkv.server.sharding.state.views import ClusterView
 
 #: The most bytes that one request asks for. The node serves no other client while it reads entries.
 _LOG_BYTES: Final = 256 << 10

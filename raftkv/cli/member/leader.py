@@ -32,7 +32,7 @@ from raftkv.cli.status.tables import shown
 from raftkv.engine.config.addresses import join_address, name_nodes
 from raftkv.engine.transport.resolver import Resolver
 from raftkv.raft.reconfiguration import NOT_CAUGHT_UP
-from raftkv.server.core.membership import ONLY_LEADER, WAS_REMOVED
+from raftkv.server.core.clients.errors import ONLY_LEADER, WAS_REMOVED
 
 #: Interval at which the leader is asked while waiting for something.
 POLL_SECONDS = 0.2

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from raftkv.cli.client import CliFailure
 from raftkv.cli.member.leader import Leader, MemberRow, maybe_promote, remove
 from raftkv.engine.config.addresses import Member
-from raftkv.engine.membership.changes import NO_NEWCOMER
+from raftkv.engine.status import NO_NEWCOMER
 
 _POLL_SECONDS = 0.5
 

@@ -19,8 +19,8 @@ from raftkv.cli.shard.moves import Cluster, OnProgress, init
 from raftkv.engine.config.addresses import name_nodes
 from raftkv.server.core.keyspace.databases import DATABASE_COUNT
 from raftkv.server.core.keyspace.ownership import FIRST_SHARD
-from raftkv.server.sharding.commands.shard import InitState
 from raftkv.server.sharding.state.handover import INIT_IN_IMPORT, INIT_OF_REPLACEMENT
+from raftkv.server.sharding.state.views import InitState
 
 _ANSWER_SECONDS: Final = 2.0
 _POLL_SECONDS: Final = 0.5

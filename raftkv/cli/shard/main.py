@@ -22,12 +22,12 @@ from raftkv.cli.options import (
     write_result,
 )
 from raftkv.engine.config.settings import ConfigError
-from raftkv.server.core.keyspace.ownership import SlotRanges, union
 from raftkv.server.core.keyspace.slots import SLOT_COUNT
 
 if TYPE_CHECKING:
     from raftkv.cli.shard.moves import Cluster, OnProgress
     from raftkv.cli.shard.plan import PlannedMove
+    from raftkv.server.core.keyspace.ownership import SlotRanges
 
 _Outcome = TypeVar("_Outcome")
 _DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show what would be done.")]
@@ -130,6 +130,7 @@ def move_slots(
     """
     from raftkv.cli.shard import moves
     from raftkv.cli.shard.plan import PlannedMove
+    from raftkv.server.core.keyspace.ownership import union
     from raftkv.server.sharding.state.table import slots_text
 
     slots = parse_slots(text)
@@ -335,6 +336,8 @@ def parse_weights(texts: list[str]) -> dict[int, float]:
 
 def parse_slots(text: str) -> SlotRanges:
     """Parse slots such as `0-99,200`. Raises ConfigError."""
+    from raftkv.server.core.keyspace.ownership import union
+
     ranges = []
     for part in text.split(","):
         found = re.fullmatch(r"\s*([0-9]{1,5})(?:-([0-9]{1,5}))?\s*", part)

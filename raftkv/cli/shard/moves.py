@@ -18,9 +18,9 @@ from raftkv.cli.client import Address, CliFailure, Login
 from raftkv.cli.member.leader import Leader
 from raftkv.server.core.keyspace.ownership import SlotRanges, common, minus, union
 from raftkv.server.core.keyspace.slots import SLOT_COUNT
-from raftkv.server.sharding.commands.shard import ClusterView, ShardState
 from raftkv.server.sharding.state.removal import removed_text
 from raftkv.server.sharding.state.table import count_slots, slots_text
+from raftkv.server.sharding.state.views import ClusterView, ShardState
 
 #: Slots with keys that move together. They all wait if the target fails just after their release.
 BATCH_SLOTS_MAX: Final = 256

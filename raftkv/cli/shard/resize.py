@@ -11,8 +11,8 @@ from raftkv.cli.client import CliFailure
 from raftkv.cli.shard.moves import Cluster, OnProgress, ask_state, find_shard, move
 from raftkv.cli.shard.plan import PlannedMove, plan_drain, plan_rebalance
 from raftkv.server.core.keyspace.ownership import FIRST_SHARD
-from raftkv.server.sharding.commands.shard import ClusterView, ShardState
 from raftkv.server.sharding.state.table import count_slots, is_partition, slots_text
+from raftkv.server.sharding.state.views import ClusterView, ShardState
 
 #: A shard counts as down if it has no leader for so long.
 _ANSWER_SECONDS: Final = 10

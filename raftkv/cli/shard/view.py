@@ -8,7 +8,7 @@ from msgspec import DecodeError, json
 
 from raftkv.cli.client import Address, CliFailure
 from raftkv.server.core.checks import NOT_SHARDED
-from raftkv.server.sharding.commands.shard import ClusterView
+from raftkv.server.sharding.state.views import ClusterView
 
 #: `shards_in` reads its reply.
 ASK_SHARDS: Final = (b"RAFT", b"SHARDS")

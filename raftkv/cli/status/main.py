@@ -21,7 +21,6 @@ def run_status(address: Address, *, login: Login, is_json: bool) -> bool:
     group = asyncio.run(ask_cluster(address, login=login))
     fields = asdict(group)
     if group.shard:
-        # These import much of the server, which takes a while.
         from raftkv.cli.status.shards import NotSharded, ask_overview, table_of_shards
         from raftkv.server.monitoring.overview import sharded_status, without_table
 

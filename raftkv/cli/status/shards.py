@@ -18,8 +18,8 @@ from raftkv.engine.config.addresses import parse_address
 from raftkv.server.core.checks import NO_TABLE, NOT_SHARDED, TABLE_DAMAGED, repair_reason_in
 from raftkv.server.monitoring.overview import Overview, judge_shard, overview_of
 from raftkv.server.monitoring.verdict import GroupStatus, NodeSummary
-from raftkv.server.sharding.commands.shard import ClusterView, ShardState
 from raftkv.server.sharding.state.table import slots_text
+from raftkv.server.sharding.state.views import ClusterView, ShardState
 
 _STYLES = {"ok": "", "degraded": "yellow", "failed": "red"}
 

@@ -37,8 +37,8 @@ from raftkv.server.core.config.sources import config_from, read_toml
 from raftkv.server.core.keyspace.ownership import SlotRanges
 from raftkv.server.core.session.session import SUPERVISOR_NAME
 from raftkv.server.monitoring.verdict import REFUSAL_MARKS, GroupStatus, NodeSummary, judge
-from raftkv.server.sharding.commands.shard import ClusterView
 from raftkv.server.sharding.state.table import count_slots
+from raftkv.server.sharding.state.views import ClusterView
 
 #: Interval at which the nodes are asked for their status.
 POLL_SECONDS = 0.5

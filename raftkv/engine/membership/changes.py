@@ -16,7 +16,7 @@ from raftkv.engine.config.addresses import Member
 from raftkv.engine.group.group import Group
 from raftkv.engine.membership.address_book import id_of
 from raftkv.engine.membership.admission import Admission, AlreadyMember, Invite, InviteAccepted, Rejected
-from raftkv.engine.status import Failed, Operation, Outcome, Succeeded, Waiting
+from raftkv.engine.status import NO_NEWCOMER, Failed, Operation, Outcome, Succeeded, Waiting
 from raftkv.engine.transport.handshake import INVITE, decode_struct
 from raftkv.raft.membership import (
     ChangeDeferred,
@@ -28,9 +28,6 @@ from raftkv.raft.membership import (
     StageLearner,
 )
 from raftkv.raft.types import NOBODY, EntryId, NotLeader, ProposalDropped, ProtocolError
-
-#: Begins the reason why an addition fails if the invited address does not answer.
-NO_NEWCOMER = "no node is waiting to join at this address"
 
 _LEAD_WAS_LOST = Failed("this node lost leadership before the change began", is_temporary=True)
 _OTHER_CHANGE = Waiting("another membership change is in progress")

@@ -10,6 +10,7 @@ from raftkv.engine.config.addresses import PEER_PORT_OFFSET, PORT_MAX, join_addr
 from raftkv.engine.engine import Engine
 from raftkv.engine.status import Failed, Operation, Outcome, Succeeded, Waiting
 from raftkv.raft.types import NOBODY
+from raftkv.server.core.clients.errors import ONLY_LEADER, WAS_REMOVED
 from raftkv.server.core.clients.tasks import wait_until
 from raftkv.server.core.command_table import integer_of
 from raftkv.server.core.resp.replies import (
@@ -22,11 +23,6 @@ from raftkv.server.core.resp.replies import (
     unknown_outcome,
 )
 from raftkv.server.core.session.session import Session
-
-#: Text for a member that was removed.
-WAS_REMOVED = "was removed from the cluster"
-#: The start of the error that a standalone client gets instead of MOVED.
-ONLY_LEADER = "ERR only the leader can do this"
 
 _NO_LEADER = cluster_down("no leader is known, nothing was done")
 _LATE = unknown_outcome("the change was started, but did not complete in time; RAFT MEMBERS shows its result")

@@ -21,7 +21,8 @@ from raftkv.server.monitoring.probe import NodeProbe
 from raftkv.server.monitoring.report import NodeReport
 from raftkv.server.monitoring.reporter import ACTIVITY, Activity, Reporter, node_report
 from raftkv.server.monitoring.verdict import GroupStatus, judge
-from raftkv.server.sharding.commands.shard import ClusterView, cluster_view
+from raftkv.server.sharding.commands.shard import cluster_view
+from raftkv.server.sharding.state.views import ClusterView
 
 #: Longest wait for an answer, and the time for which the answers are cached.
 _ASK_SECONDS: Final = 0.9

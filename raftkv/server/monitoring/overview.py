@@ -12,8 +12,8 @@ from raftkv.server.core.keyspace.ownership import FIRST_SHARD
 from raftkv.server.core.keyspace.slots import SLOT_COUNT
 from raftkv.server.monitoring.report import NodeReport
 from raftkv.server.monitoring.verdict import GroupStatus, Health, Refusal, judge
-from raftkv.server.sharding.commands.shard import NO_LEADER, ClusterView, ShardState
 from raftkv.server.sharding.state.table import SharedVersion, count_slots, slots_text
+from raftkv.server.sharding.state.views import NO_LEADER, ClusterView, ShardState
 
 
 @dataclass(frozen=True, slots=True)

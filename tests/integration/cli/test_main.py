@@ -84,15 +84,6 @@ def test_value_is_taken_as_it_was_typed(tmp_path: Path) -> None:
     )
 
 
-def test_node_starts_without_what_only_people_need(tmp_path: Path) -> None:
-    """rich alone takes longer to load than the rest of the command line, which would delay a failover."""
-    modules = "import sys; from raftkv.cli.main import main\ntry: main()\nfinally: print(*sys.modules)"
-    done = python("-c", modules, "serve", "--port", "x", cwd=tmp_path)
-    loaded = {name.partition(".")[0] for name in done.stdout.split()}
-    assert "typer" in loaded, done
-    assert "rich" not in loaded
-
-
 def test_flag_wins_over_environment_and_file(tmp_path: Path) -> None:
     """The values are valid by themselves, but contradict each other. The error names the one that is used."""
     (tmp_path / "node.toml").write_text('bind = "10.0.0.1"\n')

@@ -9,9 +9,9 @@ from raftkv.server.core.keyspace import layout
 from raftkv.server.core.keyspace.slots import SLOT_COUNT, slot_of
 from raftkv.server.monitoring.overview import Overview, judge_shard, overview_of
 from raftkv.server.monitoring.reporter import node_report
-from raftkv.server.sharding.commands.shard import ClusterView
 from raftkv.server.sharding.messages import Request, Transfer
 from raftkv.server.sharding.state.table import SlotTable
+from raftkv.server.sharding.state.views import ClusterView
 from tests.support.driven.cluster import Cluster, Node
 from tests.support.executor import check_all_rows
 

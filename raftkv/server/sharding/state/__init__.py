@@ -8,6 +8,7 @@ clients. Requests for slots that a shard does not serve are refused by `core.che
 lets a stopped or restored shard serve again. A collection that was renamed before the cluster had shards may
 have rows in the slot of its old name: `relocation` moves them to the slot of its current name.
 `shared` has the users and cluster settings. `storage` connects all of this to the executor.
+`views` has the replies that describe the shards to the command line.
 
 At most one shard serves a slot, even if steps are repeated or arrive late.
 """

@@ -8,8 +8,9 @@ from msgspec.structs import replace
 from raftkv.engine.storage.space import Room
 from raftkv.server.core.keyspace.slots import slot_of
 from raftkv.server.monitoring.metrics import render_metrics
-from raftkv.server.sharding.commands.shard import ClusterView, cluster_view
+from raftkv.server.sharding.commands.shard import cluster_view
 from raftkv.server.sharding.state.table import SharedVersion
+from raftkv.server.sharding.state.views import ClusterView
 from tests.support.driven.cluster import Node, three_nodes
 from tests.support.driven.metrics import scraped
 from tests.support.driven.repairs import back_up, filled, restore, take_steps
