@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import faulthandler
+import io
 import multiprocessing
 import multiprocessing.connection
 import os
@@ -98,6 +99,7 @@ def _run_raftkv(
     for descriptor, path, mode in ((0, os.devnull, "rb"), (1, stdout, "ab"), (2, stderr, "ab")):
         with open(path, mode) as file:
             os.dup2(file.fileno(), descriptor)
+    assert isinstance(sys.stdout, io.TextIOWrapper), "nothing replaces the streams of the fork server"
     sys.stdout.reconfigure(line_buffering=False)  # the fork server may have been started on a terminal
     os.chdir(cwd)
     os.environ.clear()
