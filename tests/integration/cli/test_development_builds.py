@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.offline.closed_node import fingerprint, make_closed_node
 from tests.support.cli import raftkv
+from tests.unit.engine.offline.closed_node import fingerprint, make_closed_node
 
 NODE = "--node-id 1 --members 1=127.0.0.1:7001"
 NEWEST_FORMAT = "raftkv 9, level 1, needs raftkv 0.1.0\n"

@@ -17,10 +17,10 @@ from raftkv.cli.options import given_password
 from raftkv.cli.status.tables import ask_cluster, changes, table_of
 from raftkv.engine.config.settings import ConfigError
 from raftkv.server.monitoring.verdict import GroupStatus
-from tests.integration.cli.status.reports import cluster, node, places_of, replies_of
 from tests.support.cli import COMMAND, environment, raftkv
 from tests.support.ports import free_port_run
 from tests.support.waiting import SECONDS_MAX
+from tests.unit.cli.status.reports import cluster, node, places_of, replies_of
 
 NO_AUTH = b"-NOAUTH Authentication required.\r\n"
 WRONG = b"-WRONGPASS invalid username-password pair or user is disabled.\r\n"

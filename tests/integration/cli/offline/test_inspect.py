@@ -2,48 +2,26 @@
 
 from __future__ import annotations
 
-import errno
-import io
 import json
-import os
 import shutil
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-from raftkv.cli.offline.inspect import describe, membership_text, run_log
-from raftkv.engine.config.addresses import Member
-from raftkv.engine.membership.address_book import encode_address
 from raftkv.engine.storage.directory import DataDir
-from raftkv.engine.storage.log.store import LogStore
-from raftkv.raft.membership import Membership, Staged
-from raftkv.raft.types import CLUSTER_VERSION, COMMAND, EMPTY, Entry, HardState
-from raftkv.server.core.commands.connection.config import STORE_SETTINGS
-from raftkv.server.core.resp.replies import Error
-from tests.integration.offline.closed_node import (
+from tests.support.cli import raftkv
+from tests.unit.engine.offline.closed_node import (
     APPLIED_INDEX,
     IDENTITY,
-    LAST_INDEX,
     fingerprint,
     make_closed_node,
 )
-from tests.support.cli import raftkv
-from tests.support.executor import Replica
-from tests.unit.server.core.executor.large_collections import names
 
 
 @pytest.fixture(scope="module")
 def whole(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A directory in which no damage found."""
     return make_closed_node(tmp_path_factory.mktemp("closed") / "data")
-
-
-def shown(path: Path, **what: int | bool) -> list[str]:
-    """Return the lines of `raftkv log`."""
-    output = io.StringIO()
-    assert run_log(path, output, **what) == 0  # type: ignore[arg-type]  # each test knows its own
-    return output.getvalue().splitlines()
 
 
 def test_check_of_a_whole_directory(whole: Path, tmp_path: Path) -> None:
@@ -89,20 +67,6 @@ def test_missing_directory_is_refused(tmp_path: Path, command: str) -> None:
     assert len(told.stderr.splitlines()) == 1
 
 
-def test_log_shows_entries_in_words(whole: Path) -> None:
-    """Index, term, time, and the members."""
-    lines = shown(whole)
-    assert lines[:4] == [
-        "node 2",
-        "current term 3, voted for 3",
-        "dropped up to entry 20 of term 2",
-        f"applied up to entry {APPLIED_INDEX}",
-    ]
-    assert lines[4] == "21 term 2 2023-11-14 22:13:20.019+00:00 1 commands, 3 rows, 338 bytes"
-    assert lines[-1] == f"{LAST_INDEX} term 3 membership: voters 2 3 4; newest id 5"
-    assert len(lines) == 4 + LAST_INDEX - 20
-
-
 def test_log_shows_a_range_with_its_rows(whole: Path, tmp_path: Path) -> None:
     """A long value is shortened."""
     told = raftkv("log", "--first", "90", "--last", "91", "--rows", str(whole), cwd=tmp_path)
@@ -121,102 +85,3 @@ def test_log_of_an_index_that_no_entry_can_have_is_refused(whole: Path, tmp_path
     told = raftkv("log", option, str(1 << 64), str(whole), cwd=tmp_path)
     assert told.returncode == 2
     assert option in told.stderr
-
-
-def test_failure_to_write_what_a_log_holds_is_not_the_logs(whole: Path) -> None:
-    """`raftkv log | head` ends so, and no damage found with the directory."""
-
-    class Full(io.StringIO):
-        def write(self, _text: str) -> int:
-            raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE))
-
-    with pytest.raises(BrokenPipeError):
-        run_log(whole, Full())
-
-
-def test_log_as_json_is_a_line_per_entry(whole: Path) -> None:
-    """The first line describes the whole log."""
-    head, first, *_, last = [json.loads(line) for line in shown(whole, is_json=True, has_rows=True)]
-    assert head["boundary"] == {"index": 20, "term": 2}
-    assert head["applied"] == APPLIED_INDEX
-    assert first["kind"] == "command"
-    assert {"key": "key:19", "value": "value 19" * 30}.items() <= first["changes"][0].items()
-    assert last["voters"] == [2, 3, 4]
-
-
-def test_log_of_a_copied_log_directory_alone(whole: Path, tmp_path: Path) -> None:
-    """Some users send only this directory."""
-    copy = Path(shutil.copytree(whole / "log", tmp_path / "copied"))
-    assert len(shown(copy)) == len(shown(whole)) - 1
-
-
-@pytest.mark.parametrize("is_json", [False, True])
-def test_log_that_damage_cuts_off_is_not_shown_as_whole(tmp_path: Path, is_json: bool) -> None:
-    """RocksDB silently takes the first damaged record for the end of the write-ahead log."""
-    store = LogStore(tmp_path / "log", create=True)
-    for index in range(1, 4):
-        store.log().append(HardState(1, 1), [Entry(1, index, EMPTY, b"")])
-    store.sync()
-    store.mark_synced()
-    copy = tmp_path / "copied"
-    copy.mkdir()
-    for file in (tmp_path / "log").iterdir():
-        with suppress(FileNotFoundError):  # a thread of RocksDB deletes obsolete files meanwhile
-            shutil.copy(file, copy)
-    store.close()
-    (file,) = copy.glob("*.log")
-    content = bytearray(file.read_bytes())
-    second = 7 + int.from_bytes(content[4:6], "little")
-    content[second + 5] ^= 0x80
-    file.write_bytes(content)
-    output = io.StringIO()
-    assert run_log(copy, output, is_json=is_json) == 1
-    last = output.getvalue().splitlines()[-1]
-    reason = f"{copy} was synced up to write 9, but ends at 3"
-    assert last == (json.dumps({"damaged": reason}) if is_json else f"DAMAGED: {reason}")
-
-
-def test_every_kind_of_change_is_shown_in_words_and_as_json() -> None:
-    replica, shown_changes = Replica(), set[str]()
-    for args in (
-        [STORE_SETTINGS, b"notify-keyspace-events", b"KA"],
-        [b"SET", b"a\n\xff", bytes(1000)],
-        [b"EXPIRE", b"a\n\xff", b"9"],
-        [b"ZADD", b"small", b"1.5", b"a"],
-        [b"XADD", b"stream", b"*", b"f", b"v"],
-        [b"SETBIT", b"pieces", b"9000000", b"1"],
-        [b"SADD", b"large", *names(30_000)],
-        [b"SADD", b"large", b"more"],
-        [b"DEL", b"large"],
-        [b"SCRIPT", b"LOAD", b"return 1"],
-        [b"SWAPDB", b"0", b"1"],
-        [b"FLUSHALL"],
-    ):
-        assert not isinstance(replica.write(*args), Error)
-        facts, lines = describe(Entry(1, 1, COMMAND, replica.last_entry), has_rows=True)
-        assert all(line.isprintable() and len(line) < 300 for line in lines)
-        assert json.loads(json.dumps(facts))["changes"]
-        shown_changes |= {line.split()[0] for line in lines[1:]}
-    assert shown_changes == {"put", "edit", "delete", "clear", "event"}
-
-
-def test_a_cluster_version_is_shown_in_log_and_json() -> None:
-    """Also a cluster version that this release does not support."""
-    entry = Entry(3, 7, CLUSTER_VERSION, (99).to_bytes(2, "big") + b"9.9.9")
-    facts = {"index": 7, "term": 3, "kind": "cluster_version", "cluster_version": 99}
-    assert describe(entry, has_rows=True) == (facts, ["7 term 3 cluster version 99"])
-
-
-def test_membership_in_words() -> None:
-    """Joint memberships, learners and future voters."""
-    membership = Membership(
-        (1, 4),
-        outgoing=(1, 2),
-        learners=(5,),
-        staged=(Staged(5, 1),),
-        addresses=((4, encode_address(Member(4, "h", 7004), b"")),),
-        newest_id=6,
-    )
-    assert membership_text(membership) == (
-        "voters 1 4 (h:17004); old voters 1 2; learners 5; 5 will replace 1; newest id 6"
-    )

@@ -30,15 +30,15 @@ from raftkv.engine.version import encode_cluster_version
 from raftkv.raft.types import CLUSTER_VERSION, NOBODY, EntryId, HardState
 from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.core.keyspace.layout import key_row
-from tests.integration.cli.restore.groups import (
+from tests.support.cli import raftkv
+from tests.support.executor import Replica
+from tests.unit.cli.restore.groups import (
     CLUSTER_ID,
     ArchivedGroup,
     archived_group,
     rows_at,
     small_archive,
 )
-from tests.support.cli import raftkv
-from tests.support.executor import Replica
 from tests.unit.engine.storage.durable_calls import recorded, replaced
 from tests.unit.engine.storage.installing import end_after
 from tests.unit.engine.storage.states import flip_bit

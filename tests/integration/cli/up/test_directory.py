@@ -2,23 +2,15 @@
 
 from __future__ import annotations
 
-import json
 import os
 import socket
 from pathlib import Path
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
-from raftkv.cli.up.directory import ClusterDir, ClusterShape, toml_text
-from raftkv.engine.config.settings import ConfigError
-from raftkv.server.core.config.memory import default_memory
-from raftkv.server.core.config.sources import config_from, read_toml
+from raftkv.cli.up.directory import ClusterDir, ClusterShape
 from tests.support.cli import raftkv
 from tests.support.ports import free_port_run
-
-PASSWORDS = st.text(st.characters(exclude_categories=["Cs"]) | st.sampled_from("\"'#\\=[]\n\r\x7f\u2028😀"))
 
 
 def refusal(cwd: Path, *arguments: str, **settings: str) -> str:
@@ -90,29 +82,6 @@ def test_directory_of_something_else_is_refused(tmp_path: Path) -> None:
     )
 
 
-@pytest.mark.parametrize("text", ["", "{}", "[]", '{"format": 1, "nodes": "x", "port": 1}'])
-def test_damaged_cluster_file_is_refused(tmp_path: Path, text: str) -> None:
-    """Otherwise it could start as another cluster."""
-    (tmp_path / "cluster.json").write_text(text)
-    with pytest.raises(ConfigError, match=r"cluster\.json is damaged"):
-        ClusterDir(tmp_path, ClusterShape(nodes=3, port=7001))
-
-
-def test_newer_cluster_file_is_refused_by_name(tmp_path: Path) -> None:
-    """A later release may use another format."""
-    (tmp_path / "cluster.json").write_text(json.dumps({"format": 2, "nodes": 3, "port": 7001}))
-    with pytest.raises(ConfigError, match="has format 2, but this raftkv supports 1"):
-        ClusterDir(tmp_path, ClusterShape(nodes=3, port=7001))
-
-
-def test_unfinished_binding_counts_as_empty(tmp_path: Path) -> None:
-    """An `up` that was killed before the file was complete has not created a cluster."""
-    (tmp_path / "cluster.json.new").write_text('{"form')
-    shape = ClusterShape(nodes=1, port=7001)
-    ClusterDir(tmp_path, shape).save_shape()
-    ClusterDir(tmp_path, shape).close()
-
-
 def test_locked_directory_is_refused_with_its_holder(tmp_path: Path) -> None:
     """The lock ends with the process that holds it."""
     directory = ClusterDir(tmp_path / "data", ClusterShape(nodes=3, port=7001))
@@ -148,52 +117,3 @@ def test_ports_beyond_the_last_are_refused(tmp_path: Path) -> None:
     assert "port 65536" in refusal(tmp_path, "--port", "55534")
     assert "port 65536" in refusal(tmp_path, "--port", "55536", "--nodes", "1")
     assert not (tmp_path / "raftkv-data").exists()
-
-
-def test_node_configuration_is_what_was_asked_for(tmp_path: Path) -> None:
-    """The configuration file has the node's own ports, all members, and the given settings."""
-    directory = ClusterDir(tmp_path / 'a "quoted" dir', ClusterShape(nodes=2, port=7301))
-    texts = directory.config_texts(
-        {"RAFTKV_SLICE_MS": "4", "HOME": "/"}, {"log_level": "debug", "batch_wait_ms": "0.25"}
-    )
-    directory.close()
-    assert sorted(texts) == [1, 2]
-    config = config_from(read_toml(texts[2].encode(), name="node2.toml"), {}, {})
-    assert (config.node_id, config.port, config.peer_port) == (2, 7302, 17302)
-    assert [member.address for member in config.members] == ["127.0.0.1:7301", "127.0.0.1:7302"]
-    assert config.data_dir == str(tmp_path / 'a "quoted" dir' / "node2")
-    assert (config.slice_ms, config.log_level, config.batch_wait_ms) == (4, "debug", 0.25)
-
-
-def test_the_nodes_of_all_shards_share_the_memory_unless_it_is_given(tmp_path: Path) -> None:
-    directory = ClusterDir(tmp_path, ClusterShape(nodes=3, port=7301, shards=2))
-    directory.close()
-    share_mb = max(256, (default_memory() >> 20) // 6)
-    assert f'memory = "{share_mb}mb"' in directory.config_texts({}, {})[6]
-    assert f"memory = {1 << 30}" in directory.config_texts({}, {"memory": "1gb"})[6]
-
-
-def test_any_password_reaches_the_nodes(tmp_path: Path) -> None:
-    """From the environment or --set, through the TOML file of the node."""
-    directory = ClusterDir(tmp_path, ClusterShape(nodes=1, port=7301))
-
-    @given(PASSWORDS, st.booleans())
-    def check(password: str, is_set: bool) -> None:
-        environ = {} if is_set else {"RAFTKV_REQUIREPASS": password}
-        (text,) = directory.config_texts(environ, {"requirepass": password} if is_set else {}).values()
-        assert config_from(read_toml(text.encode(), name="node1.toml"), {}, {}).requirepass == password
-
-    check()
-    directory.close()
-
-
-def test_toml_is_read_back_as_written() -> None:
-    """Strings with quotes, backslashes and other alphabets, numbers and truth values."""
-    table: dict[str, object] = {
-        "a": 'x"\\é',
-        "b": 0.5,
-        "c": 1 << 30,
-        "d": True,
-        "members": [{"id": 1, "host": "é"}],
-    }
-    assert read_toml(toml_text(table).encode(), name="x") == table

@@ -21,7 +21,7 @@ from raftkv.engine.storage.state.store import KvStore
 from raftkv.raft.membership import Membership, decode_membership, encode_membership
 from raftkv.raft.types import MEMBERSHIP, Entry, EntryId, HardState
 from raftkv.server.check.rows import check_rows
-from tests.integration.offline.closed_node import (
+from tests.unit.engine.offline.closed_node import (
     APPLIED_INDEX,
     IDENTITY,
     LAST_INDEX,

@@ -13,6 +13,7 @@ from raftkv.engine.config.settings import ConfigError
 from raftkv.server.core.keyspace.ownership import ALL_SLOTS, SlotRanges, minus, union
 from raftkv.server.core.keyspace.slots import SLOT_COUNT
 from raftkv.server.sharding.state.table import count_slots
+from tests.support.effort import seeds
 
 Owned = dict[int, SlotRanges]
 
@@ -60,7 +61,7 @@ def test_a_drained_shard_fills_up_the_smallest_and_prefers_its_neighbours() -> N
     ]
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", seeds(10))
 def test_an_interrupted_plan_ends_balanced_and_moves_no_more_slots(seed: int) -> None:
     random = Random(seed)
     owned: Owned = dict.fromkeys(range(1, random.randint(3, 9)), ())

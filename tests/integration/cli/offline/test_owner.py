@@ -22,10 +22,10 @@ from raftkv.cli.restore.main import restore_node
 from raftkv.cli.restore.moments import choose_moment
 from raftkv.engine.storage.errors import DataDirRefused, StorageFailure
 from raftkv.server.core.config.settings import ServerConfig
-from tests.integration.cli.restore.groups import small_archive
-from tests.integration.offline.closed_node import fingerprint, make_closed_node
 from tests.support.cli import fresh_raftkv
 from tests.support.cluster import Cluster
+from tests.unit.cli.restore.groups import small_archive
+from tests.unit.engine.offline.closed_node import fingerprint, make_closed_node
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
 

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Iterable
+
 import msgspec
 
 from raftkv.cli.client import Address
@@ -52,3 +56,18 @@ def cluster(*nodes: NodeSummary, leader: int | None, term: int = 3) -> GroupStat
     return GroupStatus(
         cluster_id=CLUSTER_ID, term=term, leader=leader, serves_reads=leader is not None, nodes=list(nodes)
     )
+
+
+@contextlib.asynccontextmanager
+async def listener(replies: Iterable[bytes], port: int) -> AsyncIterator[None]:
+    """Listen, and answer the first bytes of each connection with these replies."""
+
+    async def on_connect(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"RAFT INFO JSON\r\n")
+        writer.writelines(replies)
+        await writer.drain()
+        writer.close()
+
+    server = await asyncio.start_server(on_connect, "127.0.0.1", port)
+    async with server:
+        yield

@@ -29,7 +29,9 @@ from raftkv.engine.storage.state.store import KvStore
 from raftkv.raft.types import COMMAND, Entry, EntryId, HardState
 from raftkv.server.check.rows import check_rows
 from raftkv.server.core.keyspace import layout
-from tests.integration.offline.closed_node import (
+from tests.support.effort import seeds
+from tests.support.executor import Replica
+from tests.unit.engine.offline.closed_node import (
     APPLIED_INDEX,
     IDENTITY,
     KEY_COUNT,
@@ -39,7 +41,6 @@ from tests.integration.offline.closed_node import (
     fingerprint,
     make_closed_node,
 )
-from tests.support.executor import Replica
 
 KEYS = {"hard_state": HARD_STATE_KEY, "boundary": BOUNDARY_KEY}
 SEED = 20
@@ -189,7 +190,7 @@ def test_flipped_bit_is_found_wherever_it_is(whole: Path, tmp_path: Path, name: 
         assert found_in(copy) or is_harmless, f"bit at {pos} of {file.name}, seed {SEED}"
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", seeds(6))
 def test_many_damages_never_crash_a_check(whole: Path, tmp_path: Path, seed: int) -> None:
     """Files that are truncated, empty, overwritten or missing."""
     source = random.Random(seed)

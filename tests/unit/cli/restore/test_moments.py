@@ -14,7 +14,7 @@ from raftkv.cli.restore.moments import Selection, at_of, choose_moment, is_new_s
 from raftkv.server.core.keyspace.ownership import ALL_SLOTS
 from raftkv.server.core.keyspace.slots import SLOT_COUNT
 from raftkv.server.sharding.state.table import Claim, Move, Outgoing, SlotTable
-from tests.integration.cli.restore.groups import archived_group
+from tests.unit.cli.restore.groups import archived_group
 
 
 @pytest.fixture

@@ -1,1 +1,0 @@
-"""Tests of commands on the data directories of stopped nodes."""

@@ -1,0 +1,153 @@
+"""`raftkv status`: its requests, how it combines the replies, and its output if there are none."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import socket
+from dataclasses import replace
+
+import pytest
+from rich.console import Console
+
+from raftkv.cli.client import Address, Login, NodeUnavailable
+from raftkv.cli.status import tables as status_module
+from raftkv.cli.status.tables import ask_cluster, changes, headline, releases, table_of
+from raftkv.server.monitoring.verdict import GroupStatus
+from tests.unit.cli.status.reports import cluster, listener, node, places_of, replies_of
+
+
+def test_every_member_is_asked_for_its_own_figures() -> None:
+    """The first node returns the members. Unreachable ones have null instead of old figures."""
+    places = places_of(3)
+
+    async def ask() -> GroupStatus:
+        async with (
+            listener(replies_of(1, places, role="follower", leader=2), places[1].port),
+            listener(replies_of(2, places, role="leader", leader=2), places[2].port),
+        ):
+            return await ask_cluster(places[1], login=Login())
+
+    status = asyncio.run(ask())
+    rows = [(each.state, each.keys_count) for each in status.nodes]
+    assert rows == [("follower", 0), ("leader", 0), ("unreachable", None)]
+    assert releases(status) == "raftkv 0.2.1 on node 1; raftkv 0.2.2 on node 2"
+    assert headline(status).endswith("   cluster version 1, held back by node 3 (not connected)")
+    assert status.is_serving
+
+
+def test_answer_of_another_node_is_not_counted() -> None:
+    """A port may belong to another member meanwhile."""
+    places = places_of(2)
+
+    async def ask() -> GroupStatus:
+        async with (
+            listener(replies_of(1, places, role="leader", leader=1), places[1].port),
+            listener(replies_of(1, places, role="leader", leader=1), places[2].port),
+        ):
+            return await ask_cluster(places[1], login=Login())
+
+    assert [node.reachable for node in asyncio.run(ask()).nodes] == [True, False]
+
+
+@pytest.mark.parametrize(
+    ("replies", "reason"),
+    [
+        ([b"-ERR unknown command 'RAFT'\r\n"], "is not a raftkv node or is not ready: ERR unknown command"),
+        ([b"-LOADING the log is being read\r\n"], "or is not ready: LOADING the log is being read"),
+        ([], "the node closed the connection; if that port has TLS, add --cacert"),
+        ([b"HTTP/1.1 400 Bad Request\r\n\r\n"], "does not speak Redis's protocol"),
+        ([b":1\r\n"], "is not a raftkv node"),
+    ],
+)
+def test_what_is_no_ready_node_is_said_to_be_none(replies: list[bytes], reason: str) -> None:
+    """The error says what listens there instead."""
+    (place,) = places_of(1).values()
+
+    async def ask() -> None:
+        async with listener(replies, place.port):
+            await ask_cluster(place, login=Login())
+
+    with pytest.raises(NodeUnavailable) as caught:
+        asyncio.run(ask())
+    assert str(caught.value).startswith(f"{place} ")
+    assert reason in str(caught.value)
+
+
+def test_silent_node_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every request has a time limit."""
+    monkeypatch.setattr(status_module, "ANSWER_SECONDS_MAX", 0.05)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        place = Address("127.0.0.1", silent.getsockname()[1])
+        with pytest.raises(NodeUnavailable, match=r"did not answer within 0\.05 s"):
+            asyncio.run(ask_cluster(place, login=Login()))
+
+
+def test_only_changes_are_lines() -> None:
+    """A line is printed for each change, but not for changed indexes."""
+    nothing = cluster(node(1, None), node(2, None), leader=None)
+    elected = cluster(node(1, "leader"), node(2), leader=1)
+    later = cluster(node(1, "leader", applied=99), node(2, applied=98), leader=1)
+    lost = cluster(node(1, None), node(2, "candidate"), leader=None)
+    again = cluster(node(1, None), node(2, "leader", term=4), leader=2, term=4)
+    assert changes(None, nothing) == []
+    assert changes(nothing, elected) == [
+        "node 1 answers at h:1 as leader, term 3",
+        "node 2 answers at h:2 as follower, term 3",
+        "node 1 is the leader of term 3",
+        "the cluster is ready",
+    ]
+    assert changes(elected, later) == []
+    assert changes(later, lost) == ["node 1 does not answer", "no leader", "the cluster can't serve requests"]
+    assert changes(lost, again) == ["node 2 is the leader of term 4", "the cluster is ready"]
+    locked = cluster(replace(node(1, None), reachable=True, refusal="password"), leader=None)
+    assert changes(later, locked) == ["node 1 refuses the password"]
+
+
+def test_disks_that_hang_or_fill_up_are_lines() -> None:
+    """The lines appear long before the disks affect the cluster."""
+    well = cluster(node(1, "leader"), leader=1)
+    short = cluster(replace(node(1, "leader"), disk="short"), leader=1)
+    assert changes(replace(well, nodes=[replace(well.nodes[0], disk="ok")]), short) == [
+        "node 1 is short of disk space"
+    ]
+    stalled = cluster(replace(node(1, "leader"), disk="stalled"), leader=1)
+    assert changes(short, stalled) == ["node 1 has a disk that does not respond"]
+    again = cluster(replace(node(1, "leader"), disk="ok"), leader=1)
+    assert changes(stalled, again) == ["node 1 has a working disk again"]
+
+
+def test_damage_and_a_removal_are_lines() -> None:
+    well = cluster(node(1), leader=None)
+    damaged = cluster(replace(node(1), damage="bad block"), leader=None)
+    assert (changes(well, damaged), changes(damaged, damaged)) == (["node 1 is damaged: bad block"], [])
+    removed = cluster(replace(node(1), suffrage="removed"), leader=None)
+    assert changes(well, removed) == ["node 1 was removed from the cluster"]
+    assert changes(None, removed) == ["node 1 answers at h:1 as removed node, term 3"]
+
+
+def test_a_node_that_lets_in_strangers_is_marked() -> None:
+    """This is only meant for the time in which cluster_secret is introduced."""
+    console = Console(width=120, record=True, file=io.StringIO())
+    console.print(table_of(cluster(replace(node(1, "leader"), is_open=True), leader=1), notes={}))
+    assert "leader, accepts nodes without cluster_secret" in console.export_text()
+
+
+def test_table_shows_unreachable_nodes_and_notes() -> None:
+    """One row per member, reachable or not."""
+    console = Console(width=120, record=True, file=io.StringIO())
+    console.print(table_of(cluster(node(1, "leader"), node(2, None), leader=1), notes={2: "exit code 1"}))
+    text = console.export_text()
+    assert text.splitlines()[0].strip() == headline(cluster(leader=1)).strip()
+    assert [line.split()[:3] for line in text.splitlines()[2:4]] == [
+        ["1", "h:1", "leader"],
+        ["2", "h:2", "unreachable"],
+    ]
+    assert "exit code 1" in text.splitlines()[3]
+
+
+@pytest.mark.parametrize("host", ["a..b", "h" * 64, "\udcff"])
+def test_what_can_be_no_host_name_is_told(host: str) -> None:
+    """Python's codecs refuse it before any resolver is asked."""
+    with pytest.raises(NodeUnavailable, match=r"can't be reached: .* is not a host name"):
+        asyncio.run(ask_cluster(Address(host, 1), login=Login()))
