@@ -13,13 +13,13 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import pytest
 import redis
 from redis.cluster import ClusterNode
 
 from tests.support.cli import raftkv
 from tests.support.cluster import Cluster, Host, NodeProcess
 from tests.support.ports import free_ports
+from tests.support.prerequisites import skip_unless_ci
 
 #: With these, a few thousand writes are enough to drop the first entries from disk and memory.
 SETTINGS = {
@@ -241,9 +241,10 @@ def test_a_member_on_another_port_is_reached_by_all_that_join_later(tmp_path: Pa
         cluster.wait_for(is_told, "the log has the new port")
 
 
-@pytest.mark.skipif("00000000000000000000000000000001" not in INTERFACES, reason="there is no IPv6 here")
 def test_addresses_of_ipv6_are_logged_in_brackets(tmp_path: Path) -> None:
     """Otherwise the port looks like a part of the address."""
+    if "00000000000000000000000000000001" not in INTERFACES:
+        skip_unless_ci("this machine has no IPv6")
     with Cluster(tmp_path, node_count=2, settings=SETTINGS, hosts=[Host("::1")] * 2) as cluster:
         cluster.start_and_wait()
         second = cluster.nodes[1]

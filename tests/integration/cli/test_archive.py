@@ -16,6 +16,7 @@ from raftkv.cli.archive.pruning import Pruned
 from raftkv.cli.archive.stores import Bucket
 from raftkv.engine.offline.owner import as_owner
 from tests.support.ports import free_ports
+from tests.support.prerequisites import skip_unless_ci
 from tests.support.s3 import S3Server
 from tests.support.wire import LOOPBACK
 from tests.unit.cli.archive.sample import Sample, check_contract, make_key, state
@@ -57,7 +58,7 @@ def test_archive_works_in_a_bucket_and_explains_its_failures(
 def home() -> Iterator[Path]:
     """Return a directory of another user, who can't enter `tmp_path`."""
     if os.geteuid() != 0:
-        pytest.skip("only root can act as another user")
+        skip_unless_ci("only root can act as another user")
     with TemporaryDirectory(dir="/tmp") as name:
         os.chown(name, USER, USER)
         yield Path(name)

@@ -24,12 +24,17 @@ from raftkv.engine.storage.errors import DataDirRefused, StorageFailure
 from raftkv.server.core.config.settings import ServerConfig
 from tests.support.cli import fresh_raftkv
 from tests.support.cluster import Cluster
+from tests.support.prerequisites import skip_unless_ci
 from tests.unit.cli.restore.groups import small_archive
 from tests.unit.engine.offline.closed_node import fingerprint, make_closed_node
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
-
 USER = 10001
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _require_root() -> None:
+    if os.geteuid() != 0:
+        skip_unless_ci("only root can act as another user")
 
 
 @pytest.fixture

@@ -12,6 +12,7 @@ from raftkv.cli.up.ports import with_default_ports
 from raftkv.cli.up.supervisor import advice
 from raftkv.server.core.config.settings import ServerConfig
 from tests.support.ports import free_port_run
+from tests.support.prerequisites import skip_unless_ci
 
 NO_SENTINEL = "no Sentinel ports: they need standalone ports"
 
@@ -56,7 +57,7 @@ def test_server_on_the_ipv6_address_of_localhost_takes_a_port(first: int) -> Non
     try:
         server = socket.create_server(("::1", first), family=socket.AF_INET6)
     except OSError:
-        pytest.skip("this machine has no IPv6")
+        skip_unless_ci("this machine has no IPv6")
     with server:
         assert chosen(first)[0] == [0, 0, first + 10]
 
