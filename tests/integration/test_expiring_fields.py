@@ -1,11 +1,10 @@
 """Very many hash fields expire at once, on a cluster with the default settings.
 
-`FIELDS=1000000 pytest -s ...` runs the full size, and prints the figures.
+`EFFORT=release pytest -s ...` runs the full size, and prints the figures.
 """
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Iterator
 from itertools import islice
@@ -19,10 +18,11 @@ from raftkv.server.check.rows import check_rows
 from raftkv.server.core.types.btree import hash_of
 from tests.integration.busy import connect, undisturbed
 from tests.support.cluster import Cluster
+from tests.support.effort import by_effort
 from tests.support.waiting import wait_until
 from tests.support.wire import Wire
 
-FIELDS_COUNT: Final = int(os.environ.get("FIELDS", "30000"))
+FIELDS_COUNT: Final = by_effort(ci=10_000, release=1_000_000)
 
 Request = tuple[str | bytes | int, ...]
 

@@ -1,6 +1,6 @@
 """Large and endless scripts cause no election, and other clients only wait.
 
-`FULL_SIZE=1 pytest -s ...` runs the full sizes with the default time limits, and prints the figures.
+`EFFORT=release pytest -s ...` runs the full sizes with the default time limits, and prints the figures.
 """
 
 from __future__ import annotations
@@ -17,9 +17,10 @@ import pytest
 
 from tests.integration.busy import connect, undisturbed
 from tests.support.cluster import Cluster
+from tests.support.effort import by_effort
 from tests.support.wire import Wire
 
-IS_FULL_SIZE: Final = "FULL_SIZE" in os.environ
+IS_FULL_SIZE: Final = by_effort(ci=False, release=True)
 DIVISOR: Final = 1 if IS_FULL_SIZE else 20
 
 
@@ -30,7 +31,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield running
 
 
-@pytest.fixture(params=["leader", "follower"])
+@pytest.fixture(params=by_effort(ci=["follower"], release=["leader", "follower"]))
 def wire(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[Wire]:
     node = cluster.wait_for_leader() if request.param == "leader" else cluster.followers()[0]
     with connect(node) as connected, undisturbed(cluster):

@@ -1,12 +1,11 @@
 """A slot with a very large hash moves while clients write to that hash, with the default settings.
 
-`ELEMENTS=2000000 pytest -s ...` runs the full size, and prints the figures.
+`EFFORT=release pytest -s ...` runs the full size, and prints the figures.
 """
 
 from __future__ import annotations
 
 import json
-import os
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -20,11 +19,12 @@ from typing import Any, Final
 from raftkv.server.core.keyspace.slots import slot_of
 from raftkv.server.core.types.btree import hash_of
 from tests.support.cluster import NodeProcess
+from tests.support.effort import by_effort
 from tests.support.shards import ShardedCluster
 from tests.support.waiting import wait_until
 from tests.support.wire import Wire, error_prefix
 
-ELEMENTS_COUNT: Final = int(os.environ.get("ELEMENTS", "30000"))
+ELEMENTS_COUNT: Final = by_effort(ci=30_000, release=2_000_000)
 KEY: Final = b"large"
 _WRITERS_COUNT: Final = 8
 _PIPELINE_COUNT: Final = 4

@@ -1,6 +1,7 @@
 """Real nodes stay within their memory, and agree on the size of values.
 
-`make test-large` sets SNAPSHOT_MB, and so measures the peaks. That takes several minutes.
+`EFFORT=release pytest -s ...` also prints the peaks under a large load, which takes several minutes.
+Nodes whose memory is measured are not forked.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from tests.support.cluster import LOOPBACK, Cluster, Host, NodeProcess
 from tests.support.waiting import wait_until
 
 MB = 1 << 20
-SNAPSHOT_MB = int(os.environ.get("SNAPSHOT_MB", "0"))
+SNAPSHOT_MB = 2048
 
 
 def value_limits(cluster: Cluster) -> set[int]:
@@ -66,6 +67,7 @@ def test_a_smaller_node_that_joins_lowers_the_limit_and_is_named(tmp_path: Path)
 def test_unread_replies_of_many_clients_stay_within_the_memory(tmp_path: Path) -> None:
     """The kernel takes most of each reply at once, but the node keeps all of it until the rest is sent."""
     with Cluster(tmp_path, node_count=1, settings={"memory": "256mb"}) as cluster, ExitStack() as stack:
+        cluster.node(1).may_be_forked = False
         node = cluster.start_and_wait()
         keys = [b"key:%d" % number for number in range(4)]  # more than the cache holds
         load(node, [(b"SET", key, bytes(4 * MB)) for key in keys], 1)
@@ -79,6 +81,7 @@ def test_unread_replies_of_many_clients_stay_within_the_memory(tmp_path: Path) -
 def test_the_replies_of_transactions_are_freed_at_once(tmp_path: Path) -> None:
     """In the compiled build, a reference cycle would keep them until the next garbage collection."""
     with Cluster(tmp_path, node_count=1, settings={"memory": "256mb"}) as cluster:
+        cluster.node(1).may_be_forked = False
         node = cluster.start_and_wait()
         load(node, [(b"SET", b"key", bytes(2 * MB))], 1)
         load(node, [(b"MULTI",), (b"GETRANGE", b"key", b"1", b"-1"), (b"PING",), (b"EXEC",)] * 150, 4)
@@ -117,7 +120,7 @@ def load(node: NodeProcess, commands: Iterable[tuple[bytes, ...]], depth: int) -
             assert [reply for _ in some if isinstance(reply := wire.receive(), Exception)] == []
 
 
-@pytest.mark.skipif(not SNAPSHOT_MB, reason="takes minutes: set SNAPSHOT_MB")
+@pytest.mark.release
 @pytest.mark.parametrize(("memory_mb", "largest_mb"), [(512, 16), (2048, 80)])
 def test_peak_of_each_node_is_below_its_memory(tmp_path: Path, memory_mb: int, largest_mb: int) -> None:
     """The largest values come last, when the caches are full."""
@@ -126,6 +129,7 @@ def test_peak_of_each_node_is_below_its_memory(tmp_path: Path, memory_mb: int, l
         hosts = [stack.enter_context(limited_host(name, memory)) for name in "abc"]
         cluster = stack.enter_context(Cluster(tmp_path, hosts=hosts, settings={"memory": memory}))
         for node in cluster.nodes:
+            node.may_be_forked = False
             if node.host.entry:  # it has to find the limit itself
                 file = node.directory / "node.toml"
                 file.write_text(file.read_text().replace(f"memory = {memory}\n", ""))

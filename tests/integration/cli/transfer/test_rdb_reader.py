@@ -1,9 +1,8 @@
-"""Reads recorded, damaged and hostile RDB files. `SEEDS=100 pytest ...` makes it a long test."""
+"""Reads recorded, damaged and hostile RDB files."""
 
 from __future__ import annotations
 
 import io
-import os
 import re
 import subprocess
 from pathlib import Path
@@ -20,6 +19,7 @@ from raftkv.server.rdb.file_reader import DamagedFile, Limits, RdbReader
 from tests.integration.cli.transfer.samples import EXPIRING_FIELDS, LATE_MS, LIBRARY, write
 from tests.support.contents import content
 from tests.support.driven.cluster import single_node
+from tests.support.effort import seeds
 from tests.support.executor import Replica, check_rows
 from tests.support.programs import running_redis
 from tests.support.wire import packed
@@ -181,7 +181,7 @@ def test_every_truncation_and_every_changed_byte_is_found(saved: bytes) -> None:
 
 
 @pytest.mark.needs_tool("redis-server-8.8", "valkey-server")
-@pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "2"))))
+@pytest.mark.parametrize("seed", seeds(2))
 def test_a_hostile_file_is_refused_or_gives_valid_rows(
     monkeypatch: pytest.MonkeyPatch, saved: bytes, seed: int
 ) -> None:

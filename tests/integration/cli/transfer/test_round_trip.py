@@ -1,11 +1,10 @@
 """Many keys and a large sorted set go from Redis through raftkv back to Redis.
 
-With `KEYS=1000000 pytest -s ...` it has the full size, and shows the rates and the memory.
+With `EFFORT=release pytest -s ...` it has the full size, and shows the rates and the memory.
 """
 
 from __future__ import annotations
 
-import os
 import re
 import subprocess
 import sys
@@ -16,12 +15,13 @@ import pytest
 
 from tests.integration.cli.transfer.samples import write
 from tests.support.cluster import Cluster
+from tests.support.effort import by_effort
 from tests.support.programs import running_redis
 from tests.support.wire import ask
 
 pytestmark = pytest.mark.needs_tool("redis-server-8.8")
 
-_KEYS_COUNT = int(os.environ.get("KEYS", "100000"))
+_KEYS_COUNT = by_effort(ci=10_000, release=1_000_000)
 _MEMORY_BYTES_MAX = 300_000_000
 _SECONDS_MAX = 1800
 #: Runs raftkv, and then prints its peak memory and processor time.
