@@ -109,6 +109,7 @@ def test_log_that_damage_cuts_off_is_not_shown_as_whole(tmp_path: Path, is_json:
     assert last == (json.dumps({"damaged": reason}) if is_json else f"DAMAGED: {reason}")
 
 
+@pytest.mark.slow
 def test_every_kind_of_change_is_shown_in_words_and_as_json() -> None:
     replica, shown_changes = Replica(), set[str]()
     for args in (

@@ -107,6 +107,7 @@ def test_a_shard_whose_folder_is_missing_is_not_new(archive: Archive) -> None:
         chosen(archive, shard=2)
 
 
+@pytest.mark.slow
 def test_the_shards_of_two_clusters_do_not_mix(archive: Archive) -> None:
     add(archive, "a", 10, 30, shard=1, first="a")
     add(archive, "b", 10, 30, shard=2, first="a")

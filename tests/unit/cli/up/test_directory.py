@@ -63,6 +63,7 @@ def test_the_nodes_of_all_shards_share_the_memory_unless_it_is_given(tmp_path: P
     assert f"memory = {1 << 30}" in directory.config_texts({}, {"memory": "1gb"})[6]
 
 
+@pytest.mark.slow
 def test_any_password_reaches_the_nodes(tmp_path: Path) -> None:
     """From the environment or --set, through the TOML file of the node."""
     directory = ClusterDir(tmp_path, ClusterShape(nodes=1, port=7301))

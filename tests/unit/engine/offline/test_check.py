@@ -158,6 +158,7 @@ def test_missing_table_is_found(copy: Path, pattern: str) -> None:
     assert found_in(copy)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["FORMAT", "IDENTITY", "log", "state"])
 def test_flipped_bit_is_found_wherever_it_is(whole: Path, tmp_path: Path, name: str) -> None:
     """In any file that a node reads, and without a crash.
@@ -329,6 +330,7 @@ def test_expiry_without_its_key_and_key_without_its_expiry_are_found(copy: Path)
     assert any("differs from its key's" in text for text in texts)
 
 
+@pytest.mark.slow
 def test_faults_of_a_hash_whose_fields_expire_are_found(copy: Path) -> None:
     replica = Replica()
     pairs = [b"%d" % (number // 2) for number in range(600)]
@@ -350,6 +352,7 @@ def test_faults_of_a_hash_whose_fields_expire_are_found(copy: Path) -> None:
     assert "and their order differ" in texts_with({page_key: page[:-1] + b"\x33"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("row_key", "row", "text"),
     [

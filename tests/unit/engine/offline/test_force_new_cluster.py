@@ -173,6 +173,7 @@ def test_initial_members_count_when_no_membership_was_ever_written(copy: Path) -
     assert recovery.new.newest_id == 3
 
 
+@pytest.mark.slow
 def test_crash_in_between_is_repaired_by_doing_it_again(
     whole: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
