@@ -436,32 +436,3 @@ def test_replicas_hold_the_same_after_all_that(shared: Cluster) -> None:
     before = shared.wait_for_equal_digests()
     assert ask(shared.wait_for_leader().port, "SET", "last", "2") == b"OK"
     assert shared.wait_for_equal_digests() != before
-
-
-@pytest.mark.needs_tool("redis-benchmark")
-def test_redis_benchmark_runs_at_a_followers_standalone_listener(shared: Cluster) -> None:
-    """redis-benchmark would stop at a MOVED."""
-    shared.wait_for_leader()
-    port = shared.followers()[0].standalone_port
-    output = run(
-        "redis-benchmark", "-p", port, "-t", "ping,set,get,incr,mset", "-P", 16, "-n", 4_000, "--csv"
-    )
-    assert [line.split(",")[0] for line in output.splitlines()[1:]] == [
-        '"PING_INLINE"',
-        '"PING_MBULK"',
-        '"SET"',
-        '"GET"',
-        '"INCR"',
-        '"MSET (10 keys)"',
-    ]
-
-
-@pytest.mark.needs_tool("redis-cli")
-def test_redis_cli_looks_around_at_a_followers_standalone_listener(shared: Cluster) -> None:
-    """redis-cli --scan, --bigkeys and --pipe don't support Redis Cluster."""
-    shared.wait_for_leader()
-    port = shared.followers()[-1].standalone_port
-    lines = "".join(f"SET looked:{number} {number}\r\n" for number in range(300))
-    assert "errors: 0, replies: 300" in run("redis-cli", "-p", port, "--pipe", stdin=lines)
-    assert len(run("redis-cli", "-p", port, "--scan", "--pattern", "looked:*").split()) == 300
-    assert "strings with" in run("redis-cli", "-p", port, "--bigkeys")

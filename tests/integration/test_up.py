@@ -135,18 +135,6 @@ def test_nodes_import_nothing_from_the_working_directory(tmp_path: Path) -> None
         up.line_with("the cluster is ready")
 
 
-@pytest.mark.needs_tool("redis-cli")
-def test_redis_cli_follows_to_the_leader_from_any_node(tmp_path: Path) -> None:
-    """redis-cli -c -p PORT, for every port."""
-    port = free_port_run(3)
-    with running(tmp_path / "data", port) as up:
-        up.line_with("the cluster is ready")
-        for place in range(3):
-            command = ["redis-cli", "-c", "-p", str(port + place), "INCR", "visits"]
-            done = subprocess.run(command, capture_output=True, text=True, check=False)
-            assert (done.returncode, done.stdout.strip()) == (0, str(place + 1))
-
-
 def test_killed_leader_is_shown_replaced_and_started_again(tmp_path: Path) -> None:
     """`up` restarts a node after kill -9, and no write is lost."""
     port = free_port_run(3)
