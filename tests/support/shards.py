@@ -89,7 +89,9 @@ class ShardedCluster(Cluster):
             state = _view_at(node)
             shards = [] if state is None else state.shards
             is_busy = any(each.failure or each.outgoing or each.incoming for each in shards)
-            return len(shards) == len(self.shards) and not is_busy
+            # A new shard answers LOADING until it has copied the users of shard 1.
+            is_loading = any(each.shared is None for each in shards)
+            return len(shards) == len(self.shards) and not is_busy and not is_loading
 
         self.wait_for(lambda: all(map(is_settled, self.nodes)), "all shards to report, and all moves to end")
         first, *_ = [shard.wait_until_whole() for shard in self.shards]
