@@ -350,10 +350,10 @@ def test_a_cluster_killed_while_it_forms_forms_later(tmp_path: Path) -> None:
     """The nodes are killed repeatedly at different moments during their first seconds."""
     with Cluster(tmp_path) as cluster:
         for life in range(2):
-            for node in cluster.nodes:
-                node.start()
+            lines_before = [len(node.log_text().splitlines()) for node in cluster.nodes]
+            cluster.start()
             for place, node in enumerate(cluster.nodes):
-                seen = len(node.log_text().splitlines())
+                seen = lines_before[place]
                 wait_until(
                     lambda: len(node.log_text().splitlines()) >= seen + (life + place) % 3,  # noqa: B023
                     "the node gets on",
