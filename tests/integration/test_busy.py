@@ -13,6 +13,7 @@ import pytest
 from tests.integration.busy import STALLS, connect, undisturbed
 from tests.support.certificates import Authority
 from tests.support.cluster import Cluster, NodeProcess
+from tests.support.effort import by_effort
 
 #: Moves a job after so many rounds of a loop.
 SLOW_SCRIPT = "for _ = 1, tonumber(ARGV[1]) do end return redis.call('RPUSH', KEYS[1], 'job')"
@@ -33,7 +34,7 @@ def compute(nodes: list[NodeProcess], seconds: int) -> None:
         assert [wire.receive() for wire in wires] == [seconds] * len(nodes)
 
 
-@pytest.mark.parametrize("who", ["leader", "followers", "all"])
+@pytest.mark.parametrize("who", by_effort(ci=["leader"], release=["leader", "followers", "all"]))
 def test_ten_seconds_of_computation_are_only_a_pause(cluster: Cluster, who: str) -> None:
     nodes = {"leader": [cluster.wait_for_leader()], "followers": cluster.followers(), "all": cluster.nodes}
     with undisturbed(cluster):
@@ -59,6 +60,7 @@ def test_the_replacement_of_a_dead_watchdog_speaks_for_its_node(cluster: Cluster
     assert not files.exists()
 
 
+@pytest.mark.release
 def test_long_scripts_in_a_row_starve_no_blocked_client(cluster: Cluster) -> None:
     """One follower is down, and the other one has the blocked client."""
     leader, (follower, other) = cluster.wait_for_leader(), cluster.followers()
@@ -73,7 +75,9 @@ def test_long_scripts_in_a_row_starve_no_blocked_client(cluster: Cluster) -> Non
         assert [worker.receive() for _ in range(4)] == [[b"jobs", b"job"]] * 4
 
 
-@pytest.mark.parametrize("fault", ["hang", "hang-on-thread", "SIGKILL", "SIGSTOP"])
+@pytest.mark.parametrize(
+    "fault", by_effort(ci=["hang", "SIGSTOP"], release=["hang", "hang-on-thread", "SIGKILL", "SIGSTOP"])
+)
 def test_a_leader_that_does_not_work_is_replaced_at_once(cluster: Cluster, fault: str) -> None:
     """Otherwise the write would fail: it waits for 5 s, or for minutes while the leader is busy."""
     leader, follower = cluster.wait_for_leader(), cluster.followers()[0]

@@ -94,6 +94,7 @@ def test_a_damaged_node_neither_rejects_stored_passwords_nor_obeys_strangers(clu
     assert node.ask("AUTH", "secret") == b"OK"
 
 
+@pytest.mark.release
 def test_damage_is_shown_also_to_a_user_that_the_damaged_node_does_not_know(tmp_path: Path) -> None:
     """The snapshot would take two minutes."""
     with Cluster(tmp_path, with_http=True, settings={"snapshot_rate_bytes_max": 256 << 10}) as cluster:
@@ -124,7 +125,11 @@ def test_damage_is_shown_also_to_a_user_that_the_damaged_node_does_not_know(tmp_
         assert b'raftkv_member_damaged{member="%d"} 1' % node.node_id in page
 
 
-@pytest.mark.parametrize("setting", ["", "shard = 1\n"], ids=["after-init", "with-setting"])
+@pytest.mark.parametrize(
+    "setting",
+    ["", pytest.param("shard = 1\n", marks=pytest.mark.release)],
+    ids=["after-init", "with-setting"],
+)
 def test_a_damaged_node_of_a_shard_misleads_no_cluster_client(tmp_path: Path, setting: str) -> None:
     """The snapshot would take two minutes."""
     settings = {"snapshot_rate_bytes_max": 256 << 10}

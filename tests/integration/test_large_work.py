@@ -39,6 +39,7 @@ def test_mset_and_del_of_100_000_keys(wire: Wire) -> None:
     assert wire.call("DEL", *keys) == len(keys)
 
 
+@pytest.mark.release
 def test_collections_of_200_000_members(wire: Wire) -> None:
     assert wire.call("SADD", "set", *MEMBERS) == len(MEMBERS)
     assert wire.call("SADD", "other", "-1") == 1
@@ -53,6 +54,7 @@ def test_collections_of_200_000_members(wire: Wire) -> None:
     assert wire.call("ZRANGE", "ranks", 0, -1) == [b"kept"]
 
 
+@pytest.mark.release
 def test_a_string_of_64_mb(wire: Wire) -> None:
     value = os.urandom(64 * MB)
     assert wire.call("SET", "a", value) == b"OK"

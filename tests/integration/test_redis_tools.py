@@ -9,12 +9,14 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster import Cluster
+from tests.support.effort import by_effort
 from tests.support.programs import complaint_of, run, shown_on_terminal
 
 pytestmark = pytest.mark.needs_tool("redis-cli")
 
 #: The ports that redirect no command: all standalone ports, and the leader's cluster port.
-LISTENERS = ("standalone at node 1", "standalone at node 2", "standalone at node 3", "cluster at the leader")
+LISTENERS = ["standalone at a follower", "cluster at the leader"]
+LISTENERS += by_effort(ci=[], release=["standalone at the leader"])
 
 
 @dataclass(frozen=True)
@@ -32,7 +34,8 @@ def listener(request: pytest.FixtureRequest, shared: Cluster) -> Listener:
     face, _, place = request.param.partition(" at ")
     if face == "cluster":
         return Listener(leader.port, is_standalone=False)
-    return Listener(shared.node(int(place[-1])).standalone_port, is_standalone=True)
+    node = leader if place == "the leader" else shared.followers()[0]
+    return Listener(node.standalone_port, is_standalone=True)
 
 
 # -- redis-cli ----------------------------------------------------------------------------------
@@ -173,7 +176,7 @@ def test_benchmark_sets_several_keys_where_they_share_a_slot(shared: Cluster) ->
 
 
 @pytest.mark.needs_tool("redis-benchmark")
-@pytest.mark.parametrize("pipeline", [1, 16])
+@pytest.mark.parametrize("pipeline", by_effort(ci=[16], release=[1, 16]))
 def test_benchmark_runs_its_default_list(shared: Cluster, pipeline: int) -> None:
     for port in (shared.wait_for_leader().port, shared.followers()[0].standalone_port):
         output = run("redis-benchmark", "-p", port, "-n", 96, "-c", 6, "-P", pipeline, "-q")

@@ -6,6 +6,7 @@ import json
 import signal
 from pathlib import Path
 
+import pytest
 from redis import Redis, RedisCluster
 
 from tests.support.cli import raftkv, start_raftkv
@@ -61,6 +62,7 @@ def test_a_cluster_grows_and_shrinks_although_a_command_is_interrupted(tmp_path:
         assert client.mget_nonatomic(KEYS) == [key.encode() for key in KEYS]
 
 
+@pytest.mark.release
 def test_up_adds_shards_to_a_cluster_with_data_and_leaves_removed_ones_out(tmp_path: Path) -> None:
     port = free_port_run(4)
     directory = tmp_path / "data"

@@ -32,7 +32,6 @@ def two_shards(tmp_path: Path) -> Iterator[ShardedCluster]:
         yield sharded
 
 
-@pytest.mark.release
 def test_counters_are_exact_while_slots_move_and_leaders_are_killed(two_shards: ShardedCluster) -> None:
     first, second = two_shards.shards
     client = RedisCluster(host="127.0.0.1", port=first.nodes[0].port)

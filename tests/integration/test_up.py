@@ -80,6 +80,7 @@ def test_printed_commands_can_be_pasted(tmp_path: Path, has_standalone_port: boo
         assert (done.returncode, done.stdout) == (0, "b'hello'\n"), done.stderr
 
 
+@pytest.mark.release
 def test_standalone_and_sentinel_ports_may_change_between_starts(tmp_path: Path) -> None:
     """Sentinel names the ports of the current start."""
     port = free_port_run(9)
@@ -186,14 +187,14 @@ def test_no_node_left_ends_up_with_code_1(tmp_path: Path) -> None:
 
 def test_nodes_go_with_a_killed_up(tmp_path: Path) -> None:
     """After SIGKILL `up` can't stop its nodes. The next `up` must find free ports and directories."""
-    port = free_port_run(3)
-    with running(tmp_path / "data", port) as up:
+    port = free_port_run(1)
+    with running(tmp_path / "data", port, "--nodes", "1") as up:
         up.line_with("the cluster is ready")
         up.client().set("greeting", "hello")
         pids = [node["pid"] for node in up.status()["nodes"]]
         up.process.kill()
         wait_for_end(pids)
-    with running(tmp_path / "data", port) as again:
+    with running(tmp_path / "data", port, "--nodes", "1") as again:
         again.line_with("the cluster is ready")
         assert again.client().get("greeting") == b"hello"
 

@@ -20,6 +20,7 @@ from tests.robustness.consistency.run import Run
 from tests.robustness.consistency.stage import Loopback, fork
 from tests.robustness.consistency.workload import Client
 from tests.support.cluster import Cluster, NodeProcess
+from tests.support.effort import by_effort
 from tests.support.releases import NEWER_RELEASE, NEWER_VERSION, OLDER_VERSION
 from tests.support.wire import AsyncWire, error_prefix
 
@@ -141,7 +142,7 @@ def _check(upgrade: Upgrade) -> None:
     assert result.is_good, str(result)
 
 
-@pytest.mark.parametrize("is_leader_first", [False, True])
+@pytest.mark.parametrize("is_leader_first", by_effort(ci=[True], release=[False, True]))
 def test_cluster_version_rises_with_the_last_node_that_is_upgraded(
     tmp_path: Path, is_leader_first: bool
 ) -> None:

@@ -12,6 +12,7 @@ import pytest
 from tests.robustness.chaos.clocks import JumpingClocks, cluster_lead_seconds
 from tests.support.cli import raftkv
 from tests.support.cluster import Cluster, NodeProcess
+from tests.support.effort import by_effort
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.needs_tool("gcc")
@@ -66,7 +67,7 @@ def test_a_wrong_clock_of_the_leader_is_reported_and_has_no_effect(tmp_path: Pat
         assert cluster.wait_for_leader().ask("GET", "session") == b"v"
 
 
-@pytest.mark.parametrize("node_count", [1, 3])
+@pytest.mark.parametrize("node_count", by_effort(ci=[3], release=[1, 3]))
 def test_the_time_can_be_set_back_after_all_clocks_were_ahead(tmp_path: Path, node_count: int) -> None:
     with running(tmp_path, node_count) as (cluster, clocks):
         leader = cluster.wait_for_leader()

@@ -7,10 +7,12 @@ import subprocess
 import sys
 from pathlib import Path
 
-PROGRAM = """
+from tests.support.effort import by_effort
+
+PROGRAM = f"""
 from tests.simulation.library import Simulation, run_bank
 
-for seed in range(4):
+for seed in range({by_effort(ci=1, release=4)}):
     simulation = Simulation(seed)
     print(simulation.run(lambda _: run_bank(simulation, 3 + seed % 2 * 2, 10)), simulation.history)
 """

@@ -45,7 +45,9 @@ def differences(source_port: int, port: int) -> list[str]:
     return sorted(line.removeprefix("database 0: ") for line in lines)
 
 
-@pytest.mark.parametrize("program", ["redis-server", "redis-server-8.8", "valkey-server"])
+@pytest.mark.parametrize(
+    "program", ["redis-server", "redis-server-8.8", pytest.param("valkey-server", marks=pytest.mark.release)]
+)
 def test_equal_data_has_no_difference(node: NodeProcess, tmp_path: Path, program: str) -> None:
     with running_redis(tmp_path, "--hll-sparse-max-bytes", "0", program=program) as source:
         for port in (source, node.standalone_port):
@@ -139,7 +141,11 @@ def test_other_registers_owners_and_code_are_differences(node: NodeProcess, redi
 
 @pytest.mark.parametrize(
     ("program", "is_importing"),
-    [("redis-server-8.8", True), ("valkey-server", True), ("redis-server-8.8", False)],
+    [
+        ("redis-server-8.8", True),
+        pytest.param("valkey-server", True, marks=pytest.mark.release),
+        ("redis-server-8.8", False),
+    ],
 )
 def test_what_expires_during_a_cut_over_is_no_difference(
     node: NodeProcess, tmp_path: Path, program: str, is_importing: bool

@@ -23,6 +23,7 @@ from tests.integration.cli.transfer.importing import (
 from tests.integration.cli.transfer.samples import LIBRARY, write
 from tests.support.cli import raftkv
 from tests.support.cluster import Cluster
+from tests.support.effort import by_effort
 from tests.support.programs import running_redis
 from tests.support.wire import NoAnswer, Request, Wire, ask, packed
 
@@ -149,12 +150,15 @@ def _follow_through_faults(cluster: Cluster, masters: list[int], directory: Path
     cluster.wait_for_equal_digests()
 
 
-@pytest.mark.parametrize("program", ["redis-server-8.8", "valkey-server"])
+@pytest.mark.parametrize(
+    "program", by_effort(ci=["redis-server-8.8"], release=["redis-server-8.8", "valkey-server"])
+)
 def test_a_server_is_copied_exactly_through_faults(cluster: Cluster, tmp_path: Path, program: str) -> None:
     with running_redis(tmp_path, *_OPTIONS, program=program) as source:
-        _follow_through_faults(cluster, [source], tmp_path, 2)
+        _follow_through_faults(cluster, [source], tmp_path, by_effort(ci=1, release=2))
 
 
+@pytest.mark.release
 def test_a_redis_cluster_is_copied_exactly_through_faults(cluster: Cluster, tmp_path: Path) -> None:
     with running_redis_cluster(tmp_path, *_OPTIONS) as masters:
         _follow_through_faults(cluster, masters, tmp_path, 2)
