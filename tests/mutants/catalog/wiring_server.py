@@ -89,6 +89,6 @@ MUTANTS = [
     Mutant(
         "http_input_is_buffered_without_limit",
         edited(HttpConnection._throttle, "self._transport.pause_reading()", "pass"),
-        killed_by="integration/http/test_connections.py::test_input_is_read_no_faster_than_it_is_used",
+        killed_by="unit/server/http/test_connections.py::test_input_is_read_no_faster_than_it_is_used",
     ),
 ]
