@@ -203,21 +203,7 @@ fix: $(VENV)/.installed-dev
 soak: $(VENV)/.installed-dev
 	$(BIN)/python -m tests.simulation.raft --seed $(SEED) --seeds 2000 --seconds $(SECONDS)
 	$(BIN)/python -m tests.simulation.raft --seed $(SEED) --seconds $(SECONDS) --profile churn
-	$(BIN)/python -m tests.robustness consistency --seed $(SEED) --seconds $(SECONDS)
-	SEEDS=1 $(BIN)/python -m pytest tests/robustness/consistency/test_run.py -k dropped
-	$(BIN)/python -m tests.robustness transactions --seed $(SEED) --seconds $(SECONDS)
-	$(BIN)/python -m tests.robustness consistency --seed $(SEED) --seconds $(SECONDS) --shards 3
-	$(BIN)/python -m tests.robustness transactions --seed $(SEED) --seconds $(SECONDS) --shards 3
-	$(BIN)/python -m tests.robustness power --seed $(SEED) --seconds $(SECONDS) || test $$? -eq 77  # 77: not on this machine
-	$(BIN)/python -m tests.robustness damage --seed $(SEED) --seconds $(SECONDS)
-	$(BIN)/python -m tests.robustness archive --seed $(SEED) --seconds $(SECONDS) || test $$? -eq 77
-	$(BIN)/python -m tests.robustness archive --seed $(SEED) --seconds $(SECONDS) --only faults --shards 3 || test $$? -eq 77
-	$(BIN)/python -m tests.robustness hostile --seed $(SEED) --seconds $(SECONDS)
-	$(BIN)/python -m tests.robustness mix --seed $(SEED) --seconds $(SECONDS) || test $$? -eq 77
-	for storage in rocksdb sqlite; do for network in tcp grpc; do \
-		$(BIN)/python -m tests.robustness library --seed $(SEED) --seconds $(SECONDS) --storage $$storage --network $$network || exit; \
-	done; done
-	$(BIN)/python -m tests.robustness chaos --seed $(SEED) --seconds $(SECONDS) || test $$? -eq 77
+	$(BIN)/python -m tests.robustness all --seed $(SEED) --seconds $(SECONDS)
 
 soak-mixed: $(VENV)/.installed-dev $(COMPILED)/.made
 	$(IN_COMPILED) MIXED_BUILDS=1 "$(abspath $(BIN))/python" -m tests.robustness transactions --seed $(SEED) --seconds $(SECONDS)

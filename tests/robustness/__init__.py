@@ -1,1 +1,1 @@
-"""Long runs with faults and hostile clients, and short versions of them."""
+"""Soak tests: real processes under faults and hostile clients. `__main__.py` lists and runs the workloads."""

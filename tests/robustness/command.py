@@ -1,29 +1,41 @@
-"""Runs `python -m tests.robustness` as a process."""
+"""Runs `python -m tests.robustness` from a test."""
 
 from __future__ import annotations
 
 import random
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
+from typing import Final
 
-import pytest
-
+from tests.robustness.options import EXIT_SKIPPED
 from tests.support.cluster import CHECKOUT
-from tests.support.long_run import EXIT_SKIPPED
+from tests.support.effort import by_effort
+from tests.support.prerequisites import skip_unless_ci
 
-_SECONDS_MAX = 600
+#: Only a release draws a new seed, so that no change is blamed for an old bug.
+SEED: Final = by_effort(ci=1, release=random.SystemRandom().randrange(1 << 31))
+_SECONDS_MAX: Final = 800
 
 
-def run_module(module: str, directory: Path, *options: str) -> tuple[int, str]:
-    """Run a long test with a random seed. Return its exit code and its output. Skip if it can't run here."""
-    seed = random.SystemRandom().randrange(1 << 31)
-    arguments = ["--seed", str(seed), "--directory", str(directory / "run"), *options]
-    command = [sys.executable, "-m", module, *arguments]
-    done = subprocess.run(
-        command, cwd=CHECKOUT, capture_output=True, text=True, timeout=_SECONDS_MAX, check=False
-    )
-    if done.returncode == EXIT_SKIPPED:
-        pytest.skip(done.stdout.strip())
-    print(done.stdout, done.stderr)
-    return done.returncode, done.stdout + done.stderr
+def call_runner(directory: Path, *arguments: str) -> tuple[int, str]:
+    """Return the runner's exit code and output."""
+    command = [sys.executable, "-m", "tests.robustness", *arguments, f"--directory={directory}"]
+    log_path = directory / "runner.log"
+    with log_path.open("w") as log, subprocess.Popen(command, cwd=CHECKOUT, stdout=log, stderr=log) as runner:
+        try:
+            return runner.wait(_SECONDS_MAX), log_path.read_text()
+        finally:
+            runner.terminate()  # unlike SIGKILL, this lets it stop its nodes
+            print(log_path.read_text())
+
+
+def soak(directory: Path, arguments: str, *, only: Sequence[str] = ()) -> str:
+    """Run a soak test, which must pass, and return its output. `arguments` are separated by spaces."""
+    kinds = [f"--only={kind}" for kind in only]
+    code, output = call_runner(directory, *arguments.split(), *kinds, f"--seed={SEED}")
+    if code == EXIT_SKIPPED:
+        skip_unless_ci(output.partition("skipped: ")[2].strip())
+    assert code == 0, output
+    return output

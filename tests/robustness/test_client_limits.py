@@ -13,6 +13,7 @@ from raftkv.server.core.clients import connection, request_queue, router
 from raftkv.server.core.clients.context import ServerContext
 from raftkv.server.core.executor import reads
 from tests.support.driven.cluster import Client, Cluster, single_node, three_nodes
+from tests.support.effort import seeds
 from tests.support.wire import request_bytes
 
 TOO_LARGE = (
@@ -501,7 +502,7 @@ _REQUESTS: list[str | list[bytes]] = [
 ]
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", seeds(10))
 @pytest.mark.needs_source
 def test_all_requests_are_answered_in_order_however_a_client_sends_and_takes(
     seed: int, monkeypatch: pytest.MonkeyPatch

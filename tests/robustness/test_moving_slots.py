@@ -9,9 +9,10 @@ import pytest
 from raftkv.server.core.keyspace.slots import slot_of
 from raftkv.server.sharding.state import pieces
 from tests.support.driven.shards import Shards, texts
+from tests.support.effort import seeds
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3))
 def test_counters_are_exact_while_slots_move_and_leaders_are_cut_off(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import random
 import shutil
 import time
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 
 from raftkv.server.core.keyspace.layout import OWNED_SLOTS_ROW
@@ -20,8 +22,8 @@ from tests.robustness.archive.stage import (
     terminate,
     time_text,
 )
+from tests.robustness.options import MissingPrerequisite, Options, say
 from tests.support.file_damage import KINDS, damage_file
-from tests.support.long_run import say
 
 _FAULTS = ("kill leader", "kill all nodes", "kill copier", "second copier", "kill S3", "pause S3")
 _SNAPSHOTS = "--snapshot-every=4s"
@@ -32,7 +34,7 @@ def faults(stage: Stage) -> None:
     """Nodes, the copier and the S3 server are killed. Every moment must be restorable."""
     copier = stage.start_copier(_SNAPSHOTS)
     firsts = stage.wait_until_archived(copier)
-    deadline = time.monotonic() + stage.plan.seconds
+    deadline = time.monotonic() + stage.options.seconds
     with stage.clients.running():
         stage.wait_for_writes()
         while True:
@@ -50,7 +52,7 @@ def faults(stage: Stage) -> None:
     oracles = stage.stop()
     stage.counts["entries"] = sum(lasts) - sum(firsts)
     if len(oracles) == 1:
-        for _ in range(stage.plan.moments_count):
+        for _ in range(stage.options.moments):
             at, index = stage.draw(oracles[0], firsts[0], lasts[0])
             stage.must_restore(at, oracles[0], index)
     else:
@@ -114,7 +116,7 @@ def _cut_times(stage: Stage, oracles: Sequence[Oracle], firsts: list[int], lasts
         stage.source.randrange(first_ms, end_ms)
         if number % 2
         else stage.source.choice(steps) - stage.source.randrange(2)
-        for number in range(stage.plan.moments_count)
+        for number in range(stage.options.moments)
     ]
 
 
@@ -187,7 +189,7 @@ def reverted(stage: Stage) -> None:
 
         stage.must_restore("latest", kept, last)
         repeated = range(kept_first, shared + 1)
-        for _ in range(stage.plan.moments_count // 4):
+        for _ in range(stage.options.moments // 4):
             for oracle, oldest, newest in ((lost, first, lost_last), (kept, kept_first, last)):
                 at, index = stage.draw(oracle, oldest, newest)
                 if at.isdecimal() and index in repeated:
@@ -215,7 +217,7 @@ def gap(stage: Stage) -> None:
     for at in (str(middle), time_text(oracle.entries[middle].time_ms)):
         refusal = stage.restore(at, None)
         assert "gap" in refusal, refusal
-    for _ in range(stage.plan.moments_count):
+    for _ in range(stage.options.moments):
         at, index = stage.draw(oracle, first, last)
         refusal = stage.restore(at, (oracle, index))
         assert not refusal or before <= index < after, f"lost moment {at}: {refusal}"
@@ -229,7 +231,7 @@ def damage(stage: Stage) -> None:
         last = stage.catch_up(*options)
     (oracle,) = stage.stop()
     objects = sorted(path for path in Path(stage.url).rglob("*") if path.is_file())
-    for _ in range(stage.plan.moments_count):
+    for _ in range(stage.options.moments):
         path = stage.source.choice(objects)
         content = path.read_bytes()
         kind = stage.source.choice([*KINDS, "replace"])
@@ -251,7 +253,7 @@ def pruning(stage: Stage) -> None:
     first = stage.catch_up()
     (oldest,) = Path(stage.url).glob("**/snapshots/*")
     steady = stage.start_copier(*options)
-    deadline = time.monotonic() + stage.plan.seconds
+    deadline = time.monotonic() + stage.options.seconds
     with stage.clients.running():
         while time.monotonic() < deadline:
             other = stage.start_copier(*options)
@@ -265,7 +267,7 @@ def pruning(stage: Stage) -> None:
     refusal = stage.restore(str(first), None)
     assert "pruned" in refusal, refusal
     kept = oracle.index_at(oracle.entries[max(oracle.entries)].time_ms - _KEEP_SECONDS * 1000)
-    for _ in range(stage.plan.moments_count):
+    for _ in range(stage.options.moments):
         at, index = stage.draw(oracle, stage.source.choice((first, min(kept, last))), last)
         refusal = stage.restore(at, (oracle, index))
         assert not refusal or index < kept, f"lost moment {at}: {refusal}"
@@ -275,3 +277,17 @@ def pruning(stage: Stage) -> None:
 SCENARIOS: dict[str, Callable[[Stage], None]] = {
     each.__name__: each for each in (faults, reverted, gap, damage, pruning)
 }
+
+
+def run(options: Options, directory: Path) -> bool:
+    """Run each scenario on a new cluster. Only `faults` uses shards. Raises AssertionError if one fails."""
+    names = options.selected(SCENARIOS)
+    if "faults" in names and not shutil.which("weed"):
+        raise MissingPrerequisite("needs the program weed (SeaweedFS)")
+    for name in names:
+        source = random.Random(f"{options.seed} {name}")
+        with ExitStack() as stack:
+            stage = Stage(stack, directory / name, options, source, is_full=name == "faults")
+            SCENARIOS[name](stage)
+        say(f"{name}: {dict(stage.counts)}")
+    return True

@@ -6,8 +6,6 @@ import os
 import random
 import shutil
 import signal
-import subprocess
-import sys
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import ExitStack
@@ -20,6 +18,7 @@ from pyrage import x25519
 
 from tests.robustness.archive.clients import Clients
 from tests.robustness.archive.oracle import Oracle
+from tests.robustness.options import Options
 from tests.support.cluster import CHECKOUT, Cluster, NodeProcess
 from tests.support.forks import ForkedProcess
 from tests.support.s3 import S3Server
@@ -32,21 +31,10 @@ _NODE = "tests.robustness.archive.journaling_node"
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
-    """The options of a run."""
-
-    seconds: float
-    moments_count: int
-    shards_count: int
-    #: The name of a rule in `broken_tool`, or "".
-    broken: str
-
-
-@dataclass(frozen=True, slots=True)
 class Tool:
     """A process of the command line."""
 
-    process: subprocess.Popen[bytes] | ForkedProcess
+    process: ForkedProcess
     log_path: Path
 
     def failure(self) -> str:
@@ -102,7 +90,7 @@ class Stage:
     """All its processes end with `stack`."""
 
     def __init__(
-        self, stack: ExitStack, directory: Path, plan: Plan, source: random.Random, *, is_full: bool
+        self, stack: ExitStack, directory: Path, options: Options, source: random.Random, *, is_full: bool
     ) -> None:
         """Start the cluster.
 
@@ -111,13 +99,13 @@ class Stage:
         """
         self._stack = stack
         self.directory = directory
-        self.plan = plan
+        self.options = options
         self.source = source
         #: What has happened, for the report.
         self.counts = Counter[str]()
         self._numbers = count(1)
         self._environment = {**os.environ, "PYTHONPATH": str(CHECKOUT), "TMPDIR": str(directory)}
-        shards_count = plan.shards_count if is_full else 1
+        shards_count = options.shards if is_full else 1
         self.cluster = stack.enter_context(
             _cluster(directory / "cluster", shards_count, 3 if is_full else 1, _NODE)
         )
@@ -143,13 +131,7 @@ class Stage:
     def start_tool(self, *words: str) -> Tool:
         """Start `raftkv` with these arguments."""
         log_path = self.directory / f"{next(self._numbers):03}-{words[0]}.log"
-        with log_path.open("ab") as log:
-            if self.plan.broken:
-                command = [sys.executable, "-m", "tests.robustness.archive.broken_tool", self.plan.broken]
-                process = subprocess.Popen([*command, *words], env=self._environment, stdout=log, stderr=log)
-                tool = Tool(process, log_path)
-            else:
-                tool = Tool(ForkedProcess(words, self._environment, log_path), log_path)
+        tool = Tool(ForkedProcess(words, self._environment, log_path), log_path)
         self._stack.callback(tool.kill)
         return tool
 

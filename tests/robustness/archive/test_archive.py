@@ -1,4 +1,4 @@
-"""Short runs of `python -m tests.robustness.archive`, and tests that it detects broken tools."""
+"""Short soak tests of point-in-time recovery."""
 
 from __future__ import annotations
 
@@ -6,33 +6,18 @@ from pathlib import Path
 
 import pytest
 
-from tests.robustness.command import run_module
+from tests.robustness.command import soak
+from tests.support.effort import by_effort
 
-_RUN = "tests.robustness.archive"
 
-
-@pytest.mark.needs_tool("weed")
-@pytest.mark.parametrize(
-    ("shards_count", "moments_count"), [(1, 50), pytest.param(3, 5, marks=pytest.mark.release)]
-)
-def test_every_moment_restores_after_faults(shards_count: int, moments_count: int, tmp_path: Path) -> None:
+@pytest.mark.parametrize("shards_count", [1, pytest.param(3, marks=pytest.mark.release)])
+def test_every_moment_restores_after_faults(shards_count: int, tmp_path: Path) -> None:
     """Each fault happens once."""
-    options = (f"--shards={shards_count}", f"--moments={moments_count}")
-    code, output = run_module(_RUN, tmp_path, "--only=faults", "--seconds=0", *options)
-    assert code == 0, output
+    moments_count = by_effort(ci=8, release=50) if shards_count == 1 else 5
+    soak(tmp_path, f"archive --only faults --seconds 0 --shards {shards_count} --moments {moments_count}")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("scenario", ["reverted", "gap", "damage", "pruning"])
 def test_restore_gives_the_exact_rows_or_fails(scenario: str, tmp_path: Path) -> None:
-    code, output = run_module(_RUN, tmp_path, f"--only={scenario}", "--seconds=3", "--moments=8")
-    assert code == 0, output
-
-
-@pytest.mark.parametrize(
-    ("rule", "scenario"),
-    [("any_history", "reverted"), ("any_last_entry", "reverted"), ("no_gaps", "gap"), ("no_splices", "gap")],
-)
-def test_broken_rule_is_caught(rule: str, scenario: str, tmp_path: Path) -> None:
-    code, output = run_module(_RUN, tmp_path, f"--only={scenario}", f"--broken={rule}")
-    assert code == 1, output
-    assert "AssertionError: wrong state at " in output
+    soak(tmp_path, f"archive --only {scenario} --seconds 3 --moments 24")

@@ -1,14 +1,10 @@
 """Fills the small disks of three nodes with default settings. No node may exit, and all must recover.
 
-  python -m tests.robustness.chaos.full_disks                                                every case once
-  python -m tests.robustness.chaos.full_disks --only del --only flushall --mb 2048 --runs 5
-
-Each disk is a tmpfs, so a run needs up to three times `--mb` of memory.
+Each disk is a tmpfs, so a run needs up to three times `--disk-mb` of memory.
 """
 
 from __future__ import annotations
 
-import argparse
 import os
 import shutil
 import subprocess
@@ -22,7 +18,7 @@ from pathlib import Path
 
 from tests.robustness.chaos.ballast import VALUE_BYTES, Ballast, ask_standalone, key_of, wait_for_writes
 from tests.robustness.chaos.disks import SmallDisk
-from tests.support import long_run
+from tests.robustness.options import Options, say
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.wire import NoAnswer, error_prefix
 
@@ -34,8 +30,8 @@ _READ_PAUSE_SECONDS = 0.2
 class Bench:
     """A running cluster on small disks."""
 
-    def __init__(self, stack: ExitStack, directory: Path, *, disk_mb: int, module: str) -> None:
-        self.cluster = Cluster(directory, module=module)
+    def __init__(self, stack: ExitStack, directory: Path, *, disk_mb: int) -> None:
+        self.cluster = Cluster(directory)
         self.disk_mb = disk_mb
         self.disks = {node: SmallDisk(node.data_dir, size_bytes=disk_mb * _MB) for node in self.cluster.nodes}
         for disk in self.disks.values():
@@ -377,24 +373,11 @@ CASES: dict[str, Callable[[Bench], str]] = {
 }
 
 
-def main() -> int:
-    """Parse the command line and run. Return 1 if something is wrong."""
-    parser = long_run.parser_of("tests.robustness.chaos.full_disks", __doc__, list(CASES))
-    parser.add_argument("--mb", type=int, default=512, help="size of each disk (default 512)")
-    parser.add_argument("--runs", type=int, default=1, help="runs of each case")
-    parser.add_argument("--module", default="raftkv", help="program of each node")
-    return long_run.main(parser, _work, is_isolated=True)
-
-
-def _work(options: argparse.Namespace, directory: Path) -> bool:
-    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-    for name in options.only or CASES:
-        for run in range(1, options.runs + 1):
+def run(options: Options, directory: Path) -> bool:
+    """Run each case on a new cluster. Raises AssertionError if one fails."""
+    for name in options.selected(CASES):
+        for number in range(1, (options.rounds or 1) + 1):
             with ExitStack() as stack:
-                bench = Bench(stack, directory / f"{name}-{run}", disk_mb=options.mb, module=options.module)
-                long_run.say(f"{name}, {options.mb} MB, run {run}: {CASES[name](bench)}")
+                bench = Bench(stack, directory / f"{name}-{number}", disk_mb=options.disk_mb)
+                say(f"{name}, {options.disk_mb} MB, run {number}: {CASES[name](bench)}")
     return True
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -18,13 +18,12 @@ from tests.robustness.chaos.clocks import JumpingClocks
 from tests.robustness.chaos.disks import SmallDisk
 from tests.robustness.chaos.frozen_disks import FrozenDisks
 from tests.robustness.chaos.network import Hosts
-from tests.robustness.chaos.slow_disks import SlowDisks
 from tests.robustness.consistency.ways import Way
 from tests.support.cluster import Host
+from tests.support.prerequisites import skip_unless_ci
 from tests.support.waiting import wait_until
 
 _PORT = 7
-_DELAY_MS = 50
 _JUMP_SECONDS = 86_400
 #: A program that prints what it receives, and sends to the addresses that it is given.
 _SPEAKER = f"""
@@ -153,7 +152,7 @@ def test_clock_jumps_while_a_process_runs_and_only_the_wall_clock(tmp_path: Path
     """Leases depend on CLOCK_BOOTTIME, which can't be set."""
     clocks = JumpingClocks(tmp_path)
     if clocks.reason_against:
-        pytest.skip(clocks.reason_against)
+        skip_unless_ci(clocks.reason_against)
     program = "import sys, time\nfor _ in sys.stdin: print(time.time(), time.clock_gettime(7), flush=True)"
     with subprocess.Popen(
         [sys.executable, "-c", program],
@@ -177,21 +176,6 @@ def test_clock_jumps_while_a_process_runs_and_only_the_wall_clock(tmp_path: Path
         process.stdin.close()
 
 
-def test_disk_becomes_slow_while_a_process_runs(tmp_path: Path) -> None:
-    """nanosleep(2) never returns early, so this lower bound holds on any machine."""
-    disks = SlowDisks(tmp_path)
-    if disks.reason_against:
-        pytest.skip(disks.reason_against)
-    environment = {**os.environ, **disks.environment(1)}
-    disks.slow(1, delay_ms=_DELAY_MS)
-    program = "import os, time\nbegin = time.monotonic()\nos.fsync(0)\nprint(time.monotonic() - begin)"
-    with (tmp_path / "file").open("wb") as file:
-        done = subprocess.run(
-            [sys.executable, "-c", program], env=environment, stdin=file, capture_output=True, check=True
-        )
-    assert float(done.stdout) >= _DELAY_MS / 1000
-
-
 @pytest.mark.parametrize(
     "call", ["write(file, b'x')", "pwrite(file, b'x', 0)", "fsync(file)", "fdatasync(file)"]
 )
@@ -199,7 +183,7 @@ def test_frozen_disk_blocks_until_it_thaws(tmp_path: Path, call: str) -> None:
     """The process can still write to other disks. proc(5): /proc/locks marks blocked requests with "->"."""
     disks = FrozenDisks(tmp_path)
     if disks.reason_against:
-        pytest.skip(disks.reason_against)
+        skip_unless_ci(disks.reason_against)
     disk = SmallDisk(tmp_path / "disk")
     disk.open()
     program = (

@@ -257,8 +257,6 @@ class Tally(State):
 def test_library_client_gets_past_hanging_and_slow_lookups(
     tmp_path: Path, names: NameServer, network: str
 ) -> None:
-    if network == "grpc":
-        pytest.importorskip("grpc")
     (port,) = free_ports(1)
     address = f"{LOOPBACK}:{port}"
     names.addresses |= {"hanging.test": [LOOPBACK], "replica.test": [LOOPBACK]}

@@ -15,9 +15,9 @@ from tests.robustness.chaos.network import Hosts
 from tests.robustness.chaos.slow_disks import SlowDisks
 from tests.robustness.consistency.recorder import Recorder
 from tests.robustness.consistency.stage import ELECTION_TIMEOUT_SECONDS, SETTINGS, Stage
+from tests.robustness.options import MissingPrerequisite, say
 from tests.robustness.power.stage import LoopDisk
 from tests.support.cluster import Cluster, Host, NodeProcess
-from tests.support.long_run import say
 
 #: Maximum size of a node's data that is copied from its disk, which is removed after the run.
 _KEPT_BYTES_MAX = 64 << 20
@@ -27,18 +27,11 @@ class HostsStage(Stage):
     """Runs nodes on hosts. Must be used in separate namespaces (`isolation`)."""
 
     def __init__(
-        self,
-        directory: Path,
-        *,
-        node_count: int,
-        module: str,
-        only: Collection[str],
-        is_minority_only: bool,
+        self, directory: Path, *, node_count: int, only: Collection[str], is_minority_only: bool
     ) -> None:
         """`only` and `is_minority_only` are documented at `Nemeses`."""
         self._directory = directory
         self._node_count = node_count
-        self._module = module
         self._only = only
         self._is_minority_only = is_minority_only
         self._disks: dict[int, SmallDisk | LoopDisk] = {}
@@ -53,6 +46,8 @@ class HostsStage(Stage):
         cluster = self._new_cluster(places)
         absent = missing(clocks=clocks, slow_disks=slow_disks, frozen_disks=frozen_disks, hosts=hosts)
         for kind, reason in absent.items():
+            if kind in self._only:
+                raise MissingPrerequisite(f"{kind}: {reason}")
             say(f"left out: {kind}: {reason}")
         self._arsenal = Arsenal(hosts, self._disks, clocks, slow_disks, frozen_disks, names, absent)
         for node in cluster.nodes:
@@ -70,9 +65,7 @@ class HostsStage(Stage):
         return cluster
 
     def _new_cluster(self, hosts: list[Host]) -> Cluster:
-        return Cluster(
-            self._directory, node_count=len(hosts), settings=SETTINGS, module=self._module, hosts=hosts
-        )
+        return Cluster(self._directory, node_count=len(hosts), settings=SETTINGS, hosts=hosts)
 
     def _new_disk(self, node: NodeProcess) -> SmallDisk | LoopDisk:
         disk = SmallDisk(node.data_dir)

@@ -9,6 +9,7 @@ import pytest
 
 from raftkv.engine.storage.errors import LogCorrupted
 from tests.robustness.chaos import logs
+from tests.support.effort import seeds
 from tests.unit.engine.storage.log.killed_logs import (
     ENTRY_COUNT,
     copy,
@@ -18,7 +19,7 @@ from tests.unit.engine.storage.log.killed_logs import (
 )
 
 __all__ = ["copy", "killed_log"]
-_SEEDS = range(5)
+_SEEDS = seeds(5)
 
 
 @pytest.mark.parametrize("seed", _SEEDS)

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.robustness.chaos.slow_disks import SlowDisks
+from tests.support.prerequisites import skip_unless_ci
 
 _DELAY_MS = 50
 #: Calls fsync and fdatasync, and prints the shorter duration in nanoseconds.
@@ -25,7 +26,7 @@ def test_both_syncs_take_at_least_the_delay(tmp_path: Path) -> None:
     """nanosleep(2) never returns early, so this lower bound holds on any machine."""
     disks = SlowDisks(tmp_path)
     if disks.reason_against:
-        pytest.skip(disks.reason_against)
+        skip_unless_ci(disks.reason_against)
     environment = {**os.environ, **disks.environment(1)}
     disks.slow(1, delay_ms=_DELAY_MS)
     with (tmp_path / "file").open("wb") as file:

@@ -1,26 +1,20 @@
 """Moves slots to a shard with a full disk, a wrong clock or another secret, and again after its repair.
 
-  python -m tests.robustness.chaos.unfit_shards                  every case once
-  python -m tests.robustness.chaos.unfit_shards --only clock
-
 The first move must fail with the reason, and leave all keys at the source. The second must succeed.
 """
 
 from __future__ import annotations
 
-import argparse
 import json
 import shutil
 import signal
-import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from pathlib import Path
 
 from tests.robustness.chaos.clocks import JumpingClocks, cluster_lead_seconds
 from tests.robustness.chaos.disks import SmallDisk
-from tests.support import long_run
+from tests.robustness.options import MissingPrerequisite, Options, say
 from tests.support.cli import raftkv
 from tests.support.cluster import NodeProcess
 from tests.support.shards import ShardedCluster
@@ -111,28 +105,19 @@ CASES: dict[str, Callable[[Bench], AbstractContextManager[str]]] = {
 }
 
 
-def main() -> int:
-    """Parse the command line and run. Return 1 if something is wrong."""
-    parser = long_run.parser_of("tests.robustness.chaos.unfit_shards", __doc__, list(CASES))
-    return long_run.main(
-        parser, _work, is_isolated=True, obstacle=lambda: "" if shutil.which("gcc") else "needs gcc"
-    )
-
-
-def _work(options: argparse.Namespace, directory: Path) -> bool:
-    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+def run(options: Options, directory: Path) -> bool:
+    """Run the cases on one cluster. Raises AssertionError if one fails."""
+    names = options.selected(CASES)
+    if not shutil.which("gcc"):
+        raise MissingPrerequisite("needs the program gcc")
     with ExitStack() as stack:
         bench = Bench(stack, directory)
-        for name in options.only or CASES:
+        for name in names:
             with CASES[name](bench) as reason:
                 error = bench.refused_move()
-                long_run.say(f"{name}: {error}")
+                say(f"{name}: {error}")
                 assert reason in error
                 bench.assert_keys_at(bench.source, bench.target)
         bench.cluster.run("move", _SLOTS, "--to", "2")
         bench.assert_keys_at(bench.target, bench.source)
     return True
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,7 +1,6 @@
 """A cache in front of redis-py, built on CLIENT TRACKING. Its hits are checked like all other reads.
 
-docs/use/guarantees.md explains why a hit needs a barrier. Run as a program, this is a node that drops all
-invalidations, which a run must detect.
+docs/use/guarantees.md explains why a hit needs a barrier.
 """
 
 from __future__ import annotations
@@ -81,11 +80,3 @@ class CachingClient(Client):
             yield CachedWire(connection, self._recorder)
         finally:
             await connection.disconnect(nowait=True)
-
-
-if __name__ == "__main__":
-    from raftkv.cli.main import main
-    from raftkv.server.core.clients import context
-
-    context.send_invalidation = lambda *_: None
-    main()

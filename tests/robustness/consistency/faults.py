@@ -106,7 +106,7 @@ class Faults:
     async def run(self, stop: asyncio.Event) -> None:
         """Run until `stop` is set. All faults are repaired afterwards, but nodes may still be starting."""
         left: list[str] = []
-        assert self.kinds, f"no kind of fault is called {self._only}"
+        assert self.kinds, f"these hosts have no fault {self._only}, only: {', '.join(self._kinds)}"
         computations = [kind for kind in self.kinds if kind.startswith("compute")]
         if computations:
             measure = partial(self._cluster.wait_for, self._script_speed, "a node runs short scripts")

@@ -13,7 +13,6 @@ import os
 import random
 import re
 import time
-from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -26,6 +25,7 @@ from tests.robustness.consistency.history import History, by_key
 from tests.robustness.consistency.last_look import LastLook
 from tests.robustness.consistency.recorder import Recorder
 from tests.robustness.consistency.stage import Stage, fork
+from tests.robustness.options import Options, say
 from tests.support.cluster import Cluster
 
 #: Seconds after which clients use new keys, and the old ones are checked.
@@ -108,18 +108,12 @@ class Result:
 class Run:
     """Runs a stage with a seed for some time."""
 
-    def __init__(
-        self, stage: Stage, *, seed: int, seconds: float, say: Callable[[str], None] = print
-    ) -> None:
-        """The run ends after `seconds` and after every kind of fault, or when something is wrong.
-
-        `say` gets a line of progress from time to time.
-        """
+    def __init__(self, stage: Stage, *, seed: int, seconds: float) -> None:
+        """The run ends after `seconds` and after every kind of fault, or when something is wrong."""
         self._stage = stage
         self._seed = seed
         self._source = random.Random(seed)
         self._seconds = seconds
-        self._say = say
         self._recorder = Recorder(stage.tags)
         self._findings: list[Finding] = []
         self._backlog = asyncio.Queue[History]()
@@ -195,10 +189,12 @@ class Run:
                 )
             for node in cluster.nodes:
                 if node.has_died():
-                    self._recorder.complaints.append(f"node {node.node_id} ended by itself")
+                    self._recorder.complaints.append(
+                        f"node {node.node_id} ended by itself\n{node.log_tail()}"
+                    )
             if now - said >= _PROGRESS_SECONDS:
                 said = now
-                self._say(f"{now - begin:.0f} s: {figures}")
+                say(f"{now - begin:.0f} s: {figures}")
         self._stop.set()
 
     def _turn(self) -> None:
@@ -210,7 +206,7 @@ class Run:
         """Pause the clients if the checker is too far behind, because memory is limited."""
         if self._backlog.qsize() < _BACKLOG_MAX:
             return
-        self._say(f"clients wait for the checker: {self._backlog.qsize()} turns are not checked yet")
+        say(f"clients wait for the checker: {self._backlog.qsize()} turns are not checked yet")
         self._recorder.may_send.clear()
         while self._backlog.qsize() > _BACKLOG_MAX // 2 and not self._is_found:
             await asyncio.sleep(_STALL_LOOK_SECONDS)
@@ -237,7 +233,7 @@ class Run:
             return
         finding = Finding(history, undecided=verdict.undecided)
         for text in verdict.undecided:
-            self._say(f"NOT DECIDED: {text}")
+            say(f"NOT DECIDED: {text}")
         groups = by_key(history.operations)
         for key in verdict.violated_keys:  # again, with the operations of this process
             finding.violations += await asyncio.to_thread(check, groups[key])
@@ -301,3 +297,12 @@ def judged(history: History) -> Verdict:
             undecided.append(str(given_up))
             undecided_count += len(group)
     return Verdict(violated, undecided, undecided_count)
+
+
+def run_stage(stage: Stage, options: Options, directory: Path) -> bool:
+    """Run, and print the result. If there are findings, write them into the directory and return False."""
+    result = asyncio.run(Run(stage, seed=options.seed, seconds=options.seconds).run())
+    say(str(result))
+    if not result.is_good:
+        say("\n".join(f"written: {path}" for path in result.write(directory / "found")))
+    return result.is_good

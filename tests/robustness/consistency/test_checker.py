@@ -15,6 +15,7 @@ from tests.robustness.consistency.brute_force import is_linearizable
 from tests.robustness.consistency.checker import TooHard, Violation, check
 from tests.robustness.consistency.history import Failure, Fault, History, Operation, Reply
 from tests.robustness.consistency.problem import weakened
+from tests.support.effort import examples
 
 UNKNOWN = -1
 
@@ -258,7 +259,7 @@ def test_what_an_atomic_register_answered_is_accepted(seed: int) -> None:
     assert check(model.run(60)) == []
 
 
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 @given(seed=st.integers(0, 1 << 62))
 def test_verdict_is_that_of_the_definition(seed: int) -> None:
     """A few operations, with one changed or removed reply: both checkers must agree."""
@@ -267,7 +268,7 @@ def test_verdict_is_that_of_the_definition(seed: int) -> None:
     assert (check(operations) == []) == is_linearizable(operations)
 
 
-@settings(max_examples=100)
+@settings(max_examples=examples(100))
 @given(seed=st.integers(0, 1 << 62))
 def test_core_of_a_violation_is_a_contradiction_by_the_definition(seed: int) -> None:
     """All other replies can be removed, but none of the core."""

@@ -12,6 +12,7 @@ import pytest
 from tests.robustness.consistency.atomic_model import drawn_command
 from tests.robustness.consistency.history import Failure, Reply
 from tests.robustness.consistency.register import State, is_idle, step_of
+from tests.support.effort import seeds
 from tests.support.programs import running_redis
 from tests.support.wire import Wire
 
@@ -32,7 +33,7 @@ def redis(tmp_path: Path) -> Iterator[Wire]:
 
 
 @pytest.mark.needs_tool("redis-server")
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3))
 def test_register_answers_as_redis_does(seed: int, redis: Wire) -> None:
     """redis SET, GET, INCR, DEL and APPEND, also with values that are almost integers."""
     source = random.Random(seed)

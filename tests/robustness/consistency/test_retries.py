@@ -11,12 +11,14 @@ from functools import partial
 from pathlib import Path
 from uuid import uuid4
 
+import pytest
 from redis import Redis, Sentinel
 from redis.backoff import ConstantBackoff
 from redis.cluster import RedisCluster
 from redis.exceptions import RedisClusterException, ResponseError
 from redis.retry import Retry
 
+from tests.robustness.command import SEED
 from tests.robustness.consistency.commands import drawn_counter
 from tests.robustness.consistency.faces import STANDALONE
 from tests.robustness.consistency.recorder import Recorder
@@ -94,10 +96,11 @@ class _RetryStage(Loopback):
         await super().close()
 
 
+@pytest.mark.release
 def test_counters_end_at_the_number_of_calls(tmp_path: Path) -> None:
     """The plain counter shows that the faults have made clients repeat writes that had taken effect."""
     stage = _RetryStage(tmp_path)
-    result = asyncio.run(Run(stage, seed=random.SystemRandom().randrange(1 << 31), seconds=25).run())
+    result = asyncio.run(Run(stage, seed=SEED, seconds=25).run())
     assert result.is_good, result
     assert stage.excess["once"] == 0
     assert stage.excess["plain"] > 0

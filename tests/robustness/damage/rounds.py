@@ -13,6 +13,7 @@ There is no operator. The round only acts as systemd would, if a failed write st
 
 from __future__ import annotations
 
+import itertools
 import random
 import re
 import shutil
@@ -23,14 +24,15 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 
 from raftkv.engine.offline.check import check_fully
 from raftkv.engine.offline.findings import Finding
 from raftkv.server.check.rows import check_rows
 from tests.robustness.damage.clients import Clients
+from tests.robustness.options import Options, say
 from tests.support.cluster import CHECKOUT, Cluster, NodeProcess
-from tests.support.file_damage import damage_file
-from tests.support.long_run import say
+from tests.support.file_damage import KINDS, damage_file
 from tests.support.waiting import SECONDS_MAX, wait_until
 
 SCENARIOS = ("running", "stopped", "majority")
@@ -299,3 +301,29 @@ def _output_of(node: NodeProcess, offset: int) -> str:
 def _findings_in(node: NodeProcess) -> list[Finding]:
     """Return what `raftkv check` finds in the directory of a stopped node."""
     return check_fully(node.data_dir, lambda *_: None, check_rows).findings
+
+
+def run(options: Options, directory: Path) -> bool:
+    """Play rounds on one cluster. Raises AssertionError if a promise is broken."""
+    scenarios = options.selected(SCENARIOS)
+    outcomes = Counter[str]()
+    backups = Counter[str]()
+    with Cluster(directory, settings=SETTINGS) as cluster:
+        spare = Cluster(directory / "restored", node_count=1)
+        clients = Clients(cluster.nodes)
+        clients.fill(cluster.start_and_wait())
+        deadline = time.monotonic() + options.seconds
+        for number in itertools.count(1):
+            source = random.Random(f"{options.seed} {number}")
+            pattern = source.choice(options.files or FILES)
+            kind = options.damage or source.choice(KINDS)
+            this_round = Round(number, cluster, spare, clients, source, pattern=pattern, kind=kind)
+            outcome = this_round.run(scenarios[number % len(scenarios)])
+            say(f"  {outcome}")
+            outcomes[outcome] += 1
+            backups += this_round.backups
+            is_last = number >= options.rounds if options.rounds else time.monotonic() >= deadline
+            if is_last:
+                break
+    say(f"rounds: {dict(outcomes)}; backups: {dict(backups)}; {clients.checked_count} replies checked")
+    return True

@@ -1,1 +1,1 @@
-"""One long run with the faults of the other runs, TLS and a backup, which also looks for leaks."""
+"""A soak test with the faults of the other runs, TLS and a backup, which also looks for leaks."""

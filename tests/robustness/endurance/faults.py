@@ -21,10 +21,10 @@ from tests.robustness.chaos import logs
 from tests.robustness.chaos.ballast import ask_standalone
 from tests.robustness.chaos.nemeses import Nemeses
 from tests.robustness.endurance.backup import Backup
+from tests.robustness.options import say
 from tests.robustness.power.stage import PowerFaults
 from tests.support.cluster import NodeProcess
 from tests.support.file_damage import damage_file
-from tests.support.long_run import say
 from tests.support.wire import NoAnswer
 
 #: The beginnings of the kinds that end no process.

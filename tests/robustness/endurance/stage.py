@@ -1,4 +1,7 @@
-"""Connects the hosts of `chaos`, the disks of `power`, and the clients of the checkers, all with TLS."""
+"""Connects the hosts of `chaos`, the disks of `power`, and the clients of the checkers, all with TLS.
+
+No process ends in the second half of a run, so that leaks show. The measurements are written to usage.csv.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +20,14 @@ from raftkv.engine.config.settings import EngineConfig
 from tests.robustness.chaos.stage import HostsStage
 from tests.robustness.consistency.faces import CLUSTER, READONLY, STANDALONE
 from tests.robustness.consistency.recorder import Recorder
+from tests.robustness.consistency.run import run_stage
 from tests.robustness.consistency.stage import fork
 from tests.robustness.consistency.workload import Client
 from tests.robustness.endurance.backup import Backup
 from tests.robustness.endurance.faults import EnduranceFaults
 from tests.robustness.endurance.usage import DISK, MEMORY, SAMPLE_SECONDS, Usage, usage_of
-from tests.robustness.power.stage import LoopDisk
+from tests.robustness.options import Options
+from tests.robustness.power.stage import LoopDisk, require_power_loss
 from tests.robustness.transactions.clients import Auditor, ListClient, Rounds
 from tests.support.certificates import Authority
 from tests.support.cluster import Cluster, Host, NodeProcess
@@ -54,7 +59,7 @@ class EnduranceStage(HostsStage):
     """Must be used in separate namespaces, as root."""
 
     def __init__(self, directory: Path, *, seconds: float, only: Collection[str]) -> None:
-        super().__init__(directory, node_count=5, module="raftkv", only=only, is_minority_only=False)
+        super().__init__(directory, node_count=5, only=only, is_minority_only=False)
         self._seconds = seconds
         self._authority = Authority(directory / "certificates")
         self._usage = Usage(directory / "usage.csv")
@@ -160,3 +165,10 @@ class EnduranceStage(HostsStage):
         with suppress(OSError, HTTPException), closing(http):
             http.request("GET", "/metrics")
             self._scrapes_count += b"raftkv_" in http.getresponse().read()
+
+
+def run(options: Options, directory: Path) -> bool:
+    """Run five nodes under all faults. Return False if there is an anomaly or a leak."""
+    require_power_loss()
+    stage = EnduranceStage(directory, seconds=options.seconds, only=options.only)
+    return run_stage(stage, options, directory)

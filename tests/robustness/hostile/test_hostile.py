@@ -1,4 +1,4 @@
-"""Runs each storm of `python -m tests.robustness.hostile` once."""
+"""Runs each storm of the workload `hostile` once."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.robustness.hostile.__main__ import STORMS, Storm
 from tests.robustness.hostile.arena import Arena, arena
+from tests.robustness.hostile.run import STORMS, Storm
 
 SEED = 7
 

@@ -1,1 +1,1 @@
-"""The long run of the library."""
+"""The soak test of the library."""

@@ -1,11 +1,14 @@
-"""Short runs of `tests.robustness.library`, and a planted fault for each of its checks."""
+"""Short soak tests of the library, and a planted fault for each of its checks."""
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
-from tests.robustness.library import __main__ as soak
+from tests.robustness.command import soak
 from tests.robustness.library.process import FinalState, Record
+from tests.robustness.library.run import problems_in
 
 STATE = FinalState(["a", "b"], (2, 0))
 RECORDS = [
@@ -17,9 +20,11 @@ RECORDS = [
 ]
 
 
-@pytest.mark.parametrize(("storage", "network"), [("rocksdb", "tcp"), ("sqlite", "grpc")])
-def test_killed_replicas_keep_their_promises(storage: str, network: str) -> None:
-    assert soak.main(["--storage", storage, "--network", network, "--seconds", "4", "--seed", "2"]) == 0
+@pytest.mark.parametrize(
+    ("storage", "network"), [("rocksdb", "tcp"), pytest.param("sqlite", "grpc", marks=pytest.mark.release)]
+)
+def test_killed_replicas_keep_their_promises(storage: str, network: str, tmp_path: Path) -> None:
+    soak(tmp_path, f"library --storage {storage} --network {network} --seconds 4")
 
 
 @pytest.mark.parametrize(
@@ -36,7 +41,7 @@ def test_killed_replicas_keep_their_promises(storage: str, network: str) -> None
     ],
 )
 def test_wrong_answer_is_found(record: Record, problem: str) -> None:
-    assert list(soak.problems_in([*RECORDS, record], [STATE] * 3, {})) == [problem]
+    assert list(problems_in([*RECORDS, record], [STATE] * 3, {})) == [problem]
 
 
 @pytest.mark.parametrize(
@@ -49,9 +54,9 @@ def test_wrong_answer_is_found(record: Record, problem: str) -> None:
     ],
 )
 def test_wrong_state_is_found(states: list[FinalState], problem: str) -> None:
-    assert list(soak.problems_in(RECORDS, states, {})) == [problem]
+    assert list(problems_in(RECORDS, states, {})) == [problem]
 
 
 def test_traceback_is_found() -> None:
     logs = {"0.log": "started\n", "1.log": "Traceback (most recent call last):\n"}
-    assert list(soak.problems_in(RECORDS, [STATE] * 3, logs)) == ["1.log has a traceback"]
+    assert list(problems_in(RECORDS, [STATE] * 3, logs)) == ["1.log has a traceback"]

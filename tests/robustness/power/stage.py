@@ -1,4 +1,7 @@
-"""Gives each node a file system on a loop device, and injects losses of power."""
+"""Gives each node a file system on a loop device, and injects losses of power.
+
+A failing run keeps the disk of each node as `disk.img`, for `mount -o loop`.
+"""
 
 from __future__ import annotations
 
@@ -18,8 +21,8 @@ from typing import Any
 
 from tests.robustness.consistency.faults import Faults
 from tests.robustness.consistency.recorder import Recorder
-from tests.robustness.consistency.stage import ELECTION_TIMEOUT_SECONDS
-from tests.robustness.transactions.stage import ListStage
+from tests.robustness.consistency.stage import ELECTION_TIMEOUT_SECONDS, Loopback
+from tests.robustness.options import MissingPrerequisite
 from tests.support.cluster import Cluster, NodeProcess
 
 _DISK_BYTES = 2 << 30
@@ -85,13 +88,13 @@ class LoopDisk:
         _run("mount", "-t", "ext4", "-o", "loop,noinit_itable", self._image, self._path)
 
 
-def reason_against() -> str:
-    """Return why this machine can't simulate a loss of power, or "" if it can.
+def require_power_loss() -> None:
+    """Raise MissingPrerequisite unless this machine can simulate a loss of power.
 
     It tries one, because a run on disks that lose nothing would pass without proving anything.
     """
     if shutil.which("mkfs.ext4") is None:
-        return "needs the program mkfs.ext4 (e2fsprogs)"
+        raise MissingPrerequisite("needs the program mkfs.ext4 (e2fsprogs)")
     with tempfile.TemporaryDirectory(prefix="raftkv-") as name:
         path = Path(name, "disk")
         try:
@@ -104,8 +107,9 @@ def reason_against() -> str:
                 disk.restore_power()
                 content = (path / "trial").read_bytes()
         except (RuntimeError, OSError) as failure:
-            return f"needs root, loop devices and ext4: {failure}"
-    return "" if content == b"synced" else f"a file has {content!r} after a trial loss of power"
+            raise MissingPrerequisite(f"needs root, loop devices and ext4: {failure}") from None
+    if content != b"synced":
+        raise MissingPrerequisite(f"a file has {content!r} after a trial loss of power")
 
 
 class PowerFaults(Faults):
@@ -160,7 +164,7 @@ class PowerFaults(Faults):
             await asyncio.to_thread(disk.restore_power)
 
 
-class PowerStage(ListStage):
+class PowerStage(Loopback):
     """Gives each node a loop device. Must be used in separate namespaces, which remove them in any case."""
 
     def __init__(self, directory: Path, **options: Any) -> None:
@@ -169,7 +173,7 @@ class PowerStage(ListStage):
 
     async def open(self) -> Cluster:
         """Create everything, without starting a node."""
-        _run("ip", "link", "set", "lo", "up")
+        require_power_loss()
         cluster = await super().open()
         for node in cluster.nodes:
             self._disks[node] = LoopDisk(node.directory / "disk.img", node.data_dir)

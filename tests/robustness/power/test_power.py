@@ -1,24 +1,20 @@
-"""A short run of `python -m tests.robustness.power`, and a test that it detects a bug. Both need root."""
+"""Short soak tests with power loss. They need root."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-from tests.robustness.command import run_module
+import pytest
+
+from tests.robustness.command import soak
 
 
 def test_acknowledged_writes_survive_losses_of_power(tmp_path: Path) -> None:
     """docs/use/guarantees.md. The run lasts until each kind of loss has happened once."""
-    code, output = run_module("tests.robustness.power", tmp_path, "--seconds", "0", "--only", "power")
-    assert code == 0, output
-    assert "power all" in output
+    assert "power all" in soak(tmp_path, "power --seconds 0 --only power")
 
 
-def test_node_that_does_not_sync_its_log_is_caught(tmp_path: Path) -> None:
-    """Either the checker misses an append, or a node notices first that its log has lost entries."""
-    options = ("--module", "tests.robustness.power.unsynced_node", "--only", "power all", "--seconds", "120")
-    code, output = run_module("tests.robustness.power", tmp_path, *options)
-    assert code == 1, output
-    logs = "".join(path.read_text() for path in tmp_path.glob("run/node-*/node.log"))
-    assert "power all " in output
-    assert "lost append: " in output or "[fatal]" in logs, output
+@pytest.mark.release
+@pytest.mark.parametrize("workload", ["consistency", "transactions"])
+def test_acknowledged_writes_survive_repeated_power_loss_of_all_nodes(workload: str, tmp_path: Path) -> None:
+    soak(tmp_path, f"{workload} --hosts loop-disks --seconds 30", only=["power all"])

@@ -10,29 +10,28 @@ from typing import Any
 from tests.robustness.consistency.faces import CLUSTER, READONLY, STANDALONE, Face
 from tests.robustness.consistency.recorder import Recorder
 from tests.robustness.consistency.sharded_stage import ShardedStage
-from tests.robustness.consistency.stage import Loopback, fork
+from tests.robustness.consistency.stage import Loopback, Stage, fork
 from tests.robustness.consistency.workload import Client
 from tests.robustness.transactions.clients import Auditor, ListClient, Rounds
 from tests.robustness.transactions.loaders import Loader, summary
 from tests.support.cluster import Cluster
 
 
-class ListStage(Loopback):
-    """Runs nodes on this machine, with clients that append to lists."""
+class ListWorkload(Stage):
+    """A mixin that replaces the clients of a stage by clients that append to lists."""
 
     _faces: tuple[Face, ...] = (*[STANDALONE] * 7, *[CLUSTER] * 3, *[READONLY] * 2)
     _loader_faces: tuple[Face, ...] = (STANDALONE, STANDALONE, CLUSTER)
 
     def __init__(self, directory: Path, **options: Any) -> None:
         super().__init__(directory, **options)
+        self._findings_path = directory / "found"
         self.rounds = Rounds(self.tags)
 
     def clients(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> list[Client]:
         """Return the clients."""
         rounds = self.rounds
-        self._auditor = Auditor(
-            self.face, cluster.nodes, fork(source), recorder, rounds, self._directory / "found"
-        )
+        self._auditor = Auditor(self.face, cluster.nodes, fork(source), recorder, rounds, self._findings_path)
         clients = [
             ListClient(f"{face.name}-{number}", face, cluster.nodes, fork(source), recorder, rounds)
             for number, face in enumerate(self._faces, 1)
@@ -53,8 +52,12 @@ class ListStage(Loopback):
         recorder.figures.ledger_lines += summary(self._loaders)
 
 
-class ShardedListStage(ListStage, ShardedStage):
-    """Has the clients of the first class, and the shards and faults of the second."""
+class ListStage(ListWorkload, Loopback):
+    """Transactions on local processes."""
+
+
+class ShardedListStage(ListWorkload, ShardedStage):
+    """Transactions on slots that move between shards."""
 
     _faces = (*[CLUSTER] * 9, *[READONLY] * 3)
     _loader_faces = (CLUSTER,) * 3

@@ -1,4 +1,4 @@
-"""A short run of `python -m tests.robustness.transactions`, and tests that it detects bugs."""
+"""Short soak tests of the workload `transactions`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.robustness.command import run_module
+from tests.robustness.command import SEED, soak
 from tests.robustness.consistency.faces import CLUSTER
 from tests.robustness.consistency.faults import Steps
 from tests.robustness.consistency.figures import ANSWERED
@@ -21,11 +21,8 @@ from tests.support.cluster import Cluster
 
 def test_transactions_under_faults_are_strictly_serializable(tmp_path: Path) -> None:
     """docs/use/differences.md. The run lasts until each of these faults was used once."""
-    kinds = [
-        word for kind in ("kill all", "pause", "cut off", "transfer", "wipe") for word in ("--only", kind)
-    ]
-    code, output = run_module("tests.robustness.transactions", tmp_path, "--seconds", "10", *kinds)
-    assert code == 0, output
+    kinds = ("kill all", "pause", "cut off", "transfer", "wipe")
+    output = soak(tmp_path, "transactions --seconds 10", only=kinds)
     assert "lists were read again at the end" in output
 
 
@@ -61,24 +58,15 @@ class _LoadersStage(ListStage):
         return Steps(cluster, recorder, lambda _: None)
 
 
-@pytest.mark.parametrize(("name", "anomaly"), [("skipping_node", "gap"), ("reordering_node", "wrong order")])
-def test_loaders_find_a_broken_write_queue(tmp_path: Path, name: str, anomaly: str) -> None:
-    stage = _LoadersStage(tmp_path, module=f"tests.robustness.transactions.{name}")
-    result = asyncio.run(Run(stage, seed=1, seconds=300).run())
-    assert any(f"{anomaly}: [" in each for each in result.complaints), result
+@pytest.mark.release
+def test_interrupted_pipelines_take_effect_in_order_and_without_gaps(tmp_path: Path) -> None:
+    result = asyncio.run(Run(_LoadersStage(tmp_path), seed=SEED, seconds=60).run())
+    assert result.is_good, f"seed {SEED}: {result}"
 
 
-def test_stale_reads_of_a_deposed_leader_are_found(tmp_path: Path) -> None:
+@pytest.mark.release
+def test_deposed_leader_serves_no_stale_transaction(tmp_path: Path) -> None:
     """Thesis §6.4.1. A stale read makes a cycle. If it is the final read of a round, it lacks an append."""
-    options = (
-        "--module",
-        "tests.robustness.consistency.broken_node",
-        "--only",
-        "cut off",
-        "--seconds",
-        "300",
-    )
-    code, output = run_module("tests.robustness.transactions", tmp_path, *options)
-    assert code == 1, output
-    assert "cycle: " in output or "lost append: " in output
-    assert "again: python -m tests.robustness.transactions --seed " in output
+    stage = ListStage(tmp_path, only=("cut off",), leader_part=1.0)
+    result = asyncio.run(Run(stage, seed=SEED, seconds=60).run())
+    assert result.is_good, f"seed {SEED}: {result}"

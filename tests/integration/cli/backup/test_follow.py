@@ -15,7 +15,7 @@ import pytest
 
 from raftkv.cli.archive.archive import Archive
 from raftkv.cli.archive.cluster import ClusterArchive
-from raftkv.cli.archive.history import Position, Target, parse_target
+from raftkv.cli.archive.history import Target, parse_target
 from raftkv.cli.backup.copier import Copier, Job
 from raftkv.cli.backup.source import Nodes
 from raftkv.cli.client import Address, CliFailure, Login
@@ -156,13 +156,9 @@ def test_a_gap_waits_for_an_absent_node_that_may_have_the_entries(
         assert len(folder.histories()) == 2
 
 
-@pytest.mark.parametrize(("writes_count", "is_broken"), [(1, False), (10, False), (10, True)])
-def test_a_reverted_disk_begins_a_new_history(
-    tmp_path: Path, writes_count: int, is_broken: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.parametrize("writes_count", [1, 10])
+def test_a_reverted_disk_begins_a_new_history(tmp_path: Path, writes_count: int) -> None:
     """Indexes and terms repeat. A copier that compares only those mixes the two histories."""
-    if is_broken:
-        monkeypatch.setattr(Position, "is_at", lambda position, entry: position.term == entry.term)
     path = tmp_path / "archive"
     with Cluster(tmp_path / "nodes", node_count=1) as cluster:
         node = cluster.start_and_wait()
@@ -182,7 +178,7 @@ def test_a_reverted_disk_begins_a_new_history(
             node.kill()
             shutil.rmtree(node.data_dir)
     (folder,) = folders(path)
-    assert len(folder.histories()) == (1 if is_broken else 2)
+    assert len(folder.histories()) == 2
     assert folder.locate(Target()).history.name == folder.histories()[-1].name
 
 

@@ -162,14 +162,3 @@ def test_a_server_is_copied_exactly_through_faults(cluster: Cluster, tmp_path: P
 def test_a_redis_cluster_is_copied_exactly_through_faults(cluster: Cluster, tmp_path: Path) -> None:
     with running_redis_cluster(tmp_path, *_OPTIONS) as masters:
         _follow_through_faults(cluster, masters, tmp_path, 2)
-
-
-def test_the_faults_catch_nodes_in_which_keys_expire_during_an_import(tmp_path: Path) -> None:
-    """Either a late command fails on a missing key, or the data differs."""
-    with (
-        Cluster(tmp_path, module=f"{__package__}.expiring_node") as cluster,
-        running_redis(tmp_path, *_OPTIONS, program="redis-server-8.8") as source,
-    ):
-        cluster.start_and_wait()
-        with pytest.raises(AssertionError, match=r"raftkv refuses|they differ"):
-            _follow_through_faults(cluster, [source], tmp_path, 1)

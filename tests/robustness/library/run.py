@@ -13,7 +13,6 @@ replicated history. At the end:
 
 from __future__ import annotations
 
-import argparse
 import bisect
 import itertools
 import random
@@ -27,8 +26,7 @@ from pathlib import Path
 import msgspec
 
 from tests.robustness.library.process import CALLERS_COUNT, FinalState, Record, Role
-from tests.support import long_run
-from tests.support.long_run import say
+from tests.robustness.options import Options, say
 from tests.support.ports import free_ports
 from tests.support.waiting import SECONDS_MAX, wait_until
 
@@ -76,7 +74,7 @@ def _end_of(record: Record) -> int:
 class Processes:
     """The replicas and the clients of a run, and the records that they have written."""
 
-    def __init__(self, options: argparse.Namespace, directory: Path) -> None:
+    def __init__(self, options: Options, directory: Path) -> None:
         self._options, self._directory = options, directory
         self._addresses = [f"127.0.0.1:{port}" for port in free_ports(len(_REPLICAS))]
         self._running: dict[str, subprocess.Popen[bytes]] = {}
@@ -179,9 +177,10 @@ class Processes:
         assert (code := self._running.pop(name).returncode) == 0, f"{name} has ended with exit code {code}"
 
 
-def run(options: argparse.Namespace, directory: Path) -> bool:
+def run(options: Options, directory: Path) -> bool:
+    """Kill replicas until the time is over. Return False if a promise is broken."""
     source, processes, kills = random.Random(options.seed), Processes(options, directory), Counter[str]()
-    kinds = options.only or list(_KILLS)
+    kinds = options.selected(_KILLS)
 
     def logs() -> dict[str, str]:
         return {path.name: path.read_text(errors="replace") for path in directory.glob("*.log")}
@@ -220,15 +219,3 @@ def run(options: argparse.Namespace, directory: Path) -> bool:
         say(problem)
     say(f"{options.storage}, {options.network}: {summary()}; {len(problems)} problems")
     return not problems
-
-
-def main(arguments: Sequence[str] | None = None) -> int:
-    parser = long_run.parser_of("tests.robustness.library", __doc__, list(_KILLS))
-    parser.add_argument("--storage", choices=["rocksdb", "sqlite"], default="rocksdb")
-    parser.add_argument("--network", choices=["tcp", "grpc"], default="tcp")
-    parser.add_argument("--rate", type=int, default=1000, help="calls per second (default 1000); 0: no limit")
-    return long_run.main(parser, run, arguments)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,18 +1,11 @@
 """Runs three nodes with 2 GB of memory and a disk of 4 GB each, and sends them every allowed command.
 
-python -m tests.robustness.mix --seconds 1800 --seed 7
-python -m tests.robustness.mix --only append --only reads         some kinds of requests only
-
-No node may stop, every request must be answered, and in the end all nodes must serve with equal digests. A
-failing run keeps its directory with the logs of the nodes. The exit code is 77 if the machine can't run it.
+No node may stop, every request must be answered, and in the end all nodes must serve with equal digests.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import subprocess
-import sys
 import time
 from collections import Counter
 from collections.abc import Sequence
@@ -23,9 +16,8 @@ from typing import Final
 from tests.robustness.chaos.disks import SmallDisk
 from tests.robustness.mix.clients import PATIENCE_SECONDS, DocumentedClient, HeavyClient, MixClient
 from tests.robustness.mix.drawing import KINDS
-from tests.support import long_run
+from tests.robustness.options import Options, say
 from tests.support.cluster import Cluster, Host, NodeProcess
-from tests.support.long_run import say
 from tests.support.waiting import wait_until
 from tests.support.wire import NoAnswer, ask
 
@@ -129,20 +121,9 @@ class Mix:
         return f"{replies}; a node took {memory} MB of memory and {disk} MB of disk at most"
 
 
-def main() -> int:
-    """Parse the command line and run. Return 1 if something is wrong."""
-    return long_run.main(
-        long_run.parser_of("tests.robustness.mix", __doc__, list(KINDS)), _work, is_isolated=True
-    )
-
-
-def _work(options: argparse.Namespace, directory: Path) -> bool:
-    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-    mix = Mix(directory, seed=options.seed, kinds=options.only)
+def run(options: Options, directory: Path) -> bool:
+    """Run the clients. Return False if a node has stopped or a request has failed."""
+    mix = Mix(directory, seed=options.seed, kinds=options.selected(KINDS) if options.only else ())
     complaints = asyncio.run(mix.run(options.seconds))
     say("\n".join([*complaints, mix.figures()]))
     return not complaints
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,15 +1,7 @@
-"""Runs attacks ("storms") on a real cluster of three nodes, one after the other.
-
-python -m tests.robustness.hostile --seconds 600 --seed 1         all kinds, in random orders
-python -m tests.robustness.hostile --seconds 0 --only replays     one kind, once
-
-The seed decides what is sent and when. The timing also depends on the machine. A failing run keeps its
-directory with the configuration, data and log of every node.
-"""
+"""Runs attacks ("storms") on a real cluster of three nodes, one after the other."""
 
 from __future__ import annotations
 
-import argparse
 import random
 import sys
 import time
@@ -19,8 +11,7 @@ from pathlib import Path
 
 from tests.robustness.hostile import client_storms, peer_storms
 from tests.robustness.hostile.arena import Arena, arena
-from tests.support import long_run
-from tests.support.long_run import say
+from tests.robustness.options import Options, say
 
 Storm = Callable[[Arena, random.Random], None]
 STORMS: Sequence[Storm] = (*client_storms.STORMS, *peer_storms.STORMS)
@@ -40,14 +31,10 @@ def run_round(place: Arena, storms: Sequence[Storm], *, seed: int, number: int, 
         tally[name] += 1
 
 
-def main() -> int:
-    """Parse the command line and run. Return 1 if the cluster was harmed."""
-    kinds = [storm.__name__ for storm in STORMS]
-    return long_run.main(long_run.parser_of("tests.robustness.hostile", __doc__, kinds), _work)
-
-
-def _work(options: argparse.Namespace, directory: Path) -> bool:
-    storms = [storm for storm in STORMS if not options.only or storm.__name__ in options.only]
+def run(options: Options, directory: Path) -> bool:
+    """Run rounds of storms until the time is over. Raises AssertionError if the cluster is harmed."""
+    by_name = {storm.__name__: storm for storm in STORMS}
+    storms = [by_name[name] for name in options.selected(by_name)]
     tally: Counter[str] = Counter()
     number = 0
     begin = said = time.monotonic()
@@ -68,7 +55,3 @@ def _figures(place: Arena, rounds: int, tally: Counter[str]) -> str:
         f"{rounds} rounds, {tally.total()} storms, term {place.term}, "
         f"memory grew by {place.growth_bytes_max >> 20} MB at most"
     )
-
-
-if __name__ == "__main__":
-    sys.exit(main())
