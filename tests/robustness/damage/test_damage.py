@@ -22,5 +22,5 @@ def test_corrupt_table_reaches_no_snapshot_or_backup(tmp_path: Path) -> None:
 
 
 @pytest.mark.release
-def test_node_with_a_truncated_log_does_not_help_to_elect_a_stale_leader(tmp_path: Path) -> None:
+def test_truncated_log_does_not_elect_a_stale_leader(tmp_path: Path) -> None:
     soak(tmp_path, "damage --rounds 10 --only majority --damage truncate --files log/*.log")

@@ -16,5 +16,5 @@ def test_acknowledged_writes_survive_losses_of_power(tmp_path: Path) -> None:
 
 @pytest.mark.release
 @pytest.mark.parametrize("workload", ["consistency", "transactions"])
-def test_acknowledged_writes_survive_repeated_power_loss_of_all_nodes(workload: str, tmp_path: Path) -> None:
+def test_writes_survive_power_loss_of_all_nodes(workload: str, tmp_path: Path) -> None:
     soak(tmp_path, f"{workload} --hosts loop-disks --seconds 30", only=["power all"])

@@ -59,7 +59,7 @@ class _LoadersStage(ListStage):
 
 
 @pytest.mark.release
-def test_interrupted_pipelines_take_effect_in_order_and_without_gaps(tmp_path: Path) -> None:
+def test_interrupted_pipelines_keep_their_order_without_gaps(tmp_path: Path) -> None:
     result = asyncio.run(Run(_LoadersStage(tmp_path), seed=SEED, seconds=60).run())
     assert result.is_good, f"seed {SEED}: {result}"
 

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from raftkv.engine.storage.log import store as log_store
 from raftkv.engine.storage.log.store import LogStore
+from raftkv.engine.storage.log.writes import LogWrites
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.raft.types import COMMAND, Entry
 from tests.unit.engine.storage.log.logs import sizes_of
@@ -53,3 +55,12 @@ def test_tables_have_the_format_that_this_release_began_with(
     open_database(tmp_path, create=True).close()
     (options,) = tmp_path.glob("OPTIONS-*")
     assert "format_version=6" in options.read_text().split()
+
+
+@pytest.mark.needs_source
+def test_sync_asks_rocksdb_for_an_fsync(tmp_path: Path) -> None:
+    """Without the fsync, the log would survive `kill -9`, but not a power loss."""
+    sync_flags: list[bool] = []
+    database = SimpleNamespace(get=lambda _key: None, flush_wal=sync_flags.append)
+    LogWrites(database, tmp_path).sync()
+    assert sync_flags == [True]
