@@ -12,7 +12,7 @@ from tests.support.driven.shards import Shards, texts
 from tests.support.effort import seeds
 
 
-@pytest.mark.parametrize("seed", seeds(3))
+@pytest.mark.parametrize("seed", seeds())
 def test_counters_are_exact_while_slots_move_and_leaders_are_cut_off(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

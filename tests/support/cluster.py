@@ -23,7 +23,7 @@ import psutil
 
 from raftkv.engine.config.addresses import join_address
 from raftkv.server.core.config.sources import DERIVED_FROM
-from tests.support.forks import ForkedProcess
+from tests.support.forks import ForkedProcess, main_module
 from tests.support.ports import free_ports
 from tests.support.waiting import SECONDS_MAX, wait_until
 from tests.support.wire import ANSWER_SECONDS_MAX, LOOPBACK, NoAnswer, Wire
@@ -144,9 +144,10 @@ class NodeProcess:
         if self.may_be_forked and is_plain:
             self._process = ForkedProcess(arguments, environment, self.log_path)
         else:
+            module = main_module() if self.module == "raftkv" else self.module
             with self.log_path.open("ab") as output:
                 self._process = subprocess.Popen(
-                    [*self.host.entry, sys.executable, "-m", self.module, *arguments],
+                    [*self.host.entry, sys.executable, "-m", module, *arguments],
                     env=environment,
                     cwd=self.directory,
                     stdin=subprocess.DEVNULL,

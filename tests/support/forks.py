@@ -17,6 +17,7 @@ import io
 import multiprocessing
 import multiprocessing.connection
 import os
+import runpy
 import signal
 import subprocess
 import sys
@@ -92,6 +93,19 @@ class ForkedProcess:
         self.send_signal(signal.SIGKILL)
 
 
+def main_module() -> str:
+    """Return the module that runs `raftkv`. While `tests.mutants` sets MUTANT, it applies that mutant."""
+    return "tests.mutants.program" if "MUTANT" in os.environ else "raftkv"
+
+
+def run_main_module() -> None:
+    """Run `main_module` in this process."""
+    if main_module() == "raftkv":
+        main()
+    else:
+        runpy.run_module(main_module(), run_name="__main__")
+
+
 def _run_raftkv(
     arguments: Sequence[str], environment: Mapping[str, str], stdout: Path, stderr: Path, cwd: Path
 ) -> None:
@@ -107,5 +121,5 @@ def _run_raftkv(
     time.tzset()
     faulthandler.enable()
     sys.argv[1:] = arguments
-    sys.orig_argv = [sys.executable, "-m", "raftkv", *arguments]  # a corrupt node restarts itself
-    main()
+    sys.orig_argv = [sys.executable, "-m", main_module(), *arguments]  # a corrupt node restarts itself
+    run_main_module()

@@ -10,12 +10,12 @@ import time
 from pathlib import Path
 from typing import Any
 
-from raftkv.cli.main import main
 from raftkv.engine.group.applier import Applier
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.storage.overlay import Overlay
 from raftkv.raft.types import COMMAND, Entry
 from tests.robustness.archive.oracle import Applied, Journal, Made
+from tests.support.forks import run_main_module
 
 
 def _install() -> None:
@@ -44,4 +44,4 @@ def _install() -> None:
 
 if __name__ == "__main__":
     _install()
-    main()
+    run_main_module()

@@ -19,6 +19,7 @@ from pathlib import Path
 from tests.robustness.chaos.ballast import VALUE_BYTES, Ballast, ask_standalone, key_of, wait_for_writes
 from tests.robustness.chaos.disks import SmallDisk
 from tests.robustness.options import Options, say
+from tests.support.cli import raftkv
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.wire import NoAnswer, error_prefix
 
@@ -127,8 +128,7 @@ def _is_at_rest(node: NodeProcess) -> bool:
 
 def _short_count(cluster: Cluster) -> int:
     """Return for how many nodes `raftkv status` shows disk pressure."""
-    command = [sys.executable, "-m", "raftkv", "status", "--port", str(cluster.nodes[0].port)]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    done = raftkv("status", "--port", str(cluster.nodes[0].port), cwd=cluster.directory)
     assert done.returncode in (0, 3), done.stderr
     return done.stdout.count("disk short")
 

@@ -18,7 +18,6 @@ import random
 import re
 import shutil
 import subprocess
-import sys
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -31,9 +30,10 @@ from raftkv.engine.offline.findings import Finding
 from raftkv.server.check.rows import check_rows
 from tests.robustness.damage.clients import Clients
 from tests.robustness.options import Options, say
-from tests.support.cluster import CHECKOUT, Cluster, NodeProcess
+from tests.support.cli import raftkv
+from tests.support.cluster import Cluster, NodeProcess
 from tests.support.file_damage import KINDS, damage_file
-from tests.support.waiting import SECONDS_MAX, wait_until
+from tests.support.waiting import wait_until
 
 SCENARIOS = ("running", "stopped", "majority")
 #: Each round draws one pattern. Any file can be hit, but those with data more often.
@@ -229,10 +229,7 @@ class Round:
         self.backups["refused" if done.returncode else "restored"] += 1
 
     def _command(self, *words: str) -> subprocess.CompletedProcess[str]:
-        command = [sys.executable, "-m", self._victim.module, *words]
-        done = subprocess.run(
-            command, cwd=CHECKOUT, capture_output=True, text=True, timeout=SECONDS_MAX, check=False
-        )
+        done = raftkv(*words, cwd=self._cluster.directory)
         assert "Traceback" not in done.stderr, done.stderr
         return done
 
