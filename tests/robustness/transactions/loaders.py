@@ -158,7 +158,8 @@ class Loader(CheckingClient):
 
     async def _send(self, load: Load, wire: AsyncWire, killer: AsyncWire, client_id: int) -> None:
         """Send a load, record its replies, and end its connection after some of them."""
-        node_id = self._node.node_id
+        node = self._node
+        term = None if self._face.is_standalone else await _term_of(node)
         ways = self._source.choices(self._source.choice(_MIXES), k=load.count)
         requests = [_requests_of(way, load.key, number) for number, way in enumerate(ways)]
         ending_number = int(load.count * self._source.random() ** 3)  # mostly early
@@ -185,12 +186,15 @@ class Loader(CheckingClient):
         except NoAnswer as lost:
             if isinstance(lost, Hang):
                 self._recorder.on_hang(
-                    Operation(self.name, self._number, node_id, self._face.name, (b"load",), waiting_ns)
+                    Operation(self.name, self._number, node.node_id, self._face.name, (b"load",), waiting_ns)
                 )
         # The cluster port goes on after an error, so a refusal that the client has not seen can leave a gap.
-        # But a node can't lose and regain its role between an acknowledgement and the kill that follows it.
+        # If the kill follows only acknowledgements, that takes an election: a node that loses and regains
+        # leadership queues MOVED behind the pending replies of earlier writes, and then runs later writes.
         has_errors = bool(load.refused or load.doubtful)
-        may_have_gaps = not self._face.is_standalone and (has_errors or not is_killed)
+        may_have_gaps = not self._face.is_standalone and (
+            has_errors or not is_killed or term is None or term != await _term_of(node)
+        )
         for number, way in enumerate(ways):
             # A script reaches its time limit if the node is paused.
             if number not in load.lengths and (may_have_gaps or way == "EVAL"):
@@ -243,6 +247,11 @@ def summary(loaders: Sequence[Loader]) -> list[str]:
         for each in ENDINGS
     ]
     return [*lines, f"{writes_count} writes and {messages_count} messages of loads were checked"]
+
+
+async def _term_of(node: NodeProcess) -> str | None:
+    """Return a node's Raft term, or None if it does not answer."""
+    return (await asyncio.to_thread(node.raft)).get("raft_current_term")
 
 
 def _requests_of(way: str, key: str, number: int) -> list[Request]:
