@@ -17,7 +17,9 @@ import signal
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from fnmatch import fnmatch
 from multiprocessing.connection import Connection, wait
@@ -46,10 +48,14 @@ class Run:
     #: The mutant's full name, or "" for the real code.
     mutant_name: str = ""
     passed_count: int = 0
+    #: Why a test could not run on this machine. If CI is set, such a test fails instead.
+    skip_reason: str = ""
     #: By node id: "file: ExceptionClass: message".
     failures: dict[str, str] = field(default_factory=dict)
     #: The node id of the test that failed in the way that the mutant expects.
     killer: str = ""
+    #: True if pytest has exited with 0.
+    has_passed: bool = False
     output: str = ""
     seconds: float = 0
 
@@ -70,6 +76,8 @@ class Run:
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         self.passed_count += report.when == "call" and report.passed
+        if report.skipped:
+            _, _, self.skip_reason = report.longrepr
 
     def pytest_exception_interact(self, node: pytest.Item, call: pytest.CallInfo[None]) -> None:
         """Record a failure, and end the session if it kills the mutant."""
@@ -87,9 +95,17 @@ class Run:
         if self.failures:
             what = "fails in an unexpected way" if self.mutant_name else "fails without a mutant"
             return "\n".join(f"{test} {what}: {failure[:2000]}" for test, failure in self.failures.items())
-        if not self.passed_count:
-            return f"no test has run:\n{self.output}"
-        return f"survived {self.passed_count} tests" if self.mutant_name else ""
+        if not self.has_passed:
+            return f"pytest has timed out, crashed or not found the tests:\n{self.output}"
+        return f"survived {self.passed_count} tests" if self.mutant_name and self.passed_count else ""
+
+    @property
+    def outcome(self) -> str:
+        if self.problem:
+            return "FAILED"
+        if self.killer:
+            return "killed"
+        return "passed" if self.passed_count else "skipped"
 
 
 _mutants = functools.cache(all_mutants)
@@ -111,7 +127,8 @@ def _execute(run: Run, parent: Connection) -> None:
         os.dup2(output.fileno(), 1)
         os.dup2(output.fileno(), 2)
         tests = [f"tests/{test}" for test in run.tests]
-        pytest.main([*_PYTEST_OPTIONS, "--tb=no", f"--basetemp={directory}/tmp", *tests], plugins=[run])
+        arguments = [*_PYTEST_OPTIONS, "--tb=no", f"--basetemp={directory}/tmp", *tests]
+        run.has_passed = pytest.main(arguments, plugins=[run]) == pytest.ExitCode.OK
         sys.stdout.flush()
         output.seek(0)
         run.output = output.read()
@@ -133,29 +150,26 @@ def _execute_all(runs: Iterable[Run], workers_count: int) -> Iterator[Run]:
             running[receiver] = (run, process)
         for receiver in wait(list(running)):
             run, process = running.pop(receiver)
-            try:
+            with suppress(EOFError):  # after a crash, the run counts as failed
                 run = receiver.recv()
-            except EOFError:
-                run.output = "pytest has crashed"
             receiver.close()
             process.kill()  # a mutant may have left a thread that never ends
             process.join()
             yield run
 
 
-def _report(runs: Sequence[Run], workers_count: int, *, shows_killer: bool = False) -> int:
-    """Execute the runs, print a line for each, and return how many had an unexpected result."""
-    problems_count = 0
+def _report(runs: Sequence[Run], workers_count: int, *, shows_killer: bool = False) -> Counter[str]:
+    """Execute the runs, print a line for each, and return the number of each outcome."""
+    outcomes: Counter[str] = Counter()
     for number, run in enumerate(_execute_all(runs, workers_count), 1):
         name = run.mutant_name or run.tests[0].partition("::")[0]
-        outcome = "FAILED" if run.problem else "killed" if run.killer else "passed"
-        print(f"[{number}/{len(runs)}] {outcome} {name} ({run.seconds:.1f} s)", flush=True)
-        if run.problem:
-            problems_count += 1
-            print(f"    {run.problem}", flush=True)
-        elif shows_killer:
-            print(f"    by {run.killer}", flush=True)
-    return problems_count
+        outcomes[run.outcome] += 1
+        print(f"[{number}/{len(runs)}] {run.outcome} {name} ({run.seconds:.1f} s)", flush=True)
+        if run.killer and shows_killer:
+            print(f"    by {run.killer.removeprefix('tests/')}", flush=True)
+        elif details := run.problem or run.skip_reason:
+            print(f"    {details}", flush=True)
+    return outcomes
 
 
 def _check(mutants: dict[str, Mutant]) -> int:
@@ -181,7 +195,7 @@ def _check(mutants: dict[str, Mutant]) -> int:
     for name, mutant in mutants.items():
         if mutant.killed_by not in collected:
             problems[name] = f"there is no test {mutant.killed_by}"
-        elif mutant.killed_by not in in_ci and not mutant.killed_by.startswith("robustness/"):
+        elif mutant.killed_by not in in_ci and not mutant.in_subprocesses:
             problems[name] = f"CI does not run {mutant.killed_by}"
         try:
             with pytest.MonkeyPatch.context() as monkeypatch:
@@ -226,14 +240,14 @@ def main() -> int:
         by_file: dict[str, list[str]] = {}
         for test in sorted({mutant.killed_by for mutant in mutants.values()}):
             by_file.setdefault(test.partition("::")[0], []).append(test)
-        if _report([Run(tests) for tests in by_file.values()], workers_count):
+        if _report([Run(tests) for tests in by_file.values()], workers_count)["FAILED"]:
             print("These tests must pass before they can kill a mutant.")
             return 1
     print("Running the mutants", flush=True)
     runs = [Run(options.tests or [mutant.killed_by], name) for name, mutant in mutants.items()]
-    survivors_count = _report(runs, workers_count, shows_killer=bool(options.tests))
-    print(f"{len(runs) - survivors_count} of {len(runs)} mutants killed")
-    return 1 if survivors_count else 0
+    outcomes = _report(runs, workers_count, shows_killer=bool(options.tests))
+    print(f"{outcomes['killed']} of {len(runs)} mutants killed, {outcomes['skipped']} skipped")
+    return 1 if outcomes["FAILED"] else 0
 
 
 if __name__ == "__main__":

@@ -26,11 +26,12 @@ class Mutant:
     name: str
     patch: Patch
     _: KW_ONLY
-    #: A pytest node id, relative to `tests/`. Without parameters, the failure of any one case is enough.
+    #: A pytest node id, relative to `tests/`. If it has no `[case]`, any failing case kills the mutant.
     killed_by: str
     #: A regular expression that must be found in "file: ExceptionClass: message" of the test's failure, so
-    #: that a patch that merely crashes does not count as killed. The default is a failed check in test code.
-    failure: str = r"^tests/(?!mutants/)\S+: (AssertionError|Failed)\b"
+    #: that a patch that merely crashes does not count as killed. The default is a failed check in test code,
+    #: except for the timeouts of real processes.
+    failure: str = r"^tests/(?!mutants/|support/(cluster|waiting)\.py)\S+: (AssertionError|Failed)\b"
     #: True if the bug is for the nodes and tools that the test starts, instead of the test's own process.
     in_subprocesses: bool = False
 
