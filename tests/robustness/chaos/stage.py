@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 from collections.abc import Collection
 from pathlib import Path
@@ -46,7 +47,7 @@ class HostsStage(Stage):
         cluster = self._new_cluster(places)
         absent = missing(clocks=clocks, slow_disks=slow_disks, frozen_disks=frozen_disks, hosts=hosts)
         for kind, reason in absent.items():
-            if kind in self._only:
+            if kind in self._only or (not self._only and os.environ.get("CI")):
                 raise MissingPrerequisite(f"{kind}: {reason}")
             say(f"left out: {kind}: {reason}")
         self._arsenal = Arsenal(hosts, self._disks, clocks, slow_disks, frozen_disks, names, absent)
