@@ -69,8 +69,8 @@ help-all:
 	@echo "  make static            format, lint, types, layers and rules of the compiler"
 	@echo "  make check-mutants     each mutant still applies, and its test exists"
 	@echo "  make test EFFORT=ci    the quick tests with more seeds, and the slow unit tests"
-	@echo "  make test-integration  real processes: members, backups, TLS, HTTP, the CLI, the library"
-	@echo "  make test-robustness   short soak tests, hostile clients and memory limits; needs root"
+	@echo "  make test-integration  real processes: members, backups, TLS, HTTP, the CLI, the library; partly needs root"
+	@echo "  make test-robustness   short soak tests, hostile clients and memory limits; partly needs root"
 	@echo "  make test-compat       the comparison with Redis 7.2 and 8.8, and Valkey 9.1"
 	@echo "  make test-apps         real applications under failovers; needs npm, Sidekiq and HAProxy"
 	@echo "  make test-packaging    the wheel, containers, alerts and the documentation's examples"
@@ -137,6 +137,7 @@ test-release: test-mutants test-interpreted test-compiled test-pythons test-lowe
 test-mutants: $(VENV)/.installed-ops
 	EFFORT=ci $(BIN)/python -m tests.mutants --workers $(WORKERS) $(foreach each,$(MUTANTS),'$(each)')
 ifndef MUTANTS
+	$(BIN)/python docs/internals/handover_model.py exhaustive --small
 	$(BIN)/python docs/internals/handover_model.py random --runs 40
 	$(BIN)/python docs/internals/handover_model.py broken
 endif

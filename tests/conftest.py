@@ -15,8 +15,8 @@ from tests.support.builds import CheckedPatch
 from tests.support.effort import EFFORT, by_effort, examples
 from tests.support.prerequisites import skip_unless_ci
 
-# Time limits would fail on a busy machine. Only a release draws new examples, so that no change is blamed
-# for an old bug.
+# Deadlines are off because they are flaky under load. The examples are fixed unless EFFORT=release, so that
+# CI is reproducible.
 settings.register_profile(
     "raftkv",
     max_examples=examples(100),

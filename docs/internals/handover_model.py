@@ -1063,9 +1063,11 @@ def main() -> int:
     )
     parser.add_argument("mode", choices=("exhaustive", "random", "broken"))
     parser.add_argument("--runs", type=int, default=10_000, help="number of random runs (default 10000)")
+    parser.add_argument("--small", action="store_true", help="exhaustive: only one move and one write")
     options = parser.parse_args()
     if options.mode == "exhaustive":
-        for groups, slots, budget in (
+        bounds = (
+            (2, 1, Budget(start=1, write=1)),
             (2, 1, Budget(start=1, write=3, idle=1)),
             (2, 1, Budget(start=1, write=1, elect=1)),
             (2, 1, Budget(start=1, write=2, drop=1)),
@@ -1074,7 +1076,8 @@ def main() -> int:
             (2, 2, Budget(start=1, write=1)),
             (3, 1, Budget(start=2, cancel=1)),
             (2, 1, Budget(start=1, restore=1)),
-        ):
+        )
+        for groups, slots, budget in bounds[:1] if options.small else bounds:
             count = exhaustive(initial(groups, slots, budget))
             sys.stdout.write(f"{groups} groups, {slots} slots, {budget}: no violation in {count} states\n")
         return 0

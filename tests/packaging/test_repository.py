@@ -43,7 +43,7 @@ def test_the_workflows_pass_actionlint() -> None:
 
 def test_every_test_is_in_a_folder_that_ci_runs() -> None:
     script = (ROOT / ".ci/run").read_text()
-    targets = re.findall(r"^(?:step|beside) (test\S*)", script, re.MULTILINE)
+    targets = re.findall(r"^(?:step|start_background) (test\S*)", script, re.MULTILINE)
     planned = subprocess.check_output(["make", "--dry-run", *targets], cwd=ROOT, text=True).split()
     tests = ROOT / "tests"
     folders = {f"tests/{path.relative_to(tests).parts[0]}" for path in tests.rglob("test_*.py")}

@@ -50,7 +50,7 @@ _WORKLOADS: Final = {
     "consistency": Workload("replies are linearizable", "combinations", (*_CLUSTER, "history")),
     "transactions": Workload("transactions are strictly serializable", "combinations", _CLUSTER),
     "endurance": Workload(
-        "both, with all faults, TLS and a backup; finds leaks",
+        "consistency and transactions with all faults, TLS and a backup; finds leaks",
         "endurance.stage",
         ("seconds",),
         is_isolated=True,
@@ -194,7 +194,7 @@ def _run_all(options: Options, parent: Path) -> int:
         with subprocess.Popen([sys.executable, "-m", __package__, *run.split(), *common]) as process:
             try:
                 outcomes[run] = {0: "passed", EXIT_SKIPPED: "skipped"}.get(process.wait(), "FAILED")
-            except SystemExit:  # SIGTERM, which the run needs too in order to stop its nodes
+            except SystemExit:  # forward SIGTERM, so that the run stops its nodes
                 process.terminate()
                 raise
     say(f"== summary, seed {options.seed}")

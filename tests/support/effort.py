@@ -2,7 +2,7 @@
 
 quick    `make test`: few seeds and examples, and no tests marked `slow` or `release`
 ci       `.ci/run`, and the default: more seeds and examples, and the tests marked `slow`
-release  `make test-release`: the most seeds, full-size data, and the tests marked `release`
+release  `make test-interpreted`: the most seeds, full-size data, and the tests marked `release`
 """
 
 from __future__ import annotations

@@ -1,14 +1,16 @@
 """Records the execution times of commands, for SLOWLOG, LATENCY and INFO.
 
-Commands are timed where they run, and a slow one is always reported. Updating a histogram costs about as much
+Commands are timed where they run, and slow ones are reported. Updating a histogram costs about as much
 as a GET, so the histograms of INFO and LATENCY HISTOGRAM get a sample: the commands of one tick in a hundred.
 For writes they show the time until the reply instead, which `executor.write_times` measures.
 
 There are three exceptions, unless the slow log's threshold is below a millisecond:
 
-* Reads that a bulk handler serves together, such as many GETs, count with their average time.
+* Reads that a bulk handler serves together, such as many GETs, count as one with their average time.
 * Writes that a bulk handler runs together only count with the time until their reply.
 * Commands with the flag "fast" that a script calls only count as part of the script, except in samples.
+
+LOCAL commands that a script calls, such as INFO, always count as part of the script.
 """
 
 from __future__ import annotations
@@ -61,7 +63,7 @@ class Stopwatch:
     def _set_sampling(self, is_sampling: bool) -> None:
         #: True while durations are added to the histograms.
         self.is_sampling = is_sampling
-        #: `record` ignores finished commands that were faster. Hot paths check this to save the call.
+        #: `record` ignores commands that are faster than this. Hot paths check it to save the call.
         self.threshold_ns = 0 if is_sampling else self._report_ns
 
     def record(
