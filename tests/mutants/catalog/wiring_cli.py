@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftkv.cli import main
 from raftkv.cli.archive import pruning
 from raftkv.cli.backup.source import Download
 from raftkv.cli.member import reconcile
@@ -60,5 +61,10 @@ MUTANTS = [
         "backup_accepts_a_snapshot_of_another_cluster",
         edited(Download.begin, "found_id != cluster_id.encode()", "False"),
         killed_by="unit/cli/backup/test_source.py::test_a_snapshot_of_another_cluster_is_refused",
+    ),
+    Mutant(
+        "files_are_readable_by_other_users",
+        edited(main.main, "os.umask(0o077)", "os.umask(0o022)"),
+        killed_by="unit/cli/test_main.py::test_new_files_are_private_whatever_the_inherited_umask",
     ),
 ]

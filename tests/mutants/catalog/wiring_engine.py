@@ -91,4 +91,20 @@ MUTANTS = [
         edited(files.replace_file, "file.flush()", "pass"),
         killed_by="unit/engine/storage/test_files.py::test_what_replaces_a_secret_is_never_open_to_others",
     ),
+    Mutant(
+        "stalled_fsync_is_not_detected",
+        edited(Engine.__init__, "disk_stalls.monitored(disks.log_store.sync)", "disks.log_store.sync"),
+        killed_by=(
+            "unit/engine/health/test_monitor.py::"
+            "test_a_leader_whose_disk_hangs_gives_leadership_away_within_the_limit"
+        ),
+    ),
+    Mutant(
+        "log_after_a_snapshot_in_transfer_is_compacted",
+        edited(Engine.__init__, "lambda: snapshots.needed_index", "lambda: None"),
+        killed_by=(
+            "unit/engine/group/test_compaction.py::"
+            "test_a_node_keeps_the_entries_that_follow_a_snapshot_in_transfer"
+        ),
+    ),
 ]

@@ -91,4 +91,19 @@ MUTANTS = [
         edited(HttpConnection._throttle, "self._transport.pause_reading()", "pass"),
         killed_by="unit/server/http/test_connections.py::test_input_is_read_no_faster_than_it_is_used",
     ),
+    Mutant(
+        "spare_copy_keeps_a_revoked_password",
+        edited(CoreServer.on_second, "self._must_copy_users = True", "pass"),
+        killed_by=(
+            "unit/server/test_lifecycle.py::test_a_new_user_is_copied_to_the_data_directory_within_a_second"
+        ),
+    ),
+    Mutant(
+        "messages_do_not_reach_other_shards",
+        edited(Server.__init__, "self.pubsub.add_publish_listener(self.shards.publisher.publish)", "pass"),
+        killed_by=(
+            "unit/server/sharding/test_pubsub.py::"
+            "test_messages_of_any_node_reach_every_node_once_and_in_order"
+        ),
+    ),
 ]

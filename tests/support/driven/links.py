@@ -247,8 +247,8 @@ class NoBackups:
 class Copies:
     """Replaces `SnapshotManager`. A transfer takes no time."""
 
-    #: No log entry is kept for a transfer.
-    needed_index = None
+    #: No log entry is kept for a transfer, unless a test sets this.
+    needed_index: int | None = None
     is_active = False
     damaged_followers: frozenset[int] = frozenset()
 

@@ -16,6 +16,7 @@ from raftkv.engine.group.compaction import Compactor
 from raftkv.engine.group.log_holds import HOLD_SECONDS, HOLDS_MAX
 from raftkv.engine.storage.row_store import AppliedState
 from tests.support.clock import DrivenClock
+from tests.support.driven.cluster import single_node
 
 
 @dataclass
@@ -386,3 +387,19 @@ def test_a_hold_too_many_ends_the_oldest() -> None:
     for first in range(1, HOLDS_MAX + 2):
         holds.hold(b"%d" % first, first)
     assert holds.first_held(1) == 2
+
+
+def test_a_node_keeps_the_entries_that_follow_a_snapshot_in_transfer() -> None:
+    """Otherwise, under steady writes, a follower would need one snapshot after another."""
+    node = single_node(log_tail_bytes=0)
+    snapshot_index = node.copies.needed_index = node.core.last_index
+    for number in range(5):
+        assert node.ask(f"SET a {number}") == [b"OK"]
+    for _ in range(2):  # a flush drops only entries that precede the previous flush
+        node.engine.flush()
+        node.flush()
+    node.cluster.run(1100)
+    assert node.engine.compactor.first_index == snapshot_index + 1
+    node.copies.needed_index = None
+    node.cluster.run(2000)
+    assert node.engine.compactor.first_index == node.core.last_index + 1
