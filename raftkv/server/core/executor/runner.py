@@ -354,10 +354,12 @@ class Runner:
 
         assert spec.wrapped is not None
         keyspace.is_writing = True
+        began_ns = self._stopwatch.now_ns()
         try:
             reply: Any = spec.handler(OnceContext(keyspace, spec.wrapped, self._context.protocol, run), args)
         except CommandError as refused:
-            return refused.reply
+            reply = refused.reply
+        self._stopwatch.record(spec, args, reply, self._stopwatch.now_ns() - began_ns)
         if type(reply) is Encoded:
             keyspace.rows.hold(len(reply.data))
         return reply  # type: ignore[no-any-return]  # it is no `Suspended`

@@ -55,6 +55,13 @@ def test_a_script_is_logged_after_its_slow_calls() -> None:
     assert slow_commands(node) == ["keys *", script]
 
 
+def test_a_retry_of_once_is_logged_without_its_command() -> None:
+    node = slow_node()
+    once = "ONCE {n}token 60000 INCR n"
+    assert node.ask(once, once) == [1, 1]
+    assert slow_commands(node) == ["INCR n", once, once]
+
+
 def test_a_blocking_read_is_logged_only_when_it_has_a_result() -> None:
     node = slow_node()
     assert node.ask("XREAD BLOCK 0 STREAMS s 0-0") == []
