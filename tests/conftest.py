@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import shutil
 from collections.abc import Iterator
+from itertools import groupby
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -48,6 +49,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         return
     markers = by_effort(quick=("slow", "release"), ci=("release",), release=())
     deselected = {item for item in items if any(map(item.get_closest_marker, markers))}
+    if EFFORT == "quick":
+        sampled = [item for item in items if item.get_closest_marker("sampled")]
+        for _, cases in groupby(sampled, lambda item: item.nodeid.partition("[")[0]):
+            deselected.update(case for number, case in enumerate(cases) if number % 5)
     config.hook.pytest_deselected(items=list(deselected))
     items[:] = [item for item in items if item not in deselected]
 

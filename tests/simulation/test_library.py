@@ -68,6 +68,7 @@ def test_same_seed_gives_the_same_run(raftkv_seed: int) -> None:
     assert run(raftkv_seed) == run(raftkv_seed) != run(raftkv_seed + 1)
 
 
+@pytest.mark.slow
 async def test_reads_and_writes_are_linearizable(simulation: Simulation) -> None:
     """No call on a counter may return less than one that had ended before it began."""
     cluster = await simulation.start(Bank)
@@ -317,6 +318,7 @@ def test_machine_that_is_not_deterministic_is_named() -> None:
         Simulation(0).run(test)
 
 
+@pytest.mark.slow
 async def test_bytes_that_the_disks_have_no_room_for_are_refused_at_each_replica(
     simulation: Simulation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -389,6 +391,7 @@ def test_module_random_is_seeded_only_during_the_run() -> None:
     assert random.getstate() == before
 
 
+@pytest.mark.slow
 def test_leases_outlast_one_wrong_clock_and_the_time_can_be_set_back(simulation: Simulation) -> None:
     day = 86_400
 

@@ -16,7 +16,7 @@ import pytest
 from tests.simulation.raft.cluster import Tally
 from tests.simulation.raft.properties import AcknowledgedWrites
 from tests.simulation.raft.run import RunSpec, run
-from tests.support.effort import seeds
+from tests.support.effort import by_effort, seeds
 
 _PROJECT = Path(__file__).parents[3]
 
@@ -38,14 +38,14 @@ def test_every_property_holds_in_a_rough_run(seed: int, node_count: int) -> None
 
     `test_rough_runs_are_rough_and_do_work` plays the first ten seeds with three nodes.
     """
-    healthy(RunSpec(seed, node_count, steps=6_000))
+    healthy(RunSpec(seed, node_count, steps=by_effort(quick=2_000, ci=6_000)))
 
 
 @pytest.mark.parametrize("node_count", [1, 3])
 @pytest.mark.parametrize("seed", seeds(8, first=1))
 def test_every_property_holds_where_members_come_and_go(seed: int, node_count: int) -> None:
     """Also covers Raft §6 and §7, with one or three initial members."""
-    healthy(RunSpec(seed, node_count, steps=4_000, profile="churn"))
+    healthy(RunSpec(seed, node_count, steps=by_effort(quick=2_000, ci=4_000), profile="churn"))
 
 
 @pytest.mark.slow

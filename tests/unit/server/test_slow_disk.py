@@ -43,6 +43,7 @@ def release(client: Client) -> list[Any]:
 # -- the loop does not wait -------------------------------------------------------------------------
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("requests", "reply"),
     [

@@ -53,6 +53,7 @@ def test_file_of_a_killed_writer_is_removed_later(sample: Sample) -> None:
     assert os.listdir(folder) == ["current.new"]
 
 
+@pytest.mark.slow
 def test_each_entry_and_time_is_found_also_in_the_segments_of_two_copiers(sample: Sample) -> None:
     sample.snapshot(10)
     sample.snapshot(17)
@@ -178,6 +179,7 @@ def test_entries_with_a_hole_are_not_stored(sample: Sample) -> None:
     assert sample.cluster.histories() == []
 
 
+@pytest.mark.slow
 def test_full_segment_ends(sample: Sample) -> None:
     sample.snapshot(10)
     sample.log(11, 13, value=bytes(FULL_SEGMENT_BYTES // 2))
@@ -185,6 +187,7 @@ def test_full_segment_ends(sample: Sample) -> None:
     assert sample.restore() == state(10, 13, value=bytes(FULL_SEGMENT_BYTES // 2))
 
 
+@pytest.mark.slow
 def test_any_damage_to_any_object_is_refused(sample: Sample) -> None:
     sample.fill(10).log(21, 22)
     paths = [sample.part_with(b"state 10"), sample.object_at("snapshots", 10), sample.object_at("log", 11)]
@@ -300,6 +303,7 @@ def test_bad_arguments_get_advice(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         Archive("s3://bucket")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("key", "endpoint"), [("a\n", "https://127.0.0.1:1"), ("a", "127.0.0.1:1")])
 def test_malformed_variables_get_advice(monkeypatch: pytest.MonkeyPatch, key: str, endpoint: str) -> None:
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", key)

@@ -76,6 +76,7 @@ def test_the_other_nodes_are_told_a_time_if_entries_repeat(archive: Archive) -> 
     assert at_of(choose_moment(archive, Target())) == "1970-01-01T00:00:00.040Z"
 
 
+@pytest.mark.slow
 def test_the_latest_moment_of_shards_is_one_that_all_current_ones_have_reached(archive: Archive) -> None:
     add(archive, "a", 10, 30, 50, shard=1, first="a")
     add(archive, "b", 15, 40, shard=2, first="a")
@@ -87,6 +88,7 @@ def test_the_latest_moment_of_shards_is_one_that_all_current_ones_have_reached(a
     assert chosen(archive, 17, shard=3) == ("c", 15)
 
 
+@pytest.mark.slow
 def test_shards_can_be_restored_after_a_reset_of_the_clock(archive: Archive) -> None:
     add(archive, "a", 10, 9000, 30, 50, shard=1, first="a")
     add(archive, "b", 15, 40, shard=2, first="a")

@@ -394,6 +394,7 @@ def test_snapshot_ends_only_the_long_reads_that_began_before_it() -> None:
     assert digest == node.ask("RAFT DIGEST")[0]
 
 
+@pytest.mark.slow
 def test_long_reads_of_clients_that_left_are_dropped() -> None:
     """200 clients that gave up KEYS kept the node busy for a minute, each with a part of its result."""
     node = single_node()

@@ -52,6 +52,7 @@ def stepped_replies(client: Client) -> list[Any]:
     return client.replies()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("loader_id", "other_id"), [(1, 1), (1, 2), (2, 1), (2, 2), (2, 3)])
 @pytest.mark.parametrize(
     "requests",
@@ -165,6 +166,7 @@ def assert_nothing_is_left(cluster: Cluster) -> None:
         assert (writes.is_empty, writes.memory_bytes, writes._queue.forwarded_bytes) == (True, 0, 0)
 
 
+@pytest.mark.sampled
 @at_any_node
 @pytest.mark.parametrize("how", ["killed", "reset", "ended"])
 def test_writes_are_dropped_once_replies_cannot_be_delivered(node_id: int, how: str) -> None:
@@ -251,6 +253,7 @@ def count_parked_sources(cluster: Cluster) -> int:
     return sum(bool(each.parked) for each in cluster[1].group.proposals._inbox._senders.values())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("script_ms", [80, 2000])
 @pytest.mark.parametrize("how", ["dead", "restarted", "restarted and writing"])
 def test_writes_end_with_their_follower(how: str, script_ms: int) -> None:

@@ -338,6 +338,7 @@ def test_learners_with_room_are_none_of_the_majority_that_has_some() -> None:
     assert str(refusal).startswith("MISCONF ")
 
 
+@pytest.mark.slow
 def test_a_member_that_is_down_counts_as_without_room() -> None:
     """Every write would need the disk without space. If all other disks have space, it does not matter."""
     cluster = three_nodes()
@@ -393,6 +394,7 @@ def ask_standalone(node: Node, *requests: str) -> list[Any]:
     return kinds_of(client.replies())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("node_id", [1, 2])
 @pytest.mark.parametrize("short_ids", [(1, 2, 3), (1, 3), (2, 3)])
 def test_deletions_are_accepted_in_their_order_while_space_is_short(
@@ -496,6 +498,7 @@ def with_little_room(*node_ids: int) -> Cluster:
 LONG_WRITE = f"SET long {'x' * 2 * MB}"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("node_ids", [(1,), (2, 3), (1, 2, 3)])
 def test_a_write_that_the_leader_or_a_majority_has_no_room_for_is_refused(node_ids: tuple[int, ...]) -> None:
     cluster = with_little_room(*node_ids)
@@ -508,6 +511,7 @@ def test_a_write_that_the_leader_or_a_majority_has_no_room_for_is_refused(node_i
     assert ask_standalone(cluster[1], LONG_WRITE) == [b"OK"]
 
 
+@pytest.mark.slow
 def test_a_follower_without_room_for_an_entry_passes_it_with_a_snapshot() -> None:
     cluster = with_little_room(3)
     assert ask_standalone(cluster[1], LONG_WRITE, "SET a 1") == [b"OK", b"OK"]
@@ -548,6 +552,7 @@ def test_full_disks_elect_a_leader_that_serves_reads() -> None:
 # -- a quorum that is gone -----------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_leader_without_quorum_takes_no_more_than_its_bound() -> None:
     """uncommitted_bytes_max: further writes get a definite error, so that memory is limited."""
     size_bytes = 1 << 20
@@ -576,6 +581,7 @@ def test_a_leader_without_quorum_takes_no_more_than_its_bound() -> None:
 # -- clocks --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_leader_whose_clock_jumps_confirms_its_reads() -> None:
     """Thesis §6.4: reads use ReadIndex until the clock was right for ten seconds."""
     cluster = three_nodes()

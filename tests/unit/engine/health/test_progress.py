@@ -163,6 +163,7 @@ def test_a_leader_that_can_send_no_entries_steps_down_and_writes_at_followers_wa
     assert (cluster.leader, cluster.term, cluster.stalled_ids()) == (cluster[2], 2, [])
 
 
+@pytest.mark.slow
 def test_a_leader_that_gets_no_acknowledgements_steps_down() -> None:
     """They wait behind forwarded writes that never arrive."""
     cluster = SlowCluster()
@@ -224,6 +225,7 @@ def test_distant_nodes_change_no_leader() -> None:
     assert cluster.term == 1
 
 
+@pytest.mark.slow
 def test_fsyncs_of_seconds_are_no_stall_if_the_operator_allows_them() -> None:
     cluster = SlowCluster()
     for node in cluster.nodes.values():
@@ -236,6 +238,7 @@ def test_fsyncs_of_seconds_are_no_stall_if_the_operator_allows_them() -> None:
     assert (cluster.term, client.replies()) == (1, [b"OK"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("busy_ids", [(1,), (2, 3)])
 def test_long_commands_change_no_leader(busy_ids: tuple[int, ...]) -> None:
     """An entry is uncommitted for all that time."""

@@ -86,6 +86,7 @@ def test_a_failover_is_no_error(cluster: Cluster, caplog: pytest.LogCaptureFixtu
     assert lines(caplog, "no_majority", "no_leader", "majority_back") == []
 
 
+@pytest.mark.slow
 def test_nobody_is_called_missing_if_no_node_may_lead(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:

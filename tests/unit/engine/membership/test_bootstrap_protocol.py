@@ -174,6 +174,7 @@ def test_a_report_comes_back_as_it_was(state: str) -> None:
     assert decode_report(encode_report(identity(2, state))) == identity(2, state)
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=80))
 def test_garbage_raises_nothing_but_protocol_error(body: bytes) -> None:
     """Invalid bytes from a peer raise ProtocolError."""

@@ -65,6 +65,7 @@ class Ends:
         return progress.bytes_done / max(1, progress.bytes_total) if progress is not None else 0.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loop", LOOPS)
 def test_a_snapshot_gets_through_although_its_connections_break(loop: str) -> None:
     """The received bytes are equal, with the default sizes."""

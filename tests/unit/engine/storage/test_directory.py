@@ -70,6 +70,7 @@ def test_a_directory_in_use_is_refused_until_it_is_closed(tmp_path: Path) -> Non
     DataDir.open(tmp_path, 1).close()
 
 
+@pytest.mark.slow
 def test_the_lock_of_a_killed_process_is_free(tmp_path: Path) -> None:
     """The lock ends with the process, unlike a file with a process id."""
     program = (

@@ -56,6 +56,7 @@ async def connected(net: Net, **options: object) -> tuple[Talker, Talker]:
     return caller, callee
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("writer_pos", [0, 1])
 def test_a_slow_reader_pauses_the_writer_and_gets_all_before_the_end(
     with_any_net: WithNet, writer_pos: int

@@ -64,6 +64,7 @@ async def relay(one: Streams, other: Streams) -> None:
     await asyncio.gather(pump(one[0], other[1]), pump(other[0], one[1]))
 
 
+@pytest.mark.slow
 def test_nodes_go_to_tls_and_back_one_after_the_other(with_net: WithNet, ca: Authority) -> None:
     """They are linked after every step, with TLS as soon as both have it."""
 

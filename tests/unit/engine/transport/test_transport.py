@@ -134,6 +134,7 @@ def test_nothing_leaves_before_the_flush(with_any_net: WithNet) -> None:
     with_any_net(body)
 
 
+@pytest.mark.sampled
 def test_a_large_entry_arrives_whole_and_lets_heartbeats_pass(with_any_net: WithNet) -> None:
     """A large entry must not delay heartbeats for longer than the election timeout."""
     large = append(1, bytes(range(256)) * (24 << 12))  # 24 MB
@@ -346,6 +347,7 @@ def test_addresses_may_be_host_names(with_net: WithNet) -> None:
     with_net(body)
 
 
+@pytest.mark.sampled
 def test_what_was_flushed_before_the_close_arrives(with_any_net: WithNet) -> None:
     """A stopping node tells its successor to campaign before it exits."""
 

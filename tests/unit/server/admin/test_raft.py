@@ -76,6 +76,7 @@ def test_what_is_not_understood_begins_nothing(line: str, error: Error) -> None:
     assert node.server.status() == before
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("line", "limit_ms", "prefixes"),
     [("REMOVE 3", 5000, ["UNKNOWN"]), ("TRANSFER", 1000, ["TRYAGAIN"]), ("SNAPSHOT", 6000, [])],

@@ -14,6 +14,7 @@ from raftkv.server.core.keyspace.pages import pack, unpack
 from tests.unit.server.core.executor.large_collections import filled
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "fault",
     ["", "is missing", "damaged", "out of order", "another number", "order differ", "pages and nodes"],

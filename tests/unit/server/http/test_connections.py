@@ -50,6 +50,7 @@ async def statuses(port: int, *pieces: bytes, leaves_early: bool = False) -> lis
     return [int(status) for status in re.findall(rb"HTTP/1\.[01] (\d+)", data)]
 
 
+@pytest.mark.slow
 def test_all_connections_share_the_time_of_a_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without any time, a turn of the event loop has one step, which parses at most 4 KB of chunks."""
     monkeypatch.setattr("raftkv.server.http.connections._TURN_NS", 0)

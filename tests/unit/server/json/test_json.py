@@ -164,6 +164,7 @@ def test_an_invalid_path_gets_an_error_that_says_so() -> None:
         assert reply.text.startswith("ERR invalid path '"), path
 
 
+@pytest.mark.slow
 def test_random_paths_cause_no_internal_error() -> None:
     random = Random(1)
     words = ". .. * [ ] [?( )] ( ) @ $ @.n $.a a b o 0 -1 1.5 1e3 : , 'a' \" \\ == != < =~ && || ! null true"

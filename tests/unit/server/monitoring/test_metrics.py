@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftkv.server.monitoring.metrics import METRICS, Metric, metric_lines
 from tests.support.driven.cluster import single_node, three_nodes
 from tests.support.driven.metrics import parsed, scraped
@@ -39,6 +41,7 @@ def test_the_leader_shows_which_follower_is_missing_and_behind() -> None:
     assert ("raftkv_follower_lag_entries", "3") not in follower
 
 
+@pytest.mark.slow
 def test_a_new_leader_is_counted_once() -> None:
     cluster = three_nodes()
     cluster.elect(2)

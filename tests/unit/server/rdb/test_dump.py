@@ -32,6 +32,7 @@ def test_every_encoding_of_redis_6_and_7_is_restored() -> None:
         assert str(call(b"XPENDING", b"copy", b"g")) == str(call(b"XPENDING", key, b"g"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds())
 def test_a_damaged_payload_is_refused_or_gives_valid_rows(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     if seed % 2 == 0:
@@ -79,6 +80,7 @@ def test_a_stream_whose_stored_length_is_too_high_is_restored() -> None:
     assert replica.read(b"XLEN", b"k") == 0
 
 
+@pytest.mark.slow
 def test_a_damaged_compressed_string_is_refused_or_has_its_stated_size() -> None:
     """C code decodes these bytes, so a missing check would end the process."""
     random = Random(0)

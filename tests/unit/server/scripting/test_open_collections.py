@@ -148,6 +148,7 @@ def test_a_script_that_reads_many_collections_does_not_keep_them_all() -> None:
     assert peak_bytes(lambda: replica.write(*request)) < 8 * MB
 
 
+@pytest.mark.slow
 def test_a_timeout_discards_open_collections() -> None:
     replica = Replica(script_ms_max=20, busy_ms_max=1000)
     replica.write(*words("RPUSH l a"))

@@ -142,6 +142,7 @@ def test_every_failure_undoes_the_writes(caplog: pytest.LogCaptureFixture) -> No
     assert_equal_replicas(cluster)
 
 
+@pytest.mark.slow
 def test_the_time_limit_ends_a_loop_of_calls() -> None:
     node = single_node(command_modules=MODULE, script_ms_max=5, busy_ms_max=1000)
     assert texts([node.ask(request)[0] for request in ("FAIL a loop", "GET a")]) == [

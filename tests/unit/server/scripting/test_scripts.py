@@ -52,6 +52,7 @@ def test_a_script_sees_entries_that_are_not_committed_yet() -> None:
     assert client.ask() == [b"OK", [6]]
 
 
+@pytest.mark.slow
 def test_an_error_keeps_earlier_writes_but_a_limit_undoes_them() -> None:
     node = single_node(script_ms_max=20, busy_ms_max=1000, command_bytes_max=1 << 20)
     endings = (
@@ -241,6 +242,7 @@ COMMANDS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(4))
 def test_commands_in_scripts_have_the_replies_and_rows_of_plain_ones(seed: int) -> None:
     draw, call = random.Random(seed), "return redis.pcall(unpack(ARGV))"

@@ -206,6 +206,7 @@ def test_only_the_owner_shows_the_keys_of_a_moving_slot(monkeypatch: pytest.Monk
     assert (shown(1), shown(2)) == ([*hidden[:-1], 0], visible)
 
 
+@pytest.mark.slow
 def test_every_slot_has_a_tag() -> None:
     assert all(slot_of(b"0-{%b}-0" % tag_of(slot)) == slot for slot in range(SLOT_COUNT))
 

@@ -103,6 +103,7 @@ def restart_all(_shards: Shards, cluster: Cluster) -> None:
     cluster.cut.clear()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_released", [False, True], ids=["copy", "release"])
 @pytest.mark.parametrize("number", [1, 2], ids=["source", "target"])
 @pytest.mark.parametrize("fault", [lead_after_a_snapshot, restart_all])
@@ -176,6 +177,7 @@ def test_a_growing_log_ends_the_pause_between_two_pieces(monkeypatch: pytest.Mon
     assert len(gate.passed) > 1
 
 
+@pytest.mark.slow
 def test_a_source_with_a_full_disk_does_not_keep_other_moves_from_its_target(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -35,6 +35,7 @@ def test_each_series_has_the_label_once_a_cluster_is_a_shard() -> None:
     assert b"raft_shard:1\r\n" in node.ask("INFO raft")[0]
 
 
+@pytest.mark.slow
 def test_metrics_follow_moves() -> None:
     shards = Shards()
     leader = shards[1][1]

@@ -194,6 +194,7 @@ def test_a_change_whose_answer_is_lost_has_an_unknown_outcome() -> None:
     assert replies_of(shards, client)[0].startswith("UNKNOWN the change was sent to shard 1")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("delay_ms", [0, 10, 20])
 @pytest.mark.parametrize("victim", [1, 2])
 def test_changes_survive_the_loss_of_a_leader(victim: int, delay_ms: int) -> None:

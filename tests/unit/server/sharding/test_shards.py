@@ -22,6 +22,7 @@ SLOT = slot_of(b"t")
 MOVED_TO_2 = f"MOVED {SLOT} 127.0.0.1:7201"
 
 
+@pytest.mark.slow
 def test_every_type_moves_with_its_expiries_and_groups(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pieces, "PIECE_BYTES", 20_000)
     shards = Shards(nodes_count=1)
@@ -57,6 +58,7 @@ def test_every_type_moves_with_its_expiries_and_groups(monkeypatch: pytest.Monke
     shards.assert_clean()
 
 
+@pytest.mark.slow
 def test_all_nodes_show_the_same_map_without_gaps() -> None:
     shards = Shards(3)
     shards.move("t", 1, 3)
@@ -148,6 +150,7 @@ def upgrade(shards: Shards) -> None:
     shards[2][1].executor.cluster_version += 1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("spoil", "reason"),
     [

@@ -107,6 +107,7 @@ def test_compaction_beyond_the_end_and_reset_below_the_boundary_are_bugs(tmp_pat
     store.close()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("damage", "index"),
     [

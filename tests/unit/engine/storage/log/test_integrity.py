@@ -319,6 +319,7 @@ def test_gap_is_damage_only_among_synced_writes(copy: Path, resumes_in: str, is_
         assert entries_of(copy) == expected(ENTRY_COUNT - 2)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", KINDS)
 def test_damage_to_any_file_is_refused_or_loses_nothing(tmp_path: Path, kind: str) -> None:
     """The log does not depend on RocksDB's lock, id, stored options and diagnostic log."""

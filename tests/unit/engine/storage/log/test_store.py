@@ -135,6 +135,7 @@ NAMES = (
 )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", NAMES)
 def test_damaged_row_is_refused_by_its_index(tmp_path: Path, name: str) -> None:
     """A node with a damaged log refuses to vote and says why."""
@@ -171,6 +172,7 @@ def long_log(path: Path, damage: dict[bytes, bytes | None]) -> LogStore:
     return LogStore(path, create=False)
 
 
+@pytest.mark.slow
 def test_opening_reads_the_newest_entries_and_bisects_for_the_rest(tmp_path: Path) -> None:
     """A log of any length opens quickly. Damage far from the end is found when it is read."""
     store = long_log(tmp_path / "log", {entry_key(1234): b"damaged"})

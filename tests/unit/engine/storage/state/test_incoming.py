@@ -215,6 +215,7 @@ def test_what_came_of_another_snapshot_is_used_and_removed(tmp_path: Path) -> No
     assert os.listdir(tmp_path / "incoming") == []
 
 
+@pytest.mark.slow
 def test_a_snapshot_that_the_disk_has_no_room_for_is_refused(tmp_path: Path, snapshot: Snapshot) -> None:
     """It is refused before anything is sent.
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from raftkv.engine.storage.directory import DataDir
 from raftkv.engine.storage.log.store import LogStore
 from raftkv.engine.storage.state.incoming import IncomingSnapshot
@@ -39,6 +41,7 @@ def install_and_crash(node: NodeProcess, snapshot: Snapshot) -> None:
     data_dir.close()
 
 
+@pytest.mark.slow
 def test_a_node_goes_on_from_an_install_that_a_crash_cut_off(tmp_path: Path) -> None:
     """It has none of the entries of the snapshot, answers with all of its data, and follows."""
     with Cluster(tmp_path) as cluster:

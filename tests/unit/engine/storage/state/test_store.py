@@ -234,6 +234,7 @@ def test_flushed_row_is_in_memory_only_after_it_was_loaded(store: KvStore) -> No
     assert [store.is_in_memory(row_key) for row_key in (first, last)] == [True, False]
 
 
+@pytest.mark.slow
 def test_replaced_database_is_closed_only_after_its_loads(store: KvStore, tmp_path: Path) -> None:
     """rocksdict refuses to close a database that another thread is using."""
     KvStore(tmp_path / "new", create=True).close()
@@ -481,6 +482,7 @@ os._exit(0)
 """
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("flushed", [0, 1, 7, 10])
 def test_crash_throws_the_state_back_to_its_flush(path: Path, flushed: int) -> None:
     """After a crash the state is exactly that of some applied index, where the replay begins."""

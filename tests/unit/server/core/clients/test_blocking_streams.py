@@ -59,6 +59,7 @@ def test_a_consumer_learns_that_its_group_is_gone_and_a_reader_keeps_waiting(wri
     assert reader.replies() == [entries(1)]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("node_id", [1, 2])
 @pytest.mark.parametrize("case", ["woken", "backlog", "behind the burst", "polling"])
 def test_many_groups_get_a_burst_of_entries(node_id: int, case: str) -> None:

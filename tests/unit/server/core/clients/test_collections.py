@@ -25,6 +25,7 @@ def test_keys_behind_their_number_decide_the_slot() -> None:
     assert cluster[1].ask("COMMAND GETKEYS ZUNIONSTORE a 2 b c WEIGHTS 1 2") == [[b"a", b"b", b"c"]]
 
 
+@pytest.mark.slow
 def test_long_reads_and_writes_of_a_pipeline_keep_their_order() -> None:
     cluster = three_nodes()
     for node_id in (1, 2):

@@ -393,6 +393,7 @@ def test_requests_behind_quit_count_until_the_connection_is_closed() -> None:
     assert client.connection.buffered_bytes > 900_000 + 20_000 * 88
 
 
+@pytest.mark.slow
 def test_pipelines_wait_while_the_node_has_many_unanswered_requests() -> None:
     """150 pipelines queued two million writes. Refusing them at their deadline cost the leader its role."""
     cluster = three_nodes(uncommitted_bytes_max=1 << 20)

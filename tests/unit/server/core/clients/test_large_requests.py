@@ -55,6 +55,7 @@ REPEATED: list[tuple[str, str, int, str, Any]] = [
 ]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("case", REPEATED, ids=lambda case: case[0])
 def test_arguments_may_repeat(client: Client, case: tuple[str, str, int, str, Any]) -> None:
     start, words, count, end, reply = case
@@ -119,6 +120,7 @@ def test_the_sets_that_a_read_holds_count_as_its_reply() -> None:
     assert run(replica, "SINTER" + " s" * 3000) == REPLY_TOO_LONG
 
 
+@pytest.mark.slow
 def test_a_long_read_ends_after_its_client_seems_to_have_left(monkeypatch: pytest.MonkeyPatch) -> None:
     """The whole read would look at 50 million members."""
     monkeypatch.setattr(long_reads, "_UNATTENDED_MS_MAX", 100)

@@ -53,6 +53,7 @@ def count_lines(node: Node, command: str) -> int:
     return min(counts)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "command",
     [

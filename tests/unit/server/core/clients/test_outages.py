@@ -98,6 +98,7 @@ def test_a_pop_that_long_work_has_made_late_gets_more_time() -> None:
     assert client.replies() == [[b"q", b"job"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("was_busy", [False, True])
 def test_a_script_that_may_have_stopped_its_leader_does_not_reach_the_next(was_busy: bool) -> None:
     cluster = three_nodes()
@@ -170,6 +171,7 @@ def test_a_script_can_return_the_text_of_any_error() -> None:
     assert (client.take()[:12], client.is_closed) == (b"-CLUSTERDOWN", False)
 
 
+@pytest.mark.slow
 def test_a_node_without_a_majority_closes_its_standalone_connections() -> None:
     """Clients of Sentinel then ask for the master again."""
     cluster = three_nodes()
@@ -182,6 +184,7 @@ def test_a_node_without_a_majority_closes_its_standalone_connections() -> None:
     assert not any(each.is_closed for each in others)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node_id", [1, 2])
 def test_a_node_without_a_majority_is_loading(node_id: int) -> None:
     """A connection that got -LOADING never runs a command on data. The others go on when the node serves."""
@@ -201,6 +204,7 @@ def test_a_node_without_a_majority_is_loading(node_id: int) -> None:
     assert polling.ask("PING", "INCR n") == [b"PONG", 1]
 
 
+@pytest.mark.slow
 def test_a_follower_whose_requests_do_not_reach_the_leader_is_loading() -> None:
     cluster = three_nodes()
     cluster.cut.add((2, 1))
@@ -244,6 +248,7 @@ def test_a_leader_does_not_pass_on_its_own_long_script_after_losing_its_role() -
     assert cluster[2].connect_standalone().ask("GET n") == [None]
 
 
+@pytest.mark.slow
 def test_a_connection_that_is_being_closed_pops_nothing() -> None:
     cluster = three_nodes()
     client = cluster[2].connect_standalone()
@@ -302,6 +307,7 @@ def test_a_removed_node_does_not_let_its_clients_wait_for_a_leader() -> None:
     assert client.take() == LOADING
 
 
+@pytest.mark.slow
 def test_a_removed_node_keeps_no_sentinel_client() -> None:
     """Behind a load balancer, only a new connection can lead to another node."""
     cluster = three_nodes(with_sentinel=True)

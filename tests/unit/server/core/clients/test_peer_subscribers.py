@@ -33,6 +33,7 @@ def test_scripts_count_the_subscribers_of_all_nodes_only_on_the_standalone_port(
     assert cluster[1].ask(script) == [[2, [b"news", 1]]]
 
 
+@pytest.mark.slow
 def test_counts_recover_from_lost_reports_and_receipts() -> None:
     cluster = three_nodes()
     random = Random(0)

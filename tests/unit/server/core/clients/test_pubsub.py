@@ -84,6 +84,7 @@ def test_silent_peer_delays_one_reply_and_counts_again_when_it_is_back() -> None
         assert client.replies() == replies
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node_id", [1, 2])
 def test_pushes_come_between_the_replies_of_a_mixed_pipeline(node_id: int) -> None:
     cluster, random = three_nodes(), Random(node_id)
@@ -136,6 +137,7 @@ def test_messages_between_writes_share_their_commit(node_id: int, is_standalone:
     assert cluster[1].core.last_applied - before == 1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_cut", [False, True])
 @pytest.mark.parametrize("node_id", [1, 2])
 def test_messages_keep_their_order_with_those_of_scripts_and_transactions(
@@ -179,6 +181,7 @@ def test_queued_message_is_sent_once_through_a_failover() -> None:
     assert (sender.replies(), texts(client)) == ([1, 1, 2], [b"m"])
 
 
+@pytest.mark.slow
 def test_message_of_unknown_outcome_does_not_follow_a_later_one() -> None:
     cluster = three_nodes(request_timeout_ms=1000)
     client = subscriber(cluster[1])
@@ -271,6 +274,7 @@ def test_closed_connection_leaves_nothing_behind() -> None:
     assert vars(node.server.pubsub.subscriptions) == vars(unused) | {"seq": 3}
 
 
+@pytest.mark.slow
 def test_requests_beyond_the_limits_are_refused() -> None:
     node, names = single_node(), [b"%d" % number for number in range(16385)]
     replies = node.ask(

@@ -42,6 +42,7 @@ def test_every_kind_of_read_is_invalidated_once(node_id: int) -> None:
         client.ask("DEL b")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["ON", "ON BCAST PREFIX a"])
 @pytest.mark.parametrize("seed", seeds(2))
 def test_no_reply_shows_a_newer_value_while_an_older_one_is_cached(seed: int, mode: str) -> None:
@@ -70,6 +71,7 @@ def test_no_reply_shows_a_newer_value_while_an_older_one_is_cached(seed: int, mo
                 cached, reads_count = value, reads_count + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("write", "push"), [("DEL a", A), ("FLUSHALL", ALL)])
 def test_a_change_during_a_long_read_is_reported_behind_its_reply(write: str, push: Any) -> None:
     node = single_node()
@@ -155,6 +157,7 @@ def test_nothing_is_left_behind(ending: str) -> None:
     assert node.executor.monitored.listener is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["MONITOR", "CLIENT TRACKING ON BCAST"])
 def test_a_client_that_does_not_read_is_cut_off(command: str) -> None:
     node = single_node()
@@ -227,6 +230,7 @@ def test_noloop_does_not_hide_an_expiry(write: str, monkeypatch: pytest.MonkeyPa
     assert client.ask(write)[0] == A
 
 
+@pytest.mark.slow
 def test_long_keys_that_expire_together_invalidate_everything() -> None:
     """Collecting 2600 keys of 1 MB took all memory of a node."""
     node = single_node()

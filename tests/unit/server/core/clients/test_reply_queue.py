@@ -70,6 +70,7 @@ def test_a_sequence_number_gets_one_reply(session: Session) -> None:
         pipeline.fill(3, [b"d"])
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(1, 4), min_size=1, max_size=30), st.randoms(use_true_random=False), st.data())
 def test_whatever_order_replies_come_in_they_leave_in_order(
     session: Session, sizes: list[int], random: Random, data: st.DataObject

@@ -351,6 +351,7 @@ def test_a_write_that_was_answered_unknown_is_not_sent_again() -> None:
     assert client.replies() == [1]
 
 
+@pytest.mark.slow
 def test_a_write_waits_behind_large_ones_for_longer_than_the_timeout() -> None:
     """request_timeout_ms: a healthy cluster answered 2 of 36 concurrent writes of 15 MB with -UNKNOWN."""
     cluster = three_nodes(request_timeout_ms=1000)

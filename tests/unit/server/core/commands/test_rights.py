@@ -40,6 +40,7 @@ def test_overlapping_patterns_are_no_exponential_work() -> None:
     assert not Patterns([b"a?*", b"?a*", b"*a"], 1 << 20).match_all([b"aa"] * 200 + [b"b"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "rules",
     [

@@ -77,6 +77,7 @@ def resize(cluster: Cluster, node_id: int, memory: int) -> None:
     cluster.run_seconds(4)
 
 
+@pytest.mark.slow
 def test_config_set_changes_values_and_writes_and_old_values_stay_readable() -> None:
     cluster = three_nodes(memory=608 * MB)
     client = cluster[2].connect_standalone()

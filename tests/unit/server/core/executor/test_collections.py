@@ -46,6 +46,7 @@ def drawn_run(random: Random, commands: RandomCommands) -> list[list[bytes]]:
     return [first, *(alike if len(first) < 5 else [])]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("size", [20, 200, 900])
 @pytest.mark.parametrize("family", TEMPLATES)
 def test_random_commands_have_the_same_effect_on_all_replicas(
@@ -157,6 +158,7 @@ def test_del_changes_few_rows_and_later_entries_clear_the_rest(large: Callable[[
     check_rows(replica)
 
 
+@pytest.mark.slow
 def test_repeated_copies_clear_what_they_replace(large: Callable[[], Replica]) -> None:
     replica = large()
     run(replica, "COPY h copy")
@@ -166,6 +168,7 @@ def test_repeated_copies_clear_what_they_replace(large: Callable[[], Replica]) -
     assert pages_count(replica) == before
 
 
+@pytest.mark.slow
 def test_a_queue_keeps_few_rows_and_becomes_small_again() -> None:
     replica = filled(1000)
     run(replica, "DEL h s z")
@@ -178,6 +181,7 @@ def test_a_queue_keeps_few_rows_and_becomes_small_again() -> None:
     assert pages_count(replica) == 0
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "line", ["HGETALL h", "LRANGE l 0 -1", "LPOS l x", "SINTER s s", "ZRANGE z 0 -1", "SSCAN s 0 COUNT 99999"]
 )
@@ -307,6 +311,7 @@ def test_a_page_that_one_command_rewrites_many_times_counts_once() -> None:
     assert replica.write(b"HSET", b"h", *[b"a", bytes(100_000), b"b", bytes(100_000)] * 5) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "line", ["SDIFFSTORE d one" + " long" * 50, "SINTERCARD 600" + " s" * 600], ids=["long", "many"]
 )
@@ -357,6 +362,7 @@ def test_new_long_separators_count_as_changed() -> None:
     assert replica.write(b"ZADD", b"late", *late) == TOO_LARGE
 
 
+@pytest.mark.slow
 def test_a_reply_of_short_stream_entries_takes_about_the_memory_of_its_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -116,6 +116,7 @@ def test_records_of_once_do_not_grow_beyond_the_limit() -> None:
     assert replica.apply(*requests)[-20:] == [OUT_OF_MEMORY] * 20
 
 
+@pytest.mark.slow
 def test_a_long_reply_of_once_is_kept_and_repeated() -> None:
     replica = Replica(maxmemory=100_000, maxmemory_policy="allkeys-lru")
     request = [b"ONCE", b"record", b"60", b"GETDEL", b"long"]
@@ -145,6 +146,7 @@ def test_a_retry_of_once_gets_its_reply_while_writes_are_refused() -> None:
 # -- policies ---------------------------------------------------------------------------------
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("policy", ["volatile-lru", "volatile-random", "volatile-ttl"])
 @pytest.mark.parametrize("lasting_count", [10, 1500])
 def test_volatile_policies_evict_only_keys_with_an_expiry(policy: str, lasting_count: int) -> None:
@@ -183,6 +185,7 @@ def test_lru_compares_the_keys_of_all_databases() -> None:
     assert [replica.read(b"DBSIZE", db=db) for db in (0, 3, 4, 5)] == [50, 0, 0, 50]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("policy", ["allkeys-lru", "allkeys-random", "volatile-ttl"])
 def test_records_of_once_are_never_evicted(policy: str) -> None:
     """There are more of them than one command scans."""
@@ -197,6 +200,7 @@ def test_records_of_once_are_never_evicted(policy: str) -> None:
     assert replica.write(b"SET", b"a", b"1") is OUT_OF_MEMORY
 
 
+@pytest.mark.slow
 def test_a_lowered_limit_is_reached_in_bounded_steps_while_writes_go_on() -> None:
     replica = Replica()
     replica.apply(*sets(range(2000)))

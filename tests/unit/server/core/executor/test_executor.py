@@ -51,6 +51,7 @@ PAYLOADS = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(RUNS, PAYLOADS)
 def test_batches_and_payloads_are_read_back_as_they_were_written(
     runs: list[SubBatch], payload: Payload

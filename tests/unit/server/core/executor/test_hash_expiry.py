@@ -185,6 +185,7 @@ class Model:
         assert paired(scanned) == values
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("size", "has_tiny_pages"), [(8, False), (30, True), (200, True), (400, False)])
 def test_random_commands_agree_with_a_model(
     monkeypatch: pytest.MonkeyPatch, size: int, has_tiny_pages: bool

@@ -68,6 +68,7 @@ def stocked(**settings: Any) -> Replica:
 # -- command_bytes_max --------------------------------------------------------------------------
 
 
+@pytest.mark.sampled
 @everywhere
 @pytest.mark.parametrize(
     "args",
@@ -118,6 +119,7 @@ def test_a_command_beyond_the_limit_frees_its_memory_without_the_garbage_collect
         gc.enable()
 
 
+@pytest.mark.slow
 def test_a_refused_command_does_not_affect_the_others_of_its_entry() -> None:
     replica = stocked(command_bytes_max=MB)
     most = [b"SET", b"most", bytes(MB - 1000)]
@@ -191,6 +193,7 @@ def test_a_script_that_moves_10000_jobs_fits_the_default_limit() -> None:
     assert len(replica.last_entry) < 5 * MB
 
 
+@pytest.mark.slow
 def test_the_number_of_keys_has_no_limit_of_its_own() -> None:
     replica, keys = Replica(), names(20_000)
     assert replica.write(b"MSETNX", *[word for key in keys for word in (key, b"")]) == 1
@@ -215,6 +218,7 @@ def slowed(replica: Replica, step_ms: int) -> Replica:
     return replica
 
 
+@pytest.mark.sampled
 @everywhere
 @pytest.mark.parametrize(
     "args",

@@ -78,6 +78,7 @@ def test_long_noise_is_read_or_refused(seed: int) -> None:
     assert read(RequestParser, [data]) == read(RequestParser, [data[:cut], data[cut:]])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "header",
     [

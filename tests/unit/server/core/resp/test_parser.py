@@ -139,6 +139,7 @@ def test_requests_are_read_byte_by_byte() -> None:
     assert parse([stream[at : at + 1] for at in range(len(stream))]) == Outcome(REQUESTS[:7])
 
 
+@pytest.mark.slow
 def test_requests_are_read_split_at_any_offset() -> None:
     """Each offset leaves a different incomplete request."""
     stream = b"".join(request(*args) for args in REQUESTS[:7])

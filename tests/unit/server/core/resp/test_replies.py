@@ -152,6 +152,7 @@ def test_errors_say_by_their_prefix_what_became_of_the_command(error: Error, tex
     assert error.text == text
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.one_of(st.binary(max_size=9), st.binary(max_size=9), _values, st.just(b"x" * 1024)), max_size=5
@@ -164,6 +165,7 @@ def test_a_run_of_replies_is_what_its_replies_are(replies: list[Reply], protocol
     assert encode_run(replies, protocol) == expected
 
 
+@pytest.mark.slow
 def test_a_reply_of_many_long_values_is_refused() -> None:
     """A request of 2 KB could return the same value of 8 MB a hundred times."""
     values = [bytes(8 << 20)] * 17

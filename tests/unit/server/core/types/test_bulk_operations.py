@@ -46,6 +46,7 @@ def by_score(scores: dict[bytes, float]) -> list[Any]:
     return [item for name in sorted(sorted(scores), key=scores.__getitem__) for item in (name, scores[name])]
 
 
+@pytest.mark.sampled
 def test_many_names_are_found_as_in_a_dict(random: Random) -> None:
     replica = Replica()
     scores = add_scores(replica, b"z", random, 900)
@@ -59,6 +60,7 @@ def test_many_names_are_found_as_in_a_dict(random: Random) -> None:
         assert replica.read(b"SMISMEMBER", b"s", *wanted) == [name in scores for name in wanted]
 
 
+@pytest.mark.slow
 def test_combinations_of_any_sizes_are_stored_as_valid_trees(random: Random) -> None:
     replica = Replica()
     for count, other_count in zip(SIZES, random.sample(SIZES, len(SIZES)), strict=True):
@@ -82,6 +84,7 @@ def test_a_stored_score_is_never_minus_zero() -> None:
     assert repr(replica.read(b"ZSCORE", b"new", b"name 0")) == "0.0"
 
 
+@pytest.mark.sampled
 def test_ranges_of_ranks_are_removed_as_from_a_list(random: Random) -> None:
     replica = Replica()
     scored = by_score(add_scores(replica, b"z", random, 1200))

@@ -41,6 +41,7 @@ def test_a_double_is_rounded_by_struct_and_kept_by_cmsgpack(engine: LuaEngine, n
     assert engine.run(script, [], [repr(number).encode()], len) == [short, packed]
 
 
+@pytest.mark.slow
 def test_cmsgpack_packs_a_long_table(engine: LuaEngine) -> None:
     value = [{"name": [number, -(number**3), str(number), number % 2 == 0]} for number in range(3000)]
     script = engine.compile(b"return cmsgpack.pack(cjson.decode(ARGV[1]), nil)")

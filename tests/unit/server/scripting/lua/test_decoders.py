@@ -20,6 +20,7 @@ def engine() -> LuaEngine:
     return LuaEngine(lambda: config)
 
 
+@pytest.mark.slow
 def test_both_decoders_agree(engine: LuaEngine, monkeypatch: pytest.MonkeyPatch) -> None:
     script = engine.compile(DESCRIBE)
     arguments = list(documents(600))

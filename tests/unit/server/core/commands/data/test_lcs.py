@@ -126,6 +126,7 @@ STRINGS = (
 )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("chunk_bits", [1, 3, 8, 1 << 16])
 @given(first=STRINGS, second=STRINGS)
 def test_any_two_strings_have_the_matches_of_the_textbook(

@@ -118,6 +118,7 @@ def random_keys(replica: Replica, count: int) -> Counter[bytes | None]:
     return Counter(replica.read(b"RANDOMKEY") for _ in range(count))  # type: ignore[misc]  # keys or None
 
 
+@pytest.mark.slow
 def test_randomkey_gives_any_key() -> None:
     """redis RANDOMKEY: null for an empty database.
 
