@@ -39,7 +39,7 @@ def pytest_report_header() -> str:
 
 def pytest_configure() -> None:
     """Collect garbage less often. With Python's default, that takes a fifth of this process's CPU time."""
-    gc.set_threshold(50_000, 5, 10)
+    gc.set_threshold(100_000, 10, 10)
     raise_open_files_limit(4096)  # macOS begins with 256
 
 

@@ -48,6 +48,7 @@ async def test_an_added_parameter_loses_nothing(tmp_path: Path, storage: str) ->
         assert await newer.apply(Newer.deposit, "", owner="ann") == 101
 
 
+@pytest.mark.slow
 @on_a_loop
 async def test_a_renamed_field_is_named_at_the_start(tmp_path: Path) -> None:
     class Renamed(State):

@@ -122,6 +122,7 @@ def snapshots_count(path: Path) -> int:
     return sum(len(history.snapshots) for history in folder.histories())
 
 
+@pytest.mark.slow
 def test_a_node_without_a_leader_is_waited_for_or_has_to_be_asked_for_old_data(
     node: Node, tmp_path: Path
 ) -> None:

@@ -37,6 +37,7 @@ def chosen(
     return moment.cluster.info.cluster_id[0], moment.position.time_ms
 
 
+@pytest.mark.slow
 def test_a_moment_of_two_clusters_needs_a_choice(archive: Archive) -> None:
     add(archive, "b", 10, 20, 40)
     add(archive, "a", 30, 50)
@@ -55,6 +56,7 @@ def test_a_successor_without_a_snapshot_is_not_skipped_silently(archive: Archive
         chosen(archive)
 
 
+@pytest.mark.slow
 def test_a_cluster_that_has_outlived_its_successor_is_not_skipped_silently(archive: Archive) -> None:
     add(archive, "a", 10, 50)
     add(archive, "b", 20)
@@ -63,6 +65,7 @@ def test_a_cluster_that_has_outlived_its_successor_is_not_skipped_silently(archi
     assert (chosen(archive, cluster="a"), chosen(archive, cluster="b")) == (("a", 50), ("b", 20))
 
 
+@pytest.mark.slow
 def test_a_time_that_one_cluster_has_twice_does_not_select_another(archive: Archive) -> None:
     add(archive, "a", 5, 10, 50, 20, 60)
     add(archive, "b", 25, 70)
@@ -70,6 +73,7 @@ def test_a_time_that_one_cluster_has_twice_does_not_select_another(archive: Arch
         chosen(archive, 30)
 
 
+@pytest.mark.slow
 def test_the_other_nodes_are_told_a_time_if_entries_repeat(archive: Archive) -> None:
     add(archive, "a", 10, 20)
     add(archive, "a", 30, 40)

@@ -233,6 +233,7 @@ def test_a_reset_reaches_every_node_and_every_later_leader(count: int) -> None:
     assert lead_of(cluster.elect(1)) == 0
 
 
+@pytest.mark.slow
 def test_a_reset_succeeds_while_keys_are_written_and_expire_all_the_time() -> None:
     cluster = cluster_a_day_ahead()
     leader = cluster[1]

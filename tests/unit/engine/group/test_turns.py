@@ -292,6 +292,7 @@ def test_the_writes_of_a_waiting_follower_are_never_parked(script_ms: int) -> No
     assert client.replies() == list(range(1, PUSHES_COUNT + 1))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("leader_id", [1, 3])
 def test_writes_go_on_when_their_follower_is_back(leader_id: int) -> None:
     cluster = with_slow_scripts(80)

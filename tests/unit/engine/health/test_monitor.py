@@ -60,6 +60,7 @@ def test_a_node_whose_disk_is_well_again_may_lead() -> None:
     assert info(cluster, 1, "persistence")["disk_stalls"] == "1"
 
 
+@pytest.mark.slow
 def test_a_cluster_whose_disks_all_hang_gets_a_leader_when_they_answer() -> None:
     """For example if they share a disk. There is no leader meanwhile."""
     cluster = three_nodes(disk_stall_ms=500)
@@ -119,6 +120,7 @@ def serving_node(cluster: Cluster) -> Node:
     return serving()[0]
 
 
+@pytest.mark.slow
 def test_a_new_leader_with_a_backlog_makes_way_until_it_has_caught_up() -> None:
     """A restarted node won an election, and kept the others from serving during 95 s of replay."""
     cluster = lagging_cluster(2)
@@ -638,6 +640,7 @@ def test_a_leader_whose_clock_goes_slow_trusts_no_lease() -> None:
     assert cluster.leader is leader
 
 
+@pytest.mark.slow
 def test_the_free_space_is_checked_early_after_much_was_copied() -> None:
     """A second of short requests such as COPY can write more than disk_free_min."""
     node = single_node()

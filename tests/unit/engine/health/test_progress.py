@@ -123,6 +123,7 @@ def test_a_slow_leader_stays_if_every_majority_has_a_slow_disk(is_down: bool) ->
     assert cluster.term == 1
 
 
+@pytest.mark.slow
 def test_a_short_burst_of_slow_fsyncs_changes_no_leader() -> None:
     cluster = SlowCluster()
     cluster.sync_ms = {1: 500}
@@ -142,6 +143,7 @@ def test_nodes_with_different_faults_do_not_take_turns() -> None:
     assert (cluster.leader, cluster.term, cluster.slow_ids()) == (cluster[2], 2, [2])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("stalled_ids", "term"), [((1,), 2), ((1, 2, 3), 1)])
 def test_a_leader_whose_store_alone_takes_no_rows_hands_over(stalled_ids: tuple[int, ...], term: int) -> None:
     cluster = SlowCluster()
@@ -176,6 +178,7 @@ def test_a_leader_that_gets_no_acknowledgements_steps_down() -> None:
     assert [client.replies() for client in clients] == [[b"OK"], [b"OK"]]
 
 
+@pytest.mark.slow
 def test_a_leader_that_reaches_a_minority_hands_its_entries_over() -> None:
     cluster = SlowCluster(5)
     cluster.narrow = {(1, 2), (1, 3), (1, 5)}
@@ -202,6 +205,7 @@ def test_a_stalled_leader_that_no_other_can_replace_serves_reads_and_reports_the
     assert cluster.stalled_ids() == []
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("node_id", [1, 2])
 def test_a_large_entry_that_is_still_arriving_changes_no_leader(node_id: int) -> None:
     """It takes eight seconds, and is sent only once."""

@@ -70,6 +70,7 @@ def test_no_majority_is_repeated_calmly_until_it_is_back(
     assert back == "INFO a majority answers again after 37 s"
 
 
+@pytest.mark.slow
 def test_a_follower_only_names_the_voters_that_do_not_answer(caplog: pytest.LogCaptureFixture) -> None:
     """Nodes 4 and 5 have never heard each other before the election."""
     cluster = Cluster(5)

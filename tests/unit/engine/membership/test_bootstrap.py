@@ -196,6 +196,7 @@ def test_two_of_three_form_nothing_and_say_whom_they_wait_for(with_cluster: With
     with_cluster(body)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_saved", [False, True])
 @pytest.mark.parametrize("save", [1, 2, 3])
 def test_a_node_that_loses_power_at_any_save_ends_formed(

@@ -268,6 +268,7 @@ def test_a_change_that_was_overwritten_is_known_to_be_undone() -> None:
 # -- who is asked ---------------------------------------------------------------------------------
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "request_",
     [

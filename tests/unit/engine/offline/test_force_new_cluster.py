@@ -93,6 +93,7 @@ def test_survivor_becomes_the_only_voter_in_a_new_term(copy: Path) -> None:
     assert report.log.hard_state == HardState(TERM + 1, 2)
 
 
+@pytest.mark.slow
 def test_new_term_is_above_any_that_the_survivor_knows(copy: Path) -> None:
     """Raft Figure 2: it may have voted since its last entry. No entry is above the current term."""
     store = LogStore(copy / "log", create=False)

@@ -183,6 +183,7 @@ def test_no_snapshot_is_made_while_the_disk_is_full(sides: tuple[Side, Side]) ->
     assert leader.sent_to == [(2, 20)]
 
 
+@pytest.mark.slow
 def test_follower_without_room_is_offered_current_snapshots_ever_more_rarely(
     sides: tuple[Side, Side], tmp_path: Path
 ) -> None:

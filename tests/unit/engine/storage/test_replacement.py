@@ -63,6 +63,7 @@ def maybe_replace(path: Path, calls_max: int) -> bool:
     return False
 
 
+@pytest.mark.slow
 def test_after_any_crash_each_id_has_only_its_own_files(tmp_path: Path) -> None:
     """The directory itself stays, because it may be a mount point. So do the files of its operator."""
     for calls_max in itertools.count():

@@ -103,6 +103,7 @@ def test_peers_may_change_before_the_start(with_any_net: WithNet) -> None:
     with_any_net(body)
 
 
+@pytest.mark.sampled
 def test_a_peer_added_and_removed_many_times_leaves_nothing_behind(with_any_net: WithNet) -> None:
     """Links to removed peers end in any state."""
 

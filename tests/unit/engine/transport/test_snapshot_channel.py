@@ -31,6 +31,7 @@ async def snapshot_pair(net: Net, **limits: int) -> tuple[Node, Node]:
     return first, second
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("size", [1, 1 << 10, (256 << 10) + 30, 3 << 20])
 def test_frames_arrive_as_they_were_without_a_flush(with_any_net: WithNet, size: int) -> None:
     """In order, and with any content."""

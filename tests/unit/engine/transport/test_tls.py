@@ -103,6 +103,7 @@ def test_required_tls_takes_no_plain_link_in_either_direction(with_net: WithNet,
     with_net(body)
 
 
+@pytest.mark.sampled
 def test_a_relayed_handshake_is_refused(
     with_net: WithNet, ca: Authority, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -158,6 +159,7 @@ def test_stripped_tls_is_refused_and_logged(
     assert any("connection from" in text and "strips TLS" in text for text in caplog.messages)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("mode", ["allow", "yes"])
 def test_a_certificate_of_another_ca_is_refused_despite_the_secret(
     with_net: WithNet, ca: Authority, tmp_path: Path, mode: str

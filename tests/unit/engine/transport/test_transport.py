@@ -69,6 +69,7 @@ def test_every_kind_of_message_arrives_as_it_was(with_any_net: WithNet) -> None:
     with_any_net(body)
 
 
+@pytest.mark.sampled
 def test_the_receiver_sees_a_large_entry_arrive(with_any_net: WithNet) -> None:
     """That tells a slow link from one that is stuck."""
 

@@ -235,6 +235,7 @@ def test_no_command_of_the_port_reaches_the_data(cluster: Cluster) -> None:
         assert texts(client, f"CLIENT {word} 1")[0].startswith("ERR unknown subcommand")
 
 
+@pytest.mark.slow
 def test_no_arguments_make_a_command_fail_internally(cluster: Cluster) -> None:
     for spec in build_sentinel_table():
         for each in spec.subcommands.values() or [spec]:

@@ -77,6 +77,7 @@ def test_a_transaction_that_was_queued_before_the_release_does_nothing() -> None
     assert shards.ask(2, "GET t") == [None]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("mode", ["", " BCAST"])
 def test_caches_lose_only_the_moved_keys_and_work_again_when_the_slot_is_back(mode: str) -> None:
     shards = Shards()

@@ -312,6 +312,7 @@ def test_digest_comes_with_its_applied_index() -> None:
     assert index == node.core.last_applied
 
 
+@pytest.mark.slow
 def test_keys_in_a_slot_are_found_and_counted() -> None:
     """redis CLUSTER COUNTKEYSINSLOT, GETKEYSINSLOT, for the first, a middle and the last slot."""
     tags = {slot_of(b"%d" % number): b"%d" % number for number in range(200_000)}

@@ -226,6 +226,7 @@ def test_a_new_shard_gets_what_shard_1_had_before_init_and_then_keeps_its_own_fu
     shards.assert_clean()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("first", "second"), [("secret", ""), ("secret", "other"), ("", "secret")])
 def test_a_new_shard_with_another_requirepass_is_not_listed(
     first: str, second: str, caplog: pytest.LogCaptureFixture

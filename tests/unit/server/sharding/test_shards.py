@@ -235,6 +235,7 @@ def test_standalone_and_sentinel_ports_of_another_shard_name_shard_1(
     assert "standalone" not in shards.ask(2, "DEL a b")[0]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("setting", [0, 1, 3])
 def test_a_node_that_joins_belongs_to_the_shard_of_its_group(
     setting: int, caplog: pytest.LogCaptureFixture

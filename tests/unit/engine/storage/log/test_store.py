@@ -186,6 +186,7 @@ def test_opening_reads_the_newest_entries_and_bisects_for_the_rest(tmp_path: Pat
     store.close()
 
 
+@pytest.mark.slow
 def test_bisection_believes_no_damaged_row(tmp_path: Path) -> None:
     """A wrong term would give the core a log that never existed."""
     path = tmp_path / "log"
@@ -241,6 +242,7 @@ print(group.last_index, group.hard_state.current_term)
 """
 
 
+@pytest.mark.slow
 def test_store_that_failed_once_refuses_for_good(tmp_path: Path) -> None:
     """A failed write or fsync stops the node, even if the disk has free space again."""
     done = subprocess.run(

@@ -134,6 +134,7 @@ def test_what_is_too_long_is_dropped_at_a_restart(tmp_path: Path, snapshot: Snap
     assert again.finish() == []
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("shift", [1, 0])
 def test_tables_that_are_there_are_linked(tmp_path: Path, shift: int) -> None:
     """A follower that has most tables from an earlier snapshot gets only the others.

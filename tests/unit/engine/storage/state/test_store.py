@@ -78,6 +78,7 @@ def test_a_compaction_drops_the_tombstones_of_a_table_that_overlaps_no_other(pat
     store.close()
 
 
+@pytest.mark.slow
 def test_tombstones_are_worth_work_in_proportion_to_the_tables(path: Path) -> None:
     store = KvStore(path, create=True)
     put_and_flush(store, {b"\x01large": os.urandom(8 << 20)})
@@ -391,6 +392,7 @@ def put_and_flush(store: KvStore, rows: dict[bytes, bytes | None]) -> None:
     store.flush()
 
 
+@pytest.mark.slow
 def test_compaction_frees_deleted_rows_in_steps_and_only_if_the_rest_has_room(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -564,6 +566,7 @@ print(len(failures), len(set(map(id, failures))), store.durable_index, store.app
 """
 
 
+@pytest.mark.slow
 def test_store_that_failed_once_refuses_for_good(path: Path) -> None:
     """A failed write or fsync stops the node, even if the disk has free space again."""
     done = subprocess.run([sys.executable, "-c", FULL, str(path)], capture_output=True, text=True, check=True)

@@ -10,6 +10,7 @@ from tests.support.driven.cluster import Client, single_node, three_nodes
 from tests.unit.server.core.clients.conversations import blocked
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("node_id", [1, 2])
 def test_clients_are_served_in_the_order_of_arrival(node_id: int) -> None:
     cluster = three_nodes()
@@ -69,6 +70,7 @@ def test_waiting_and_timeouts_need_no_entries() -> None:
     assert (client.take(), cluster[1].core.last_index) == (b"*-1\r\n", before)
 
 
+@pytest.mark.slow
 def test_blocked_clients_cost_an_idle_node_no_calls() -> None:
     def count_calls(clients_count: int) -> int:
         node, events = single_node(), []
@@ -83,6 +85,7 @@ def test_blocked_clients_cost_an_idle_node_no_calls() -> None:
     assert count_calls(300) < count_calls(1) + 100
 
 
+@pytest.mark.slow
 def test_a_node_that_is_cut_off_does_not_report_an_empty_queue() -> None:
     cluster = three_nodes()
     client = blocked(cluster[2], "BLPOP q 0.1")

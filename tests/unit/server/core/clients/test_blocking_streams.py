@@ -106,6 +106,7 @@ def test_a_delivery_does_not_check_the_groups_that_are_woken_already(monkeypatch
     assert len(checked) == 20
 
 
+@pytest.mark.slow
 def test_a_long_reply_is_read_in_steps() -> None:
     node = single_node()
     reader = blocked(node, READ)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.support.driven.cluster import single_node, three_nodes
 
 
@@ -49,6 +51,7 @@ def test_a_pause_of_all_lets_nothing_pass() -> None:
     assert other.take() == b"+PONG\r\n$1\r\nx\r\n"
 
 
+@pytest.mark.slow
 def test_unpause_ends_a_pause_of_writes() -> None:
     """redis CLIENT UNPAUSE"""
     node = single_node()

@@ -96,6 +96,7 @@ def test_hello_waits_for_a_read_that_was_placed_behind_what_is_committed() -> No
 # -- flow control -------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_reading_goes_on_once_owed_replies_have_left() -> None:
     """docs/reference/limits.md: the node reads again once half of the requests are done."""
     node = single_node()

@@ -334,6 +334,7 @@ def test_answered_writes_and_the_reads_behind_them_are_freed() -> None:
     assert [batch.sub_batches for batch in node.group.proposals._counted_batches] == [[]]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("count", [2000, 20_000])
 def test_many_short_requests_trigger_the_check_of_all_buffers(
     monkeypatch: pytest.MonkeyPatch, count: int
@@ -511,6 +512,7 @@ def test_a_read_is_answered_while_other_clients_fill_each_slice(requests: list[s
     assert client.take() == b"$1\r\nv\r\n"
 
 
+@pytest.mark.slow
 def test_a_small_node_adds_up_the_buffers_sooner() -> None:
     """They could exceed their limit by 64 MB, which exhausted a node of 256 MB."""
     node = single_node(memory=256 << 20)

@@ -99,6 +99,7 @@ def test_a_read_may_combine_sets_of_any_size() -> None:
     assert run(replica, "SDIFF" + " s" * 2000) == ReplySet([])
 
 
+@pytest.mark.slow
 def test_a_read_of_many_sets_sees_them_as_they_were_when_it_began() -> None:
     replica = Replica()
     replica.write(b"SADD", b"s", *numbers(500))

@@ -190,6 +190,7 @@ def test_a_rewritten_file_says_what_holds_and_keeps_the_rest() -> None:
 TEXTS = st.text(st.characters(categories=["L", "N", "P", "S"]) | st.sampled_from("\"'#\\=[] 😀"))
 
 
+@pytest.mark.slow
 @given(TEXTS, TEXTS, st.booleans())
 def test_any_text_is_rewritten_exactly_and_nothing_is_left_of_the_old_one(
     old: str, new: str, is_literal: bool

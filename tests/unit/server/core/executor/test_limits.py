@@ -103,6 +103,7 @@ def test_work_beyond_command_bytes_max_is_undone_in_bounded_memory(wrap: Wrapper
     assert replica.write(*INCR) == 1
 
 
+@pytest.mark.sampled
 @everywhere
 def test_a_command_beyond_the_limit_frees_its_memory_without_the_garbage_collector(wrap: Wrapper) -> None:
     """A node collects rarely, so a client that repeated such a command used up its memory."""

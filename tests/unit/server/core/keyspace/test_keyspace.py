@@ -18,7 +18,7 @@ from raftkv.server.core.keyspace.layout import EXPIRES, STRING, VERSION_OFFSET_R
 from raftkv.server.core.keyspace.records import Record
 from raftkv.server.core.keyspace.slots import slot_of
 from raftkv.server.core.resp.replies import OK, Reply
-from tests.support.effort import examples
+from tests.support.effort import by_effort, examples
 from tests.support.executor import Replica, check_cache, check_rows
 from tests.support.memory_rows import MemoryRows
 from tests.unit.server.core.executor.large_collections import clear_all
@@ -173,7 +173,9 @@ class CacheOfOneKey(RuleBasedStateMachine):
 
 
 TestCacheOfOneKey = CacheOfOneKey.TestCase
-TestCacheOfOneKey.settings = settings(max_examples=examples(60), stateful_step_count=40)
+TestCacheOfOneKey.settings = settings(
+    max_examples=examples(60), stateful_step_count=by_effort(quick=15, ci=40)
+)
 
 
 def fill(replica: Replica, keys: list[bytes]) -> None:
@@ -477,7 +479,7 @@ class CacheModel(RuleBasedStateMachine):
 
 
 TestCacheModel = CacheModel.TestCase
-TestCacheModel.settings = settings(max_examples=examples(60), stateful_step_count=40)
+TestCacheModel.settings = settings(max_examples=examples(60), stateful_step_count=by_effort(quick=15, ci=40))
 
 
 def test_keys_in_use_outlive_the_others() -> None:

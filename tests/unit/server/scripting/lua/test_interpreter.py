@@ -66,6 +66,7 @@ def test_attack_ends_and_the_next_script_works(engine: LuaEngine, outcome: str, 
     assert run(engine, probe) == [OK, 0, b"aa", b"1.2345", None]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("limit", "text"),
     [
