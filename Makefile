@@ -46,6 +46,7 @@ ADVISE := { echo "If pip has tried to compile a package, see 'Other systems' in 
 INSTALL_APPS := $(APPS)/bin/python $(PIP_INSTALL) $(addprefix --constraint ,$(APPS_LOCK))
 # Tests often wait for elections and disks, so there is one process more than there are cores.
 PYTEST_OPTIONS = -n $(WORKERS) --dist worksteal $(PYTEST_ARGS)
+QUICK_SUITES := tests/smoke tests/simulation tests/unit
 PYTEST = -m pytest $(PYTEST_OPTIONS)
 # With this variable, each of the hundreds of nodes would compile the code again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -104,8 +105,8 @@ run: $(VENV)/.installed
 
 # The other suites default to EFFORT=ci; see tests/support/effort.py.
 test: export EFFORT ?= quick
-test: $(VENV)/.installed-dev
-	$(BIN)/python $(PYTEST) tests/smoke tests/simulation tests/unit
+test: $(VENV)/.installed-dev $(VENV)/.tests-compiled
+	$(BIN)/python $(PYTEST) $(QUICK_SUITES)
 
 test-smoke test-compat: $(VENV)/.installed-dev $(BUILT)
 	$(TEST_PYTHON) $(PYTEST) tests/$(@:test-%=%)
@@ -273,7 +274,7 @@ lock: $(VENV)/.installed-uv
 clean:
 	rm -rf $(VENV) tests/compat/apps/node_modules build dist site htmlcov .cache .tools *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
 
-install-test-tools: $(VENV)/.installed-ops $(APPS_INSTALLED)
+install-test-tools: $(VENV)/.installed-ops $(VENV)/.tests-compiled $(APPS_INSTALLED)
 
 # The stamps are written last, so that an interrupted step is repeated.
 $(VENV)/.made:
@@ -288,6 +289,11 @@ $(VENV)/.installed: $(VENV)/.made pyproject.toml $(LOCK)
 $(VENV)/.installed-dev: $(VENV)/.made pyproject.toml $(LOCK)
 	$(INSTALL) --editable '.[dev]' || $(ADVISE)
 	@touch $@ $(VENV)/.installed
+
+# Otherwise each worker of the first run would compile all test modules to bytecode. That run reports any errors.
+$(VENV)/.tests-compiled: $(VENV)/.installed-dev
+	-$(BIN)/python -m pytest --collect-only $(QUICK_SUITES) >/dev/null
+	@touch $@
 
 $(VENV)/.installed-ops: $(VENV)/.installed-dev
 	$(INSTALL) --editable '.[ops,docs]'
