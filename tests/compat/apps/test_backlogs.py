@@ -13,7 +13,7 @@ from tests.compat.apps.application import Application, ask
 from tests.support.cluster import Cluster
 from tests.support.effort import by_effort
 
-JOBS = by_effort(ci=1000, release=10_000)
+JOBS = by_effort(ci=300, release=10_000)
 _PRODUCERS = 3
 #: Number of jobs that the action `schedule` adds.
 _BATCH = 100

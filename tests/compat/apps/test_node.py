@@ -43,7 +43,7 @@ def test_application(trial: Trial, name: str) -> None:
     trial.check_once(trial.jobs_done())
 
 
-@pytest.mark.parametrize("is_at_leader", [True, False])
+@pytest.mark.parametrize("is_at_leader", [pytest.param(True, marks=pytest.mark.release), False])
 def test_a_bullmq_worker_keeps_its_lock_during_a_bulk_add_and_closes_quietly(
     cluster: Cluster, is_at_leader: bool
 ) -> None:
