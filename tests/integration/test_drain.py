@@ -20,8 +20,8 @@ def test_a_drain_waits_for_the_previous_node_unless_all_drain(tmp_path: Path) ->
         assert (
             drain(first).stdout == f"127.0.0.1:{first.port} may stop: the leader has granted that for 60 s\n"
         )
-        status = raftkv("status", "--node", f"127.0.0.1:{first.port}", cwd=tmp_path)
-        assert "follower, drained" in status.stdout
+        status = "status", "--node", f"127.0.0.1:{first.port}"
+        cluster.wait_for(lambda: "follower, drained" in raftkv(*status, cwd=tmp_path).stdout, "the status")
         first.kill()
         assert drain(first).returncode == 1
 
@@ -30,6 +30,7 @@ def test_a_drain_waits_for_the_previous_node_unless_all_drain(tmp_path: Path) ->
         assert f"raftkv: 127.0.0.1:{second.port} may not stop after 0.5 s: " in refused.stderr
         first.start()
         assert drain(second).returncode == 0
+        cluster.wait_until_whole()
         second.kill()
 
         with ThreadPoolExecutor() as threads:

@@ -52,7 +52,7 @@ def test_a_node_on_an_old_copy_stays_out_until_it_may_repair_itself(cluster: Clu
     cluster.start()
     leader = cluster.wait_for_leader()
     assert leader.ask("GET", "c") == b"100"
-    wait_until(old.raft, "the node to start")
+    wait_until(lambda: all(node.raft() for node in cluster.nodes), "the nodes to start")
     assert (old.raft()["raft_state"], old.raft()["raft_leader_id"]) == ("lost", "-1")
     shown = " ".join(raftkv("status", "--port", str(leader.port), cwd=cluster.directory).stdout.split())
     assert (

@@ -25,6 +25,7 @@ def test_a_cluster_grows_and_shrinks_although_a_command_is_interrupted(tmp_path:
         options = "--node", f"127.0.0.1:{port}"
         client = RedisCluster(host="127.0.0.1", port=port)
         client.mset_nonatomic({key: key for key in KEYS})
+        cluster.wait_for_reported_keys(1)
 
         def counts() -> list[int]:
             return [sum(last + 1 - first for first, last in row["slots"]) for row in cluster.listed()]

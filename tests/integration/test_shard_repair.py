@@ -201,6 +201,7 @@ def test_a_shard_on_an_old_volume_stops_and_is_repaired_only_with_consent(
     shutil.move(tmp_path / "volume", first.data_dir)
     first.start()
     wait_until(lambda: "[shard_needs_repair]" in first.log_text(), "shard 1 to stop")
+    wait_until(first.raft, "shard 1 to listen")
     for node in cluster.nodes:
         assert "is outdated: " in run(first, "status", "--node", address(node), code=3)
     assert "writes beside the owner of 300 slots: 0-299" in run(first, *repair, code=1)

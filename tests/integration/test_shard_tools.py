@@ -185,6 +185,7 @@ def test_redis_py_counts_exactly_while_slots_move(sharded: ShardedCluster) -> No
         ]
         try:
             wait_until(lambda: client_of(sharded).get(COUNTERS[-1]), "the first increments")
+            sharded.wait_for_reported_keys(1)
             sharded.run("rebalance", "--weight", "3=0.3")
         finally:
             must_stop.set()

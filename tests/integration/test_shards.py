@@ -68,6 +68,8 @@ def test_counters_are_exact_while_slots_move_and_leaders_are_killed(two_shards: 
         try:
             workers = [pool.submit(increment, worker) for worker in range(3)]
             for source, target, number in ((first, second, "2"), (second, first, "1")):
+                target.wait_until_whole()
+                two_shards.wait_for_reported_keys(two_shards.shards.index(source) + 1)
                 move = pool.submit(shard, target, "move", "0-8191", "--to", number)
                 for victims in (source, target):
                     wait_until(lambda source=source: is_moving(source), "a move")  # type: ignore[misc]

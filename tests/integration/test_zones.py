@@ -24,5 +24,6 @@ def test_clients_and_the_status_learn_the_zones_of_all_nodes(tmp_path: Path) -> 
             "all zones",
         )
         assert {each[3]: each[-2:] for each in west.ask("CLUSTER", "SHARDS")[0][3]} == expected
-        status = raftkv("status", "--port", str(west.port), cwd=tmp_path)
-        assert "zone east with nodes 1 and 3 would cost the majority" in status.stdout
+        status = "status", "--port", str(west.port)
+        note = "zone east with nodes 1 and 3 would cost the majority"
+        cluster.wait_for(lambda: note in raftkv(*status, cwd=tmp_path).stdout, "the note in the status")

@@ -13,7 +13,7 @@ from typing import Any
 from redis import RedisCluster
 
 from tests.support.cli import COMMAND, environment, raftkv
-from tests.support.waiting import SECONDS_MAX
+from tests.support.waiting import SECONDS_MAX, wait_until
 
 ROOT = Path(__file__).parents[2]
 
@@ -57,6 +57,15 @@ class Up:
                 status: dict[str, Any] = json.loads(done.stdout)
                 return status
         raise AssertionError("no node answers")
+
+    def wait_until_whole(self) -> dict[str, Any]:
+        """Return the status once all nodes answer. `up` says "ready" as soon as a majority serves."""
+
+        def whole_status() -> dict[str, Any]:
+            status = self.status()
+            return status if status["is_serving"] and all(node["pid"] for node in status["nodes"]) else {}
+
+        return wait_until(whole_status, "all nodes to answer")
 
     def client(self) -> RedisCluster:
         """Connect like any program."""

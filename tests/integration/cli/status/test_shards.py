@@ -23,6 +23,7 @@ def status(node: NodeProcess, cwd: Path, *options: str) -> tuple[int, str]:
 def test_status_shows_a_shard_without_a_leader_and_one_without_nodes(tmp_path: Path) -> None:
     with ShardedCluster(tmp_path, 2, node_count=2, with_http=True) as cluster:
         cluster.start_and_spread()
+        cluster.wait_until_whole()
         first, second = cluster.shards
         leader = second.wait_for_leader()
         assert leader.ask("SET", "a", 1) == b"OK"
@@ -46,7 +47,7 @@ def test_status_shows_a_shard_without_a_leader_and_one_without_nodes(tmp_path: P
         (survivor,) = second.awake()
         state = f"is down: 1 of 2 voters answers; node {leader.node_id} does not answer"
         wait_until(lambda: second_row(first.nodes[0])["state"] == state, "the end of its leadership")
-        assert second_row(survivor)["state"] == state
+        wait_until(lambda: second_row(survivor)["state"] == state, "the same state at the survivor")
 
         def is_like_api() -> bool:
             printed = json.loads(status(first.nodes[0], tmp_path, "--json")[1])
@@ -56,6 +57,7 @@ def test_status_shows_a_shard_without_a_leader_and_one_without_nodes(tmp_path: P
         wait_until(is_like_api, "the same status over HTTP")
         survivor.kill()
         assert isinstance(first.wait_for_leader().ask("RAFT", "SHARD", "MOVE", 2, 0, 9), int)
+        wait_until(lambda: "nodes answers; " in status(first.nodes[0], tmp_path)[1], "shard 1 to notice")
         code, text = status(first.nodes[0], tmp_path)
         assert (code, text.splitlines()[0]) == (3, "does not serve in shard 2: 1 of 2 shards is up")
         assert "\nshard 2 is down: none of its nodes answers; " in text

@@ -36,26 +36,28 @@ _SECOND_SLOTS = "1000-6999,11000-13999"
 
 
 @pytest.fixture(scope="module")
-def running_shards(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Cluster, Cluster]]:
+def running_shards(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ShardedCluster]:
     """Shard 1 has one node, and shard 2 has three."""
     directory = tmp_path_factory.mktemp("shards")
     with ShardedCluster(directory, 2, first_node_count=1) as sharded:
         sharded.start_and_wait()
         sharded.run("move", _SECOND_SLOTS, "--to", "2")
-        first, second = sharded.shards
-        yield first, second
+        yield sharded
 
 
 @pytest.fixture
-def shards(running_shards: tuple[Cluster, Cluster]) -> tuple[Cluster, Cluster]:
-    """Empty shards."""
-    for cluster in running_shards:
+def shards(running_shards: ShardedCluster) -> tuple[Cluster, Cluster]:
+    """Empty shards. An earlier test may have restarted nodes or moved slots."""
+    running_shards.mend()
+    running_shards.wait_until_whole()
+    first, second = running_shards.shards
+    for cluster in (first, second):
         port = cluster.wait_for_leader().port
         if running := ask(port, "RAFT", "IMPORT", "STATE"):
             write(port, [("RAFT", "IMPORT", "END", running[0])])
         write(port, ["FLUSHALL", "FUNCTION FLUSH"])
-    write(running_shards[0].wait_for_leader().standalone_port, ["FLUSHALL"])
-    return running_shards
+    write(first.wait_for_leader().standalone_port, ["FLUSHALL"])
+    return first, second
 
 
 @pytest.fixture
@@ -102,7 +104,7 @@ def _write_until(stop: threading.Event, port: int) -> None:
 
 
 def test_a_followed_server_arrives_once_although_a_leader_and_the_tool_are_killed(
-    shards: tuple[Cluster, Cluster], source: int, tmp_path: Path
+    running_shards: ShardedCluster, shards: tuple[Cluster, Cluster], source: int, tmp_path: Path
 ) -> None:
     """The tool dies while shard 2 elects, so shard 1 has usually come further."""
     first, second = shards
@@ -127,7 +129,7 @@ def test_a_followed_server_arrives_once_although_a_leader_and_the_tool_are_kille
             wait_until(lambda: int(ask(source, "GET", "{b}n")) > count + 20, "more writes")
             tool.close()
             leader.start()
-            wait_until(lambda: leader in second.awake() and _count_at(second), "the node")
+            running_shards.wait_until_whole()
             tool.start()
             count = int(ask(source, "GET", "{b}n"))
             tool.wait_for(lambda: _count_at(second) > count, "later writes")
@@ -138,6 +140,7 @@ def test_a_followed_server_arrives_once_although_a_leader_and_the_tool_are_kille
         finally:
             stop.set()
         writing.result()
+        running_shards.wait_until_whole()
         done = _run(tmp_path, port, "import", url_of(source), "--finish")
         assert done.returncode == 0, done.stderr
         assert tool.wait_for_end() == 0
@@ -317,6 +320,8 @@ def test_an_export_starts_over_if_a_slot_moves_between_its_checkpoints(
             raftkv, "export", "dump.rdb", "--node", f"127.0.0.1:{leader.port}", cwd=tmp_path
         )
         wait_until(lambda: leader.log_text().count("export: begun") > begun_count, "the export of shard 2")
+        # That line is logged before the checkpoint exists.
+        wait_until(lambda: b"cmd=sync" not in leader.ask("CLIENT", "LIST"), "the end of that export")
         assert shard(first, "move", slot, "--to", "1").returncode == 0
     done = exporting.result()
     assert shard(first, "move", slot, "--to", "2").returncode == 0
