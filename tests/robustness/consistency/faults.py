@@ -106,7 +106,8 @@ class Faults:
     async def run(self, stop: asyncio.Event) -> None:
         """Run until `stop` is set. All faults are repaired afterwards, but nodes may still be starting."""
         left: list[str] = []
-        assert self.kinds, f"these hosts have no fault {self._only}, only: {', '.join(self._kinds)}"
+        unknown = set(self._only) - {*self._kinds, *(kind.split()[0] for kind in self._kinds)}
+        assert not unknown, f"these hosts have no fault {sorted(unknown)}, only: {', '.join(self._kinds)}"
         computations = [kind for kind in self.kinds if kind.startswith("compute")]
         if computations:
             measure = partial(self._cluster.wait_for, self._script_speed, "a node runs short scripts")
