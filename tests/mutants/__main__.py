@@ -3,7 +3,7 @@
 python -m tests.mutants                     all of them
 python -m tests.mutants 'raft_*' '*lease*'  those whose names match
 python -m tests.mutants --check             only check that each patch applies and each test exists
-python -m tests.mutants NAME --tests unit/raft    look for a test that kills a new mutant
+python -m tests.mutants MODULE.NAME --tests unit/raft  look for a test that kills a new mutant
 """
 
 from __future__ import annotations
@@ -200,7 +200,7 @@ def _check(mutants: dict[str, Mutant]) -> int:
         try:
             with pytest.MonkeyPatch.context() as monkeypatch:
                 mutant.patch(monkeypatch)
-        except (AssertionError, AttributeError) as error:
+        except (AssertionError, AttributeError, SyntaxError) as error:
             problems[name] = f"its patch does not apply: {error}"
     for name, problem in problems.items():
         print(f"{name}: {problem}")
@@ -235,14 +235,13 @@ def main() -> int:
         return 0
     if options.check:
         return 1 if _check(mutants) else 0
-    if not options.tests:
-        print("Running the tests on the real code", flush=True)
-        by_file: dict[str, list[str]] = {}
-        for test in sorted({mutant.killed_by for mutant in mutants.values()}):
-            by_file.setdefault(test.partition("::")[0], []).append(test)
-        if _report([Run(tests) for tests in by_file.values()], workers_count)["FAILED"]:
-            print("These tests must pass before they can kill a mutant.")
-            return 1
+    print("Running the tests on the real code", flush=True)
+    by_file: dict[str, list[str]] = {}
+    for test in options.tests or sorted({mutant.killed_by for mutant in mutants.values()}):
+        by_file.setdefault(test.partition("::")[0], []).append(test)
+    if _report([Run(tests) for tests in by_file.values()], workers_count)["FAILED"]:
+        print("These tests must exist and pass before they can kill a mutant.")
+        return 1
     print("Running the mutants", flush=True)
     runs = [Run(options.tests or [mutant.killed_by], name) for name, mutant in mutants.items()]
     outcomes = _report(runs, workers_count, shows_killer=bool(options.tests))
