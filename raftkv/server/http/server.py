@@ -134,7 +134,7 @@ class _Site:
     async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
         """Handle one HTTP request within its deadline, and send the response or an error response.
 
-        Raises ConnectionError if the client has left.
+        Raises ConnectionError if the client has left before the request begins.
         """
         connection = _connection_of(request)
         connection.allow(REQUEST_SECONDS)
@@ -161,6 +161,11 @@ class _Site:
                     async for _ in connection.body(request):
                         pass
             return response
+        except ConnectionError:
+            # The client has left, so this response is never sent. Raising instead would leave a reference
+            # cycle in aiohttp, which starts its tasks eagerly on Python 3.12 and later.
+            connection.abort()
+            return web.Response(status=500)
         finally:
             connection.allow(REQUEST_SECONDS)
             connection.is_discarding = False
