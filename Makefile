@@ -59,7 +59,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 help:
 	@echo "make run           start a three-node cluster on this machine"
-	@echo "make test          run the quick tests, in about 90 seconds"
+	@echo "make test          run the quick tests, in about two minutes"
 	@echo "make check         run the static checks and the quick tests"
 	@echo "make fix           format the code, and fix what the linter can"
 	@echo ".ci/run            run what a change must pass; installs system packages"
